@@ -694,7 +694,7 @@ impl Node {
             Some(binary) => binary.as_path(),
             None => paths::binary()?,
         };
-        let mut command = Command::new(&binary);
+        let mut command = Command::new(binary);
         if let Some(pid) = self.site.namespace_pid {
             command = crate::net::namespaces::enter(pid);
             command.arg(binary);

@@ -30,7 +30,8 @@ pub fn down_remedy(name: &str) -> String {
          they would form an empty broker group. If a majority of the disks is lost, run `raftmq \
          cluster recover` on a surviving one; if all are lost, run `raftmq backup restore LOCATION \
          --broker-group {name} --data-dir DIRECTORY` (docs/guides/backup.md). To give it up, run \
-         `raftmq cluster drain-broker-group {name} --forget`"
+         `raftmq cluster drain-broker-group {name} --forget`. If it owns the catalog, run \
+         `raftmq catalog promote` for another broker group first"
     )
 }
 

@@ -347,6 +347,24 @@ fn empty_cluster_gives_way_to_one_with_data() {
     assert!(matches!(table.register(empty, TTL, now), Err(RegisterError::OtherCluster { .. })));
 }
 
+#[test]
+fn copy_gets_no_routes_under_another_name_or_during_an_outage() {
+    let mut table = RouteTable::default();
+    let now = Instant::now();
+    table
+        .register(GroupRoute { original_cluster_id: 5, ..group_in_cluster("a", 5) }, TTL, now)
+        .unwrap();
+    let renamed = GroupRoute {
+        cluster: "test".to_owned(),
+        original_cluster_id: 5,
+        ..group_in_cluster("copy", 7)
+    };
+    let same_name = GroupRoute { catalog: renamed.catalog, ..conflicting_group(1) };
+    for (copy, at) in [(renamed, now), (same_name, now + 2 * NAME_TTL)] {
+        assert!(matches!(table.register(copy, TTL, at), Err(RegisterError::OtherCluster { .. })));
+    }
+}
+
 /// Returns a group that is also named `a` but runs at other addresses. Its group id is higher,
 /// which means that it was created later.
 fn conflicting_group(term: u64) -> GroupRoute {

@@ -129,6 +129,11 @@ impl Replica {
         self.node.clients.started_ms()
     }
 
+    /// Returns the wall time of the broker group, as Unix time in milliseconds.
+    pub fn wall_ms(&self) -> u64 {
+        self.node.wall_ms()
+    }
+
     /// Estimates the store time of the oldest message, as Unix time in milliseconds. Compacted
     /// topics and segments that await deletion may hold older messages.
     pub fn oldest_message_ms(&self) -> u64 {
@@ -164,7 +169,7 @@ impl Replica {
 
     /// Returns a topic in the form of the admin API, or `None` if it does not exist.
     pub fn describe_topic(&self, name: &str) -> Option<wire::Topic> {
-        self.node.state.read().topic(name).map(topic_to_wire)
+        self.node.state.read().topic(name).map(|topic| topic_to_wire(&self.node, topic))
     }
 
     /// Returns the definition and the number of queues of every topic.

@@ -122,6 +122,11 @@ impl Admit {
         let mut preview =
             compare(&report, items, &entries, member.map_or(0, |member| member.member_id));
         preview.replaces_member = replaced.is_some();
+        let previous =
+            wire::ClusterSettings { retention_ms: Some(report.retention_ms), ..Default::default() };
+        if node.settings().shortens_retention(&previous) {
+            preview.shorter_retention_ms = node.settings().retention_ms();
+        }
         if request.execute {
             let writer = Writer::acquire_as_owner(node).await?;
             if ![0, preview.fingerprint].contains(&request.fingerprint)

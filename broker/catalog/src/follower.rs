@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, select_ok};
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
 use raftmq_proto::raftmq as wire;
@@ -123,7 +123,8 @@ async fn resume_adding_queues(node: &Node) {
 /// Returns the outcome for this broker group's own cluster, and the rejection by another cluster
 /// that the name servers list in its place.
 async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
-    let _late = timeout(LISTING_TIMEOUT, monitor::refresh_listing(node)).await;
+    let is_listing_current =
+        timeout(LISTING_TIMEOUT, monitor::refresh_listing(node)).await == Ok(true);
     let listed = shared(node).listed.lock().clone();
     let own = Report::of(node);
     let owners = listed.iter().filter(|other| other.is_catalog_owner);
@@ -145,7 +146,52 @@ async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
             .err()
             .filter(|error| !error.is_transient());
     }
+    if !is_listing_current
+        && is_owner(node)
+        && let Err(error) = confirm_ownership(node).await
+    {
+        return (Err(error), rejection);
+    }
     (follow(node, &listed).await, rejection)
+}
+
+/// Checks with a member or a slow name server that no other broker group has been promoted. An
+/// isolated owner would otherwise create topics whose acknowledged messages an admission deletes.
+async fn confirm_ownership(node: &Node) -> Result<()> {
+    let mut members = node.other_members();
+    members.retain(|member| !member.peer_addresses.is_empty());
+    if members.is_empty() {
+        return Ok(());
+    }
+    let own = node.catalog().version();
+    let is_superseded_by = move |other: wire::CatalogVersion| {
+        other.cluster_id == own.cluster_id && other.epoch > own.epoch
+    };
+    // Each witness returns a broker group with a later epoch, if it knows one.
+    let mut witnesses: Vec<BoxFuture<'_, Result<Option<wire::CatalogMember>, ()>>> =
+        vec![Box::pin(async {
+            monitor::refresh_listing(node).await.then_some(()).ok_or(())?;
+            let listed = shared(node).listed.lock().clone();
+            Ok(listed
+                .iter()
+                .find(|other| is_superseded_by(other.catalog()))
+                .map(peer::listed_member))
+        })];
+    for member in members {
+        witnesses.push(Box::pin(async move {
+            let copy = peer::describe(node, &member).await.ok_or(())?;
+            Ok(is_superseded_by(copy.version()).then_some(member))
+        }));
+    }
+    match timeout(peer::TIMEOUT, select_ok(witnesses)).await {
+        Ok(Ok((None, _))) => Ok(()),
+        Ok(Ok((Some(newer), _))) => fetch(node, &newer).await,
+        _ => Err(CatalogError::Unavailable(format!(
+            "the catalog cannot be changed, because its owner, broker group {}, reaches no name \
+             server and no other broker group; start one, or repair the network",
+            node.config.broker_group
+        ))),
+    }
 }
 
 /// Joins or founds a cluster, for a broker group that is new, restored or copied.
@@ -231,7 +277,9 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
     };
     own.check_certificates(own)?;
     let header = &changes.header.0;
-    if own.is_auth_configured && !header.settings.is_some_and(|settings| settings.require_auth()) {
+    if own.insists_on_auth(header.version())
+        && !header.settings.is_some_and(|settings| settings.require_auth())
+    {
         return Err(CatalogError::Rejected(format!(
             "broker group {} sets require_auth, and does not follow a catalog that anyone may \
              change; run `raftmq config set require_auth true` in broker group {}, or remove the \

@@ -46,8 +46,18 @@ pub(crate) async fn refresh_listing(node: &Node) -> bool {
 
 /// Shows in the node's status and log why the owner rejects other broker groups.
 pub(crate) fn report_applicants(node: &Node) {
-    let reasons: Vec<_> =
+    let mut reasons: Vec<_> =
         shared(node).applicants().iter().map(|applicant| applicant.rejection.to_string()).collect();
+    // A member is not rejected for this, because stricter settings reach one broker group at a time.
+    let own = crate::report::Report::of(node);
+    let is_owner = crate::writer::is_owner(node);
+    for other in
+        shared(node).followers.borrow().values().filter(|other| is_owner && other.tls != own.tls)
+    {
+        let weaker = if other.tls < own.tls { &other.name } else { &own.name };
+        reasons.push(format!("broker group {weaker} accepts plaintext connections that other members do not; check its allow_plaintext"));
+    }
+    reasons.dedup();
     node.raft
         .problems
         .update(Problem::OtherBrokerGroups, (!reasons.is_empty()).then(|| reasons.join("; ")));

@@ -179,7 +179,9 @@ async fn preview_promotion(
                 "the owner, {other}, is running; use `raftmq catalog transfer {name}`"
             ));
         }
-        if copy.version() > own.version() {
+        let is_newer =
+            copy.version().epoch > own.version().epoch || copy.descends_from(own.version());
+        if is_newer && copy.version() > own.version() {
             return reject(format!(
                 "it has revision {}, and broker group {other} has revision {}; promote {other} instead",
                 own.version().revision,

@@ -35,6 +35,8 @@ pub(crate) struct Report {
     /// Whether the configuration requires authentication, whatever the catalog says.
     pub(crate) is_auth_configured: bool,
     pub(crate) tls: TlsLevel,
+    /// The retention that is in effect, or 0 for no limit.
+    pub(crate) retention_ms: u64,
 }
 
 impl Report {
@@ -61,6 +63,7 @@ impl Report {
             requires_auth: node.settings().require_auth(),
             is_auth_configured: config.require_auth,
             tls,
+            retention_ms: node.settings().retention_ms(),
         }
     }
 
@@ -106,11 +109,20 @@ impl Report {
         Ok(())
     }
 
+    /// Returns whether this broker group follows the catalog with `version` only if that requires
+    /// authentication. Only its own cluster can withdraw a `require_auth` that is in its copy.
+    pub(crate) fn insists_on_auth(&self, version: wire::CatalogVersion) -> bool {
+        self.is_auth_configured
+            || self.requires_auth && self.version().cluster_id != version.cluster_id
+    }
+
     /// Checks that this broker group may join the cluster of `owner`.
     pub(crate) fn check_security(&self, owner: &Self) -> Result<()> {
-        // A `require_auth` that comes only from the old copy is replaced together with that copy.
-        let is_mismatch =
-            if owner.requires_auth { !self.requires_auth } else { self.is_auth_configured };
+        let is_mismatch = if owner.requires_auth {
+            !self.requires_auth
+        } else {
+            self.insists_on_auth(owner.version())
+        };
         if is_mismatch {
             return Err(self.rejection(&format!(
                 "its setting require_auth is {}, but the cluster's is {}; correct the setting and restart it",

@@ -44,6 +44,10 @@ impl BrokerRequest for Fetch {
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
         node.raft.confirm_leadership().await.map_err(|_| ProposeError::NotLeader)?;
         let report = &self.0;
+        if let Err(error) = check_rollback(node, report) {
+            shared(node).record_verdict(report, Some(error.clone()));
+            return Ok(Err(error));
+        }
         let changes = fetch(node, report).await;
         if !is_owner(node) {
             return Ok(changes.map_err(|error| CatalogError::Unavailable(error.to_string())));
@@ -76,6 +80,12 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
             own.name
         )));
     }
+    if own.check_certificates(&own).is_err() {
+        return Err(CatalogError::Unavailable(format!(
+            "with require_auth, broker group {} needs tls_ca, and must not set allow_plaintext=all",
+            own.name
+        )));
+    }
     report.check_certificates(&own)?;
     check_history(&node.catalog(), report)?;
     shared(node).followers.send_modify(|followers| {
@@ -90,6 +100,33 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
         .ok_or_else(CatalogError::stopping)?
 }
 
+/// Rejects a copy that has diverged within one epoch, which means that the owner has made changes on
+/// older data. Both broker groups keep their routes until an operator chooses one of the copies.
+fn check_rollback(node: &Node, report: &Report) -> Result<()> {
+    let catalog = node.catalog();
+    let version = report.version();
+    let is_same_epoch = (version.cluster_id, version.epoch)
+        == (catalog.version().cluster_id, catalog.version().epoch);
+    let is_comparable =
+        is_same_epoch && report.is_in_catalog && version.revision <= catalog.version().revision;
+    let Some(owner) =
+        catalog.owner().filter(|_| is_comparable && check_history(&catalog, report).is_err())
+    else {
+        return Ok(());
+    };
+    let member = shell_quote(if report.name == owner.name {
+        &node.config.broker_group
+    } else {
+        &report.name
+    });
+    Err(CatalogError::Rejected(format!(
+        "the catalog owner, {}, lacks changes that broker group {member} has applied, as if it ran \
+         on older data; stop the owner and run `raftmq catalog promote {member}`, or discard the \
+         changes with `raftmq catalog admit {member}`",
+        owner.name
+    )))
+}
+
 /// Checks that following `catalog` discards no change in the copy of a member without consent.
 fn check_history(catalog: &wire::CatalogHeader, report: &Report) -> Result<()> {
     let version = report.version();
@@ -99,17 +136,6 @@ fn check_history(catalog: &wire::CatalogHeader, report: &Report) -> Result<()> {
         return Ok(());
     }
     let name = shell_quote(&report.name);
-    if version.cluster_id == catalog.version().cluster_id
-        && version.epoch == catalog.version().epoch
-    {
-        // The owner may be the one that was rolled back, so the member keeps its routes.
-        return Err(CatalogError::Rejected(format!(
-            "the catalog owner lacks revision {} of broker group {name}, as if it ran on older \
-             data; stop the owner and run `raftmq catalog promote {name}`, or discard the \
-             revision with `raftmq catalog admit {name}`",
-            version.revision
-        )));
-    }
     Err(report.rejection(&format!("its catalog has changes that the cluster lacks; review them with `raftmq catalog admit {name}`")))
 }
 

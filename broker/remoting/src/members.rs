@@ -206,9 +206,14 @@ pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, Remo
         }
     }
     for group in groups.keys() {
+        request.service().authorize(&request.caller.access, Resources::group(group))?;
+    }
+    for group in groups.keys() {
         match request.session.service.ensure_exists(request.caller, Resources::group(group)).await {
             // A missing group is reported when the client pulls.
             Ok(()) | Err(RequestError::GroupNotFound(_)) => (),
+            // The client's existing groups must not depend on the catalog owner.
+            Err(RequestError::Unavailable(_)) => break,
             Err(error) => return Err(error.into()),
         }
     }

@@ -51,10 +51,12 @@ impl Catalog {
         self.entries[kind as usize].len()
     }
 
-    /// Returns whether the catalog defines nothing but a first user.
+    /// Returns whether the catalog defines nothing but a first user, and does not require
+    /// authentication.
     pub fn is_empty(&self) -> bool {
         self.count(Kind::Topic) + self.count(Kind::ConsumerGroup) == 0
             && self.count(Kind::User) <= 1
+            && !self.header.settings.is_some_and(|settings| settings.require_auth())
     }
 
     /// Returns the broker group that stores a FIFO or compacted topic, unless that is this one.

@@ -860,7 +860,7 @@ mod tests {
         let entry =
             encode_entry(Time::unstepped(77), &[encode(&ack), encode(&Command::Send(send))]);
         let (time_ms, commands) = decode_entry(&entry).unwrap();
-        assert_eq!((time_ms, entry_time_ms(&entry)), (77, Some(77)));
+        assert_eq!((time_ms, entry_time(&entry).map(Time::wall_ms)), (77, Some(77)));
         assert_eq!(commands[0], ack);
         let Command::Send(send) = &commands[1] else { panic!("expected a send command") };
         for (message, record) in send.messages.iter().zip([&b"one"[..], b"two!"]) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use raftmq_broker::{Config, FatalError};
+use raftmq_broker::FatalError;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::{Code, MessageType};
 use raftmq_state::command::{FEATURE_LEVEL, TEST_FEATURE_LEVEL};

@@ -164,7 +164,15 @@ fn admission_text(name: &str, preview: &AdmitBrokerGroupResponse) -> String {
         .iter()
         .any(|difference| difference.action() <= Action::Replace && difference.message_count > 0)
     {
-        text += "The messages of a deleted or replaced topic are removed. For 24 hours, `raftmq topic undelete` restores them.\n";
+        text += "The messages of a deleted or replaced topic are removed. For 24 hours, `raftmq topic undelete` restores those that have not expired.\n";
+    }
+    if preview.shorter_retention_ms > 0 {
+        let retention = raftmq_broker::duration_text(std::time::Duration::from_millis(
+            preview.shorter_retention_ms,
+        ));
+        text += &format!(
+            "The cluster's retention is shorter: all messages older than {retention} are deleted for good.\n"
+        );
     }
     text
 }

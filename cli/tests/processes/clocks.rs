@@ -14,7 +14,7 @@ fn start(count: u64) -> Cluster {
         .options
         .extend(["--segment-size=64KiB", "--retention-check-interval=100ms"].map(str::to_owned));
     (0..count as usize).for_each(|node| cluster.run(node));
-    cluster.wait_for_voters(&Vec::from_iter(1..=count));
+    cluster.wait_for_voters(&(1..=count).collect::<Vec<_>>());
     cluster.ok("topic create t --queues 1");
     cluster.ok("topic create padding");
     cluster.ok("topic create later --type delay");

@@ -88,7 +88,23 @@ impl RouteTable {
         now: Instant,
     ) -> Result<BTreeSet<String>, RegisterError> {
         let cluster_id = route.catalog().cluster_id;
-        let others = || self.others(&route.cluster, &route.broker_group, now);
+        // A copy has the topics of its original, so their routes would mix under any cluster name.
+        let original = self.live(now).map(|entry| &entry.route).find(|other| {
+            other.cluster != route.cluster
+                && route.original_cluster_id != 0
+                && other.original_cluster_id == route.original_cluster_id
+        });
+        if let Some(original) = original {
+            return Err(RegisterError::OtherCluster {
+                cluster: original.cluster.clone(),
+                cluster_id,
+                registered: original.catalog().cluster_id,
+            });
+        }
+        let others = || {
+            self.known_groups(&route.cluster, now)
+                .filter(|(name, owner)| !owner.is_catalog_empty || self.is_live(name, now))
+        };
         let registered = others().next().map_or(cluster_id, |(_, owner)| owner.cluster_id);
         if cluster_id == registered {
             return Ok(BTreeSet::new());

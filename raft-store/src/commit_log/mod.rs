@@ -57,7 +57,6 @@ use self::writer::{Completion, Operation, Writer};
 use crate::VERSION;
 use crate::files::{retry_on_disk_full, with_path};
 use crate::latency::Latencies;
-use raftmq_env::time::Instant;
 
 /// Appends wait while this many bytes are pending. This bounds memory use if the disk hangs.
 const UNFLUSHED_BYTES_MAX: usize = 64 << 20;

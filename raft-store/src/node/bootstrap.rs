@@ -325,7 +325,7 @@ impl Member {
     }
 
     /// Returns whether this node is the sole voter.
-    fn is_only_voter(&self) -> bool {
+    pub(super) fn is_only_voter(&self) -> bool {
         self.server_metrics().membership_config.voter_ids().eq([self.config.node_id])
     }
 

@@ -134,7 +134,10 @@ async fn connect_test_copy(world: &World) {
 
 /// Deletes a topic and creates a user in a broker group that must have no say in the cluster.
 async fn vandalize(world: &World, index: usize) {
-    let topic = pick(world.model.lock().topics.keys().cloned());
+    // A member's producer would create its deleted FIFO topic again, as a normal one.
+    let mut topics = world.model.lock().topics.clone();
+    topics.retain(|_, topic| topic.fifo_in != Some(index));
+    let topic = pick(topics.into_keys());
     admin::delete_topic(world, index, &topic.unwrap_or_default()).await;
     let name = world.model.lock().new_name("intruder");
     admin::create_user(world, index, &name).await;
@@ -195,14 +198,16 @@ async fn restore_member(world: &World) {
 async fn replace_isolated_owner(world: &World) {
     let Some(old) = owner(world) else { return };
     trace::record(format_args!("the owner, broker group {old}, is isolated"));
-    let others = [hosts_except(world, old), NAME_SERVERS.to_vec()].concat();
-    set_cut(&world.broker_group(old).hosts, &others, true);
-    let survivors: Vec<_> = MEMBERS.filter(|index| *index != old).collect();
-    promote_one(world, &survivors).await;
+    let hosts = world.broker_group(old).hosts;
+    set_cut(&hosts, &hosts_except(world, old), true);
+    // While it still reaches the name servers, the owner makes changes that the promotion discards.
     let has_diverged = !draw().one_in(3);
     if has_diverged {
         vandalize(world, old).await;
     }
+    set_cut(&hosts, &NAME_SERVERS, true);
+    let survivors: Vec<_> = MEMBERS.filter(|index| *index != old).collect();
+    promote_one(world, &survivors).await;
     make_changes(world, survivors.clone()).await;
     world.heal().await;
     if has_diverged {

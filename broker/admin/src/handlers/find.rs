@@ -123,9 +123,9 @@ struct Found {
 impl Found {
     /// Converts the log times of the details to wall times.
     fn convert_times(&mut self, node: &Node) {
-        let wire::FoundMessage { since_ms, next_ms, groups, copies, .. } = &mut self.details;
-        let groups = groups.iter_mut().chain(copies.iter_mut().flat_map(|copy| &mut copy.groups));
-        for time_ms in groups.map(|group| &mut group.until_ms).chain([since_ms, next_ms]) {
+        let wire::FoundMessage { since_ms, next_ms, groups, .. } = &mut self.details;
+        for time_ms in groups.iter_mut().map(|group| &mut group.until_ms).chain([since_ms, next_ms])
+        {
             *time_ms = node.to_wall(*time_ms);
         }
     }

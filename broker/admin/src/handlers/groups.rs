@@ -184,7 +184,7 @@ pub async fn list(
     });
     let shared_client_ids: Vec<_> = shared.collect();
     run_blocking(node, move |node| {
-        let mut groups = node.state.map_groups(to_wire);
+        let mut groups = node.state.map_groups(|group| to_wire(node, group));
         groups.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(wire::ListGroupsResponse {
             groups,

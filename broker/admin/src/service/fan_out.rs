@@ -60,6 +60,9 @@ impl<'a> BrokerGroups<'a> {
                 let all = node.other_broker_groups().await;
                 let mut known: Vec<_> = all.iter().map(|other| other.route.name.as_str()).collect();
                 known.push(&node.config.broker_group);
+                // A restored broker group cannot reach the members in its copy, but they exist.
+                let catalog = node.catalog();
+                known.extend(catalog.members.iter().map(|member| member.name.as_str()));
                 if !known.contains(&name) {
                     similar_name = names::suggestion(name, known).map(str::to_owned);
                     absent_name = Some(name.to_owned());

@@ -372,6 +372,7 @@ impl Node {
             catalog_members: catalog.members.iter().map(|member| member.broker_group_id).collect(),
             is_catalog_owner,
             is_catalog_empty,
+            original_cluster_id: catalog.original_cluster_id,
             is_draining,
             leader_peer_address,
             is_leaderless: leader_id == 0,

@@ -322,7 +322,7 @@ pub(super) async fn time_spans(
             let stored_ms = |from: QueueOffset| replica.store_time_from(&row, from);
             let time = |from| stored_ms(from).map_or(-1, |time_ms| time_ms as i64);
             let delay_ms =
-                stored_ms(offset).map(|time_ms| clock::system_ms().saturating_sub(time_ms));
+                stored_ms(offset).map(|time_ms| replica.wall_ms().saturating_sub(time_ms));
             json!({
                 "consumeTimeStamp": time(offset.saturating_sub(1)),
                 "delayTime": delay_ms.unwrap_or(0),

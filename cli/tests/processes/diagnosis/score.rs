@@ -8,9 +8,8 @@
 //! cargo test --workspace --test processes -- --ignored at_least_18_of_20_faults_are_diagnosed
 //! ```
 
-use std::fs::File;
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use raftmq_chaos_tests::eventually_blocking;

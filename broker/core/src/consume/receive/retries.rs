@@ -98,7 +98,7 @@ impl PopAttempt<'_> {
     fn candidates(&self, state: &State, ids: GroupTopic) -> Option<(u64, Vec<Candidate>)> {
         let cursor = state.consumer_states.get(&ids)?.cursor(QUEUE)?;
         let max_attempts = state.groups.get(&ids.group)?.settings().max_attempts();
-        let now_ms = node.now_ms();
+        let now_ms = self.node.now_ms();
         let hash = origin_hash(&self.receive.topic);
         let origins = if ids == self.target.ids { 0..=u64::MAX } else { hash..=hash };
         cursor.deadlines_by_filter.range(origins).find_map(|(origin, deadlines)| {
