@@ -142,7 +142,16 @@ const SWARM_BUGS: &[&str] = &[
     "lost-message-stays-indexed",
     "backup-guard-leaks",
     "wrong-state-ignored",
+    "frozen-layer-not-read",
+    "zeros-overwrite-frames",
+    "journal-not-loaded",
+    "early-pop-never-expires",
+    "payload-overtakes-header",
 ];
+
+/// Injected bugs that the `gray` plan must detect.
+const GRAY_BUGS: &[&str] =
+    &["stalled-disk-ignored", "quorum-not-checked", "trial-not-compared", "own-clock-trusted"];
 
 /// Injected bugs that the `catalog` plan, which runs several broker groups, must detect.
 const CATALOG_BUGS: &[&str] = &[
@@ -345,8 +354,12 @@ fn selftest(
     suite: impl Fn(Option<String>, bool, bool) -> Suite,
 ) -> anyhow::Result<ExitCode> {
     let mut missed = 0;
-    let plans =
-        [(CATALOG_BUGS, Some(catalog::PLAN)), (SWARM_BUGS, Some("swarm")), (DETECTABLE_BUGS, None)];
+    let plans = [
+        (CATALOG_BUGS, Some(catalog::PLAN)),
+        (GRAY_BUGS, Some("gray")),
+        (SWARM_BUGS, Some("swarm")),
+        (DETECTABLE_BUGS, None),
+    ];
     let bugs = plans.into_iter().flat_map(|(bugs, plan)| bugs.iter().map(move |bug| (*bug, plan)));
     for (bug, plan) in bugs.filter(|(bug, _)| only.is_none_or(|only| only == *bug)) {
         let started = Instant::now();
