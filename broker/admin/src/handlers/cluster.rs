@@ -277,7 +277,7 @@ pub async fn accept_clock_jump(
     request: wire::AcceptClockJumpRequest,
 ) -> Result<wire::AcceptClockJumpResponse, Status> {
     let now_ms = node.now_ms();
-    let jump_ms = raftmq_core::tasks::clock::unconfirmed_jump_ms(node);
+    let jump_ms = node.unconfirmed_jump_ms();
     let mut accepted = raftmq_state::ClockHistory::clone(&node.state.clock_history());
     accepted.accept(now_ms);
     let cutoff_ms = accepted.cutoff_ms(now_ms, node.settings().retention_ms());

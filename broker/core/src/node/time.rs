@@ -1,5 +1,6 @@
-//! The time of the broker group, as `raftmq_raft_store::clock` defines it. No method takes the
-//! state lock.
+//! The time of the broker group, as `raftmq_raft_store::clock` defines it.
+
+use raftmq_raft_store::clock::UNCONFIRMED_DOWNTIME_MAX_MS;
 
 use super::Node;
 
@@ -22,5 +23,17 @@ impl Node {
     /// Converts the Unix time in a request, in milliseconds, to log time.
     pub fn to_log(&self, wall_ms: u64) -> u64 {
         self.state.clock_history().to_log(wall_ms)
+    }
+
+    /// Returns the size of the unconfirmed jump that keeps retention from deleting messages, or 0.
+    /// Unlike the other methods, it takes the state lock.
+    pub fn unconfirmed_jump_ms(&self) -> u64 {
+        let history = self.state.clock_history();
+        let retention_ms = self.settings().retention_ms();
+        let cutoff_ms = history.cutoff_ms(self.now_ms(), retention_ms);
+        let oldest_ms = self.state.read().oldest_message_ms();
+        let jump_ms = history.unconfirmed_ms(oldest_ms.max(cutoff_ms));
+        let keeps_messages = retention_ms > 0 && (1..cutoff_ms + jump_ms).contains(&oldest_ms);
+        if keeps_messages && jump_ms > UNCONFIRMED_DOWNTIME_MAX_MS { jump_ms } else { 0 }
     }
 }

@@ -22,7 +22,7 @@ const TICK_INTERVAL_MS: u64 = UNCONFIRMED_DOWNTIME_MAX_MS / 5;
 pub(super) async fn run(node: &Node) {
     loop {
         let is_leader = node.leading_term().is_some();
-        let jump_ms = if is_leader { unconfirmed_jump_ms(node) } else { 0 };
+        let jump_ms = if is_leader { node.unconfirmed_jump_ms() } else { 0 };
         node.raft.problems.update(Problem::ClockJump, (jump_ms > 0).then(|| describe(jump_ms)));
         node.wait_for_leadership().await;
         let now = node.raft.clock().now();
@@ -39,17 +39,6 @@ pub(super) async fn run(node: &Node) {
         }
         sleep_aligned(POLL_INTERVAL).await;
     }
-}
-
-/// Returns the size of the unconfirmed jump that keeps retention from deleting messages, or 0.
-pub fn unconfirmed_jump_ms(node: &Node) -> u64 {
-    let history = node.state.clock_history();
-    let retention_ms = node.settings().retention_ms();
-    let cutoff_ms = history.cutoff_ms(node.now_ms(), retention_ms);
-    let oldest_ms = node.state.read().oldest_message_ms();
-    let jump_ms = history.unconfirmed_ms(oldest_ms.max(cutoff_ms));
-    let keeps_messages = retention_ms > 0 && (1..cutoff_ms + jump_ms).contains(&oldest_ms);
-    if keeps_messages && jump_ms > UNCONFIRMED_DOWNTIME_MAX_MS { jump_ms } else { 0 }
 }
 
 fn describe(jump_ms: u64) -> String {

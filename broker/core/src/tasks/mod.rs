@@ -14,7 +14,7 @@
 //! The tasks run on every node, but only the leader makes decisions. They change the replicated
 //! state only by proposing commands.
 
-pub mod clock;
+mod clock;
 pub mod disk;
 pub mod redelivery;
 pub mod registrar;
