@@ -98,18 +98,10 @@ impl Admit {
         owner::check_sender(node, &self.sender)?;
         let Protobuf(request) = &self.request;
         let name = &request.name;
-        let applicant = find_applicant(node, name).await?.to_member(0);
-        let listed = peer::call(node, &applicant, &ListItems, LIST_TIMEOUT).await;
-        let (report, items) = listed.map_err(|status| {
-            CatalogError::Unavailable(format!(
-                "broker group {name} did not list its data: {}",
-                status.message()
-            ))
-        })??;
-        report.check_security(&Report::of(node))?;
+        let applicant = find_applicant(node, name).await?;
         let catalog = node.catalog();
         let member = catalog.member_named(name);
-        let replaced = member.filter(|_| report.member_in(&catalog).is_none());
+        let replaced = member.filter(|_| applicant.member_in(&catalog).is_none());
         if let Some(replaced) = replaced
             && (*name == node.config.broker_group || peer::describe(node, replaced).await.is_some())
         {
@@ -117,6 +109,18 @@ impl Admit {
                 "the member {name} is running at {}; stop it, or give the other broker group another name",
                 replaced.peer_addresses.join(",")
             )));
+        }
+        let listed = peer::call(node, &applicant.to_member(0), &ListItems, LIST_TIMEOUT).await;
+        let (report, items) = listed.map_err(|status| {
+            CatalogError::Unavailable(format!(
+                "broker group {name} did not list its data: {}",
+                status.message()
+            ))
+        })??;
+        report.check_security(&Report::of(node))?;
+        // The request also reaches the original of a copied broker group, if that has just started.
+        if report.peer_addresses != applicant.peer_addresses {
+            return Err(CatalogError::Conflict);
         }
         let entries = read_all(node).await?;
         let mut preview =

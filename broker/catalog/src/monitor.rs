@@ -74,9 +74,10 @@ fn report_outages(node: &Node, outages: &mut OutageLog) {
     let is_up: Vec<_> =
         members.map(|member| (member.name, is_listed(member.broker_group_id))).collect();
     outages.retain(|outage| matches!(outage, Outage::BrokerGroup(name) if is_up.iter().any(|(member, _)| member == name)));
-    let down = is_up.iter().filter(|(_, is_up)| !is_up);
-    let down = down.map(|(name, _)| {
-        (Outage::BrokerGroup(name.clone()), "no name server lists a leader".to_owned())
+    let down = node.other_members().into_iter().filter(|member| !is_listed(member.broker_group_id));
+    let down = down.map(|member| {
+        let cause = format!("no name server lists a leader at {}", member.peer_addresses.join(","));
+        (Outage::BrokerGroup(member.name), cause)
     });
     outages.update(&down.collect());
     node.set_broker_groups_up(is_up);

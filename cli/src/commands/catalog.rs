@@ -171,7 +171,7 @@ fn admission_text(name: &str, preview: &AdmitBrokerGroupResponse) -> String {
             preview.shorter_retention_ms,
         ));
         text += &format!(
-            "The cluster's retention is shorter: all messages older than {retention} are deleted for good.\n"
+            "The cluster's retention is shorter: all messages older than {retention} are deleted permanently.\n"
         );
     }
     text

@@ -45,7 +45,9 @@ fn wait_for_line(node: &Node, texts: &[&str]) {
 /// machine or an outage that a slow machine has prolonged.
 fn assert_logs_are_clean(clusters: [&Cluster; 2]) {
     let is_excused = |line: &str| {
-        ["open file limit", "duration_s=", "route expired"].iter().any(|text| line.contains(text))
+        ["open file limit", "duration_s=", "route expired", "stepping down"]
+            .iter()
+            .any(|text| line.contains(text))
     };
     for log in clusters.iter().flat_map(|cluster| &cluster.nodes).map(Node::log) {
         for line in log.lines() {

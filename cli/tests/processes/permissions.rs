@@ -451,7 +451,11 @@ async fn no_request_reaches_the_resources_of_another_user_at_any_node() {
         assert_eq!(outcome, Outcome::Succeeded, "at the {}: {request}: {text}", target.name);
     }
 
-    wait_for_audit_line(other.node, &["synchronizing a user", "\"deleted\"", "\"delete\""]).await;
+    wait_for_audit_line(
+        other.node,
+        &["applying a change of the catalog", "\"deleted\"", "\"delete\""],
+    )
+    .await;
     let status = as_admin(leader.node, "GET /v1/cluster", Value::Null).await;
     let user = json!({ "name": "back-door", "secret": { "key": "a-forged-secret-key" } });
     let create = matrix.generator.admin("CreateUser", &user);

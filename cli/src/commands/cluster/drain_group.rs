@@ -38,7 +38,7 @@ pub struct DrainGroupArgs {
     #[arg(long, conflicts_with = "cancel")]
     no_wait: bool,
 
-    /// Do not drain, but remove a broker group that is gone for good from the cluster, together
+    /// Do not drain, but remove a broker group that is permanently lost from the cluster, together
     /// with its FIFO and compacted topics
     #[arg(long, conflicts_with_all = ["cancel", "no_wait"])]
     forget: bool,
