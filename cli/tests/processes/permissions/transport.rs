@@ -137,6 +137,7 @@ impl Request {
         };
         let mut request = tonic::Request::new(message.clone());
         request.metadata_mut().insert("raftmq-group", format!("{group_id:016x}").parse().unwrap());
+        request.metadata_mut().insert("x-raftmq-internal", 1.into());
         admin_outcome(call(tls_channel(node.peer(), broker), method, request).await).0
     }
 }
