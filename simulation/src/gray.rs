@@ -57,9 +57,8 @@ pub async fn inject(load: &Load, fault: GrayFault) {
         GrayFault::EquallySlowDisks => return slow_all_disks(cluster).await,
         GrayFault::WrongClock => return skew_one_clock(cluster, leader, &followers).await,
         GrayFault::ClockStep => {
-            return drop(
-                join(step_all_clocks(cluster), check_availability(load, fault, &followers)).await,
-            );
+            join(step_all_clocks(cluster), check_availability(load, fault, &followers)).await;
+            return;
         }
     }
     check_availability(load, fault, &followers).await;
