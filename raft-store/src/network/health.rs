@@ -31,6 +31,11 @@ impl LeaderHealth {
         self.stepped_down_term.fetch_max(term, Ordering::Relaxed);
     }
 
+    /// Returns whether a follower has stepped down as a slow leader, and has not recovered yet.
+    pub(crate) fn is_demoted(&self, node_id: NodeId) -> bool {
+        self.reports.lock().get(&node_id).is_some_and(|(report, _)| report.is_demoted)
+    }
+
     /// Returns whether this node has stepped down in the term of `vote`.
     pub(crate) fn has_stepped_down(&self, vote: &Vote) -> bool {
         (1..=self.stepped_down_term.load(Ordering::Relaxed)).contains(&vote.leader_id.term)

@@ -166,8 +166,7 @@ impl Member {
             }
             // The unreachable set includes this node, so it is never chosen.
             None => {
-                let demoted = super::progress::demoted_followers(self);
-                let rank = |id| (!demoted.contains(&id), match_index(&metrics, id));
+                let rank = |id| (!self.health.is_demoted(id), match_index(&metrics, id));
                 choose_successor(&voters, &self.address_book.unreachable(), rank)
                     .ok_or(MemberError::NoSuccessor)?
             }

@@ -110,12 +110,6 @@ fn recent_reports(member: &Member) -> BTreeMap<NodeId, wire::FollowerReport> {
     recent.map(|(node_id, (report, _))| (*node_id, *report)).collect()
 }
 
-/// Returns the followers that have stepped down as leaders, and have not recovered yet.
-pub(super) fn demoted_followers(member: &Member) -> BTreeSet<NodeId> {
-    let reports = recent_reports(member).into_iter();
-    reports.filter_map(|(node_id, report)| report.is_demoted.then_some(node_id)).collect()
-}
-
 /// Looks for a successor whenever [`check_leader`] finds this node slow. It runs on the peer thread,
 /// because the fault may block the replica thread most of the time.
 pub(super) async fn replace_slow_leader(member: Arc<Member>) {
