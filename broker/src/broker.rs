@@ -28,12 +28,13 @@ use tonic::transport::server::Router;
 use crate::fatal::fatal_exit;
 use crate::http;
 use crate::peers::peer_routes;
+use crate::tasks::background_tasks;
 use raftmq_console::Console;
 use raftmq_core::admission::memory::MemoryBudget;
 use raftmq_core::config::Config;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::{Service, members};
-use raftmq_core::tasks::{disk, redelivery, registrar, retention, revocation, tiering, timers};
+use raftmq_core::tasks::{disk, revocation};
 use raftmq_grpc as grpc;
 use raftmq_grpc::{AdmissionLayer, MessagingService};
 use raftmq_remoting as remoting;
@@ -166,16 +167,11 @@ impl Broker {
         raft.serve_peers(peers, connection_budget.peers, peer_routes(&node))
             .map_err(|source| listen_error(&config.peer_listen, source))?;
         let tasks = TaskTracker::new();
-        tasks.spawn(redelivery::run(node.clone(), stop.clone()));
+        for task in background_tasks(&node) {
+            tasks.spawn(task);
+        }
         tasks.spawn(revocation::run(node.clone(), stop.clone()));
         tasks.spawn(disk::watch(node.clone(), stop.clone()));
-        tasks.spawn(retention::run(node.clone(), stop.clone()));
-        if config.tiered_storage_url.is_some() {
-            tasks.spawn(tiering::run(node.clone(), stop.clone()));
-        }
-        tasks.spawn(timers::run(node.clone(), stop.clone()));
-        tasks.spawn(raftmq_catalog::run(node.clone(), stop.clone()));
-        tasks.spawn(registrar::run(node.clone(), stop.clone()));
         tasks.spawn(members::run(service.clone(), stop.clone()));
         for (name, listener) in remoting {
             tasks.spawn(remoting::serve(service.clone(), listener, name, stop.clone()));

@@ -24,6 +24,7 @@ mod http;
 mod peers;
 #[cfg(feature = "simulation")]
 pub mod simulation;
+mod tasks;
 
 pub use broker::{Broker, StartError};
 pub use fatal::{fatal_exit, set_fatal_exit_hook};

@@ -22,6 +22,7 @@ use tonic::{Status, Streaming};
 
 use crate::broker::StartError;
 use crate::peers::peer_routes;
+use crate::tasks::background_tasks;
 use raftmq_admin::handlers::losses;
 use raftmq_admin::service::AdminOrigin;
 pub use raftmq_admin::service::AdminService;
@@ -29,7 +30,6 @@ use raftmq_core::config::Config;
 use raftmq_core::log::proposer::ProposeResult;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::Service;
-use raftmq_core::tasks::{redelivery, registrar, retention, tiering, timers};
 use raftmq_grpc::MessagingService;
 use raftmq_state as state;
 use raftmq_state::command::Command;
@@ -95,12 +95,9 @@ impl SimulatedBroker {
         net::Listener::bind(&config.peer_listen)
             .and_then(|peers| raft.serve_peers(peers, usize::MAX, peer_routes(&node)))
             .map_err(raftmq_raft_store::StartError::from)?;
-        task::spawn(redelivery::run(node.clone(), stop.clone()));
-        task::spawn(retention::run(node.clone(), stop.clone()));
-        task::spawn(tiering::run(node.clone(), stop.clone()));
-        task::spawn(raftmq_catalog::run(node.clone(), stop.clone()));
-        task::spawn(registrar::run(node.clone(), stop.clone()));
-        task::spawn(timers::run(node.clone(), stop));
+        for background in background_tasks(&node) {
+            task::spawn(background);
+        }
         let service = MessagingService::new(Service::new(node.clone()));
         Ok(Self { node, service, raft })
     }

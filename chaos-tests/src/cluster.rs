@@ -421,8 +421,8 @@ impl Cluster {
     pub async fn wait_for_leader(&self) -> anyhow::Result<usize> {
         eventually("a leader", CLUSTER_TIMEOUT, async || {
             let mut found = Err(anyhow::anyhow!("no broker is running"));
-            for node in self.brokers.iter().filter(|node| node.server.is_up()) {
-                found = self.leader_seen_by(node).await;
+            for broker in (0..self.size()).filter(|broker| self.brokers[*broker].server.is_up()) {
+                found = self.leader_seen_by(broker).await;
                 if found.is_ok() {
                     break;
                 }
@@ -432,7 +432,9 @@ impl Cluster {
         .await
     }
 
-    async fn leader_seen_by(&self, node: &Node) -> anyhow::Result<usize> {
+    /// Returns the leader that a quorum recognizes, according to the status of `broker`.
+    pub async fn leader_seen_by(&self, broker: usize) -> anyhow::Result<usize> {
+        let node = &self.brokers[broker];
         let mut admin = AdminClient::new(connect(&node.address(node.admin_port)).await?);
         let members =
             admin.cluster_status(wire::ClusterStatusRequest {}).await?.into_inner().members;

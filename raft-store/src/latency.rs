@@ -45,8 +45,12 @@ impl Drop for Operation {
 
 impl Operations {
     fn end(&mut self, position: usize, now: Instant) {
-        let Some((started_at, _)) = self.pending.remove(position) else { return };
-        let latency = now.duration_since(started_at);
+        if let Some((started_at, _)) = self.pending.remove(position) {
+            self.record(now.duration_since(started_at), now);
+        }
+    }
+
+    fn record(&mut self, latency: Duration, now: Instant) {
         let is_expired = |ended_at| now.duration_since(ended_at) >= MAX_WINDOW;
         if self.slowest.is_none_or(|(at, slowest)| latency >= slowest || is_expired(at)) {
             self.slowest = Some((now, latency));
@@ -88,6 +92,17 @@ impl Latencies {
 
     pub(crate) fn end_oldest(&self, now: Instant) {
         self.0.lock().end(0, now);
+    }
+
+    /// Records an operation that has just ended.
+    pub(crate) fn record(&self, latency: Duration) {
+        self.0.lock().record(latency, Instant::now());
+    }
+
+    /// Returns whether a slow operation is pending, or has ended within `period`.
+    pub(crate) fn was_slow_within(&self, period: Duration) -> bool {
+        self.oldest_pending() >= SLOW
+            || self.0.lock().slow.back().is_some_and(|(at, _)| at.elapsed() < period)
     }
 
     /// Starts an operation on `bytes` of data, which lasts as long as the result.

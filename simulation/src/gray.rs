@@ -54,6 +54,7 @@ pub async fn inject(load: &Load, fault: GrayFault) {
             disk.set_faults(|faults| faults.state_store_hangs = true);
             tokio::spawn(load.clone().burst());
         }
+        GrayFault::StutteringProcess => return stutter(load, leader, &followers).await,
         GrayFault::EquallySlowDisks => return slow_all_disks(cluster).await,
         GrayFault::WrongClock => return skew_one_clock(cluster, leader, &followers).await,
         GrayFault::ClockStep => {
@@ -98,6 +99,25 @@ async fn check_availability(load: &Load, fault: GrayFault, healthy: &[u64]) {
         }
         tokio::time::sleep_until(sent_at + PROBE_INTERVAL).await;
     }
+}
+
+async fn stutter(load: &Load, leader: u64, followers: &[u64]) {
+    let Some((process, _)) = load.cluster.node(leader) else { return };
+    let freeze = async {
+        loop {
+            process.pause();
+            sleep(Duration::from_millis(600)).await;
+            process.resume();
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = freeze => (),
+        () = check_availability(load, GrayFault::StutteringProcess, followers) => (),
+    }
+    process.resume();
+    sleep(PAUSE_MAX).await;
 }
 
 async fn slow_all_disks(cluster: &Cluster) {

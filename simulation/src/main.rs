@@ -150,8 +150,13 @@ const SWARM_BUGS: &[&str] = &[
 ];
 
 /// Injected bugs that the `gray` plan must detect.
-const GRAY_BUGS: &[&str] =
-    &["stalled-disk-ignored", "quorum-not-checked", "trial-not-compared", "own-clock-trusted"];
+const GRAY_BUGS: &[&str] = &[
+    "stalled-disk-ignored",
+    "quorum-not-checked",
+    "trial-not-compared",
+    "slow-pings-ignored",
+    "own-clock-trusted",
+];
 
 /// Injected bugs that the `catalog` plan, which runs several broker groups, must detect.
 const CATALOG_BUGS: &[&str] = &[

@@ -106,6 +106,8 @@ pub enum GrayFault {
     HungLog,
     StutteringDisk,
     HungStateStore,
+    /// The process freezes repeatedly, each time for less than the election timeout.
+    StutteringProcess,
     /// All disks are slow, which is no reason to replace the leader.
     EquallySlowDisks,
     /// One clock is wrong by up to 400 days.
@@ -115,7 +117,7 @@ pub enum GrayFault {
 }
 
 impl GrayFault {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::LargePacketLoss,
         Self::OneWayPartition,
         Self::PartialPartition,
@@ -123,6 +125,7 @@ impl GrayFault {
         Self::HungLog,
         Self::StutteringDisk,
         Self::HungStateStore,
+        Self::StutteringProcess,
         Self::EquallySlowDisks,
         Self::WrongClock,
         Self::ClockStep,

@@ -28,6 +28,9 @@ pub enum CatalogError {
     /// The cluster does not accept the broker group until an operator acts.
     #[error("{0}")]
     NotMember(String),
+    /// The owner lacks changes that a member has applied.
+    #[error("{0}")]
+    RolledBack(String),
     /// The state of the cluster does not allow the operation.
     #[error("{0}")]
     Rejected(String),
@@ -84,9 +87,9 @@ impl From<CatalogError> for Status {
         match error {
             CatalogError::OwnerUnavailable { owner, .. } => owner_unavailable(&owner, text),
             CatalogError::Unavailable(_) => Self::unavailable(text),
-            CatalogError::NotMember(_) | CatalogError::Rejected(_) => {
-                Self::failed_precondition(text)
-            }
+            CatalogError::NotMember(_)
+            | CatalogError::RolledBack(_)
+            | CatalogError::Rejected(_) => Self::failed_precondition(text),
             CatalogError::OverLimit(_) => Self::resource_exhausted(text),
             CatalogError::UnknownBrokerGroup(_) => Self::not_found(text),
             CatalogError::Conflict => Self::aborted(text),

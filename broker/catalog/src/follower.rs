@@ -92,6 +92,11 @@ pub(crate) async fn run(node: &Node) {
         if error.is_none() {
             succeeded_at = Instant::now();
         }
+        let rejections = shared.applicants().into_iter().map(|applicant| applicant.rejection);
+        let has_diverged = rejections
+            .chain(error.clone())
+            .any(|error| matches!(error, CatalogError::RolledBack(_)));
+        node.set_rolled_back(has_diverged && is_owner(node));
         let is_lasting =
             |error: &CatalogError| !error.is_transient() || succeeded_at.elapsed() >= JOIN_TIMEOUT;
         let problem = error.clone().filter(is_lasting).or(rejection);
@@ -133,7 +138,7 @@ async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
         return (attach(node, listed_owner).await, None);
     }
     let cluster_id = own.version().cluster_id;
-    // Of two empty clusters, the younger one gives way. Name servers apply the same rule.
+    // If both clusters are empty, the newer one joins the older. Name servers apply the same rule.
     let foreign_owner = listed_owner.filter(|other| {
         let gives_way =
             other.is_catalog_empty && (!own.is_empty || cluster_id < other.catalog().cluster_id);

@@ -33,6 +33,7 @@ pub(crate) async fn run(node: &Node) {
 pub(crate) fn clear(node: &Node) {
     node.set_broker_groups_up(Vec::new());
     node.set_rejected(false);
+    node.set_rolled_back(false);
     node.raft.problems.clear(Problem::Catalog);
     node.raft.problems.clear(Problem::OtherBrokerGroups);
 }
@@ -51,10 +52,13 @@ pub(crate) fn report_applicants(node: &Node) {
     // A member is not rejected for this, because stricter settings reach one broker group at a time.
     let own = crate::report::Report::of(node);
     let is_owner = crate::writer::is_owner(node);
-    for other in
-        shared(node).followers.borrow().values().filter(|other| is_owner && other.tls != own.tls)
+    for other in shared(node)
+        .followers
+        .borrow()
+        .values()
+        .filter(|other| is_owner && other.tls() != own.tls())
     {
-        let weaker = if other.tls < own.tls { &other.name } else { &own.name };
+        let weaker = if other.tls() < own.tls() { &other.name } else { &own.name };
         reasons.push(format!("broker group {weaker} accepts plaintext connections that other members do not; check its allow_plaintext"));
     }
     reasons.dedup();
@@ -70,11 +74,13 @@ fn report_outages(node: &Node, outages: &mut OutageLog) {
     if !is_listed(node.raft.broker_group_id()) {
         return;
     }
-    let members = node.other_members().into_iter();
-    let is_up: Vec<_> =
-        members.map(|member| (member.name, is_listed(member.broker_group_id))).collect();
+    let members = node.other_members();
+    let is_up: Vec<_> = members
+        .iter()
+        .map(|member| (member.name.clone(), is_listed(member.broker_group_id)))
+        .collect();
     outages.retain(|outage| matches!(outage, Outage::BrokerGroup(name) if is_up.iter().any(|(member, _)| member == name)));
-    let down = node.other_members().into_iter().filter(|member| !is_listed(member.broker_group_id));
+    let down = members.into_iter().filter(|member| !is_listed(member.broker_group_id));
     let down = down.map(|member| {
         let cause = format!("no name server lists a leader at {}", member.peer_addresses.join(","));
         (Outage::BrokerGroup(member.name), cause)

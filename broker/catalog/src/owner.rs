@@ -17,9 +17,9 @@ use tokio::sync::oneshot;
 
 use crate::error::{CatalogError, Result};
 use crate::peer;
-use crate::report::{Report, TlsLevel};
+use crate::report::Report;
 use crate::shared::{POLL_INTERVAL, PendingChange, shared};
-use crate::writer::{Writer, read_all};
+use crate::writer::{Writer, read_placed_only_in};
 
 /// The number of incomplete deletions at which creations fail. Deletions never do.
 const DELETIONS_MAX: usize = 100_000;
@@ -219,7 +219,7 @@ fn check_auth_change(node: &Node, catalog: &wire::CatalogHeader, is_required: bo
     reports.push(Report::of(node));
     for report in reports.iter().filter(|report| report.member_in(catalog).is_some()) {
         let name = &report.name;
-        if is_required && catalog.members.len() > 1 && report.tls == TlsLevel::None {
+        if is_required && catalog.members.len() > 1 && report.tls() == wire::TlsLevel::None {
             return Err(CatalogError::Rejected(format!(
                 "require_auth cannot be enabled, because broker group {name} does not authenticate \
                  other broker groups; set tls_ca without allow_plaintext=all"
@@ -288,16 +288,14 @@ async fn forget(node: &Node, name: &str) -> Result<()> {
     // The member goes first, so that it never applies the deletions if it is still running.
     writer.header.members.retain(|member| member.member_id != member_id);
     writer.next_revision();
-    for entry in read_all(node).await? {
-        if entry.placement == member_id && !entry.is_deleted() {
-            tracing::warn!(
-                topic = entry.name,
-                broker_group = name,
-                "deleting the topic of a forgotten broker group"
-            );
-            let revision = writer.next_revision();
-            writer.put(wire::CatalogEntry { revision, ..entry.deleted() }, &[]);
-        }
+    for entry in read_placed_only_in(node, member_id).await? {
+        tracing::warn!(
+            topic = entry.name,
+            broker_group = name,
+            "deleting the topic of a forgotten broker group"
+        );
+        let revision = writer.next_revision();
+        writer.put(wire::CatalogEntry { revision, ..entry.deleted() }, &[]);
         if writer.is_full() {
             writer.commit().await?;
         }

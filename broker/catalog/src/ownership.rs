@@ -13,7 +13,7 @@ use crate::follower::sync;
 use crate::owner::Change;
 use crate::report::Report;
 use crate::shared::shared;
-use crate::writer::{Writer, is_owner, read_all};
+use crate::writer::{Writer, is_owner, read_all, read_placed_only_in};
 use crate::{founding, monitor, peer};
 
 /// Describes this node's copy of the catalog.
@@ -59,9 +59,10 @@ pub fn forget(node: &Node, name: String) -> BoxFuture<'_, Result<()>> {
 /// Fails if this node is shutting down.
 pub fn topics_placed_in<'a>(node: &'a Node, name: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
     Box::pin(async move {
-        let member_id = node.catalog().member_named(name).map(|member| member.member_id);
-        let mut entries = read_all(node).await?;
-        entries.retain(|entry| Some(entry.placement) == member_id && !entry.is_deleted());
+        let Some(member) = node.catalog().member_named(name).cloned() else {
+            return Ok(Vec::new());
+        };
+        let entries = read_placed_only_in(node, member.member_id).await?;
         Ok(entries.iter().map(|entry| entry.name.clone()).collect())
     })
 }

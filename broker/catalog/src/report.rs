@@ -4,18 +4,10 @@ use raftmq_core::config::Plaintext;
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::TlsLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{CatalogError, Result};
-
-/// The connections on which a node requires TLS, from the weakest setting to the strongest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum TlsLevel {
-    /// Other servers need no certificate.
-    None,
-    Servers,
-    ServersAndClients,
-}
 
 /// The identity, the catalog version and the security settings of a broker group's leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -34,7 +26,7 @@ pub(crate) struct Report {
     pub(crate) requires_auth: bool,
     /// Whether the configuration requires authentication, whatever the catalog says.
     pub(crate) is_auth_configured: bool,
-    pub(crate) tls: TlsLevel,
+    tls: i32,
     /// The retention that is in effect, or 0 for no limit.
     pub(crate) retention_ms: u64,
 }
@@ -62,13 +54,17 @@ impl Report {
             is_in_catalog: node.is_in_catalog(),
             requires_auth: node.settings().require_auth(),
             is_auth_configured: config.require_auth,
-            tls,
+            tls: tls.into(),
             retention_ms: node.settings().retention_ms(),
         }
     }
 
     pub(crate) fn version(&self) -> wire::CatalogVersion {
         self.version.0
+    }
+
+    pub(crate) fn tls(&self) -> TlsLevel {
+        self.tls.try_into().unwrap_or_default()
     }
 
     /// Returns the member of `catalog` that this broker group is, if any.
@@ -88,6 +84,7 @@ impl Report {
             broker_group_id: self.broker_group_id,
             peer_addresses: self.peer_addresses.clone(),
             admitted_version: Some(self.version()),
+            tls_level: self.tls,
         }
     }
 
@@ -103,7 +100,7 @@ impl Report {
     /// Checks that this broker group may exchange users with `other`. Without certificates, anyone
     /// who reaches a name server could pose as a broker group.
     pub(crate) fn check_certificates(&self, other: &Self) -> Result<()> {
-        if other.requires_auth && self.tls.min(other.tls) == TlsLevel::None {
+        if other.requires_auth && self.tls().min(other.tls()) == TlsLevel::None {
             return Err(self.rejection("with require_auth, all broker groups need tls_ca, and must not set allow_plaintext=all"));
         }
         Ok(())
@@ -129,13 +126,18 @@ impl Report {
                 self.requires_auth, owner.requires_auth
             )));
         }
-        if self.tls < owner.tls {
+        self.check_plaintext(owner.tls(), &owner.name)?;
+        self.check_certificates(owner)
+    }
+
+    /// Checks that this broker group uses TLS as `required`. `model` names a broker group that does.
+    pub(crate) fn check_plaintext(&self, required: TlsLevel, model: &str) -> Result<()> {
+        if self.tls() < required {
             return Err(self.rejection(&format!(
                 "it accepts plaintext connections that the cluster does not; give it the settings \
-                 tls_ca and allow_plaintext of broker group {}",
-                owner.name
+                 tls_ca and allow_plaintext of broker group {model}"
             )));
         }
-        self.check_certificates(owner)
+        Ok(())
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::error::{CatalogError, Result};
 use crate::report::Report;
 
-/// The interval at which a leader fetches changes that nobody has told it about.
+/// The interval at which a leader fetches changes without a notification.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after its last request for which a rejected broker group counts as running.
 const APPLICANT_TTL: Duration = Duration::from_secs(5);

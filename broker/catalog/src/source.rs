@@ -54,7 +54,9 @@ impl BrokerRequest for Fetch {
         }
         let rejection = changes.as_ref().err().filter(|error| !error.is_transient());
         shared(node).record_verdict(report, rejection.cloned());
-        monitor::report_applicants(node);
+        if rejection.is_some() {
+            monitor::report_applicants(node);
+        }
         Ok(changes)
     }
 }
@@ -87,6 +89,10 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
         )));
     }
     report.check_certificates(&own)?;
+    let joined_with =
+        report.member_in(&node.catalog()).map_or(own.tls(), wire::CatalogMember::tls_level);
+    // Stricter settings reach one node at a time, so a member may keep those with which it joined.
+    report.check_plaintext(joined_with.min(own.tls()), &own.name)?;
     check_history(&node.catalog(), report)?;
     shared(node).followers.send_modify(|followers| {
         followers.insert(report.name.clone(), report.clone());
@@ -101,7 +107,7 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
 }
 
 /// Rejects a copy that has diverged within one epoch, which means that the owner has made changes on
-/// older data. Both broker groups keep their routes until an operator chooses one of the copies.
+/// older data. The owner then stops serving until an operator chooses one of the copies.
 fn check_rollback(node: &Node, report: &Report) -> Result<()> {
     let catalog = node.catalog();
     let version = report.version();
@@ -119,7 +125,7 @@ fn check_rollback(node: &Node, report: &Report) -> Result<()> {
     } else {
         &report.name
     });
-    Err(CatalogError::Rejected(format!(
+    Err(CatalogError::RolledBack(format!(
         "the catalog owner, {}, lacks changes that broker group {member} has applied, as if it ran \
          on older data; stop the owner and run `raftmq catalog promote {member}`, or discard the \
          changes with `raftmq catalog admit {member}`",

@@ -47,6 +47,16 @@ pub(crate) async fn read_all(node: &Node) -> Result<Vec<Arc<wire::CatalogEntry>>
     node.spawn_blocking(|node| read_after(node, 0).1).await.ok_or_else(CatalogError::stopping)
 }
 
+/// Returns the topics that only the member `member_id` stores.
+pub(crate) async fn read_placed_only_in(
+    node: &Node,
+    member_id: u64,
+) -> Result<Vec<Arc<wire::CatalogEntry>>> {
+    let mut entries = read_all(node).await?;
+    entries.retain(|entry| entry.placement == member_id && !entry.is_deleted());
+    Ok(entries)
+}
+
 /// Returns whether this broker group owns the catalog, according to its own copy.
 pub(crate) fn is_owner(node: &Node) -> bool {
     node.catalog().owner().is_some_and(|owner| owner.name == node.config.broker_group)

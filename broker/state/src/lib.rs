@@ -41,6 +41,7 @@ mod lite;
 mod lookup_table;
 mod pop_reader;
 mod proposal;
+mod queries;
 mod queue_index;
 mod route_changes;
 mod shared;
@@ -81,6 +82,11 @@ pub use self::lookup_table::set_deduplication_bytes_max;
 use self::lookup_table::{Kind, LookupTable};
 pub use self::pop_reader::{Candidate, CursorSnapshot, DeliveryStatus, PopReader};
 pub use self::proposal::{Completion, Proposal};
+use self::queries::{RequeuedEntry, decode_timer_record, requeued_before};
+pub use self::queries::{
+    blocked_offsets, count_blocked_before, half_messages, losses, offset_at, search_queue, timer,
+    timers_from, timers_in_log, timers_starting_at,
+};
 pub use self::queue_index::{IndexEntry, first_index_entry, index_entries, index_entry};
 pub use self::route_changes::RouteChanges;
 pub use self::shared::{LONG_READS, SharedState, StateGuard};
@@ -829,184 +835,6 @@ impl State {
     fn consumer_state(&mut self, ids: GroupTopic) -> &mut ConsumerState {
         self.consumer_states.get_or_insert(ids)
     }
-}
-
-/// Returns up to `count` offsets, starting at `from`, of the blocked messages of a message group.
-///
-/// To preserve FIFO order, a consumer group's cursor may skip messages and deliver them later. Of
-/// the skipped messages of one message group, all but the first are *blocked*.
-pub fn blocked_offsets(
-    store: &StateStore,
-    ids: GroupTopic,
-    queue_id: QueueId,
-    message_group_hash: u64,
-    from: QueueOffset,
-    count: usize,
-) -> Vec<QueueOffset> {
-    let key = |offset| keys::blocked_key(ids, queue_id, message_group_hash, offset);
-    let mut offsets = Vec::new();
-    store.scan(&key(from), &key(QueueOffset::MAX), |key, _| {
-        offsets.push(keys::blocked_key_offset(key));
-        offsets.len() < count
-    });
-    offsets
-}
-
-/// Binary-searches a queue for the first offset whose message satisfies `predicate`, and returns
-/// the end of the queue if there is none.
-///
-/// All non-matching messages must precede all matching ones. `first_in_range` returns the first
-/// index entry in an offset range.
-pub fn search_queue(
-    queue: Queue,
-    first_in_range: impl Fn(QueueOffset, QueueOffset) -> Option<(QueueOffset, IndexEntry)>,
-    predicate: impl Fn(&IndexEntry) -> bool,
-) -> QueueOffset {
-    let mut low = queue.min;
-    let mut high = queue.max;
-    while low < high {
-        let middle = low + (high - low) / 2;
-        match first_in_range(middle, high) {
-            Some((offset, entry)) if !predicate(&entry) => low = offset + 1,
-            // A missing entry was either removed or appended by the log entry being applied, whose
-            // writes are not in the store yet.
-            _ => high = middle,
-        }
-    }
-    low
-}
-
-/// Returns the first offset in a queue whose message was stored at or after the log time
-/// `timestamp_ms`.
-pub fn offset_at(
-    store: &StateStore,
-    topic_id: TopicId,
-    queue_id: QueueId,
-    queue: Queue,
-    timestamp_ms: u64,
-) -> QueueOffset {
-    let first = |from, to| first_index_entry(store, topic_id, queue_id, from, to);
-    search_queue(queue, first, |entry| entry.stored_ms >= timestamp_ms)
-}
-
-/// Calls `visit` with the topic ID, transaction ID and record of each half message until it returns
-/// `false`. A `topic_id` of `None` selects all topics.
-pub fn half_messages(
-    store: &StateStore,
-    topic_id: Option<TopicId>,
-    mut visit: impl FnMut(TopicId, &[u8], wire::HalfMessageRecord) -> bool,
-) {
-    let prefix =
-        topic_id.map_or(vec![table::HALF_MESSAGE], |id| keys::key(table::HALF_MESSAGE, id));
-    store.scan(&prefix, &keys::prefix_end(&prefix), |key, value| {
-        visit(keys::topic_id_at(key, 1), &key[5..], decode(value))
-    });
-}
-
-/// Calls `visit`, in log order, for each timer whose message record is in the log index range
-/// `entries`, until it returns `false`.
-pub fn timers_in_log(
-    store: &StateStore,
-    entries: Range<LogIndex>,
-    mut visit: impl FnMut(wire::Timer) -> bool,
-) {
-    let key = |index| keys::log_index_key(table::TIMER_BY_LOG, index);
-    store.scan(&key(entries.start), &key(entries.end), |key, _| visit(keys::timer_at(key, 13)));
-}
-
-/// Returns the record of a timer and the index entry of its message.
-pub fn timer(store: &StateStore, timer: &wire::Timer) -> Option<(wire::TimerRecord, IndexEntry)> {
-    store.get(&keys::timer_key(timer)).map(|value| decode_timer_record(&value))
-}
-
-/// Calls `visit`, ordered by scale and due time, for each timer from `next_due` on, until it
-/// returns `false`. Skips timers that never fire. Each live message of a compacted topic has a
-/// timer, because retention copies messages with timers to the log's tail instead of deleting them.
-pub fn timers_from(
-    store: &StateStore,
-    next_due: NextDue,
-    mut visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
-) {
-    let mut continues = true;
-    for scale in TimeScale::ALL {
-        let first = wire::Timer { due_ms: next_due.get(scale), ..Default::default() };
-        timers_starting_at(store, &first, |timer, record, entry| {
-            continues = continues && visit(timer, record, entry);
-            continues
-        });
-    }
-}
-
-/// Like `timers_from`, but visits only the scale of `from`. It starts at a specific timer, because
-/// very many timers may be due in the same millisecond.
-pub fn timers_starting_at(
-    store: &StateStore,
-    from: &wire::Timer,
-    mut visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
-) {
-    let end =
-        wire::Timer { due_ms: TimeScale::of(from.due_ms).due_times().end, ..Default::default() };
-    store.scan(&keys::timer_key(from), &keys::timer_key(&end), |key, value| {
-        let (record, entry) = decode_timer_record(value);
-        visit(keys::timer_at(key, 1), record, entry)
-    });
-}
-
-/// Counts the messages before `offset` that are blocked behind a deferred message of their message
-/// group. It reads the keys of all blocked messages of the queue.
-pub fn count_blocked_before(
-    store: &StateStore,
-    ids: GroupTopic,
-    queue_id: QueueId,
-    offset: QueueOffset,
-) -> u64 {
-    let mut count = 0;
-    keys::scan_blocked(store, ids, queue_id, |_, blocked| count += u64::from(blocked < offset));
-    count
-}
-
-fn decode_timer_record(value: &[u8]) -> (wire::TimerRecord, IndexEntry) {
-    let record: wire::TimerRecord = decode(value);
-    let entry = IndexEntry::decode(&record.entry);
-    (record, entry)
-}
-
-/// A requeued index entry: its message record was written by an earlier log entry than the entry
-/// that enqueued it. This applies to delayed, transactional and dead-lettered messages.
-pub(crate) struct RequeuedEntry {
-    pub topic_id: TopicId,
-    pub queue_id: QueueId,
-    /// The index of the log entry that contains the message record.
-    pub log_index: LogIndex,
-    /// The index of the log entry that enqueued the message.
-    pub enqueued_index: LogIndex,
-}
-
-/// Calls `visit` for each requeued index entry whose record precedes `log_index`, until it returns
-/// `false`. The entries may include ones that were already trimmed or whose queue no longer exists.
-pub(crate) fn requeued_before(
-    store: &StateStore,
-    log_index: LogIndex,
-    mut visit: impl FnMut(&[u8], RequeuedEntry) -> bool,
-) {
-    let end = keys::log_index_key(table::REQUEUED, log_index);
-    store.scan(&[table::REQUEUED], &end, |key, value| {
-        let (topic_id, queue_id, _) = keys::requeued_position(key);
-        let log_index = keys::log_index_at(key, 1);
-        let enqueued_index = keys::log_index_at(value, 0);
-        visit(key, RequeuedEntry { topic_id, queue_id, log_index, enqueued_index })
-    });
-}
-
-/// Returns up to `count` records of the data losses that an operator accepted at or after
-/// `log_index`.
-pub fn losses(store: &StateStore, log_index: LogIndex, count: usize) -> Vec<wire::LossRecord> {
-    let mut losses = Vec::new();
-    store.scan(&keys::log_index_key(table::LOSS, log_index), &[table::LOSS + 1], |_, value| {
-        losses.push(decode(value));
-        losses.len() < count
-    });
-    losses
 }
 
 fn scan(store: &StateStore, table: u8, mut visit: impl FnMut(&[u8], &[u8])) {

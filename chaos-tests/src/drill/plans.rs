@@ -473,6 +473,14 @@ pub const PLANS: &[Drill] = &[
         ..BASELINE
     },
     Drill {
+        name: "stuttering-process",
+        description: "The leader freezes for 0.5 s after each 40 ms of work: it is replaced.",
+        workloads: consumed_queue,
+        plan: |_| vec![step(Fault::Gray(GrayFault::StutteringProcess), 12.0, 5.0)],
+        expect: || Expectations { failover_max_ms: Some(10_000), ..available() },
+        ..BASELINE
+    },
+    Drill {
         name: "poison",
         description: "Sends garbage, invalid and truncated requests to every port: no server exits, \
                 leaks memory or stores them.",

@@ -11,6 +11,8 @@ use crate::must;
 
 /// The time for which a stuttering disk hangs, and the time for which it then works.
 const STUTTER: [Duration; 2] = [Duration::from_millis(1500), Duration::from_millis(50)];
+/// The time for which a stuttering process is frozen, and the time for which it then runs.
+const FREEZE: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(40)];
 
 /// A partial failure of the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +27,8 @@ pub enum GrayFault {
     Partial,
     /// The leader's flushes hang repeatedly, with fast flushes in between.
     StutteringDisk,
+    /// The leader's process freezes repeatedly, each time for less than the election timeout.
+    StutteringProcess,
 }
 
 impl GrayFault {
@@ -35,6 +39,7 @@ impl GrayFault {
             Self::OneWay => "one-way-packets",
             Self::Partial => "partial-partition",
             Self::StutteringDisk => "stuttering-disk",
+            Self::StutteringProcess => "stuttering-process",
         }
     }
 }
@@ -46,8 +51,10 @@ pub(super) async fn inject(
 ) -> anyhow::Result<Effect> {
     let leader = testbed.cluster.wait_for_leader().await?;
     testbed.record_start([leader]);
-    if fault == GrayFault::StutteringDisk {
-        return stutter(testbed, leader, duration).await;
+    match fault {
+        GrayFault::StutteringDisk => return stutter(testbed, leader, duration).await,
+        GrayFault::StutteringProcess => return freeze(testbed, leader, duration).await,
+        _ => (),
     }
     let namespaces = testbed.namespaces.as_ref().context("the drill has no network namespaces")?;
     let mut followers = testbed.cluster.names();
@@ -61,8 +68,8 @@ pub(super) async fn inject(
         }
     }
     sleep(duration).await;
-    let count = namespaces.heal()?;
     check_replaced(testbed, leader).await?;
+    let count = namespaces.heal()?;
     Ok(Effect { observed: count > 0, evidence: format!("{count} packets were dropped") })
 }
 
@@ -85,8 +92,28 @@ async fn stutter(
     Ok(Effect { observed: count > 0, evidence: format!("{count} flushes hung") })
 }
 
-async fn check_replaced(testbed: &mut Testbed, faulty: usize) -> anyhow::Result<()> {
-    let leader = testbed.cluster.wait_for_leader().await?;
-    must!(leader != faulty, "{} leads despite its fault", testbed.cluster.name(faulty));
+async fn freeze(
+    testbed: &mut Testbed,
+    leader: usize,
+    duration: Duration,
+) -> anyhow::Result<Effect> {
+    let started_at = Instant::now();
+    let mut count = 0;
+    while started_at.elapsed() < duration {
+        for (signal, time) in ["STOP", "CONT"].into_iter().zip(FREEZE) {
+            testbed.cluster.signal(leader, signal)?;
+            sleep(time).await;
+        }
+        count += 1;
+    }
+    check_replaced(testbed, leader).await?;
+    Ok(Effect { observed: count > 0, evidence: format!("the process was frozen {count} times") })
+}
+
+/// Checks that another node already leads. It does not wait, so that the end of the fault cannot help.
+async fn check_replaced(testbed: &Testbed, faulty: usize) -> anyhow::Result<()> {
+    let cluster = &testbed.cluster;
+    let leader = cluster.leader_seen_by((faulty + 1) % cluster.size()).await?;
+    must!(leader != faulty, "{} leads despite its fault", cluster.name(faulty));
     Ok(())
 }

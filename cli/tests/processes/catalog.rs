@@ -268,24 +268,91 @@ fn settings_apply_to_all_broker_groups_and_survive_restarts() {
     assert_fails(a, "config set require_auth true", 1, "set tls_ca");
 }
 
-#[test]
-fn authentication_is_enabled_at_run_time_and_weaker_broker_groups_are_rejected() {
-    let mut name_servers = Cluster::new(1);
-    let certificates = Certificates::create(&name_servers);
-    let name_server = certificates.name_server("namesrv", &name_servers.nodes[0].host);
-    name_servers.nodes[0].spawn(name_server);
-    let run = |name: &str| {
+/// A name server with TLS, and the certificates for the broker groups that use it.
+struct Secured {
+    name_servers: Cluster,
+    certificates: Certificates,
+}
+
+impl Secured {
+    fn start() -> Self {
+        let mut name_servers = Cluster::new(1);
+        let certificates = Certificates::create(&name_servers);
+        let name_server = certificates.name_server("namesrv", &name_servers.nodes[0].host);
+        name_servers.nodes[0].spawn(name_server);
+        Self { name_servers, certificates }
+    }
+
+    fn run(&self, name: &str, options: &[&str]) -> Cluster {
         let mut cluster = standalone(name);
-        cluster.name_server = name_servers.nodes[0].client();
-        cluster.options.extend(certificates.options("node"));
-        cluster.cli_env = certificates.env("operator");
+        cluster.name_server = self.name_servers.nodes[0].client();
+        cluster.options.extend(self.certificates.options("node"));
+        cluster.options.extend(options.iter().map(ToString::to_string));
+        cluster.cli_env = self.certificates.env("operator");
         cluster.node_env = vec![("RAFTMQ_BOOTSTRAP_USER", "admin:key-of-admin".to_owned())];
         cluster.run(0);
         cluster
+    }
+
+    /// Starts the owner `a` and the member `b`, both with `option`.
+    fn run_two(&self, option: &str) -> [Cluster; 2] {
+        ["a", "b"].map(|name| {
+            let mut cluster = self.run(name, &[option]);
+            cluster.cli_env.extend(cluster.node_env.clone());
+            wait_for_membership(&cluster);
+            cluster
+        })
+    }
+}
+
+#[test]
+fn member_that_starts_to_accept_plaintext_is_rejected() {
+    let secured = Secured::start();
+    let [a, mut b] = secured.run_two("--allow-plaintext=none");
+    b.options.pop();
+    restart(&mut b);
+    for cluster in [&a, &b] {
+        wait_for_warning(cluster, "the cluster rejects broker group b");
+    }
+}
+
+#[test]
+fn owner_that_has_lost_a_revocation_serves_no_client() {
+    let secured = Secured::start();
+    let [mut a, mut b] = secured.run_two("--require-auth=true");
+    a.ok("topic create t");
+    a.ok("user create revoked");
+    a.nodes[0].stop();
+    let mut older = standalone("a");
+    copy_data(&a, &mut older);
+    restart(&mut a);
+    a.ok("user delete revoked");
+
+    b.nodes[0].stop();
+    copy_data(&older, &mut a);
+    restart(&mut a);
+    eventually("the owner diverges", || {
+        a.cli("topic create diverged");
+        topics(&a).contains("diverged").then_some(())
+    });
+    restart(&mut b);
+    let send = |cluster: &Cluster| {
+        let mut send =
+            command(&["message", "send", "t", "x", "--endpoint", &cluster.nodes[0].client()]);
+        send.envs(cluster.cli_env.clone()).output().unwrap()
     };
-    let mut a = run("a");
+    eventually("the owner is fenced", || {
+        send(&a).err().contains("does not follow the catalog").then_some(())
+    });
+    assert_eq!(send(&b).code(), 0);
+}
+
+#[test]
+fn authentication_is_enabled_at_run_time_and_weaker_broker_groups_are_rejected() {
+    let secured = Secured::start();
+    let mut a = secured.run("a", &[]);
     wait_for_membership(&a);
-    let b = run("b");
+    let b = secured.run("b", &[]);
     wait_for_membership(&b);
     b.ok("config set require_auth true");
     for cluster in [&a, &b] {
@@ -294,7 +361,7 @@ fn authentication_is_enabled_at_run_time_and_weaker_broker_groups_are_rejected()
     a.cli_env.extend(a.node_env.clone());
     a.ok("topic create t");
 
-    let mut open = run("open");
+    let mut open = secured.run("open", &[]);
     let reason = "its setting require_auth is false";
     wait_for_warning(&a, reason);
     eventually("the reason is logged", || open.nodes[0].log().contains(reason).then_some(()));

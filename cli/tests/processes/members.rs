@@ -596,6 +596,8 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
         route().filter(|at| *at == real.nodes[0].client())
     });
 
+    eventually("the second group is still rejected", || warns("is not a member"));
+
     // The real group is recreated at the same address.
     stray.nodes[0].stop();
     real.nodes[0].kill();

@@ -43,10 +43,11 @@ fn wait_for_line(node: &Node, texts: &[&str]) {
 
 /// Asserts that the logs have no debug output, and no warning about anything but the limits of the
 /// machine or an outage that a slow machine has prolonged.
-fn assert_logs_are_clean(clusters: [&Cluster; 2]) {
+fn assert_logs_are_clean(clusters: [&Cluster; 2], expected: &[&str]) {
     let is_excused = |line: &str| {
-        ["open file limit", "duration_s=", "route expired", "stepping down"]
+        ["open file limit", "duration_s=", "route expired"]
             .iter()
+            .chain(expected)
             .any(|text| line.contains(text))
     };
     for log in clusters.iter().flat_map(|cluster| &cluster.nodes).map(Node::log) {
@@ -74,7 +75,7 @@ fn start_rolling_restart_and_stop_log_no_warning() {
     }
     name_server.nodes[0].stop();
     wait_for_line(&brokers.nodes[0], &["audit", r#"asked={"name":"t","#]);
-    assert_logs_are_clean([&brokers, &name_server]);
+    assert_logs_are_clean([&brokers, &name_server], &[]);
 }
 
 #[test]
@@ -120,7 +121,7 @@ fn dead_and_hung_servers_are_named_once() {
     brokers.run(dead);
     wait_for_line(&brokers.nodes[hung], &["contact with a leader again"]);
     wait_for_line(&brokers.nodes[hung], &["peer is reachable again", &dead_name]);
-    assert_logs_are_clean([&brokers, &name_server]);
+    assert_logs_are_clean([&brokers, &name_server], &["stepping down"]);
 }
 
 #[test]
@@ -147,7 +148,7 @@ fn dead_broker_group_is_in_the_log_and_the_metrics() {
     wait_for_line(&a.nodes[0], &["broker group is up again", "broker-b"]);
     wait_for_gauge(1);
     assert_eq!(count_lines(&a.nodes[0], &["broker group is down"]), 1);
-    assert_logs_are_clean([&a, &b]);
+    assert_logs_are_clean([&a, &b], &[]);
 }
 
 #[test]

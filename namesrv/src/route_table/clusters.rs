@@ -37,8 +37,10 @@ impl RouteTable {
         request: &FoundingLeaseRequest,
         now: Instant,
     ) -> Result<(), FoundingError> {
+        // The applicant may be replacing an expired broker group of its own name.
+        let known = self.known_groups(&request.cluster, now).map(|(name, _)| name);
         let registered =
-            self.others(&request.cluster, &request.broker_group, now).map(|(name, _)| name).min();
+            known.filter(|name| **name != request.broker_group || self.is_live(name, now)).min();
         if let Some(name) =
             registered.or_else(|| self.announced_with_catalog(&request.cluster, now))
         {
@@ -67,17 +69,6 @@ impl RouteTable {
         self.owners.iter().filter(move |(_, owner)| {
             owner.cluster == cluster && now < owner.last_seen + UNREACHABLE_GROUP_TTL
         })
-    }
-
-    /// Returns the known groups, except an expired one that a group called `name` may be replacing.
-    fn others(
-        &self,
-        cluster: &str,
-        name: &str,
-        now: Instant,
-    ) -> impl Iterator<Item = (&String, &Owner)> {
-        self.known_groups(cluster, now)
-            .filter(move |(other, _)| *other != name || self.is_live(other, now))
     }
 
     /// Rejects a group whose cluster id differs from the id of the known groups, unless its cluster

@@ -173,7 +173,7 @@ pub struct Member {
     segment_bytes: u64,
     /// On the leader, the bytes proposed since the last segment was sealed.
     unsealed_bytes: AtomicU64,
-    /// The end of the last segment whose file was deleted while an older, damaged one remains.
+    /// The end of the last segment whose file was deleted while an older, corrupt one remains.
     tiered_end: AtomicU64,
     /// On the leader, each follower's match index and the time of its last change.
     followers: Mutex<BTreeMap<NodeId, (u64, raftmq_env::time::Instant)>>,
@@ -190,6 +190,8 @@ pub struct Member {
     pub(crate) runtime: raftmq_env::task::Handle,
     /// The runtime of the peer thread.
     peer_runtime: raftmq_env::task::Handle,
+    /// The runtime that has started this node, and serves its clients.
+    request_runtime: raftmq_env::task::Handle,
     pub(crate) address_book: AddressBook,
     /// A random id of this process, which distinguishes processes with copies of one volume.
     run_id: u64,
@@ -351,6 +353,7 @@ impl RaftGroup {
             installation: Mutex::new(None),
             runtime,
             peer_runtime: peer.clone(),
+            request_runtime: raftmq_env::task::Handle::current(),
             address_book,
             run_id: rand::random(),
             confirmed: AtomicBool::new(false),

@@ -42,7 +42,7 @@ impl Member {
     /// Fails if an entry is unavailable or an object store request fails.
     pub async fn upload(&self, segment: &SegmentRecord) -> io::Result<Vec<StoredObject>> {
         let mut end = segment.first_index;
-        // The previous segments are still local if they are damaged.
+        // The previous segments are still local if they are corrupt.
         let previous = self.query_state(move |store| {
             while let Some(skipped) =
                 end.checked_sub(1).and_then(|index| store.manifest().segment(index))

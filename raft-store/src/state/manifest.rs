@@ -90,7 +90,7 @@ impl Manifest<'_> {
             .map_or(open, |segment| segment.first_index)
     }
 
-    /// Returns whether any segment is `Remote`. A damaged segment stays `Local` while later ones move.
+    /// Returns whether any segment is `Remote`. A corrupt segment stays `Local` while later ones move.
     pub fn has_remote(self) -> bool {
         self.find(0, |segment| segment.state() == State::Remote).is_some()
     }

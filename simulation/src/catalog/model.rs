@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A topic whose creation was acknowledged, and that nobody has tried to delete since.
+/// A topic whose creation was acknowledged, and that no operator has tried to delete since.
 #[derive(Clone, Default)]
 pub struct Topic {
     /// Distinguishes the topic from earlier ones of the same name.

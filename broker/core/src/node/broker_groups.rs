@@ -73,6 +73,18 @@ impl Node {
         self.cluster_view.is_rejected.store(is_rejected, Ordering::Relaxed);
     }
 
+    /// Records whether this catalog owner lacks changes that a running member has applied.
+    pub fn set_rolled_back(&self, is_rolled_back: bool) {
+        self.cluster_view.is_rolled_back.store(is_rolled_back, Ordering::Relaxed);
+    }
+
+    /// Returns whether this leader knows that it misses changes of the catalog, such as revocations. It
+    /// then registers no route, and serves no authenticated client.
+    pub(crate) fn is_fenced(&self) -> bool {
+        let view = &self.cluster_view;
+        view.is_rejected.load(Ordering::Relaxed) || view.is_rolled_back.load(Ordering::Relaxed)
+    }
+
     /// Sets the values of `raftmq_broker_group_up`, by the name of each other broker group.
     pub fn set_broker_groups_up(&self, is_up: Vec<(String, bool)>) {
         *self.cluster_view.is_group_up.lock() = is_up;

@@ -306,6 +306,11 @@ async fn handle_while_authorized(
         let text = "the node that received the request has not enabled authentication yet; retry";
         return Err(RequestError::Unavailable(text.to_owned()).into());
     }
+    if context.access.user.is_some() && node.is_fenced() {
+        let text = "this broker group does not follow the catalog, so it cannot verify the user; \
+                    see `raftmq cluster status`";
+        return Err(RequestError::Unavailable(text.to_owned()).into());
+    }
     let may_outlive_revision = context.access.revision != 0 && request.is_long_poll();
     let revoked = async { Box::pin(node.wait_for_revocation(context, request.resources())).await };
     tokio::select! {

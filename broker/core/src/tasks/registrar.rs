@@ -51,7 +51,7 @@ enum RegistrationError {
     Rejected(String),
 }
 
-/// What one name server has responded in this node's current term as the leader.
+/// The responses of one name server in this node's current term as the leader.
 #[derive(Default)]
 struct Session {
     /// Whether it accepted the previous registration. A restarted name server has forgotten which
@@ -150,7 +150,7 @@ async fn send_heartbeat(node: &Node, name_server: &str, session: &mut Session) {
     let started_at = Instant::now();
     let mut attempt = Attempt::Failed(revision);
     let mut warning = None;
-    if node.leading_term().is_none() || !node.is_in_cluster() {
+    if node.leading_term().is_none() || !node.is_in_catalog() || node.is_fenced() {
         *session = Session::default();
         reserve_name(node, name_server).await;
     } else if let Err(error) = register(node, name_server, session).await {

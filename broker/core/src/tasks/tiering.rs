@@ -2,7 +2,7 @@
 //!
 //! The leader uploads sealed (closed) segments, oldest first, and marks each as remote in the
 //! segment manifest (the replicated list of segments). Every node then deletes its local file and
-//! reads the entries from the object store. A damaged segment stays local until it is repaired or its
+//! reads the entries from the object store. A corrupt segment stays local until it is repaired or its
 //! loss is accepted, and does not hold up the later ones.
 //!
 //! Each broker group has its own folder in the object store. Disaster recovery creates a new group,

@@ -16,13 +16,13 @@ use raftmq_proto::raftmq as wire;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::TRIAL_BYTES_MAX;
+use super::{STALL_THRESHOLD, TRIAL_BYTES_MAX};
 use crate::clock;
-use crate::latency::SLOW;
+use crate::latency::{Latencies, SLOW};
 use crate::network::{self, RaftClient, TargetIdentity};
 use crate::node::Member;
 use crate::problems::Problem;
-use crate::timer::sleep_aligned;
+use crate::timer::until_aligned;
 use crate::types::{Node, NodeId};
 
 /// The minimum size of a ping and of its response. It exceeds a jumbo frame, so a ping fails on a
@@ -30,6 +30,10 @@ use crate::types::{Node, NodeId};
 const PING_BYTES_MIN: usize = 10 << 10;
 const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between pings in an idle group.
+const IDLE_PING_INTERVAL: Duration = Duration::from_secs(3);
+/// The interval between pings after a slow ping, which shows whether the delay is sustained.
+const SUSPECT_PING_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause between two trials.
 const TRIAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which the result of a trial is reported.
@@ -50,9 +54,23 @@ pub(in crate::node) struct FollowerHealth {
     has_forwarded: AtomicBool,
     /// The term of the leader that has not responded to the last ping.
     unreachable_term: Mutex<Option<u64>>,
+    /// The term of the leader that this node has last pinged, and the pings in that term.
+    leader_pings: Mutex<(u64, Arc<Latencies>)>,
+    /// The delays with which this node's own threads get to run.
+    scheduling: Arc<Latencies>,
     demotion: Mutex<Option<Demotion>>,
     /// The connections whose last ping has succeeded.
     clients: Mutex<BTreeMap<NodeId, (Node, RaftClient)>>,
+}
+
+impl FollowerHealth {
+    fn pings_in(&self, term: u64) -> Arc<Latencies> {
+        let mut pings = self.leader_pings.lock();
+        if pings.0 < term {
+            *pings = (term, Arc::default());
+        }
+        pings.1.clone()
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -64,8 +82,8 @@ struct Demotion {
 }
 
 impl Member {
-    /// Records that clients depend on the link from this node to the leader. An idle follower does
-    /// not test that link.
+    /// Records that clients depend on the link from this node to the leader. An idle follower tests
+    /// that link less often.
     pub fn record_forwarded_request(&self) {
         self.follower.has_forwarded.store(true, Ordering::Relaxed);
     }
@@ -81,8 +99,12 @@ impl Member {
             follower.requested_trial.send_replace((leader.node_id, heartbeat.trial_bytes as usize));
         }
         let trial = follower.trial.lock().filter(|(_, at)| at.elapsed() < TRIAL_TTL);
-        let latency = trial.and_then(|(latency, _)| Some(latency.max(self.storage_latency()?)));
+        let latency = trial.and_then(|(latency, _)| Some(latency.max(self.local_latency()?)));
+        let pings = follower.pings_in(leader.term);
+        let leader_latency =
+            pings.sustained(STALL_THRESHOLD).filter(|_| pings.was_slow_within(PING_INTERVAL));
         wire::FollowerReport {
+            leader_latency_ms: leader_latency.map_or(0, |latency| latency.as_millis() as u32),
             heartbeat_sent_us: heartbeat.sent_us,
             system_us: clock::system_us(),
             trial_latency_ms: latency.map(|latency| latency.as_millis() as u32),
@@ -91,19 +113,28 @@ impl Member {
         }
     }
 
-    pub(in crate::node) fn respond_to_ping(&self) -> wire::PingResponse {
+    pub(in crate::node) async fn respond_to_ping(&self) -> wire::PingResponse {
+        self.visit_request_threads().await;
         wire::PingResponse {
             padding: vec![0; PING_BYTES_MIN].into(),
-            storage_latency_ms: self.storage_latency().map(|latency| latency.as_millis() as u32),
+            local_latency_ms: self.local_latency().map(|latency| latency.as_millis() as u32),
         }
     }
 
-    /// Returns the worst recent latency of this node's log and state store, or `None` if the node
-    /// cannot help to commit.
-    fn storage_latency(&self) -> Option<Duration> {
+    /// Runs an empty task on the threads that serve clients, so that a ping waits as a request would.
+    async fn visit_request_threads(&self) {
+        let _waiting = self.follower.scheduling.track(0);
+        let _stopping = self.request_runtime.spawn(async {}).await;
+    }
+
+    /// Returns the worst recent latency of this node's threads, log and state store, or `None` if the
+    /// node cannot help to commit.
+    fn local_latency(&self) -> Option<Duration> {
         let is_usable =
             self.may_vote() && !self.is_installing() && self.disk_full_message().is_none();
-        is_usable.then(|| self.log.flushes().max() + self.shared.applies.max())
+        is_usable.then(|| {
+            self.log.flushes().max() + self.shared.applies.max() + self.follower.scheduling.max()
+        })
     }
 
     pub(in crate::node) fn is_demoted(&self) -> bool {
@@ -126,7 +157,7 @@ pub(super) fn demote(member: &Member, latency: Duration) {
     member.update_election_timer();
     let text = format!(
         "this node stepped down as leader because its writes waited for {} ms, and avoids the role \
-         until it has been healthy for a minute; check its disk and its network",
+         until it has been healthy for a minute; check its disk, its network and its CPU limit",
         latency.as_millis()
     );
     member.problems.set(Problem::Demoted, text);
@@ -160,9 +191,9 @@ async fn trial(member: &Member, leader: NodeId, bytes: usize) -> Option<Duration
     while best.is_none_or(|best| best >= SLOW)
         && let Some((node_id, response)) = pings.next().await
     {
-        if let Some(storage_ms) = response.and_then(|response| response.storage_latency_ms) {
+        if let Some(local_ms) = response.and_then(|response| response.local_latency_ms) {
             latencies
-                .insert(node_id, started_at.elapsed() + Duration::from_millis(storage_ms.into()));
+                .insert(node_id, started_at.elapsed() + Duration::from_millis(local_ms.into()));
         }
         let commits_within = |limit: &Duration| {
             member.is_quorum(|node_id| {
@@ -186,33 +217,52 @@ async fn ping(member: &Member, node_id: NodeId, bytes: usize) -> Option<wire::Pi
         }
     };
     let padding = vec![0; bytes.clamp(PING_BYTES_MIN, TRIAL_BYTES_MAX)].into();
-    let response =
-        timeout(PING_TIMEOUT, client.ping(wire::PingRequest { padding })).await.ok()?.ok()?;
+    let exchange = async {
+        member.visit_request_threads().await;
+        client.ping(wire::PingRequest { padding }).await
+    };
+    let response = timeout(PING_TIMEOUT, exchange).await.ok()?.ok()?;
     member.follower.clients.lock().insert(node_id, (node, client));
     Some(response.into_inner())
 }
 
-/// Tests the link to the leader while it is in use or in doubt, and ends a demotion.
+/// Measures how long a request from this node waits for the leader, and ends a demotion.
 pub(in crate::node) async fn ping_leader(member: Arc<Member>) {
     let follower = &member.follower;
+    let mut pinged_at = Instant::now();
+    let mut next_index = 0;
     loop {
-        sleep_aligned(PING_INTERVAL).await;
+        let is_suspect = follower.leader_pings.lock().1.max() >= SLOW;
+        let pause = if is_suspect { SUSPECT_PING_INTERVAL } else { until_aligned(PING_INTERVAL) };
+        let slept_at = Instant::now();
+        sleep(pause).await;
+        // A late timer shows that this process was frozen or starved.
+        follower.scheduling.record(slept_at.elapsed().saturating_sub(pause));
+
         let metrics = member.server_metrics();
+        let pings = follower.pings_in(metrics.vote.leader_id.term);
         let leader = metrics.current_leader.filter(|node_id| *node_id != member.config.node_id);
-        // If the leader has lost a follower, the others must tell whose fault that is.
-        let is_needed = follower.has_forwarded.swap(false, Ordering::Relaxed)
+        let has_appended =
+            std::mem::replace(&mut next_index, member.log.next_index()) != next_index;
+        let is_due = follower.has_forwarded.swap(false, Ordering::Relaxed)
+            || has_appended
+            || is_suspect
+            || pinged_at.elapsed() >= IDLE_PING_INTERVAL
             || follower.unreachable_term.lock().is_some()
             || member.is_demoted()
+            // If the leader has lost a follower, this ping shows which of the two is at fault.
             || member.members().iter().any(|peer| peer.unreachable);
         let is_unreachable = match leader {
-            Some(leader) if is_needed && member.receives_heartbeats() => {
+            Some(leader) if is_due && member.receives_heartbeats() => {
+                pinged_at = Instant::now();
+                let _pending = pings.track(0);
                 ping(&member, leader, 0).await.is_none()
             }
             _ => false,
         };
         *follower.unreachable_term.lock() = is_unreachable.then_some(metrics.vote.leader_id.term);
         let text = "this node receives heartbeats, but its requests do not reach the leader; check \
-                    the firewall and the MTU of the network between them";
+                    the firewall and the MTU between them, and whether either process hangs";
         let is_reported = is_unreachable && member.receives_heartbeats();
         member.problems.update(Problem::LeaderUnreachable, is_reported.then(|| text.to_owned()));
         review_demotion(&member, is_unreachable);
@@ -224,7 +274,7 @@ fn review_demotion(member: &Member, is_cut_off: bool) {
     if let Some(contact) = *member.last_leader_contact.lock() {
         demotion.led_at = demotion.led_at.max(contact);
     }
-    let is_slow = member.storage_latency().is_none_or(|latency| latency >= SLOW);
+    let is_slow = member.local_latency().is_none_or(|latency| latency >= SLOW);
     if is_slow || is_cut_off || !member.has_leader_contact() {
         demotion.faulty_at = Instant::now();
     }

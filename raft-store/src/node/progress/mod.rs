@@ -1,6 +1,7 @@
 //! Replaces a leader that makes no progress (`docs/decisions/0030-leader-progress.md`).
 //!
-//! The leader measures one thing: how long clients wait for it, whatever the cause. While that
+//! The leader measures one thing: how long clients wait for it, whatever the cause. Its commits
+//! show the wait after a proposal, and its followers' pings show the wait before it. While that
 //! latency stays high, its heartbeats ask the followers for a *trial*, in which each measures how fast
 //! it could commit the same data without the leader. The leader steps down if a follower is much
 //! faster. If all nodes are equally slow, nothing changes.
@@ -32,6 +33,9 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 /// The minimum ratio of the leader's latency to that of a trial. Equally slow disks differ by less,
 /// because an append waits for between one and two flushes.
 const LATENCY_RATIO_MIN: u32 = 3;
+/// The minimum ratio if the trial is slow too. A single commit that waits for several slow flushes,
+/// such as those of a purge, then reaches `STALL_THRESHOLD` on any node.
+const SLOW_LATENCY_RATIO_MIN: u32 = 8;
 /// The maximum size of a trial, which is what a leader normally has in flight at most.
 const TRIAL_BYTES_MAX: usize = 3 << 20;
 /// The time without a response after which a follower no longer counts for CheckQuorum, in maximum
@@ -73,7 +77,7 @@ pub(super) async fn check_leader(member: Arc<Member>, leadership: watch::Receive
         {
             tracing::error!("no quorum responds; stepping down as leader");
             step_down(&member, metrics.vote.leader_id.term, successor).await;
-        } else if member.health.commits.sustained(TRIAL_THRESHOLD).is_some() {
+        } else if needs_trials(&member) {
             member.slow_leader_notify.notify_one();
         }
         sleep(member.config.heartbeat).await;
@@ -89,6 +93,25 @@ fn accepts_writes(member: &Member) -> bool {
     (has_lease || member.is_only_voter())
         && member.is_quorum(reaches)
         && member.disk_full_message().is_none()
+}
+
+fn needs_trials(member: &Member) -> bool {
+    member.health.commits.sustained(TRIAL_THRESHOLD).is_some() || ping_latency(member).is_some()
+}
+
+/// Returns the time in which the pings of a quorum reach this leader, unless they are fast.
+fn ping_latency(member: &Member) -> Option<Duration> {
+    let reports = recent_reports(member);
+    let latency_ms = |node_id| reports.get(&node_id).map_or(0, |report| report.leader_latency_ms);
+    let limits_ms = reports.values().map(|report| report.leader_latency_ms).chain([0]);
+    let quorum_ms =
+        limits_ms.filter(|limit_ms| member.is_quorum(|id| latency_ms(id) <= *limit_ms)).min()?;
+    (quorum_ms > 0).then(|| Duration::from_millis(quorum_ms.into()))
+}
+
+fn is_much_faster(trial: Duration, latency: Duration) -> bool {
+    let ratio = if trial < SLOW { LATENCY_RATIO_MIN } else { SLOW_LATENCY_RATIO_MIN };
+    trial * ratio < latency
 }
 
 fn silence_max(member: &Member) -> Duration {
@@ -116,18 +139,17 @@ pub(super) async fn replace_slow_leader(member: Arc<Member>) {
     let health = &member.health;
     loop {
         let metrics = member.server_metrics();
-        if metrics.state != ServerState::Leader
-            || health.commits.sustained(TRIAL_THRESHOLD).is_none()
-        {
+        if metrics.state != ServerState::Leader || !needs_trials(&member) {
             health.trial_bytes.store(0, Ordering::Relaxed);
             member.slow_leader_notify.notified().await;
             continue;
         }
         // A stall that has ended is no reason for a trial or an election.
-        if health.commits.oldest_pending() >= SLOW {
+        let ping_latency = ping_latency(&member);
+        if health.commits.oldest_pending() >= SLOW || ping_latency.is_some() {
             let bytes = health.commits.pending_bytes().clamp(1, TRIAL_BYTES_MAX);
             health.trial_bytes.fetch_max(bytes as u32, Ordering::Relaxed);
-            if let Some(latency) = health.commits.sustained(STALL_THRESHOLD)
+            if let Some(latency) = health.commits.sustained(STALL_THRESHOLD).max(ping_latency)
                 && let Some(successor) = find_successor(&member, latency)
             {
                 let latency_ms = latency.as_millis();
@@ -153,7 +175,7 @@ fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
     let mut reports = recent_reports(member);
     reports.retain(|_, report| {
         let trial = report.trial_latency_ms.map(|trial_ms| Duration::from_millis(trial_ms.into()));
-        trial.is_some_and(|trial| trial * LATENCY_RATIO_MIN < latency)
+        trial.is_some_and(|trial| is_much_faster(trial, latency))
             && (!report.is_demoted || latency >= 2 * STALL_THRESHOLD)
     });
     let rank = |node_id: &NodeId| (!reports[node_id].is_demoted, match_index(&metrics, *node_id));

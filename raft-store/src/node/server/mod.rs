@@ -177,7 +177,7 @@ impl Peer for PeerService {
 
     async fn ping(&self, request: Request<wire::PingRequest>) -> RpcResult<wire::PingResponse> {
         self.check_admitted(&request)?;
-        Ok(Response::new(self.member.respond_to_ping()))
+        Ok(Response::new(self.member.respond_to_ping().await))
     }
 
     async fn node_status(
