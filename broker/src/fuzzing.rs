@@ -59,7 +59,7 @@ pub fn console_request(request: &str) {
     raftmq_console::fuzz(query, &Bytes::copy_from_slice(body.as_bytes()));
 }
 
-/// Decodes MessagePack from a peer as every forwarded request type, every response type and a
+/// Decodes CBOR from a peer as every forwarded request type, every response type and a
 /// client notification.
 pub fn forwarded(bytes: &[u8]) {
     crate::peers::requests().fuzz(bytes);

@@ -566,8 +566,8 @@ mod tests {
     #[test]
     fn limit_error_round_trips_with_its_values() {
         let error = RequestError::OverLimit(Limit::Clients { count: 7, bytes: 3 << 20 });
-        let bytes = rmp_serde::to_vec_named(&error).unwrap();
-        assert_eq!(rmp_serde::from_slice::<RequestError>(&bytes).unwrap(), error);
+        let bytes = minicbor_serde::to_vec(&error).unwrap();
+        assert_eq!(minicbor_serde::from_slice::<RequestError>(&bytes).unwrap(), error);
         let text = error.to_string();
         assert!(text.ends_with("(7 clients, 3 MiB of client data)"), "{text}");
     }

@@ -51,7 +51,7 @@ mod view;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, Range};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use prost::Message;

@@ -299,7 +299,9 @@ impl Secured {
         ["a", "b"].map(|name| {
             let mut cluster = self.run(name, &[option]);
             cluster.cli_env.extend(cluster.node_env.clone());
-            wait_for_membership(&cluster);
+            eventually("the broker group is a member", || {
+                cluster.cli(&format!("topic create of-{name}")).status.success().then_some(())
+            });
             cluster
         })
     }

@@ -75,7 +75,8 @@ fn start_rolling_restart_and_stop_log_no_warning() {
     }
     name_server.nodes[0].stop();
     wait_for_line(&brokers.nodes[0], &["audit", r#"asked={"name":"t","#]);
-    assert_logs_are_clean([&brokers, &name_server], &[]);
+    // The last node to stop has lost its quorum.
+    assert_logs_are_clean([&brokers, &name_server], &["no quorum responds"]);
 }
 
 #[test]

@@ -91,9 +91,19 @@ pub mod task {
     pub use openraft::impls::TokioRuntime as Runtime;
     use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
     pub use tokio::runtime::Handle;
-    pub use tokio::spawn;
+
     use tokio::sync::oneshot;
     pub use tokio::task::spawn_blocking;
+
+    /// Spawns a task on the current runtime. Boxing compiles tokio's task code once per output type,
+    /// instead of once per future.
+    pub fn spawn<F>(future: F) -> tokio::task::JoinHandle<F::Output>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        tokio::spawn(futures::FutureExt::boxed(future))
+    }
 
     /// Runs a future that performs blocking file reads on tokio's blocking thread pool.
     pub fn spawn_blocking_future<F>(future: F) -> tokio::task::JoinHandle<F::Output>

@@ -41,6 +41,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -375,21 +376,21 @@ impl RaftGroup {
             stopping: Mutex::default(),
         });
         let leadership = leadership::watch(member.clone());
-        peer.spawn(bootstrap::maintain_membership(member.clone()));
-        peer.spawn(unverified_tail::verify_tail(member.clone()));
-        peer.spawn(membership::reconcile(member.clone()));
+        peer.spawn(bootstrap::maintain_membership(member.clone()).boxed());
+        peer.spawn(unverified_tail::verify_tail(member.clone()).boxed());
+        peer.spawn(membership::reconcile(member.clone()).boxed());
         peer.spawn(monitor::log_outages(member.clone()));
-        maintenance.spawn(segments.clone().scan_after_replay());
-        maintenance.spawn(segments::repair_forever(segments.clone()));
-        maintenance.spawn(segments::scrub_forever(segments, member.config.scrub_interval));
-        member.runtime.spawn(progress::check_leader(member.clone(), leadership.clone()));
-        peer.spawn(progress::replace_slow_leader(member.clone()));
-        peer.spawn(progress::follower::run_trials(member.clone()));
-        peer.spawn(progress::follower::ping_leader(member.clone()));
-        peer.spawn(timekeeping::run(member.clone(), leadership.clone()));
-        maintenance.spawn(free_space::watch_free_space(member.clone()));
-        maintenance.spawn(install::remove_obsolete_snapshots(member.clone()));
-        maintenance.spawn(rebuild::verify_forever(member.clone(), corruption));
+        maintenance.spawn(segments.clone().scan_after_replay().boxed());
+        maintenance.spawn(segments::repair_forever(segments.clone()).boxed());
+        maintenance.spawn(segments::scrub_forever(segments, member.config.scrub_interval).boxed());
+        member.runtime.spawn(progress::check_leader(member.clone(), leadership.clone()).boxed());
+        peer.spawn(progress::replace_slow_leader(member.clone()).boxed());
+        peer.spawn(progress::follower::run_trials(member.clone()).boxed());
+        peer.spawn(progress::follower::ping_leader(member.clone()).boxed());
+        peer.spawn(timekeeping::run(member.clone(), leadership.clone()).boxed());
+        maintenance.spawn(free_space::watch_free_space(member.clone()).boxed());
+        maintenance.spawn(install::remove_obsolete_snapshots(member.clone()).boxed());
+        maintenance.spawn(rebuild::verify_forever(member.clone(), corruption).boxed());
         Ok(Self { member, leadership, threads, _lock: lock })
     }
 

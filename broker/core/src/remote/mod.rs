@@ -1,7 +1,7 @@
 //! Sends a [`BrokerRequest`] to another node of this broker group or of another one.
 //!
 //! This is the only mechanism for requests between nodes, apart from Raft and from admin requests,
-//! which nodes forward unchanged. A request is encoded as MessagePack and travels on a pooled
+//! which nodes forward unchanged. A request is encoded as CBOR and travels on a pooled
 //! framed connection. `service::forward` is the receiving side, and `service::registry` lists the
 //! request types that it accepts.
 //!
@@ -261,14 +261,15 @@ pub(crate) fn decode_outcome<R: DeserializeOwned>(
 /// A buffer that has to grow copies its content each time.
 pub(crate) fn encode(value: &impl Serialize, payload_bytes: usize) -> Result<Bytes, Status> {
     let mut bytes = Vec::with_capacity(payload_bytes + SMALL_FIELDS_BYTES);
-    // Encode field names, so that nodes of adjacent versions stay compatible.
-    rmp_serde::encode::write_named(&mut bytes, value)
+    // The encoding includes field names, so that nodes of adjacent versions stay compatible.
+    value
+        .serialize(&mut minicbor_serde::Serializer::new(&mut bytes))
         .map_err(|error| Status::internal(error.to_string()))?;
     Ok(bytes.into())
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Status> {
-    rmp_serde::from_slice(bytes).map_err(|error| {
+    minicbor_serde::from_slice(bytes).map_err(|error| {
         Status::invalid_argument(format!(
             "failed to decode a peer message (the peer may run a different version): {error}"
         ))

@@ -476,8 +476,8 @@ mod tests {
         }
     }
 
-    /// A byte that is never a valid MessagePack marker.
-    const INVALID_MARKER: u8 = 0xc1;
+    /// A byte that is never a valid CBOR marker.
+    const INVALID_MARKER: u8 = 0x1c;
 
     /// Serves a connection as a leader whose responses have four full chunks and cannot be decoded.
     async fn respond_in_chunks(mut stream: FramedStream) -> io::Result<Infallible> {
