@@ -74,6 +74,13 @@ run_shard() {
         FAILOVER_CELLS=${cells[${1#failover-} - 1]} cargo_workspace test --test failover -- --nocapture
         client_wait_scenarios "${1#failover-}"
         ;;
+    workloads-[1-2]) ## Java consumers in a rolling deployment and a downstream outage; a million delayed messages, and a million retries
+        local filter=(million)
+        [ "$1" != workloads-1 ] || filter=(--skip million)
+        scripts/setup.sh java
+        build_release
+        cargo_workspace test --test workloads -- --ignored --nocapture --test-threads 1 "${filter[@]}"
+        ;;
     large) ## large variants of Rust tests, with new random seeds; a 10 GiB backup needs 40 GiB of space
         PROPTEST_CASES=100 cargo_workspace test --test apply model::
         RAFTMQ_LITE_TOPICS=100000 cargo_workspace test --test nodes many_lite_topics

@@ -648,7 +648,7 @@ impl Cluster {
             0 => queue.max_offset - queue.commit_offset,
             // Lite topics (small named queues within a topic) are reported together, as message
             // counts without offsets.
-            _ => queue.ready_count + queue.inflight_count + queue.held_count,
+            _ => queue.ready_count + queue.inflight_count + queue.retry_count + queue.held_count,
         };
         Ok(progress.iter().map(backlog).sum())
     }

@@ -106,6 +106,18 @@ impl DirectProducer {
         self.brokers.attempt(async |broker| broker.end_transaction(request).await).await
     }
 
+    /// Responds to a transaction check that the outcome is still unknown.
+    pub async fn report_unknown(&self, transaction: &Transaction) -> Result<(), RpcError> {
+        let request = v2::EndTransactionRequest {
+            topic: Some(resource(&self.topic)),
+            message_id: transaction.message_id.clone(),
+            transaction_id: transaction.id.clone(),
+            source: v2::TransactionSource::SourceServerCheck.into(),
+            ..Default::default()
+        };
+        self.brokers.attempt(async |broker| broker.end_transaction(request).await).await
+    }
+
     /// Recalls a delayed message, and returns its message ID.
     pub async fn recall(&self, recall_handle: &str) -> Result<String, RpcError> {
         self.brokers.attempt(async |broker| broker.recall(&self.topic, recall_handle).await).await

@@ -47,6 +47,8 @@ pub const SERVER_FILTER: &str = "info";
 /// itself: failed requests as outages (`raftmq_raft_store::outages`), storage errors as the reason
 /// of a fatal exit, and other errors where openraft returns them.
 const OPENRAFT_DIRECTIVE: &str = "openraft=off";
+/// The directive that hides the warnings of h2 about the pings that `raftmq_transport` sends itself.
+const PING_DIRECTIVE: &str = "h2::proto::ping_pong=off";
 /// The default log filter of commands that are not servers.
 pub const COMMAND_FILTER: &str = "warn";
 
@@ -185,7 +187,7 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
 }
 
 fn parse_filter(text: &str) -> Result<EnvFilter, ParseError> {
-    EnvFilter::try_new(format!("{OPENRAFT_DIRECTIVE},{text}"))
+    EnvFilter::try_new(format!("{OPENRAFT_DIRECTIVE},{PING_DIRECTIVE},{text}"))
 }
 
 /// Enables the audit log, overriding any `audit` directive in `filter`. Servers write the audit log

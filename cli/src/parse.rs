@@ -34,6 +34,16 @@ pub fn duration(text: &str) -> Result<Duration, Failure> {
     ms.map(Duration::from_millis).ok_or_else(invalid)
 }
 
+/// Parses at least one duration, separated by spaces or commas.
+pub fn durations(text: &str) -> Result<Vec<Duration>, Failure> {
+    let parts = text.split([' ', ',']).filter(|part| !part.is_empty());
+    let durations = parts.map(duration).collect::<Result<Vec<_>, _>>()?;
+    if durations.is_empty() {
+        return Err(Failure::usage("expected a list of durations, such as '1s 5s 1m'"));
+    }
+    Ok(durations)
+}
+
 /// Parses a size with a unit, such as `64MiB`, `1.5GB` or Kubernetes' `10Gi`, into bytes. Only 0
 /// needs no unit. `64M` is rejected, because programs disagree on whether it is a power of two.
 pub fn size(text: &str) -> Result<u64, Failure> {

@@ -238,10 +238,12 @@ pub fn lag_text(lag: &ConsumerLag) -> String {
     match lag.lag_count {
         0 => "no backlog".to_owned(),
         count => format!(
-            "{} behind: {} ready, {} in flight ({} redelivered), {} deferred; the oldest is {} old",
+            "{} behind: {} ready, {} in flight ({} redelivered), {} waiting for a retry, {} deferred; \
+             the oldest is {} old",
             output::plural(count, "message"),
             lag.ready_count,
             lag.inflight_count,
+            lag.redelivered_count,
             lag.retry_count,
             lag.held_count,
             output::duration_ms(lag.lag_ms)

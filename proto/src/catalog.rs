@@ -121,6 +121,12 @@ impl ClusterSettings {
                 .or(self.transaction_check_interval_ms),
             transaction_check_max: update.transaction_check_max.or(self.transaction_check_max),
             delay_max_ms: update.delay_max_ms.or(self.delay_max_ms),
+            delay_levels_ms: if update.delay_levels_ms.is_empty() {
+                self.delay_levels_ms.clone()
+            } else {
+                update.delay_levels_ms.clone()
+            },
+            message_bytes_max: update.message_bytes_max.or(self.message_bytes_max),
         }
     }
 

@@ -13,7 +13,9 @@ impl ConsumerLag {
     pub fn total<'a>(queues: impl IntoIterator<Item = &'a QueueProgress>) -> Self {
         let mut total = Self::default();
         for queue in queues {
-            total.lag_count += queue.ready_count + queue.inflight_count + queue.held_count;
+            total.lag_count +=
+                queue.ready_count + queue.inflight_count + queue.retry_count + queue.held_count;
+            total.redelivered_count += queue.redelivered_count;
             total.ready_count += queue.ready_count;
             total.inflight_count += queue.inflight_count;
             total.retry_count += queue.retry_count;

@@ -24,11 +24,15 @@ const SERVICES: [&str; 4] = [
     "raftmq.v1.NameServer",
 ];
 
-/// The maximum size of a message body in bytes. For a compressed body, the compressed size counts.
-pub const BODY_BYTES_MAX: usize = 4 << 20;
+/// The default of the setting `message_size_max`. For a compressed body, the compressed size counts.
+pub const BODY_BYTES_DEFAULT: usize = 4 << 20;
+/// The highest value of that setting. A remoting response with such a body must fit in a 16 MiB frame.
+pub const BODY_BYTES_MAX: usize = 12 << 20;
+/// The maximum number of delay levels.
+pub const DELAY_LEVELS_MAX: usize = 256;
 /// The maximum number of messages in one send request.
 pub const MESSAGES_MAX: usize = 1024;
-/// The maximum total number of message keys in one request. Each key costs a write to the key
+/// The maximum total number of message keys in a batch. Each key costs a write to the key
 /// index, and other requests wait while these writes are applied.
 pub const KEYS_MAX: usize = 4096;
 /// The maximum number of user properties of a message.
@@ -47,9 +51,11 @@ pub const LITE_TOPIC_BYTES_MAX: usize = 64;
 /// The maximum number of lite topics in one request.
 pub const LITE_TOPICS_MAX: usize = 100_000;
 
-/// The minimum length of a user's secret key in bytes. RocketMQ accepts 6, but one captured
-/// signature lets an attacker guess the key offline.
-pub const SECRET_KEY_BYTES_MIN: usize = 12;
+/// The minimum length of a user's secret key in bytes, as in RocketMQ.
+pub const SECRET_KEY_BYTES_MIN: usize = 6;
+/// The length below which a secret key causes a warning, because one captured signature lets an
+/// attacker guess the key offline.
+pub const STRONG_KEY_BYTES_MIN: usize = 12;
 /// The maximum length of a user's secret key in bytes.
 pub const SECRET_KEY_BYTES_MAX: usize = 256;
 /// The maximum number of ACL policies of a user.
@@ -115,7 +121,7 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("user_agent.hostname", LABEL_BYTES_MAX, Code::BadRequest),
     ("broker.name", LABEL_BYTES_MAX, Code::BadRequest),
     ("status.message", 64 << 10, Code::BadRequest),
-    ("thread_stack_trace.thread_stack_trace", BODY_BYTES_MAX, Code::BadRequest),
+    ("thread_stack_trace.thread_stack_trace", BODY_BYTES_DEFAULT, Code::BadRequest),
     // Admin requests.
     ("secret.key", SECRET_KEY_BYTES_MAX, Code::BadRequest),
     ("user", USER_LEN_MAX, Code::BadRequest),
@@ -124,6 +130,7 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("actions", 16, Code::BadRequest),
     ("source_ips", 64, Code::BadRequest),
     ("name", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
+    ("lite_bind_topic", RESERVED_TOPIC_LEN_MAX, Code::IllegalTopic),
     ("forget", LABEL_BYTES_MAX, Code::BadRequest),
     ("deleted_name", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     ("key", PROPERTY_BYTES_MAX, Code::BadRequest),
@@ -173,6 +180,7 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     ("subscriptions", 4096, Code::BadRequest),
     ("customized_backoff.next", 1024, Code::BadRequest),
     ("delays_ms", 1024, Code::BadRequest),
+    ("delay_levels_ms", DELAY_LEVELS_MAX, Code::BadRequest),
     ("accept_message_types", 64, Code::BadRequest),
     ("message_types", 64, Code::BadRequest),
     ("removed", POLICIES_MAX, Code::BadRequest),

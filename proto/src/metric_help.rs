@@ -195,7 +195,11 @@ pub const ALL: &[(&str, &str)] = &[
         "rocketmq_consumer_lag_latency_milliseconds",
         "Age of the oldest message that the consumer group has not acknowledged.",
     ),
-    ("rocketmq_consumer_lag_messages", "Ready and in-flight messages of the consumer group."),
+    (
+        "rocketmq_consumer_lag_messages",
+        "Ready, in-flight and retrying messages of the consumer group.",
+    ),
+    ("raftmq_consumer_retry_messages", "Messages that wait for a retry in the consumer group."),
     (
         "rocketmq_consumer_queueing_latency_milliseconds",
         "Age of the oldest message that is ready for the consumer group.",

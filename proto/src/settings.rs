@@ -75,15 +75,52 @@ impl TopicSettings {
     pub fn is_ordered(&self) -> bool {
         route::is_ordered(&self.message_types, self.compacted())
     }
+
+    /// Returns whether the topic accepts only FIFO messages.
+    pub fn is_fifo(&self) -> bool {
+        self.is_ordered() && !self.compacted()
+    }
 }
 
 impl GroupSettings {
+    /// The default of `processing_time_max_ms`, which is RocketMQ's `renewMaxTimeMillis`.
+    pub const PROCESSING_TIME_DEFAULT_MS: u64 = 3 * 3_600_000;
+
+    /// Returns the time in milliseconds for which the broker renews a push consumer's delivery.
+    pub fn processing_time_limit_ms(&self) -> u64 {
+        match self.processing_time_max_ms() {
+            0 => Self::PROCESSING_TIME_DEFAULT_MS,
+            time_ms => time_ms,
+        }
+    }
+
+    /// Returns whether the group receives each message group of a topic in order.
+    pub fn keeps_order(&self, is_fifo_topic: bool) -> bool {
+        self.fifo() || is_fifo_topic && !self.concurrent()
+    }
+
     /// Returns these settings with the mutable settings that are present in `update`. In the
     /// result, only `start` and `backoff` can be absent, and `max_attempts` is at least 1.
     pub fn merged(&self, update: &Self) -> Self {
         let backoff = update.backoff.as_ref().or(self.backoff.as_ref());
+        let fifo = merge(self.fifo, update.fifo);
         Self {
-            fifo: Some(self.fifo()),
+            fifo,
+            concurrent: if fifo == Some(true) {
+                Some(false)
+            } else {
+                merge(self.concurrent, update.concurrent)
+            },
+            prefetch: merge(self.prefetch, update.prefetch),
+            processing_time_max_ms: merge(
+                self.processing_time_max_ms,
+                update.processing_time_max_ms,
+            ),
+            consume_timeout_minutes: merge(
+                self.consume_timeout_minutes,
+                update.consume_timeout_minutes,
+            ),
+            lite_bind_topic: merge(self.lite_bind_topic.clone(), update.lite_bind_topic.clone()),
             start: self.start,
             lite_exclusive: Some(self.lite_exclusive()),
             max_attempts: merge(self.max_attempts, update.max_attempts).max(Some(1)),

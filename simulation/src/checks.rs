@@ -300,6 +300,11 @@ impl Checks {
         self.model.lock().time_ms
     }
 
+    /// Returns the log time of the last committed entry, which no wrong clock affects.
+    pub fn log_time_ms(&self) -> u64 {
+        self.model.lock().committed.last_key_value().map_or(0, |(_, entry)| entry.time_ms)
+    }
+
     /// Returns the number of terms that had a leader.
     pub fn leader_count(&self) -> usize {
         self.model.lock().leaders.len()
@@ -581,6 +586,14 @@ pub struct Transaction {
     pub is_decision_sent: bool,
 }
 
+/// A delivery whose new invisible time a broker has confirmed.
+pub struct Postponed {
+    /// The attempt number of that delivery.
+    pub attempt: i32,
+    /// A lower bound on the log time of the next delivery.
+    pub due_ms: u64,
+}
+
 /// The requests that clients made and the responses that they received.
 #[derive(Default)]
 pub struct History {
@@ -606,6 +619,8 @@ pub struct History {
     pub last_consumed: BTreeMap<String, i64>,
     /// The messages whose consumer acknowledgement had an unknown outcome.
     pub maybe_consumed: BTreeSet<String>,
+    /// The postponed messages that have not been received again, by message id.
+    pub postponed: BTreeMap<String, Postponed>,
     /// The number of client requests.
     pub requests: u64,
     /// The number of client requests with an unknown outcome.
@@ -613,6 +628,22 @@ pub struct History {
 }
 
 impl History {
+    /// Checks that a message, received by the log time `log_ms`, is not an early retry, and records
+    /// that it no longer waits.
+    pub fn check_retry(&mut self, message: &v2::SystemProperties, log_ms: u64) {
+        let id = &message.message_id;
+        let Some(postponed) = self.postponed.get(id) else { return };
+        // A slow response may contain an earlier delivery.
+        if message.delivery_attempt() <= postponed.attempt {
+            return;
+        }
+        if postponed.due_ms > log_ms {
+            let early_ms = postponed.due_ms - log_ms;
+            trace::violation(format_args!("postponed message {id} arrived {early_ms} ms early"));
+        }
+        self.postponed.remove(id);
+    }
+
     /// Checks a message that a consumer received when the latest timestamp in the log was
     /// `time_ms`.
     pub fn check_received(&self, message: &v2::SystemProperties, time_ms: u64) {

@@ -18,10 +18,11 @@ use raftmq_proto::v2::telemetry_command::Command;
 use raftmq_proto::v2::{Code, TransactionResolution};
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::commit_log::format::FrameKind;
+use raftmq_state::RETRY_DELAY_MIN_MS;
 use tokio::sync::watch;
 use tonic::Request;
 
-use crate::checks::{History, Transaction};
+use crate::checks::{History, Postponed, Transaction};
 use crate::cluster::Cluster;
 use crate::plan::{Feature, Plan};
 
@@ -45,6 +46,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// the messages that it has not acknowledged.
 const PUSH_CONSUMER_LIFETIME: Duration = Duration::from_secs(8);
 const RECEIVE_WAIT: Duration = Duration::from_secs(2);
+/// The topic, consumer group and client id of [`Load::check_prefetch_window`].
+const PREFETCH: &str = "prefetch";
+/// The size of the prefetch window of a push consumer without recent acknowledgements.
+const WINDOW_SIZE: usize = 32;
+/// The time within which a healthy group must deliver two windows of messages.
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state that all simulated clients share.
 #[derive(Clone)]
@@ -69,19 +76,28 @@ pub fn request<T>(client: &str, message: T, timeout: Duration) -> Request<T> {
 impl Load {
     /// Creates the topics and the consumer group, retrying until it succeeds.
     pub async fn prepare(&self) {
+        use MessageType::*;
+        const TOPICS: &[(&str, &[MessageType])] = &[
+            (TOPIC, &[Normal, Fifo, Delay, Transaction]),
+            (COMPACTED_TOPIC, &[Normal]),
+            (LITE_TOPIC, &[Lite]),
+        ];
+        self.create(TOPICS, GROUP, self.cluster.plan.fifo).await;
+    }
+
+    async fn create(
+        &self,
+        topics: &'static [(&'static str, &'static [MessageType])],
+        group: &'static str,
+        fifo: bool,
+    ) {
         loop {
             tokio::time::sleep(Duration::from_millis(100)).await;
             let Some(leader) = self.cluster.leader() else { continue };
             let Some((process, broker)) = self.cluster.node(leader) else { continue };
             let queue_count = self.cluster.plan.queue_count;
-            let fifo = self.cluster.plan.fifo;
             let create = process.run(async move {
-                use MessageType::*;
-                for (name, types) in [
-                    (TOPIC, &[Normal, Fifo, Delay, Transaction][..]),
-                    (COMPACTED_TOPIC, &[Normal]),
-                    (LITE_TOPIC, &[Lite]),
-                ] {
+                for &(name, types) in topics {
                     let message_types = types.iter().map(|kind| i32::from(*kind)).collect();
                     let compacted = name == COMPACTED_TOPIC;
                     let name = name.to_owned();
@@ -97,7 +113,7 @@ impl Load {
                     };
                     broker.create_topic(topic).await?;
                 }
-                broker.create_group(GROUP, 1000, fifo).await
+                broker.create_group(group, 1000, fifo).await
             });
             if let Ok(Ok(_)) = tokio::time::timeout(REQUEST_TIMEOUT, create).await {
                 return;
@@ -135,12 +151,18 @@ impl Load {
         }
     }
 
-    /// Returns a message for a lite topic, which no consumer reads.
-    fn unread_message(&self, lite_topic: String, bytes: usize) -> v2::Message {
+    /// Returns a new id for a message that [`GROUP`] does not read.
+    fn unread_id(&self) -> String {
         let mut history = self.history.lock();
         let id = format!("unread-{}", history.unread.len());
         history.unread.insert(id.clone(), None);
         history.sent.insert(id.clone(), 1);
+        id
+    }
+
+    /// Returns a message for a lite topic, which no consumer reads.
+    fn unread_message(&self, lite_topic: String, bytes: usize) -> v2::Message {
+        let id = self.unread_id();
         let mut kind = v2::SystemProperties { lite_topic: Some(lite_topic), ..Default::default() };
         kind.set_message_type(v2::MessageType::Lite);
         message(LITE_TOPIC, &id, &kind, bytes, false)
@@ -292,7 +314,7 @@ impl Load {
     }
 
     /// Receives messages until the run ends. While `reliable` is false, some messages are not
-    /// acknowledged and are redelivered.
+    /// acknowledged and are redelivered. Half of those are postponed.
     pub async fn consume(self, number: u64, reliable: watch::Receiver<bool>) {
         let mut client = format!("consumer@{number}");
         let is_push = number == 0 && self.cluster.plan.has(Feature::PushConsumers);
@@ -301,7 +323,8 @@ impl Load {
             if is_push {
                 self.restart_if_due(&mut client).await;
             }
-            let messages = self.receive(&client, is_push).await;
+            let count = draw().between(1, 32) as usize;
+            let messages = self.receive(&client, TOPIC, GROUP, count, is_push).await;
             if messages.is_empty() {
                 tokio::time::sleep(draw().micros(10_000, 100_000)).await;
                 continue;
@@ -316,6 +339,9 @@ impl Load {
                     continue;
                 }
                 let succeeds = *reliable.borrow() || !draw().one_in(8);
+                if !succeeds && draw().one_in(2) {
+                    self.postpone(&client, &message).await;
+                }
                 if !succeeds || !self.acknowledge(&client, &message).await {
                     blocked.insert(group);
                 }
@@ -344,17 +370,101 @@ impl Load {
         self.call(|broker| async move { broker.heartbeat(heartbeat).await.ok() }).await;
     }
 
-    async fn receive(&self, client: &str, is_push: bool) -> Vec<v2::Message> {
+    /// Postpones a delivery for long enough that it becomes a waiting retry on disk.
+    async fn postpone(&self, client: &str, message: &v2::Message) {
+        self.history.lock().requests += 1;
+        let properties = message.system_properties.clone().unwrap_or_default();
+        let delay_ms = RETRY_DELAY_MIN_MS + draw().between(0, 3_000);
+        let due_ms = self.cluster.checks.log_time_ms() + delay_ms;
+        let change = v2::ChangeInvisibleDurationRequest {
+            group: Some(resource(GROUP)),
+            topic: Some(resource(TOPIC)),
+            receipt_handle: properties.receipt_handle().to_owned(),
+            invisible_duration: Duration::from_millis(delay_ms).try_into().ok(),
+            message_id: properties.message_id.clone(),
+            ..Default::default()
+        };
+        let request = request(client, change, REQUEST_TIMEOUT);
+        let response = self
+            .call(|broker| async move { broker.change_invisible_duration(request).await.ok() })
+            .await;
+        let code = response.and_then(|response| code(&response.get_ref().status));
+        let attempt = properties.delivery_attempt();
+        let id = properties.message_id;
+        trace::record(format_args!("{client}: postponing {id} by {delay_ms} ms: {code:?}"));
+        let mut history = self.history.lock();
+        if code == Some(Code::Ok) {
+            history.postponed.insert(id, Postponed { attempt, due_ms });
+        } else if code != Some(Code::InvalidReceiptHandle) {
+            history.unknown += 1;
+        }
+    }
+
+    /// Checks that a push consumer gets more messages after it has acknowledged a full window. It is
+    /// alone in its group and never restarts, because other consumers or a new id would
+    /// hide that it starves.
+    pub async fn check_prefetch_window(&self) {
+        if !self.cluster.plan.has(Feature::PushConsumers) {
+            return;
+        }
+        let consume = async {
+            const TOPICS: &[(&str, &[MessageType])] = &[(PREFETCH, &[MessageType::Normal])];
+            self.create(TOPICS, PREFETCH, false).await;
+            // Retention may delete a batch, so the number of rounds is not fixed.
+            let mut received = 0;
+            while received < 2 * WINDOW_SIZE {
+                received += self.send_and_consume_window().await;
+            }
+        };
+        if tokio::time::timeout(PREFETCH_TIMEOUT, consume).await.is_err() {
+            trace::violation(format_args!(
+                "a push consumer starved although it acknowledged its messages"
+            ));
+        }
+    }
+
+    /// Sends one window of messages, and returns the number that the push consumer then receives. It
+    /// ends with an empty long poll, after which the acknowledgements no longer enlarge the window.
+    async fn send_and_consume_window(&self) -> usize {
+        let kind = v2::SystemProperties::default();
+        let batch: Vec<_> = (0..WINDOW_SIZE)
+            .map(|_| message(PREFETCH, &self.unread_id(), &kind, 0, false))
+            .collect();
+        self.send("prefetch-producer", &batch).await;
+        let mut received = 0;
+        loop {
+            let messages = self.receive(PREFETCH, PREFETCH, PREFETCH, WINDOW_SIZE, true).await;
+            if messages.is_empty() {
+                return received;
+            }
+            received += messages.len();
+            for _ in 0..SEND_ATTEMPTS {
+                if self.send_ack(PREFETCH, PREFETCH, PREFETCH, &messages).await == Some(Code::Ok) {
+                    break;
+                }
+                tokio::time::sleep(draw().micros(1_000, 300_000)).await;
+            }
+        }
+    }
+
+    async fn receive(
+        &self,
+        client: &str,
+        topic: &str,
+        group: &str,
+        count: usize,
+        is_push: bool,
+    ) -> Vec<v2::Message> {
         self.history.lock().requests += 1;
         let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         let message = v2::ReceiveMessageRequest {
-            group: Some(resource(GROUP)),
+            group: Some(resource(group)),
             message_queue: Some(v2::MessageQueue {
-                topic: Some(resource(TOPIC)),
+                topic: Some(resource(topic)),
                 id: -1,
                 ..Default::default()
             }),
-            batch_size: draw().between(1, 32) as i32,
+            batch_size: count as i32,
             auto_renew: is_push,
             invisible_duration: seconds(10).filter(|_| !is_push),
             long_polling_timeout: prost_types::Duration::try_from(RECEIVE_WAIT).ok(),
@@ -376,36 +486,52 @@ impl Load {
         // With asynchronous flushing, lost entries can cause repeated deliveries, so skip the
         // checks.
         if self.cluster.checks.is_sync_flush() {
-            let history = self.history.lock();
+            let mut history = self.history.lock();
+            let log_ms = self.cluster.checks.log_time_ms();
             let time_ms = self.cluster.checks.time_ms();
             let received = messages.iter().filter_map(|message| message.system_properties.as_ref());
-            received.for_each(|message| history.check_received(message, time_ms));
+            for message in received {
+                history.check_received(message, time_ms);
+                history.check_retry(message, log_ms);
+            }
         }
         messages
     }
 
-    /// Acknowledges a message and returns whether the broker confirmed it.
-    async fn acknowledge(&self, client: &str, message: &v2::Message) -> bool {
+    /// Acknowledges messages in one request, and returns the code of the response.
+    async fn send_ack(
+        &self,
+        client: &str,
+        topic: &str,
+        group: &str,
+        messages: &[v2::Message],
+    ) -> Option<Code> {
         self.history.lock().requests += 1;
-        let properties = message.system_properties.clone().unwrap_or_default();
-        let entry = v2::AckMessageEntry {
-            message_id: properties.message_id.clone(),
-            receipt_handle: properties.receipt_handle.unwrap_or_default(),
-            lite_topic: None,
-        };
+        let entries: Vec<_> = messages
+            .iter()
+            .filter_map(|message| message.system_properties.as_ref())
+            .map(|properties| v2::AckMessageEntry {
+                message_id: properties.message_id.clone(),
+                receipt_handle: properties.receipt_handle().to_owned(),
+                lite_topic: None,
+            })
+            .collect();
         let ack = v2::AckMessageRequest {
-            group: Some(resource(GROUP)),
-            topic: Some(resource(TOPIC)),
-            entries: vec![entry],
+            group: Some(resource(group)),
+            topic: Some(resource(topic)),
+            entries,
         };
         let request = request(client, ack, REQUEST_TIMEOUT);
-        let response = self
-            .call(|broker| async move {
-                broker.ack_message(request).await.ok().map(|response| response.into_inner())
-            })
-            .await;
+        let response =
+            self.call(|broker| async move { broker.ack_message(request).await.ok() }).await;
+        code(&response?.get_ref().status)
+    }
+
+    /// Acknowledges a message and returns whether the broker confirmed it.
+    async fn acknowledge(&self, client: &str, message: &v2::Message) -> bool {
+        let properties = message.system_properties.clone().unwrap_or_default();
         let id = properties.message_id;
-        match response.and_then(|response| code(&response.status)) {
+        match self.send_ack(client, TOPIC, GROUP, std::slice::from_ref(message)).await {
             Some(Code::Ok) => {
                 trace::record(format_args!("{client}: consumed {id}"));
                 let mut history = self.history.lock();

@@ -147,6 +147,9 @@ const SWARM_BUGS: &[&str] = &[
     "journal-not-loaded",
     "early-pop-never-expires",
     "payload-overtakes-header",
+    "retries-lost-on-restart",
+    "retries-never-loaded",
+    "prefetch-window-leaks",
 ];
 
 /// Injected bugs that the `gray` plan must detect.

@@ -358,6 +358,7 @@ impl Operator {
         // Messages that existed only on the destroyed disks are expected to be lost.
         history.acknowledged.retain(|id, _| checks.stored_at(id).is_some());
         history.last_consumed.clear();
+        history.postponed.clear();
         if let Some(gap) = report.unapplied.first() {
             history.has_gaps = true;
             let later = history

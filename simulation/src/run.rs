@@ -232,6 +232,7 @@ impl Scenario {
             // A producer that does not stop is abandoned at the deadline.
             let _ = tokio::time::timeout_at(deadline, producer).await;
         }
+        self.load.check_prefetch_window().await;
         while let Some(pending) = self.pending_condition() {
             if Instant::now() >= deadline {
                 // Inspect the messages first, because a problem with them may be the root cause.
@@ -275,12 +276,19 @@ impl Scenario {
         }
         let trimmed = self.trimmed_before();
         let history = self.load.history.lock();
+        let is_expected = |id: &&String| {
+            !history.consumed.contains(*id)
+                && !history.lost.contains(*id)
+                && self.cluster.checks.stored_at(id).is_none_or(|index| index >= trimmed)
+        };
+        if let Some(id) = history.postponed.keys().find(is_expected) {
+            return Some(format!("postponed message {id} was not redelivered"));
+        }
         let missing: Vec<&String> = history
             .acknowledged
             .keys()
-            .filter(|id| !history.consumed.contains(*id) && !history.maybe_consumed.contains(*id))
-            .filter(|id| !history.unread.contains_key(*id) && !history.lost.contains(*id))
-            .filter(|id| self.cluster.checks.stored_at(id).is_none_or(|index| index >= trimmed))
+            .filter(|id| !history.unread.contains_key(*id) && !history.maybe_consumed.contains(*id))
+            .filter(is_expected)
             .collect();
         let first = missing.first()?;
         Some(format!("{} acknowledged messages are unconsumed, first {first}", missing.len()))

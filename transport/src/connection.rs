@@ -7,15 +7,16 @@ use std::io;
 use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
 use crate::connection_slots::{ConnectionInfo, ConnectionSlot};
-use crate::handshake::{Negotiated, Transport};
+use crate::handshake::{Negotiated, Protocol, Transport};
 use crate::metrics::OpenGuard;
+use crate::pings::Pinger;
 use crate::role::role_from_chain;
 
 /// An accepted plaintext or TLS connection. It occupies a slot, which counts against the port's
@@ -28,6 +29,8 @@ pub struct Connection {
     local_address: SocketAddr,
     /// Whether [`Self::reset_unless_shut_down`] is in effect.
     resets_on_drop: bool,
+    /// The ping state, if the connection uses HTTP/2.
+    pinger: Option<Box<Pinger>>,
     slot: ConnectionSlot,
     _open_guard: OpenGuard,
 }
@@ -39,19 +42,42 @@ impl Connection {
         mut slot: ConnectionSlot,
         open_guard: OpenGuard,
     ) -> Self {
-        let Negotiated { transport, role, prefix, .. } = negotiated;
+        let Negotiated { transport, protocol, role, prefix } = negotiated;
         let certified_role = match &transport {
             Transport::Tls(stream) => Some(role_from_chain(stream.get_ref().1.peer_certificates())),
             Transport::Plain(_) | Transport::Crc(_) => None,
         };
         slot.record_handshake(role, certified_role);
+        let written = &slot.connection_info().streams().written;
+        let pinger = matches!(protocol, Protocol::Http2)
+            .then(|| Box::new(Pinger::new(written.get_or_init(Default::default).clone())));
         Self {
+            pinger,
             transport,
             prefix,
             local_address,
             resets_on_drop: false,
             slot,
             _open_guard: open_guard,
+        }
+    }
+
+    /// Waits until the server may write, which is after any ping that has been started.
+    fn poll_writable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.slot.check(cx)?;
+        match &mut self.pinger {
+            Some(pinger) => pinger.poll_write(cx, self.transport.stream()),
+            None => Poll::Ready(Ok(())),
+        }
+    }
+
+    /// Records that the first `count` bytes of `bufs` were written.
+    fn record_written(&mut self, bufs: &[IoSlice<'_>], mut count: usize) {
+        let Some(pinger) = &mut self.pinger else { return };
+        for buf in bufs {
+            let len = buf.len().min(count);
+            pinger.record_written(&buf[..len]);
+            count -= len;
         }
     }
 
@@ -98,13 +124,18 @@ impl AsyncRead for Connection {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.slot.check(cx)?;
-        if !self.prefix.is_empty() {
+        let start = buf.filled().len();
+        if self.prefix.is_empty() {
+            ready!(self.transport.stream().poll_read(cx, buf))?;
+        } else {
             let len = self.prefix.len().min(buf.remaining());
             buf.put_slice(&self.prefix[..len]);
             self.prefix.advance(len);
-            return Poll::Ready(Ok(()));
         }
-        self.transport.stream().poll_read(cx, buf)
+        if let Some(pinger) = &mut self.pinger {
+            pinger.record_read(&buf.filled()[start..]);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -114,8 +145,10 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.slot.check(cx)?;
-        self.transport.stream().poll_write(cx, buf)
+        ready!(self.poll_writable(cx))?;
+        let count = ready!(self.transport.stream().poll_write(cx, buf))?;
+        self.record_written(&[IoSlice::new(buf)], count);
+        Poll::Ready(Ok(count))
     }
 
     fn poll_write_vectored(
@@ -123,8 +156,10 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.slot.check(cx)?;
-        self.transport.stream().poll_write_vectored(cx, bufs)
+        ready!(self.poll_writable(cx))?;
+        let count = ready!(self.transport.stream().poll_write_vectored(cx, bufs))?;
+        self.record_written(bufs, count);
+        Poll::Ready(Ok(count))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -136,7 +171,10 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.slot.check(cx)?;
+        if let Some(pinger) = &mut self.pinger {
+            pinger.start_if_needed(cx);
+        }
+        ready!(self.poll_writable(cx))?;
         self.transport.stream().poll_flush(cx)
     }
 

@@ -31,6 +31,7 @@ use tonic::body::Body;
 use tonic::codegen::http;
 
 use crate::limits::TRANSFER_TIMEOUT;
+use crate::pings::{ArrivalWatch, WrittenResponses};
 use crate::quota::{Quota, QuotaPermit, Requester, UserId};
 use crate::response_body::hold_data_until_sent;
 use crate::role::Role;
@@ -143,6 +144,8 @@ pub(crate) struct ConnectionStreams {
     pub(crate) charge_slot: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Whether the table exceeds the budget. Only closing the connection frees it.
     pub(crate) is_over_budget: AtomicBool,
+    /// The responses whose arrival is not confirmed yet. Only an HTTP/2 connection sets this.
+    pub(crate) written: OnceLock<Arc<WrittenResponses>>,
 }
 
 /// The state that all requests of a connection share.
@@ -297,6 +300,11 @@ impl Drop for ConnectionSlot {
 }
 
 impl ConnectionInfo {
+    /// Returns a watch for one response, or `None` unless the connection uses HTTP/2.
+    pub fn watch_arrival(&self) -> Option<ArrivalWatch> {
+        self.streams().written.get().cloned().map(ArrivalWatch::new)
+    }
+
     /// The header in which a name server forwards its client's address as `host:port`. It must not
     /// start with `x-mq-`, because name servers forward such headers from clients unchanged.
     pub const ADDRESS_HEADER: &'static str = "x-raftmq-client-address";

@@ -62,7 +62,7 @@ async fn add_member(node: &Node, mut writer: Writer<'_>, report: &Report) -> Res
     }
     let revision = writer.next_revision();
     writer.put_member(report.to_member(replaced.unwrap_or(revision)));
-    writer.header.settings = Some(node.settings());
+    writer.header.settings = Some(node.settings().as_ref().clone());
     writer.commit().await?;
     tracing::info!(target: "audit", broker_group = report.name, revision, "added a broker group to the cluster");
     Ok(())

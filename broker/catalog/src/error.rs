@@ -28,8 +28,12 @@ pub enum CatalogError {
     /// The cluster does not accept the broker group until an operator acts.
     #[error("{0}")]
     NotMember(String),
-    /// The owner lacks changes that a member has applied.
-    #[error("{0}")]
+    /// The owner, whose name is given, lacks changes that a member has applied.
+    #[error(
+        "the catalog owner, {0}, lacks changes that another broker group has applied, as if it ran on \
+         older data; choose the copy to keep with `raftmq catalog promote BROKER_GROUP`, and then run \
+         `raftmq catalog admit` for the rejected broker groups"
+    )]
     RolledBack(String),
     /// The state of the cluster does not allow the operation.
     #[error("{0}")]

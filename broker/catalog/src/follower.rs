@@ -17,7 +17,7 @@ use crate::error::{CatalogError, Result};
 use crate::report::Report;
 use crate::shared::{POLL_INTERVAL, shared};
 use crate::source::{Changes, Fetch};
-use crate::writer::{Writer, is_owner, read_all};
+use crate::writer::{Writer, is_owner, read_all, set_fence};
 use crate::{effects, founding, monitor, owner, peer, source};
 
 /// The time for which a change waits for the owner. It covers an election in that broker group.
@@ -92,11 +92,6 @@ pub(crate) async fn run(node: &Node) {
         if error.is_none() {
             succeeded_at = Instant::now();
         }
-        let rejections = shared.applicants().into_iter().map(|applicant| applicant.rejection);
-        let has_diverged = rejections
-            .chain(error.clone())
-            .any(|error| matches!(error, CatalogError::RolledBack(_)));
-        node.set_rolled_back(has_diverged && is_owner(node));
         let is_lasting =
             |error: &CatalogError| !error.is_transient() || succeeded_at.elapsed() >= JOIN_TIMEOUT;
         let problem = error.clone().filter(is_lasting).or(rejection);
@@ -254,7 +249,12 @@ async fn follow(node: &Node, listed: &[wire::BrokerGroup]) -> Result<()> {
     };
     let outcome = fetch(node, &source).await;
     match (&outcome, relay) {
-        (Err(CatalogError::NotMember(_)), _) => node.set_rejected(true),
+        (Err(CatalogError::NotMember(_)), _) => {
+            set_fence(node, version, wire::Fence::Rejected).await?
+        }
+        (Err(CatalogError::RolledBack(_)), _) if is_owner(node) => {
+            set_fence(node, version, wire::Fence::RolledBack).await?
+        }
         (Err(CatalogError::OwnerUnavailable { .. }), Some(relay)) if relay.name != source.name => {
             let _failed = fetch(node, &peer::listed_member(relay)).await;
         }
@@ -283,7 +283,7 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
     own.check_certificates(own)?;
     let header = &changes.header.0;
     if own.insists_on_auth(header.version())
-        && !header.settings.is_some_and(|settings| settings.require_auth())
+        && !header.settings.as_ref().is_some_and(|settings| settings.require_auth())
     {
         return Err(CatalogError::Rejected(format!(
             "broker group {} sets require_auth, and does not follow a catalog that anyone may \
@@ -292,7 +292,9 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
             own.name, source.name
         )));
     }
-    node.set_rejected(false);
+    let version = header.version();
+    // Another member may not know of the rejection.
+    let is_accepted = header.owner().is_some_and(|owner| owner.name == source.name);
     let oldest_deletion = node.state.read().catalog.deletions().next().map(|position| position.0);
     let has_complete_deletion =
         oldest_deletion.is_some_and(|revision| revision <= header.confirmed_revision);
@@ -300,6 +302,9 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
         apply(node, own, changes).await?;
         // The next fetch confirms the new version to the owner.
         shared(node).request_round();
+    }
+    if is_accepted {
+        set_fence(node, version, wire::Fence::None).await?;
     }
     Ok(())
 }

@@ -109,7 +109,7 @@ pub(crate) async fn found(node: &Node, mut writer: Writer<'_>) -> Result<()> {
     writer.put_member(Report::of(node).to_member(writer.local_member_id));
     writer.next_epoch(writer.local_member_id);
     writer.is_partial = false;
-    node.set_rejected(false);
+
     writer.commit().await?;
     tracing::info!(cluster_id = format!("{cluster_id:016x}"), "broker group founded a cluster");
     Ok(())

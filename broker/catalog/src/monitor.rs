@@ -14,7 +14,7 @@ const BROKER_GROUPS_PER_INTERVAL: usize = 20;
 /// Monitors the cluster. Never returns.
 pub(crate) async fn run(node: &Node) {
     let mut outages = OutageLog::default();
-    let mut settings = node.config.cluster_settings();
+    let mut settings = node.config.cluster_settings().into();
     loop {
         for _ in 0..=node.catalog().members.len() / BROKER_GROUPS_PER_INTERVAL {
             sleep_aligned(POLL_INTERVAL).await;
@@ -32,8 +32,7 @@ pub(crate) async fn run(node: &Node) {
 /// Withdraws the reports of a node that is no longer the leader.
 pub(crate) fn clear(node: &Node) {
     node.set_broker_groups_up(Vec::new());
-    node.set_rejected(false);
-    node.set_rolled_back(false);
+
     node.raft.problems.clear(Problem::Catalog);
     node.raft.problems.clear(Problem::OtherBrokerGroups);
 }

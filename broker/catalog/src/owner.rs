@@ -310,9 +310,9 @@ pub(crate) async fn maintain(node: &Node) -> Result<()> {
     let mut writer = Writer::acquire_as_owner(node).await?;
     writer.collect_confirmations();
     let oldest_deletion = node.state.read().catalog.deletions().next().map(|position| position.0);
-    if writer.header.settings.is_some_and(|settings| settings != node.settings()) {
+    if writer.header.settings.as_ref().is_some_and(|settings| *settings != *node.settings()) {
         check_auth_change(node, &writer.header, true)?;
-        writer.header.settings = Some(node.settings());
+        writer.header.settings = Some(node.settings().as_ref().clone());
         writer.next_revision();
     } else if oldest_deletion.is_none_or(|revision| revision > writer.header.confirmed_revision) {
         return Ok(());

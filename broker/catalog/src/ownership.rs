@@ -16,6 +16,10 @@ use crate::shared::shared;
 use crate::writer::{Writer, is_owner, read_all, read_placed_only_in};
 use crate::{founding, monitor, peer};
 
+/// The number of epochs by which a promotion advances, so that it outranks any transfers that the
+/// promoted broker group has missed.
+const PROMOTION_EPOCHS: u64 = 1000;
+
 /// Describes this node's copy of the catalog.
 pub fn status(node: &Node) -> wire::CatalogStatus {
     let catalog = node.catalog();
@@ -114,6 +118,7 @@ pub fn promote(node: &Node, execute: bool) -> BoxFuture<'_, Result<wire::Promote
         if preview.founds_cluster {
             founding::found(node, writer).await?;
         } else {
+            writer.header.version.get_or_insert_default().epoch += PROMOTION_EPOCHS - 1;
             writer.next_epoch(writer.local_member_id);
             writer.commit().await?;
             drop(writer);
@@ -140,7 +145,7 @@ async fn preview_promotion(
     if catalog.members.is_empty() {
         return reject("it has no copy of the catalog".to_owned());
     }
-    if is_owner(node) && !own.is_partial {
+    if is_owner(node) && !own.is_partial && node.fence() == wire::Fence::None {
         return reject("it already owns the catalog".to_owned());
     }
     monitor::refresh_listing(node).await;

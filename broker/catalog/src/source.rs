@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{CatalogError, Result};
 use crate::report::Report;
 use crate::shared::shared;
-use crate::writer::{Writer, is_owner, read_after};
+use crate::writer::{Writer, is_owner, read_after, set_fence};
 use crate::{admission, monitor};
 
 /// Requests the changes after the version in the report, and confirms that version.
@@ -44,8 +44,12 @@ impl BrokerRequest for Fetch {
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
         node.raft.confirm_leadership().await.map_err(|_| ProposeError::NotLeader)?;
         let report = &self.0;
+        let version = node.catalog().version();
         if let Err(error) = check_rollback(node, report) {
-            shared(node).record_verdict(report, Some(error.clone()));
+            if is_owner(node) {
+                // The member's next fetch repeats this after a failure.
+                let _failed = set_fence(node, version, wire::Fence::RolledBack).await;
+            }
             return Ok(Err(error));
         }
         let changes = fetch(node, report).await;
@@ -109,28 +113,23 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
 /// Rejects a copy that has diverged within one epoch, which means that the owner has made changes on
 /// older data. The owner then stops serving until an operator chooses one of the copies.
 fn check_rollback(node: &Node, report: &Report) -> Result<()> {
+    if node.fence() == wire::Fence::RolledBack {
+        return Err(CatalogError::RolledBack(node.config.broker_group.clone()));
+    }
     let catalog = node.catalog();
     let version = report.version();
     let is_same_epoch = (version.cluster_id, version.epoch)
         == (catalog.version().cluster_id, catalog.version().epoch);
-    let is_comparable =
-        is_same_epoch && report.is_in_catalog && version.revision <= catalog.version().revision;
+    let oldest = catalog.timelines.first().map_or(u64::MAX, |timeline| timeline.first_revision);
+    let is_comparable = is_same_epoch
+        && report.is_in_catalog
+        && (oldest..=catalog.version().revision).contains(&version.revision);
     let Some(owner) =
         catalog.owner().filter(|_| is_comparable && check_history(&catalog, report).is_err())
     else {
         return Ok(());
     };
-    let member = shell_quote(if report.name == owner.name {
-        &node.config.broker_group
-    } else {
-        &report.name
-    });
-    Err(CatalogError::RolledBack(format!(
-        "the catalog owner, {}, lacks changes that broker group {member} has applied, as if it ran \
-         on older data; stop the owner and run `raftmq catalog promote {member}`, or discard the \
-         changes with `raftmq catalog admit {member}`",
-        owner.name
-    )))
+    Err(CatalogError::RolledBack(owner.name.clone()))
 }
 
 /// Checks that following `catalog` discards no change in the copy of a member without consent.

@@ -63,12 +63,30 @@ pub(crate) fn is_owner(node: &Node) -> bool {
         && node.is_in_cluster()
 }
 
+/// Sets or clears the fence, unless the local copy no longer has `version`.
+pub(crate) async fn set_fence(
+    node: &Node,
+    version: wire::CatalogVersion,
+    fence: wire::Fence,
+) -> Result<()> {
+    if node.fence() == fence {
+        return Ok(());
+    }
+    let mut writer = Writer::acquire(node).await;
+    if writer.header.version() != version {
+        return Err(CatalogError::Conflict);
+    }
+    writer.fence = fence;
+    writer.commit().await
+}
+
 /// The exclusive right to update the local copy, and the next command.
 pub(crate) struct Writer<'a> {
     node: &'a Node,
     pub(crate) header: wire::CatalogHeader,
     pub(crate) local_member_id: u64,
     pub(crate) is_partial: bool,
+    pub(crate) fence: wire::Fence,
     command: wire::UpdateCatalog,
     /// The estimated work of applying `command`.
     changes: usize,
@@ -79,16 +97,28 @@ impl<'a> Writer<'a> {
     /// Waits for the previous writer, and starts from the current copy.
     pub(crate) async fn acquire(node: &'a Node) -> Self {
         let permit = shared(node).write_permit.clone().lock_owned().await;
-        let wire::CatalogRecord { header, local_member_id, is_partial } =
+        let wire::CatalogRecord { header, local_member_id, is_partial, .. } =
             node.state.read().catalog.record();
         let header = header.unwrap_or_default();
         let command = wire::UpdateCatalog { replaces: header.version, ..Default::default() };
-        Self { node, header, local_member_id, is_partial, command, changes: 0, _permit: permit }
+        Self {
+            node,
+            header,
+            local_member_id,
+            is_partial,
+            fence: node.fence(),
+            command,
+            changes: 0,
+            _permit: permit,
+        }
     }
 
     /// Like [`Self::acquire`], but fails unless this broker group may change the catalog.
     pub(crate) async fn acquire_as_owner(node: &'a Node) -> Result<Self> {
         let writer = Self::acquire(node).await;
+        if writer.fence == wire::Fence::RolledBack {
+            return Err(CatalogError::RolledBack(node.config.broker_group.clone()));
+        }
         if !is_owner(node) || writer.is_partial {
             let name = &node.config.broker_group;
             return Err(CatalogError::Unavailable(format!(
@@ -117,6 +147,7 @@ impl<'a> Writer<'a> {
         self.next_revision();
         self.header.version.get_or_insert_default().epoch += 1;
         self.header.owner_member_id = member_id;
+        self.fence = wire::Fence::None;
     }
 
     /// Adds a member, or replaces the one with the same `member_id`.
@@ -196,6 +227,7 @@ impl<'a> Writer<'a> {
             header: Some(self.header.clone()),
             local_member_id: self.local_member_id,
             is_partial: self.is_partial,
+            fence: self.fence.into(),
         });
         self.node.proposer.execute(command).await?.map_err(|_| CatalogError::Conflict)
     }

@@ -18,7 +18,7 @@ const VERBS = {
     title: (group) => t('Redrive dead letters of {0}', group),
     tone: 'info',
     submit: t('Redrive'),
-    description: t('The dead letters return to their original topics. Every consumer group of those topics will receive them.'),
+    description: t('The dead letters return to their original topics. Only this consumer group receives them.'),
     planned: (count) => t('Dead letters that will be redriven: {0}', count),
     done: (count) => t('Dead letters redriven: {0}', count),
   },

@@ -142,7 +142,7 @@ const deleteGroup = (name) => confirmDelete({
 });
 
 /** Returns the number of unconsumed messages in a queue. */
-const queueLag = (queue) => queue.ready_count + queue.inflight_count + queue.held_count;
+const queueLag = (queue) => queue.ready_count + queue.inflight_count + queue.retry_count + queue.held_count;
 const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
 const highest = (items, value) => items.reduce((most, it) => Math.max(most, value(it)), 0);
 const lagOf = (progress) => ({ lag_count: sum(progress, queueLag), lag_ms: highest(progress, (it) => it.lag_ms) });
@@ -164,7 +164,7 @@ function summary({ group, progress, clients, filters, block_reason, expired, unr
       { label: t('Lag'), value: number(lag.lag_count), hint: t('Unconsumed messages'), tone: lagTone(lag) },
       { label: t('Time lag'), value: durationValue(lag.lag_ms), hint: t('Oldest unconsumed message'), tone: lagTone(lag) },
       { label: t('In flight'), value: number(sum(progress, (it) => it.inflight_count)), hint: t('Not yet acknowledged') },
-      { label: t('Retrying'), value: number(sum(progress, (it) => it.retry_count)), hint: t('Delivered more than once') },
+      { label: t('Retrying'), value: number(sum(progress, (it) => it.retry_count)), hint: t('Waiting for a retry') },
       { label: t('Members'), value: number(connected), hint: t('Connected now') },
     ]),
   ];
@@ -172,7 +172,7 @@ function summary({ group, progress, clients, filters, block_reason, expired, unr
 
 const configuration = ({ group, progress }) => card({ title: t('Configuration') }, keyValues([
   [t('Topics'), progress.length ? h('span', { class: 'row' }, [...new Set(progress.map((it) => it.topic))].slice(0, 20).map((it) => link(it, 'topics', it))) : NONE],
-  [t('Delivery order'), group.settings.fifo ? t('In order within a message group') : t('Unordered')],
+  [t('Delivery order'), group.settings.fifo ? t('In order within a message group') : group.settings.concurrent ? t('Unordered') : t('In order in FIFO topics')],
   [t('Maximum attempts'), group.settings.max_attempts],
   [t('Receive rate limit'), group.settings.receive_rate_max ? t('{0} per broker group', rate(group.settings.receive_rate_max)) : t('Unlimited')],
   [t('Created'), time(group.created_ms)],

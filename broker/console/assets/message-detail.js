@@ -8,7 +8,8 @@ import { NONE, queueName, time } from './format.js';
 import { t } from './i18n.js';
 import { bodySection } from './message-body.js';
 import { history, outcomeBadges } from './message-history.js';
-import { badge, button, copyButton, errorNotice, keyValues, loading, notice, tabs } from './ui.js';
+import { recall } from './pending.js';
+import { action, badge, button, copyButton, errorNotice, keyValues, loading, notice, tabs } from './ui.js';
 
 /** The text, tone and explanation for a message that is in no queue. */
 export const MESSAGE_STATES = {
@@ -104,7 +105,12 @@ export async function openMessage(row, actions) {
     const [, tone, explanation] = MESSAGE_STATES[row.message_state] ?? [];
     const missing = isQueued && !message && notice(t('This message no longer exists. It has expired, or was redriven, purged or replaced.'), 'warning');
     fill(content, explanation && notice(explanation, tone), missing, message && await details(row, message));
-    fill(footer, message && actions?.({ ...row, system: message.system_properties }));
+    const onRecall = () => recall({ ...row, message_id: message.system_properties.message_id }, () => {
+      fill(content, notice(MESSAGE_STATES.RECALLED[2], 'warning'));
+      fill(footer);
+    });
+    const recallButton = row.message_state === 'DELAYED' && action(t('Recall'), onRecall, { kind: 'danger' });
+    fill(footer, message && [recallButton, actions?.({ ...row, system: message.system_properties })]);
   } catch (error) {
     fill(content, errorNotice(error));
   }

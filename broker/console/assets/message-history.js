@@ -35,6 +35,7 @@ const EVENTS = {
 /** The text, tone and explanation of each outcome. */
 const OUTCOMES = {
   NOT_REACHED: [t('Waiting'), undefined, t('The group has not consumed the message yet.')],
+  WAITING_FOR_RETRY: [t('Retrying'), 'warning', t('Waiting for a retry')],
   IN_FLIGHT: [t('In flight'), 'info', t('The message was delivered, and is not acknowledged yet.')],
   HELD_BACK: [t('Deferred'), 'info', t('The message waits for an earlier one of its message group, or for a consumer with a matching filter.')],
   PASSED: [t('Passed'), undefined, t('The group is past the message. The part of the log that was read does not show how.')],

@@ -13,7 +13,7 @@ const topicColumn = { title: t('Topic'), cell: ({ topic }) => link(topic, 'topic
 const timeColumn = (title, name) => ({ title: `${title} (${timeZone()})`, class: 'wide-only', cell: (it) => time(it[name], { zone: false }), sort: (it) => it[name] });
 const messageLink = (topic, id) => h('a', { href: href(['messages'], { topic, by: 'id', what: id }) }, id);
 
-const recall = (message, onDone) => formDialog({
+export const recall = (message, onDone) => formDialog({
   title: t('Recall the message'),
   description: t('The message {0} will never be delivered. This cannot be undone.', message.message_id),
   destructive: true,
@@ -30,7 +30,7 @@ function transactionTable({ transactions: rows, total_count: total }) {
     { title: t('Transaction ID'), class: 'mono id', cell: (it) => messageLink(it.topic, it.transaction_id) },
     { title: t('Open for'), numeric: true, cell: (it) => duration(it.pending_ms), sort: (it) => it.pending_ms },
     { title: t('Checks'), class: 'wide-only', numeric: true, cell: (it) => it.checks, sort: (it) => it.checks },
-    timeColumn(t('Next check'), 'next_check_ms'),
+    { ...timeColumn(t('Next check'), 'next_check_ms'), cell: (it) => [it.is_expired && `${t('Expired; kept until')} `, time(it.next_check_ms, { zone: false })] },
     { title: t('Producer'), class: 'wide-only mono', cell: (it) => it.born_host, sort: (it) => it.born_host },
   ];
   return [

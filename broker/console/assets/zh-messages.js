@@ -133,7 +133,7 @@ export default {
   'The consumer requested a retry or an extension, but no attempts were left.': '消费者请求重试或延长时间，但投递次数已用完。',
   'The consumer responded too late.': '消费者响应过晚。',
   'The dead letter is gone. The part of the log that was read does not show how.': '死信已不存在，但已读取的日志中没有原因。',
-  'The dead letters return to their original topics. Every consumer group of those topics will receive them.': '死信会回到原主题，订阅这些主题的所有消费者组都会收到。',
+  'The dead letters return to their original topics. Only this consumer group receives them.': '死信将返回原主题，只有此消费者组会再次收到它们。',
   'The dead letters will be deleted permanently. This cannot be undone.': '死信将被永久删除，此操作无法撤销。',
   'The dead-letter queue of this consumer group is empty.': '该消费者组的死信队列为空。',
   'The group has not consumed the message yet.': '该消费者组尚未消费此消息。',

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use raftmq_proto::limits::{BODY_BYTES_DEFAULT, BODY_BYTES_MAX, DELAY_LEVELS_MAX};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::signature::Credentials;
 pub use raftmq_raft_store::FlushMode;
@@ -18,6 +19,10 @@ use raftmq_transport::is_loopback;
 pub use raftmq_transport::{Plaintext, Tls};
 
 use raftmq_state::command::FEATURE_LEVEL;
+
+/// The default of RocketMQ's `messageDelayLevel`, in seconds.
+const DELAY_LEVELS_DEFAULT_S: [u64; 18] =
+    [1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200];
 
 /// Invokes the macro `$declare` with `$name` and the table of all broker settings.
 ///
@@ -205,6 +210,15 @@ macro_rules! broker_settings {
         delay_max("DURATION"): DurationSetting,
             "Maximum delay of a delayed message"
             => delay_max: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+        delay_levels("DURATIONS"): DurationListSetting,
+            "Delays that remoting clients select by level, as in RocketMQ's messageDelayLevel; \
+             their retries start at level 3"
+            => delay_levels: Vec<Duration> = DELAY_LEVELS_DEFAULT_S.map(Duration::from_secs).into();
+
+        message_size_max("SIZE"): SizeSetting,
+            "Maximum size of a message body, up to 12MiB"
+            => message_bytes_max: u64 = BODY_BYTES_DEFAULT as u64;
 
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         auto_create_topics("BOOL"): bool,
@@ -394,6 +408,8 @@ impl Config {
             transaction_check_interval_ms: ms(self.transaction_check_interval),
             transaction_check_max: Some(self.transaction_check_max),
             delay_max_ms: ms(self.delay_max),
+            delay_levels_ms: self.delay_levels.iter().copied().filter_map(ms).collect(),
+            message_bytes_max: Some(self.message_bytes_max),
         }
     }
 
@@ -414,9 +430,17 @@ impl Config {
             ("transaction_check_interval", duration_text(self.transaction_check_interval)),
             ("transaction_check_max", self.transaction_check_max.to_string()),
             ("delay_max", duration_text(self.delay_max)),
+            ("delay_levels", durations_text(self.delay_levels.clone())),
+            ("message_size_max", size_text(self.message_bytes_max)),
             ("auto_create_topics", self.auto_create_topics.to_string()),
             ("auto_create_groups", self.auto_create_groups.to_string()),
             ("require_auth", self.require_auth.to_string()),
+            (
+                "allow_plaintext",
+                self.plaintext.map_or("default".to_owned(), |plaintext| {
+                    format!("{plaintext:?}").to_lowercase()
+                }),
+            ),
             ("heartbeat_interval", duration_text(self.timing.heartbeat)),
             ("election_timeout_min", duration_text(self.timing.election_min)),
             ("election_timeout_max", duration_text(self.timing.election_max)),
@@ -472,8 +496,47 @@ pub fn cluster_setting_texts(settings: &wire::ClusterSettings) -> Vec<(&'static 
         ("transaction_check_interval", time(settings.transaction_check_interval_ms)),
         ("transaction_check_max", settings.transaction_check_max.map(|count| count.to_string())),
         ("delay_max", time(settings.delay_max_ms)),
+        ("delay_levels", Some(delay_levels_text(settings)).filter(|text| !text.is_empty())),
+        ("message_size_max", settings.message_bytes_max.map(size_text)),
     ];
     texts.into_iter().filter_map(|(key, text)| Some((key, text?))).collect()
+}
+
+/// A cluster-wide setting whose value is out of range.
+#[derive(Debug, thiserror::Error)]
+pub enum SettingError {
+    /// The value of `message_size_max`, in bytes.
+    #[error("message_size_max is {0} bytes, but must be between 1024 and {BODY_BYTES_MAX}")]
+    MessageSize(u64),
+    /// The list of `delay_levels` is too long, or has an invalid delay.
+    #[error("delay_levels must have at most {DELAY_LEVELS_MAX} delays, each of 1 ms to 10 years")]
+    DelayLevels,
+}
+
+/// Validates the limits on messages that are present in `settings`.
+///
+/// # Errors
+/// Returns the first setting that is out of range.
+pub fn check_message_settings(settings: &wire::ClusterSettings) -> Result<(), SettingError> {
+    if let Some(bytes) =
+        settings.message_bytes_max.filter(|bytes| !(1024..=BODY_BYTES_MAX as u64).contains(bytes))
+    {
+        return Err(SettingError::MessageSize(bytes));
+    }
+    let levels_ms = &settings.delay_levels_ms;
+    let is_valid = levels_ms.len() <= DELAY_LEVELS_MAX
+        && levels_ms.iter().all(|delay_ms| (1..=3650 * 86_400_000).contains(delay_ms));
+    if is_valid { Ok(()) } else { Err(SettingError::DelayLevels) }
+}
+
+/// Formats the delay levels as in RocketMQ's `messageDelayLevel`.
+pub fn delay_levels_text(settings: &wire::ClusterSettings) -> String {
+    durations_text(settings.delay_levels_ms.iter().copied().map(Duration::from_millis))
+}
+
+/// Formats durations as in a setting, separated by spaces.
+pub fn durations_text(durations: impl IntoIterator<Item = Duration>) -> String {
+    durations.into_iter().map(duration_text).collect::<Vec<_>>().join(" ")
 }
 
 /// Formats a duration as in a setting: exactly, in the largest unit up to hours, such as `72h`.

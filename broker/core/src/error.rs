@@ -4,9 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
-use raftmq_proto::limits::{
-    BODY_BYTES_MAX, KEYS_MAX, LABEL_BYTES_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX,
-};
+use raftmq_proto::limits::{KEYS_MAX, LABEL_BYTES_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX};
 use raftmq_proto::names::{NameError, shell_quote, topic_not_found_message};
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
@@ -375,9 +373,9 @@ pub enum InvalidMessage {
     /// The body is empty.
     #[error("the message body must not be empty")]
     NoBody,
-    /// The body, whose size in bytes is given, exceeds [`BODY_BYTES_MAX`].
-    #[error("the message body is {0} bytes; the limit is {BODY_BYTES_MAX}")]
-    LargeBody(usize),
+    /// The size of the body exceeds `message_size_max`. Both are given, in bytes.
+    #[error("the message body is {0} bytes; the limit is {1} (message_size_max)")]
+    LargeBody(usize, usize),
     /// A user property has this name, which RocketMQ reserves for a system property.
     #[error("the property name {0} is reserved")]
     ReservedProperty(String),

@@ -27,7 +27,7 @@ use raftmq_core::consume::{
     Position, QueryOffset,
 };
 use raftmq_core::log::Record;
-use raftmq_core::produce::{EndTransaction, Recall, SendMessages, SendOptions, Stored};
+use raftmq_core::produce::{EndTransaction, Recall, Resolution, SendMessages, SendOptions, Stored};
 use raftmq_core::request::{
     AuthContext, BrokerRequest, InvalidMessage, RequestContext, RequestError, RequestName,
     Resources,
@@ -457,6 +457,12 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let permit = self.response_permit(&caller);
         let reservation = RequestPermit::from_request(&request);
         let service = self.service.clone();
+        let connection = request
+            .extensions()
+            .get::<raftmq_transport::ConnectionInfo>()
+            .filter(|_| request.get_ref().auto_renew);
+        let watch = connection.and_then(|connection| connection.watch_arrival()).map(Arc::new);
+        let body_watch = watch.clone();
         let request = request.into_inner();
         let responses = async move {
             let started = std::time::Instant::now();
@@ -476,19 +482,30 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let received = received.await;
             drop(reservation);
             record_outcome(&service, "receive_message", started, received.as_ref().err());
+            let delivered = delivered.filter(|_| received.is_ok());
             let responses = receive::receive_responses(received);
-            // Once the stream is polled to its end, the connection has taken all messages. Confirm
-            // that they were sent, so that the broker may keep extending their invisible time.
+            // The broker extends the invisible time only of messages that the client has received.
+            let mut confirm = delivered
+                .filter(|(handles, _)| !handles.is_empty())
+                .map(|(handles, deadline)| move || service.confirm_response(&handles, deadline));
             let sent = std::iter::from_fn(move || {
-                let (handles, deadline) = delivered.take()?;
-                service.confirm_response(&handles, deadline);
+                let confirm = confirm.take()?;
+                match &body_watch {
+                    Some(watch) => watch.on_arrival(confirm),
+                    None => confirm(),
+                }
                 None
             });
             futures::stream::iter(responses.map(Ok).chain(sent))
         };
         // Return the stream before long polling starts, because clients wait for the response
         // headers.
-        Ok(permit.into_response(Box::pin(responses.flatten_stream())))
+        let mut response = permit
+            .into_response(Box::pin(responses.flatten_stream()) as Self::ReceiveMessageStream);
+        if let Some(watch) = watch {
+            response.extensions_mut().insert(watch);
+        }
+        Ok(response)
     }
 
     async fn ack_message(
@@ -653,11 +670,15 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let resolution = parse_enum::<TransactionResolution>("resolution", request.resolution)?;
             let end = EndTransaction {
                 topic: qualified_name(&caller, request.topic.as_ref()),
+                is_check_response: request.source() == v2::TransactionSource::SourceServerCheck,
                 transaction_id: request.transaction_id,
-                commit: resolution == TransactionResolution::Commit,
+                resolution: match resolution {
+                    TransactionResolution::Commit => Resolution::Commit,
+                    TransactionResolution::Rollback => Resolution::Rollback,
+                    TransactionResolution::Unspecified => Resolution::Unknown,
+                },
             };
-            // Without a resolution, the transaction stays pending.
-            if resolution != TransactionResolution::Unspecified {
+            if end.has_effect() {
                 self.service.call(&caller, &end).await?;
             }
             Ok(v2::EndTransactionResponse { status: Some(codes::ok()) })
@@ -690,7 +711,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             {
                 return Err(unknown_client(&caller));
             }
-            self.service.call(&caller, &ClientTermination).await?;
+            self.service.call(&caller, &ClientTermination { group: None }).await?;
             Ok(v2::NotifyClientTerminationResponse { status: Some(codes::ok()) })
         })
         .await
@@ -881,9 +902,15 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn go_and_dotnet_push_consumers_get_one_message_per_group() {
         let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let settings = Some(wire::GroupSettings { fifo: Some(true), ..Default::default() });
+        let create = wire::CreateGroup { name: "g".to_owned(), settings };
+        node.proposer.propose(&Command::CreateGroup(create)).await.unwrap();
         let service = MessagingService::new(Service::new(node));
         for (language, expected) in [("GO", true), ("DOTNET", true), ("JAVA", false)] {
-            let receive = v2::ReceiveMessageRequest { auto_renew: true, ..Default::default() };
+            let group = Some(v2::Resource { name: "g".to_owned(), ..Default::default() });
+            let receive =
+                v2::ReceiveMessageRequest { group, auto_renew: true, ..Default::default() };
             let request = request(language, receive);
             let caller = service.context("receive_message", &request).unwrap();
             let receive =

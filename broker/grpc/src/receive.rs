@@ -49,9 +49,16 @@ pub(super) async fn parse_receive(
     } else {
         invisible_duration(request.invisible_duration, INVISIBLE_MIN)?
     };
+    let topic = qualified_name(caller, topic);
+    let group = qualified_name(caller, request.group.as_ref());
+    // The Go and C# push consumers continue with the next message of a response after they fail to
+    // process one, which would break the order within a message group.
+    let one_per_message_group = request.auto_renew
+        && (matches!(&*caller.language, "GO" | "DOTNET")
+            || service.may_reorder_response(&caller.client_key, &topic, &group));
     Ok(Receive {
-        topic: qualified_name(caller, topic),
-        group: qualified_name(caller, request.group.as_ref()),
+        topic,
+        group,
         filter: service.parse_api_filter(caller, request.filter_expression.as_ref()).await?,
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
         wait: match request.long_polling_timeout.and_then(duration) {
@@ -63,10 +70,9 @@ pub(super) async fn parse_receive(
         },
         invisible,
         renew: request.auto_renew,
+        prefetches: request.auto_renew,
         attempt_hash: message_group_hash(request.attempt_id.as_deref()),
-        // The Go and C# push consumers continue with the next message of a response after they fail
-        // to process one, which would break the order within a message group.
-        one_per_message_group: request.auto_renew && matches!(&*caller.language, "GO" | "DOTNET"),
+        one_per_message_group,
         message_bytes_max: LIMITED_LANGUAGES
             .contains(&caller.language.as_str())
             .then_some(LIMITED_MESSAGE_BYTES_MAX),

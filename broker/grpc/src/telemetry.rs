@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use prost::Message as _;
-use raftmq_proto::limits::{BODY_BYTES_MAX, LITE_TOPIC_BYTES_MAX};
+use raftmq_proto::limits::LITE_TOPIC_BYTES_MAX;
 use raftmq_proto::v2::retry_policy::Strategy;
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::telemetry_command::Command;
@@ -235,7 +235,7 @@ impl Session {
                 topics.extend(
                     publishing.topics.iter().map(|topic| qualified_name(&self.caller, Some(topic))),
                 );
-                publishing.max_body_size = BODY_BYTES_MAX as i32;
+                publishing.max_body_size = self.service.settings().message_bytes_max() as i32;
                 publishing.validate_message_type = true;
                 settings.backoff_policy = Some(send_policy(&self.caller.language));
                 (kind.unwrap_or(ClientKind::Producer), String::new())
@@ -266,6 +266,9 @@ impl Session {
         self.register(Profile { release, ..profile(&self.caller, kind, &group) }, topics)?;
         let timeout = settings.request_timeout.and_then(crate::message::duration);
         self.service.record_request_timeout(&self.caller.client_key, timeout);
+        if let Some(PubSub::Subscription(subscription)) = &settings.pub_sub {
+            self.service.record_sequential(&self.caller.client_key, subscription.fifo());
+        }
         Ok(settings)
     }
 

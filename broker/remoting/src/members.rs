@@ -25,6 +25,7 @@ use crate::{admin, codes, message};
 use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::clients::notification::{ClientQuery, Notification};
 use raftmq_core::clients::{ClientOptions, ConsumeFrom, Member, Profile, TopicFilter};
+use raftmq_core::consume::ClientTermination;
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::Record;
 use raftmq_core::produce::message::PRODUCER_GROUP;
@@ -371,11 +372,15 @@ pub(super) async fn unregister(request: &ClientRequest<'_>) -> Result<Frame, Rem
         && !request.session.has_other_client(&client_key);
     let registered = service.client_profile(&client_key).filter(|_| is_owner);
     if let Some(mut profile) = registered {
-        profile.groups.remove(request.field("consumerGroup"));
+        let group = request.field("consumerGroup");
+        let has_popped = profile.groups.remove(group).is_some_and(|member| member.receives);
         profile.producer_groups.remove(request.field("producerGroup"));
         let caller = context_with_identity(request, client_id);
         request.session.service.register_client(&caller, profile)?;
         request.session.identify(&caller);
+        if has_popped {
+            service.call(&caller, &ClientTermination { group: Some(group.to_owned()) }).await?;
+        }
     }
     Ok(request.response(codes::SUCCESS))
 }

@@ -17,7 +17,7 @@ use raftmq_proto::raftmq::Encoding;
 use raftmq_proto::remoting::{properties, record};
 use raftmq_proto::{ClientKey, names, raftmq as wire};
 
-use crate::send_back::{DELAY_LEVEL_SECS, delay_for_level};
+use crate::send_back::delay_for_level;
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::Record;
 use raftmq_core::produce::message;
@@ -76,6 +76,8 @@ const BROKER_PROPERTIES: [&str; 11] = [
 
 /// A message as received from a producer.
 pub(super) struct IncomingMessage<'a> {
+    /// The cluster's delay levels.
+    pub(super) delay_levels_ms: &'a [u64],
     pub(super) topic: &'a str,
     pub(super) body: Bytes,
     pub(super) properties: &'a str,
@@ -123,8 +125,9 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     let applied = properties.remove(names::ALREADY_APPLIED).unwrap_or_default();
     let applied = applied.split_once('=').unwrap_or_default();
     let is_half = take_transaction(&mut properties, &sent, applied);
-    let delay = take_delay(&mut properties, applied).filter(|_| !is_half && !sent.is_dead_letter);
-    let due = delay.map(|(name, number)| delivery_time(name, number));
+    let delay = take_delay(&mut properties, applied, sent.delay_levels_ms.len())
+        .filter(|_| !is_half && !sent.is_dead_letter);
+    let due = delay.map(|(name, number)| delivery_time(name, number, sent.delay_levels_ms));
     let mut take = |name: &str| properties.remove(name).filter(|value| !value.is_empty());
     // `RETRY_TOPIC` is honored only when a client sends a message to a retry topic itself.
     // Elsewhere it could name a topic that the client may not write to. If the message were
@@ -228,6 +231,7 @@ fn take_transaction(
 fn take_delay(
     properties: &mut SentProperties<'_>,
     applied: (&str, &str),
+    level_count: usize,
 ) -> Option<(&'static str, u64)> {
     let mut new = None;
     let mut inherited_level = None;
@@ -240,7 +244,7 @@ fn take_delay(
             }
             continue;
         };
-        let max = if name == DELAY_LEVEL { DELAY_LEVEL_SECS.len() as u64 } else { u64::MAX };
+        let max = if name == DELAY_LEVEL { level_count as u64 } else { u64::MAX };
         let delay = (number > 0).then_some((name, number.min(max)));
         if applied != (name, text) {
             new = new.or(delay);
@@ -262,9 +266,11 @@ pub(super) fn invalid_delay(message: &wire::Message) -> Option<(&'static str, &s
 }
 
 /// Converts a result of [`take_delay`].
-fn delivery_time(name: &str, number: u64) -> DeliveryTime {
+fn delivery_time(name: &str, number: u64, levels_ms: &[u64]) -> DeliveryTime {
     match name {
-        DELAY_LEVEL => DeliveryTime::After(delay_for_level(number as usize).as_millis() as u64),
+        DELAY_LEVEL => {
+            DeliveryTime::After(delay_for_level(levels_ms, number as usize).as_millis() as u64)
+        }
         DELAY_SEC => DeliveryTime::After(number.saturating_mul(1000)),
         DELAY_MS => DeliveryTime::After(number),
         _ => DeliveryTime::At(number),
@@ -424,6 +430,10 @@ mod tests {
     fn sent<'a>(properties: &'a str, system_flag: i32) -> IncomingMessage<'a> {
         let host = "10.0.0.1:5";
         IncomingMessage {
+            delay_levels_ms: raftmq_core::config::Config::default()
+                .cluster_settings()
+                .delay_levels_ms
+                .leak(),
             topic: "t",
             body: Bytes::from_static(b"body"),
             properties,

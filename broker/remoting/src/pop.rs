@@ -133,6 +133,10 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
         wait,
         invisible: Duration::from_millis(invisible_ms),
         renew: false,
+        // A client that pops without a heartbeat is not a push consumer.
+        prefetches: request
+            .service()
+            .is_member(&request.caller.client_key, request.field("consumerGroup")),
         attempt_hash: 0,
         one_per_message_group: true,
         message_bytes_max: None,

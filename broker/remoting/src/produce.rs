@@ -8,7 +8,7 @@ use std::iter::Peekable;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE;
-use raftmq_proto::limits::{BODY_BYTES_MAX, KEYS_MAX, MESSAGES_MAX, PROPERTY_BYTES_MAX};
+use raftmq_proto::limits::{KEYS_MAX, MESSAGES_MAX, PROPERTY_BYTES_MAX};
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::remoting::record::BatchMessage;
 use raftmq_proto::remoting::route::broker_name;
@@ -27,7 +27,7 @@ use crate::{codes, members, message};
 use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, response_budget_exceeded};
 use raftmq_core::clients::notification::{Notification, Recipient};
 use raftmq_core::log::Record;
-use raftmq_core::produce::{EndTransaction, Recall, SendMessages, SendOptions, Stored};
+use raftmq_core::produce::{EndTransaction, Recall, Resolution, SendMessages, SendOptions, Stored};
 use raftmq_core::request::{AuthContext, InvalidMessage, RequestContext, RequestError, Resources};
 use raftmq_core::service::validate_names;
 use raftmq_raft_store::clock;
@@ -333,6 +333,7 @@ fn from_client(
     let node_id = session.service.config().node_id;
     let [client, node] = &session.address_strings;
     message::from_client(message::IncomingMessage {
+        delay_levels_ms: &session.service.settings().delay_levels_ms,
         topic: header.field("topic", "b"),
         body: sent.body,
         properties: &sent.properties,
@@ -459,9 +460,11 @@ pub(super) async fn recall(request: &ClientRequest<'_>) -> Result<Frame, Remotin
 /// Handles `END_TRANSACTION` (`EndTransactionRequestHeader`), which clients send as a one-way
 /// request.
 pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let commit = match request.int_field("commitOrRollback") {
-        Some(COMMIT) => true,
-        Some(ROLLBACK) => false,
+    let is_check_response = request.bool_field("fromTransactionCheck");
+    let resolution = match request.int_field("commitOrRollback") {
+        Some(COMMIT) => Resolution::Commit,
+        Some(ROLLBACK) => Resolution::Rollback,
+        _ if is_check_response => Resolution::Unknown,
         // The producer does not know the outcome yet, so the transaction stays pending.
         _ => return Ok(request.response(codes::SUCCESS)),
     };
@@ -481,7 +484,12 @@ pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame
     let transaction_id = ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
     let mut outcome = Err(bad_request("the half message was not found in any topic"));
     for topic in topics {
-        let end = EndTransaction { topic, transaction_id: transaction_id.to_owned(), commit };
+        let end = EndTransaction {
+            topic,
+            transaction_id: transaction_id.to_owned(),
+            resolution,
+            is_check_response,
+        };
         match request.call(&end).await {
             Ok(()) => return Ok(request.response(codes::SUCCESS)),
             Err(error) => outcome = Err(error.into()),
@@ -505,7 +513,7 @@ pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, Remoting
     }
     let property_bytes = header.field("properties", "i").len();
     for (part, bytes, max) in [
-        ("body", reply.body.len(), BODY_BYTES_MAX),
+        ("body", reply.body.len(), request.service().settings().message_bytes_max() as usize),
         ("properties", property_bytes, PROPERTY_BYTES_MAX),
     ] {
         if bytes > max {

@@ -20,18 +20,15 @@ use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, RequestEr
 use raftmq_state::command;
 use raftmq_state::command::{Command, NewMessage, Visibility};
 
-/// The delays in seconds that remoting clients select by level, starting at level 1. These are the
-/// defaults of RocketMQ's `messageDelayLevel`.
-pub(super) const DELAY_LEVEL_SECS: [u64; 18] =
-    [1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200];
-
 /// Returns the delay of `level`, which must be at least 1. A level beyond the last one gets the
 /// longest delay.
-pub(super) fn delay_for_level(level: usize) -> Duration {
-    Duration::from_secs(DELAY_LEVEL_SECS[level.min(DELAY_LEVEL_SECS.len()) - 1])
+pub(super) fn delay_for_level(levels_ms: &[u64], level: usize) -> Duration {
+    Duration::from_millis(
+        levels_ms.get(level - 1).or(levels_ms.last()).copied().unwrap_or_default(),
+    )
 }
 
-/// The delay level of the first retry (10 s).
+/// The delay level of the first retry (10 s by default).
 const FIRST_LEVEL: usize = 3;
 
 /// A request to retry or dead-letter a message. It is idempotent unless the leader changes between
@@ -46,7 +43,7 @@ pub(super) struct SendBack {
     pub(super) queue_id: QueueId,
     /// The offset of the message in that queue.
     pub(super) offset: QueueOffset,
-    /// The retry delay as a level in [`DELAY_LEVEL_SECS`]. With 0, the delay grows with the retry
+    /// The retry delay as a level in `delay_levels`. With 0, the delay grows with the retry
     /// count. A negative level dead-letters the message.
     pub(super) delay_level: i32,
     /// The number of retries after which the message is dead-lettered. `None` uses the group's
@@ -92,7 +89,9 @@ impl BrokerRequest for SendBack {
             if self.topic.starts_with(names::RETRY_PREFIX) { message.retries } else { 0 };
         let retries = previous_retries.saturating_add(1);
         let retries_max = self.retries_max.unwrap_or(attempts_max.saturating_sub(1));
-        let delay = (retries <= retries_max).then(|| self.delay(previous_retries)).flatten();
+        let delay = (retries <= retries_max)
+            .then(|| self.delay(&node.settings().delay_levels_ms, previous_retries))
+            .flatten();
         let target_topic = match delay {
             Some(_) => names::retry_topic(&self.group),
             None => names::dead_letter_topic(&self.group),
@@ -134,9 +133,12 @@ impl BrokerRequest for SendBack {
 }
 
 impl SendBack {
-    fn delay(&self, retries: u32) -> Option<Duration> {
+    fn delay(&self, levels_ms: &[u64], retries: u32) -> Option<Duration> {
         let level = usize::try_from(self.delay_level).ok()?;
-        Some(delay_for_level(if level == 0 { FIRST_LEVEL + retries as usize } else { level }))
+        Some(delay_for_level(
+            levels_ms,
+            if level == 0 { FIRST_LEVEL + retries as usize } else { level },
+        ))
     }
 }
 
@@ -157,7 +159,8 @@ mod tests {
                 delay_level,
                 retries_max: None,
             };
-            request.delay(previous_retries).map(|delay| delay.as_secs())
+            let settings = raftmq_core::config::Config::default().cluster_settings();
+            request.delay(&settings.delay_levels_ms, previous_retries).map(|delay| delay.as_secs())
         };
         let minutes = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 30, 60, 120, 120];
         for (previous_retries, expected) in

@@ -96,6 +96,8 @@ impl fmt::Display for Resource<'_> {
 /// All users and their policies. Clones share the user records.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AccessControl {
+    /// Whether the users may be outdated; see [`wire::Fence`].
+    pub is_fenced: bool,
     users: BTreeMap<Arc<str>, Arc<wire::UserRecord>>,
     bytes: usize,
 }
@@ -186,6 +188,41 @@ fn policies_allow(
         decisions.peek().is_some() && decisions.all(|allows| allows)
     };
     actions.iter().any(is_allowed)
+}
+
+/// Describes each allow policy that can never apply, because deny policies cover all its actions.
+pub fn policy_warnings(user: &str, policies: &[wire::Policy]) -> Vec<String> {
+    let has = |policy: &wire::Policy, action: Action| {
+        policy.actions.iter().any(|name| name == ALL_ACTIONS || name == action.name())
+    };
+    let warnings = policies.iter().filter(|policy| !policy.deny).filter_map(|allow| {
+let denials: Vec<_> = policies.iter().filter(|deny| deny.deny && covers(deny, allow)).collect();
+let mut overriding = None;
+for action in Action::VARIANTS.into_iter().filter(|action| has(allow, *action)) {
+overriding = Some(denials.iter().find(|deny| has(deny, action))?);
+}
+Some(format!("the policy of {user} that allows {} can never apply, because the denial of {} overrides \
+             it; remove the denial, since access is denied by default", allow.resource, overriding?.resource))
+});
+    warnings.collect()
+}
+
+/// Returns whether `outer` applies to all resources and source addresses of `inner`.
+fn covers(outer: &wire::Policy, inner: &wire::Policy) -> bool {
+    let has_resources = match outer.resource.strip_suffix('*') {
+        Some(prefix) => inner.resource.starts_with(prefix),
+        None => inner.resource == outer.resource,
+    };
+    let has_network = |network: &String| {
+        let Some((address, bits)) = parse_network(network) else { return false };
+        outer.source_ips.iter().any(|wider| {
+            network_contains(wider, address)
+                && parse_network(wider).is_some_and(|(_, wider_bits)| wider_bits <= bits)
+        })
+    };
+    has_resources
+        && (outer.source_ips.is_empty()
+            || !inner.source_ips.is_empty() && inner.source_ips.iter().all(has_network))
 }
 
 /// Returns whether a user's policies allow sending to `topic` from an unknown address. Sending to a

@@ -28,6 +28,8 @@ pub struct Catalog {
     pub local_member_id: u64,
     /// Whether some entries of the header's version are still missing.
     pub is_partial: bool,
+    /// The reason why the copy is known to be outdated, if any.
+    pub fence: wire::Fence,
     /// The entries of each kind, by name.
     entries: [BTreeMap<Arc<str>, Arc<wire::CatalogEntry>>; 3],
     positions: BTreeSet<Position>,
@@ -56,7 +58,7 @@ impl Catalog {
     pub fn is_empty(&self) -> bool {
         self.count(Kind::Topic) + self.count(Kind::ConsumerGroup) == 0
             && self.count(Kind::User) <= 1
-            && !self.header.settings.is_some_and(|settings| settings.require_auth())
+            && !self.header.settings.as_ref().is_some_and(|settings| settings.require_auth())
     }
 
     /// Returns the broker group that stores a FIFO or compacted topic, unless that is this one.
@@ -86,10 +88,12 @@ impl Catalog {
             header,
             local_member_id: self.local_member_id,
             is_partial: self.is_partial,
+            fence: self.fence.into(),
         }
     }
 
     pub(crate) fn set_record(&mut self, record: wire::CatalogRecord) {
+        self.fence = record.fence();
         self.header = Arc::new(record.header.unwrap_or_default());
         self.local_member_id = record.local_member_id;
         self.is_partial = record.is_partial;

@@ -29,8 +29,8 @@
 //! | 24 | 8 | due time or first check time; in a compacted topic, the second key hash |
 //! | 32 | 2 | message ID length |
 //! | 34 | 1 | visibility: 0 immediate, 1 delayed, 2 on commit, 3 compacted, 4 tombstone |
-//! | 35 | 1 | number of key hashes |
-//! | 36 | … | key hashes (8 each), message ID, record (an encoded `raftmq.v1.Message`) |
+//! | 35 | 1 or 2 | number of key hashes (LEB128) |
+//! | … | … | key hashes (8 each), message ID, record (an encoded `raftmq.v1.Message`) |
 //!
 //! The visibility has 0x10 added for [`IdRule::MustBeNew`], and 0x20 for [`IdRule::Reused`], whose
 //! send ID (8) precedes the key hashes. It has 0x40 added if a nonzero
@@ -47,6 +47,7 @@ use std::hash::{Hash, Hasher};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
+use prost::encoding::{decode_varint, encode_varint};
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 pub use raftmq_raft_store::clock::Time;
@@ -55,7 +56,7 @@ const VERSION: u8 = 4;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
 /// group has reached the command's level (docs/internals/formats.md).
-const LAST_KINDS: [u8; 1] = [42];
+const LAST_KINDS: [u8; 1] = [43];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// A level without features, which tests use to simulate the next release. Only builds with debug
@@ -84,9 +85,6 @@ const REUSED: u8 = 0x20;
 /// The bit of a message's visibility byte that is set if the message has expansion bytes.
 const EXPANDS: u8 = 0x40;
 const RELOCATED_HEADER_BYTES: usize = 24;
-
-/// The maximum number of indexed keys per message. Further keys are stored but cannot be queried.
-const KEY_HASHES_MAX: usize = u8::MAX as usize;
 
 /// The maximum number of commands in a log entry. The nonce in a delivery's receipt is the log
 /// index times this limit plus the command's position, so more commands would repeat nonces.
@@ -147,6 +145,8 @@ pub enum Command {
     UndeleteTopic(wire::UndeleteTopic),
     PurgeTopic(wire::PurgeTopic),
     CountChecks(wire::CountChecks),
+    /// Loads due retries into memory.
+    LoadRetries(wire::LoadRetries),
 }
 
 impl Command {
@@ -319,20 +319,12 @@ pub fn content_hash(message: &wire::Message) -> u64 {
     hasher.finish()
 }
 
-/// Returns an upper bound on the number of hashes that [`key_hashes`] returns for `keys`.
-pub fn indexed_key_count(keys: &[String]) -> usize {
-    keys.len().min(KEY_HASHES_MAX)
-}
-
-/// Returns the distinct hashes of the first 255 non-empty keys of a message.
+/// Returns the distinct hashes of the non-empty keys of a message, in ascending order.
 pub fn key_hashes(keys: &[String]) -> Vec<u64> {
-    let mut hashes = Vec::new();
-    for key in keys.iter().filter(|key| !key.is_empty()).take(KEY_HASHES_MAX) {
-        let hash = key_hash(key);
-        if !hashes.contains(&hash) {
-            hashes.push(hash);
-        }
-    }
+    let mut hashes: Vec<_> =
+        keys.iter().filter(|key| !key.is_empty()).map(|key| key_hash(key)).collect();
+    hashes.sort_unstable();
+    hashes.dedup();
     hashes
 }
 
@@ -446,6 +438,7 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::UndeleteTopic(message) => (38, message.encode_to_vec().into()),
         Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
         Command::CountChecks(message) => (40, message.encode_to_vec().into()),
+        Command::LoadRetries(message) => (43, message.encode_to_vec().into()),
         Command::Tick(message) => (42, message.encode_to_vec().into()),
     };
     EncodedCommand { kind, body, changes: estimate_changes(command) }
@@ -486,6 +479,7 @@ fn estimate_changes(command: &Command) -> usize {
         Command::CreateLiteTopics(create) => create.names.len(),
         Command::SubscribeLite(subscribe) => subscribe.added.len() + subscribe.removed.len(),
         Command::FireTimers(fire) => fire.count as usize,
+        Command::LoadRetries(load) => load.count as usize,
         Command::CountChecks(count) => count.transactions.len(),
         Command::LockQueues(lock) => lock.queues.len(),
         _ => 1,
@@ -532,8 +526,8 @@ fn encode_send(send: &Send) -> Bytes {
             IdRule::MustBeNew => visibility | MUST_BE_NEW,
             IdRule::Reused(_) => visibility | REUSED,
         });
-        let key_hashes = &message.key_hashes[..message.key_hashes.len().min(KEY_HASHES_MAX)];
-        bytes.put_u8(key_hashes.len() as u8);
+        let key_hashes = &message.key_hashes;
+        encode_varint(key_hashes.len() as u64, &mut bytes);
         if let IdRule::Reused(send_id) = message.id_rule {
             bytes.put_u64_le(send_id);
         }
@@ -715,6 +709,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         37 => Command::UpdateCatalog(message(body)?),
         38 => Command::UndeleteTopic(message(body)?),
         39 => Command::PurgeTopic(message(body)?),
+        43 => Command::LoadRetries(message(body)?),
         40 => Command::CountChecks(message(body)?),
         41 => Command::ReopenTopic(message(body)?),
         42 => Command::Tick(message(body)?),
@@ -760,7 +755,8 @@ fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, DecodeError> {
                 )));
             }
         };
-        let key_count = rest.get_u8() as usize;
+        let key_count =
+            decode_varint(&mut rest).map_err(|_| truncated())?.min(u32::MAX.into()) as usize;
         let id_rule = match mode & (MUST_BE_NEW | REUSED) {
             0 => IdRule::Unique,
             MUST_BE_NEW => IdRule::MustBeNew,
@@ -895,15 +891,15 @@ mod tests {
                 levels[level as usize - 1].push(kind);
             }
         }
-        assert_eq!(levels, [(1..=42).collect::<Vec<_>>()]);
+        assert_eq!(levels, [(1..=43).collect::<Vec<_>>()]);
     }
 
     #[test]
-    fn key_hashes_are_deduplicated_and_capped() {
+    fn every_distinct_key_is_hashed() {
         let keys = ["a", "", "b", "a"].map(str::to_owned);
-        assert_eq!(key_hashes(&keys), [key_hash("a"), key_hash("b")]);
+        assert_eq!(key_hashes(&keys), [key_hash("b"), key_hash("a")]);
         let many: Vec<String> = (0..300).map(|number| number.to_string()).collect();
-        assert_eq!(key_hashes(&many).len(), 255);
+        assert_eq!(key_hashes(&many).len(), 300);
     }
 
     #[test]

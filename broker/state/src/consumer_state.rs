@@ -5,7 +5,7 @@
 //! two are tracked as deliveries. Only the first deferred message of a message group is a delivery;
 //! later ones are *blocked* and exist only in the state store. A *lite topic* is a named queue of a
 //! parent topic that clients subscribe to individually. It tracks all its deferred messages as
-//! deliveries.
+//! deliveries. A *waiting retry* is a delivery that exists only in the store; see `apply::retries`.
 //!
 //! Invariants:
 //!
@@ -62,6 +62,8 @@ pub struct ConsumerState {
     /// which are no longer renewed because their client is presumed dead or has held them for too
     /// long.
     pub(super) by_owner: BTreeMap<Arc<str>, BTreeSet<(QueueId, QueueOffset)>>,
+    /// The queues that have waiting retries, by the log time at which the next one may be due.
+    retries_by_due: BTreeSet<(u64, QueueId)>,
     /// Deferred messages that can now be delivered.
     pub ready: ReadySet,
     /// The (queue ID, offset) of messages delivered to a receive request with an attempt ID, by the
@@ -215,8 +217,12 @@ pub struct QueueCursor {
     /// The end of the invisible time of each in-flight message, as (Unix time in milliseconds,
     /// offset), by the hash of the filter with which it was received.
     pub deadlines_by_filter: BTreeMap<u64, BTreeSet<(u64, QueueOffset)>>,
-    /// The number of in-flight messages that were delivered more than once.
+    /// The number of messages in `inflight` that were delivered more than once and are not postponed.
     pub retried_count: usize,
+    /// The number of messages in `inflight` that their consumer has postponed.
+    pub(crate) postponed_count: usize,
+    /// The summary of the waiting retries, if there are any.
+    pub(crate) retries: Option<Box<wire::WaitingRetriesRecord>>,
     /// The offsets in `inflight`, by nonzero message group hash. Only FIFO consumer groups populate
     /// it.
     pub(crate) message_groups: BTreeMap<u64, BTreeSet<QueueOffset>>,
@@ -245,12 +251,50 @@ pub struct CursorReset {
 impl QueueCursor {
     /// Returns the commit offset: every offset below it is consumed.
     pub fn commit_offset(&self) -> QueueOffset {
-        self.inflight.keys().next().copied().unwrap_or(self.next_offset)
+        let first = self.inflight.keys().next().copied().unwrap_or(self.next_offset);
+        self.first_retry().map_or(first, |retry| retry.min(first))
+    }
+
+    /// Returns the lowest offset of a waiting retry.
+    pub fn first_retry(&self) -> Option<QueueOffset> {
+        Some(QueueOffset(self.retries.as_ref()?.first_offset))
+    }
+
+    /// Returns the number of waiting retries, which are not in `inflight`.
+    pub fn stored_retry_count(&self) -> u64 {
+        self.retries.as_ref().map_or(0, |retries| retries.count)
+    }
+
+    /// Returns the number of messages that wait for their next attempt, in memory or in the store.
+    pub fn retry_count(&self) -> u64 {
+        self.postponed_count as u64 + self.stored_retry_count()
+    }
+
+    /// Returns the number of delivered messages that are neither acknowledged nor postponed.
+    pub fn inflight_count(&self) -> u64 {
+        (self.inflight.len() - self.deferred_count - self.postponed_count) as u64
+    }
+
+    /// Iterates over the latest ends of invisible times, each with the hash of its filter.
+    fn last_deadlines_ms(&self) -> impl Iterator<Item = (u64, u64)> {
+        let in_memory = self
+            .deadlines_by_filter
+            .iter()
+            .filter_map(|(hash, deadlines)| Some((*hash, deadlines.last()?.0)));
+        let stored = self.retries.iter().flat_map(|retries| &retries.deadlines);
+        in_memory.chain(stored.map(|deadline| (deadline.filter_hash, deadline.last_due_ms)))
+    }
+
+    /// Returns the offset of the first waiting retry if any of them may be due at or after `since_ms`.
+    /// Retention then keeps all of them.
+    pub fn first_pinned_retry(&self, since_ms: u64) -> Option<QueueOffset> {
+        let mut deadlines = self.retries.as_ref()?.deadlines.iter();
+        self.first_retry().filter(|_| deadlines.any(|deadline| deadline.last_due_ms >= since_ms))
     }
 
     /// Returns the number of messages that the cursor has passed but that are not consumed.
     pub fn unconsumed_count(&self) -> u64 {
-        self.inflight.len() as u64 + self.blocked_count
+        self.inflight.len() as u64 + self.blocked_count + self.stored_retry_count()
     }
 
     /// Returns whether the message group has a deferred message.
@@ -262,15 +306,18 @@ impl QueueCursor {
 
     /// Returns whether any message is still invisible at `time_ms`.
     pub(crate) fn has_inflight_at(&self, time_ms: u64) -> bool {
-        let mut last = self.deadlines_by_filter.values().filter_map(BTreeSet::last);
-        last.any(|(until_ms, _)| *until_ms > time_ms)
+        self.last_deadlines_ms().any(|(_, until_ms)| until_ms > time_ms)
     }
 
     /// Returns the first offset below `offset` that is protected from retention, because its
     /// message is in flight with an invisible time that ends at or after `since_ms`.
     pub fn first_pinned(&self, offset: QueueOffset, since_ms: u64) -> Option<QueueOffset> {
-        let mut before = self.inflight.range(..offset);
-        before.find(|(_, delivery)| delivery.is_pinned(since_ms)).map(|(offset, _)| *offset)
+        let retry = self.first_pinned_retry(since_ms).filter(|retry| *retry < offset);
+        let mut before = self.inflight.range(..retry.unwrap_or(offset));
+        before
+            .find(|(_, delivery)| delivery.is_pinned(since_ms))
+            .map(|(offset, _)| *offset)
+            .or(retry)
     }
 
     /// Iterates over the offsets of a message group's deliveries that precede `offset`.
@@ -286,7 +333,9 @@ impl QueueCursor {
     /// Adds a delivery and indexes it. There must be no delivery at `offset` yet.
     fn put(&mut self, offset: QueueOffset, delivery: Delivery) {
         self.deferred_count += usize::from(delivery.is_deferred());
-        self.retried_count += usize::from(delivery.attempt() > 1);
+        let is_postponed = delivery.inflight().is_some_and(Inflight::is_postponed);
+        self.postponed_count += usize::from(is_postponed);
+        self.retried_count += usize::from(delivery.attempt() > 1 && !is_postponed);
         if delivery.message_group_hash() != 0 {
             self.message_groups.entry(delivery.message_group_hash()).or_default().insert(offset);
         }
@@ -302,7 +351,9 @@ impl QueueCursor {
     pub(super) fn take(&mut self, offset: QueueOffset) -> Option<Delivery> {
         let delivery = self.inflight.remove(&offset)?;
         self.deferred_count -= usize::from(delivery.is_deferred());
-        self.retried_count -= usize::from(delivery.attempt() > 1);
+        let is_postponed = delivery.inflight().is_some_and(Inflight::is_postponed);
+        self.postponed_count -= usize::from(is_postponed);
+        self.retried_count -= usize::from(delivery.attempt() > 1 && !is_postponed);
         if let Some(record) = delivery.inflight() {
             let position = (record.visible_at_ms, offset);
             remove_from_index(&mut self.deadlines_by_filter, &record.filter_hash, &position);
@@ -365,9 +416,33 @@ impl ConsumerState {
     /// Returns whether any message received with the given filter is still invisible at `time_ms`.
     /// Lite topics are not checked.
     pub fn has_inflight_for_filter(&self, filter_hash: u64, time_ms: u64) -> bool {
-        let last =
-            |cursor: &QueueCursor| Some(cursor.deadlines_by_filter.get(&filter_hash)?.last()?.0);
-        self.queues.values().filter_map(last).any(|until_ms| until_ms > time_ms)
+        let mut deadlines = self.queues.values().flat_map(QueueCursor::last_deadlines_ms);
+        deadlines.any(|(hash, until_ms)| hash == filter_hash && until_ms > time_ms)
+    }
+
+    /// Returns the earliest log time at which a waiting retry may be due, and its queue.
+    pub fn next_retry(&self) -> Option<(u64, QueueId)> {
+        self.retries_by_due.first().copied()
+    }
+
+    /// Returns whether a waiting retry may be due at `time_ms`.
+    pub fn has_due_retry(&self, time_ms: u64) -> bool {
+        self.next_retry().is_some_and(|(due_ms, _)| due_ms <= time_ms)
+    }
+
+    pub(super) fn set_retries(&mut self, queue_id: QueueId, summary: wire::WaitingRetriesRecord) {
+        if let Some(previous) = self.cursor_or_insert(queue_id).retries.take() {
+            self.retries_by_due.remove(&(previous.next_due_ms, queue_id));
+        }
+        if summary.count > 0 {
+            self.retries_by_due.insert((summary.next_due_ms, queue_id));
+            self.cursor_or_insert(queue_id).retries = Some(Box::new(summary));
+        }
+    }
+
+    /// Returns an upper bound on the number of deliveries that a client owns, in constant time.
+    pub fn owned_count_max(&self, client_id: &str) -> usize {
+        self.by_owner.get(client_id).map_or(0, BTreeSet::len)
     }
 
     /// Returns the delivery of a message that the cursor has passed, or `None` if the message is
@@ -457,12 +532,16 @@ impl ConsumerState {
         self.unowned.values().chain([&self.owned])
     }
 
-    /// Returns the time at which the next owned delivery needs renewal and the time at which the
-    /// next unowned delivery expires.
-    pub(super) fn next_deadlines_ms(&self) -> [Option<u64>; 2] {
+    /// Returns the times at which the next owned delivery needs renewal, the next unowned delivery
+    /// expires, and the next waiting retry is due.
+    pub(super) fn next_deadlines_ms(&self) -> [Option<u64>; 3] {
         let first = |positions: &DeadlineIndex| positions.first().map(|(time_ms, ..)| *time_ms);
         let renewal_ms = first(&self.owned).map(|time_ms| time_ms.saturating_sub(RENEWAL_LEAD_MS));
-        [renewal_ms, self.unowned.values().filter_map(first).min()]
+        [
+            renewal_ms,
+            self.unowned.values().filter_map(first).min(),
+            self.next_retry().map(|(due_ms, _)| due_ms),
+        ]
     }
 
     /// Returns whether the queue can have consumers. A lite topic without subscribers cannot, so

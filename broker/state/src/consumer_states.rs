@@ -8,6 +8,7 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::raftmq::WaitingRetriesRecord;
 
 use crate::acl::user_hash_of_client;
 use crate::consumer_state::{ConsumerState, QueueCursor, remove_from_index};
@@ -17,6 +18,8 @@ use crate::delivery::Delivery;
 /// trim deletes the oldest messages of a queue, and must read the key of each blocked one from the
 /// state store.
 const BLOCKED_TRIM_MAX: u64 = 10_000;
+/// The maximum number of waiting retries that one trim of a queue removes per consumer group.
+const RETRY_TRIM_MAX: u64 = 1000;
 
 /// The consumer states of all (consumer group, topic) pairs, indexed by topic, group, deadline and
 /// client so that no operation needs a full scan.
@@ -169,7 +172,7 @@ impl ConsumerStates {
     }
 
     /// Iterates over the pairs whose next renewal or expiry deadline is in `times`. A pair may
-    /// appear twice.
+    /// appear several times.
     pub fn ids_due_in(&self, times: Range<u64>) -> impl Iterator<Item = GroupTopic> + '_ {
         let all = self
             .by_deadline
@@ -349,6 +352,10 @@ impl ConsumerStates {
         let offset = backlogged
             .map(|cursor| cursor.commit_offset() + BLOCKED_TRIM_MAX)
             .fold(offset, QueueOffset::min);
+        let retrying = cursors().filter(|cursor| cursor.stored_retry_count() > RETRY_TRIM_MAX);
+        let offset = retrying
+            .filter_map(|cursor| Some(cursor.first_retry()? + RETRY_TRIM_MAX))
+            .fold(offset, QueueOffset::min);
         let removed_before = |offset: QueueOffset| -> usize {
             cursors().map(|cursor| cursor.inflight.range(..offset).take(count + 1).count()).sum()
         };
@@ -369,6 +376,16 @@ impl ConsumerStates {
         if self.get(&ids).is_some_and(|state| state.receiver != user_hash) {
             self.update(ids, Default::default(), None, |state| state.receiver = user_hash);
         }
+    }
+
+    /// Replaces the summary of a queue's waiting retries.
+    pub(crate) fn set_retries(
+        &mut self,
+        ids: GroupTopic,
+        queue_id: QueueId,
+        summary: WaitingRetriesRecord,
+    ) {
+        self.update(ids, Default::default(), None, |state| state.set_retries(queue_id, summary));
     }
 
     /// Inserts a delivery, replacing any existing delivery at that offset.

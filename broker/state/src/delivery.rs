@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use raftmq_proto::ids::GroupTopic;
+use raftmq_proto::ids::{GroupId, GroupTopic};
 use raftmq_proto::{ClientKey, raftmq as wire};
 
 use crate::acl::{client_hash, user_hash};
@@ -43,9 +43,9 @@ pub enum InflightState {
     Suspended,
     /// The leader renews the invisible time while this client is alive.
     Owned(Arc<str>),
-    /// This client is presumed dead, so the message becomes visible again. The receipt stays valid
-    /// until the message is redelivered.
-    Abandoned(Arc<str>),
+    /// The delivery is not renewed for this client, which is presumed dead or does not use renewal, so
+    /// the message becomes visible again. The receipt stays valid until the message is redelivered.
+    Expiring(Arc<str>),
 }
 
 /// A delivered but unacknowledged message. The state store holds it as a [`wire::InflightRecord`].
@@ -72,6 +72,31 @@ pub struct Inflight {
     pub client_hash: u32,
 }
 
+/// The leader's decision about a delivery that it renews for a client.
+#[derive(Clone, Copy, Debug)]
+pub enum Renewal {
+    /// The message stays invisible until this log time.
+    Until(u64),
+    /// The client is dead, or has held the message for too long.
+    Abandoned,
+    /// The client has not confirmed the arrival of the message, so the attempt does not count.
+    Lost,
+}
+
+impl Renewal {
+    /// Iterates over the receipts of `command` with their decisions.
+    pub fn all(command: &wire::Renew) -> impl Iterator<Item = (&wire::Receipt, Self)> {
+        let lists = [
+            (&command.receipts, Self::Until(command.visible_at_ms)),
+            (&command.abandoned, Self::Abandoned),
+            (&command.lost, Self::Lost),
+        ];
+        lists
+            .into_iter()
+            .flat_map(|(receipts, renewal)| receipts.iter().map(move |receipt| (receipt, renewal)))
+    }
+}
+
 /// A pop command that is being applied. It creates the in-flight record for each popped message.
 #[derive(Debug)]
 pub struct PopContext<'a> {
@@ -88,6 +113,7 @@ impl<'a> PopContext<'a> {
     /// timestamp of the log entry.
     pub fn new(command: &'a wire::Pop, nonce: u64, time_ms: u64) -> Self {
         let state = match command.renew_client_id.as_str() {
+            "" if command.prefetches => InflightState::Expiring(command.client_id.as_str().into()),
             "" => InflightState::Timed,
             client_id => InflightState::Owned(client_id.into()),
         };
@@ -148,9 +174,7 @@ impl Inflight {
     /// Returns the client for which the delivery is or was auto-renewed.
     pub fn client_id(&self) -> Option<&Arc<str>> {
         match &self.state {
-            InflightState::Owned(client_id) | InflightState::Abandoned(client_id) => {
-                Some(client_id)
-            }
+            InflightState::Owned(client_id) | InflightState::Expiring(client_id) => Some(client_id),
             InflightState::Timed | InflightState::Suspended => None,
         }
     }
@@ -158,6 +182,16 @@ impl Inflight {
     /// Returns whether the leader auto-renews the delivery for its client.
     pub(crate) fn is_owned(&self) -> bool {
         matches!(self.state, InflightState::Owned(_))
+    }
+
+    /// Returns whether the message is still reserved for its consumer at `time_ms`.
+    pub fn is_held(&self, time_ms: u64) -> bool {
+        self.is_owned() || self.visible_at_ms > time_ms
+    }
+
+    /// Returns whether the consumer has set the invisible time, as it does to schedule a retry.
+    pub fn is_postponed(&self) -> bool {
+        self.previous_nonce != 0
     }
 
     /// Returns whether an owned delivery has been renewed. The first renewal happens only after the
@@ -175,7 +209,7 @@ impl Inflight {
     /// Returns whether the invisible time has ended and the message should be redelivered.
     pub(super) fn is_redeliverable(&self, time_ms: u64, max_attempts: u32) -> bool {
         // An owned delivery may have expired merely because this node was stalled or down and could
-        // not renew it. It is redelivered only after the leader has marked it as `Abandoned` or
+        // not renew it. It is redelivered only after the leader has marked it as `Expiring` or
         // released it.
         self.visible_at_ms <= time_ms && self.counted_attempts() < max_attempts && !self.is_owned()
     }
@@ -231,7 +265,7 @@ impl Delivery {
             match inflight.state {
                 // The client knows the deadline, so the receipt expires with it.
                 InflightState::Timed | InflightState::Suspended => inflight.visible_at_ms > time_ms,
-                InflightState::Owned(_) | InflightState::Abandoned(_) => true,
+                InflightState::Owned(_) | InflightState::Expiring(_) => true,
             }
         })
     }
@@ -277,31 +311,35 @@ impl Delivery {
         })
     }
 
-    /// Extends the invisible time to `visible_at_ms` on behalf of the owner. Passing `None`
-    /// abandons the delivery, because the client is dead or has held the message for too long.
-    pub fn renew(&self, nonce: u64, visible_at_ms: Option<u64>) -> Option<Inflight> {
+    /// Extends or ends the renewal for the owner. Returns `None` if the delivery has been replaced.
+    pub fn renew(&self, nonce: u64, renewal: Renewal) -> Option<Inflight> {
         let inflight = self.inflight().filter(|inflight| inflight.nonce == nonce)?;
         let client_id = inflight.client_id()?.clone();
-        Some(match visible_at_ms {
-            Some(visible_at_ms) => {
+        Some(match renewal {
+            Renewal::Until(visible_at_ms) => {
                 Inflight { state: InflightState::Owned(client_id), visible_at_ms, ..*inflight }
             }
-            None => Inflight { state: InflightState::Abandoned(client_id), ..*inflight },
+            Renewal::Abandoned => {
+                Inflight { state: InflightState::Expiring(client_id), ..*inflight }
+            }
+            Renewal::Lost => Inflight { state: InflightState::Suspended, ..*inflight },
         })
     }
 
-    /// Stops the automatic renewal because the client has disconnected, and makes the message
-    /// visible at the time in `command`. Returns `None` if the delivery does not belong to that
-    /// client.
-    pub fn release(&self, command: &wire::ReleaseClient) -> Option<Inflight> {
+    /// Makes the message visible at the time in `command`, because its client has shut down. That costs
+    /// no attempt, unless the delivery had already expired. Returns `None` if the command does not
+    /// cover this delivery, which belongs to the consumer group `group_id`.
+    pub fn release(&self, group_id: GroupId, command: &wire::ReleaseClient) -> Option<Inflight> {
         let inflight = self.inflight()?;
-        let client_id = self.client_id()?;
-        let released = Inflight {
-            state: InflightState::Timed,
-            visible_at_ms: command.visible_at_ms,
-            ..*inflight
+        let is_covered = **self.client_id()? == command.client_id
+            && [0, group_id.get()].contains(&command.group_id);
+        let visible_at_ms = command.visible_at_ms;
+        let state = if inflight.is_held(visible_at_ms) {
+            InflightState::Suspended
+        } else {
+            InflightState::Timed
         };
-        (**client_id == command.client_id).then_some(released)
+        is_covered.then_some(Inflight { state, visible_at_ms, ..*inflight })
     }
 
     /// Converts the delivery to its state store record.
@@ -320,7 +358,7 @@ impl Delivery {
             attempt_hash: inflight.attempt_hash,
             changed_from: inflight.previous_nonce,
             suspended: inflight.state == InflightState::Suspended,
-            abandoned: matches!(inflight.state, InflightState::Abandoned(_)),
+            abandoned: matches!(inflight.state, InflightState::Expiring(_)),
             filter_hash: inflight.filter_hash,
             user_hash: inflight.user_hash,
             client_hash: inflight.client_hash,
@@ -342,7 +380,7 @@ impl From<wire::InflightRecord> for Delivery {
         let state = match record.renew_client_id.as_str() {
             "" if record.suspended => InflightState::Suspended,
             "" => InflightState::Timed,
-            client_id if record.abandoned => InflightState::Abandoned(client_id.into()),
+            client_id if record.abandoned => InflightState::Expiring(client_id.into()),
             client_id => InflightState::Owned(client_id.into()),
         };
         Self::from(Inflight {

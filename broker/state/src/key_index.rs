@@ -6,7 +6,7 @@
 //!
 //! The caller reads the matching messages and resolves key hash collisions.
 
-use std::ops::ControlFlow;
+use std::ops::RangeInclusive;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
@@ -27,7 +27,7 @@ pub struct DedupEntry {
     /// and so not yet in a queue, when the row was written.
     pub position: Option<(QueueId, QueueOffset)>,
     /// The queue ID that was returned to the producer, even if the message was not enqueued.
-    pub(super) queue_id: QueueId,
+    pub queue_id: QueueId,
     /// The time at which the row was written, as Unix time in milliseconds.
     pub time_ms: u64,
     /// The timer that enqueues the message when it is due, if the message was delayed when the row
@@ -211,26 +211,22 @@ pub(crate) fn fill_filters(
     }
 }
 
-/// Calls `visit` with the (queue ID, offset) of the messages that have this key hash, once per
-/// generation that has any, newest first, until `visit` breaks. Each call gets at most
-/// `positions_max` positions. The caller must not hold the state lock.
+/// Iterates over the rows of the messages that have this key hash and were indexed within the log
+/// times `times_ms`, newest first. A delayed message has one row with its timer, and another one once
+/// it is enqueued. The caller must not hold the state lock.
 pub fn by_key(
     state: &SharedState,
     store: &StateStore,
     topic_id: TopicId,
     key_hash: u64,
-    positions_max: usize,
-    mut visit: impl FnMut(Vec<(QueueId, QueueOffset)>) -> ControlFlow<()>,
-) {
+    times_ms: RangeInclusive<u64>,
+) -> impl Iterator<Item = DedupEntry> {
     let name = key_name(topic_id, key_hash);
     let newest = state.read().key_index.newest_shard(&name);
-    for shard in Shard::all(store, Kind::Key, &name, newest) {
-        let positions =
-            shard.find(store, &name, positions_max, |mut value| take_position(&mut value));
-        if !positions.is_empty() && visit(positions).is_break() {
-            return;
-        }
-    }
+    let hours = times_ms.start() / keys::BUCKET_MS..=times_ms.end() / keys::BUCKET_MS;
+    let shards = Shard::all(store, Kind::Key, name.clone(), newest);
+    let shards = shards.filter(move |shard| hours.contains(&(shard.start_ms() / keys::BUCKET_MS)));
+    dedup_entries(store, name, shards).filter(move |entry| times_ms.contains(&entry.time_ms))
 }
 
 /// Returns the queue ID and offset of the latest message for `key` in a compacted topic.

@@ -40,6 +40,9 @@
 //! | 26 message ID generation | hour stored (4), generation (4) | hash seed (8), end time (8), number of rows (8), number of spills (8) |
 //! | 27 key generation | as in table 26 | as in table 26 |
 //! | 28 journal | 7 or 16 (1), sequence number (2) | the rows that are not in a page of that table yet |
+//! | 29 waiting retry | as in table 6 | `InflightRecord` |
+//! | 30 retry by time | group ID (4), topic ID (4), queue ID (4), due time (8), queue offset (8) | empty |
+//! | 31 retry summary | as in table 5 | `WaitingRetriesRecord` |
 //!
 //! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed.
 //!
@@ -48,7 +51,7 @@
 //! all messages). Selector 1 holds the timestamp and the message totals. Selectors 2 to 7 hold the
 //! remaining values in the order listed, where the backup is the last complete one.
 //!
-//! Tables 5, 6, 14 and 18 to 20 may temporarily contain keys of deleted topics and consumer groups;
+//! Tables 5, 6, 14, 18 to 20 and 29 to 31 may temporarily contain keys of deleted topics and consumer groups;
 //! `apply::deleted` removes them incrementally.
 //!
 //! A 20-byte timer consists of the three key fields of table 9. Its log index and offset give the
@@ -94,6 +97,9 @@ pub(super) mod table {
     pub(crate) const MESSAGE_ID_GENERATION: u8 = 26;
     pub(crate) const KEY_GENERATION: u8 = 27;
     pub(crate) const JOURNAL: u8 = 28;
+    pub(crate) const RETRY: u8 = 29;
+    pub(crate) const RETRY_BY_TIME: u8 = 30;
+    pub(crate) const RETRY_SUMMARY: u8 = 31;
 }
 
 /// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key
@@ -198,6 +204,22 @@ pub(super) fn scan_blocked(
         visit(u64_at(key, 13), blocked_key_offset(key));
         true
     });
+}
+
+/// Returns the key of a waiting retry in the table that is ordered by offset.
+pub(super) fn retry_key(ids: GroupTopic, queue_id: QueueId, offset: QueueOffset) -> Vec<u8> {
+    offset_key(table::RETRY, (ids, queue_id), offset)
+}
+
+/// Returns the key of a waiting retry in the table that is ordered by due time.
+pub(super) fn retry_by_time_key(
+    ids: GroupTopic,
+    queue_id: QueueId,
+    due_ms: u64,
+    offset: QueueOffset,
+) -> Vec<u8> {
+    let suffix = [due_ms, offset.get()].map(u64::to_be_bytes);
+    key_with_suffix(table::RETRY_BY_TIME, (ids, queue_id), suffix.as_flattened())
 }
 
 pub(super) fn user_key(name: &str) -> Vec<u8> {

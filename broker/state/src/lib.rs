@@ -63,15 +63,15 @@ use raftmq_raft_store::state::StateStore;
 
 use self::acl::AccessControl;
 pub use self::apply::{
-    Applier, ApplyError, CommandReply, FiredTimers, PinHint, Popped, RELEASE_BATCH_MAX, Sent,
-    TransactionCheck, TrimBudget, TrimCandidate, WakeFn, has_expired_messages, prefetch_candidates,
-    trim_candidates, trim_candidates_by_index,
+    Applier, ApplyError, CommandReply, FiredTimers, PinHint, Popped, RELEASE_BATCH_MAX,
+    RETRY_DELAY_MIN_MS, Sent, TransactionCheck, TrimBudget, TrimCandidate, WakeFn,
+    has_expired_messages, prefetch_candidates, trim_candidates, trim_candidates_by_index,
 };
 use self::catalog::Catalog;
 pub use self::consumer_state::{ConsumerState, CursorReset, QueueCursor, RENEWAL_LEAD_MS};
 pub use self::consumer_states::{ConsumerStates, Counts};
 pub use self::counter::MessageCounter;
-pub use self::delivery::{Delivery, Inflight, PopContext, RENEWAL_MS};
+pub use self::delivery::{Delivery, Inflight, PopContext, RENEWAL_MS, Renewal};
 pub use self::index_cache::TailIndexCache;
 use self::keys::table;
 pub use self::lite::{
@@ -85,7 +85,7 @@ pub use self::proposal::{Completion, Proposal};
 use self::queries::{RequeuedEntry, decode_timer_record, requeued_before};
 pub use self::queries::{
     blocked_offsets, count_blocked_before, half_messages, losses, offset_at, search_queue, timer,
-    timers_from, timers_in_log, timers_starting_at,
+    timers_from, timers_in_log, timers_starting_at, waiting_retries,
 };
 pub use self::queue_index::{IndexEntry, first_index_entry, index_entries, index_entry};
 pub use self::route_changes::RouteChanges;
@@ -101,6 +101,10 @@ pub const DEDUP_WINDOW_MS: u64 = 600_000;
 /// The time for which the outcome of an ended transaction is retained. It affects the reply to a
 /// duplicate commit or rollback, so it must be equal on all replicas.
 pub const TRANSACTION_OUTCOME_TTL_MS: u64 = 24 * 3_600_000;
+
+/// The time for which a half message is kept after its last check, so that its producer or an
+/// operator can still end the transaction.
+pub const EXPIRED_HALF_MESSAGE_TTL_MS: u64 = 7 * 24 * 3_600_000;
 
 /// The time for which a compacted topic retains a tombstone, so that lagging consumers see the
 /// deletion. It affects the contents of the topic, so it must be equal on all replicas.
@@ -383,6 +387,21 @@ impl State {
         self.consumer_states.get(&ids)?.cursor(queue_id)
     }
 
+    /// Returns whether a consumer group receives each message group of a topic in order.
+    pub fn keeps_order(&self, ids: GroupTopic) -> bool {
+        let is_fifo_topic =
+            self.topics.get(&ids.topic).is_some_and(|topic| topic.record.settings().is_fifo());
+        self.groups.get(&ids.group).is_some_and(|group| group.settings().keeps_order(is_fifo_topic))
+    }
+
+    /// Copies the catalog's fence to `acl`, which requests read without the state lock.
+    fn sync_fence(&mut self) {
+        let is_fenced = self.catalog.fence != wire::Fence::None;
+        if self.acl.is_fenced != is_fenced {
+            Arc::make_mut(&mut self.acl).is_fenced = is_fenced;
+        }
+    }
+
     /// Returns the counters of sent and delivered messages, in that order, as of `now_ms`.
     pub fn totals(&self, now_ms: u64) -> [MessageCounter; 2] {
         [self.messages_in, self.messages_out].map(|total| {
@@ -589,6 +608,7 @@ impl State {
             Arc::make_mut(&mut state.acl).put(decode(value));
         });
         state.catalog = Catalog::load(store);
+        state.sync_fence();
         state.route_changes = RouteChanges::new(state.revision);
         scan(store, table::MOVED_TOPIC, |key, value| {
             if let Some(topic) = state.topics.get_mut(&keys::topic_id_at(key, 1)) {
@@ -619,6 +639,13 @@ impl State {
             let offset = keys::offset_at(key, 13);
             let record: wire::InflightRecord = decode(value);
             state.put_delivery(ids, queue_id, offset, record.into());
+        });
+        scan(store, table::RETRY_SUMMARY, |key, value| {
+            state.consumer_states.set_retries(
+                keys::group_topic(key),
+                keys::queue_id_at(key, 9),
+                decode(value),
+            );
         });
         scan(store, table::SUBSCRIPTIONS, |key, value| {
             let record: wire::SubscriptionRecord = decode(value);

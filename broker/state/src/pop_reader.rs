@@ -48,6 +48,8 @@ pub struct CursorSnapshot {
     pub subscription_count: usize,
     /// The log index of the last change to the set of those filters.
     pub subscriptions_revision: u64,
+    /// Whether retries are due that the leader has not loaded yet.
+    pub has_retry_backlog: bool,
 }
 
 /// The offsets `next_offset..max` of the new messages in a queue that the group can receive now.
@@ -128,6 +130,7 @@ impl PopReader<'_> {
         });
         Some(CursorSnapshot {
             queues: queues.collect(),
+            has_retry_backlog: consumer_state.has_due_retry(self.now_ms),
             last_reset_index: consumer_state.last_reset_index,
             subscription_count: consumer_state.subscriptions.len(),
             subscriptions_revision: consumer_state.subscriptions_revision,

@@ -8,7 +8,7 @@ use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
 use crate::keys::{self, table};
-use crate::{IndexEntry, NextDue, Queue, TimeScale, decode, first_index_entry};
+use crate::{Delivery, IndexEntry, NextDue, Queue, TimeScale, decode, first_index_entry};
 
 /// Returns up to `count` offsets, starting at `from`, of the blocked messages of a message group.
 ///
@@ -186,4 +186,19 @@ pub fn losses(store: &StateStore, log_index: LogIndex, count: usize) -> Vec<wire
         losses.len() < count
     });
     losses
+}
+
+/// Calls `visit` for each of a consumer group's waiting retries within `offsets` of a queue, until it
+/// returns `false`.
+pub fn waiting_retries(
+    store: &StateStore,
+    ids: GroupTopic,
+    queue_id: QueueId,
+    offsets: Range<QueueOffset>,
+    mut visit: impl FnMut(QueueOffset, Delivery) -> bool,
+) {
+    let key = |offset| keys::retry_key(ids, queue_id, offset);
+    store.scan(&key(offsets.start), &key(offsets.end), |key, value| {
+        visit(keys::offset_at(key, 13), decode::<wire::InflightRecord>(value).into())
+    });
 }

@@ -8,7 +8,7 @@ use std::iter;
 use std::ops::Range;
 
 use bytes::Buf;
-use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::{LogIndex, RecordLocation};
 
@@ -28,6 +28,7 @@ const HAS_ENQUEUED_INDEX: u8 = 4;
 const HAS_TAG: u8 = 8;
 const SAME_TAG: u8 = 16;
 const HAS_EXPANSION: u8 = 32;
+const HAS_RECIPIENT: u8 = 64;
 
 /// An element of a queue: the location of a message record in the log, and the hashes needed for
 /// filtering and ordering. It corresponds to a `ConsumeQueue` entry in RocketMQ.
@@ -54,9 +55,16 @@ pub struct IndexEntry {
     /// record because it was delayed, transactional or dead-lettered. Retention judges the age of
     /// the message by this index instead of `log_index`.
     pub requeued_index: Option<LogIndex>,
+    /// The only consumer group that receives the message, if it is a redriven dead letter.
+    pub recipient: Option<GroupId>,
 }
 
 impl IndexEntry {
+    /// Returns whether the message is meant for a consumer group. Any other group skips it.
+    pub fn is_for(&self, group_id: GroupId) -> bool {
+        self.recipient.is_none_or(|recipient| recipient == group_id)
+    }
+
     /// Returns the index of the log entry that enqueued the message.
     pub fn enqueued_index(&self) -> LogIndex {
         self.requeued_index.unwrap_or(self.log_index)
@@ -94,6 +102,7 @@ impl IndexEntry {
         let flags = bit(DEAD_LETTER, self.dead_letter)
             | bit(HAS_MESSAGE_GROUP, self.message_group_hash != 0)
             | bit(HAS_ENQUEUED_INDEX, self.requeued_index.is_some())
+            | bit(HAS_RECIPIENT, self.recipient.is_some())
             | bit(HAS_EXPANSION, self.expansion_bytes != 0)
             | bit(if is_same_tag { SAME_TAG } else { HAS_TAG }, self.tag_hash != 0);
         bytes.push(position | bit(SAME_LOG_ENTRY, is_same_log_entry) | bit(HAS_FLAGS, flags != 0));
@@ -117,6 +126,9 @@ impl IndexEntry {
         }
         if let Some(index) = self.requeued_index {
             put_varint(bytes, index.get());
+        }
+        if let Some(group_id) = self.recipient {
+            put_varint(bytes, group_id.get().into());
         }
     }
 
@@ -143,6 +155,7 @@ impl IndexEntry {
             },
             message_group_hash: if flags & HAS_MESSAGE_GROUP != 0 { bytes.get_u64() } else { 0 },
             requeued_index: (flags & HAS_ENQUEUED_INDEX != 0).then(|| LogIndex(take_varint(bytes))),
+            recipient: (flags & HAS_RECIPIENT != 0).then(|| GroupId(take_varint(bytes) as u32)),
             dead_letter: flags & DEAD_LETTER != 0,
         };
         (u64::from(head) % BLOCK_OFFSETS, entry)
@@ -289,6 +302,7 @@ mod tests {
         (numbers, any::<(u32, u32, bool)>()).prop_map(
             |((index, stored_ms, tag_hash, group, requeued), (offset, length, dead_letter))| {
                 IndexEntry {
+                    recipient: None,
                     log_index: LogIndex(index),
                     offset,
                     length,

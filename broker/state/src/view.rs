@@ -162,6 +162,15 @@ impl View<'_> {
             due: {
                 let mut due: Vec<_> =
                     consumer_state.deadline_indexes().flatten().copied().collect();
+                let prefix = keys::key(table::RETRY_BY_TIME, ids);
+                self.store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
+                    due.push((
+                        keys::u64_at(key, 13),
+                        keys::queue_id_at(key, 9),
+                        keys::offset_at(key, 21),
+                    ));
+                    true
+                });
                 due.sort_unstable();
                 due
             },
@@ -203,6 +212,16 @@ impl View<'_> {
                 let record = wire::InflightRecord { message_group_hash, ..Default::default() };
                 inflight.push((offset, record));
             });
+            crate::waiting_retries(
+                self.store,
+                ids,
+                *queue_id,
+                QueueOffset(0)..QueueOffset::MAX,
+                |offset, delivery| {
+                    inflight.push((offset, delivery.to_record()));
+                    true
+                },
+            );
             inflight.sort_unstable_by_key(|(offset, _)| *offset);
             let next_offset = cursor.next_offset;
             let commit_offset = cursor.commit_offset();

@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE;
-use raftmq_proto::limits::BODY_BYTES_MAX;
+use raftmq_proto::limits::BODY_BYTES_DEFAULT;
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::receive_message_response::Content;
@@ -49,7 +49,7 @@ async fn create(cluster: &Cluster, placeholder: &str, count: usize) -> Vec<Strin
         "$transaction" => ("pending", v2::MessageType::Transaction),
         _ => ("delayed", v2::MessageType::Delay),
     };
-    let (body_bytes, key_count) = if count == 1 { (BODY_BYTES_MAX, 1024) } else { (1, 1) };
+    let (body_bytes, key_count) = if count == 1 { (BODY_BYTES_DEFAULT, 1024) } else { (1, 1) };
     let new_message = |_| {
         let id = format!("{:01000}", NEXT_ID.fetch_add(1, Ordering::Relaxed));
         let mut message = message(topic, &id, &"x".repeat(body_bytes));
@@ -61,7 +61,7 @@ async fn create(cluster: &Cluster, placeholder: &str, count: usize) -> Vec<Strin
         message
     };
     // The connection stays open, because freeing its buffers could hide the measured allocations.
-    let client = cluster.client(0).await.max_decoding_message_size(2 * BODY_BYTES_MAX);
+    let client = cluster.client(0).await.max_decoding_message_size(2 * BODY_BYTES_DEFAULT);
     let mut client = ManuallyDrop::new(client);
     let sent = send(&mut client, (0..count).map(new_message).collect()).await;
     assert_eq!(code(&sent.status), v2::Code::Ok, "{:?}", sent.status);

@@ -321,8 +321,9 @@ async fn an_update_cannot_change_an_immutable_setting() {
         assert!(error.message().contains("cannot be changed"), "{error}");
     }
     let update = |settings| wire::UpdateGroupRequest { name: "g".into(), settings: Some(settings) };
+    let latest = wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 };
     for settings in [
-        wire::GroupSettings { fifo: Some(true), ..Default::default() },
+        wire::GroupSettings { start: Some(latest), ..Default::default() },
         wire::GroupSettings { lite_exclusive: Some(true), ..Default::default() },
     ] {
         let error = admin.update_group(update(settings)).await.unwrap_err();
@@ -330,6 +331,6 @@ async fn an_update_cannot_change_an_immutable_setting() {
         assert!(error.message().contains("cannot be changed"), "{error}");
     }
     // An update may repeat the current value.
-    let unchanged = wire::GroupSettings { fifo: Some(false), ..Default::default() };
+    let unchanged = wire::GroupSettings { lite_exclusive: Some(false), ..Default::default() };
     admin.update_group(update(unchanged)).await.unwrap();
 }

@@ -1,7 +1,6 @@
 //! Tests of message lookup by ID, key and time, and of the message history that is read from the
 //! log.
 
-use std::ops::ControlFlow;
 use std::time::{Duration, SystemTime};
 
 use raftmq_proto::ids::{QueueId, TopicId};
@@ -43,10 +42,9 @@ fn indexed(replica: &Replica) -> Vec<(&'static str, u64)> {
     let mut found = Vec::new();
     for key in ["a", "b", "c", "d"] {
         let hash = command::key_hash(key);
-        key_index::by_key(&replica.state, &replica.store, TopicId(1), hash, 9, |positions| {
-            found.extend(positions.iter().map(|(_, offset)| (key, offset.get())));
-            ControlFlow::Continue(())
-        });
+        let rows =
+            key_index::by_key(&replica.state, &replica.store, TopicId(1), hash, 0..=u64::MAX);
+        found.extend(rows.filter_map(|row| row.position).map(|(_, offset)| (key, offset.get())));
     }
     found
 }
@@ -70,7 +68,7 @@ fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
     replica.apply(2, &[Command::Send(Send { topic_id: TopicId(1), messages })]);
     assert_eq!(indexed(&replica), [("a", 0), ("b", 0)]);
 
-    // Delayed and half messages are indexed only when they become visible. Their keys must survive
+    // Delayed and half messages get an offset only when they are enqueued. Their keys must survive
     // a restart and, for the delayed message, a relocation (a copy to the tail of the log).
     replica.reload();
     let timer = replica.keys(9)[0].clone();
@@ -246,15 +244,20 @@ async fn lookup_reports_the_state_of_delayed_and_half_messages() {
     let cluster = start_single_node().await;
     let mut delayed = with_key("later", "key");
     delayed.system_properties.as_mut().unwrap().delivery_timestamp = seconds_from_now(3600);
-    let handle = send(&cluster, delayed).await.entries[0].recall_handle.clone();
+    send(&cluster, delayed).await;
     let found = by_id(&cluster, "later").await;
     assert_eq!(found[0].message_state(), MessageState::Delayed);
     assert!(found[0].next_ms > now_ms() + 3_000_000, "{found:?}");
     assert_eq!(ids(&found), ["later"]);
-    let recall = v2::RecallMessageRequest { topic: Some(resource("t")), recall_handle: handle };
+    let keyed = find(&cluster, By::Key("key".into()), 9).await;
+    assert_eq!(ids(&keyed), ["later"]);
+    assert_eq!(keyed[0].message_state(), MessageState::Delayed);
+    let recall_handle = keyed[0].recall_handle.clone();
+    let recall = v2::RecallMessageRequest { topic: Some(resource("t")), recall_handle };
     let mut client = cluster.client(0).await;
     client.recall_message(cluster::request(recall, TEST_TIMEOUT)).await.unwrap();
     assert_eq!(by_id(&cluster, "later").await[0].message_state(), MessageState::Recalled);
+    assert!(find(&cluster, By::Key("key".into()), 9).await.is_empty());
 
     for (id, resolution) in
         [("half-1", TransactionResolution::Commit), ("half-2", TransactionResolution::Rollback)]

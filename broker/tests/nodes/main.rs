@@ -31,3 +31,4 @@ mod retention;
 mod scan;
 mod tiering;
 mod tools;
+mod workloads;

@@ -474,3 +474,129 @@ async fn pop_mode_is_accepted_only_if_all_members_share_all_queues() {
         assert_eq!(response.code == codes::SUCCESS, is_accepted, "{shared}: {response:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dashboard_creates_a_group_with_its_defaults() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    let form = json!({
+        "attributes": {}, "brokerId": 0, "consumeBroadcastEnable": false, "consumeEnable": true,
+        "consumeFromMinEnable": true, "consumeMessageOrderly": false, "consumeTimeoutMinute": 10,
+        "groupName": "new", "groupSysFlag": 0, "notifyConsumerIdsChangedEnable": true,
+        "retryMaxTimes": 16, "retryQueueNums": 1, "whichBrokerWhenConsumeSlowly": 0,
+    });
+    // The Dashboard repeats the request for each broker name.
+    for _ in 0..2 {
+        tool.ok(put_group(&form)).await;
+    }
+    let query = Frame::request(codes::GET_SUBSCRIPTION_GROUP_CONFIG).with("group", "new");
+    assert_eq!(tool.json(query).await["consumeTimeoutMinute"], 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dashboard_saves_unchanged_topic_forms_without_adding_queues() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    let mut admin = cluster.admin(node).await;
+    let single =
+        wire::CreateTopicRequest { name: "single".into(), queue_count: 1, ..Default::default() };
+    admin.create_topic(single).await.unwrap();
+    // The form shows 8 readable queues for a broker name that has none.
+    let form = set_perm(6).with("readQueueNums", 8).with("writeQueueNums", 1);
+    for topic in ["single", "%RETRY%g"] {
+        tool.ok(form.clone().with("topic", topic)).await;
+        let describe = wire::DescribeTopicRequest { name: topic.into(), local: false };
+        let described = admin.describe_topic(describe).await.unwrap().into_inner();
+        assert_eq!(described.queues.len(), 1, "{topic}");
+    }
+    let uneven = tool.invoke(form).await;
+    assert!(uneven.remark.contains("readQueueNums is 8"), "{uneven:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mqadmin_creates_lite_and_priority_topics() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    for kind in ["LITE", "PRIORITY"] {
+        let create =
+            set_perm(6).with("topic", kind).with("attributes", format!("+message.type={kind}"));
+        // The tool repeats the request for each broker name.
+        for _ in 0..2 {
+            tool.ok(create.clone()).await;
+        }
+        let config = tool.json(Frame::request(codes::GET_TOPIC_CONFIG).with("topic", kind)).await;
+        assert_eq!(config["attributes"]["message.type"], kind);
+    }
+    let describe = wire::DescribeTopicRequest { name: "PRIORITY".into(), local: false };
+    let described = cluster.admin(node).await.describe_topic(describe).await.unwrap().into_inner();
+    assert_eq!(described.queues.len(), 3, "each requested queue is one priority level");
+}
+
+fn send_with(id: u64, name: &str, value: &str) -> Frame {
+    send(id).with(
+        "properties",
+        properties::encode([("UNIQ_KEY", id.to_string().as_str()), (name, value)]),
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trace_of_a_busy_producer_is_found() {
+    const TRACES: &str = "RMQ_SYS_TRACE_TOPIC";
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    let keys: Vec<_> = (0..600).map(|number| format!("{number:032X}")).collect();
+    tool.ok(send_with(0, "KEYS", &keys.join(" ")).with("topic", TRACES)).await;
+    for key in keys.iter().rev().step_by(20) {
+        tool.ok(Frame::request(codes::QUERY_MESSAGE).with("topic", TRACES).with("key", key)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn key_query_finds_older_messages_by_time() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    let query = on_queue(codes::QUERY_MESSAGE).with("key", "k").with("maxNum", 2);
+    let find = async |query: Frame| Record::decode_all(tool.ok(query).await.body).unwrap();
+    tool.ok(send_with(0, "KEYS", "k")).await;
+    let end_ms = find(query.clone()).await[0].stored_ms;
+    let mut id = 0;
+    cluster::wait_for("newer messages fill the response", async || {
+        id += 1;
+        tool.ok(send_with(id, "KEYS", "k")).await;
+        find(query.clone()).await.iter().all(|record| record.stored_ms > end_ms)
+    })
+    .await;
+    let older = find(query.with("endTimestamp", end_ms)).await;
+    assert!(
+        !older.is_empty() && older.iter().all(|record| record.stored_ms == end_ms),
+        "{older:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn configured_delay_levels_apply_to_sends_and_retries() {
+    const HOUR_MS: u64 = 3_600_000;
+    let cluster = Cluster::start_with(1, |config| {
+        config.delay_levels = vec![Duration::from_millis(1); 19];
+        config.delay_levels.push(Duration::from_millis(48 * HOUR_MS));
+    })
+    .await;
+    cluster.create_topic_and_group("t", "g").await;
+    let tool = Tool(cluster.address(0));
+    // By default, level 18 is the last one and takes two hours.
+    tool.ok(send_with(0, "DELAY", "18")).await;
+    let failed = Record::decode_all(tool.ok(pull(0, 20_000)).await.body).unwrap().remove(0);
+    let back = Frame::request(codes::CONSUMER_SEND_MSG_BACK).with("group", "g");
+    let back = back.with("originTopic", "t").with("offset", failed.physical_offset);
+    tool.ok(back.with("delayLevel", 18)).await;
+    tool.ok(pull(0, 20_000).with("topic", "%RETRY%g")).await;
+
+    for level in [20_u64, 99] {
+        tool.ok(send_with(level, "DELAY", &level.to_string())).await;
+        let by = Some(wire::find_messages_request::By::MessageId(level.to_string()));
+        let find = wire::FindMessagesRequest { topic: "t".into(), by, ..Default::default() };
+        let found = cluster.admin(0).await.find_messages(find).await.unwrap().into_inner().messages;
+        let delay_ms = found[0].next_ms - found[0].since_ms;
+        assert!(delay_ms.abs_diff(48 * HOUR_MS) < HOUR_MS, "level {level}: {delay_ms} ms");
+    }
+}

@@ -4,6 +4,8 @@
 //! official remoting client that failed, was slow or overlapped a fault may be stored once per
 //! attempt. A dead letter is a copy in another topic and is counted separately.
 //! A retried receive with the same attempt ID may return the same deliveries again.
+//! A gRPC push consumer may also get an attempt again, because a shutdown or an unconfirmed
+//! response costs no attempt.
 //!
 //! The broker decides on a delivery at some point between the invocation and the completion of the
 //! `receive`, so the checker reports only definite violations:
@@ -22,6 +24,7 @@ use super::finding_builder::{FindingBuilder, ns_to_ms};
 use super::operation::Outcome;
 use super::view::{HistoryView, MessagePosition, dead_letter_group};
 use super::{Checker, Expectations, Finding};
+use crate::driver::Client;
 
 /// Checks that no value (message body) or message ID is stored at two positions, that no invisible
 /// or acknowledged message is delivered, that attempt numbers increase, and that the receipt handle
@@ -131,11 +134,16 @@ impl<'a> DeliveryChain<'a> {
     ) {
         let (group, topic, value) = key;
         let subject = format!("{value} of topic {topic} in group {group}");
+        let is_remoting = Client::REMOTING.iter().any(|client| group.starts_with(client.name()));
         let mut latest = self.deliveries.first();
         for pair in self.deliveries.windows(2) {
             let previous = &pair[0];
             let delivery = &pair[1];
             latest = latest.into_iter().chain([previous]).max_by_key(|delivery| delivery.invoke_ns);
+            // Only push consumers have no known invisible time.
+            if !is_remoting && previous.invisible_ms == 0 && previous.attempt == delivery.attempt {
+                continue;
+            }
             let out_of_order = latest.filter(|latest| latest.invoke_ns > delivery.end_ns);
             let (problem, previous) =
                 match (self.redelivery_violation(previous, delivery, slack_ns), out_of_order) {
@@ -354,6 +362,19 @@ mod tests {
         // The last change wins.
         assert_eq!(redeliver_after(&[(300, Phase::Ok), (10, Phase::Ok)]), [""; 0]);
         assert_eq!(redeliver_after(&[(300, Phase::Ok), (10, Phase::Unknown)]), [""; 0]);
+    }
+
+    #[test]
+    fn only_a_grpc_push_consumer_may_get_an_attempt_again() {
+        let is_reported = |group: &str, invisible_ms: u64| {
+            let mut history = History::new();
+            history.received(group, &[("a", 1)], invisible_ms);
+            history.at(60_000).received(group, &[("a", 1)], invisible_ms);
+            !history.violation_texts(Duplicate).is_empty()
+        };
+        assert!(!is_reported("java-push", 0));
+        assert!(is_reported("java-simple", 30_000));
+        assert!(is_reported("classic-java-push", 0));
     }
 
     #[test]

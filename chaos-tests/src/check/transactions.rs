@@ -21,7 +21,7 @@ use crate::history::{Action, MessageKind};
 /// - No transaction has both an acknowledged commit and an acknowledged rollback.
 /// - Repeating an acknowledged decision is not rejected.
 /// - No transaction check is sent before the message's recovery time has elapsed.
-/// - No transaction is undecided after the drain, in which consumers finish the backlog.
+/// - Every transaction has ended or expired after the drain, in which consumers finish the backlog.
 pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     let mut report = FindingBuilder::new(Checker::Transactions);
     let transactions = transactions(view);

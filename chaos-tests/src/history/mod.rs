@@ -151,7 +151,7 @@ pub enum Action {
     },
     /// A broker sends a transaction check for a half message to a producer.
     Check { topic: String, value: String },
-    /// The number of undecided half messages in a topic, as reported to operators.
+    /// The number of undecided half messages in a topic that have not expired.
     Undecided { topic: String, count: u64 },
     /// A consumer reads messages from an offset that it tracks itself. No message becomes in
     /// flight.

@@ -61,8 +61,11 @@ pub(crate) async fn record_undecided(
     topic: &str,
 ) -> anyhow::Result<u64> {
     let mut node = AdminClient::new(channel(admin_address, TIMEOUT)?);
-    let request = wire::ListTransactionsRequest { topic: topic.to_owned(), count: 1 };
-    let count = node.list_transactions(request).await?.into_inner().total_count;
+    let request = wire::ListTransactionsRequest { topic: topic.to_owned(), count: 1000 };
+    let listed = node.list_transactions(request).await?.into_inner();
+    // An expired half message gets no further checks, and is kept only for operators.
+    let expired = listed.transactions.iter().filter(|transaction| transaction.is_expired).count();
+    let count = listed.total_count - expired as u64;
     recorder.observe(Action::Undecided { topic: topic.to_owned(), count }, Some(LEADER.to_owned()));
     Ok(count)
 }

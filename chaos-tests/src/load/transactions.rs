@@ -29,7 +29,7 @@ use crate::history::{Action, Delivery, MessageKind};
 /// The maximum number of attempts to end a transaction.
 const END_ATTEMPTS: u32 = 4;
 /// The timeout for all transactions to be resolved after sending stops. It exceeds the time after
-/// which the broker gives up on a transaction whose checks go unanswered.
+/// which a half message expires if no check decides it.
 const RESOLUTION_TIMEOUT: Duration = Duration::from_secs(45);
 const RESOLUTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before the first transaction check, which some messages request.
@@ -138,8 +138,8 @@ impl Plan {
         }
     }
 
-    /// Returns whether the producer commits on a transaction check, or `None` if it ignores the
-    /// check.
+    /// Returns whether the producer commits on a transaction check, or `None` if it does not know
+    /// the outcome.
     fn check_decision(self) -> Option<bool> {
         match self {
             Self::Commit | Self::CommitOnCheck => Some(true),
@@ -214,6 +214,10 @@ async fn respond_to_checks(sender: Sender, mut checks: mpsc::Receiver<Transactio
         let transaction = Transaction { message_id, id: check.transaction_id };
         if let Some(commit) = Plan::from_value(&value).and_then(Plan::check_decision) {
             sender.end(&value, &transaction, commit, true).await;
+        } else {
+            // A silent producer would get a second for each check, so expiry would take minutes.
+            // If this request fails, the check counts after that time.
+            let _result = sender.client.report_unknown(&transaction).await;
         }
     }
 }

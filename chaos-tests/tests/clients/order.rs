@@ -152,13 +152,13 @@ pub async fn message_groups_keep_their_order(ctx: &TestContext<'_>) -> anyhow::R
         settings: Some(GroupSettings { fifo: Some(true), ..Default::default() }),
         ..Default::default()
     };
-    let other = ctx.name("other");
-    let group = ctx.group("other-group", fifo).await?;
-    driver.consumer(&other, &group, &topic, json!({})).await?;
-    ensure_order(
-        &driver.wait_for_events(&other, COLOURS.len() * MESSAGES_PER_NAME).await?,
-        &COLOURS,
-    )
+    // An automatically created group also consumes a FIFO topic in order.
+    for group in [ctx.group("other-group", fifo).await?, ctx.name("automatic")] {
+        driver.consumer(&group, &group, &topic, json!({})).await?;
+        let events = driver.wait_for_events(&group, COLOURS.len() * MESSAGES_PER_NAME).await?;
+        ensure_order(&events, &COLOURS).context(group)?;
+    }
+    Ok(())
 }
 
 /// Checks that a message group with an in-flight message does not block other message groups.

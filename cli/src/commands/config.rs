@@ -47,7 +47,8 @@ pub enum ConfigCommand {
     Set {
         /// Setting to change. Cluster-wide: require_auth, signature_age_max, auto_create_topics,
         /// auto_create_groups, retention, transaction_timeout, transaction_check_interval,
-        /// transaction_check_max or delay_max. Per node: log_level or recovery_bytes_per_second
+        /// transaction_check_max, delay_max, delay_levels or message_size_max.
+        /// Per node: log_level or recovery_bytes_per_second
         key: String,
         /// New value; log_level takes error, warn, info, debug or trace, optionally followed by
         /// per-module levels such as ,raftmq_raft_store=debug
@@ -141,9 +142,10 @@ async fn set_cluster_wide(
 ) -> Result<(), Failure> {
     let mut update = ClusterSettings::default();
     cluster::set(&mut update, key, value)?;
-    let request = |execute| UpdateClusterSettingsRequest { settings: Some(update), execute };
+    let request =
+        |execute| UpdateClusterSettingsRequest { settings: Some(update.clone()), execute };
     let preview = admin.call(request(false), rpc::UPDATE_CLUSTER_SETTINGS).await?;
-    if update.shortens_retention(&preview.previous.unwrap_or_default()) {
+    if update.shortens_retention(&preview.previous.clone().unwrap_or_default()) {
         let text =
             format!("all messages that are older than {value} would be deleted, in every topic");
         confirm.confirm_response(output, &preview, text, "Shorten the retention?")?;

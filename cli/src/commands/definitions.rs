@@ -130,5 +130,10 @@ fn read(path: &Path) -> Result<Definitions, Failure> {
         (path.display().to_string(), fs::read_to_string(path))
     };
     let text = text.map_err(|error| Failure::usage(format!("failed to read {source}: {error}")))?;
-    Definitions::parse(&text, &source, path.parent().unwrap_or(path))
+    let file = Definitions::parse(&text, &source, path.parent().unwrap_or(path))?;
+    for (name, user) in &file.users {
+        let policies: Vec<_> = user.policies.iter().map(|policy| policy.to_wire()).collect();
+        super::policy::warn_about_overridden(name, &policies);
+    }
+    Ok(file)
 }

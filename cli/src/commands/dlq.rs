@@ -32,8 +32,7 @@ pub enum DlqCommand {
     List,
     /// Show the dead letters of a consumer group
     Peek(peek::PeekArgs),
-    /// Send dead letters back to their original topics, as new messages that every consumer group
-    /// receives; asks for confirmation
+    /// Deliver dead letters again, only to their own consumer group; asks for confirmation
     Redrive(sweep::SweepArgs),
     /// Delete dead letters permanently; asks for confirmation
     Purge(sweep::SweepArgs),

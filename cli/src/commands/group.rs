@@ -7,6 +7,8 @@ mod settings;
 
 use std::collections::BTreeMap;
 
+use std::time::Duration;
+
 use clap::{ArgGroup, Subcommand};
 use raftmq_proto::raftmq::{
     Backoff, DeleteGroupRequest, GroupSettings, ListGroupsRequest, ListGroupsResponse,
@@ -21,6 +23,7 @@ use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output;
 use crate::output::Table;
+use crate::parse;
 
 pub const AFTER_HELP: &str = "\
 Examples:
@@ -34,6 +37,16 @@ Examples:
   raftmq group reset-offset auditors --topic orders --to group:readers   copy offsets
   raftmq group list --output json";
 
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum FifoMode {
+    /// Keep the order in all topics
+    True,
+    /// Keep the order in no topic
+    False,
+    /// Keep the order in FIFO topics
+    Auto,
+}
+
 #[derive(Subcommand)]
 pub enum GroupCommand {
     /// Create a consumer group
@@ -42,7 +55,7 @@ pub enum GroupCommand {
     #[command(group(
         ArgGroup::new("change")
             .args(["max_receive_rate", "max_attempts", "backoff", "max_lite_subscriptions", "paused"])
-            .args(["keep_locks", "broadcasting"])
+            .args(["keep_locks", "broadcasting", "fifo", "prefetch", "max_processing_time"])
             .required(true)
             .multiple(true)
     ))]
@@ -73,6 +86,16 @@ pub enum GroupCommand {
         /// Whether the group is paused, so that its consumers receive no messages
         #[arg(long, value_name = "BOOL")]
         paused: Option<bool>,
+        /// Whether each message group is delivered in order; restart the consumers afterwards
+        #[arg(long, num_args = 0..=1, default_missing_value = "true", value_name = "MODE")]
+        fifo: Option<FifoMode>,
+        /// Maximum unacknowledged messages per push consumer and topic, up to 10000; 0 follows each consumer's
+        /// speed
+        #[arg(long, value_name = "COUNT")]
+        prefetch: Option<u32>,
+        /// Time after which a message is taken from a push consumer that has not finished it, 30s to 7d
+        #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
+        max_processing_time: Option<Duration>,
     },
     /// List all consumer groups
     List {
@@ -111,6 +134,9 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
             keep_locks,
             broadcasting,
             paused,
+            fifo,
+            prefetch,
+            max_processing_time,
         } => {
             let request = UpdateGroupRequest {
                 name,
@@ -122,6 +148,10 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
                     keep_locks,
                     broadcasting_disabled: broadcasting.map(|is_allowed| !is_allowed),
                     paused,
+                    fifo: fifo.map(|mode| mode == FifoMode::True),
+                    concurrent: fifo.map(|mode| mode == FifoMode::False),
+                    prefetch,
+                    processing_time_max_ms: max_processing_time.map(|time| time.as_millis() as u64),
                     ..Default::default()
                 }),
             };
@@ -133,10 +163,12 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
                 let state = if settings.paused() { "is paused; once resumed, it" } else { "now" };
                 format!(
                     "consumer group {name} {state} receives {}, with at most {} \
-                     per message, backoff {}",
+                     per message, backoff {}\n  {}, {}",
                     messages_per_second(settings.receive_rate_max()),
                     crate::output::plural(attempts, "attempt"),
-                    backoff_text(settings.backoff.as_ref())
+                    backoff_text(settings.backoff.as_ref()),
+                    order_text(settings),
+                    settings::prefetch_text(settings)
                 )
             })
         }

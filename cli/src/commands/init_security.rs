@@ -144,7 +144,7 @@ fn write_pair(directory: &Path, name: &str, issued: &IssuedCertificate) -> io::R
 }
 
 /// Writes a file that only its owner can read.
-fn write_secret(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn write_secret(path: &Path, text: &str) -> io::Result<()> {
     let mut file =
         OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path)?;
     // The mode above applies only to a new file.

@@ -1,12 +1,17 @@
 //! `raftmq migrate`: copies topics, consumer groups, messages and offsets from one cluster to
 //! another.
 
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use raftmq_client::remoting::Cluster;
 
-use crate::copy::migrate::{Migration, PendingMessages, Report};
+use super::init_security::write_secret;
+use crate::copy::migrate::settings::{self, SettingDifference};
+use crate::copy::migrate::{Migration, PendingMessages, Report, acl};
+use crate::definitions::Definitions;
 use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
@@ -17,6 +22,7 @@ Examples:
   raftmq migrate --from rocketmq:9876 --to raftmq:9876               all topics, until stopped
   raftmq migrate --from rocketmq:9876 --to raftmq:9876 orders        one topic
   raftmq migrate --from raftmq:9876 --to rocketmq:9876 --once        migrate back, then exit
+  raftmq migrate --acl plain_acl.yml                                 convert the users
 
 Move a topic's consumers first, then its producers: see docs/guides/migrate.md.";
 
@@ -30,8 +36,16 @@ const STUCK_REPORTS_MAX: u32 = 12;
 #[command(after_help = AFTER_HELP)]
 pub struct MigrateArgs {
     /// Name server of the source cluster
-    #[arg(long, value_name = "HOST:PORT")]
-    from: String,
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "acl")]
+    from: Option<String>,
+
+    /// Instead of copying, convert this plain_acl.yml to a file for `raftmq apply`
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["from", "to", "topics", "once"])]
+    acl: Option<PathBuf>,
+
+    /// New directory for the converted users and their secret keys
+    #[arg(long, value_name = "DIR", default_value = "users", conflicts_with = "from")]
+    directory: PathBuf,
 
     /// Name server of the target cluster [default: --endpoint]
     #[arg(long, value_name = "HOST:PORT")]
@@ -53,14 +67,77 @@ pub struct MigrateArgs {
 }
 
 pub async fn run(args: MigrateArgs) -> Result<(), Failure> {
+    if let Some(path) = &args.acl {
+        return convert_acl(path, &args.directory, args.output);
+    }
     let stop = stop::requested()?;
     let to = args.to.unwrap_or_else(|| args.endpoint.endpoints().join(","));
-    let migration =
-        Migration::start(Cluster::new(args.from), Cluster::new(to), args.topics).await?;
+    let from = Cluster::new(args.from.unwrap_or_default());
+    let to = Cluster::new(to);
+    let differences = settings::compare(&from, &to).await;
+    let migration = Migration::start(from, to, args.topics).await?;
+    match differences {
+        Ok(differences) => {
+            differences.iter().try_for_each(|found| args.output.report(found, difference_text))?
+        }
+        Err(error) => {
+            tracing::warn!(%error, "failed to compare the settings; compare them manually")
+        }
+    }
     tokio::select! {
         reported = report(migration, args.once, args.output) => reported,
         () = stop => Ok(()),
     }
+}
+
+fn difference_text(difference: &SettingDifference) -> String {
+    let SettingDifference { setting, source, target, effect, next } = difference;
+    output::lines([
+        format!("warning: {setting} differs, which changes {effect}"),
+        format!("  source: {source}"),
+        format!("  target: {target}"),
+        format!("  for RaftMQ: {next}"),
+    ])
+}
+
+/// The result of `--acl`.
+#[derive(serde::Serialize)]
+struct AclReport {
+    file: String,
+    users: usize,
+    warnings: Vec<String>,
+}
+
+fn convert_acl(path: &Path, directory: &Path, output: OutputArgs) -> Result<(), Failure> {
+    let source = path.display().to_string();
+    let yaml = fs::read_to_string(path)
+        .map_err(|error| Failure::usage(format!("failed to read {source}: {error}")))?;
+    let acl::ConvertedAcl { users, key_files, warnings } =
+        acl::convert(&yaml).map_err(|error| error.about(&source))?;
+    let file = directory.join("users.toml");
+    let report = AclReport { file: file.display().to_string(), users: users.len(), warnings };
+    let text = toml::Table::from_iter([("users".to_owned(), users.into())]).to_string();
+    let write = || {
+        fs::create_dir(directory)?;
+        key_files.iter().try_for_each(|(name, key)| write_secret(&directory.join(name), key))?;
+        fs::write(&file, &text)
+    };
+    write().map_err(|error| {
+        Failure::failed(format!(
+            "failed to create {}: {error}; choose another --directory",
+            directory.display()
+        ))
+    })?;
+    Definitions::parse(&text, &report.file, directory)?;
+    output.report(&report, |report| {
+        let warnings = report.warnings.iter().map(|text| format!("warning: {text}"));
+        let next = format!(
+            "converted {}; review the file, and then run: raftmq apply --file {}",
+            output::plural(report.users, "user"),
+            raftmq_proto::names::shell_quote(&report.file)
+        );
+        output::lines(warnings.chain([next]))
+    })
 }
 
 /// Prints the progress periodically. With `once`, returns when the copy is complete or stuck.

@@ -92,6 +92,7 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
                     format!("user {user} does not exist{advice}"),
                 ));
             }
+            users.iter().for_each(|user| warn_about_overridden(&user.name, &user.policies));
             return output.print_response(&listed, |listed| text(&listed.users));
         }
         PolicyCommand::Create { user, resources, actions, source_ips, decision } => {
@@ -114,7 +115,15 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
     for notice in before.policies.iter().filter_map(|old| replacement_notice(old, &user)) {
         logging::print(&format!("warning: {}\n", crate::output::escape(&notice)));
     }
+    warn_about_overridden(&user.name, &user.policies);
     output.print_response(&user, |user| text(std::slice::from_ref(user)))
+}
+
+/// Prints a warning for each allow policy that can never apply.
+pub fn warn_about_overridden(user: &str, policies: &[Policy]) {
+    for warning in raftmq_state::acl::policy_warnings(user, policies) {
+        logging::print(&format!("warning: {}\n", crate::output::escape(&warning)));
+    }
 }
 
 /// Returns a notice if `user` has a different policy in place of `old`.

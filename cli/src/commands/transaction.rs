@@ -92,7 +92,10 @@ fn text(list: &ListTransactionsResponse) -> String {
         .column("TRANSACTION", |transaction| &transaction.transaction_id)
         .column(">PENDING", |transaction| output::duration_ms(transaction.pending_ms))
         .column(">CHECKS", |transaction| transaction.checks)
-        .column("NEXT CHECK", |transaction| output::time_ms(transaction.next_check_ms))
+        .column("NEXT CHECK", |transaction| {
+            let time = output::time_ms(transaction.next_check_ms);
+            if transaction.is_expired { format!("expired; kept until {time}") } else { time }
+        })
         .column("FROM", |transaction| &transaction.born_host);
     let shown = list.transactions.len() as u64;
     let rest = match list.total_count.saturating_sub(shown) {

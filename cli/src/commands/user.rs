@@ -36,7 +36,7 @@ pub enum UserCommand {
     Create {
         /// User name, which is also the access key: up to 64 letters, digits and % | - _
         name: String,
-        /// Secret key of 12 to 256 bytes, or @FILE to read it from a file [default: generated and
+        /// Secret key of 6 to 256 bytes, or @FILE to read it from a file [default: generated and
         /// printed]
         #[arg(long, value_name = "KEY")]
         secret_key: Option<SecretString>,

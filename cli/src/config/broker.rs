@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use raftmq_broker::{Config, FlushMode, Member, Timing, broker_settings, duration_text};
-use raftmq_proto::limits::{SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN};
+use raftmq_proto::limits::{SECRET_KEY_BYTES_MAX, STRONG_KEY_BYTES_MIN};
 use raftmq_proto::names;
 use raftmq_proto::signature::Credentials;
 use raftmq_state::command::{FEATURE_LEVEL, TEST_FEATURE_LEVEL};
 use serde::{Deserialize, Serialize};
 
-use super::units::{DurationSetting, RateSetting, SizeSetting};
+use super::units::{DurationListSetting, DurationSetting, RateSetting, SizeSetting};
 use super::{
     PlaintextMode, SecretString, SettingValue, TlsMode, bind_address, declare_settings, host,
     is_wildcard, tls, to_toml, without_blanks,
@@ -106,11 +106,11 @@ fn bootstrap_user(text: &SecretString) -> Result<Credentials, Failure> {
     let invalid = |problem: String| Failure::usage(format!("invalid bootstrap_user: {problem}"));
     let user = text.read()?.parse::<Credentials>().map_err(|error| invalid(error.to_string()))?;
     names::validate_user(&user.access_key).map_err(|error| invalid(error.to_string()))?;
-    if (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&user.secret_key.len()) {
+    if (STRONG_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&user.secret_key.len()) {
         Ok(user)
     } else {
         Err(invalid(format!(
-            "the secret key must be {SECRET_KEY_BYTES_MIN} to {SECRET_KEY_BYTES_MAX} bytes long"
+            "the secret key must be {STRONG_KEY_BYTES_MIN} to {SECRET_KEY_BYTES_MAX} bytes long"
         )))
     }
 }
@@ -237,6 +237,7 @@ fn validate(config: &Config) -> Result<(), Failure> {
             config.feature_level
         )));
     }
+    raftmq_broker::check_message_settings(&config.cluster_settings()).map_err(Failure::usage)?;
     // For some other settings 0 means unlimited. For these it can only be a mistake.
     for (key, is_zero) in [
         ("segment_size", config.segment_bytes == 0),
@@ -297,7 +298,7 @@ mod tests {
 
     #[test]
     fn common_settings_use_the_keys_of_the_config_file() {
-        let config = config(&["--name-servers=n1:1"]).unwrap();
+        let config = config(&["--name-servers=n1:1", "--allow-plaintext=all"]).unwrap();
         let file: toml::Table = toml::from_str(&to_file(&config).unwrap()).unwrap();
         for (key, value) in config.group_wide_settings() {
             let written = file[key].to_string().replace(['"', '[', ']'], "");

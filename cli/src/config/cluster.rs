@@ -37,6 +37,13 @@ pub fn set(settings: &mut ClusterSettings, key: &str, text: &str) -> Result<(), 
         "transaction_check_max" => {
             settings.transaction_check_max = Some(text.parse().map_err(|_| invalid("a number"))?)
         }
+        "delay_levels" => {
+            settings.delay_levels_ms = parse::durations(text)?
+                .iter()
+                .map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX))
+                .collect()
+        }
+        "message_size_max" => settings.message_bytes_max = Some(parse::size(text)?),
         "delay_max" => settings.delay_max_ms = time_ms()?,
         _ => {
             return Err(Failure::usage(format!(

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use raftmq_broker::{duration_text, size_text};
+use raftmq_broker::{duration_text, durations_text, size_text};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -20,7 +20,7 @@ use crate::parse;
 macro_rules! setting_with_unit {
     ($(#[$doc:meta])* $name:ident($field:ty), $parse:expr, $format:expr) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, Debug)]
+        #[derive(Clone, Debug)]
         pub struct $name(pub $field);
 
         impl FromStr for $name {
@@ -33,7 +33,7 @@ macro_rules! setting_with_unit {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&$format(self.0))
+                f.write_str(&$format(self.0.clone()))
             }
         }
 
@@ -51,11 +51,11 @@ macro_rules! setting_with_unit {
 
         impl SettingValue<$field> for $name {
             fn to_field(&self) -> $field {
-                self.0
+                self.0.clone()
             }
 
             fn from_field(field: &$field) -> Option<Self> {
-                Some(Self(*field))
+                Some(Self(field.clone()))
             }
         }
     };
@@ -64,6 +64,11 @@ macro_rules! setting_with_unit {
 setting_with_unit! {
     /// A duration such as `72h`.
     DurationSetting(Duration), parse::duration, duration_text
+}
+
+setting_with_unit! {
+    /// A list of durations such as `1s 5s 1m`.
+    DurationListSetting(Vec<Duration>), parse::durations, durations_text
 }
 
 setting_with_unit! {

@@ -26,8 +26,6 @@ const SYSTEM_TOPICS: [&str; 8] = [
 const SYSTEM_TOPIC_PREFIXES: [&str; 3] = ["RMQ_SYS_", "rmq_sys_", names::RETRY_PREFIX];
 /// The name prefix of the consumer groups in which `raftmq mirror` stores its progress.
 pub const MIRROR_PREFIX: &str = "RAFTMQ_MIRROR_";
-/// The topic attribute for RaftMQ topic types that RocketMQ's tools do not know.
-const TYPE_ATTRIBUTE: &str = "raftmq.type";
 /// The topic attribute that holds the initial queue count of a RaftMQ topic to which queues were
 /// added later. Message groups are still mapped to queues by this count.
 const MESSAGE_GROUP_QUEUE_COUNT: &str = "raftmq.messageGroupQueueCount";
@@ -166,7 +164,7 @@ pub async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, Remoti
             let text = format!("topic {topic} is compacted and cannot be mirrored");
             return Err(RemotingError::Permanent(text));
         }
-        if settings.attributes.get(TYPE_ATTRIBUTE).is_some_and(|name| name == "LITE") {
+        if settings.attributes.get("message.type").is_some_and(|name| name == "LITE") {
             let text = format!("topic {topic} is of type lite and cannot be mirrored");
             return Err(RemotingError::Permanent(text));
         }
@@ -219,7 +217,7 @@ pub async fn queues_of_all(
 }
 
 /// Creates `topic` in `to` with the type and the queue count that it has in `from`, and returns the
-/// new queues. Fails for a topic type that the remoting protocol cannot express.
+/// new queues.
 pub async fn create_mirror_topic(
     from: &Cluster,
     to: &Cluster,
@@ -227,14 +225,6 @@ pub async fn create_mirror_topic(
     sources: &[Queue],
 ) -> Result<Vec<Queue>, RemotingError> {
     let settings = settings_at(from, topic, &sources[0].broker).await?.unwrap_or_default();
-    if settings.attributes.contains_key(TYPE_ATTRIBUTE) {
-        let text = format!(
-            "topic {topic} is missing in one cluster: create it there with --type priority \
-             --queues {}",
-            sources.len()
-        );
-        return Err(RemotingError::Permanent(text));
-    }
     let targets = to.brokers().await?;
     // The queues are spread over all broker groups of `to`, and can never be removed again.
     if settings.attributes.get("message.type").is_none_or(|kind| kind != "FIFO") {
@@ -318,6 +308,11 @@ async fn create_topic(
     queue_count: usize,
 ) -> Result<(), RemotingError> {
     let kind = settings.attributes.get("message.type");
+    if kind.is_some_and(|kind| kind == "LITE") {
+        return Err(RemotingError::Permanent(format!(
+            "topic {topic} is of type lite and cannot be copied"
+        )));
+    }
     let attributes = kind.map_or(String::new(), |kind| format!("+message.type={kind}"));
     let per_broker = queue_count.div_ceil(brokers.len().max(1));
     let is_fifo = kind.is_some_and(|kind| kind == "FIFO");

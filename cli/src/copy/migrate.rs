@@ -1,8 +1,10 @@
 //! Migrates topics from one cluster to another. Either cluster can be RocketMQ or RaftMQ.
 
+pub mod acl;
 mod groups;
 mod pending;
 mod queue;
+pub mod settings;
 
 use std::sync::Arc;
 use std::time::Instant;

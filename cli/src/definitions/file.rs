@@ -56,6 +56,9 @@ pub struct TopicDefinition {
 #[serde(default, deny_unknown_fields, expecting = "a table such as [groups.billing]")]
 pub struct GroupDefinition {
     pub fifo: bool,
+    pub concurrent: bool,
+    pub prefetch: u32,
+    pub max_processing_time: Text<Millis>,
     pub start: Text<Start>,
     pub max_attempts: u32,
     pub backoff: Text<Backoff>,
@@ -257,6 +260,9 @@ impl From<ConsumerGroup> for GroupDefinition {
     fn from(group: ConsumerGroup) -> Self {
         Self {
             fifo: group.settings().fifo(),
+            concurrent: group.settings().concurrent(),
+            prefetch: group.settings().prefetch(),
+            max_processing_time: Text(Millis(group.settings().processing_time_max_ms())),
             start: Text(group.settings().start.unwrap_or_default()),
             max_attempts: group.settings().max_attempts(),
             backoff: Text(group.settings().backoff.clone().unwrap_or_default()),
@@ -292,6 +298,9 @@ impl GroupDefinition {
             settings: Some(GroupSettings {
                 max_attempts: Some(self.max_attempts),
                 fifo: Some(self.fifo),
+                concurrent: Some(self.concurrent),
+                prefetch: Some(self.prefetch),
+                processing_time_max_ms: Some(self.max_processing_time.0.0),
                 start: Some(self.start.0),
                 backoff: Some(self.backoff.0.clone())
                     .filter(|backoff| *backoff != Backoff::default()),
@@ -301,6 +310,7 @@ impl GroupDefinition {
                 paused: Some(self.paused),
                 keep_locks: Some(self.keep_locks),
                 broadcasting_disabled: Some(!self.broadcasting),
+                ..Default::default()
             }),
         }
     }

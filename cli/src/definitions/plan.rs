@@ -24,7 +24,7 @@ use crate::output;
 use crate::response::ResponseJson;
 
 /// The keys that only the creation of a topic or consumer group can set.
-const IMMUTABLE_KEYS: [&str; 4] = ["type", "fifo", "start", "lite_exclusive"];
+const IMMUTABLE_KEYS: [&str; 3] = ["type", "start", "lite_exclusive"];
 
 /// The creation or update of one topic, consumer group or user.
 #[derive(Serialize)]
@@ -92,7 +92,7 @@ pub async fn plan(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Fail
     if !file.settings.is_empty() {
         current = admin.call(GetClusterSettingsRequest {}, rpc::GET_CLUSTER_SETTINGS).await?;
     }
-    let others = ClusterSettings { require_auth: None, ..wanted };
+    let others = ClusterSettings { require_auth: None, ..wanted.clone() };
     let mut changes = Vec::from_iter(plan_settings(admin, &current, others).await?);
     for (name, topic) in &file.topics {
         if cluster.topics.get(name) != Some(topic) {
@@ -140,7 +140,8 @@ async fn plan_settings(
         Some(&cluster::to_table(current)),
         &cluster::to_table(&update),
     );
-    let request = |execute| UpdateClusterSettingsRequest { settings: Some(update), execute };
+    let request =
+        |execute| UpdateClusterSettingsRequest { settings: Some(update.clone()), execute };
     change.check(admin.call(request(false), rpc::UPDATE_CLUSTER_SETTINGS).await)?;
     change.shortens_retention = update.shortens_retention(current);
     change.requests.push(Request::UpdateSettings(request(true)));
@@ -228,6 +229,13 @@ async fn plan_group(
                 lite_subscriptions_max: changed(
                     from.max_lite_subscriptions,
                     to.max_lite_subscriptions,
+                ),
+                fifo: changed(from.fifo, to.fifo),
+                concurrent: changed(from.concurrent, to.concurrent),
+                prefetch: changed(from.prefetch, to.prefetch),
+                processing_time_max_ms: changed(
+                    from.max_processing_time.0.0,
+                    to.max_processing_time.0.0,
                 ),
                 paused: changed(from.paused, to.paused),
                 keep_locks: changed(from.keep_locks, to.keep_locks),
@@ -430,7 +438,7 @@ impl Change {
         for request in &self.requests {
             match request {
                 Request::UpdateSettings(request) => {
-                    admin.call(*request, rpc::UPDATE_CLUSTER_SETTINGS).await?;
+                    admin.call(request.clone(), rpc::UPDATE_CLUSTER_SETTINGS).await?;
                 }
                 Request::CreateTopic(request) => {
                     admin.call(request.clone(), rpc::CREATE_TOPIC).await?;

@@ -11,10 +11,9 @@ use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, probe, remoting};
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, ConsumerLag, DescribeGroupRequest, DescribeTopicRequest,
-    DescribeTopicResponse, FilterConflict, ListGroupsRequest, ListMissingTopicsRequest,
+    DescribeTopicResponse, ListGroupsRequest, ListGroupsResponse, ListMissingTopicsRequest,
     ListRoutesResponse, ListSettingsRequest, ListTopicsRequest, ListTransactionsRequest,
-    ListUsersRequest, MemberStatus, MissingTopic, RouteMember, SharedClientId, TopicPermission,
-    Transaction,
+    ListUsersRequest, MemberStatus, MissingTopic, RouteMember, TopicPermission, Transaction,
 };
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
@@ -68,7 +67,7 @@ impl Collector {
         });
         let restart_problems = restart_problems(&self.admin, &broker_groups).await;
         let oldest_transactions = oldest_transactions(&self.admin, &broker_groups).await;
-        let (filter_conflicts, shared_client_ids) =
+        let ListGroupsResponse { filter_conflicts, shared_client_ids, unordered, .. } =
             member_conflicts(&self.admin, &broker_groups).await;
         let (missing_topics, missing_consumer_groups) =
             missing_resources(&self.admin, &broker_groups).await;
@@ -97,6 +96,7 @@ impl Collector {
             oldest_transactions,
             filter_conflicts,
             shared_client_ids,
+            unordered,
             missing_topics,
             missing_consumer_groups,
             status_error,
@@ -432,21 +432,27 @@ async fn oldest_transactions(
 async fn member_conflicts(
     admin: &Admin,
     broker_groups: &[ClusterStatusResponse],
-) -> (Vec<FilterConflict>, Vec<SharedClientId>) {
+) -> ListGroupsResponse {
     let with_leader = broker_groups.iter().filter(|status| status::leader(status).is_some());
     let listed = with_leader.map(async |broker_group| {
         let admin = admin.for_broker_group(broker_group.broker_group.as_str());
         let listed = admin.call(ListGroupsRequest::default(), rpc::LIST_GROUPS).await;
-        listed.map(|listed| (listed.filter_conflicts, listed.shared_client_ids)).unwrap_or_default()
+        listed.unwrap_or_default()
     });
-    let (conflicts, shared): (Vec<_>, Vec<_>) = join_all(listed).await.into_iter().unzip();
-    let mut conflicts = conflicts.concat();
-    let mut shared = shared.concat();
+    let mut all = ListGroupsResponse::default();
+    for part in join_all(listed).await {
+        all.filter_conflicts.extend(part.filter_conflicts);
+        all.shared_client_ids.extend(part.shared_client_ids);
+        all.unordered.extend(part.unordered);
+    }
     let mut seen = BTreeSet::new();
-    conflicts.retain(|conflict| seen.insert((conflict.group.clone(), conflict.topic.clone())));
+    all.filter_conflicts
+        .retain(|conflict| seen.insert((conflict.group.clone(), conflict.topic.clone())));
     seen.clear();
-    shared.retain(|id| seen.insert((id.group.clone(), id.client_id.clone())));
-    (conflicts, shared)
+    all.shared_client_ids.retain(|id| seen.insert((id.group.clone(), id.client_id.clone())));
+    seen.clear();
+    all.unordered.retain(|consumer| seen.insert((consumer.group.clone(), consumer.topic.clone())));
+    all
 }
 
 /// Returns every address that brokers advertise to clients.

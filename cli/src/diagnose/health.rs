@@ -10,7 +10,7 @@ use raftmq_admin::health::{self, CERTIFICATE_NOTICE_MS, NodeProblem, Problem};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, FilterConflict, MemberStatus, MissingTopic, NodeStatusResponse,
-    SharedClientId, Transaction,
+    SharedClientId, Transaction, UnorderedConsumer,
 };
 use raftmq_proto::route::broker_group_of;
 use raftmq_transport::is_loopback;
@@ -41,6 +41,8 @@ pub struct Observations {
     pub filter_conflicts: Vec<FilterConflict>,
     /// The client IDs that several processes of a consumer group use.
     pub shared_client_ids: Vec<SharedClientId>,
+    /// The consumer groups that consume a FIFO topic without order.
+    pub unordered: Vec<UnorderedConsumer>,
     /// The missing topics that clients recently requested from brokers, each with the broker name.
     pub missing_topics: Vec<(String, MissingTopic)>,
     /// The missing consumer groups for which brokers recently rejected consumers, each with the
@@ -114,6 +116,7 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     findings.extend(observations.oldest_transactions.iter().filter_map(check_transaction));
     findings.extend(observations.filter_conflicts.iter().map(filter_conflict_finding));
     findings.extend(observations.shared_client_ids.iter().map(shared_client_id_finding));
+    findings.extend(observations.unordered.iter().map(unordered_finding));
     findings.extend(check_clocks(observations));
     findings.extend(check_endpoints(observations));
     findings.extend(check_settings_across(&observations.topology.broker_groups));
@@ -243,6 +246,16 @@ fn filter_conflict_finding(conflict: &FilterConflict) -> Finding {
 
 fn check_transaction(transaction: &Transaction) -> Option<Finding> {
     let Transaction { topic, transaction_id, pending_ms, checks, .. } = transaction;
+    if transaction.is_expired {
+        let problem = format!(
+            "transaction {transaction_id} of topic {topic} has expired after {checks} checks, and will \
+             be rolled back at {}",
+            output::time_ms(transaction.next_check_ms)
+        );
+        let fix = "end the expired transactions that `raftmq transaction list` shows with `raftmq \
+                   transaction commit` or `rollback`";
+        return Some(Finding::new(problem, fix));
+    }
     let problem = format!(
         "transaction {transaction_id} of topic {topic} has been pending for {}; {checks} checks \
          have reached a producer",
@@ -251,6 +264,20 @@ fn check_transaction(transaction: &Transaction) -> Option<Finding> {
     let fix = "start a producer that responds to transaction checks, or end the transactions \
                that `raftmq transaction list` shows with `raftmq transaction commit` or `rollback`";
     (*pending_ms > TRANSACTION_WARNING_MS).then(|| Finding::new(problem, fix))
+}
+
+fn unordered_finding(consumer: &UnorderedConsumer) -> Finding {
+    let UnorderedConsumer { group, topic, has_concurrent_listener } = consumer;
+    let problem = format!(
+        "consumer group {group} is concurrent, so it may process the FIFO topic {topic} out of order"
+    );
+    if *has_concurrent_listener {
+        return Finding::new(problem, "register a MessageListenerOrderly in its consumers");
+    }
+    Finding::new(
+        problem,
+        format!("raftmq group update {} --fifo auto", raftmq_proto::names::shell_quote(group)),
+    )
 }
 
 /// Reports versions, feature levels (format versions) and settings that differ between the nodes of

@@ -206,11 +206,19 @@ fn find_cause(observations: &Observations, lag: ConsumerLag, rates: &Rates) -> F
             ),
         );
     }
+    if lag.retry_count > lag.inflight_count + lag.ready_count {
+        let cause = format!(
+            "{} for a retry: consumers fail to process messages; check their logs",
+            counted(lag.retry_count, "message waits", "messages wait")
+        );
+        return Finding::new(cause, peek(|queue| queue.retry_count > 0));
+    }
     // `held_count` counts deferred messages, which the broker has skipped and will deliver later.
     // In FIFO consumer groups and lite topics, it defers messages to preserve order. Elsewhere, it
     // defers only those that match the filter of another consumer in the group.
-    let in_order = group.settings().fifo()
-        || described.progress.iter().any(|queue| queue.lite_topic_count > 0);
+    let in_order =
+        group.settings().keeps_order(described.progress.iter().any(|queue| queue.is_fifo_topic))
+            || described.progress.iter().any(|queue| queue.lite_topic_count > 0);
     if !in_order && lag.held_count * 2 >= lag.lag_count {
         let cause = format!(
             "{} for consumers with another filter: start a consumer for each of the group's \
@@ -219,16 +227,16 @@ fn find_cause(observations: &Observations, lag: ConsumerLag, rates: &Rates) -> F
         );
         return Finding::new(cause, describe);
     }
-    if lag.retry_count > 0 && lag.retry_count * 2 >= lag.inflight_count {
+    if lag.redelivered_count > 0 && lag.redelivered_count * 2 >= lag.inflight_count {
         return Finding::new(
             format!(
                 "{} of {} in flight {}: consumers fail to process messages, or take longer than \
                  the invisible time",
-                lag.retry_count,
+                lag.redelivered_count,
                 plural(lag.inflight_count, "message"),
-                if lag.retry_count == 1 { "is a redelivery" } else { "are redeliveries" }
+                if lag.redelivered_count == 1 { "is a redelivery" } else { "are redeliveries" }
             ),
-            peek(|queue| queue.retry_count > 0),
+            peek(|queue| queue.redelivered_count > 0),
         );
     }
     // A single consumer is blamed only if few messages wait for delivery, which shows that the
@@ -342,7 +350,7 @@ mod tests {
             commit_offset: 700,
             ready_count: ready,
             inflight_count: inflight,
-            retry_count: retry,
+            redelivered_count: retry,
             held_count: deferred,
             lag_ms: 90_000,
             ..QueueProgress::default()

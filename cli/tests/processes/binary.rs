@@ -443,12 +443,14 @@ fn config_show_reports_sources_and_values_after_restart() {
     assert!(!shown.to_string().contains("long-secret-key"), "{shown}");
 
     let changed = config("set log_level debug").json();
-    let initial = Some("openraft=off,audit=info,info");
-    let debug = expected(["openraft=off,audit=info,debug", "RUN_TIME"], initial);
+    let initial = Some("h2::proto::ping_pong=off,openraft=off,audit=info,info");
+    let debug =
+        expected(["h2::proto::ping_pong=off,openraft=off,audit=info,debug", "RUN_TIME"], initial);
     assert_eq!(parts(&changed[0]), debug);
     // The audit log cannot be disabled through the log level.
     let changed = config("set log_level warn,audit=error").json();
-    let warn = expected(["openraft=off,audit=info,warn", "RUN_TIME"], initial);
+    let warn =
+        expected(["h2::proto::ping_pong=off,openraft=off,audit=info,warn", "RUN_TIME"], initial);
     assert_eq!(parts(&changed[0]), warn);
     assert_eq!(config("set log_level info,audit[{user}]=error").code(), 1);
     assert_eq!(config("set log_level loud").code(), 1);

@@ -121,8 +121,27 @@ fn clients_work_without_the_owner_and_a_survivor_takes_over() {
     wait_for_topic(a, "u");
     assert_eq!(owner(a), "b");
     a.ok("catalog transfer a");
-    assert!(printed(b, "cluster status").contains("catalog: owner a, epoch 3"));
+    assert!(printed(b, "cluster status").contains("catalog: owner a, epoch 1002"));
     b.ok("topic create v");
+}
+
+#[test]
+fn promotion_outranks_the_transfers_that_it_has_missed() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    b.nodes[0].stop();
+    let mut older = standalone("b");
+    copy_data(b, &mut older);
+    restart(b);
+    a.ok("catalog transfer b");
+    a.ok("catalog transfer a");
+
+    a.nodes[0].kill();
+    copy_data(&older, b);
+    restart(b);
+    b.ok("catalog promote b --execute");
+    restart(a);
+    wait_for_warning(a, "the cluster rejects broker group a");
+    assert_eq!(owner(b), "b");
 }
 
 #[test]
@@ -347,6 +366,12 @@ fn owner_that_has_lost_a_revocation_serves_no_client() {
         send(&a).err().contains("does not follow the catalog").then_some(())
     });
     assert_eq!(send(&b).code(), 0);
+
+    b.nodes[0].kill();
+    restart(&mut a);
+    assert!(a.cli("user list").err().contains("does not follow the catalog"));
+    a.cli("catalog promote a --execute");
+    assert_eq!(send(&a).code(), 0);
 }
 
 #[test]

@@ -18,6 +18,10 @@ fn apply(cluster: &Cluster, text: &str, options: &str) -> Output {
     run(cluster, &format!("apply --file file.toml {options}"))
 }
 
+fn credentials(user: &str, key: &str) -> Vec<(&'static str, String)> {
+    vec![("RAFTMQ_ACCESS_KEY", user.to_owned()), ("RAFTMQ_SECRET_KEY", key.to_owned())]
+}
+
 fn export(cluster: &Cluster) -> String {
     assert_prints(&run(cluster, "export"), 0, "")
 }
@@ -127,9 +131,6 @@ fn apply_replaces_policies_and_the_secret_key_of_its_own_user() {
     let mut cluster = Cluster::new(1);
     cluster.options =
         vec!["--require-auth".into(), "--bootstrap-user=admin:the-first-secret".into()];
-    let credentials = |user: &str, key: &str| {
-        vec![("RAFTMQ_ACCESS_KEY", user.to_owned()), ("RAFTMQ_SECRET_KEY", key.to_owned())]
-    };
     cluster.cli_env = credentials("admin", "the-first-secret");
     cluster.run(0);
     eventually("the first user exists", || cluster.cli("user list").status.success().then_some(()));
@@ -146,4 +147,81 @@ fn apply_replaces_policies_and_the_secret_key_of_its_own_user() {
     assert_prints(&apply(&cluster, &with_policy, ""), 0, "nothing changes");
     assert_prints(&apply(&cluster, file, ""), 0, "- policy = \"allow All on *\"");
     assert_eq!(cluster.ok("policy list shop")["users"][0]["policies"], serde_json::json!([]));
+}
+
+#[test]
+fn delivery_settings_of_a_group_are_exported_and_applied() {
+    let cluster = Cluster::start(1);
+    cluster.ok("group create g --concurrent --prefetch 3 --max-processing-time 5m");
+    let exported = export(&cluster);
+    let updated = cluster.ok("group update g --fifo --prefetch 7 --max-processing-time 1m");
+    assert_eq!(updated["settings"]["prefetch"], 7, "{updated}");
+    assert_eq!(updated["settings"]["processing_time_max_ms"], 60_000, "{updated}");
+    assert_prints(&apply(&cluster, &exported, ""), 0, "applied 1");
+    for part in ["concurrent, ", "prefetch 3, max processing time 5"] {
+        assert_prints(&run(&cluster, "group describe g"), 0, part);
+    }
+}
+
+const PLAIN_ACL: &str = "
+accounts:
+  - accessKey: shop
+    secretKey: 12345678
+    defaultTopicPerm: DENY
+    topicPerms: [orders=PUB, wages=PUB]
+  - accessKey: audit
+    secretKey: 12345678
+    defaultTopicPerm: SUB
+    defaultGroupPerm: SUB
+    topicPerms: [wages=DENY]
+";
+
+#[test]
+fn converted_plain_acl_grants_the_same_access() {
+    let mut cluster = Cluster::new(1);
+    cluster.options =
+        vec!["--require-auth".into(), "--bootstrap-user=admin:the-first-secret".into()];
+    cluster.cli_env = credentials("admin", "the-first-secret");
+    cluster.run(0);
+    eventually("the first user exists", || cluster.cli("user list").status.success().then_some(()));
+    let resources = "topics = { orders = {}, wages = {}, other = {} }\ngroups.g = {}";
+    assert_prints(&apply(&cluster, resources, ""), 0, "applied 4");
+
+    fs::write(cluster.dir.path().join("acl.yml"), PLAIN_ACL).unwrap();
+    let converted =
+        command(&["migrate", "--acl", "acl.yml"]).current_dir(cluster.dir.path()).output().unwrap();
+    let report = assert_prints(&converted, 0, "the secret key of shop has fewer than 12 bytes");
+    let (_, suggested) = report.split_once("then run: raftmq ").unwrap();
+    assert_prints(&run(&cluster, suggested), 0, "applied 2");
+    for (user, line, is_allowed) in [
+        ("shop", "send orders x", true),
+        ("shop", "send wages x", true),
+        ("shop", "send other x", false),
+        ("audit", "send orders x", false),
+        ("audit", "receive orders --group g", true),
+        ("audit", "receive wages --group g", false),
+    ] {
+        let mut client = command(&["message"]);
+        client.args(line.split(' ')).args(["--endpoint", &cluster.nodes[0].client()]);
+        let output = client.envs(credentials(user, "12345678")).output().unwrap();
+        assert_eq!(output.status.success(), is_allowed, "{user}, {line}: {}", output.err());
+    }
+}
+
+#[test]
+fn policy_that_a_denial_overrides_completely_causes_a_warning() {
+    const WARNING: &str = "allows Topic:t can never apply";
+    let cluster = Cluster::start(1);
+    cluster.ok("user create root --super");
+    cluster.ok("user create shop --secret-key 6bytes");
+    cluster.ok("policy create shop --resources Topic:t --actions Pub,Sub");
+    let deny = "policy create shop --resources Topic:* --decision deny --actions";
+    for (rest, is_overridden) in
+        [("Pub", false), ("All --source-ips 10.0.0.0/8", false), ("All", true)]
+    {
+        let output = run(&cluster, &format!("{deny} {rest}"));
+        assert_eq!((output.code(), output.err().contains(WARNING)), (0, is_overridden), "{rest}");
+    }
+    assert_prints(&run(&cluster, "policy list shop"), 0, WARNING);
+    assert_prints(&apply(&cluster, &export(&cluster), "--dry-run"), 0, WARNING);
 }

@@ -316,6 +316,23 @@ async fn why_lag_identifies_the_slow_consumer() {
     assert!(cause.starts_with("one slow consumer, slow, has 1 of 1 message "), "{cause}");
 }
 
+#[test]
+fn doctor_reports_a_group_only_while_it_consumes_a_fifo_topic_concurrently() {
+    let cluster = Cluster::start(1);
+    let endpoint = cluster.nodes[0].client();
+    cluster.ok("topic create steps --type fifo");
+    cluster.ok("group create readers");
+    client("message send steps x --message-group k", &endpoint);
+    client("message receive steps --group readers", &endpoint);
+    for mode in ["true", "false", "auto"] {
+        let updated = cluster.ok(&format!("group update readers --fifo {mode}"));
+        assert_eq!(updated["settings"]["fifo"], mode == "true", "{updated}");
+        let findings = doctor_findings(&cluster);
+        let is_reported = findings.iter().any(|problem| problem.contains("readers is concurrent"));
+        assert_eq!(is_reported, mode == "false", "{mode}: {findings:?}");
+    }
+}
+
 /// Runs `raftmq doctor` against the leader and returns its findings.
 fn doctor_findings(cluster: &Cluster) -> Vec<String> {
     let endpoint = cluster.nodes[cluster.leader()].client();

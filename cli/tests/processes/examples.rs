@@ -39,6 +39,7 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq message receive demo --group readers --follow", Runs("hello")),
     ("raftmq message find demo --follow", Runs("hello")),
     ("raftmq migrate --from raftmq:*", Exits(0, "")),
+    ("raftmq migrate --acl *", Exits(0, "converted 1 user")),
     ("raftmq migrate *", Runs("orders")),
     ("raftmq mirror *", Runs("orders")),
     ("raftmq cluster drain-broker-group NAME --forget", Exits(1, "broker-a is running")),
@@ -167,6 +168,7 @@ impl Fixture {
             ("secret.txt", "a-long-secret-key"),
             ("file", "a body"),
             ("broker.toml", ""),
+            ("plain_acl.yml", "accounts: [{ accessKey: shop, secretKey: a-long-secret-key }]"),
         ] {
             fs::write(dir.join(name), text).unwrap();
         }

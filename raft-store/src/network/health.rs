@@ -23,9 +23,16 @@ pub(crate) struct LeaderHealth {
     pub(crate) reports: Mutex<BTreeMap<NodeId, (wire::FollowerReport, Instant)>>,
     /// The last term in which this node has stepped down.
     stepped_down_term: AtomicU64,
+    /// The last term in which this node has decided to step down as too slow.
+    stalled_term: AtomicU64,
 }
 
 impl LeaderHealth {
+    /// Returns whether the caller is the first to decide that this node steps down in `term`.
+    pub(crate) fn begin_step_down(&self, term: u64) -> bool {
+        self.stalled_term.fetch_max(term, Ordering::Relaxed) < term
+    }
+
     /// Stops all heartbeats and replication of `term`, so that the followers' leases expire.
     pub(crate) fn step_down(&self, term: u64) {
         self.stepped_down_term.fetch_max(term, Ordering::Relaxed);

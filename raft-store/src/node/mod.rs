@@ -384,7 +384,9 @@ impl RaftGroup {
         maintenance.spawn(segments::repair_forever(segments.clone()).boxed());
         maintenance.spawn(segments::scrub_forever(segments, member.config.scrub_interval).boxed());
         member.runtime.spawn(progress::check_leader(member.clone(), leadership.clone()).boxed());
-        peer.spawn(progress::replace_slow_leader(member.clone()).boxed());
+        for runtime in [&peer, &member.runtime] {
+            runtime.spawn(progress::replace_slow_leader(member.clone()).boxed());
+        }
         peer.spawn(progress::follower::run_trials(member.clone()).boxed());
         peer.spawn(progress::follower::ping_leader(member.clone()).boxed());
         peer.spawn(timekeeping::run(member.clone(), leadership.clone()).boxed());

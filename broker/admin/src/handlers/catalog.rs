@@ -16,7 +16,7 @@ pub async fn settings(
     node: &Node,
     _: wire::GetClusterSettingsRequest,
 ) -> Result<wire::ClusterSettings, Status> {
-    Ok(node.settings())
+    Ok(node.settings().as_ref().clone())
 }
 
 pub async fn update_settings(
@@ -24,7 +24,7 @@ pub async fn update_settings(
     request: wire::UpdateClusterSettingsRequest,
 ) -> Result<wire::UpdateClusterSettingsResponse, Status> {
     let update = request.settings.unwrap_or_default();
-    check_durations(&update)?;
+    check_ranges(&update)?;
     if update.require_auth() {
         check_ports(node)?;
     }
@@ -35,10 +35,10 @@ pub async fn update_settings(
                 "require_auth needs a super user; first run: raftmq user create NAME --super";
             return Err(Status::failed_precondition(text));
         }
-        raftmq_catalog::update_settings(node, update).await?;
+        raftmq_catalog::update_settings(node, update.clone()).await?;
     }
     Ok(wire::UpdateClusterSettingsResponse {
-        previous: Some(previous),
+        previous: Some(previous.as_ref().clone()),
         settings: Some(previous.merged(&update)),
         executed: request.execute,
     })
@@ -55,7 +55,8 @@ fn check_ports(node: &Node) -> Result<(), Status> {
     }
 }
 
-fn check_durations(update: &wire::ClusterSettings) -> Result<(), Status> {
+fn check_ranges(update: &wire::ClusterSettings) -> Result<(), Status> {
+    raftmq_core::config::check_message_settings(update).map_err(super::invalid_argument)?;
     for (key, value_ms, min_ms) in [
         (
             "signature_age_max",

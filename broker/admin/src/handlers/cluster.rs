@@ -153,7 +153,8 @@ pub async fn settings(
         let settings = node.config.settings.as_ref();
         let mut listed = settings.map(|settings| settings.list()).unwrap_or_default();
         let effective = cluster_setting_texts(&node.settings());
-        let in_catalog = cluster_setting_texts(&node.catalog().settings.unwrap_or_default());
+        let in_catalog =
+            cluster_setting_texts(&node.catalog().settings.clone().unwrap_or_default());
         for (key, value) in in_catalog.into_iter().filter(|setting| effective.contains(setting)) {
             if let Some(setting) = listed.settings.iter_mut().find(|setting| setting.key == key) {
                 setting.value = value;

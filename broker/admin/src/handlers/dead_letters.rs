@@ -1,4 +1,4 @@
-//! Lists dead letters, redrives them to their original topics, and purges them.
+//! Lists dead letters, redrives them to their consumer group, and purges them.
 //!
 //! Redrive and purge are paginated, so that a request finishes within its timeout and does not
 //! flood the log. One page may need several commands. Retrying a page is safe, because processed
@@ -84,6 +84,16 @@ pub async fn redrive(
 ) -> Result<wire::DeadLettersResponse, Status> {
     let Some(page) = scan_page(node, &request).await? else { return Ok(empty_page(&request)) };
     let topic_id = page.topic_id.get();
+    let group_id = node
+        .group_id(&request.group)
+        .map_err(|_| {
+            Status::failed_precondition(format!(
+                "consumer group {} no longer exists, and no other group receives its redriven \
+             messages; create it again first",
+                request.group
+            ))
+        })?
+        .get();
     let lite = if request.execute { Some(lite_queues(node, &page.matches).await?) } else { None };
     let to_redriven = |found: &MatchedDeadLetter| {
         let target = redrive_target(node, found, lite.as_ref())?;
@@ -95,7 +105,7 @@ pub async fn redrive(
         })
     };
     let messages: Vec<_> = page.matches.iter().filter_map(to_redriven).collect();
-    let command = |messages| wire::Redrive { topic_id, messages };
+    let command = |messages| wire::Redrive { topic_id, messages, group_id };
     page.execute(node, &messages, &request, command).await
 }
 

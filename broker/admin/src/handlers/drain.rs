@@ -111,9 +111,12 @@ async fn forget(
 ) -> Result<wire::DrainBrokerGroupResponse, Status> {
     raftmq_catalog::sync(node).await?;
     let others = node.other_broker_groups().await;
+    // Only the last step of a drain forgets a running broker group, and it needs no preview.
     let is_running = match others.iter().find(|other| other.route.name == name) {
-        Some(other) => !other.route.is_draining && raftmq_catalog::is_running(node, &name).await,
-        None => name == node.config.broker_group && !node.state.read().is_draining,
+        Some(other) => {
+            !(execute && other.route.is_draining) && raftmq_catalog::is_running(node, &name).await
+        }
+        None => name == node.config.broker_group && !(execute && node.state.read().is_draining),
     };
     if is_running {
         return Err(Status::failed_precondition(format!(
@@ -346,7 +349,7 @@ fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
         // then counted twice instead of being missed.
         let unread = unread_count(node, ids.topic, Some(ids.group));
         let lag = Lag::compute(node, ids)?;
-        let count = unread + lag.ready + lag.inflight;
+        let count = unread + lag.total();
         Some(wire::Backlog { count, consumer_group: lag.group, topic: lag.topic })
     });
     let mut backlogs = lags.collect::<Vec<_>>();

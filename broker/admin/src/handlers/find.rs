@@ -5,7 +5,8 @@
 //! are reported as copies of the original message.
 
 use std::cell::Cell;
-use std::ops::ControlFlow;
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::group_state;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
+use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_raft_store::LogIndex;
 use tonic::Status;
 
@@ -30,14 +32,14 @@ use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::Record;
 use raftmq_core::node::Node;
 use raftmq_core::request::compression::Conversion;
+use raftmq_core::request::handle;
 use raftmq_state as state;
 use raftmq_state::command::key_hash;
 use raftmq_state::key_index::DedupEntry;
 use raftmq_state::{Delivery, IndexEntry, Queue, key_index};
 
 const COUNT_MAX: u32 = 100;
-/// The maximum number of messages to scan for one key in each generation of the key index, which
-/// covers at most one hour.
+/// The maximum number of rows of the key index that one search resolves.
 const KEY_SCAN_MAX: usize = 10_000;
 
 pub async fn find(
@@ -75,7 +77,11 @@ pub async fn find(
         }
         None => return Err(Status::invalid_argument("specify a message ID, a key or a scan")),
     };
-    let omit_bodies = request.omit_bodies;
+    let wire::FindMessagesRequest { omit_bodies, broker_name_index, .. } = request;
+    let clock = node.state.clock_history();
+    let until_ms = request.until_ms.filter(|until_ms| *until_ms < now_ms);
+    let times_ms = clock.to_log(request.since_ms)
+        ..=until_ms.map_or(u64::MAX, |until_ms| clock.to_log(until_ms));
     let read_permit = permit.clone();
     let search = move |node: &Node| {
         // The search continues if the request is cancelled.
@@ -83,12 +89,13 @@ pub async fn find(
         let topic = &*record;
         let queues = &queues[..];
         let bytes = Cell::new(0);
-        let search = Search { node, topic, queues, count, queue_id, omit_bodies, bytes };
+        let search =
+            Search { node, topic, queues, count, queue_id, broker_name_index, omit_bodies, bytes };
         match &query {
             Query::MessageId(id) => Ok((search.by_id(id)?, false, None)),
-            Query::Key(key) => {
-                search.by_key(key).map(|(found, is_truncated)| (found, is_truncated, None))
-            }
+            Query::Key(key) => search
+                .by_key(key, times_ms)
+                .map(|(found, is_truncated)| (found, is_truncated, None)),
             Query::Scan(scan) => search.scan(scan, now_ms),
             Query::Unindexed(scan) => search
                 .scan(scan, now_ms)
@@ -146,6 +153,7 @@ struct Search<'a> {
     queues: &'a [(QueueId, Queue)],
     count: usize,
     queue_id: Option<QueueId>,
+    broker_name_index: Option<u32>,
     omit_bodies: bool,
     /// The total decoded size of the messages read so far.
     bytes: Cell<usize>,
@@ -156,6 +164,9 @@ impl Search<'_> {
         let selected = |(selected, _): &(QueueId, Queue)| *selected == queue_id;
         (self.queues.is_empty() || self.queues.iter().any(selected))
             && self.queue_id.is_none_or(|wanted| wanted == queue_id)
+            && self
+                .broker_name_index
+                .is_none_or(|index| queue_id.get() % BROKER_NAME_COUNT == index)
     }
 
     fn index_entry(&self, queue_id: QueueId, offset: QueueOffset) -> Option<IndexEntry> {
@@ -201,7 +212,9 @@ impl Search<'_> {
             match state::timer(store, timer) {
                 Some((_, entry)) => {
                     found.set_message_state(MessageState::Delayed);
+                    found.since_ms = entry.stored_ms;
                     found.next_ms = timer.due_ms;
+                    found.recall_handle = handle::encode_recall(self.topic.id(), timer);
                     message = self.read_pending(&entry)?;
                 }
                 None if key_index::is_recalled(store, timer) => {
@@ -241,53 +254,44 @@ impl Search<'_> {
         Some((queue_id, offset, self.index_entry(queue_id, offset)?))
     }
 
-    fn by_key(&self, key: &str) -> Result<(Vec<Found>, bool), Status> {
+    fn by_key(
+        &self,
+        key: &str,
+        times_ms: RangeInclusive<u64>,
+    ) -> Result<(Vec<Found>, bool), Status> {
         if self.topic.settings().compacted() {
-            let newest =
-                self.latest_for_key(key).filter(|(queue_id, ..)| self.includes_queue(*queue_id));
+            let newest = self.latest_for_key(key).filter(|(queue_id, _, entry)| {
+                self.includes_queue(*queue_id) && times_ms.contains(&entry.stored_ms)
+            });
             let found = newest
                 .map(|(queue_id, offset, entry)| self.describe_queued(queue_id, offset, &entry));
             return Ok((found.transpose()?.flatten().into_iter().collect(), false));
         }
         let store = self.node.raft.store();
         let mut found = Vec::new();
-        let mut truncated = false;
-        let mut failure = None;
-        let state = &self.node.state;
-        let topic_id = self.topic.id();
-        key_index::by_key(state, store, topic_id, key_hash(key), KEY_SCAN_MAX, |positions| {
-            truncated |= positions.len() >= KEY_SCAN_MAX;
-            let mut entries: Vec<(QueueId, QueueOffset, IndexEntry)> = positions
-                .into_iter()
-                .filter(|(queue_id, _)| self.includes_queue(*queue_id))
-                .filter_map(|(queue_id, offset)| {
-                    Some((queue_id, offset, self.index_entry(queue_id, offset)?))
-                })
-                .collect();
-            entries.sort_by_key(|(queue_id, offset, entry)| {
-                std::cmp::Reverse((entry.enqueued_index(), *queue_id, *offset))
-            });
-            for (queue_id, offset, entry) in entries {
-                if found.len() >= self.count {
-                    return ControlFlow::Break(());
+        let mut timers = BTreeSet::new();
+        let rows =
+            key_index::by_key(&self.node.state, store, self.topic.id(), key_hash(key), times_ms);
+        let mut rows = rows.filter(|row| self.includes_queue(row.queue_id));
+        for row in rows.by_ref().take(KEY_SCAN_MAX) {
+            let message = match (row.position, row.timer) {
+                (Some((queue_id, offset)), _) => match self.index_entry(queue_id, offset) {
+                    Some(entry) => self.describe_queued(queue_id, offset, &entry)?,
+                    None => None,
+                },
+                // A delayed message has another row for each relocation.
+                (None, Some(timer)) if timers.insert((timer.log_index, timer.offset)) => {
+                    Some(self.describe_unqueued(&[], &row)?)
                 }
-                match self.describe_queued(queue_id, offset, &entry) {
-                    Ok(Some(message)) if has_key(&message, key) => found.push(message),
-                    // The key hash collides with another key, or the message was deleted.
-                    Ok(_) => (),
-                    Err(status) => {
-                        failure = Some(status);
-                        return ControlFlow::Break(());
-                    }
-                }
-            }
+                (None, _) => None,
+            };
+            // The key hash may collide with another key, and a row may outlive its message or timer.
+            found.extend(message.filter(|message| has_key(message, key)));
             if found.len() >= self.count {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
+                return Ok((found, false));
             }
-        });
-        failure.map_or(Ok((found, truncated)), Err)
+        }
+        Ok((found, rows.next().is_some()))
     }
 
     /// Returns the matches, whether the scan stopped at a limit, and its progress.
@@ -402,18 +406,29 @@ pub(super) fn group_states(
     let consumed = state.read().consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>();
     state.flat_map_in_steps(&consumed, |state, ids| {
         let group = state.groups.get(&ids.group)?.name.clone();
-        let cursor = state.consumer_states.get(ids)?.cursor(queue_id)?;
+        let cursor = state.cursor(*ids, queue_id).filter(|_| entry.is_for(ids.group))?;
         let is_blocked = || {
             let hash = entry.message_group_hash;
             cursor.blocked_count > 0
                 && state::blocked_offsets(store, *ids, queue_id, hash, offset, 1) == [offset]
         };
         let mut reported = wire::GroupState { group, ..Default::default() };
-        let delivery_state = match cursor.inflight.get(&offset) {
+        let mut retry = None;
+        if cursor.first_retry().is_some() {
+            state::waiting_retries(store, *ids, queue_id, offset..offset + 1, |_, delivery| {
+                retry = Some(delivery);
+                false
+            });
+        }
+        let delivery_state = match cursor.inflight.get(&offset).or(retry.as_ref()) {
             Some(Delivery::Inflight(record)) => {
                 reported.attempt = record.attempt;
                 reported.until_ms = record.visible_at_ms;
-                group_state::State::InFlight
+                if record.is_postponed() {
+                    group_state::State::WaitingForRetry
+                } else {
+                    group_state::State::InFlight
+                }
             }
             Some(Delivery::Deferred { .. }) => group_state::State::HeldBack,
             None if is_blocked() => group_state::State::HeldBack,

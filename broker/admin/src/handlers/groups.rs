@@ -27,6 +27,8 @@ pub const ATTEMPTS_MAX: u32 = 1000;
 const DELAYS_MAX: usize = 64;
 /// The maximum delay between two attempts, which equals the maximum invisible duration.
 const DELAY_MAX_MS: u64 = 12 * 3_600_000;
+const PREFETCH_MAX: u32 = 10_000;
+const PROCESSING_TIME_MAX_MS: u64 = 7 * 24 * 3_600_000;
 
 pub async fn create(
     node: &Node,
@@ -34,6 +36,7 @@ pub async fn create(
 ) -> Result<wire::ConsumerGroup, Status> {
     names::validate_new_consumer_group(&request.name).map_err(invalid_argument)?;
     let mut settings = request.settings.unwrap_or_default();
+    check_delivery_settings(&settings)?;
     check_start(settings.start.as_ref())?;
     check_backoff(settings.backoff.as_ref())?;
     let attempts = settings.max_attempts();
@@ -53,6 +56,7 @@ pub async fn update(
     request: wire::UpdateGroupRequest,
 ) -> Result<wire::ConsumerGroup, Status> {
     let mut settings = request.settings.unwrap_or_default();
+    check_delivery_settings(&settings)?;
     if settings.max_attempts == Some(0) {
         return Err(Status::invalid_argument("the number of attempts must be at least 1"));
     }
@@ -92,9 +96,7 @@ fn check_immutable(
     current: &wire::GroupSettings,
     update: &wire::GroupSettings,
 ) -> Result<(), Status> {
-    let setting = if update.fifo.is_some_and(|fifo| fifo != current.fifo()) {
-        "fifo"
-    } else if update.start.is_some_and(|start| start != current.start.unwrap_or_default()) {
+    let setting = if update.start.is_some_and(|start| start != current.start.unwrap_or_default()) {
         "start"
     } else if update.lite_exclusive.is_some_and(|exclusive| exclusive != current.lite_exclusive()) {
         "lite_exclusive"
@@ -105,6 +107,25 @@ fn check_immutable(
         "the setting {setting} of consumer group {name} cannot be changed; omit it, or create \
          another group"
     )))
+}
+
+fn check_delivery_settings(settings: &wire::GroupSettings) -> Result<(), Status> {
+    validate_limit("prefetch", settings.prefetch(), 0, PREFETCH_MAX)?;
+    let time_ms = settings.processing_time_limit_ms();
+    if !(raftmq_state::RENEWAL_MS..=PROCESSING_TIME_MAX_MS).contains(&time_ms) {
+        return Err(Status::invalid_argument(format!(
+            "processing time of {time_ms} ms is out of range: expected 30 s to 7 days"
+        )));
+    }
+    if settings.fifo() && settings.concurrent() {
+        return Err(Status::invalid_argument(
+            "fifo and concurrent exclude each other; set only one",
+        ));
+    }
+    if !settings.lite_bind_topic().is_empty() {
+        names::validate_topic(settings.lite_bind_topic()).map_err(invalid_argument)?;
+    }
+    Ok(())
 }
 
 fn lite_subscriptions(value: u32) -> Result<u32, Status> {
@@ -187,6 +208,7 @@ pub async fn list(
         let mut groups = node.state.map_groups(|group| to_wire(node, group));
         groups.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(wire::ListGroupsResponse {
+            unordered: unordered_consumers(node, &groups),
             groups,
             lags: lags(node),
             filter_conflicts: raftmq_core::compat::filter_conflicts(node),
@@ -197,11 +219,46 @@ pub async fn list(
     .await
 }
 
+/// Returns each consumer group that consumes a FIFO topic without order, with one such topic.
+fn unordered_consumers(
+    node: &Node,
+    groups: &[wire::ConsumerGroup],
+) -> Vec<wire::UnorderedConsumer> {
+    let unordered = groups.iter().filter_map(|group| {
+        let clients = node.clients.clients_in_group(&group.name);
+        let members = clients
+            .iter()
+            .filter(|(_, client)| client.is_alive())
+            .filter_map(|(_, client)| client.profile.groups.get(&group.name));
+        let pullers: Vec<_> = members
+            .filter(|member| member.pushes && !member.receives && !member.broadcasts)
+            .collect();
+        let state = node.state.read();
+        let mut consumed = state.consumer_states.ids_for_group(state.group(&group.name)?.id());
+        consumed.find_map(|ids| {
+            let topic = &state.topics.get(&ids.topic)?.record;
+            let is_pulled = pullers.iter().any(|member| member.filters.contains_key(&topic.name));
+            // A push consumer that pulls keeps the order only with an orderly listener, which locks its queues.
+            let is_unordered = if is_pulled {
+                state.consumer_states.get(&ids)?.locks.is_empty()
+            } else {
+                !state.keeps_order(ids)
+            };
+            (topic.settings().is_fifo() && is_unordered).then(|| wire::UnorderedConsumer {
+                group: group.name.clone(),
+                topic: topic.name.clone(),
+                has_concurrent_listener: is_pulled,
+            })
+        })
+    });
+    unordered.collect()
+}
+
 /// Returns the lag of each consumer group that has any.
 fn lags(node: &Node) -> Vec<wire::GroupLag> {
     let mut lags = BTreeMap::<String, u64>::new();
     for lag in node.consumed_ids().into_iter().filter_map(|ids| Lag::compute(node, ids)) {
-        *lags.entry(lag.group).or_default() += lag.ready + lag.inflight;
+        *lags.entry(lag.group).or_default() += lag.total();
     }
     lags.retain(|_, lag_count| *lag_count > 0);
     lags.into_iter().map(|(group, lag_count)| wire::GroupLag { group, lag_count }).collect()
@@ -289,7 +346,7 @@ fn topic_progress(node: &Node, ids: GroupTopic) -> Vec<(TopicId, wire::QueueProg
         let topic = node.state.read().topics.get(&ids.topic).map(|topic| topic.record.clone());
         let Some(topic) = topic else { return Vec::new() };
         let progress = |(queue_id, queue, cursor)| {
-            (ids.topic, queue_progress(&topic.name, queue_id, queue, &cursor))
+            (ids.topic, queue_progress(&topic, queue_id, queue, &cursor))
         };
         return cursors.into_iter().map(progress).collect();
     }
@@ -303,7 +360,7 @@ fn topic_progress(node: &Node, ids: GroupTopic) -> Vec<(TopicId, wire::QueueProg
         let is_done = state.step(consumer_state.cursors_from(from), |(queue_id, cursor)| {
             from = queue_id.next();
             let Some(queue) = topic.queue(queue_id) else { return };
-            let progress = queue_progress(&topic.record.name, queue_id, *queue, cursor);
+            let progress = queue_progress(&topic.record, queue_id, *queue, cursor);
             if state::is_lite(queue_id) {
                 add_lite(&mut lite, &progress)
             } else {
@@ -321,21 +378,23 @@ fn topic_progress(node: &Node, ids: GroupTopic) -> Vec<(TopicId, wire::QueueProg
 }
 
 fn queue_progress(
-    topic: &str,
+    topic: &wire::TopicRecord,
     queue_id: QueueId,
     queue: Queue,
     cursor: &QueueCursor,
 ) -> wire::QueueProgress {
     wire::QueueProgress {
-        topic: topic.to_owned(),
+        topic: topic.name.clone(),
+        is_fifo_topic: topic.settings().is_fifo(),
         queue_id: queue_id.get(),
         min_offset: queue.min.get(),
         max_offset: queue.max.get(),
         next_offset: cursor.next_offset.get(),
         commit_offset: cursor.commit_offset().get(),
-        inflight_count: (cursor.inflight.len() - cursor.deferred_count) as u64,
+        inflight_count: cursor.inflight_count(),
         ready_count: queue.count_from(cursor.next_offset),
-        retry_count: cursor.retried_count as u64,
+        retry_count: cursor.retry_count(),
+        redelivered_count: cursor.retried_count as u64,
         held_count: cursor.deferred_count as u64 + cursor.blocked_count,
         lag_ms: 0,
         lite_topic_count: 0,
@@ -348,6 +407,7 @@ fn add_lite(total: &mut wire::QueueProgress, progress: &wire::QueueProgress) {
     total.ready_count += progress.ready_count;
     total.inflight_count += progress.inflight_count;
     total.retry_count += progress.retry_count;
+    total.redelivered_count += progress.redelivered_count;
     total.held_count += progress.held_count;
 }
 
@@ -453,12 +513,12 @@ mod tests {
         states.remove_delivery(ids, QueueId(0), QueueOffset(2));
         let cursor = states.get(&ids).unwrap().cursor(QueueId(0)).unwrap();
         let queue = queue_progress(
-            "t",
+            &wire::TopicRecord::default(),
             QueueId(0),
             Queue { min: QueueOffset(0), max: QueueOffset(10), ..Queue::default() },
             cursor,
         );
         assert_eq!((queue.commit_offset, queue.ready_count), (3, 3));
-        assert_eq!((queue.inflight_count, queue.retry_count, queue.held_count), (3, 1, 1));
+        assert_eq!((queue.inflight_count, queue.redelivered_count, queue.held_count), (3, 1, 1));
     }
 }

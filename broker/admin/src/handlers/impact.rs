@@ -163,7 +163,11 @@ fn unconsumed(queue: &Queue, cursor: Option<&QueueCursor>, end: QueueOffset) -> 
     let next = cursor.map_or(queue.min, |cursor| cursor.next_offset.max(queue.min));
     let passed = match cursor {
         Some(cursor) if end >= next => cursor.unconsumed_count(),
-        Some(cursor) => cursor.inflight.range(..end).count() as u64,
+        Some(cursor) => {
+            // This is an upper bound, because the offsets of waiting retries are not in memory.
+            let retries = cursor.first_retry().map_or(0, |first| end.distance_from(first));
+            cursor.inflight.range(..end).count() as u64 + retries.min(cursor.stored_retry_count())
+        }
         None => 0,
     };
     passed + end.distance_from(next).min(queue.count_from(next))

@@ -231,7 +231,14 @@ fn unconsumed_before(node: &Node, ids: GroupTopic, queue_id: QueueId, offset: Qu
         let cursor = state.consumer_states.get(&ids).and_then(|consumer| consumer.cursor(queue_id));
         cursor.map_or(0, |cursor| cursor.inflight.range(..offset).count() as u64)
     };
-    delivered_count + state::count_blocked_before(node.raft.store(), ids, queue_id, offset)
+    let mut retry_count = 0;
+    state::waiting_retries(node.raft.store(), ids, queue_id, QueueOffset(0)..offset, |_, _| {
+        retry_count += 1;
+        true
+    });
+    delivered_count
+        + retry_count
+        + state::count_blocked_before(node.raft.store(), ids, queue_id, offset)
 }
 
 fn validate_offset(

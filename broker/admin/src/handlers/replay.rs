@@ -21,7 +21,7 @@ use raftmq_raft_store::LogIndex;
 use raftmq_core::compat::sent_back::sent_back_from;
 use raftmq_core::log::Record;
 use raftmq_state::command::{Command, NewMessage, Visibility};
-use raftmq_state::{Delivery, IndexEntry, Inflight, PopContext, SharedState, command};
+use raftmq_state::{Delivery, IndexEntry, Inflight, PopContext, Renewal, SharedState, command};
 
 /// A position of the message in a queue, with its index entry.
 #[derive(Clone, Copy, Debug)]
@@ -452,15 +452,17 @@ impl History {
     }
 
     fn renew(&mut self, renew: &wire::Renew) {
-        for receipt in &renew.receipts {
+        for (receipt, renewal) in Renewal::all(renew) {
             let Some((index, state)) = self.state_for_receipt(receipt) else { continue };
             let delivery = state.delivery.as_ref();
-            let record = delivery
-                .and_then(|delivery| delivery.renew(receipt.nonce, Some(renew.visible_at_ms)));
+            let record = delivery.and_then(|delivery| delivery.renew(receipt.nonce, renewal));
             let Some(record) = record else { continue };
             let client_id = record.client_id().map_or("", |key| ClientKey::id_of(key)).to_owned();
             let attempt = record.attempt;
             state.delivery = Some(record.into());
+            if !matches!(renewal, Renewal::Until(_)) {
+                continue;
+            }
             // Renewals occur every few seconds while a consumer works, so consecutive ones are
             // merged into one event.
             let group = self.names.group(receipt.group_id());
@@ -484,7 +486,8 @@ impl History {
         let mut released = Vec::new();
         for ((index, group_id), state) in &mut self.group_states {
             let delivery = state.delivery.as_ref();
-            let Some(record) = delivery.and_then(|delivery| delivery.release(release)) else {
+            let Some(record) = delivery.and_then(|delivery| delivery.release(*group_id, release))
+            else {
                 continue;
             };
             released.push((*index, *group_id, record.attempt));
@@ -639,6 +642,7 @@ mod tests {
 
     fn pop(part: wire::QueuePop, visible_at_ms: u64, renew: &str) -> Command {
         Command::Pop(wire::Pop {
+            prefetches: false,
             group_id: IDS.group.get(),
             topic_id: IDS.topic.get(),
             queues: vec![part],
@@ -813,6 +817,7 @@ mod tests {
             })
         };
         let release = Command::ReleaseClient(wire::ReleaseClient {
+            group_id: 0,
             client_id: "c".to_owned(),
             visible_at_ms: 20,
         });

@@ -9,7 +9,7 @@ use tonic::Status;
 
 use super::{find_topic, propose_error_status, run_blocking, validate_limit};
 use raftmq_core::node::Node;
-use raftmq_core::produce::EndTransaction;
+use raftmq_core::produce::{self, EndTransaction};
 use raftmq_core::request::HandleError;
 use raftmq_state as state;
 use raftmq_state::key_index;
@@ -43,9 +43,9 @@ pub async fn resolve(
     node: &Node,
     request: wire::ResolveTransactionRequest,
 ) -> Result<wire::ResolveTransactionResponse, Status> {
-    let commit = match request.resolution() {
-        Resolution::Commit => true,
-        Resolution::Rollback => false,
+    let resolution = match request.resolution() {
+        Resolution::Commit => produce::Resolution::Commit,
+        Resolution::Rollback => produce::Resolution::Rollback,
         Resolution::Unspecified => {
             return Err(Status::invalid_argument("resolution must be COMMIT or ROLLBACK"));
         }
@@ -64,7 +64,7 @@ pub async fn resolve(
              with: raftmq transaction list"
         )));
     }
-    let end = EndTransaction { topic, transaction_id, commit };
+    let end = EndTransaction { topic, transaction_id, resolution, is_check_response: false };
     end.execute(node).await.map_err(|error| match error {
         HandleError::Rejected(error) => Status::failed_precondition(error.to_string()),
         HandleError::RetryOnLeader(error) => propose_error_status(error),
@@ -109,6 +109,7 @@ fn transaction(
         stored_ms: node.to_wall(*stored_ms),
         pending_ms: now_ms.saturating_sub(*stored_ms),
         checks: half.checks,
+        is_expired: half.is_expired,
         next_check_ms: half.timer.map_or(0, |timer| node.to_wall(timer.due_ms)),
         born_host: born_host(node, half).unwrap_or_default(),
         ..Default::default()

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use raftmq_proto::limits::{POLICIES_MAX, SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN};
+use raftmq_proto::limits::{
+    POLICIES_MAX, SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN, STRONG_KEY_BYTES_MIN,
+};
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
@@ -14,7 +16,7 @@ use raftmq_state::acl::{AccessControl, validate_policy, validate_resource};
 
 pub async fn create(node: &Node, request: wire::CreateUserRequest) -> Result<wire::User, Status> {
     names::validate_user(&request.name).map_err(invalid_argument)?;
-    check_secret(request.secret.as_ref())?;
+    check_secret(&request.name, request.secret.as_ref())?;
     if !request.is_super && !current_acl(node).has_super_user() {
         let text = "the first user must be a super user, so that it can create other users; add \
                     --super (mqadmin: -t Super)";
@@ -39,7 +41,7 @@ pub async fn update(node: &Node, request: wire::UpdateUserRequest) -> Result<wir
         .ok_or_else(|| user_not_found(&request.name))?;
     let secret_changed = request.secret.is_some() && request.secret != current.secret;
     if secret_changed {
-        check_secret(request.secret.as_ref())?;
+        check_secret(&request.name, request.secret.as_ref())?;
     }
     let edit = |mut user: wire::UserRecord| {
         user.secret = request.secret.clone().or(user.secret);
@@ -83,7 +85,12 @@ pub async fn update_policies(
     node: &Node,
     request: wire::UpdatePoliciesRequest,
 ) -> Result<wire::User, Status> {
-    change(node, &request.user, &|user| with_policies(user, &request)).await
+    let user = change(node, &request.user, &|user| with_policies(user, &request)).await?;
+    // mqadmin has no way to show a warning.
+    if let Some(reason) = raftmq_state::acl::policy_warnings(&user.name, &user.policies).first() {
+        tracing::warn!(user = user.name, reason, "a policy has no effect");
+    }
+    Ok(user)
 }
 
 fn with_policies(
@@ -164,9 +171,16 @@ fn to_wire(user: &wire::UserRecord) -> wire::User {
     }
 }
 
-fn check_secret(secret: Option<&wire::Secret>) -> Result<(), Status> {
+fn check_secret(user: &str, secret: Option<&wire::Secret>) -> Result<(), Status> {
     let bytes = secret.map_or(0, |secret| secret.key.len());
     if (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&bytes) {
+        if bytes < STRONG_KEY_BYTES_MIN {
+            tracing::warn!(
+                user,
+                recommended_bytes = STRONG_KEY_BYTES_MIN,
+                "a new secret key is short enough to be guessed"
+            );
+        }
         Ok(())
     } else {
         Err(Status::invalid_argument(format!(

@@ -241,6 +241,7 @@ merge! {
     add |sum, part| {
         sum.groups.extend(part.groups);
         sum.lags.extend(part.lags);
+        sum.unordered.extend(part.unordered);
         sum.filter_conflicts.extend(part.filter_conflicts);
         sum.shared_client_ids.extend(part.shared_client_ids);
     },
@@ -250,6 +251,7 @@ merge! {
             sum.lag_count += part.lag_count;
         });
         combine(&mut merged.filter_conflicts, |conflict| (conflict.group.clone(), conflict.topic.clone()), |_, _| ());
+        combine(&mut merged.unordered, |consumer| consumer.group.clone(), |_, _| ());
         let key = |id: &wire::SharedClientId| (id.group.clone(), id.client_id.clone());
         combine(&mut merged.shared_client_ids, key, |_, _| ());
     },

@@ -359,7 +359,7 @@ fn topic_consumers(node: &Node, topic_id: TopicId) -> Vec<wire::TopicConsumer> {
         let group = state.groups.get(&ids.group)?;
         Some(wire::TopicConsumer {
             name: group.name.clone(),
-            lag_count: lag.ready + lag.inflight,
+            lag_count: lag.total(),
             lag_ms,
             inflight_count: lag.inflight,
             paused: group.settings().paused(),

@@ -293,7 +293,7 @@ fn read(node: &Node, subject: Subject, unstarted: &[GroupTopic]) -> Option<Readi
             let mut age_ms = 0;
             for ids in all {
                 let Some(lag) = Lag::compute(node, ids) else { continue };
-                count += lag.ready + lag.inflight;
+                count += lag.total();
                 age_ms = lag.oldest_age_ms(node, ids.topic, node.now_ms()).max(age_ms);
             }
             Some(Reading::Lag { count, oldest_ms: (age_ms > 0).then(|| time_ms - age_ms) })

@@ -249,7 +249,7 @@ fn group_rows(
         let new = previous.map_or(0, |previous| lag.passed.saturating_sub(*previous));
         row.stats.received_per_second += new as f64 / seconds;
         row.stats.topic_count += 1;
-        row.stats.lag_count += lag.ready + lag.inflight;
+        row.stats.lag_count += lag.total();
         row.stats.inflight_count += lag.inflight;
         row.stats.lag_ms = row.stats.lag_ms.max(lag.oldest_age_ms(node, ids.topic, now_ms));
     }

@@ -55,7 +55,7 @@ fn invalid_message_code(error: &InvalidMessage) -> Code {
         | InvalidMessage::ManyKeys(_)
         | InvalidMessage::Compression(_) => Code::MessageCorrupted,
         InvalidMessage::NoBody => Code::MessageBodyEmpty,
-        InvalidMessage::LargeBody(_) => Code::MessageBodyTooLarge,
+        InvalidMessage::LargeBody(..) => Code::MessageBodyTooLarge,
         InvalidMessage::ReservedProperty(_) | InvalidMessage::Property => {
             Code::IllegalMessagePropertyKey
         }

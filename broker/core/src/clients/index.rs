@@ -55,6 +55,8 @@ pub struct Client {
     pub(super) sources: HeartbeatSources,
     /// The request timeout in the settings that a gRPC client has sent to this node.
     pub(super) request_timeout: Option<Duration>,
+    /// Whether the client's first settings made it process each response sequentially.
+    pub(super) is_sequential: Option<bool>,
 }
 
 /// Returns the host part of a `host:port` address.
@@ -81,6 +83,7 @@ impl Client {
             published_topics: Default::default(),
             hosts: Default::default(),
             request_timeout: None,
+            is_sequential: None,
             sources,
         }
     }

@@ -301,6 +301,16 @@ impl ClientRegistry {
         self.index.lock().by_id.peek(id)?.request_timeout
     }
 
+    pub(crate) fn record_sequential(&self, id: &str, is_sequential: bool) {
+        if let Some(client) = self.index.lock().by_id.get_mut(id) {
+            client.is_sequential.get_or_insert(is_sequential);
+        }
+    }
+
+    pub(crate) fn is_sequential(&self, id: &str) -> Option<bool> {
+        self.index.lock().by_id.peek(id)?.is_sequential
+    }
+
     /// Removes a client and returns whether it was registered.
     pub fn remove(&self, id: &str) -> bool {
         self.index.lock().remove(id).is_some()
@@ -584,12 +594,18 @@ mod tests {
 
         let notification = Notification::LiteTopicTaken("l".to_owned());
         let producer = Recipient::ProducerOf("t".to_owned());
-        assert!(!clients.notify(&producer, &notification, |_| true), "the producer has no stream");
+        assert!(
+            clients.notify(&producer, &notification, |_, _| true).is_none(),
+            "the producer has no stream"
+        );
         let (stream, mut receiver) = mpsc::channel(1);
         clients.stream_opened("p", stream);
-        assert!(clients.notify(&producer, &notification, |_| true) && receiver.try_recv().is_ok());
+        assert!(
+            clients.notify(&producer, &notification, |_, _| true).is_some()
+                && receiver.try_recv().is_ok()
+        );
         assert!(clients.remove("p") && !clients.remove("p"));
-        assert!(!clients.notify(&producer, &notification, |_| true));
+        assert!(clients.notify(&producer, &notification, |_, _| true).is_none());
         clients.remove("c");
         assert!(clients.connection_counts().is_empty());
         let index = clients.index.lock();
@@ -606,7 +622,7 @@ mod tests {
         clients.stream_opened("p", stream);
         let last = "4095".to_owned();
         let notification = Notification::LiteTopicTaken("l".to_owned());
-        assert!(clients.notify(&Recipient::ProducerOf(last), &notification, |_| true));
+        assert!(clients.notify(&Recipient::ProducerOf(last), &notification, |_, _| true).is_some());
         assert!(receiver.try_recv().is_ok());
     }
 

@@ -37,17 +37,20 @@ const CANDIDATES_MAX: usize = 16;
 const STREAM_ROTATION: usize = 31;
 
 impl ClientRegistry {
-    /// Queues a notification for a local recipient. Returns `false` if no connected recipient
-    /// satisfies `is_eligible` and has capacity. Producers are selected round-robin.
+    /// Queues a notification for a local recipient. Returns its client ID, or `None` if no connected
+    /// recipient satisfies `is_eligible` and has capacity. Producers are selected round-robin.
     pub fn notify(
         &self,
         recipient: &Recipient,
         notification: &Notification,
-        is_eligible: impl Fn(&Profile) -> bool,
-    ) -> bool {
+        is_eligible: impl Fn(&str, &Profile) -> bool,
+    ) -> Option<String> {
         let first = self.next_id.fetch_add(1, Ordering::Relaxed) as usize;
         let streams = self.streams(recipient, first, is_eligible);
-        streams.iter().any(|target| self.try_enqueue(target, notification.clone()))
+        streams
+            .into_iter()
+            .find(|target| self.try_enqueue(target, notification.clone()))
+            .map(|(id, ..)| id)
     }
 
     /// Returns the candidate streams for a recipient. For a topic or producer group, returns up to
@@ -56,7 +59,7 @@ impl ClientRegistry {
         &self,
         recipient: &Recipient,
         first: usize,
-        is_eligible: impl Fn(&Profile) -> bool,
+        is_eligible: impl Fn(&str, &Profile) -> bool,
     ) -> Vec<Target> {
         let index = self.index.lock();
         let stream = |id: &String| {
@@ -70,7 +73,7 @@ impl ClientRegistry {
                 _ => client.streams.last()?,
             };
             let target = || (id.clone(), client.profile.address.clone(), stream.clone());
-            is_eligible(&client.profile).then(target)
+            is_eligible(id, &client.profile).then(target)
         };
         let ids = match recipient {
             Recipient::Client(id) => return stream(id).into_iter().collect(),
@@ -100,7 +103,7 @@ impl ClientRegistry {
         recipient: &Recipient,
         question: ClientQuery,
     ) -> Option<ClientQueryResponse> {
-        let target = self.streams(recipient, 0, |_| true).pop()?;
+        let target = self.streams(recipient, 0, |_, _| true).pop()?;
         self.send_query(target, question).await
     }
 
@@ -217,7 +220,7 @@ mod tests {
         }
         let producers = Recipient::ProducerOf("t".to_owned());
         let tried = |first| {
-            let streams = clients.streams(&producers, first, |_| true).into_iter();
+            let streams = clients.streams(&producers, first, |_, _| true).into_iter();
             streams.map(|(id, ..)| id).collect::<Vec<_>>()
         };
         assert_eq!(tried(0).len(), CANDIDATES_MAX);
@@ -235,7 +238,10 @@ mod tests {
         let notification = Notification::LiteTopicTaken("l".to_owned());
         let notify = |producer_group: &str| {
             clients
-                .notify(&Recipient::ProducerIn(producer_group.to_owned()), &notification, |_| true)
+                .notify(&Recipient::ProducerIn(producer_group.to_owned()), &notification, |_, _| {
+                    true
+                })
+                .is_some()
         };
         assert!(!notify("h") && notify("g") && receiver.try_recv().is_ok());
         producer.producer_groups.clear();

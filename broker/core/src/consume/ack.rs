@@ -43,7 +43,11 @@ impl BrokerRequest for Ack {
         Resources::topic_and_group(&self.topic, &self.group)
     }
 
-    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+    async fn handle(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+    ) -> Result<Self::Response, HandleError> {
         let ids = resolve_ids(node, &self.group, &self.topic)?;
         let mut submitted = Vec::with_capacity(self.receipt_handles.len());
         for receipt_handle in &self.receipt_handles {
@@ -52,11 +56,15 @@ impl BrokerRequest for Ack {
                     let command =
                         Command::Ack(wire::Ack { receipt: Some(receipt), filtered: false });
                     let slot = node.proposer.slot().await?;
-                    Ok(if holds_up_consumer(&node.state.read(), &receipt) {
-                        slot.submit_urgent(&command)
-                    } else {
-                        slot.submit(&command)
-                    })
+                    let is_urgent = holds_up_consumer(&node.state.read(), &receipt);
+                    Ok((
+                        receipt,
+                        if is_urgent {
+                            slot.submit_urgent(&command)
+                        } else {
+                            slot.submit(&command)
+                        },
+                    ))
                 }
                 Err(error) => Err(error),
             });
@@ -65,8 +73,10 @@ impl BrokerRequest for Ack {
         for submitted in submitted {
             outcomes.push(match submitted {
                 Err(error) => Err(error),
-                Ok(submitted) => {
-                    submitted.outcome().await?.into_result().map(drop).map_err(Into::into)
+                Ok((receipt, submitted)) => {
+                    let outcome = submitted.outcome().await?;
+                    record_processed(node, caller, ids, &receipt);
+                    outcome.into_result().map(drop).map_err(Into::into)
                 }
             });
         }
@@ -85,7 +95,23 @@ fn holds_up_consumer(state: &State, receipt: &wire::Receipt) -> bool {
     }
     let inflight = state.delivery(receipt).and_then(Delivery::inflight);
     inflight.is_none_or(|inflight| inflight.client_id().is_none())
-        || state.groups.get(&receipt.group_id()).is_some_and(|group| group.settings().fifo())
+        || state.keeps_order(receipt.ids())
+        || state
+            .groups
+            .get(&receipt.group_id())
+            .is_some_and(|group| group.settings().prefetch() > 0)
+}
+
+/// Frees the room of a delivery in its consumer's prefetch window.
+fn record_processed(
+    node: &Node,
+    caller: &RequestContext,
+    ids: GroupTopic,
+    receipt: &wire::Receipt,
+) {
+    if let Some(window) = node.dispatchers.windows.get(&caller.client_key, ids) {
+        window.record_ack(receipt, node.now_ms());
+    }
 }
 
 /// A request to change the time at which an in-flight message becomes visible again.
@@ -118,7 +144,7 @@ impl BrokerRequest for ChangeInvisible {
         Resources::topic_and_group(&self.topic, &self.group)
     }
 
-    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<String, HandleError> {
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<String, HandleError> {
         let ids = resolve_ids(node, &self.group, &self.topic)?;
         let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
         let now_ms = node.now_ms();
@@ -128,6 +154,7 @@ impl BrokerRequest for ChangeInvisible {
             suspended: self.suspend,
         };
         let nonce = node.proposer.execute(command).await??;
+        record_processed(node, caller, ids, &receipt);
         Ok(handle::encode(&wire::Receipt { nonce, ..receipt }, node.raft.broker_group_id()))
     }
 }
@@ -152,20 +179,24 @@ impl BrokerRequest for ForwardToDeadLetter {
         Resources::topic_and_group(&self.topic, &self.group)
     }
 
-    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
         let ids = resolve_ids(node, &self.group, &self.topic)?;
         let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
         let command = wire::DeadLetter { receipt: Some(receipt), exhausted: false };
         node.proposer.execute(command).await??;
+        record_processed(node, caller, ids, &receipt);
         count_dead_letter(node, receipt.ids());
         Ok(())
     }
 }
 
 /// A notification that the client is shutting down. The in-flight messages that it received as a
-/// push consumer become visible, and its lite topic subscriptions are removed.
+/// push consumer become visible without costing an attempt, and its lite topic subscriptions are removed.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ClientTermination;
+pub struct ClientTermination {
+    /// The only consumer group that the client leaves. With `None`, it is unregistered.
+    pub group: Option<String>,
+}
 
 #[tonic::async_trait]
 impl BrokerRequest for ClientTermination {
@@ -180,10 +211,15 @@ impl BrokerRequest for ClientTermination {
     /// expires.
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
         let client_id = &caller.client_key;
-        node.clients.remove(client_id);
+        let group_id = self.group.as_deref().map(|group| node.group_id(group)).transpose()?;
+        if group_id.is_none() {
+            node.clients.remove(client_id);
+        }
+        node.dispatchers.windows.close(client_id, group_id);
         let command = Command::ReleaseClient(wire::ReleaseClient {
             client_id: client_id.to_string(),
             visible_at_ms: node.now_ms(),
+            group_id: group_id.unwrap_or_default().get(),
         });
         loop {
             // Avoid a log entry if the client has no delivery or subscription to release. That is

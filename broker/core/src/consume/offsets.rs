@@ -245,11 +245,13 @@ fn commit_command(
     let (rewinds, has_deliveries) = {
         let state = node.state.read();
         let cursor = state.consumer_states.get(&ids).and_then(|consumer| consumer.cursor(queue_id));
-        if cursor.is_some_and(|cursor| cursor.next_offset == offset && cursor.inflight.is_empty()) {
+        if cursor
+            .is_some_and(|cursor| cursor.next_offset == offset && cursor.unconsumed_count() == 0)
+        {
             return None;
         }
         cursor.map_or((false, false), |cursor| {
-            (offset < cursor.next_offset, !cursor.inflight.is_empty())
+            (offset < cursor.next_offset, cursor.unconsumed_count() > 0)
         })
     };
     let discards = has_deliveries && position.pending_reset().is_none() && group_pulls();

@@ -395,10 +395,19 @@ impl Batch {
             || self.scanned >= SCANNED_MAX
     }
 
-    fn add(&mut self, filter: &Filter, others: &[Filter], offset: QueueOffset, entry: IndexEntry) {
+    fn add(
+        &mut self,
+        group_id: GroupId,
+        filter: &Filter,
+        others: &[Filter],
+        offset: QueueOffset,
+        entry: IndexEntry,
+    ) {
         self.scanned += 1;
         self.next_offset = offset + 1;
-        if std::iter::once(filter).chain(others).any(|filter| filter.may_match(entry.tag_hash)) {
+        if entry.is_for(group_id)
+            && std::iter::once(filter).chain(others).any(|filter| filter.may_match(entry.tag_hash))
+        {
             self.bytes += entry.decoded_bytes();
             self.entries.push((offset, entry));
         }
@@ -557,17 +566,19 @@ impl Pull {
     ) -> (Batch, Vec<Result<Record, ReadError>>) {
         let ResolvedQueue { topic_id, queue_id, queue } = *found;
         let mut batch = Batch { next_offset: from, ..Batch::default() };
-        {
+        let group_id = {
             let state = node.state.read();
+            let group_id = state.group(&self.group).map(|group| group.id()).unwrap_or_default();
             let recent =
                 |offset| state.index_cache.get(state.topics.get(&topic_id)?, queue_id, offset);
             while batch.next_offset < queue.max
                 && !batch.is_full(count)
                 && let Some(entry) = recent(batch.next_offset)
             {
-                batch.add(&self.filter, others, batch.next_offset, entry);
+                batch.add(group_id, &self.filter, others, batch.next_offset, entry);
             }
-        }
+            group_id
+        };
         if batch.next_offset >= queue.max || batch.is_full(count) {
             batch.reserve_memory(response_permit, from);
             let read = node.read_all(batch.entries.iter().map(|(_, entry)| entry)).await;
@@ -579,7 +590,7 @@ impl Pull {
         let look_up = move |store: &StateStore| {
             let next = batch.next_offset;
             state::index_entries(store, topic_id, queue_id, next, queue.max, |offset, entry| {
-                batch.add(&filter, &others, offset, entry);
+                batch.add(group_id, &filter, &others, offset, entry);
                 !batch.is_full(count)
             });
             if !batch.is_full(count) {

@@ -48,6 +48,7 @@ async fn populate(node: &Node) {
 
 fn receive(group: u32) -> Receive {
     Receive {
+        prefetches: false,
         topic: "t".to_owned(),
         group: format!("g{group}"),
         filter: Filter::All,

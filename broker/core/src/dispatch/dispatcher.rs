@@ -37,7 +37,7 @@ const CLEANUP_BATCH_SIZE: usize = 1024;
 pub(crate) enum DeliveryProgress {
     /// The leader passed it to a follower, which may have failed before sending it on.
     Forwarded,
-    /// The node that the client is connected to sent it to the client.
+    /// The client's connection has confirmed its arrival.
     Confirmed,
 }
 

@@ -60,6 +60,7 @@ pub(crate) struct EarlyRequest {
     pub(crate) client_id: String,
     /// Whether the broker keeps the messages invisible while the client is alive.
     pub(crate) renew: bool,
+    pub(crate) prefetches: bool,
     /// The hash of the attempt id, or 0 if the request has none.
     pub(crate) attempt_hash: u64,
     pub(crate) one_per_message_group: bool,
@@ -304,7 +305,7 @@ impl<'a> Tails<'a> {
         {
             return None;
         }
-        let fifo = group.settings().fifo();
+        let fifo = state.keeps_order(ids);
         let regular_pops: Vec<_> = regular_pops.iter().filter(|pop| pop.ids() == ids).collect();
         let queues = sent.iter().filter_map(|(&queue_id, messages)| {
             let queue = topic.queue(queue_id)?;
@@ -374,6 +375,7 @@ impl<'a> Tails<'a> {
             topic_id: self.ids.topic.get(),
             queues,
             visible_at_ms: time_ms + request.invisible_ms,
+            prefetches: request.prefetches,
             renew_client_id: if request.renew { request.client_id.clone() } else { String::new() },
             client_id: request.client_id.clone(),
             attempt_hash,
@@ -415,6 +417,7 @@ mod tests {
 
     fn request(node: &Node, count: usize) -> EarlyRequest {
         EarlyRequest {
+            prefetches: false,
             filter: Filter::All,
             count,
             invisible_ms: 30_000,

@@ -467,6 +467,7 @@ mod tests {
         let filter_results = FilterResults::default();
         let index_cache = IndexCache::default();
         let request = SelectQuery {
+            prefetches: false,
             ids,
             filter: &Filter::All,
             filter_hash: 0,

@@ -24,6 +24,7 @@ mod early_pops;
 mod filter_eval;
 mod index_cache;
 mod lite;
+mod prefetch;
 pub mod pulls;
 mod queues;
 mod registry;
@@ -33,6 +34,7 @@ pub(crate) use self::dispatcher::{DeliveryProgress, Dispatcher, Selector};
 pub(crate) use self::early_pops::{Demand, EarlyRequest, Registration};
 pub(crate) use self::filter_eval::{FilterResults, PendingFilter, evaluate_all, is_quick};
 pub(crate) use self::index_cache::IndexCache;
+pub(crate) use self::prefetch::{Window, WindowPermit, WindowRequest};
 #[cfg(test)]
 pub(crate) use self::queues::tests::{new_pop, take_new};
 pub use self::registry::Dispatchers;

@@ -3,7 +3,7 @@
 //!
 //! This module also tracks deliveries until their first renewal. For a client that requests
 //! automatic renewal, the leader extends the invisible time of a delivery only if it is confirmed,
-//! meaning that it was sent to the client. Later leaders learn of the confirmation from the first
+//! meaning that the client has received it. Later leaders learn of the confirmation from the first
 //! renewal in the log.
 
 use std::collections::{HashMap, VecDeque};
@@ -19,6 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::dispatcher::Dispatcher;
 use super::early_pops::EarlyPops;
 use super::filter_eval::SLOW_EVALUATIONS_MAX;
+use super::prefetch::PrefetchWindows;
 use raftmq_raft_store::Member;
 use raftmq_state::command::COMMANDS_MAX;
 use raftmq_state::{Delivery, Inflight, SharedState};
@@ -35,6 +36,7 @@ pub struct Dispatchers {
     registry: Mutex<Registry>,
     /// The receive requests that can take the messages of the next log entry.
     pub(crate) early_pops: EarlyPops,
+    pub(crate) windows: PrefetchWindows,
     /// Limits concurrent slow filter evaluations across dispatchers. See
     /// [`Self::acquire_filter_permits`].
     filter_permits: Arc<Semaphore>,
@@ -53,6 +55,7 @@ impl Default for Dispatchers {
         Self {
             registry: Default::default(),
             early_pops: Default::default(),
+            windows: Default::default(),
             filter_permits,
             read_ahead_budget,
             awaiting_renewal: Default::default(),

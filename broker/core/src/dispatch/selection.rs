@@ -39,6 +39,8 @@ pub(crate) struct SelectQuery<'a> {
     pub client_id: &'a str,
     /// Whether the broker keeps the messages invisible while the client is alive.
     pub renew: bool,
+    /// Whether the client owns the deliveries even without `renew`.
+    pub prefetches: bool,
     pub max_attempts: u32,
     /// Whether the messages of a message group must be delivered in order.
     pub fifo: bool,
@@ -232,6 +234,7 @@ impl Selection {
             attempt_hash,
             filter_hash: request.filter_hash,
             imported_attempts: 0,
+            prefetches: request.prefetches,
         });
         PendingPop {
             submitted: slot.submit(&command),

@@ -27,6 +27,8 @@ pub struct Lag {
     /// includes messages that were skipped for later delivery, such as a FIFO message that waits
     /// for its predecessor.
     pub inflight: u64,
+    /// The number of failed messages that wait for their next attempt.
+    pub retrying: u64,
     /// The number of messages that the queue cursors have passed.
     pub passed: u64,
     /// The number of messages that retention deleted before the group consumed them, since this
@@ -73,9 +75,15 @@ impl Lag {
         }
     }
 
+    /// Returns the number of unconsumed messages.
+    pub fn total(&self) -> u64 {
+        self.ready + self.inflight + self.retrying
+    }
+
     fn add(&mut self, queue_id: QueueId, cursor: &QueueCursor, queue: &Queue) {
         self.ready += queue.count_from(cursor.next_offset);
-        self.inflight += cursor.unconsumed_count();
+        self.inflight += cursor.unconsumed_count() - cursor.retry_count();
+        self.retrying += cursor.retry_count();
         self.passed += cursor.next_offset.get();
         if cursor.commit_offset() < queue.max && self.queues.len() < LAGGING_QUEUES_MAX {
             self.queues.push((queue_id, cursor.commit_offset(), cursor.next_offset));
@@ -115,7 +123,7 @@ pub(super) fn write(node: &Node, page: &mut MetricsPage) {
     let mut is_truncated = false;
     for ids in all {
         let Some(lag) = Lag::compute(node, ids) else { continue };
-        let is_included = is_within_limit || lag.ready + lag.inflight > 0;
+        let is_included = is_within_limit || lag.total() > 0;
         if !is_included || written >= SERIES_MAX {
             is_truncated = true;
             continue;
@@ -130,8 +138,9 @@ pub(super) fn write(node: &Node, page: &mut MetricsPage) {
             ("is_retry", "false"),
             ("is_system", "false"),
         ];
-        page.add_gauge("rocketmq_consumer_lag_messages", &labels, lag.ready + lag.inflight);
+        page.add_gauge("rocketmq_consumer_lag_messages", &labels, lag.total());
         page.add_gauge("rocketmq_consumer_inflight_messages", &labels, lag.inflight);
+        page.add_gauge("raftmq_consumer_retry_messages", &labels, lag.retrying);
         page.add_gauge("rocketmq_consumer_ready_messages", &labels, lag.ready);
         page.add_gauge("rocketmq_consumer_lag_latency_milliseconds", &labels, lag_ms);
         page.add_gauge("rocketmq_consumer_queueing_latency_milliseconds", &labels, queueing_ms);

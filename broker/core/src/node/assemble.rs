@@ -48,6 +48,7 @@ pub async fn assemble(
     let proposer = Proposer::start(raft.handle(), state.clone(), extend);
     let memory = Arc::new(MemoryBudget::new(limits));
     let node = Node {
+        configured_settings: Arc::new(config.cluster_settings()),
         config,
         raft: raft.handle(),
         leadership: raft.leadership(),

@@ -4,7 +4,6 @@
 
 use std::error::Error as _;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
@@ -65,24 +64,12 @@ impl Node {
 
     /// Returns whether this broker group is in its catalog, and the owner has not rejected it.
     pub fn is_in_cluster(&self) -> bool {
-        !self.cluster_view.is_rejected.load(Ordering::Relaxed) && self.is_in_catalog()
+        self.fence() != wire::Fence::Rejected && self.is_in_catalog()
     }
 
-    /// Records whether the catalog owner rejects this broker group, which then registers no route.
-    pub fn set_rejected(&self, is_rejected: bool) {
-        self.cluster_view.is_rejected.store(is_rejected, Ordering::Relaxed);
-    }
-
-    /// Records whether this catalog owner lacks changes that a running member has applied.
-    pub fn set_rolled_back(&self, is_rolled_back: bool) {
-        self.cluster_view.is_rolled_back.store(is_rolled_back, Ordering::Relaxed);
-    }
-
-    /// Returns whether this leader knows that it misses changes of the catalog, such as revocations. It
-    /// then registers no route, and serves no authenticated client.
-    pub(crate) fn is_fenced(&self) -> bool {
-        let view = &self.cluster_view;
-        view.is_rejected.load(Ordering::Relaxed) || view.is_rolled_back.load(Ordering::Relaxed)
+    /// Returns the reason why this broker group's copy of the catalog is known to be outdated, if any.
+    pub fn fence(&self) -> wire::Fence {
+        self.state.read().catalog.fence
     }
 
     /// Sets the values of `raftmq_broker_group_up`, by the name of each other broker group.

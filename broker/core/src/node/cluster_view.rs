@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -34,10 +33,6 @@ pub const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct ClusterView {
     /// The cached list of other broker groups and the time at which it was fetched.
     pub(super) cached_groups: Mutex<Option<(Instant, Arc<[wire::BrokerGroup]>)>>,
-    /// Whether the catalog owner has rejected this broker group's last request.
-    pub(super) is_rejected: AtomicBool,
-    /// Whether this catalog owner lacks changes that a running member has applied.
-    pub(super) is_rolled_back: AtomicBool,
     /// The IDs of topics that are being moved to another broker group. Sends to these topics wait.
     moving: watch::Sender<BTreeSet<TopicId>>,
     /// The name of each other broker group, and whether the last response of a name server listed

@@ -147,7 +147,9 @@ pub struct Node {
     /// The users and ACL policies that this node has applied.
     pub acl: watch::Receiver<Arc<AccessControl>>,
     /// The settings in the catalog, if it has any.
-    pub(crate) catalog_settings: watch::Receiver<Option<wire::ClusterSettings>>,
+    pub(crate) catalog_settings: watch::Receiver<Option<Arc<wire::ClusterSettings>>>,
+    /// The cluster-wide settings in `config`.
+    pub(crate) configured_settings: Arc<wire::ClusterSettings>,
     pub(crate) auto_create: AutoCreateFn,
     pub(crate) name_servers: Arc<name_servers::NameServers>,
     pub(crate) audit_limiter: Arc<AuditLimiter>,
@@ -167,18 +169,20 @@ pub struct Node {
 impl Node {
     /// Returns the cluster-wide settings that are in effect: those of the catalog if it has any, or
     /// else the configured ones. The catalog cannot disable a configured `require_auth`.
-    pub fn settings(&self) -> wire::ClusterSettings {
-        let Some(mut settings) = *self.catalog_settings.borrow() else {
-            return self.config.cluster_settings();
+    pub fn settings(&self) -> Arc<wire::ClusterSettings> {
+        let Some(mut settings) = self.catalog_settings.borrow().clone() else {
+            return self.configured_settings.clone();
         };
-        settings.require_auth = Some(settings.require_auth() || self.config.require_auth);
+        if self.config.require_auth && !settings.require_auth() {
+            Arc::make_mut(&mut settings).require_auth = Some(true);
+        }
         settings
     }
 
     /// Returns whether the catalog requires authentication. A request without a user then comes
     /// from a node that has not applied that setting.
     pub fn catalog_requires_auth(&self) -> bool {
-        self.catalog_settings.borrow().is_some_and(|settings| settings.require_auth())
+        self.catalog_settings.borrow().as_ref().is_some_and(|settings| settings.require_auth())
     }
 
     /// Returns the number of pulls that are long polling on this node.

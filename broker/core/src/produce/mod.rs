@@ -9,6 +9,7 @@
 //! commands are applied. A request may be retried after a leader change, so sends are deduplicated
 //! and the other requests are idempotent.
 
+pub(crate) mod check_queue;
 pub mod message;
 mod recall;
 mod send;
@@ -16,4 +17,4 @@ pub(crate) mod transaction;
 
 pub use self::recall::Recall;
 pub use self::send::{SendMessages, SendOptions, Stored, choose_queue};
-pub use self::transaction::EndTransaction;
+pub use self::transaction::{EndTransaction, Resolution};

@@ -12,9 +12,7 @@ use std::time::Duration;
 
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
-use raftmq_proto::limits::{
-    BODY_BYTES_MAX, KEYS_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX, TIME_MS_MAX,
-};
+use raftmq_proto::limits::{KEYS_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX, TIME_MS_MAX};
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::route::RemotingQueue;
 use raftmq_proto::{names, raftmq as wire};
@@ -148,17 +146,14 @@ impl BrokerRequest for SendMessages {
 
     fn validate(&self, node: &Node) -> Result<(), RequestError> {
         let now_ms = LazyCell::new(|| node.wall_ms());
-        let keys =
-            self.messages.iter().map(|message| command::indexed_key_count(&message.keys)).sum();
-        if keys > KEYS_MAX {
+        let keys = self.messages.iter().map(|message| message.keys.len()).sum();
+        // The limit on properties bounds the keys of a single message.
+        if keys > KEYS_MAX && self.messages.len() > 1 {
             return Err(InvalidMessage::ManyKeys(keys).into());
         }
+        let settings = node.settings();
         for message in &self.messages {
-            check_message(
-                message,
-                || *now_ms,
-                Duration::from_millis(node.settings().delay_max_ms()),
-            )?;
+            check_message(message, || *now_ms, &settings)?;
             // `Service` has validated the topic of the request.
             if message.topic != self.topic {
                 if self.options.requires_same_topic {
@@ -359,18 +354,20 @@ fn type_names(numbers: &[i32]) -> String {
     numbers.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// Validates a message that arrives at `now_ms` and may be delayed by at most `delay_max`.
+/// Validates a message that arrives at `now_ms` against the limits in `settings`.
 ///
 /// # Errors
 /// Returns the first violation found.
 fn check_message(
     message: &wire::Message,
     now_ms: impl FnOnce() -> u64,
-    delay_max: Duration,
+    settings: &wire::ClusterSettings,
 ) -> Result<(), InvalidMessage> {
-    if message.body.len() > BODY_BYTES_MAX {
-        return Err(InvalidMessage::LargeBody(message.body.len()));
+    let bytes_max = settings.message_bytes_max() as usize;
+    if message.body.len() > bytes_max {
+        return Err(InvalidMessage::LargeBody(message.body.len(), bytes_max));
     }
+    let delay_max = Duration::from_millis(settings.delay_max_ms());
     check_size(message)?;
     if validate_label(&message.message_id).is_err() {
         return Err(InvalidMessage::NoId);
@@ -488,16 +485,21 @@ mod tests {
             ..Default::default()
         };
         change(&mut message);
-        check_labels(&message).and_then(|()| check_message(&message, || NOW_MS, DAY)).err()
+        let settings = wire::ClusterSettings {
+            delay_max_ms: Some(DAY.as_millis() as u64),
+            message_bytes_max: Some(1024),
+            ..Default::default()
+        };
+        check_labels(&message).and_then(|()| check_message(&message, || NOW_MS, &settings)).err()
     }
 
     #[test]
     fn each_invalid_field_yields_its_specific_error() {
         assert_eq!(violation(|_| ()), None);
-        let body = vec![0; BODY_BYTES_MAX + 1];
+        let body = vec![0; 1025];
         assert_eq!(
             violation(|message| message.body = body.into()),
-            Some(InvalidMessage::LargeBody(BODY_BYTES_MAX + 1))
+            Some(InvalidMessage::LargeBody(1025, 1024))
         );
         let id = "a".repeat(MESSAGE_ID_BYTES_MAX + 1);
         assert_eq!(

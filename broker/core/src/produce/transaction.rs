@@ -9,6 +9,7 @@ use raftmq_proto::raftmq::TransactionResolution;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use serde::{Deserialize, Serialize};
 
+use super::check_queue::QueuedChecks;
 use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
@@ -21,8 +22,21 @@ pub struct EndTransaction {
     pub topic: String,
     /// The ID from the send response or from a transaction check. Must not be blank.
     pub transaction_id: String,
-    /// Whether to commit the message rather than roll it back.
-    pub commit: bool,
+    /// The outcome of the producer's local transaction.
+    pub resolution: Resolution,
+    /// Whether the request is the response to a transaction check.
+    pub is_check_response: bool,
+}
+
+/// The outcome of a producer's local transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Resolution {
+    /// The message is delivered.
+    Commit,
+    /// The message is discarded.
+    Rollback,
+    /// The transaction stays pending.
+    Unknown,
 }
 
 #[tonic::async_trait]
@@ -47,22 +61,33 @@ impl BrokerRequest for EndTransaction {
 }
 
 impl EndTransaction {
+    /// Returns whether the leader needs the request.
+    pub fn has_effect(&self) -> bool {
+        self.resolution != Resolution::Unknown || self.is_check_response
+    }
+
     /// Ends the transaction, for a producer or an operator. Must run on the leader.
     pub async fn execute(&self, node: &Node) -> Result<(), HandleError> {
-        let resolution = if self.commit {
-            TransactionResolution::Commit
-        } else {
-            TransactionResolution::Rollback
-        };
         let topic_id = node.topic_id(&self.topic)?;
+        let transaction_id = Bytes::from(self.transaction_id.clone());
+        node.extension::<QueuedChecks>().record_response(
+            topic_id,
+            &transaction_id,
+            self.is_check_response,
+        );
+        let resolution = match self.resolution {
+            Resolution::Commit => TransactionResolution::Commit,
+            Resolution::Rollback => TransactionResolution::Rollback,
+            Resolution::Unknown => return Ok(()),
+        };
         let command = wire::EndTransaction {
             topic_id: topic_id.get(),
-            transaction_id: Bytes::from(self.transaction_id.clone()),
+            transaction_id,
             resolution: resolution.into(),
         };
         let ended = node.proposer.execute(command).await??;
         let was_committed = ended.outcome() == Outcome::Committed;
-        if was_committed == self.commit {
+        if was_committed == (self.resolution == Resolution::Commit) {
             let name = if was_committed {
                 "rocketmq_commit_messages_total"
             } else {
@@ -74,7 +99,7 @@ impl EndTransaction {
         let how = match ended.outcome() {
             Outcome::Committed => "committed",
             Outcome::RolledBack => "rolled back",
-            Outcome::ChecksExhausted => "rolled back (no producer responded to the last check)",
+            Outcome::ChecksExhausted => "rolled back (a week after its last check)",
             Outcome::Unknown => "ended",
         };
         let transaction_id = self.transaction_id.clone();
@@ -88,6 +113,6 @@ impl EndTransaction {
     }
 }
 
-pub(crate) fn count_abandoned(node: &Node, topic_id: TopicId) {
+pub(crate) fn count_expired(node: &Node, topic_id: TopicId) {
     node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_transactions_expired_total", 1)]);
 }

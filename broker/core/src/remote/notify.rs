@@ -21,11 +21,13 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// time to try a further group before a remoting request times out.
 const BROKER_GROUP_NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Passes a notification to a client. The response is whether the recipient was found.
+/// Passes a notification to a client. The response is the recipient's client ID, if one was found.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Notify {
     recipient: Recipient,
     notification: Notification,
+    /// The IDs of the clients that must not be selected.
+    excluded: BTreeSet<String>,
     /// Whether the receiver also tries the other nodes of its broker group.
     tries_peers: bool,
     /// The log index that the receiver must have applied before it authorizes a recipient.
@@ -36,7 +38,7 @@ pub(crate) struct Notify {
 impl BrokerRequest for Notify {
     const NAME: &'static str = "notify";
     const RECEIVER: Receiver = Receiver::AnyNode;
-    type Response = bool;
+    type Response = Option<String>;
 
     fn resources(&self) -> Resources<'_> {
         Resources::default()
@@ -59,9 +61,11 @@ impl BrokerRequest for Notify {
             applied.map_err(|error| RequestError::Unavailable(error.to_string()))?;
         }
         if self.tries_peers {
-            return Ok(node.notify(&self.recipient, &self.notification).await);
+            return Ok(node
+                .notify_except(&self.recipient, &self.notification, &self.excluded)
+                .await);
         }
-        Ok(node.notify_local(&self.recipient, &self.notification))
+        Ok(node.notify_local(&self.recipient, &self.notification, &self.excluded))
     }
 }
 
@@ -118,9 +122,21 @@ impl Node {
         notification: &'a Notification,
     ) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            self.notify_local(recipient, notification)
-                || self.notify_peers(self.peer_members(), recipient, notification).await
+            self.notify_except(recipient, notification, &BTreeSet::new()).await.is_some()
         })
+    }
+
+    /// Like [`Self::notify`], but skips the clients in `excluded`, and returns the recipient's client ID.
+    pub(crate) async fn notify_except(
+        &self,
+        recipient: &Recipient,
+        notification: &Notification,
+        excluded: &BTreeSet<String>,
+    ) -> Option<String> {
+        match self.notify_local(recipient, notification, excluded) {
+            None => self.notify_peers(self.peer_members(), recipient, notification, excluded).await,
+            client_id => client_id,
+        }
     }
 
     /// Like [`Self::notify`], but also tries the other broker groups of the cluster, one after
@@ -132,25 +148,27 @@ impl Node {
         notification: &'a Notification,
     ) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            if self.notify_local(recipient, notification) {
+            let excluded = &BTreeSet::new();
+            if self.notify_local(recipient, notification, excluded).is_some() {
                 return true;
             }
             let mut reachable = self.peer_members();
             let unreachable =
                 reachable.split_off(reachable.partition_point(|peer| !peer.unreachable));
-            self.notify_peers(reachable, recipient, notification).await
+            self.notify_peers(reachable, recipient, notification, excluded).await.is_some()
                 || self.notify_other_broker_groups(recipient, notification).await
-                || self.notify_peers(unreachable, recipient, notification).await
+                || self.notify_peers(unreachable, recipient, notification, excluded).await.is_some()
         })
     }
 
-    /// Returns whether one of `peers` has passed the notification to its recipient.
+    /// Returns the ID of the client to which one of `peers` has passed the notification.
     async fn notify_peers(
         &self,
         peers: Vec<MemberInfo>,
         recipient: &Recipient,
         notification: &Notification,
-    ) -> bool {
+        excluded: &BTreeSet<String>,
+    ) -> Option<String> {
         // A transaction check contains a message, so the peer must know the current policies.
         let is_restricted = self.settings().require_auth()
             && matches!(notification, Notification::CheckTransaction { .. });
@@ -159,17 +177,18 @@ impl Node {
             recipient: recipient.clone(),
             notification: notification.clone(),
             tries_peers: false,
+            excluded: excluded.clone(),
             applied_index: applied.map(|position| position.index),
         };
         for MemberInfo { node_id, peer_address, .. } in peers {
             let peer = Destination::member(self, &peer_address);
             match self.call_peer(peer, &request, NOTIFY_TIMEOUT).await {
-                Ok(true) => return true,
-                Ok(false) => (),
+                Ok(None) => (),
+                Ok(client_id) => return client_id,
                 Err(status) => tracing::debug!(%status, node_id, "failed to forward notification"),
             }
         }
-        false
+        None
     }
 
     /// Returns whether another broker group has passed the notification to its recipient.
@@ -182,13 +201,14 @@ impl Node {
             recipient: recipient.clone(),
             notification: notification.clone(),
             tries_peers: true,
+            excluded: BTreeSet::new(),
             applied_index: None,
         };
         for group in self.running_broker_groups().await.iter() {
             let leader = Destination::leader_of(group);
             match self.call_peer(leader, &request, BROKER_GROUP_NOTIFY_TIMEOUT).await {
-                Ok(true) => return true,
-                Ok(false) => (),
+                Ok(Some(_)) => return true,
+                Ok(None) => (),
                 Err(status) => {
                     let broker_group = &group.name;
                     tracing::debug!(%status, broker_group, "failed to forward notification");
@@ -198,11 +218,17 @@ impl Node {
         false
     }
 
-    /// Queues a notification for a recipient on this node. Returns `false` if no recipient is
+    /// Queues a notification for a recipient on this node. Returns `None` if no recipient is
     /// connected or has capacity. Transaction checks go only to clients that are authorized to
     /// publish to the topic.
-    pub(crate) fn notify_local(&self, recipient: &Recipient, notification: &Notification) -> bool {
-        self.clients.notify(recipient, notification, |client| match notification {
+    pub(crate) fn notify_local(
+        &self,
+        recipient: &Recipient,
+        notification: &Notification,
+        excluded: &BTreeSet<String>,
+    ) -> Option<String> {
+        self.clients.notify(recipient, notification, |id, client| match notification {
+            _ if excluded.contains(id) => false,
             Notification::CheckTransaction { message, .. } => {
                 self.may_end_transactions(client, &message.topic)
             }

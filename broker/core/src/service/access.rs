@@ -319,6 +319,11 @@ impl Node {
         if user.disabled {
             return Err(RequestError::UserDisabled(name.to_owned()));
         }
+        if self.acl.borrow().is_fenced && !access.request.is_allowed_while_fenced() {
+            let text = "this broker group does not follow the catalog, so it cannot verify the user; \
+                        see `raftmq cluster status`";
+            return Err(RequestError::Unavailable(text.to_owned()));
+        }
         let RequiredPermission { topic, group, cluster, super_user } =
             access.request.required_permission();
         if super_user && !user.is_super {

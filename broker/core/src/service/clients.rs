@@ -75,6 +75,23 @@ impl Service {
         self.node.clients.request_timeout(id)
     }
 
+    /// Records whether a push consumer was configured to process each response sequentially. Only the
+    /// first value counts, because a running client does not change its mode.
+    pub fn record_sequential(&self, id: &str, is_sequential: bool) {
+        self.node.clients.record_sequential(id, is_sequential);
+    }
+
+    /// Returns whether a push consumer may process the messages of one response concurrently.
+    pub fn may_reorder_response(&self, id: &str, topic: &str, group: &str) -> bool {
+        let state = self.node.state.read();
+        if state.group(group).is_some_and(|group| group.settings().fifo()) {
+            drop(state);
+            return self.node.clients.is_sequential(id) == Some(false);
+        }
+        // The consumers of lite topics are sequential in any group.
+        state.topic(topic).is_none_or(|topic| !topic.is_lite())
+    }
+
     /// Attaches a notification stream to a client. Returns the stream ID, or `None` if the client
     /// is not registered.
     pub fn attach_stream(&self, id: &str, stream: mpsc::Sender<QueuedNotification>) -> Option<u64> {
@@ -127,7 +144,7 @@ impl Service {
         self.node.clients.wait_for_filter_change(subscriber, previous).await;
     }
 
-    /// Records that the connection has taken the response with these deliveries, so that the broker
+    /// Records that the client has received the response with these deliveries, so that the broker
     /// keeps renewing them. It does nothing after `deadline`, when the client no longer waits.
     pub fn confirm_response(&self, receipt_handles: &[String], deadline: Instant) {
         consume::confirm_response(&self.node, receipt_handles, deadline);

@@ -53,7 +53,7 @@ pub(super) async fn forward_to_leader(
     context: &RequestContext,
     request: &dyn AnyRequest,
 ) -> Result<Result<AnyResponse, HandleError>, Status> {
-    node.raft.record_forwarded_request();
+    let _pending = node.raft.track_forwarded_request(request.payload_bytes());
     forward(node, Destination::member(node, peer_address), context, request, request.encode()?)
         .await
 }

@@ -29,7 +29,7 @@ impl Service {
     }
 
     /// Returns the cluster-wide settings that are in effect.
-    pub fn settings(&self) -> raftmq_proto::raftmq::ClusterSettings {
+    pub fn settings(&self) -> std::sync::Arc<raftmq_proto::raftmq::ClusterSettings> {
         self.node.settings()
     }
 

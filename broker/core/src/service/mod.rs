@@ -306,11 +306,6 @@ async fn handle_while_authorized(
         let text = "the node that received the request has not enabled authentication yet; retry";
         return Err(RequestError::Unavailable(text.to_owned()).into());
     }
-    if context.access.user.is_some() && node.is_fenced() {
-        let text = "this broker group does not follow the catalog, so it cannot verify the user; \
-                    see `raftmq cluster status`";
-        return Err(RequestError::Unavailable(text.to_owned()).into());
-    }
     let may_outlive_revision = context.access.revision != 0 && request.is_long_poll();
     let revoked = async { Box::pin(node.wait_for_revocation(context, request.resources())).await };
     tokio::select! {
@@ -467,6 +462,7 @@ mod tests {
         let service = Service::new(Node { leadership, ..node });
         let wait = Duration::from_secs(9);
         let receive = Receive {
+            prefetches: false,
             topic: "t".to_owned(),
             group: "g".to_owned(),
             filter: Filter::All,

@@ -134,6 +134,16 @@ impl RequestName {
         !super_user && actions.all(|action| matches!(action, Get | List))
     }
 
+    /// Returns whether an operator needs the request to recover a fenced broker group.
+    pub(super) fn is_allowed_while_fenced(self) -> bool {
+        matches!(
+            self,
+            Self::Method(
+                "cluster_status" | "list_broker_groups" | "promote_catalog" | "transfer_leader"
+            )
+        )
+    }
+
     /// Returns whether the request modifies topics, groups or nodes, or is restricted to super
     /// users. These requests are written to the audit log.
     pub fn is_audited(self) -> bool {

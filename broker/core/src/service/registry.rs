@@ -89,6 +89,7 @@ pub(super) trait AnyRequest: Send + Sync {
     fn resources(&self) -> Resources<'_>;
     fn target_topic(&self) -> Option<&str>;
     fn validate(&self, node: &Node) -> Result<(), RequestError>;
+    fn payload_bytes(&self) -> usize;
     fn decoded_bytes(&self) -> usize;
     fn is_long_poll(&self) -> bool;
     fn empty_response(&self) -> Option<AnyResponse>;
@@ -107,6 +108,8 @@ pub(super) trait AnyRequest: Send + Sync {
     ) -> Result<(Bytes, Vec<String>), Status>;
 }
 
+// `inline(never)` lets other crates reuse the code of the crate that registers a request type.
+// Otherwise, rustc compiles these methods again in each crate that sends the request.
 impl<C: BrokerRequest> AnyRequest for C {
     fn receiver(&self) -> Receiver {
         C::RECEIVER
@@ -128,6 +131,10 @@ impl<C: BrokerRequest> AnyRequest for C {
         BrokerRequest::validate(self, node)
     }
 
+    fn payload_bytes(&self) -> usize {
+        BrokerRequest::payload_bytes(self)
+    }
+
     fn decoded_bytes(&self) -> usize {
         BrokerRequest::decoded_bytes(self)
     }
@@ -140,6 +147,7 @@ impl<C: BrokerRequest> AnyRequest for C {
         BrokerRequest::empty_response(self).map(erase)
     }
 
+    #[inline(never)]
     fn handle<'a>(
         &'a self,
         node: &'a Node,
@@ -148,18 +156,22 @@ impl<C: BrokerRequest> AnyRequest for C {
         BrokerRequest::handle(self, node, context).map(|result| result.map(erase)).boxed()
     }
 
+    #[inline(never)]
     fn encode(&self) -> Result<EncodedRequest, Status> {
         EncodedRequest::new(self)
     }
 
+    #[inline(never)]
     fn encode_for_other_broker_group(&self) -> Result<EncodedRequest, Status> {
         EncodedRequest::new(self.for_other_broker_group().as_ref().unwrap_or(self))
     }
 
+    #[inline(never)]
     fn decode_outcome(&self, bytes: &[u8]) -> Result<Result<AnyResponse, HandleError>, Status> {
         Ok(remote::decode_outcome::<C::Response>(bytes)?.map(erase))
     }
 
+    #[inline(never)]
     fn encode_outcome(
         &self,
         result: Result<AnyResponse, HandleError>,

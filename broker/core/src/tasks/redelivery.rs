@@ -1,7 +1,7 @@
 //! The leader's handling of deliveries whose invisible time is ending.
 //!
 //! The leader renews a delivery whose owner (the client that received it with automatic renewal) is
-//! alive, dead-letters a message that has no attempts left, and wakes long polls for the rest. It
+//! alive, dead-letters a message that has no attempts left, loads due retries, and wakes long polls. It
 //! renews only confirmed deliveries, which are known to have reached their client. An unconfirmed
 //! delivery may have reached its client too if an earlier leader made it or a follower was given
 //! it, so it stays reserved for a live owner for a limited time.
@@ -9,7 +9,7 @@
 //! This task also commits the offsets reported by pulls, cleans up stale clients and subscriptions,
 //! and purges deleted topics after their grace period.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -21,10 +21,11 @@ use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::timer::sleep_aligned;
 use tokio_util::sync::CancellationToken;
 
+use crate::admission::state::may_add_deliveries;
 use crate::consume::{ack, flush_buffered_commits, lite_topics};
 use crate::dispatch::DeliveryProgress;
 use crate::node::Node;
-use raftmq_state::command::Command;
+use raftmq_state::command::{CHANGES_MAX, Command};
 use raftmq_state::{
     ConsumerState, DELETED_TOPIC_TTL_MS, Delivery, Inflight, RENEWAL_LEAD_MS, RENEWAL_MS, Topic,
 };
@@ -66,12 +67,14 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// The time for which messages are deferred (kept for later delivery) for a filter that no consumer
 /// uses. A long poll lasts up to 20 s, and a busy consumer may need a while to poll again.
 const SUBSCRIPTION_TTL: Duration = Duration::from_secs(120);
-/// The maximum time for which a delivery is renewed for its owner.
-const RENEWAL_LIMIT_MS: u64 = 3 * 3_600_000;
 /// The maximum time for which an unconfirmed delivery stays reserved for its owner, if an earlier
 /// leader or a follower may have sent it. If that node failed before it sent the response, the
 /// message and the rest of its message group are delayed for this long.
-const UNCONFIRMED_LIMIT_MS: u64 = 120_000;
+const UNCONFIRMED_LIMIT_MS: u64 = 50_000;
+/// The number of due deliveries in memory up to which a consumer group loads its waiting retries.
+const LOADED_RETRIES_MAX: usize = 1024;
+/// That number while the memory budget for deliveries is exhausted.
+const LOADED_RETRIES_MIN: usize = 32;
 /// The time for which long polls are woken for a message that has become visible again. After that,
 /// no waiting poll wants it; each also rechecks on its own every second.
 const WAKE_WINDOW_MS: u64 = OWNER_GRACE_MS + 1_000;
@@ -147,27 +150,28 @@ async fn renew_before_leader_transfers(node: &Node) {
         let confirmed = node.spawn_blocking(take).await.unwrap_or_default();
         // Add 1 ms, so that a message delivered in this millisecond also counts as renewed.
         let visible_at_ms = node.now_ms() + RENEWAL_MS + 1;
-        renew(node, &confirmed, visible_at_ms, &[]).await;
+        renew(node, &DueActions { renew: confirmed, ..Default::default() }, visible_at_ms).await;
         flush_buffered_commits(node).await;
     }
 }
 
-/// Renews `receipts` and releases `abandoned`, in small commands that interleave with client
-/// commands. Returns whether all were applied.
-async fn renew(
-    node: &Node,
-    receipts: &[wire::Receipt],
-    visible_at_ms: u64,
-    abandoned: &[wire::Receipt],
-) -> bool {
+/// Renews and releases deliveries, in small commands that interleave with client commands. Returns
+/// whether all were applied.
+async fn renew(node: &Node, due: &DueActions, visible_at_ms: u64) -> bool {
     let empty = wire::Renew { visible_at_ms, ..Default::default() };
-    let renewals = receipts
+    let renewals = due
+        .renew
         .chunks(RENEW_BATCH_MAX)
         .map(|batch| wire::Renew { receipts: batch.into(), ..empty.clone() });
-    let releases = abandoned
+    let abandoned = due
+        .abandoned
         .chunks(RENEW_BATCH_MAX)
         .map(|batch| wire::Renew { abandoned: batch.into(), ..empty.clone() });
-    let commands: Vec<_> = renewals.chain(releases).map(Command::Renew).collect();
+    let lost = due
+        .lost
+        .chunks(RENEW_BATCH_MAX)
+        .map(|batch| wire::Renew { lost: batch.into(), ..empty.clone() });
+    let commands: Vec<_> = renewals.chain(abandoned).chain(lost).map(Command::Renew).collect();
     let outcomes = join_all(commands.iter().map(|command| node.proposer.propose(command))).await;
     outcomes.iter().all(Result::is_ok)
 }
@@ -192,6 +196,9 @@ async fn sweep(node: &Node) {
         sleep_aligned(SWEEP_INTERVAL).await;
         node.clients.mark_changed(node.clients.sweep());
         node.throughput.sample();
+        let _stopping = node
+            .spawn_blocking(|node| node.dispatchers.windows.prune(&node.state, node.now_ms()))
+            .await;
         if let Some(term) = node.leading_term() {
             for member in node.raft.members().iter().filter(|member| member.unreachable) {
                 node.clients.mark_changed(node.clients.expire_unreachable_node(member.node_id));
@@ -240,6 +247,9 @@ struct ScanSchedule {
     /// The next scan for deliveries to renew.
     renewals_ms: u64,
     term: Option<LeaderTerm>,
+    /// The pairs that have loaded retries since the last full scan. Every scan includes them, because
+    /// their backlog may be older than `RECENT_WINDOW_MS`.
+    loading: BTreeSet<GroupTopic>,
 }
 
 /// A Raft term in which this node is the leader.
@@ -259,6 +269,8 @@ enum OwnedAction {
     /// message. It is not renewed, because later leaders would take that for a confirmation.
     Keep,
     Abandon,
+    /// The response is presumed lost, so the message is redelivered without costing an attempt.
+    Redeliver,
 }
 
 /// The actions that one scan has collected.
@@ -267,6 +279,10 @@ struct DueActions {
     renew: Vec<wire::Receipt>,
     /// Deliveries whose owner is gone.
     abandoned: Vec<wire::Receipt>,
+    /// Deliveries that have not reached their running owner.
+    lost: Vec<wire::Receipt>,
+    /// The pairs whose retries are due, each with the number to load.
+    load: Vec<(GroupTopic, usize)>,
     exhausted: Vec<wire::Receipt>,
     wake: Vec<GroupTopic>,
     /// The lite topics whose long polls to wake.
@@ -331,6 +347,10 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     let from_ms = if is_full_scan { 0 } else { now_ms.saturating_sub(RECENT_WINDOW_MS) };
     let mut ids =
         node.state.read().consumer_states.ids_due_in(from_ms..now_ms + 1).collect::<Vec<_>>();
+    if is_full_scan {
+        next.loading.clear();
+    }
+    ids.extend(&next.loading);
     let mut seen = HashSet::new();
     ids.retain(|ids| seen.insert(*ids));
     let started = Instant::now();
@@ -347,8 +367,8 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     if with_renewals && due.renew.len() < DUE_MAX {
         next.renewals_ms = now_ms + RENEWALS_INTERVAL_MS;
     }
-    for ids in due.wake {
-        node.dispatchers.wake_dispatcher(ids);
+    for ids in &due.wake {
+        node.dispatchers.wake_dispatcher(*ids);
     }
     node.dispatchers.wake_lite(&node.state, &due.wake_lite);
     // A renewal in the log shows later leaders that the delivery was confirmed.
@@ -361,8 +381,11 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     let has_more_confirmed = confirmed.len() >= FIRST_RENEWALS_MAX;
     due.renew.extend(confirmed);
     // If a renewal fails, a later scan finds the delivery again.
-    let is_done = renew(node, &due.renew, now_ms + RENEWAL_MS, &due.abandoned).await;
-    let is_full = has_more_confirmed || due.renew.len().max(due.abandoned.len()) >= DUE_MAX;
+    let is_done = renew(node, &due, now_ms + RENEWAL_MS).await;
+    next.loading.extend(due.load.iter().map(|(ids, _)| ids));
+    load_retries(node, &due.load).await;
+    let is_full =
+        has_more_confirmed || due.renew.len().max(due.abandoned.len() + due.lost.len()) >= DUE_MAX;
     let mut more = is_done && is_full;
     // Each applied entry deletes some obsolete state, so propose a no-op while any remains.
     if node.state.read().has_garbage() {
@@ -383,6 +406,22 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     more
 }
 
+/// Loads due retries into memory. If that fails, a later scan finds them again.
+async fn load_retries(node: &Node, loads: &[(GroupTopic, usize)]) {
+    let mut commands = Vec::new();
+    for (ids, count) in loads {
+        for loaded in (0..*count).step_by(CHANGES_MAX) {
+            let count = (count - loaded).min(CHANGES_MAX) as u32;
+            commands.push(Command::LoadRetries(wire::LoadRetries {
+                group_id: ids.group.get(),
+                topic_id: ids.topic.get(),
+                count,
+            }));
+        }
+    }
+    join_all(commands.iter().map(|command| node.proposer.propose(command))).await;
+}
+
 /// Collects the actions for one consumer group and topic, within the limit for each action.
 fn collect(node: &Node, term: LeaderTerm, ids: GroupTopic, now_ms: u64, due: &mut DueActions) {
     collect_overdue(node, term, ids, now_ms, due);
@@ -391,6 +430,16 @@ fn collect(node: &Node, term: LeaderTerm, ids: GroupTopic, now_ms: u64, due: &mu
     let max_attempts =
         state.groups.get(&ids.group).map_or(u32::MAX, |group| group.settings().max_attempts());
     let past = (0, QueueId(0), QueueOffset(0))..(now_ms + 1, QueueId(0), QueueOffset(0));
+    if let Some((due_ms, _)) = consumer_state.next_retry().filter(|(due_ms, _)| *due_ms <= now_ms) {
+        let has_capacity =
+            may_add_deliveries(&state, node.memory.state.delivery_capacity(), ids.group, "");
+        let limit = if has_capacity { LOADED_RETRIES_MAX } else { LOADED_RETRIES_MIN };
+        let room = limit - consumer_state.unowned(.., past.clone()).take(limit).count();
+        // One command suffices unless earlier scans have left retries behind.
+        let is_behind = now_ms - due_ms > 2 * POLL_INTERVAL.as_millis() as u64;
+        let count = if is_behind { room } else { room.min(CHANGES_MAX) };
+        due.load.extend((count > 0).then_some((ids, count)));
+    }
     // Stale index entries left by an offset reset count towards the limit. They are removed soon.
     let exhausted = consumer_state.unowned(max_attempts.., past.clone());
     let exhausted = exhausted.take(DUE_MAX.saturating_sub(due.exhausted.len()));
@@ -441,11 +490,13 @@ fn collect_overdue(
     due: &mut DueActions,
 ) {
     for_each_owned(node, term, ids, now_ms, 0..grace_cutoff_ms(now_ms), |receipt, action| {
-        let has_capacity = due.renew.len() < 2 * DUE_MAX && due.abandoned.len() < DUE_MAX;
+        let has_capacity =
+            due.renew.len() < 2 * DUE_MAX && due.abandoned.len() + due.lost.len() < DUE_MAX;
         if has_capacity {
             match action {
                 OwnedAction::Renew => due.renew.push(receipt),
                 OwnedAction::Keep => (),
+                OwnedAction::Redeliver => due.lost.push(receipt),
                 OwnedAction::Abandon => due.abandoned.push(receipt),
             }
         }
@@ -468,6 +519,8 @@ fn for_each_owned(
     'steps: loop {
         let state = node.state.read();
         let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
+        let Some(group) = state.groups.get(&ids.group) else { return };
+        let processing_ms_max = group.settings().processing_time_limit_ms();
         // Cache liveness per client, because one client may own thousands of deliveries.
         let mut alive: HashMap<&str, bool> = HashMap::new();
         for key in consumer_state.owned.range(from..(times.end, QueueId(0), QueueOffset(0))) {
@@ -479,15 +532,18 @@ fn for_each_owned(
                 let age_ms = now_ms.saturating_sub(record.delivered_ms);
                 let is_inherited = record.delivered_ms <= term.inherited_until_ms;
                 let progress = dispatcher.progress(&receipt);
-                let action = if !is_alive || age_ms >= RENEWAL_LIMIT_MS {
+                // An earlier renewal proves that a previous leader confirmed the delivery.
+                let is_confirmed =
+                    record.is_renewed() || progress == Some(DeliveryProgress::Confirmed);
+                let is_time_used_up = visible_at_ms >= record.delivered_ms + processing_ms_max;
+                let action = if !is_alive || is_confirmed && is_time_used_up {
                     OwnedAction::Abandon
-                } else if record.is_renewed() || progress == Some(DeliveryProgress::Confirmed) {
-                    // An earlier renewal proves that a previous leader confirmed the delivery.
+                } else if is_confirmed {
                     OwnedAction::Renew
                 } else if (is_inherited || progress.is_some()) && age_ms < UNCONFIRMED_LIMIT_MS {
                     OwnedAction::Keep
                 } else {
-                    OwnedAction::Abandon
+                    OwnedAction::Redeliver
                 };
                 if !add(receipt, action) {
                     return;
@@ -739,7 +795,7 @@ pub(crate) mod tests {
             let mut due = DueActions::default();
             collect(&node, term, inherited.ids(), term.inherited_until_ms + age_ms, &mut due);
             assert!(due.renew.is_empty(), "a renewal would count as a confirmation");
-            due.abandoned
+            [due.abandoned, due.lost].concat()
         };
         assert_eq!(abandoned_after(2 * RENEWAL_MS), []);
         assert_eq!(abandoned_after(UNCONFIRMED_LIMIT_MS), [inherited]);

@@ -150,7 +150,10 @@ async fn send_heartbeat(node: &Node, name_server: &str, session: &mut Session) {
     let started_at = Instant::now();
     let mut attempt = Attempt::Failed(revision);
     let mut warning = None;
-    if node.leading_term().is_none() || !node.is_in_catalog() || node.is_fenced() {
+    if node.leading_term().is_none()
+        || !node.is_in_catalog()
+        || node.fence() != raftmq_proto::raftmq::Fence::None
+    {
         *session = Session::default();
         reserve_name(node, name_server).await;
     } else if let Err(error) = register(node, name_server, session).await {

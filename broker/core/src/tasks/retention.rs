@@ -643,7 +643,10 @@ fn first_pinned_by_group(
     'steps: loop {
         let state = node.state.read();
         let cursor = state.consumer_states.get(&ids)?.cursor(queue_id)?;
-        for (offset, delivery) in cursor.inflight.range(from..) {
+        let retry = cursor.first_pinned_retry(since_ms);
+        for (offset, delivery) in
+            cursor.inflight.range(from..retry.unwrap_or(QueueOffset::MAX).max(from))
+        {
             if delivery.is_pinned(since_ms) {
                 return Some(*offset);
             }
@@ -652,7 +655,7 @@ fn first_pinned_by_group(
                 continue 'steps;
             }
         }
-        return None;
+        return retry;
     }
 }
 

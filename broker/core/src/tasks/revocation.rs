@@ -12,9 +12,9 @@ use futures::future::BoxFuture;
 use futures::future::join_all;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::{ClientKey, raftmq as wire};
+use raftmq_state::Delivery;
 use raftmq_state::acl::{AccessControl, client_hash, may_consume, user_hash};
 use raftmq_state::command::Command;
-use raftmq_state::{ConsumerState, Delivery};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -22,6 +22,9 @@ use crate::clients::key_hash;
 use crate::consume::lite_topics;
 use crate::node::Node;
 
+/// The number of commands at which one scan stops releasing waiting retries, because each of them
+/// returns to memory. The others keep their due times.
+const RELEASED_RETRIES_MAX: usize = 10_000;
 /// The minimum interval between two passes, which coalesces a series of changes. A second pass
 /// after this time also finds the deliveries that were in the log but not applied during the first.
 const PASS_INTERVAL: Duration = Duration::from_millis(200);
@@ -236,22 +239,56 @@ impl Search<'_> {
                 };
                 let is_done = state.step(keys, |(visible_at_ms, queue_id, offset)| {
                     from = (visible_at_ms, queue_id, offset + 1);
-                    commands.extend(self.release_delivery(consumer, queue_id, offset));
+                    let delivery = consumer.delivery(queue_id, offset);
+                    commands
+                        .extend(delivery.and_then(|delivery| {
+                            self.release_delivery(delivery, queue_id, offset)
+                        }));
                 });
                 if is_done {
                     break;
                 }
             }
         }
+        self.waiting_retries(commands);
+    }
+
+    fn waiting_retries(&mut self, commands: &mut Vec<Command>) {
+        let node = self.node;
+        let firsts: Vec<_> = {
+            let state = node.state.read();
+            let cursors = state
+                .consumer_states
+                .get(&self.ids)
+                .into_iter()
+                .flat_map(|consumer| &consumer.queues);
+            cursors
+                .filter_map(|(queue_id, cursor)| Some((*queue_id, cursor.first_retry()?)))
+                .collect()
+        };
+        for (queue_id, first) in firsts {
+            raftmq_state::waiting_retries(
+                node.raft.store(),
+                self.ids,
+                queue_id,
+                first..QueueOffset::MAX,
+                |offset, delivery| {
+                    if !delivery.is_visible(self.now_ms) {
+                        commands.extend(self.release_delivery(&delivery, queue_id, offset));
+                    }
+                    commands.len() < RELEASED_RETRIES_MAX
+                },
+            );
+        }
     }
 
     fn release_delivery(
         &mut self,
-        consumer: &ConsumerState,
+        delivery: &Delivery,
         queue_id: QueueId,
         offset: QueueOffset,
     ) -> Option<Command> {
-        let inflight = consumer.delivery(queue_id, offset).and_then(Delivery::inflight)?;
+        let inflight = delivery.inflight()?;
         let replaced_key = self.replaced_keys.get(&inflight.user_hash);
         let restricted = self.restricted_clients.get(&(inflight.user_hash, inflight.client_hash));
         let client = inflight.client_id().map(|owner| &**owner).or(restricted.map(String::as_str));

@@ -95,7 +95,6 @@ async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<FiredTimers, Han
             0 => u32::MAX,
             check_max => check_max,
         },
-        counts_delivered_checks: true,
     };
     Ok(node.proposer.execute(command).await??)
 }
@@ -105,8 +104,19 @@ fn handle_fired(node: &Node, fired: FiredTimers, checks: &mpsc::Sender<Transacti
     for late_ms in fired.late_ms {
         lateness.record(late_ms as f64 / 1e3);
     }
-    for topic_id in fired.rolled_back {
-        transaction::count_abandoned(node, topic_id);
+    let describe = |half: &TransactionCheck| {
+        let topic =
+            node.state.read().topics.get(&half.topic_id).map(|topic| topic.record.name.clone());
+        (topic, String::from_utf8_lossy(&half.transaction_id).into_owned())
+    };
+    for half in &fired.expired {
+        transaction::count_expired(node, half.topic_id);
+        let (topic, transaction_id) = describe(half);
+        let next = "end it within 7 days with `raftmq transaction commit` or `rollback`";
+        tracing::warn!(topic, transaction_id, checks = half.checks, next, "half message expired");
+    }
+    for (topic, transaction_id) in fired.rolled_back.iter().map(describe) {
+        tracing::warn!(topic, transaction_id, "rolled back an expired half message");
     }
     for check in fired.checks {
         // A check that does not fit is not counted, and becomes due again after an interval.

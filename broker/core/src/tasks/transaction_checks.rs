@@ -1,46 +1,43 @@
-//! Sends due transaction checks to producers, and counts the checks that reach one.
+//! Sends due transaction checks to producers, and counts those that a producer could have answered.
 //!
-//! A check has reached a producer when a node has queued it for the connection of a client that
-//! may end the transaction. Only then does the leader count it in the log, so neither an absent
-//! producer nor a leader change uses up the checks of a transaction.
-//!
-//! The leader keeps a list of the transactions whose check reached no producer. It repeats one
-//! check per second for their producers, and sends the other checks as soon as a producer is back.
-//! A new leader finds these transactions again when their next check is due.
+//! Each set of producers has its own queue (`produce::check_queue`), so absent or slow producers
+//! delay no others. The queues exist only in the leader's memory. A new leader finds the transactions
+//! again when their next check is due, so a leader change uses up no check.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::join_all;
+use raftmq_env::task;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::StateStore;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::clients::notification::{Notification, Recipient};
 use crate::log::Record;
 use crate::node::Node;
+use crate::produce::check_queue::{QueuedChecks, SentCheck, SharedQueue};
 use crate::produce::message::PRODUCER_GROUP;
 use raftmq_state as state;
 use raftmq_state::command::{CHANGES_MAX, Command};
 use raftmq_state::{IndexEntry, TransactionCheck, key_index};
 
-/// The maximum number of concurrent checks. A check may ask the other nodes for a producer, and
-/// then waits for a timeout if one of them is unresponsive.
+/// The maximum number of half messages that are being read or sent.
 const CONCURRENT_CHECKS_MAX: usize = 32;
-/// The pause between two attempts to reach absent producers.
+/// The pause between two searches for a producer that is connected and not busy.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The size of the undelivered half messages of one attempt that extends the pause by another
-/// `RETRY_INTERVAL`. Each of them is sent to every other node.
+/// The size of a half message that extends that pause by another `RETRY_INTERVAL`. A search sends the
+/// message to every other node.
 const RETRY_BYTES_PER_INTERVAL: usize = 256 << 10;
-/// The maximum number of remembered transactions, at up to about 200 bytes each. Further ones are
-/// checked only when their timers fire.
-const WAITING_MAX: usize = 100_000;
-/// The maximum number of `Producers` for which transactions are remembered.
-const ABSENT_MAX: usize = 256;
+/// The maximum number of queued checks, at up to about 200 bytes each.
+const QUEUED_MAX: usize = 100_000;
+/// The maximum number of sets of producers that have a queue.
+const QUEUES_MAX: usize = 1024;
 
 /// The clients that can respond to the checks of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,164 +48,183 @@ struct Producers {
     group: Option<String>,
 }
 
-/// A topic ID and a transaction ID.
-type TransactionKey = (TopicId, Bytes);
-
-/// The transactions whose latest check reached no producer.
-#[derive(Default)]
-struct Waiting {
-    /// The IDs of the transactions, by their absent producers.
-    by_producers: BTreeMap<Producers, Vec<Bytes>>,
-    keys: BTreeSet<TransactionKey>,
-    /// The producers that the previous attempt tried last. The next attempt continues after them.
-    last_tried: Option<Producers>,
-}
-
 /// Sends the checks that arrive in `due` while this node is the leader.
 pub(super) async fn run(node: &Node, mut due: mpsc::Receiver<TransactionCheck>) {
     loop {
         let term = node.wait_for_leadership().await;
         tokio::select! {
-            () = node.wait_for_leadership_loss(term) => (),
-            () = send_checks(node, &mut due) => return,
+            () = node.wait_for_leadership_loss(term) => node.extension::<QueuedChecks>().0.lock().clear(),
+            () = distribute(node, &mut due) => return,
         }
     }
 }
 
-/// Sends due checks and repeats undelivered ones, until `due` is closed.
-async fn send_checks(node: &Node, due: &mut mpsc::Receiver<TransactionCheck>) {
-    let mut waiting = Waiting::default();
-    let mut retry_at = Instant::now();
-    loop {
-        let mut checks = Vec::new();
-        tokio::select! {
-            count = due.recv_many(&mut checks, CHANGES_MAX) => if count == 0 { return },
-            () = tokio::time::sleep_until(retry_at), if !waiting.keys.is_empty() => (),
+/// Adds each due check to the queue of its producers, until `due` is closed. A check that does not fit
+/// becomes due again after an interval.
+async fn distribute(node: &Node, due: &mut mpsc::Receiver<TransactionCheck>) {
+    let queued = node.extension::<QueuedChecks>();
+    let permits = Arc::new(tokio::sync::Semaphore::new(CONCURRENT_CHECKS_MAX));
+    let mut queues = BTreeMap::<Producers, (Arc<SharedQueue>, AbortOnDropHandle<()>)>::new();
+    let key = |check: &TransactionCheck| (check.topic_id, check.transaction_id.clone());
+    let mut checks = Vec::new();
+    while due.recv_many(&mut checks, CHANGES_MAX).await > 0 {
+        checks.retain(|check| !queued.0.lock().contains_key(&key(check)));
+        let reads = checks.drain(..).map(|check| async move {
+            Some((read(node, check.topic_id, &check.entry).await?.0, check))
+        });
+        let reads =
+            futures::stream::iter(reads.collect::<Vec<_>>()).buffered(CONCURRENT_CHECKS_MAX);
+        for (producers, check) in reads.collect::<Vec<_>>().await.into_iter().flatten() {
+            if queues.len() >= QUEUES_MAX && !queues.contains_key(&producers) {
+                // Evict a queue without outstanding checks, whose producers are idle or absent.
+                let mut unused =
+                    queues.extract_if(.., |_, (shared, _)| !shared.queue.lock().has_outstanding());
+                let Some((evicted, (shared, _))) = unused.next() else { continue };
+                let transaction_ids = shared.queue.lock().take_all();
+                transaction_ids.iter().for_each(|id| queued.remove(evicted.topic_id, id));
+            }
+            let (shared, _) = queues.entry(producers).or_insert_with_key(|producers| {
+                let shared = Arc::<SharedQueue>::default();
+                let sender = Sender {
+                    node: node.clone(),
+                    producers: producers.clone(),
+                    shared: shared.clone(),
+                    permits: permits.clone(),
+                };
+                (shared, AbortOnDropHandle::new(task::spawn(sender.run())))
+            });
+            let mut all = queued.0.lock();
+            let mut queue = shared.queue.lock();
+            // A queue may take only as much as remains free, so that it cannot exclude the others.
+            if all.len() + queue.due_count() < QUEUED_MAX
+                && all.insert(key(&check), shared.clone()).is_none()
+            {
+                queue.push(check.transaction_id, check.checks);
+                shared.changed.notify_one();
+            }
         }
-        if retry_at <= Instant::now() {
-            let pause = waiting.retry(node).await;
-            retry_at = Instant::now() + pause;
-        }
-        waiting.send_due(node, checks).await;
     }
 }
 
-impl Waiting {
-    /// Sends checks whose timers have fired, and remembers those that reach no producer.
-    async fn send_due(&mut self, node: &Node, mut checks: Vec<TransactionCheck>) {
-        let due_count = checks.len();
-        checks.retain(|check| !self.keys.contains(&(check.topic_id, check.transaction_id.clone())));
-        let absent = &self.by_producers;
-        let send = |check: TransactionCheck| async move {
-            let (producers, message) = read(node, check.topic_id, &check.entry).await?;
-            let is_delivered = !absent.contains_key(&producers)
-                && notify(node, &producers, &check.transaction_id, message).await;
-            Some((producers, check.transaction_id, is_delivered))
-        };
-        let sends: Vec<_> = checks.into_iter().map(send).collect();
-        let sends = futures::stream::iter(sends).buffer_unordered(CONCURRENT_CHECKS_MAX);
-        let outcomes: Vec<_> = sends.collect().await;
-        let mut delivered = Vec::new();
-        for (producers, transaction_id, is_delivered) in outcomes.into_iter().flatten() {
-            if is_delivered {
-                delivered.push((producers.topic_id, transaction_id));
-            } else {
-                self.add(producers, transaction_id);
-            }
-        }
-        count_outcome("no_producer", due_count - delivered.len());
-        count_delivered(node, &delivered).await;
-    }
-
-    fn add(&mut self, producers: Producers, transaction_id: Bytes) {
-        let has_capacity = self.keys.len() < WAITING_MAX
-            && (self.by_producers.len() < ABSENT_MAX || self.by_producers.contains_key(&producers));
-        if has_capacity && self.keys.insert((producers.topic_id, transaction_id.clone())) {
-            self.by_producers.entry(producers).or_default().push(transaction_id);
-        }
-    }
-
-    /// Tries to reach the next absent producers. Returns the pause before the next attempt.
-    async fn retry(&mut self, node: &Node) -> Duration {
-        let last_tried = self.last_tried.take();
-        let is_next = |producers: &&Producers| Some(*producers) > last_tried.as_ref();
-        let next = self.by_producers.keys().filter(is_next).take(CONCURRENT_CHECKS_MAX);
-        let next: Vec<Producers> = next.cloned().collect();
-        if next.last() != self.by_producers.keys().next_back() {
-            self.last_tried = next.last().cloned();
-        }
-        let mut attempts = Vec::new();
-        for producers in next {
-            let transaction_ids = self.by_producers.remove(&producers).unwrap_or_default();
-            attempts.push(send_waiting(node, producers, transaction_ids));
-        }
-        let mut delivered = Vec::new();
-        let mut undelivered_bytes = 0;
-        for attempt in join_all(attempts).await {
-            for key in attempt.delivered.iter().chain(&attempt.ended) {
-                self.keys.remove(key);
-            }
-            delivered.extend(attempt.delivered);
-            undelivered_bytes += attempt.undelivered_bytes;
-            if !attempt.remaining.is_empty() {
-                self.by_producers.insert(attempt.producers, attempt.remaining);
-            }
-        }
-        count_delivered(node, &delivered).await;
-        RETRY_INTERVAL * (1 + undelivered_bytes / RETRY_BYTES_PER_INTERVAL) as u32
-    }
-}
-
-/// The result of sending the checks that wait for some producers.
-struct Attempt {
+/// The task that serves the queue of one set of producers.
+struct Sender {
+    node: Node,
     producers: Producers,
-    delivered: Vec<TransactionKey>,
-    /// The transactions that have ended, or whose half message is unreadable now.
-    ended: Vec<TransactionKey>,
-    /// The IDs of the transactions that still wait.
-    remaining: Vec<Bytes>,
-    /// The size of the half message that reached no producer, or 0.
-    undelivered_bytes: usize,
+    shared: Arc<SharedQueue>,
+    permits: Arc<tokio::sync::Semaphore>,
 }
 
-/// Sends up to `CHANGES_MAX` checks, and stops at the first that reaches no producer.
-async fn send_waiting(node: &Node, producers: Producers, mut remaining: Vec<Bytes>) -> Attempt {
-    let topic_id = producers.topic_id;
-    let mut delivered = Vec::new();
-    let mut ended = Vec::new();
-    let mut undelivered_bytes = 0;
-    for transaction_id in remaining.iter().take(CHANGES_MAX) {
-        let key = (topic_id, transaction_id.clone());
-        let current = read_pending(node, key.clone()).await;
-        // After a transaction has ended, other producers may have started one with the same ID.
-        let Some((_, message)) = current.filter(|(current, _)| *current == producers) else {
-            ended.push(key);
-            continue;
+impl Sender {
+    async fn run(self) {
+        let queue = &self.shared.queue;
+        let mut search_at = Instant::now();
+        loop {
+            let interval =
+                Duration::from_millis(self.node.settings().transaction_check_interval_ms());
+            let finished = queue.lock().take_finished(interval, Instant::now());
+            self.count(&finished, interval).await;
+            // Until the next search, only the producers that have finished checks get new ones.
+            let count = if search_at <= Instant::now() { CHANGES_MAX } else { finished.len() };
+            for _ in 0..count {
+                let Some(transaction_id) = queue.lock().pop() else { break };
+                if let Err(pause) = self.send(transaction_id).await {
+                    search_at = Instant::now() + pause;
+                    break;
+                }
+            }
+            let timeout_at = queue.lock().next_timeout(interval);
+            let retry_at = (queue.lock().due_count() > 0).then_some(search_at);
+            let changed = self.shared.changed.notified();
+            match timeout_at.into_iter().chain(retry_at).min() {
+                Some(deadline) => drop(tokio::time::timeout_at(deadline, changed).await),
+                None => changed.await,
+            }
+        }
+    }
+
+    /// Sends a check unless it is obsolete. If no producer takes it, returns the pause before a retry.
+    async fn send(&self, transaction_id: Bytes) -> Result<(), Duration> {
+        let Self { node, producers, shared, .. } = self;
+        let _permit = self.permits.acquire().await;
+        let Some((checks, message)) = self.read_pending(transaction_id.clone()).await else {
+            node.extension::<QueuedChecks>().remove(producers.topic_id, &transaction_id);
+            return Ok(());
+        };
+        let recipient = match &producers.group {
+            Some(group) => Recipient::ProducerIn(group.clone()),
+            None => Recipient::ProducerOf(message.topic.clone()),
         };
         let bytes = message.bytes().len();
-        if !notify(node, &producers, transaction_id, message).await {
-            undelivered_bytes = bytes;
-            break;
+        let check = Notification::CheckTransaction {
+            transaction_id: String::from_utf8_lossy(&transaction_id).into_owned(),
+            message: Box::new(message),
+            number: checks.saturating_add(1),
+        };
+        let busy = shared.queue.lock().busy_producers();
+        let Some(client_id) = node.notify_except(&recipient, &check, &busy).await else {
+            count_outcome(if busy.is_empty() { "no_producer" } else { "producer_busy" });
+            shared.queue.lock().push(transaction_id, checks);
+            return Err(RETRY_INTERVAL * (1 + bytes / RETRY_BYTES_PER_INTERVAL) as u32);
+        };
+        count_outcome("asked");
+        shared
+            .queue
+            .lock()
+            .record_sent(client_id, SentCheck { transaction_id, sent_at: Instant::now() });
+        Ok(())
+    }
+
+    /// Returns the number of checks and the half message of a transaction that needs another check.
+    async fn read_pending(&self, transaction_id: Bytes) -> Option<(u32, Record)> {
+        let topic_id = self.producers.topic_id;
+        // Retention may have relocated the half message since its check became due.
+        let find = move |store: &StateStore| {
+            let half = key_index::half_message(store, topic_id, &transaction_id)?;
+            Some((half.checks, state::timer(store, &half.timer?)?.1))
+        };
+        let (checks, entry) = self.node.raft.query_state(find).await?;
+        let is_used_up = (1..=checks).contains(&self.node.settings().transaction_check_max());
+        let (producers, message) = read(&self.node, topic_id, &entry).await?;
+        // After a transaction has ended, other producers may have started one with the same ID.
+        (producers == self.producers && !is_used_up).then_some((checks, message))
+    }
+
+    /// Counts checks in the log. If that fails, the transactions get one more check.
+    async fn count(&self, finished: &[SentCheck], interval: Duration) {
+        let topic_id = self.producers.topic_id;
+        let queued = self.node.extension::<QueuedChecks>();
+        // The checks leave the queue even if this task is aborted.
+        let _guard = Dequeue { queued: &queued, topic_id, checks: finished };
+        for batch in finished.chunks(CHANGES_MAX) {
+            let transactions = batch.iter().map(|check| wire::TransactionId {
+                topic_id: topic_id.get(),
+                transaction_id: check.transaction_id.clone(),
+            });
+            let elapsed =
+                batch.iter().map(|check| check.sent_at.elapsed()).min().unwrap_or_default();
+            let check_interval_ms = interval.saturating_sub(elapsed).as_millis() as u64;
+            let count =
+                wire::CountChecks { transactions: transactions.collect(), check_interval_ms };
+            if let Err(error) = self.node.proposer.propose(&Command::CountChecks(count)).await {
+                tracing::debug!(%error, "failed to count transaction checks");
+            }
         }
-        delivered.push(key);
     }
-    remaining.drain(..delivered.len() + ended.len());
-    if !remaining.is_empty() {
-        // Start with another transaction next time, so that ended ones are eventually removed.
-        remaining.rotate_left(1);
-    }
-    Attempt { producers, delivered, ended, remaining, undelivered_bytes }
 }
 
-/// Like [`read`], but locates the half message first, because retention may have relocated it.
-async fn read_pending(node: &Node, key: TransactionKey) -> Option<(Producers, Record)> {
-    let (topic_id, transaction_id) = key;
-    let find = move |store: &StateStore| {
-        let half = key_index::half_message(store, topic_id, &transaction_id)?;
-        state::timer(store, &half.timer?)
-    };
-    let (_, entry) = node.raft.query_state(find).await?;
-    read(node, topic_id, &entry).await
+/// Allows new checks of the transactions when it is dropped.
+struct Dequeue<'a> {
+    queued: &'a QueuedChecks,
+    topic_id: TopicId,
+    checks: &'a [SentCheck],
+}
+
+impl Drop for Dequeue<'_> {
+    fn drop(&mut self) {
+        self.checks
+            .iter()
+            .for_each(|check| self.queued.remove(self.topic_id, &check.transaction_id));
+    }
 }
 
 /// Reads a half message and determines its producers. Returns `None` if it is unreadable or its
@@ -225,49 +241,6 @@ async fn read(node: &Node, topic_id: TopicId, entry: &IndexEntry) -> Option<(Pro
     Some((Producers { topic_id, group }, message))
 }
 
-/// Sends one check to a producer on any node. Returns whether it reached one.
-async fn notify(
-    node: &Node,
-    producers: &Producers,
-    transaction_id: &[u8],
-    message: Record,
-) -> bool {
-    let topic =
-        node.state.read().topics.get(&producers.topic_id).map(|topic| topic.record.name.clone());
-    let Some(topic) = topic else { return false };
-    let recipient = match &producers.group {
-        Some(group) => Recipient::ProducerIn(group.clone()),
-        None => Recipient::ProducerOf(topic),
-    };
-    let topic_id = producers.topic_id;
-    let id = transaction_id.to_vec();
-    let find = move |store: &StateStore| key_index::half_message(store, topic_id, &id);
-    let number = node.raft.query_state(find).await.map_or(0, |half| half.checks).saturating_add(1);
-    let transaction_id = String::from_utf8_lossy(transaction_id).into_owned();
-    let check =
-        Notification::CheckTransaction { transaction_id, message: Box::new(message), number };
-    node.notify(&recipient, &check).await
-}
-
-/// Counts delivered checks in the log. If that fails, the transactions get one more check.
-async fn count_delivered(node: &Node, delivered: &[TransactionKey]) {
-    count_outcome("asked", delivered.len());
-    let check_interval_ms = node.settings().transaction_check_interval_ms();
-    for batch in delivered.chunks(CHANGES_MAX) {
-        let transactions = batch.iter().map(|(topic_id, transaction_id)| wire::TransactionId {
-            topic_id: topic_id.get(),
-            transaction_id: transaction_id.clone(),
-        });
-        let count = wire::CountChecks { transactions: transactions.collect(), check_interval_ms };
-        if let Err(error) = node.proposer.propose(&Command::CountChecks(count)).await {
-            tracing::debug!(%error, "failed to count transaction checks");
-        }
-    }
-}
-
-fn count_outcome(outcome: &'static str, count: usize) {
-    if count > 0 {
-        metrics::counter!("raftmq_transaction_checks_total", "outcome" => outcome)
-            .increment(count as u64);
-    }
+fn count_outcome(outcome: &'static str) {
+    metrics::counter!("raftmq_transaction_checks_total", "outcome" => outcome).increment(1);
 }

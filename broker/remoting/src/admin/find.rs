@@ -16,6 +16,8 @@ use crate::{codes, consume};
 use raftmq_raft_store::clock;
 
 const MESSAGES_MAX: i64 = 100;
+/// The size of a response at which no more delayed messages are added.
+const PENDING_BYTES_MAX: usize = 2 << 20;
 
 /// Handles `QUERY_MESSAGE` (`QueryMessageRequestHeader`). It returns only messages in the addressed
 /// broker name's queues, because the tools query every broker name and merge the results.
@@ -37,6 +39,9 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
         by,
         count,
         omit_bodies: true,
+        since_ms: *times.start(),
+        until_ms: Some(*times.end()),
+        broker_name_index: (!is_id).then_some(target.index),
         ..Default::default()
     };
     let found = match admin_service(request).find_messages(Request::new(find)).await {
@@ -44,7 +49,10 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
         found => found?.into_inner(),
     };
     let found = found.messages.iter().filter(|message| times.contains(&message.since_ms));
-    // Skip messages that are not currently in a queue.
+    let unqueued = found.clone().filter(|found| found.queue_id.is_none() && !is_id);
+    let mut pending_ids: Vec<_> = unqueued
+        .filter_map(|found| Some(&found.message.as_ref()?.system_properties.as_ref()?.message_id))
+        .collect();
     let mut positions: Vec<_> = found
         .filter_map(|message| message.queue_id.map(QueueId).zip(message.offset.map(QueueOffset)))
         .collect();
@@ -55,10 +63,18 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
     if !positions.is_empty() {
         positions.retain(|(queue_id, _)| target.owns(*queue_id));
         body = consume::encode_at(request, topic, positions).await?;
-    } else if is_id
-        && let Some((topic_id, queued)) = request.replica().find_pending(topic, &key).await
-        && target.owns(queued.queue_id)
-    {
+    } else if is_id {
+        pending_ids.push(&key);
+    }
+    for id in pending_ids {
+        if body.len() >= PENDING_BYTES_MAX {
+            break;
+        }
+        let pending = request.replica().find_pending(topic, id).await;
+        let Some((topic_id, queued)) = pending.filter(|(_, queued)| target.owns(queued.queue_id))
+        else {
+            continue;
+        };
         for queued in consume::transcode(request, vec![queued], |one| &mut one.message).await? {
             let mut record = consume::to_record(request.session, topic, topic_id, &queued);
             crate::message::mark_pending(&mut record, &queued.message);

@@ -50,6 +50,9 @@ struct SubscriptionGroupConfig {
     consume_enable: Option<bool>,
     consume_broadcast_enable: Option<bool>,
     group_retry_policy: Option<RetryPolicy>,
+    consume_timeout_minute: Option<u32>,
+    /// The attributes to set (`+name`) or to remove (`-name`).
+    attributes: Option<std::collections::BTreeMap<String, String>>,
     #[serde(flatten)]
     other_fields: serde_json::Map<String, Value>,
 }
@@ -65,6 +68,32 @@ impl SubscriptionGroupConfig {
                 bad_request(format!("retryMaxTimes {retries} is out of range: expected 0 to {max}"))
             },
         )
+    }
+
+    /// Converts the attributes (`SubscriptionGroupAttributes` in RocketMQ).
+    fn attribute_settings(&self) -> Result<wire::GroupSettings, RemotingError> {
+        let mut settings = wire::GroupSettings::default();
+        for (name, value) in self.attributes.iter().flatten() {
+            let value = if name.starts_with('-') { "" } else { value };
+            match (name.trim_start_matches(['+', '-']), value) {
+                ("lite.bind.topic", _) => settings.lite_bind_topic = Some(value.to_owned()),
+                ("lite.sub.model", "" | "Shared" | "Exclusive") => {
+                    settings.lite_exclusive = Some(value == "Exclusive")
+                }
+                ("lite.sub.client.quota", _)
+                    if value.is_empty() || value.parse::<u32>().is_ok() =>
+                {
+                    settings.lite_subscriptions_max = Some(value.parse().unwrap_or(0))
+                }
+                _ => {
+                    return Err(bad_request(format!(
+                        "attributes: {name:.100}={value:.100} is not supported; use lite.bind.topic, \
+                         lite.sub.model (Shared or Exclusive) or lite.sub.client.quota"
+                    )));
+                }
+            }
+        }
+        Ok(settings)
     }
 
     /// Rejects the settings that would have no effect, unless they have their default values.
@@ -83,9 +112,7 @@ impl SubscriptionGroupConfig {
                 "members are always notified when their group changes",
             ),
             ("groupSysFlag", vec![json!(0)], "groups have no system flags"),
-            ("consumeTimeoutMinute", vec![json!(15)], "each consumer sets its own timeout"),
             ("subscriptionDataSet", vec![json!([])], "members report their own subscriptions"),
-            ("attributes", vec![json!({})], "set lite topic options with raftmq group create"),
         ];
         for (name, accepted, reason) in fixed {
             let value = self.other_fields.get(name).filter(|value| !value.is_null());
@@ -148,6 +175,9 @@ impl RetryPolicy {
 /// 16 MiB.
 const ALL_STATS_BYTES_MAX: usize = 8 << 20;
 
+/// The default of `consumeTimeoutMinute`.
+const CONSUME_TIMEOUT_MINUTES: u32 = 15;
+
 fn retries_default() -> i64 {
     16
 }
@@ -158,13 +188,17 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     let config: SubscriptionGroupConfig = crate::parse_json(&request.body)?;
     config.check_supported()?;
     let max_attempts = config.max_attempts()?;
-    let settings = wire::GroupSettings {
+    let attributes = config.attribute_settings()?;
+    let mut settings = wire::GroupSettings {
+        consume_timeout_minutes: config
+            .consume_timeout_minute
+            .map(|minutes| if minutes == CONSUME_TIMEOUT_MINUTES { 0 } else { minutes }),
         max_attempts: Some(max_attempts),
         fifo: Some(config.consume_message_orderly),
         backoff: config.group_retry_policy.and_then(RetryPolicy::backoff),
         paused: config.consume_enable.map(|is_enabled| !is_enabled),
         broadcasting_disabled: config.consume_broadcast_enable.map(|is_enabled| !is_enabled),
-        ..Default::default()
+        ..attributes
     };
     let create = wire::CreateGroupRequest {
         name: config.group_name.clone(),
@@ -189,17 +223,16 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
             Err(status) => return Err(status.into()),
         },
     };
-    if existing.settings().fifo() != config.consume_message_orderly {
-        let name = config.group_name;
-        let fifo = existing.settings().fifo();
-        return Err(bad_request(format!(
-            "consumer group {name} already exists, and consumeMessageOrderly cannot be changed; \
-             set it to {fifo} (-o {fifo})"
-        )));
+    // The tools send `false` by default, so only a change from `true` gives up the order of FIFO topics.
+    if existing.settings().fifo() && !config.consume_message_orderly {
+        settings.concurrent = Some(true);
     }
+    let changes_model = settings
+        .lite_exclusive
+        .is_some_and(|is_exclusive| is_exclusive != existing.settings().lite_exclusive());
     // Skip a no-op update, because a user who may create groups is not necessarily allowed
     // to update them.
-    if existing.settings().merged(&settings) != *existing.settings() {
+    if changes_model || existing.settings().merged(&settings) != *existing.settings() {
         let update = wire::UpdateGroupRequest { name: config.group_name, settings: Some(settings) };
         admin_service(request).update_group(Request::new(update)).await?;
     }
@@ -238,6 +271,8 @@ pub(super) fn config(request: &ClientRequest<'_>) -> Result<String, RemotingErro
 }
 
 fn group_config_json(group: &wire::GroupRecord) -> Value {
+    let settings = group.settings();
+    let timeout_minutes = settings.consume_timeout_minutes.filter(|minutes| *minutes > 0);
     let mut config = json!({
         "attributes": {},
         "brokerId": 0,
@@ -245,7 +280,7 @@ fn group_config_json(group: &wire::GroupRecord) -> Value {
         "consumeEnable": !group.settings().paused(),
         "consumeFromMinEnable": true,
         "consumeMessageOrderly": group.settings().fifo(),
-        "consumeTimeoutMinute": 15,
+        "consumeTimeoutMinute": timeout_minutes.unwrap_or(CONSUME_TIMEOUT_MINUTES),
         "groupName": group.name,
         "groupSysFlag": 0,
         "notifyConsumerIdsChangedEnable": true,
@@ -253,6 +288,14 @@ fn group_config_json(group: &wire::GroupRecord) -> Value {
         "retryQueueNums": 1,
         "whichBrokerWhenConsumeSlowly": 1,
     });
+    if !settings.lite_bind_topic().is_empty() {
+        config["attributes"]["lite.bind.topic"] = json!(settings.lite_bind_topic());
+        config["attributes"]["lite.sub.client.quota"] =
+            json!(raftmq_state::lite_subscriptions_max(group).to_string());
+    }
+    if settings.lite_exclusive() {
+        config["attributes"]["lite.sub.model"] = json!("Exclusive");
+    }
     if let Some(policy) = group.settings().backoff.as_ref().and_then(retry_policy) {
         config["groupRetryPolicy"] = policy;
     }

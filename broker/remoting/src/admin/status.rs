@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
-use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::BROKER_NAME_COUNT;
@@ -16,7 +15,6 @@ use serde_json::{Value, json};
 use super::{MINUTE, RemotingError, TargetBroker, groups};
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
-use crate::send_back::DELAY_LEVEL_SECS;
 use raftmq_core::request::RequestError;
 use raftmq_core::service::throughput::{FlowStats, GetThroughput};
 use raftmq_raft_store::clock;
@@ -110,7 +108,6 @@ fn uptime(seconds: u64) -> String {
 pub(super) fn config(request: &ClientRequest<'_>, target: &TargetBroker) -> String {
     let config = request.service().config();
     let settings = request.service().settings();
-    let delays = DELAY_LEVEL_SECS.map(|seconds| format!("{seconds}s"));
     let lines = [
         ("brokerName", target.name.clone()),
         ("brokerClusterName", config.cluster.clone()),
@@ -124,8 +121,19 @@ pub(super) fn config(request: &ClientRequest<'_>, target: &TargetBroker) -> Stri
         ("fileReservedTime", (settings.retention().as_secs() / 3600).to_string()),
         ("flushDiskType", format!("{}_FLUSH", config.flush.as_str().to_uppercase())),
         ("filterServerNums", "0".to_owned()),
-        ("maxMessageSize", BODY_BYTES_MAX.to_string()),
-        ("messageDelayLevel", delays.join(" ")),
+        ("maxMessageSize", settings.message_bytes_max().to_string()),
+        ("messageDelayLevel", raftmq_core::config::delay_levels_text(&settings)),
+        ("aclEnable", settings.require_auth().to_string()),
+        ("timerMaxDelaySec", (settings.delay_max_ms() / 1000).to_string()),
+        ("transactionTimeOut", settings.transaction_timeout_ms().to_string()),
+        ("transactionCheckInterval", settings.transaction_check_interval_ms().to_string()),
+        ("transactionCheckMax", settings.transaction_check_max().to_string()),
+        ("defaultTopicQueueNums", raftmq_proto::route::QUEUES_DEFAULT.to_string()),
+        ("defaultMessageRequestMode", "PULL".to_owned()),
+        ("rejectTransactionMessage", "false".to_owned()),
+        ("enableLmq", "false".to_owned()),
+        ("enableMultiDispatch", "false".to_owned()),
+        ("messageStorePlugIn", String::new()),
         ("msgTraceTopicName", names::TRACE_TOPIC.to_owned()),
         ("slaveReadEnable", "false".to_owned()),
         ("traceOn", "true".to_owned()),

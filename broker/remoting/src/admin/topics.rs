@@ -28,6 +28,8 @@ use raftmq_state::Queue;
 
 const QUEUES_DEFAULT: i64 = 8;
 const TYPE_ATTRIBUTE: &str = "+message.type=";
+/// The idle time in minutes after which a lite topic is deleted, or -1 for never.
+const LITE_EXPIRATION_ATTRIBUTE: &str = "+lite.topic.expiration=";
 /// The attributes other than the message type that a request may contain: the cleanup policies, and
 /// RocketMQ's defaults for the remaining attributes (`TopicAttributes`).
 const SUPPORTED_ATTRIBUTES: [&str; 4] =
@@ -40,25 +42,37 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     let name = request.field("topic").to_owned();
     let permission = parse_permission(request)?;
     check_supported(request)?;
-    if name.starts_with(names::DEAD_LETTER_PREFIX) {
+    if names::group_of_topic(&name).is_some() {
         // `raftmq migrate` copies dead letters from another cluster, so it needs the topic before
-        // any message has failed here. The requested queue count and attributes are ignored.
+        // any message has failed here. The Dashboard saves the form of a retry topic. The requested
+        // queue count and attributes are ignored.
         request.session.service.ensure_exists(request.caller, Resources::topic(&name)).await?;
         return set_permission(request, None, &name, TopicPermission::ReadWrite, permission).await;
     }
-    let per_broker = parse_queue_count(request)?;
+    // A broker name without a queue reports 0 readable queues and 1 writable queue. The Dashboard's
+    // form replaces the 0 with its default, and may be saved at any broker name.
+    let counts = ["readQueueNums", "writeQueueNums"].map(|field| request.int_field(field));
+    let is_unchanged_form = counts == [Some(QUEUES_DEFAULT), Some(1)]
+        && Box::pin(find_existing(request, &name))
+            .await
+            .is_ok_and(|(_, topic)| topic.queue_count < BROKER_NAME_COUNT);
+    let per_broker = if is_unchanged_form { 1 } else { parse_queue_count(request)? };
     // `raftmq migrate` and `raftmq mirror` send the total queue count across all broker names.
     let count = |field| request.int_field(field).and_then(|count| u32::try_from(count).ok());
     let total = count("queueCount");
-    let queue_count = total.unwrap_or(per_broker.saturating_mul(BROKER_NAME_COUNT).max(1));
+    let attributes = request.field("attributes");
+    // The queues of a priority topic are its levels, and each RocketMQ broker has all of them.
+    let is_priority = attribute(attributes, TYPE_ATTRIBUTE) == Some("PRIORITY");
+    let name_count = if is_priority { 1 } else { BROKER_NAME_COUNT };
+    let queue_count = total.unwrap_or(per_broker.saturating_mul(name_count).max(1));
     // The queue of a message group depends on the queue count that the topic was created with. A
     // topic that is copied from another cluster is therefore created with the original's initial
     // count, and expanded below.
     let initial_count = count("messageGroupQueueCount").unwrap_or(queue_count).min(queue_count);
-    let attributes = request.field("attributes");
     let wants_order = request.field("order") == "true";
     let message_types = message_types(attributes, wants_order)?;
     let compacted = is_compacted(attributes);
+    let lite_expiration_ms = lite_expiration_ms(attributes)?;
     // The tools repeat the order flag of an existing compacted topic, but not its cleanup policy.
     if wants_order
         && !is_ordered(&message_types, compacted)
@@ -72,6 +86,7 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         settings: Some(wire::TopicSettings {
             message_types: message_types.clone(),
             compacted: Some(compacted),
+            lite_expiration_ms,
             permission: Some(permission.into()),
             ..Default::default()
         }),
@@ -102,8 +117,23 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     if wants_order && !existing.settings().is_ordered() {
         return Err(order_error(&name));
     }
+    if lite_expiration_ms.is_some_and(|time_ms| time_ms != existing.settings().lite_expiration_ms())
+    {
+        let settings = Some(wire::TopicSettings { lite_expiration_ms, ..Default::default() });
+        let update = wire::UpdateTopicRequest {
+            name: name.clone(),
+            settings,
+            execute: true,
+            ..Default::default()
+        };
+        admin_service(request).update_topic(request_for(owner, update)).await?;
+    }
     let lacks_queues = initial_count < queue_count && existing.queue_count < queue_count;
-    if lacks_queues || !is_satisfied(existing.queue_count, per_broker, request.broker_index().ok())
+    let is_lite = existing.settings().message_types.contains(&MessageType::Lite.into());
+    if !is_lite
+        && existing.queue_count != queue_count
+        && (lacks_queues
+            || !is_satisfied(existing.queue_count, per_broker, request.broker_index().ok()))
     {
         let queue_count = Some(queue_count);
         let update =
@@ -184,13 +214,15 @@ fn check_supported(request: &Frame) -> Result<(), RemotingError> {
     let is_supported = |attribute: &&str| {
         attribute.is_empty()
             || attribute.starts_with(TYPE_ATTRIBUTE)
+            || attribute.starts_with(LITE_EXPIRATION_ATTRIBUTE)
             || SUPPORTED_ATTRIBUTES.contains(attribute)
     };
     let mut attributes = request.field("attributes").split(',').map(str::trim);
     match attributes.find(|attribute| !is_supported(attribute)) {
         None => Ok(()),
         Some(attribute) => Err(bad_request(format!(
-            "topic attribute {attribute:?} is not supported: only +message.type and \
+            "topic attribute {attribute:?} is not supported: only +message.type, \
+             +lite.topic.expiration and \
              +cleanup.policy are; change other settings with: raftmq topic update"
         ))),
     }
@@ -227,19 +259,32 @@ fn is_compacted(attributes: &str) -> bool {
     attributes.split(',').any(|attribute| attribute.trim() == "+cleanup.policy=COMPACTION")
 }
 
+/// Returns the value of the attribute that starts with `prefix`.
+fn attribute<'a>(attributes: &'a str, prefix: &str) -> Option<&'a str> {
+    attributes.split(',').find_map(|attribute| attribute.trim().strip_prefix(prefix))
+}
+
+fn lite_expiration_ms(attributes: &str) -> Result<Option<u64>, RemotingError> {
+    let Some(text) = attribute(attributes, LITE_EXPIRATION_ATTRIBUTE) else { return Ok(None) };
+    let minutes: i32 = text.parse().map_err(|_| {
+        bad_request(format!("invalid lite.topic.expiration {text:?}: expected minutes, or -1"))
+    })?;
+    Ok(Some(minutes.max(0) as u64 * 60_000))
+}
+
 /// Returns the message types for an attribute such as `+message.type=FIFO`. Without it, a compacted
 /// topic accepts normal messages, a topic with the order flag is a FIFO topic, and any other topic
 /// accepts all four types.
 fn message_types(attributes: &str, wants_order: bool) -> Result<Vec<i32>, RemotingError> {
     use MessageType::{Delay, Fifo, Normal, Transaction};
-    let requested =
-        attributes.split(',').find_map(|attribute| attribute.trim().strip_prefix(TYPE_ATTRIBUTE));
-    let types = match requested {
+    let types = match attribute(attributes, TYPE_ATTRIBUTE) {
         None | Some("UNSPECIFIED") if is_compacted(attributes) => vec![Normal],
         None | Some("UNSPECIFIED") if wants_order => vec![Fifo],
         None | Some("UNSPECIFIED" | "MIXED") => vec![Normal, Fifo, Delay, Transaction],
         Some("NORMAL") => vec![Normal],
         Some("FIFO") => vec![Fifo],
+        Some("LITE") => vec![MessageType::Lite],
+        Some("PRIORITY") => vec![MessageType::Priority],
         Some("DELAY") => vec![Delay],
         Some("TRANSACTION") => vec![Transaction],
         Some(other) => return Err(bad_request(format!("unknown message type {other}"))),
@@ -311,13 +356,6 @@ pub(super) fn config(
         let site = xxh3_64_with_seed(node_config.broker_group.as_bytes(), cluster_id);
         config["attributes"]["raftmq.site"] = json!(format!("{site:016x}"));
     }
-    // Report the lite (5) and priority (6) types, which the remoting protocol cannot express, so
-    // that the mirror does not recreate such a topic with the wrong type.
-    if let [only @ 5..=6] = topic.record.settings().message_types[..]
-        && let Ok(only) = MessageType::try_from(only)
-    {
-        config["attributes"]["raftmq.type"] = only.as_str_name().into();
-    }
     if let count @ 1.. = topic.record.message_group_queue_count {
         config["attributes"]["raftmq.messageGroupQueueCount"] = count.to_string().into();
     }
@@ -328,10 +366,7 @@ pub(super) fn config(
 /// this value back when they update the topic.
 fn message_type_name(message_types: &[i32]) -> &'static str {
     match message_types {
-        // The tools recognize only normal, FIFO, delay and transaction.
-        [only @ 1..=4] => {
-            MessageType::try_from(*only).map_or("UNSPECIFIED", |known| known.as_str_name())
-        }
+        [only] => MessageType::try_from(*only).map_or("UNSPECIFIED", |known| known.as_str_name()),
         _ => "MIXED",
     }
 }
@@ -341,6 +376,9 @@ fn topic_config_json(topic: &wire::TopicRecord, count: usize) -> Value {
         json!({ "message.type": message_type_name(&topic.settings().message_types) });
     if topic.settings().compacted() {
         attributes["cleanup.policy"] = "COMPACTION".into();
+    }
+    if let time_ms @ 1.. = topic.settings().lite_expiration_ms() {
+        attributes["lite.topic.expiration"] = time_ms.div_ceil(60_000).to_string().into();
     }
     json!({
         "attributes": attributes,

@@ -16,6 +16,7 @@ impl ApplyContext<'_> {
         let record = command.record.unwrap_or_default();
         self.batch.put(&keys::CATALOG_RECORD, &record.encode_to_vec());
         self.state.catalog.set_record(record);
+        self.state.sync_fence();
         for entry in command.entries {
             self.put_catalog_entry(entry);
         }

@@ -1,7 +1,7 @@
 //! Commands that move a message to the dead-letter topic, redrive it to its original topic, or
 //! discard it.
 
-use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, keys};
@@ -16,7 +16,7 @@ impl ApplyContext<'_> {
         let group = self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?.clone();
         let should_dead_letter = if command.exhausted {
             // The message may have been redelivered since the leader proposed this command.
-            let delivery = self.state.delivery(&receipt);
+            let delivery = self.delivery_for(&receipt);
             delivery.is_some_and(|delivery| delivery.should_dead_letter(command, self.time_ms))
         } else {
             self.check_receipt(&receipt)?
@@ -44,13 +44,15 @@ impl ApplyContext<'_> {
                 self.add_topic(record).id()
             }
         };
-        let entry = IndexEntry { dead_letter: true, ..self.requeued(entry) };
+        let entry = IndexEntry { dead_letter: true, recipient: None, ..self.requeued(entry) };
         self.append_index_entry(topic_id, QueueId(0), entry);
         Ok(CommandReply::Done)
     }
 
     pub(super) fn redrive(&mut self, command: &wire::Redrive) -> ApplyResult {
         let topic_id = command.topic_id();
+        let group_id = GroupId(command.group_id);
+        self.state.groups.get(&group_id).ok_or(ApplyError::GroupNotFound)?;
         let mut count = 0;
         for redriven in &command.messages {
             let target = self.state.topics.get(&redriven.to_topic_id());
@@ -67,7 +69,11 @@ impl ApplyContext<'_> {
             if let Some(entry) =
                 self.remove_message(topic_id, redriven.queue_id(), redriven.offset())
             {
-                let entry = IndexEntry { dead_letter: false, ..self.requeued(entry) };
+                let entry = IndexEntry {
+                    dead_letter: false,
+                    recipient: Some(group_id),
+                    ..self.requeued(entry)
+                };
                 self.append_index_entry(redriven.to_topic_id(), redriven.to_queue_id(), entry);
                 count += 1;
             }

@@ -21,7 +21,10 @@ const MIN_KEYS_PER_STATE: usize = 5;
 /// slows later reads.
 const STATE_POINT_DELETES_MAX: usize = 2000;
 /// The tables whose keys start with a consumer group ID and a topic ID.
-const CONSUMER_STATE_TABLES: [u8; 6] = [
+const CONSUMER_STATE_TABLES: [u8; 9] = [
+    table::RETRY,
+    table::RETRY_BY_TIME,
+    table::RETRY_SUMMARY,
     table::CURSOR,
     table::INFLIGHT,
     table::BLOCKED,
@@ -76,7 +79,7 @@ impl ApplyContext<'_> {
                 found.len() <= STATE_POINT_DELETES_MAX
             });
         }
-        if found.len() <= STATE_POINT_DELETES_MAX {
+        if found.len() <= STATE_POINT_DELETES_MAX && consumer_state.next_retry().is_none() {
             found.iter().for_each(|key| self.batch.delete_unhashed(key));
         } else {
             for from in CONSUMER_STATE_TABLES.map(prefix) {

@@ -5,6 +5,7 @@ use raftmq_proto::ids::TopicQueue;
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply};
+use crate::Renewal;
 
 /// The maximum number of deliveries (records of unconsumed messages) and lite topic subscriptions
 /// that one command releases or removes. Log entries are applied one at a time, so a larger command
@@ -15,7 +16,7 @@ impl ApplyContext<'_> {
     /// Returns `Ok(true)` if the receipt is valid, `Ok(false)` if its message is already consumed,
     /// and `ReceiptExpired` otherwise.
     pub(super) fn check_receipt(&self, receipt: &wire::Receipt) -> Result<bool, ApplyError> {
-        match self.state.delivery(receipt) {
+        match self.delivery_for(receipt) {
             None if self.is_blocked(receipt) => Err(ApplyError::ReceiptExpired),
             None => Ok(false),
             Some(delivery) if delivery.is_receipt_valid(receipt.nonce, self.time_ms) => Ok(true),
@@ -34,24 +35,22 @@ impl ApplyContext<'_> {
         let receipt = command.receipt.unwrap_or_default();
         let nonce = self.nonce();
         let time_ms = self.time_ms;
-        let delivery = self.state.delivery(&receipt);
+        let delivery = self.delivery_for(&receipt);
         let record =
             delivery.and_then(|delivery| delivery.change_invisible(command, nonce, time_ms));
         let record = record.ok_or(ApplyError::ReceiptExpired)?;
         let nonce = record.nonce;
-        self.put_delivery(receipt.ids(), receipt.queue_id(), receipt.offset(), record.into());
+        self.postpone(&receipt, record);
         Ok(CommandReply::InvisibleTimeChanged { nonce })
     }
 
     pub(super) fn renew(&mut self, command: &wire::Renew) -> ApplyResult {
-        let renewed = command.receipts.iter().map(|receipt| (receipt, Some(command.visible_at_ms)));
-        let abandoned = command.abandoned.iter().map(|receipt| (receipt, None));
-        for (receipt, visible_at_ms) in renewed.chain(abandoned) {
+        for (receipt, renewal) in Renewal::all(command) {
             let delivery = self.state.delivery(receipt);
-            let record = delivery.and_then(|delivery| delivery.renew(receipt.nonce, visible_at_ms));
+            let record = delivery.and_then(|delivery| delivery.renew(receipt.nonce, renewal));
             let Some(record) = record else { continue };
             self.put_delivery(receipt.ids(), receipt.queue_id(), receipt.offset(), record.into());
-            if visible_at_ms.is_none() && crate::is_lite(receipt.queue_id()) {
+            if !matches!(renewal, Renewal::Until(_)) && crate::is_lite(receipt.queue_id()) {
                 // The message is no longer renewed, so another subscriber of its lite topic can
                 // receive it once its invisible time has ended.
                 self.lite_topics_to_wake
@@ -73,7 +72,7 @@ impl ApplyContext<'_> {
                     break;
                 }
                 let delivery = consumer_state.delivery(queue_id, offset);
-                let record = delivery.and_then(|delivery| delivery.release(command));
+                let record = delivery.and_then(|delivery| delivery.release(ids.group, command));
                 released.extend(record.map(|record| (ids, queue_id, offset, record)));
             }
         }
@@ -81,7 +80,9 @@ impl ApplyContext<'_> {
         for (ids, queue_id, offset, record) in released {
             self.put_delivery(ids, queue_id, offset, record.into());
         }
-        count += self.release_lite_subscriptions(&command.client_id, RELEASE_BATCH_MAX - count);
+        if command.group_id == 0 {
+            count += self.release_lite_subscriptions(&command.client_id, RELEASE_BATCH_MAX - count);
+        }
         Ok(CommandReply::Processed { count: count as u64 })
     }
 }

@@ -94,6 +94,7 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             | Command::ChangeInvisible(_)
             | Command::DeadLetter(_)
             | Command::Renew(_)
+            | Command::LoadRetries(_)
             | Command::SetOffsets(_)
             | Command::CommitOffsets(_)
             | Command::Redrive(_)

@@ -29,6 +29,7 @@ mod offsets;
 mod pop;
 mod reply;
 mod retention;
+mod retries;
 mod timers;
 mod topics;
 mod transactions;
@@ -56,6 +57,7 @@ pub use self::retention::{
     PinHint, TrimBudget, TrimCandidate, has_expired_messages, prefetch_candidates, trim_candidates,
     trim_candidates_by_index,
 };
+pub use self::retries::RETRY_DELAY_MIN_MS;
 use crate::acl::AccessControl;
 use crate::command::{Command, IdRule, NewMessage, Visibility};
 use crate::key_index::DedupEntry;
@@ -78,7 +80,7 @@ pub struct Applier {
     metadata: watch::Sender<()>,
     next_due: watch::Sender<u64>,
     acl: watch::Sender<Arc<AccessControl>>,
-    settings: watch::Sender<Option<wire::ClusterSettings>>,
+    settings: watch::Sender<Option<Arc<wire::ClusterSettings>>>,
     /// The regular queues and lite topics to pass to the next [`WakeFn`] call.
     queues_to_wake: Vec<TopicQueue>,
     lite_topics_to_wake: Vec<TopicQueue>,
@@ -122,7 +124,7 @@ impl Applier {
     }
 
     /// Subscribes to the settings in the catalog, which can be read without the state lock.
-    pub fn settings(&self) -> watch::Receiver<Option<wire::ClusterSettings>> {
+    pub fn settings(&self) -> watch::Receiver<Option<Arc<wire::ClusterSettings>>> {
         self.settings.subscribe()
     }
 
@@ -131,11 +133,11 @@ impl Applier {
     fn publish_access_rules(&self) {
         let state = self.state.read();
         let acl = state.acl.clone();
-        let settings = state.catalog.header.settings;
+        let settings = state.catalog.header.settings.clone().map(Arc::new);
         drop(state);
         self.acl
             .send_if_modified(|current| !Arc::ptr_eq(&std::mem::replace(current, acl), current));
-        self.settings.send_if_modified(|current| std::mem::replace(current, settings) != settings);
+        self.settings.send_if_modified(|current| std::mem::replace(current, settings) != *current);
     }
 
     /// Subscribes to notifications of changes to topics and consumer groups.
@@ -319,6 +321,7 @@ impl ApplyContext<'_> {
             Command::ChangeInvisible(command) => self.change_invisible(&command),
             Command::DeadLetter(command) => self.dead_letter(&command),
             Command::Renew(command) => self.renew(&command),
+            Command::LoadRetries(command) => Ok(self.load_retries(&command)),
             Command::ReleaseClient(command) => self.release_client(&command),
             Command::Trim(command) => self.trim(&command),
             Command::TrimQueues(command) => Ok(self.trim_queues(&command)),
@@ -431,6 +434,7 @@ impl ApplyContext<'_> {
             // Remoting consumers dead-letter a message by sending it to the dead-letter topic.
             dead_letter: topic.is_dead_letter_topic(),
             requeued_index: None,
+            recipient: None,
         };
         let not_enqueued =
             |queue_id, timer| Sent { queue_id, offset: NO_OFFSET, is_duplicate: false, timer };
@@ -607,12 +611,20 @@ impl ApplyContext<'_> {
         key_hashes: &[u64],
     ) -> Option<Sent> {
         let (queue_id, offset) = self.append_index_entry(topic_id, queue_id, entry)?;
+        let sent = Sent { queue_id, offset, is_duplicate: false, timer: None };
+        self.index_keys(topic_id, key_hashes, &sent);
+        Some(sent)
+    }
+
+    /// Adds an enqueued or delayed message to the key index.
+    fn index_keys(&mut self, topic_id: TopicId, key_hashes: &[u64], sent: &Sent) {
         for hash in key_hashes {
             let name = key_index::key_name(topic_id, *hash);
-            let write = |bytes: &mut Vec<u8>, _| key_index::put_position(bytes, queue_id, offset);
+            let write = |bytes: &mut Vec<u8>, elapsed_ms| {
+                key_index::put_dedup_entry(bytes, sent, elapsed_ms, None)
+            };
             self.state.key_index.add(self.batch, self.time_ms, &name, false, write);
         }
-        Some(Sent { queue_id, offset, is_duplicate: false, timer: None })
     }
 
     /// Returns a copy of `entry` with which the current log entry can enqueue a message that was

@@ -66,13 +66,14 @@ impl ApplyContext<'_> {
     pub(super) fn move_cursor(&mut self, ids: GroupTopic, queue_id: QueueId, offset: QueueOffset) {
         let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
         let previous_offset = cursor.next_offset;
-        let had_in_flight = !cursor.inflight.is_empty();
+        let had_in_flight = cursor.unconsumed_count() > 0;
         let key = |offset| keys::offset_key(table::INFLIGHT, (ids, queue_id), offset);
         let inflight = cursor.inflight.keys().copied().map(key);
         delete_keys(self.batch, inflight, key(QueueOffset(0))..key(QueueOffset::MAX));
         if cursor.blocked_count > 0 {
             self.unset_prefix(keys::key(table::BLOCKED, (ids, queue_id)));
         }
+        self.clear_retries(ids, queue_id);
         self.state.consumer_states.reset(ids, queue_id, offset);
         // Only a rewind or discarding in-flight messages counts as a reset. A reset makes the
         // leader drop the group's buffered offset commits and the messages that it has selected for

@@ -30,7 +30,7 @@ impl ApplyContext<'_> {
                 continue;
             }
             for offset in part.dropped.iter().copied().map(QueueOffset) {
-                let delivery = self.state.consumer_state(ids).delivery(part.queue_id(), offset);
+                let delivery = self.delivery(ids, part.queue_id(), offset);
                 if delivery.is_some_and(|delivery| delivery.is_visible(self.time_ms)) {
                     self.remove_delivery(ids, part.queue_id(), offset);
                 }
@@ -103,19 +103,17 @@ impl ApplyContext<'_> {
         let reread = part.reread.iter().map(|offset| (QueueOffset(*offset), true));
         let again = part.again.iter().map(|offset| (QueueOffset(*offset), false));
         for (offset, is_reread) in reread.chain(again) {
-            let cursor = self.state.cursor(ids, part.queue_id());
-            let Some(delivery) = cursor.and_then(|cursor| cursor.inflight.get(&offset)) else {
-                continue;
-            };
+            let Some(delivery) = self.delivery(ids, part.queue_id(), offset) else { continue };
             let record = if is_reread {
-                context.retried_delivery(delivery)
+                context.retried_delivery(&delivery)
             } else {
-                context.next_delivery(delivery)
+                context.next_delivery(&delivery)
             };
             let Some(record) = record else { continue };
             // Since the leader selected this message, an earlier one of its message group may have
             // been delivered to another consumer.
             if self.is_next_in_order(ids, part.queue_id(), offset, record.message_group_hash) {
+                self.take_retry(ids, part.queue_id(), offset);
                 self.record_popped(ids, (part.queue_id(), offset), record, popped);
             }
         }
@@ -249,7 +247,10 @@ impl ApplyContext<'_> {
         offset: QueueOffset,
     ) {
         let removed = self.state.consumer_states.remove_delivery(ids, queue_id, offset);
-        let Some((delivery, next)) = removed else { return };
+        let Some((delivery, next)) = removed else {
+            self.take_retry(ids, queue_id, offset);
+            return;
+        };
         self.batch.delete(&keys::offset_key(table::INFLIGHT, (ids, queue_id), offset));
         let message_group_hash = delivery.message_group_hash();
         let has_next = next.is_some()

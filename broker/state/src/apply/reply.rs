@@ -90,8 +90,10 @@ pub struct FiredTimers {
     pub late_ms: Vec<u64>,
     /// The transaction checks that the leader must send to producers.
     pub checks: Vec<TransactionCheck>,
-    /// The topic ID of each half message that was rolled back because it reached the check limit.
-    pub rolled_back: Vec<TopicId>,
+    /// The half messages that have reached the check limit.
+    pub expired: Vec<TransactionCheck>,
+    /// The expired half messages that were rolled back.
+    pub rolled_back: Vec<TransactionCheck>,
 }
 
 /// A half message whose transaction status the leader must request from a producer.
@@ -103,6 +105,8 @@ pub struct TransactionCheck {
     pub transaction_id: Bytes,
     /// The location of the half message in the log.
     pub entry: IndexEntry,
+    /// The number of counted checks.
+    pub checks: u32,
 }
 
 /// A message that a pop has assigned to a consumer.

@@ -327,6 +327,7 @@ impl ApplyContext<'_> {
             for offset in trimmed {
                 self.remove_delivery(ids, queue_id, offset);
             }
+            self.trim_retries(ids, queue_id, min);
             if advances {
                 self.put_cursor(ids, queue_id);
             }

@@ -11,7 +11,7 @@ use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, keys};
 use crate::command::{NewMessage, Relocate};
-use crate::{DEDUP_WINDOW_MS, NextDue, TimeScale};
+use crate::{DEDUP_WINDOW_MS, NO_OFFSET, NextDue, Sent, TimeScale};
 
 impl ApplyContext<'_> {
     /// Sets a timer that enqueues the message at `due_ms`.
@@ -32,7 +32,19 @@ impl ApplyContext<'_> {
             key_hashes: message.key_hashes.clone(),
             newest: None,
         };
-        self.set_timer(due_ms, &entry, &record)
+        let timer = self.set_timer(due_ms, &entry, &record);
+        self.index_delayed(timer, &record);
+        timer
+    }
+
+    fn index_delayed(&mut self, timer: wire::Timer, record: &wire::TimerRecord) {
+        let sent = Sent {
+            queue_id: record.queue_id(),
+            offset: NO_OFFSET,
+            is_duplicate: false,
+            timer: Some(timer),
+        };
+        self.index_keys(record.topic_id(), &record.key_hashes, &sent);
     }
 
     pub(super) fn set_timer(
@@ -213,6 +225,9 @@ impl ApplyContext<'_> {
             self.batch.put(&keys::timer_by_log_key(&entry, &relocated.timer), &[]);
             if record.check {
                 self.relocate_half_message(&record, &encoded);
+            } else if record.newest.is_none() {
+                // Retention deletes the old rows of the key index together with the old record.
+                self.index_delayed(relocated.timer, &record);
             }
             if let Some(newest) = record.newest {
                 let offset = newest.queue_offset();

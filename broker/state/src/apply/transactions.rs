@@ -1,6 +1,7 @@
 //! Transactional messages. A half message stays invisible until its producer commits or rolls back.
-//! If the producer does neither, the broker sends it transaction checks. Only checks that reach a
-//! producer count towards the limit, so a transaction waits for as long as its producers are away.
+//! If the producer does neither, the broker sends it transaction checks. Only checks that a producer
+//! could have answered count towards the limit, so a transaction waits while its producers are away or
+//! busy. At the limit, the half message *expires*: it gets no further checks, but is kept for a week.
 //!
 //! A transaction ends exactly once. Its outcome is retained for a day, so that a late or duplicate
 //! request receives the actual outcome.
@@ -15,8 +16,8 @@ use super::{
     ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, TransactionCheck,
     keys,
 };
-use crate::TRANSACTION_OUTCOME_TTL_MS;
 use crate::command::NewMessage;
+use crate::{EXPIRED_HALF_MESSAGE_TTL_MS, TRANSACTION_OUTCOME_TTL_MS};
 
 impl ApplyContext<'_> {
     pub(super) fn begin_transaction(
@@ -37,6 +38,7 @@ impl ApplyContext<'_> {
             entry: entry.encode().into(),
             stored_ms: self.time_ms,
             checks: 0,
+            is_expired: false,
             timer: Some(timer),
             key_hashes: message.key_hashes.clone(),
         };
@@ -141,7 +143,7 @@ impl ApplyContext<'_> {
     }
 
     /// Handles the check timer of a pending transaction: adds a check for the producer to `fired`
-    /// and restarts the timer, or rolls back if the check limit is reached.
+    /// and restarts the timer, expires the half message, or rolls an expired one back.
     pub(super) fn check_transaction(
         &mut self,
         command: &wire::FireTimers,
@@ -160,33 +162,37 @@ impl ApplyContext<'_> {
         // Producers cannot end a transaction in a deleted topic. Checks resume if the topic is
         // restored.
         let is_paused = self.state.deleted_topics.contains_key(&topic_id);
-        if !is_paused && half.checks >= command.check_max {
+        let check = TransactionCheck {
+            topic_id,
+            transaction_id: transaction_id.clone(),
+            entry,
+            checks: half.checks,
+        };
+        if !is_paused && half.is_expired {
             let mut ended =
                 wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
             ended.set_outcome(Outcome::ChecksExhausted);
             self.record_outcome(topic_id, transaction_id, &ended);
-            fired.rolled_back.push(topic_id);
+            fired.rolled_back.push(check);
             return;
         }
         let interval_ms = command.check_interval_ms.max(1);
-        let mut next_ms = self.time_ms + interval_ms;
-        if command.counts_delivered_checks {
-            // This time applies only if the check reaches no producer. Round it to a multiple of
-            // the interval, so that all waiting transactions share a few log entries per interval.
-            next_ms = (next_ms + interval_ms / 2) / interval_ms * interval_ms;
+        // This time applies only if the check is not counted. Round it to a multiple of the interval,
+        // so that all waiting transactions share a few log entries per interval.
+        let mut next_ms =
+            (self.time_ms + interval_ms + interval_ms / 2) / interval_ms * interval_ms;
+        if !is_paused && half.checks >= command.check_max {
+            half.is_expired = true;
+            next_ms = self.time_ms + EXPIRED_HALF_MESSAGE_TTL_MS;
+            fired.expired.push(check);
         } else if !is_paused {
-            half.checks += 1;
+            fired.checks.push(check);
         }
         half.timer = Some(self.schedule_check(topic_id, next_ms, &entry, transaction_id));
-        if !is_paused {
-            let transaction_id = transaction_id.clone();
-            fired.checks.push(TransactionCheck { topic_id, transaction_id, entry });
-        }
         self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
     }
 
-    /// Counts checks that reached a producer, and gives the producer a whole interval to respond.
-    /// Ignores transactions that have ended since.
+    /// Counts checks and schedules the next ones. Ignores transactions that have ended or expired since.
     pub(super) fn count_checks(&mut self, command: &wire::CountChecks) -> CommandReply {
         let next_ms = self.time_ms + command.check_interval_ms.max(1);
         for wire::TransactionId { topic_id, transaction_id } in &command.transactions {
@@ -194,7 +200,8 @@ impl ApplyContext<'_> {
             if !self.state.topics.contains_key(&topic_id) {
                 continue;
             }
-            let Some(mut half) = self.half_message(topic_id, transaction_id) else { continue };
+            let half = self.half_message(topic_id, transaction_id).filter(|half| !half.is_expired);
+            let Some(mut half) = half else { continue };
             let entry = IndexEntry::decode(&half.entry);
             if let Some(timer) = &half.timer {
                 self.remove_timer(timer, &entry);

@@ -207,7 +207,7 @@ fn redrive_to_unknown_topic_keeps_dead_letter() {
     let mut replica = replica_with_dead_letters(&["a"]);
     let redriven =
         wire::RedrivenMessage { queue_id: 0, offset: 0, to_topic_id: 77, to_queue_id: 0 };
-    let redrive = wire::Redrive { topic_id: DLQ_TOPIC_ID, messages: vec![redriven] };
+    let redrive = wire::Redrive { topic_id: DLQ_TOPIC_ID, messages: vec![redriven], group_id: 1 };
     assert_eq!(processed_count(setup::apply_one(&mut replica, 10, Command::Redrive(redrive))), 0);
     assert_eq!(records(&replica, DLQ_TOPIC_ID), ["a"]);
 }

@@ -89,6 +89,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
                 client_id: String::new(),
                 filter_hash: time % 2,
                 imported_attempts: 0,
+                prefetches: false,
             })
         },
     );
@@ -131,6 +132,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
             }),
             1 => receipt().prop_map(|receipt| Command::Renew(wire::Renew {
                 receipts: vec![receipt], visible_at_ms: 1_000_600, abandoned: vec![receipt], messages_out: 3,
+                lost: Vec::new(),
             })),
             1 => Just(simple::release_client("c", 1_000_100)),
             1 => (0..30u64).prop_map(|before_log_index| Command::Trim(wire::Trim {

@@ -91,6 +91,7 @@ impl Writer {
         self.write_timers(topic_id).await;
         self.write_compacted().await;
         self.write_early_pop(group_id).await;
+        self.write_loaded_retry(group_id).await;
         self.write_lite_topics(group_id, state).await;
         self.write_relocation(state).await;
         self.write_metadata().await;
@@ -124,11 +125,29 @@ impl Writer {
             dead_letter(3, false),
             dead_letter(4, true),
             simple::release_client("member", FAR_FUTURE_MS),
-            Command::Redrive(wire::Redrive { topic_id: dead_letter_topic_id, messages }),
+            Command::Redrive(wire::Redrive { topic_id: dead_letter_topic_id, messages, group_id }),
             simple::discard(dead_letter_topic_id, &[1]),
         ] {
             self.write_one(command).await;
         }
+    }
+
+    /// Postpones a delivery for so long that it leaves the memory, and loads it when it is due.
+    async fn write_loaded_retry(&mut self, group_id: u32) {
+        let topic_id = self.create(simple::topic("retried", 1)).await;
+        let messages = vec![simple::message("a")];
+        self.write_one(Command::Send(command::Send { topic_id: TopicId(topic_id), messages }))
+            .await;
+        let pop = simple::pop(FAR_FUTURE_MS, vec![simple::new_messages(0, 1, &[0])]);
+        let pop = Command::Pop(wire::Pop { group_id, topic_id, ..pop });
+        let popped = setup::expect_popped(self.write_one(pop).await);
+        let receipt = Some(wire::Receipt { group_id, topic_id, ..simple::receipt(&popped[0]) });
+        let visible_at_ms = self.time_ms + raftmq_state::RETRY_DELAY_MIN_MS;
+        let change = wire::ChangeInvisible { receipt, visible_at_ms, suspended: false };
+        self.write_one(Command::ChangeInvisible(change)).await;
+        self.time_ms = visible_at_ms;
+        self.write_one(Command::LoadRetries(wire::LoadRetries { group_id, topic_id, count: 1 }))
+            .await;
     }
 
     /// Writes an entry that sends a message and pops it at its predicted offset.

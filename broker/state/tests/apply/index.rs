@@ -1,6 +1,6 @@
 //! The blocks of the queue index, and the indexes that find messages by message ID and by key.
 
-use std::ops::ControlFlow;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
@@ -29,13 +29,9 @@ fn offsets_by_id(replica: &Replica, id: &str) -> Vec<u64> {
     rows.map(|row| row.position.unwrap().1.get()).collect()
 }
 
-fn offsets_by_key(replica: &Replica, key_hash: u64) -> Vec<u64> {
-    let mut offsets = Vec::new();
-    key_index::by_key(&replica.state, &replica.store, TopicId(1), key_hash, 3, |positions| {
-        offsets.extend(positions.iter().map(|(_, offset)| offset.get()));
-        ControlFlow::Continue(())
-    });
-    offsets
+fn offsets_by_key(replica: &Replica, key_hash: u64, times_ms: RangeInclusive<u64>) -> Vec<u64> {
+    let rows = key_index::by_key(&replica.state, &replica.store, TopicId(1), key_hash, times_ms);
+    rows.map(|row| row.position.unwrap().1.get()).collect()
 }
 
 #[test]
@@ -151,11 +147,16 @@ fn lookups_find_each_message_once_until_retention_drops_its_hour() {
     replica.apply(3 * HOUR_MS, &[commands::send(vec![keyed("a")])]);
     for _ in 0..2 {
         assert_eq!(offsets_by_id(&replica, "a"), [6, 0]);
-        assert_eq!(offsets_by_key(&replica, 7), [6, 2, 3, 4, 0, 1]);
-        assert!(offsets_by_key(&replica, 8).is_empty());
+        assert_eq!(offsets_by_key(&replica, 7, 0..=u64::MAX), [6, 5, 4, 3, 2, 1, 0]);
+        assert_eq!(offsets_by_key(&replica, 7, 0..=HOUR_MS - 1), [1, 0]);
+        assert_eq!(offsets_by_key(&replica, 7, HOUR_MS + 1..=3 * HOUR_MS), [6]);
+        assert!(offsets_by_key(&replica, 8, 0..=u64::MAX).is_empty());
         replica.reload();
     }
     let trim = wire::Trim { stored_before_ms: 3 * HOUR_MS, ..Default::default() };
     replica.apply(3 * HOUR_MS, &[Command::Trim(trim)]);
-    assert_eq!((offsets_by_id(&replica, "a"), offsets_by_key(&replica, 7)), (vec![6], vec![6]));
+    assert_eq!(
+        (offsets_by_id(&replica, "a"), offsets_by_key(&replica, 7, 0..=u64::MAX)),
+        (vec![6], vec![6])
+    );
 }

@@ -29,6 +29,7 @@ mod released;
 mod replica;
 mod resets;
 mod retention;
+mod retries;
 mod setup;
 mod timers;
 mod totals;

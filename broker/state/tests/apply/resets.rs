@@ -227,6 +227,7 @@ fn restart_after_reset_does_not_change_replies_or_state() {
         receipts: vec![renewed, wire::Receipt { offset: 4_500, ..renewed }],
         visible_at_ms: 5_000,
         abandoned: vec![abandoned],
+        lost: Vec::new(),
         messages_out: 0,
     });
     let reread = wire::QueuePop { reread: vec![4_002, 4_500], ..Default::default() };

@@ -8,7 +8,8 @@ use raftmq_proto::v2::TransactionResolution::{Commit, Rollback};
 use raftmq_raft_store::LogIndex;
 use raftmq_state::command::{Command, Relocate, RelocatedRecord};
 use raftmq_state::{
-    ApplyError, CommandReply, DEDUP_WINDOW_MS, FiredTimers, NO_OFFSET, TRANSACTION_OUTCOME_TTL_MS,
+    ApplyError, CommandReply, DEDUP_WINDOW_MS, EXPIRED_HALF_MESSAGE_TTL_MS, FiredTimers, NO_OFFSET,
+    TRANSACTION_OUTCOME_TTL_MS,
 };
 
 use crate::replica::{Replica, commands};
@@ -116,23 +117,44 @@ fn first_commit_or_rollback_wins_within_one_entry() {
     assert_eq!(pending_count(&replica), 1, "only x is pending");
 }
 
-#[test]
-fn transaction_is_rolled_back_after_check_limit() {
+/// Returns a replica whose half message `x` has expired at 1200 ms.
+fn replica_with_expired_half_message() -> Replica {
     let mut replica = replica_with_half_message();
     assert_eq!(fire(&mut replica, 999), FiredTimers::default());
     for time_ms in [1_000, 1_100] {
         let fired = fire(&mut replica, time_ms);
         assert_eq!(fired.checks.len(), 1, "at {time_ms}");
         assert_eq!(replica.read(&fired.checks[0].entry), "x");
-        assert!(fired.rolled_back.is_empty());
+        assert!(fired.expired.is_empty());
         setup::apply_one(&mut replica, time_ms, commands::count_check(1, "x"));
         assert_eq!(fire(&mut replica, time_ms + 99), FiredTimers::default(), "no check is due yet");
         replica.reload();
     }
     let fired = fire(&mut replica, 1_200);
-    assert_eq!((fired.checks.len(), fired.rolled_back), (0, vec![TopicId(1)]));
+    assert_eq!((fired.checks.len(), fired.expired.len(), fired.rolled_back.len()), (0, 1, 0));
+    replica.reload();
+    replica
+}
+
+#[test]
+fn expired_half_message_can_be_committed_for_a_week() {
+    let mut replica = replica_with_expired_half_message();
+    // A late count must not bring the rollback forward.
+    setup::apply_one(&mut replica, 1_201, commands::count_check(1, "x"));
+    let last_ms = 1_199 + EXPIRED_HALF_MESSAGE_TTL_MS;
+    assert_eq!(fire(&mut replica, last_ms), FiredTimers::default());
+    setup::apply_one(&mut replica, last_ms, commands::end_transaction("x", Commit));
+    assert_eq!(setup::readable(&replica, 1), [(0, "x".to_owned())]);
     assert_eq!(pending_count(&replica), 0);
-    let late = setup::apply_one(&mut replica, 1_201, commands::end_transaction("x", Commit));
+}
+
+#[test]
+fn expired_half_message_is_rolled_back_after_a_week() {
+    let mut replica = replica_with_expired_half_message();
+    let end_ms = 1_200 + EXPIRED_HALF_MESSAGE_TTL_MS;
+    assert_eq!(fire(&mut replica, end_ms).rolled_back.len(), 1);
+    assert_eq!(pending_count(&replica), 0);
+    let late = setup::apply_one(&mut replica, end_ms, commands::end_transaction("x", Commit));
     assert_eq!(outcome(late), Outcome::ChecksExhausted);
     assert!(setup::readable(&replica, 1).is_empty());
 }

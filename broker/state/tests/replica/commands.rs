@@ -157,6 +157,11 @@ pub fn change_invisible(popped: &Popped, visible_at_ms: u64) -> Command {
     Command::ChangeInvisible(wire::ChangeInvisible { receipt, visible_at_ms, suspended: false })
 }
 
+/// Loads up to `count` due retries of group 1 in topic 1 into memory.
+pub fn load_retries(count: u32) -> Command {
+    Command::LoadRetries(wire::LoadRetries { group_id: 1, topic_id: 1, count })
+}
+
 pub fn dead_letter(popped: &Popped, exhausted: bool) -> Command {
     let receipt = Some(receipt(popped));
     Command::DeadLetter(wire::DeadLetter { receipt, exhausted })
@@ -165,22 +170,21 @@ pub fn dead_letter(popped: &Popped, exhausted: bool) -> Command {
 /// Makes the unacknowledged messages of a client that has left visible again at `visible_at_ms`.
 pub fn release_client(client_id: &str, visible_at_ms: u64) -> Command {
     let client_id = client_id.to_owned();
-    Command::ReleaseClient(wire::ReleaseClient { client_id, visible_at_ms })
+    Command::ReleaseClient(wire::ReleaseClient { client_id, visible_at_ms, group_id: 0 })
 }
 
 /// Fires the timers that are due by `until_ms`. A half message is checked every 100 ms, and
-/// rolled back after two counted checks.
+/// expires after two counted checks.
 pub fn fire_timers(until_ms: u64) -> Command {
     Command::FireTimers(wire::FireTimers {
         until_ms,
         count: 1000,
         check_interval_ms: 100,
         check_max: 2,
-        counts_delivered_checks: true,
     })
 }
 
-/// Counts a check of transaction `id` that reached a producer.
+/// Counts a check of transaction `id` that a producer could have answered.
 pub fn count_check(topic_id: u32, id: &str) -> Command {
     let transactions = vec![wire::TransactionId { topic_id, transaction_id: id.to_owned().into() }];
     Command::CountChecks(wire::CountChecks { transactions, check_interval_ms: 100 })
@@ -198,7 +202,7 @@ pub fn end_transaction(id: &str, resolution: TransactionResolution) -> Command {
     })
 }
 
-/// Moves messages of queue 0 of `topic_id` to queue 0 of topic 1.
+/// Moves messages of queue 0 of `topic_id` to queue 0 of topic 1, for group 1.
 pub fn redrive(topic_id: u32, offsets: &[u64]) -> Command {
     let redriven = |offset: &u64| wire::RedrivenMessage {
         queue_id: 0,
@@ -207,7 +211,7 @@ pub fn redrive(topic_id: u32, offsets: &[u64]) -> Command {
         to_queue_id: 0,
     };
     let messages = offsets.iter().map(redriven).collect();
-    Command::Redrive(wire::Redrive { topic_id, messages })
+    Command::Redrive(wire::Redrive { topic_id, messages, group_id: 1 })
 }
 
 /// Removes the messages at `offsets` from queue 0.

@@ -149,7 +149,7 @@ pub async fn run(
     if !args.confirm.execute {
         let preview = sweep_cluster(action, &args, topic.as_ref(), admin, output, false).await?;
         let question = match action {
-            SweepAction::Redrive => "Send them to every consumer group of their topics again?",
+            SweepAction::Redrive => "Deliver them to this consumer group again?",
             SweepAction::Purge => "Delete them permanently?",
         };
         args.confirm.confirm_response(

@@ -1,5 +1,7 @@
 //! `raftmq group create`, and the parsing of retry backoff policies.
 
+use std::time::Duration;
+
 use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names;
@@ -24,9 +26,20 @@ pub struct CreateArgs {
           value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: u32,
 
-    /// Deliver the messages of each message group in order, one at a time
+    /// Deliver each message group in order in all topics [default: only in FIFO topics]
     #[arg(long)]
     fifo: bool,
+    /// Deliver FIFO topics without order too
+    #[arg(long, conflicts_with = "fifo")]
+    concurrent: bool,
+    /// Maximum unacknowledged messages per push consumer and topic, up to 10000; 0 follows each consumer's
+    /// speed [default: 0]
+    #[arg(long, value_name = "COUNT")]
+    prefetch: Option<u32>,
+    /// Time after which a message is taken from a push consumer that has not finished it, 30s to 7d
+    /// [default: 3h]
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
+    max_processing_time: Option<Duration>,
 
     /// Delay before each retry: a list such as 1s,5s,30s, whose last delay repeats, or
     /// exponential:initial=5s,max=2h,multiplier=2 [default: the client API's backoff]
@@ -65,6 +78,9 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
         settings: Some(GroupSettings {
             max_attempts: Some(args.max_attempts),
             fifo: Some(args.fifo),
+            concurrent: Some(args.concurrent),
+            prefetch: args.prefetch,
+            processing_time_max_ms: args.max_processing_time.map(|time| time.as_millis() as u64),
             start: Some(args.start),
             backoff: args.backoff,
             receive_rate_max: Some(args.max_receive_rate),

@@ -9,7 +9,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
-use super::settings::{backoff_text, order_text, start_text};
+use super::settings::{backoff_text, order_text, prefetch_text, start_text};
 use crate::commands::{ReadArgs, messages_per_second, queue_name};
 use crate::exit::Failure;
 use crate::output;
@@ -34,13 +34,14 @@ fn text(description: &DescribeGroupResponse) -> String {
     let settings = group.settings();
     let mut text = format!(
         "consumer group {}\n  {}, starts at {}, max attempts {}, backoff {}, receives {}\n  \
-         created {}\n",
+         {}\n  created {}\n",
         group.name,
         order_text(settings),
         start_text(settings),
         settings.max_attempts(),
         backoff_text(settings.backoff.as_ref()),
         messages_per_second(settings.receive_rate_max()),
+        prefetch_text(settings),
         output::time_ms(group.created_ms)
     );
     if settings.paused() {
@@ -152,7 +153,7 @@ mod tests {
     fn lag_is_summed_per_topic_and_in_total() {
         let progress = vec![queue("a", 0, 500), queue("a", 1, 60_000), queue("b", 0, 7_000)];
         let total = ConsumerLag::total(&progress);
-        assert_eq!((total.lag_count, total.lag_ms), (18, 60_000));
+        assert_eq!((total.lag_count, total.lag_ms), (21, 60_000));
         let text = text(&DescribeGroupResponse {
             group: Some(ConsumerGroup::default()),
             progress,
@@ -160,12 +161,12 @@ mod tests {
             ..DescribeGroupResponse::default()
         });
         assert!(
-            text.contains("18 messages behind: 9 ready, 6 in flight (3 redelivered)"),
+            text.contains("21 messages behind: 9 ready, 6 in flight (0 redelivered), 3 waiting"),
             "{text}"
         );
         // Only topic a has several queues, so only it gets a total row.
         let totals: Vec<_> = text.lines().filter(|line| line.contains(" all ")).collect();
         assert_eq!(totals.len(), 1, "{text}");
-        assert!(totals[0].contains("   12    60.0 s"), "{text}");
+        assert!(totals[0].contains("   14    60.0 s"), "{text}");
     }
 }

@@ -6,7 +6,25 @@ use raftmq_proto::raftmq::{Backoff, GroupSettings};
 use crate::output;
 
 pub fn order_text(settings: &GroupSettings) -> &'static str {
-    if settings.fifo() { "fifo" } else { "concurrent" }
+    if settings.fifo() {
+        "fifo"
+    } else if settings.concurrent() {
+        "concurrent"
+    } else {
+        "order by topic"
+    }
+}
+
+/// Formats the limits on the deliveries of one push consumer.
+pub fn prefetch_text(settings: &GroupSettings) -> String {
+    let count = match settings.prefetch() {
+        0 => "adaptive".to_owned(),
+        count => count.to_string(),
+    };
+    format!(
+        "prefetch {count}, max processing time {}",
+        output::duration_ms(settings.processing_time_limit_ms())
+    )
 }
 
 /// Formats the start position in the syntax of `--start`.

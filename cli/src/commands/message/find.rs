@@ -43,7 +43,7 @@ pub struct FindArgs {
     #[arg(long, conflicts_with = "key")]
     id: Option<String>,
 
-    /// Only messages with this key; without other conditions, this uses an index instead of a scan
+    /// Only messages with this key; with no conditions but times, this uses an index instead of a scan
     #[arg(long)]
     key: Option<String>,
 
@@ -141,8 +141,13 @@ impl FindArgs {
     fn by(&self) -> By {
         let scan = self.scan();
         // The keys of dead letters are not indexed, and only an explicit scan has a cursor.
-        let is_indexed = scan == Scan { key: scan.key.clone(), ..Scan::default() }
-            && !self.topic.starts_with(DEAD_LETTER_PREFIX);
+        let is_indexed =
+            scan == Scan {
+                key: scan.key.clone(),
+                from_ms: scan.from_ms,
+                to_ms: scan.to_ms,
+                ..Scan::default()
+            } && !self.topic.starts_with(DEAD_LETTER_PREFIX);
         match (&self.id, &self.key) {
             (Some(id), _) => By::MessageId(id.clone()),
             (None, Some(key)) if is_indexed => By::Key(key.clone()),
@@ -156,6 +161,9 @@ impl FindArgs {
             by: Some(by),
             count,
             queue_id: self.queue,
+            since_ms: self.from.unwrap_or_default(),
+            until_ms: self.to.map(|to_ms| to_ms.saturating_sub(1)),
+            broker_name_index: None,
             lite_topic: self.lite_topic.clone(),
             local: self.read.local,
             omit_bodies: false,
@@ -311,7 +319,10 @@ fn message_state_text(found: &FoundMessage) -> String {
     let next = output::time_ms(found.next_ms);
     match found.message_state() {
         MessageState::InQueue => String::new(),
-        MessageState::Delayed => format!("  delayed since {since}, next at {next}\n"),
+        MessageState::Delayed => format!(
+            "  delayed since {since}, next at {next}\n  recall handle {}\n",
+            found.recall_handle
+        ),
         MessageState::Half => format!(
             "  in a pending transaction since {since}, next at {next}, checked {}\n",
             output::plural(found.checks, "time")
@@ -347,6 +358,7 @@ fn state_name(state: State) -> &'static str {
     match state {
         State::NotReached => "not reached",
         State::InFlight => "in flight",
+        State::WaitingForRetry => "waiting for a retry",
         State::HeldBack => "held back",
         State::Passed => "passed",
         State::Acknowledged => "acknowledged",
@@ -371,8 +383,9 @@ mod tests {
     fn delayed_message_shows_its_delivery_time() {
         let mut found = FoundMessage { next_ms: 1_609_459_200_000, ..FoundMessage::default() };
         found.set_message_state(MessageState::Delayed);
+        found.recall_handle = "h".to_owned();
         let shown = text(&found, None);
-        let expected = "  delayed since 1970-01-01T00:00:00Z, next at 2021-01-01T00:00:00Z\n";
+        let expected = "  delayed since 1970-01-01T00:00:00Z, next at 2021-01-01T00:00:00Z\n  recall handle h\n";
         assert_eq!(shown, expected);
     }
 

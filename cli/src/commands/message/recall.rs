@@ -13,7 +13,7 @@ pub struct RecallArgs {
     /// Topic to which the delayed message was sent
     topic: String,
 
-    /// Recall handle printed by `raftmq message send`
+    /// Recall handle printed by `raftmq message send` or `raftmq message find`
     handle: String,
 
     #[command(flatten)]

@@ -58,6 +58,23 @@ fn migration_reports_queues_that_it_does_not_copy() {
 }
 
 #[test]
+fn migration_reports_custom_delay_levels() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_from, from) = start_dev(&dir.path().join("from"), &[]);
+    let (_to, to) = start_dev(&dir.path().join("to"), &[]);
+    let (admin, _) = command_runners(from);
+    admin("config set delay_levels 1s,5m,6h").json();
+    let from = format!("127.0.0.1:{from}");
+    let to = format!("127.0.0.1:{to}");
+    let migrated = raftmq(&["migrate", "--from", &from, "--to", &to, "--once"]);
+    assert_eq!(migrated.code(), 0, "{}", migrated.err());
+    let report = migrated.out();
+    assert!(report.contains("messageDelayLevel differs"), "{report}");
+    assert!(report.contains("raftmq config set delay_levels '1s 5m 6h'"), "{report}");
+    assert_eq!(report.matches(" differs").count(), 1, "{report}");
+}
+
+#[test]
 fn a_mirror_resumes_in_a_queue_that_was_empty_when_it_stopped() {
     let dir = tempfile::tempdir().unwrap();
     let options = ["--auto-create-topics=false"];
@@ -146,7 +163,7 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
     assert!(rejected.err().contains("is not a name server"), "{}", rejected.err());
     let mut killed = mirror();
     let warning = killed.wait_for("not copied: ");
-    assert!(warning.contains("topics left out: chat, prices, urgent"), "{warning}");
+    assert!(warning.contains("topics left out: chat, prices"), "{warning}");
     let lag = |described: Output| {
         let described: Value = serde_json::from_str(&described.out()).unwrap_or_default();
         described["total"]["lag_count"].as_u64()
@@ -204,7 +221,8 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
     }
     assert_eq!(client("message send orders x --count 12").code(), 0);
     wait_until(&|| bodies(&other_admin(peek).out()).len() == 54);
-    for unsupported_topic in ["chat", "prices", "urgent"] {
+    assert!(other_admin("topic describe urgent").out().contains("PRIORITY"));
+    for unsupported_topic in ["chat", "prices"] {
         assert_eq!(other_admin(&format!("topic describe {unsupported_topic}")).code(), 3);
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -28,13 +28,17 @@ use crate::types::{Node, NodeId};
 /// The minimum size of a ping and of its response. It exceeds a jumbo frame, so a ping fails on a
 /// link that drops large packets.
 const PING_BYTES_MIN: usize = 10 << 10;
+/// The maximum size of a ping of the leader.
+const PING_BYTES_MAX: usize = 512 << 10;
 const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between pings in an idle group.
 const IDLE_PING_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval between pings after a slow ping, which shows whether the delay is sustained.
 const SUSPECT_PING_INTERVAL: Duration = Duration::from_millis(50);
-/// The pause between two trials.
+/// The maximum number of measurements in a trial. A single one may be fast on a lossy link.
+const TRIAL_SAMPLES_MAX: usize = 64;
+/// The pause between two trials, and the time after which a trial takes no further measurement.
 const TRIAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which the result of a trial is reported.
 const TRIAL_TTL: Duration = Duration::from_millis(1500);
@@ -50,8 +54,12 @@ pub(in crate::node) struct FollowerHealth {
     requested_trial: watch::Sender<(NodeId, usize)>,
     /// The latency and the end time of the last trial, if it has reached a quorum.
     trial: Mutex<Option<(Duration, Instant)>>,
-    /// Whether this node has forwarded a request since its last ping.
-    has_forwarded: AtomicBool,
+    /// The size of the forwarded requests that await their responses.
+    forwarded_bytes: AtomicUsize,
+    /// The highest value of `forwarded_bytes` since the last ping.
+    peak_forwarded_bytes: AtomicUsize,
+    /// The size of the last ping of the leader.
+    ping_bytes: AtomicUsize,
     /// The term of the leader that has not responded to the last ping.
     unreachable_term: Mutex<Option<u64>>,
     /// The term of the leader that this node has last pinged, and the pings in that term.
@@ -59,7 +67,7 @@ pub(in crate::node) struct FollowerHealth {
     /// The delays with which this node's own threads get to run.
     scheduling: Arc<Latencies>,
     demotion: Mutex<Option<Demotion>>,
-    /// The connections whose last ping has succeeded.
+    /// The connections whose last ping has not failed.
     clients: Mutex<BTreeMap<NodeId, (Node, RaftClient)>>,
 }
 
@@ -73,6 +81,17 @@ impl FollowerHealth {
     }
 }
 
+struct ForwardedRequest<'a> {
+    forwarded_bytes: &'a AtomicUsize,
+    bytes: usize,
+}
+
+impl Drop for ForwardedRequest<'_> {
+    fn drop(&mut self) {
+        self.forwarded_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 #[derive(Clone, Copy)]
 struct Demotion {
     /// The last time at which this node was slow or could not reach the leader.
@@ -82,10 +101,13 @@ struct Demotion {
 }
 
 impl Member {
-    /// Records that clients depend on the link from this node to the leader. An idle follower tests
-    /// that link less often.
-    pub fn record_forwarded_request(&self) {
-        self.follower.has_forwarded.store(true, Ordering::Relaxed);
+    /// Records a request with `bytes` of messages that waits for the leader until the result is dropped.
+    /// Pings carry as much data as such requests, so that they suffer from the same faults.
+    pub fn track_forwarded_request(&self, bytes: usize) -> impl Sized + Send {
+        let FollowerHealth { forwarded_bytes, peak_forwarded_bytes, .. } = &self.follower;
+        let total = forwarded_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        peak_forwarded_bytes.fetch_max(total.max(1), Ordering::Relaxed);
+        ForwardedRequest { forwarded_bytes, bytes }
     }
 
     /// Starts the trial that `heartbeat` requests, if any, and returns this node's report.
@@ -174,8 +196,22 @@ pub(in crate::node) async fn run_trials(member: Arc<Member>) {
     }
 }
 
-/// Returns the time in which this node could commit `bytes` without `leader`, if it could at all.
+/// Returns the worst of several measurements. Only the first one has the full size.
 async fn trial(member: &Member, leader: NodeId, bytes: usize) -> Option<Duration> {
+    let started_at = Instant::now();
+    let bytes = bytes.max(member.follower.ping_bytes.load(Ordering::Relaxed));
+    let mut worst = measure_commit(member, leader, bytes).await?;
+    for _ in 1..TRIAL_SAMPLES_MAX {
+        if worst >= SLOW || started_at.elapsed() >= TRIAL_INTERVAL {
+            break;
+        }
+        worst = worst.max(measure_commit(member, leader, 0).await?);
+    }
+    Some(worst)
+}
+
+/// Returns the time in which this node could commit `bytes` without `leader`, if it could at all.
+async fn measure_commit(member: &Member, leader: NodeId, bytes: usize) -> Option<Duration> {
     let own_id = member.config.node_id;
     if !member.may_lead()
         || member.server_metrics().membership_config.voter_ids().all(|id| id != own_id)
@@ -208,12 +244,14 @@ async fn trial(member: &Member, leader: NodeId, bytes: usize) -> Option<Duration
 /// Sends about `bytes` to a peer, and returns its response if it arrives in time.
 async fn ping(member: &Member, node_id: NodeId, bytes: usize) -> Option<wire::PingResponse> {
     let node = member.address_book.get(node_id)?;
-    let cached = member.follower.clients.lock().remove(&node_id);
+    let cached = member.follower.clients.lock().get(&node_id).cloned();
     let mut client = match cached {
         Some((connected_to, client)) if connected_to == node => client,
         _ => {
             let target = TargetIdentity::new(member.broker_group_id(), node_id, &node.volume_id);
-            network::client(target, &node.peer_address)
+            let client = network::client(target, &node.peer_address);
+            member.follower.clients.lock().insert(node_id, (node, client.clone()));
+            client
         }
     };
     let padding = vec![0; bytes.clamp(PING_BYTES_MIN, TRIAL_BYTES_MAX)].into();
@@ -221,9 +259,11 @@ async fn ping(member: &Member, node_id: NodeId, bytes: usize) -> Option<wire::Pi
         member.visit_request_threads().await;
         client.ping(wire::PingRequest { padding }).await
     };
-    let response = timeout(PING_TIMEOUT, exchange).await.ok()?.ok()?;
-    member.follower.clients.lock().insert(node_id, (node, client));
-    Some(response.into_inner())
+    let response = timeout(PING_TIMEOUT, exchange).await.ok().and_then(Result::ok);
+    if response.is_none() {
+        member.follower.clients.lock().remove(&node_id);
+    }
+    Some(response?.into_inner())
 }
 
 /// Measures how long a request from this node waits for the leader, and ends a demotion.
@@ -233,7 +273,13 @@ pub(in crate::node) async fn ping_leader(member: Arc<Member>) {
     let mut next_index = 0;
     loop {
         let is_suspect = follower.leader_pings.lock().1.max() >= SLOW;
-        let pause = if is_suspect { SUSPECT_PING_INTERVAL } else { until_aligned(PING_INTERVAL) };
+        // Large pings are further apart, so that they do not congest the link.
+        let intervals = 1 + follower.ping_bytes.load(Ordering::Relaxed) / (PING_BYTES_MAX / 8);
+        let pause = if is_suspect {
+            SUSPECT_PING_INTERVAL * intervals as u32
+        } else {
+            until_aligned(PING_INTERVAL)
+        };
         let slept_at = Instant::now();
         sleep(pause).await;
         // A late timer shows that this process was frozen or starved.
@@ -244,7 +290,13 @@ pub(in crate::node) async fn ping_leader(member: Arc<Member>) {
         let leader = metrics.current_leader.filter(|node_id| *node_id != member.config.node_id);
         let has_appended =
             std::mem::replace(&mut next_index, member.log.next_index()) != next_index;
-        let is_due = follower.has_forwarded.swap(false, Ordering::Relaxed)
+        let pending_bytes = follower.forwarded_bytes.load(Ordering::Relaxed);
+        let bytes = follower
+            .peak_forwarded_bytes
+            .swap(pending_bytes, Ordering::Relaxed)
+            .min(PING_BYTES_MAX);
+        follower.ping_bytes.store(bytes, Ordering::Relaxed);
+        let is_due = bytes > 0
             || has_appended
             || is_suspect
             || pinged_at.elapsed() >= IDLE_PING_INTERVAL
@@ -256,7 +308,7 @@ pub(in crate::node) async fn ping_leader(member: Arc<Member>) {
             Some(leader) if is_due && member.receives_heartbeats() => {
                 pinged_at = Instant::now();
                 let _pending = pings.track(0);
-                ping(&member, leader, 0).await.is_none()
+                ping(&member, leader, bytes).await.is_none()
             }
             _ => false,
         };

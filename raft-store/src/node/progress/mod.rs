@@ -78,7 +78,7 @@ pub(super) async fn check_leader(member: Arc<Member>, leadership: watch::Receive
             tracing::error!("no quorum responds; stepping down as leader");
             step_down(&member, metrics.vote.leader_id.term, successor).await;
         } else if needs_trials(&member) {
-            member.slow_leader_notify.notify_one();
+            member.slow_leader_notify.notify_waiters();
         }
         sleep(member.config.heartbeat).await;
     }
@@ -133,8 +133,8 @@ fn recent_reports(member: &Member) -> BTreeMap<NodeId, wire::FollowerReport> {
     recent.map(|(node_id, (report, _))| (*node_id, *report)).collect()
 }
 
-/// Looks for a successor whenever [`check_leader`] finds this node slow. It runs on the peer thread,
-/// because the fault may block the replica thread most of the time.
+/// Looks for a successor whenever [`check_leader`] finds this node slow. It runs on both the peer
+/// thread and the replica thread, because the fault may block either of them.
 pub(super) async fn replace_slow_leader(member: Arc<Member>) {
     let health = &member.health;
     loop {
@@ -151,6 +151,7 @@ pub(super) async fn replace_slow_leader(member: Arc<Member>) {
             health.trial_bytes.fetch_max(bytes as u32, Ordering::Relaxed);
             if let Some(latency) = health.commits.sustained(STALL_THRESHOLD).max(ping_latency)
                 && let Some(successor) = find_successor(&member, latency)
+                && health.begin_step_down(metrics.vote.leader_id.term)
             {
                 let latency_ms = latency.as_millis();
                 tracing::error!(

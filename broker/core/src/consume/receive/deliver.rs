@@ -133,8 +133,8 @@ impl PopAttempt<'_> {
         (read, is_wait_over)
     }
 
-    /// Returns the message if it can be delivered, or `None` if it was selected only because its
-    /// tag hash collides with the filter.
+    /// Returns the message if it can be delivered, or `None` if it was redriven for another consumer
+    /// group, or was selected only because its tag hash collides with the filter.
     ///
     /// # Errors
     /// Returns `RequestError::Unavailable` for a temporary read failure, and
@@ -147,6 +147,9 @@ impl PopAttempt<'_> {
         filter_results: &FilterResults,
     ) -> Result<Option<Record>, RequestError> {
         let receive = self.receive;
+        if !entry.is_for(self.target.ids.group) {
+            return Ok(None);
+        }
         let message = message.map_err(|error| map_read_error(&error, grant.offset))?;
         if filter_results.unreadable.contains(&(grant.queue_id, grant.offset)) {
             // The message was not evaluated, so it may match another member's filter or none.

@@ -21,6 +21,7 @@ mod wait;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::ProposeError;
@@ -31,7 +32,10 @@ use tokio::time::Instant;
 use self::wait::Wakeup;
 use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
 use crate::clients::LiteSupport;
-use crate::dispatch::{DeliveryProgress, Demand, Dispatcher, FilterResults, Selector};
+use crate::dispatch::{
+    DeliveryProgress, Demand, Dispatcher, FilterResults, Selector, Window, WindowPermit,
+    WindowRequest,
+};
 use crate::node::{Node, remote_consumers};
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle,
@@ -71,6 +75,9 @@ pub struct Receive {
     pub invisible: Duration,
     /// Whether the broker keeps the messages invisible while the caller is alive.
     pub renew: bool,
+    /// Whether the caller buffers messages before it processes them, as a push consumer does. The broker
+    /// then bounds that buffer, and releases it when the caller shuts down.
+    pub prefetches: bool,
     /// The hash of the attempt id, which identifies retries of this request, or 0 if there is none.
     pub attempt_hash: u64,
     /// Whether the response may hold only one message per message group, because the client
@@ -131,7 +138,16 @@ impl BrokerRequest for Receive {
         let mut filter_results = FilterResults::default();
         // Whether the last poll found nothing and no wakeup has arrived since.
         let mut is_idle = false;
+        let mut window: Option<Arc<Window>> = None;
         loop {
+            if window.is_some_and(|window| window.is_closed()) {
+                // This request may have been woken for the messages that its client has released.
+                guard
+                    .selector
+                    .iter()
+                    .for_each(|selector| selector.abandon_selection(&caller.client_key));
+                return Ok(Vec::new());
+            }
             self.check_delivery(node, caller)?;
             let target = &self.resolve_target(node, caller, &subscription)?;
             let ids = target.ids;
@@ -148,8 +164,18 @@ impl BrokerRequest for Receive {
             let arrived = notifier.notified();
             let should_poll =
                 !is_idle || target.is_retry || selector.should_poll(&notifier, POLL_DEDUP_WINDOW);
-            let attempt = PopAttempt { node, caller, receive: self, target, dispatcher, selector };
-            let pause = match attempt.poll(should_poll, &notifier, &mut filter_results).await? {
+            window = self
+                .prefetches
+                .then(|| node.dispatchers.windows.get_or_create(&caller.client_key, ids));
+            let window = window.as_deref();
+            let closed = OptionFuture::from(window.map(|window| window.closed.notified()));
+            let attempt =
+                PopAttempt { node, caller, receive: self, target, dispatcher, selector, window };
+            let polled = attempt.poll(should_poll, &notifier, &mut filter_results).await?;
+            let full_window = window.filter(|_| matches!(polled, Polled::WindowFull));
+            let freed = OptionFuture::from(full_window.map(|window| window.freed.notified()));
+            let pause = match polled {
+                Polled::WindowFull => Some(POLL_INTERVAL),
                 Polled::Messages(messages) => return Ok(messages),
                 Polled::Empty => None,
                 Polled::Throttled(pause) => Some(pause),
@@ -173,6 +199,8 @@ impl BrokerRequest for Receive {
                 tokio::select! {
                     // A throttled request ignores wakeups, because it cannot take the message.
                     () = arrived, if pause.is_none() => Wakeup::Notified,
+                    Some(()) = freed => Wakeup::Timer,
+                    Some(()) = closed => Wakeup::Timer,
                     () = tokio::time::sleep_until(next_poll) => Wakeup::Timer,
                     () = node.wait_for_leadership_loss(term) => Wakeup::LeadershipLost,
                 }
@@ -328,6 +356,8 @@ struct PopAttempt<'a> {
     target: &'a ReceiveTarget,
     dispatcher: &'a Dispatcher,
     selector: &'a Selector,
+    /// The client's prefetch window, if it prefetches.
+    window: Option<&'a Window>,
 }
 
 /// The outcome of one poll.
@@ -336,9 +366,38 @@ enum Polled {
     Empty,
     /// The rate limit or the memory budget is exhausted, so the request must pause for this long.
     Throttled(Duration),
+    /// The client has prefetched enough messages, so the request must wait for an acknowledgement.
+    WindowFull,
+}
+
+fn record_prefetched(permit: Option<WindowPermit<'_>>, messages: &[Delivered]) {
+    if let Some(permit) = permit {
+        permit.record_deliveries(
+            messages.iter().filter_map(|message| handle::decode(&message.receipt_handle)),
+        );
+    }
 }
 
 impl PopAttempt<'_> {
+    /// Reserves room in the client's prefetch window. Returns `None` if the client has none.
+    fn acquire_window(&self, is_waiting: bool) -> Option<WindowPermit<'_>> {
+        let Self { node, caller, receive, target, .. } = *self;
+        let window = self.window?;
+        let now_ms = node.now_ms();
+        let state = node.state.read();
+        let request = WindowRequest {
+            ids: target.ids,
+            client_id: &caller.client_key,
+            connection: command::key_hash(&caller.address),
+            count: receive.count,
+            is_sequential: !receive.one_per_message_group
+                && (target.is_lite || state.keeps_order(target.ids)),
+            is_waiting,
+            now_ms,
+        };
+        Some(window.acquire(&state, request))
+    }
+
     /// Pops as many available messages as the group's rate limit and the memory budget allow. If
     /// `should_poll` is `false`, it checks those limits but pops nothing.
     async fn poll(
@@ -349,8 +408,17 @@ impl PopAttempt<'_> {
     ) -> Result<Polled, HandleError> {
         let Self { node, caller, receive, selector, .. } = *self;
         let ReceiveTarget { ids: GroupTopic { group: group_id, .. }, rate_max, .. } = *self.target;
-        let allowed = match node.rate_limiter.try_acquire_receive(group_id, rate_max, receive.count)
-        {
+        let permit = self.acquire_window(false);
+        // A retried request gets its earlier messages again, which are already in the window.
+        let count = permit
+            .as_ref()
+            .filter(|_| !self.target.is_retry)
+            .map_or(receive.count, |permit| permit.count);
+        if count == 0 {
+            selector.forward_wakeup(&caller.client_key, notifier);
+            return Ok(Polled::WindowFull);
+        }
+        let allowed = match node.rate_limiter.try_acquire_receive(group_id, rate_max, count) {
             Ok(allowed) => allowed,
             Err(pause) => return Ok(Polled::Throttled(pause.max(THROTTLE_PAUSE_MIN))),
         };
@@ -369,6 +437,7 @@ impl PopAttempt<'_> {
             caller.response_permit.resize(0);
             return Ok(Polled::Empty);
         }
+        record_prefetched(permit, &messages);
         Ok(Polled::Messages(messages))
     }
 
@@ -394,7 +463,7 @@ impl PopAttempt<'_> {
     }
 }
 
-/// Confirms the deliveries of a response that the client's connection has just taken, unless the
+/// Confirms the deliveries of a response that the client has just received, unless the
 /// request's `deadline` has passed. The client has then given up and discards the response, for
 /// example because this node was frozen.
 pub fn confirm_response(node: &Node, receipt_handles: &[String], deadline: Instant) {
@@ -403,7 +472,7 @@ pub fn confirm_response(node: &Node, receipt_handles: &[String], deadline: Insta
     }
 }
 
-/// Records that these deliveries were sent to their client, so that the broker renews them while
+/// Records that these deliveries have reached their client, so that the broker renews them while
 /// the client is alive. The leader does not renew an unconfirmed delivery.
 pub(crate) fn confirm_deliveries(node: &Node, receipt_handles: &[String]) {
     let term = node.leading_term();

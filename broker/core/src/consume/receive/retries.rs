@@ -151,6 +151,7 @@ impl PopAttempt<'_> {
             },
             client_id: caller.client_key.to_string(),
             filter_hash: origin,
+            prefetches: receive.prefetches,
             ..Default::default()
         });
         let popped = self.granted(node.proposer.propose(&pop).await)?;

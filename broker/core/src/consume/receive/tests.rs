@@ -47,6 +47,7 @@ pub(crate) async fn recreate_topic(node: &Node, messages: Vec<NewMessage>) {
 
 fn receive(count: usize) -> Receive {
     Receive {
+        prefetches: false,
         topic: "t".to_owned(),
         group: "g".to_owned(),
         filter: Filter::All,
@@ -503,6 +504,7 @@ async fn client_over_its_memory_budget_forwards_lite_wakeups() {
     caller.response_permit.resize(32 << 20);
     let target = receive.resolve_target(&node, &caller, &Filter::All.subscription()).unwrap();
     let attempt = PopAttempt {
+        window: None,
         node: &node,
         caller: &caller,
         receive: &receive,

@@ -6,7 +6,7 @@ use futures::future::OptionFuture;
 use raftmq_state::{IndexEntry, Popped};
 use tokio::sync::Notify;
 
-use super::{Delivered, PopAttempt};
+use super::{Delivered, PopAttempt, record_prefetched};
 use crate::dispatch::{Demand, EarlyRequest, FilterResults, IndexEntries, Registration};
 use crate::log::proposer::ProposeResult;
 use crate::request::HandleError;
@@ -30,8 +30,11 @@ impl PopAttempt<'_> {
         notifier: &Notify,
         event: impl Future<Output = Wakeup>,
     ) -> Result<(Wakeup, Vec<Delivered>), HandleError> {
+        let permit = demand.and_then(|_| self.acquire_window(true));
+        let count = permit.as_ref().map_or(self.receive.count, |permit| permit.count);
         let mut registration =
-            demand.and_then(|demand| self.register(demand, self.receive.count, 0));
+            demand.filter(|_| count > 0).and_then(|demand| self.register(demand, count, 0));
+        let permit = permit.filter(|_| registration.is_some());
         let outcome = OptionFuture::from(registration.as_mut().map(Registration::outcome));
         let (wakeup, mut outcome) = tokio::select! {
             biased;
@@ -52,7 +55,9 @@ impl PopAttempt<'_> {
         let Some(outcome) = outcome else { return Ok((wakeup, Vec::new())) };
         let mut entries = IndexEntries::default();
         let popped = self.complete_early_pop(outcome, &mut entries).await?;
-        Ok((wakeup, self.deliver(&popped, &entries, &FilterResults::default()).await?))
+        let messages = self.deliver(&popped, &entries, &FilterResults::default()).await?;
+        record_prefetched(permit, &messages);
+        Ok((wakeup, messages))
     }
 
     /// Registers the request for an early pop of up to `count` messages, in addition to messages of
@@ -75,6 +80,7 @@ impl PopAttempt<'_> {
             invisible_ms: receive.invisible.as_millis() as u64,
             client_id: caller.client_key.to_string(),
             renew: receive.renew,
+            prefetches: receive.prefetches,
             attempt_hash: receive.attempt_hash,
             one_per_message_group: receive.one_per_message_group,
             delivery_capacity: node.memory.state.delivery_capacity(),

@@ -431,6 +431,7 @@ pub(crate) mod tests {
         let slot = node.proposer.slot().await.unwrap();
         let now_ms = clock::system_ms();
         let request = SelectQuery {
+            prefetches: false,
             ids: GroupTopic::new(GroupId(1), TopicId(1)),
             filter,
             filter_hash: filter.hash(),
@@ -578,7 +579,8 @@ pub(crate) mod tests {
         let index_cache = IndexCache::default();
         let outcome = select_and_pop(&node, &selector, &index_cache, 1, false).await;
         assert!(matches!(outcome, SelectOutcome::Empty), "the owner may still be alive");
-        let release = wire::ReleaseClient { client_id: "owner".to_owned(), visible_at_ms: 1 };
+        let release =
+            wire::ReleaseClient { group_id: 0, client_id: "owner".to_owned(), visible_at_ms: 1 };
         node.proposer.propose(&Command::ReleaseClient(release)).await.unwrap();
         let outcome = select_and_pop(&node, &selector, &index_cache, 1, false).await;
         assert!(matches!(outcome, SelectOutcome::Submitted(_)));

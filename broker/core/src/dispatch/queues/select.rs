@@ -93,6 +93,8 @@ pub(super) struct Reservations {
     pub(super) ready_as_of: u64,
     /// The number of selections since the last pass over the expired deliveries ended.
     pass_selections: u64,
+    /// Whether expired deliveries come first in the next selection despite a backlog of retries.
+    is_expired_turn: bool,
     /// The (expiry time, queue id, offset) at which the scan of expired deliveries resumes. It
     /// rotates for fairness.
     pub(super) expired_from: (u64, QueueId, QueueOffset),
@@ -112,6 +114,9 @@ impl SelectContext<'_> {
         position: (QueueId, QueueOffset),
         entry: &IndexEntry,
     ) -> Option<FilterMatch> {
+        if !entry.is_for(self.request.ids.group) {
+            return Some(FilterMatch::Unmatched);
+        }
         let own_filter = self.request.filter;
         let other_filters = self.other_filters;
         let matches_tag =
@@ -161,7 +166,9 @@ impl SelectContext<'_> {
     fn is_next_in_order(&self, selection: &Selection, candidate: &Candidate) -> bool {
         let allows_batch = !self.request.one_per_message_group;
         let is_selected = |offset| selection.entries.contains_key(&(candidate.queue_id, offset));
-        let previous = candidate.previous.filter(|_| self.request.fifo);
+        // A delivery keeps its order after the consumer group has been changed to concurrent.
+        let previous =
+            candidate.previous.filter(|_| self.request.fifo || candidate.message_group_hash != 0);
         previous.is_none_or(|previous| allows_batch && is_selected(previous))
     }
 }
@@ -249,9 +256,17 @@ impl Reservations {
         }
         select_reread(view, retried, &mut selection);
         if selection.queues.is_empty() && selection.misses.is_empty() {
-            self.select_expired(view, &mut selection);
+            // A backlog of due retries gets only every other response, so that it starves nothing.
+            let is_expired_first =
+                request.fifo || !view.cursors.has_retry_backlog || self.is_expired_turn;
+            if is_expired_first {
+                self.select_expired(view, &mut selection);
+            }
             self.select_ready(view, &mut selection);
             self.select_new(view, &mut selection);
+            if !is_expired_first {
+                self.select_expired(view, &mut selection);
+            }
         }
         selection
     }
@@ -274,6 +289,7 @@ impl Reservations {
             }
         }
         self.first_queue = (self.first_queue + 1) % self.queues.len().max(1);
+        self.is_expired_turn = !self.is_expired_turn;
         if let Some(next) = selection.expired_from {
             self.pass_selections += 1;
             if next <= self.expired_from && request.now_ms >= self.next_pass_ms {
@@ -536,8 +552,7 @@ impl Reservations {
             Some(FilterMatch::Requester)
                 if !reserved && !selection.entries.contains_key(&(queue_id, offset)) =>
             {
-                let message_group_hash =
-                    if view.request.fifo { entry.message_group_hash } else { 0 };
+                let message_group_hash = candidate.message_group_hash;
                 selection.add_redelivery((queue_id, offset), entry);
                 self.select_successors(view, (queue_id, offset), message_group_hash, selection);
             }

@@ -7,13 +7,13 @@ use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use raftmq_state::command::Command;
 
 use super::generate;
-use super::reference::{Model, ModelReply};
+use super::reference::{Inflight, Model, ModelReply};
 use super::rng::SeededRng;
 
 /// The events that must each occur at least once in the generated sequences. A pop *defers* a
 /// message when it moves past it and leaves it for later delivery. It *rereads* a message when a
 /// retried receive request gets the same delivery again.
-const EVENTS: [&str; 39] = [
+const EVENTS: [&str; 49] = [
     "a batch of several commands",
     "a pop reread messages for the same attempt ID",
     "a FIFO pop deferred a selected message",
@@ -53,6 +53,16 @@ const EVENTS: [&str; 39] = [
     "reply: topic",
     "a timer fired",
     "a message was discarded",
+    "a retry left the memory",
+    "a waiting retry was brought forward",
+    "a waiting retry was loaded",
+    "a waiting retry was acknowledged",
+    "a waiting retry was popped",
+    "a waiting retry became a dead letter",
+    "a reset discarded a waiting retry",
+    "a response was lost",
+    "a client left one consumer group",
+    "an expired half message was rolled back",
 ];
 
 type Counts = BTreeMap<&'static str, u64>;
@@ -61,10 +71,14 @@ type Counts = BTreeMap<&'static str, u64>;
 fn random_commands_cover_all_events() {
     let mut counts = Counts::new();
     let mut rng = SeededRng(7);
-    for _ in 0..60 {
+    let mut missing = EVENTS.to_vec();
+    for _ in 0..600 {
         run_sequence(&mut rng, &mut counts);
+        missing.retain(|event| !counts.contains_key(event));
+        if missing.is_empty() {
+            break;
+        }
     }
-    let missing: Vec<_> = EVENTS.iter().filter(|event| !counts.contains_key(*event)).collect();
     assert!(missing.is_empty(), "missing events: {missing:#?}; observed: {counts:#?}");
 }
 
@@ -87,6 +101,7 @@ fn run_sequence(rng: &mut SeededRng, counts: &mut Counts) {
             let reply = model.apply(command);
             record_reply_events(&reply, counts);
             record_command_events(&before, command, &model, &reply, counts);
+            record_retry_events(&before, command, &model, counts);
         }
     }
 }
@@ -103,10 +118,15 @@ fn record_reply_events(reply: &ModelReply, counts: &mut Counts) {
         ModelReply::Group(_) => "reply: group",
         ModelReply::Recalled(_) => "reply: recalled",
         ModelReply::InvisibleTimeChanged(_) => "reply: changed",
-        ModelReply::Fired { delivered, checks, rolled_back: given_up } => {
+        ModelReply::Fired { delivered, checks, expired, rolled_back } => {
             record_event(counts, "a timer fired", *delivered > 0);
             record_event(counts, "reply: checks", !checks.is_empty());
-            record_event(counts, "reply: check limit reached", !given_up.is_empty());
+            record_event(counts, "reply: check limit reached", !expired.is_empty());
+            record_event(
+                counts,
+                "an expired half message was rolled back",
+                !rolled_back.is_empty(),
+            );
             return;
         }
         ModelReply::TransactionEnded(ended) => match ended.outcome() {
@@ -122,6 +142,39 @@ fn record_reply_events(reply: &ModelReply, counts: &mut Counts) {
         | ModelReply::Popped(_)
         | ModelReply::Processed(_)
         | ModelReply::Done => return,
+    };
+    record_event(counts, event, true);
+}
+
+fn count_deliveries(model: &Model, condition: fn(&Inflight) -> bool) -> usize {
+    let queues = model.consumer_states.values().flat_map(|consumer| &consumer.queues);
+    queues
+        .flat_map(|progress| progress.inflight.values())
+        .filter(|inflight| condition(inflight))
+        .count()
+}
+
+fn record_retry_events(before: &Model, command: &Command, after: &Model, counts: &mut Counts) {
+    let waiting_before = count_deliveries(before, |inflight| inflight.is_waiting);
+    let waiting_after = count_deliveries(after, |inflight| inflight.is_waiting);
+    let has_fewer = waiting_after < waiting_before;
+    let suspended = |model: &Model| count_deliveries(model, |inflight| inflight.is_suspended);
+    let suspends = suspended(after) > suspended(before);
+    let event = match command {
+        Command::ChangeInvisible(_) if waiting_after > waiting_before => "a retry left the memory",
+        Command::ChangeInvisible(_) if has_fewer => "a waiting retry was brought forward",
+        Command::LoadRetries(_) if has_fewer => "a waiting retry was loaded",
+        Command::Ack(_) if has_fewer => "a waiting retry was acknowledged",
+        Command::Pop(_) if has_fewer => "a waiting retry was popped",
+        Command::DeadLetter(_) if has_fewer => "a waiting retry became a dead letter",
+        Command::SetOffsets(_) | Command::CommitOffsets(_) if has_fewer => {
+            "a reset discarded a waiting retry"
+        }
+        Command::Renew(_) if suspends => "a response was lost",
+        Command::ReleaseClient(release) if suspends && release.group_id != 0 => {
+            "a client left one consumer group"
+        }
+        _ => return,
     };
     record_event(counts, event, true);
 }

@@ -11,6 +11,7 @@ use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::TransactionResolution;
 use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Send, Visibility};
+use raftmq_state::{EXPIRED_HALF_MESSAGE_TTL_MS, RETRY_DELAY_MIN_MS};
 
 use super::reference::{
     ConsumerKey, Inflight, Model, QueueProgress, Timer, is_next_in_order, make_receipt,
@@ -21,15 +22,16 @@ use crate::replica::commands;
 type Generator = fn(&Model, &Model, &mut SeededRng) -> Option<Command>;
 
 /// The relative frequency of each command generator.
-const WEIGHTS: [(u64, Generator); 23] = [
+const WEIGHTS: [(u64, Generator); 24] = [
     (30, send),
     (40, pop),
     (12, early_pop),
     (20, ack),
-    (8, change_invisible),
+    (24, change_invisible),
+    (10, load_retries),
     (8, dead_letter),
-    (3, renew),
-    (2, release),
+    (5, renew),
+    (3, release),
     (14, fire),
     (8, count_checks),
     (6, recall),
@@ -70,6 +72,8 @@ pub fn time_ms(model: &Model, last_ms: u64, rng: &mut SeededRng) -> u64 {
         2 => last_ms + 90_000_000,
         // Simulate a new leader whose clock is behind.
         3..6 => last_ms - rng.below(1000),
+        6 => last_ms + EXPIRED_HALF_MESSAGE_TTL_MS,
+        7..12 => last_ms + RETRY_DELAY_MIN_MS,
         _ => last_ms.max(model.time_ms) + rng.below(20),
     }
 }
@@ -249,7 +253,8 @@ fn pop(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comman
         visible_at_ms: projected.time_ms + 1 + rng.below(60),
         renew_client_id: client(rng),
         attempt_hash,
-        client_id: String::new(),
+        client_id: format!("client-{}", 1 + rng.below(2)),
+        prefetches: rng.chance(40),
         filter_hash: wanted_tag.map_or(0, |tag| tag + 1),
         imported_attempts: 0,
     }))
@@ -314,13 +319,29 @@ fn ack(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
 }
 
 fn change_invisible(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
-    let visible_at_ms = projected.time_ms + rng.below(60);
+    let delay_ms = match rng.below(10) {
+        0..4 => rng.below(60),
+        4..6 => RETRY_DELAY_MIN_MS - 1 + rng.below(3),
+        _ => RETRY_DELAY_MIN_MS + rng.below(200),
+    };
+    let visible_at_ms = projected.time_ms + delay_ms;
     let receipt = Some(receipt(applied, rng)?);
     Some(Command::ChangeInvisible(wire::ChangeInvisible {
         receipt,
         visible_at_ms,
-        suspended: false,
+        suspended: rng.chance(20),
     }))
+}
+
+fn load_retries(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
+    let retrying = applied.consumer_states.iter().filter(|(_, consumer)| {
+        consumer.queues.iter().any(|progress| !progress.waiting_retries().is_empty())
+    });
+    let retrying: Vec<_> = retrying.map(|(ids, _)| *ids).collect();
+    let (group_id, topic_id) =
+        if rng.chance(10) { ids(applied, rng)? } else { rng.pick(&retrying)? };
+    let count = if rng.chance(60) { 1 + rng.below(2) as u32 } else { 100 };
+    Some(Command::LoadRetries(wire::LoadRetries { group_id, topic_id, count }))
 }
 
 fn dead_letter(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
@@ -332,12 +353,18 @@ fn renew(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comm
     let receipts = (0..1 + rng.below(4)).filter_map(|_| receipt(applied, rng)).collect();
     let visible_at_ms = projected.time_ms + rng.below(60);
     let abandoned = (0..rng.below(3)).filter_map(|_| receipt(applied, rng)).collect();
-    Some(Command::Renew(wire::Renew { receipts, visible_at_ms, abandoned, messages_out: 0 }))
+    let lost = (0..rng.below(3)).filter_map(|_| receipt(applied, rng)).collect();
+    Some(Command::Renew(wire::Renew { receipts, visible_at_ms, abandoned, lost, messages_out: 0 }))
 }
 
-fn release(_: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
+fn release(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
     let visible_at_ms = projected.time_ms + rng.below(10);
-    Some(Command::ReleaseClient(wire::ReleaseClient { client_id: client(rng), visible_at_ms }))
+    let group_id = if rng.chance(50) { ids(applied, rng)?.0 } else { 0 };
+    Some(Command::ReleaseClient(wire::ReleaseClient {
+        client_id: client(rng),
+        visible_at_ms,
+        group_id,
+    }))
 }
 
 fn fire(_: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
@@ -346,7 +373,6 @@ fn fire(_: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
         count: if rng.chance(50) { 1 + rng.below(4) as u32 } else { 1000 },
         check_interval_ms: 10 + rng.below(20),
         check_max: 2,
-        counts_delivered_checks: rng.chance(80),
     }))
 }
 
@@ -464,7 +490,8 @@ fn redrive(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
         let to_queue_id = rng.below(3) as u32;
         messages.push(wire::RedrivenMessage { queue_id, offset, to_topic_id, to_queue_id });
     }
-    Some(Command::Redrive(wire::Redrive { topic_id: from, messages }))
+    let group_id = if rng.chance(5) { 0 } else { ids(applied, rng)?.0 };
+    Some(Command::Redrive(wire::Redrive { topic_id: from, messages, group_id }))
 }
 
 fn discard(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
@@ -542,6 +569,7 @@ fn update(_: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
             name: format!("group-{number}"),
             settings: Some(wire::GroupSettings {
                 receive_rate_max: Some(rate_max),
+                fifo: rng.chance(30).then(|| rng.chance(50)),
                 max_attempts: rng.chance(50).then(|| 2 + rng.below(3) as u32),
                 ..Default::default()
             }),

@@ -3,13 +3,12 @@
 
 use std::collections::HashMap;
 
-use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::{Command, Relocate, RelocatedRecord};
-use raftmq_state::{ApplyError, CommandReply, NO_OFFSET};
+use raftmq_state::{ApplyError, CommandReply, NO_OFFSET, TransactionCheck};
 
 use super::observed::ObservedState;
-use super::reference::{Model, ModelReply, Sent, text};
+use super::reference::{Check, Model, ModelReply, Sent, text};
 use super::rng::SeededRng;
 use super::{generate, observed};
 use crate::replica::Replica;
@@ -179,7 +178,12 @@ impl MappedReplica {
             Command::ChangeInvisible(change) => change.receipt.iter_mut().for_each(receipt),
             Command::DeadLetter(dead_letter) => dead_letter.receipt.iter_mut().for_each(receipt),
             Command::Renew(renew) => {
-                renew.receipts.iter_mut().chain(&mut renew.abandoned).for_each(receipt);
+                renew
+                    .receipts
+                    .iter_mut()
+                    .chain(&mut renew.abandoned)
+                    .chain(&mut renew.lost)
+                    .for_each(receipt);
             }
             Command::Recall(recall) => {
                 let number = recall.timer.unwrap().log_index;
@@ -278,18 +282,9 @@ impl MappedReplica {
             }
             CommandReply::Fired(fired) => ModelReply::Fired {
                 delivered: fired.late_ms.len() as u64,
-                checks: fired
-                    .checks
-                    .iter()
-                    .map(|check| {
-                        (
-                            check.topic_id.get(),
-                            text(&check.transaction_id),
-                            self.replica.read(&check.entry),
-                        )
-                    })
-                    .collect(),
-                rolled_back: fired.rolled_back.into_iter().map(TopicId::get).collect(),
+                checks: self.model_checks(&fired.checks),
+                expired: self.model_checks(&fired.expired),
+                rolled_back: self.model_checks(&fired.rolled_back),
             },
             CommandReply::Recalled { message_id } => ModelReply::Recalled(text(&message_id)),
             CommandReply::TransactionEnded(ended) => ModelReply::TransactionEnded(ended),
@@ -323,6 +318,14 @@ impl MappedReplica {
                 ApplyError::TopicMoved => unreachable!("the model has only one broker group"),
             }),
         }
+    }
+
+    fn model_checks(&self, checks: &[TransactionCheck]) -> Vec<Check> {
+        let to_model = |check: &TransactionCheck| {
+            let record = self.replica.read(&check.entry);
+            (check.topic_id.get(), text(&check.transaction_id), record, check.checks)
+        };
+        checks.iter().map(to_model).collect()
     }
 
     fn record_delivery(&mut self, delivery: u64, nonce: u64) {

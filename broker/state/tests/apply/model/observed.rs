@@ -3,9 +3,9 @@
 
 use std::collections::HashMap;
 
-use raftmq_proto::ids::{QueueId, QueueOffset};
+use raftmq_proto::ids::{GroupId, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
-use raftmq_state::{ConsumerStateView, IndexEntry};
+use raftmq_state::{ConsumerState, ConsumerStateView, IndexEntry};
 
 use super::reference::{ConsumerKey, Inflight, Model, QueueProgress, is_next_in_order};
 use crate::replica::Replica;
@@ -35,6 +35,7 @@ pub struct ObservedMessage {
     pub message_group: u64,
     pub stored_ms: u64,
     pub dead_letter: bool,
+    pub recipient: Option<u32>,
 }
 
 /// The queue ID, next offset, commit offset, and the in-flight or deferred (skipped for now, to be
@@ -69,6 +70,7 @@ pub struct ObservedHalfMessage {
     pub record: String,
     pub stored_ms: u64,
     pub checks: u32,
+    pub is_expired: bool,
 }
 
 pub fn from_model(model: &Model) -> ObservedState {
@@ -93,6 +95,7 @@ pub fn from_model(model: &Model) -> ObservedState {
                             message_group: message.message_group,
                             stored_ms: message.stored_ms,
                             dead_letter: message.dead_letter,
+                            recipient: message.recipient,
                         })
                         .collect(),
                 };
@@ -128,6 +131,7 @@ pub fn from_model(model: &Model) -> ObservedState {
                 record: half.message.record.clone(),
                 stored_ms: half.stored_ms,
                 checks: half.checks,
+                is_expired: half.is_expired,
             })
             .collect(),
     }
@@ -199,6 +203,7 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
                     message_group: entry.message_group_hash,
                     stored_ms: entry.stored_ms,
                     dead_letter: entry.dead_letter,
+                    recipient: entry.recipient.map(GroupId::get),
                 })
                 .collect(),
         });
@@ -218,7 +223,11 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
             .map(|(ids, consumer)| {
                 (
                     (ids.group.get(), ids.topic.get()),
-                    consumer_state_from_replica(consumer, deliveries),
+                    consumer_state_from_replica(
+                        consumer,
+                        state.consumer_states.get(&ids).unwrap(),
+                        deliveries,
+                    ),
                 )
             })
             .collect(),
@@ -244,6 +253,7 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
                 record: read(&entry),
                 stored_ms: half.stored_ms,
                 checks: half.checks,
+                is_expired: half.is_expired,
             })
             .collect(),
     };
@@ -264,10 +274,11 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
 
 fn consumer_state_from_replica(
     view: ConsumerStateView,
+    memory: &ConsumerState,
     deliveries: &HashMap<u64, u64>,
 ) -> ObservedConsumerState {
     let delivery = |nonce: u64| if nonce == 0 { 0 } else { deliveries[&nonce] };
-    let to_model = |record: wire::InflightRecord| Inflight {
+    let to_model = |record: wire::InflightRecord, is_in_memory: bool| Inflight {
         attempt: record.attempt,
         visible_at_ms: record.visible_at_ms,
         delivery: delivery(record.nonce),
@@ -276,11 +287,22 @@ fn consumer_state_from_replica(
         message_group: record.message_group_hash,
         attempt_hash: record.attempt_hash,
         changed_from: delivery(record.changed_from),
+        is_suspended: record.suspended,
+        is_expiring: record.abandoned,
+        is_waiting: record.attempt > 0 && !is_in_memory,
     };
     let queues = view.queues.into_iter().map(|(queue_id, progress)| {
-        let inflight =
-            progress.inflight.into_iter().map(|(offset, record)| (offset.get(), to_model(record)));
-        (queue_id, progress.next_offset.get(), progress.commit_offset.get(), inflight.collect())
+        let cursor = memory.cursor(queue_id).unwrap();
+        let inflight: Vec<_> = progress
+            .inflight
+            .into_iter()
+            .map(|(offset, record)| {
+                (offset.get(), to_model(record, cursor.inflight.contains_key(&offset)))
+            })
+            .collect();
+        let postponed = inflight.iter().filter(|(_, inflight)| inflight.changed_from != 0);
+        assert_eq!(cursor.retry_count(), postponed.count() as u64, "{inflight:?}");
+        (queue_id, progress.next_offset.get(), progress.commit_offset.get(), inflight)
     });
     ObservedConsumerState {
         queues: queues.collect(),

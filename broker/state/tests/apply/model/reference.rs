@@ -11,12 +11,17 @@ use std::collections::BTreeMap;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use raftmq_state::command::{Command, NewMessage, Visibility};
-use raftmq_state::{DEDUP_WINDOW_MS, TRANSACTION_OUTCOME_TTL_MS};
+use raftmq_state::{
+    DEDUP_WINDOW_MS, EXPIRED_HALF_MESSAGE_TTL_MS, RETRY_DELAY_MIN_MS, TRANSACTION_OUTCOME_TTL_MS,
+};
 
 const HOUR_MS: u64 = 3_600_000;
 
 /// A consumer group ID and a topic ID.
 pub type ConsumerKey = (u32, u32);
+
+/// The topic ID, transaction ID, record and number of counted checks of a half message.
+pub type Check = (u32, String, String, u32);
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Message {
@@ -26,6 +31,8 @@ pub struct Message {
     pub message_group: u64,
     pub stored_ms: u64,
     pub dead_letter: bool,
+    /// The only consumer group that receives a redriven message.
+    pub recipient: Option<u32>,
     /// The batch that contains the record.
     pub written_batch: u64,
     /// The batch that enqueued the message.
@@ -62,6 +69,12 @@ pub struct Inflight {
     pub attempt_hash: u64,
     /// The delivery number before the last change of the invisible time.
     pub changed_from: u64,
+    /// Whether the next delivery repeats this attempt number.
+    pub is_suspended: bool,
+    /// Whether the delivery has an owner but is not renewed.
+    pub is_expiring: bool,
+    /// Whether the delivery is a waiting retry, which exists only in the state store.
+    pub is_waiting: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -70,6 +83,37 @@ pub struct QueueProgress {
     pub started: bool,
     pub cursor: u64,
     pub inflight: BTreeMap<u64, Inflight>,
+    /// A lower bound on the due times of the waiting retries. Only a load makes it exact.
+    pub next_retry_ms: u64,
+    /// The latest due time of any waiting retry since the queue last had none.
+    pub last_retry_ms: u64,
+}
+
+impl QueueProgress {
+    /// Returns the due time and the offset of each waiting retry, earliest first.
+    pub fn waiting_retries(&self) -> Vec<(u64, u64)> {
+        let waiting = self.inflight.iter().filter(|(_, inflight)| inflight.is_waiting);
+        let mut retries: Vec<_> =
+            waiting.map(|(offset, inflight)| (inflight.visible_at_ms, *offset)).collect();
+        retries.sort_unstable();
+        retries
+    }
+
+    /// Returns the time until which a delivery is protected from trims and offset commits.
+    fn pinned_until_ms(&self, inflight: &Inflight) -> u64 {
+        if inflight.is_waiting { self.last_retry_ms } else { inflight.visible_at_ms }
+    }
+
+    /// Turns the delivery at `offset` into a waiting retry that is due at `due_ms`.
+    fn store_retry(&mut self, offset: u64, due_ms: u64) {
+        if self.waiting_retries().is_empty() {
+            self.next_retry_ms = due_ms;
+            self.last_retry_ms = due_ms;
+        }
+        self.next_retry_ms = self.next_retry_ms.min(due_ms);
+        self.last_retry_ms = self.last_retry_ms.max(due_ms);
+        self.inflight.get_mut(&offset).unwrap().is_waiting = true;
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -96,6 +140,7 @@ pub struct HalfMessage {
     pub queue_id: u32,
     pub stored_ms: u64,
     pub checks: u32,
+    pub is_expired: bool,
     pub message: Message,
 }
 
@@ -116,9 +161,9 @@ pub enum ModelReply {
     Popped(Vec<(u32, u64, u32, u64)>),
     Fired {
         delivered: u64,
-        /// The topic ID, transaction ID and record of each transaction check.
-        checks: Vec<(u32, String, String)>,
-        rolled_back: Vec<u32>,
+        checks: Vec<Check>,
+        expired: Vec<Check>,
+        rolled_back: Vec<Check>,
     },
     Recalled(String),
     TransactionEnded(wire::TransactionOutcomeRecord),
@@ -198,9 +243,8 @@ impl Model {
             Command::Send(send) => self.send(send.topic_id.get(), send.messages),
             Command::Pop(command) => self.pop(&command),
             Command::Ack(command) => self.ack(&command.receipt.unwrap()),
-            Command::ChangeInvisible(command) => {
-                self.change_invisible(&command.receipt.unwrap(), command.visible_at_ms)
-            }
+            Command::ChangeInvisible(command) => self.change_invisible(&command),
+            Command::LoadRetries(command) => Ok(self.load_retries(&command)),
             Command::DeadLetter(command) => {
                 self.dead_letter(&command.receipt.unwrap(), command.exhausted)
             }
@@ -308,6 +352,7 @@ impl Model {
         let settings = group.settings_mut();
         settings.receive_rate_max = update.receive_rate_max.or(settings.receive_rate_max);
         settings.max_attempts = update.max_attempts.or(settings.max_attempts);
+        settings.fifo = update.fifo.or(settings.fifo);
         Ok(ModelReply::Group(group.clone()))
     }
 
@@ -370,6 +415,7 @@ impl Model {
             message_group: new.message_group_hash,
             stored_ms: self.time_ms,
             dead_letter: !self.topics[&topic_id].record.dead_letters_of.is_empty(),
+            recipient: None,
             written_batch: self.batch,
             enqueued_batch: self.batch,
             order: self.record_count,
@@ -399,7 +445,13 @@ impl Model {
             }
             Visibility::OnCommit(check_ms) => {
                 self.set_check(topic_id, check_ms, &message);
-                let half = HalfMessage { queue_id, stored_ms: self.time_ms, checks: 0, message };
+                let half = HalfMessage {
+                    queue_id,
+                    stored_ms: self.time_ms,
+                    checks: 0,
+                    is_expired: false,
+                    message,
+                };
                 self.half_messages.insert(key.clone(), half);
             }
             Visibility::Compacted { .. } => unreachable!("compacted topics are tested separately"),
@@ -460,6 +512,8 @@ impl Model {
         self.init_cursors(ids, false);
         let now = self.time_ms;
         let delivery = self.command;
+        let is_expiring = command.prefetches && command.renew_client_id.is_empty();
+        let owner = if is_expiring { &command.client_id } else { &command.renew_client_id };
         let mut popped = Vec::new();
         for part in &command.queues {
             let Queue { messages, has_holes, .. } =
@@ -472,7 +526,10 @@ impl Model {
                         attempt,
                         visible_at_ms: command.visible_at_ms,
                         delivery,
-                        owner: command.renew_client_id.clone(),
+                        owner: owner.clone(),
+                        is_suspended: false,
+                        is_expiring,
+                        is_waiting: false,
                         changed_from: 0,
                         ..inflight
                     };
@@ -518,7 +575,8 @@ impl Model {
                 {
                     let attempt_hash = command.attempt_hash;
                     let inflight = Inflight { delivered_ms: now, attempt_hash, ..inflight };
-                    deliver(progress, *offset, inflight.attempt + 1, inflight);
+                    let attempt = inflight.attempt + u32::from(!inflight.is_suspended);
+                    deliver(progress, *offset, attempt, inflight);
                 }
             }
             if part.from_offset == part.next_offset || progress.cursor != part.from_offset {
@@ -605,41 +663,92 @@ impl Model {
 
     fn change_invisible(
         &mut self,
-        receipt: &wire::Receipt,
-        visible_at_ms: u64,
+        command: &wire::ChangeInvisible,
     ) -> Result<ModelReply, &'static str> {
-        let now = self.time_ms;
-        if let Some(inflight) = self.inflight_mut(receipt)
-            && inflight.changed_from != 0
-            && inflight.changed_from == receipt.nonce
-        {
-            if inflight.visible_at_ms <= now {
-                return Err("receipt");
-            }
-            inflight.visible_at_ms = visible_at_ms;
-            return Ok(ModelReply::InvisibleTimeChanged(inflight.delivery));
-        }
-        if !self.is_current(receipt)? {
+        let receipt = &command.receipt.unwrap();
+        let previous = self.inflight_mut(receipt).ok_or("receipt")?.clone();
+        let is_duplicate = previous.changed_from != 0 && previous.changed_from == receipt.nonce;
+        let is_valid = if is_duplicate {
+            previous.visible_at_ms > self.time_ms
+        } else {
+            self.is_current(receipt)?
+        };
+        if !is_valid {
             return Err("receipt");
         }
-        let delivery = self.command;
-        let inflight = self.inflight_mut(receipt).unwrap();
-        inflight.changed_from = receipt.nonce;
-        inflight.visible_at_ms = visible_at_ms;
-        inflight.delivery = delivery;
-        inflight.owner = String::new();
-        inflight.attempt_hash = 0;
+        let delivery = if is_duplicate { previous.delivery } else { self.command };
+        let waits = previous.message_group == 0
+            && command.visible_at_ms >= self.time_ms + RETRY_DELAY_MIN_MS;
+        let changed = Inflight {
+            visible_at_ms: command.visible_at_ms,
+            delivery,
+            owner: String::new(),
+            attempt_hash: 0,
+            changed_from: receipt.nonce,
+            is_suspended: command.suspended,
+            is_expiring: false,
+            is_waiting: false,
+            ..previous
+        };
+        let consumer = self.consumer_state((receipt.group_id, receipt.topic_id));
+        let progress = &mut consumer.queues[receipt.queue_id as usize];
+        progress.inflight.insert(receipt.offset, changed);
+        if waits {
+            progress.store_retry(receipt.offset, command.visible_at_ms);
+        }
         self.receipts.push(wire::Receipt { nonce: delivery, ..*receipt });
         Ok(ModelReply::InvisibleTimeChanged(delivery))
     }
 
+    fn load_retries(&mut self, command: &wire::LoadRetries) -> ModelReply {
+        let now = self.time_ms;
+        let ids = (command.group_id, command.topic_id);
+        let Some(consumer) = self.consumer_states.get_mut(&ids) else { return ModelReply::Done };
+        let mut queues: Vec<_> = consumer.queues.iter_mut().collect();
+        queues.retain(|progress| {
+            progress.next_retry_ms <= now && !progress.waiting_retries().is_empty()
+        });
+        queues.sort_by_key(|progress| progress.next_retry_ms);
+        let mut remaining = command.count as usize;
+        for progress in queues {
+            if remaining == 0 {
+                break;
+            }
+            let retries = progress.waiting_retries();
+            let count = retries.partition_point(|(due_ms, _)| *due_ms <= now).min(remaining);
+            for (_, offset) in &retries[..count] {
+                progress.inflight.get_mut(offset).unwrap().is_waiting = false;
+            }
+            progress.next_retry_ms = retries.get(count).map_or(u64::MAX, |(due_ms, _)| *due_ms);
+            // A search that finds nothing also counts against the limit.
+            remaining -= count.max(1);
+        }
+        ModelReply::Done
+    }
+
+    /// Returns the delivery of `receipt` if it is current and has an owner.
+    fn owned_mut(&mut self, receipt: &wire::Receipt) -> Option<&mut Inflight> {
+        self.inflight_mut(receipt)
+            .filter(|inflight| inflight.delivery == receipt.nonce && !inflight.owner.is_empty())
+    }
+
     fn renew(&mut self, command: &wire::Renew) -> ModelReply {
         for receipt in &command.receipts {
-            if let Some(inflight) = self.inflight_mut(receipt)
-                && inflight.delivery == receipt.nonce
-                && !inflight.owner.is_empty()
-            {
+            if let Some(inflight) = self.owned_mut(receipt) {
                 inflight.visible_at_ms = command.visible_at_ms;
+                inflight.is_expiring = false;
+            }
+        }
+        for receipt in &command.abandoned {
+            if let Some(inflight) = self.owned_mut(receipt) {
+                inflight.is_expiring = true;
+            }
+        }
+        for receipt in &command.lost {
+            if let Some(inflight) = self.owned_mut(receipt) {
+                inflight.owner.clear();
+                inflight.is_expiring = false;
+                inflight.is_suspended = true;
             }
         }
         ModelReply::Done
@@ -647,11 +756,18 @@ impl Model {
 
     fn release(&mut self, command: &wire::ReleaseClient) -> ModelReply {
         let mut count = 0;
-        for consumer in self.consumer_states.values_mut() {
+        for (ids, consumer) in &mut self.consumer_states {
+            if command.group_id != 0 && command.group_id != ids.0 {
+                continue;
+            }
             for progress in &mut consumer.queues {
                 for inflight in progress.inflight.values_mut() {
                     if !inflight.owner.is_empty() && inflight.owner == command.client_id {
-                        inflight.owner = String::new();
+                        // Only a delivery that has already expired costs an attempt.
+                        inflight.is_suspended =
+                            !inflight.is_expiring || inflight.visible_at_ms > command.visible_at_ms;
+                        inflight.is_expiring = false;
+                        inflight.owner.clear();
                         inflight.visible_at_ms = command.visible_at_ms;
                         count += 1;
                     }
@@ -674,8 +790,10 @@ impl Model {
             let cursor = reset.offset.clamp(queue.min, queue.max);
             let time_ms = self.time_ms;
             let progress = &mut self.consumer_state(ids).queues[reset.queue_id as usize];
-            let has_inflight =
-                progress.inflight.values().any(|inflight| inflight.visible_at_ms > time_ms);
+            let has_inflight = progress
+                .inflight
+                .values()
+                .any(|inflight| progress.pinned_until_ms(inflight) > time_ms);
             if is_commit && progress.started && cursor < progress.cursor {
                 continue;
             }
@@ -732,6 +850,7 @@ impl Model {
         let due = std::mem::replace(&mut self.timers, rest);
         let mut delivered = 0;
         let mut checks = Vec::new();
+        let mut expired = Vec::new();
         let mut rolled_back = Vec::new();
         for Timer { topic_id, queue_id, message, is_check: check, .. } in due {
             if !self.topics.contains_key(&topic_id) {
@@ -747,30 +866,31 @@ impl Model {
                 continue;
             }
             let half = self.half_messages.get_mut(&key).unwrap();
-            if half.checks >= command.check_max {
+            let reported = (topic_id, message.id.clone(), message.record.clone(), half.checks);
+            if half.is_expired {
                 self.half_messages.remove(&key);
                 self.ended.insert(key, self.outcome_record(Outcome::ChecksExhausted));
-                rolled_back.push(topic_id);
+                rolled_back.push(reported);
+            } else if half.checks >= command.check_max {
+                half.is_expired = true;
+                self.set_check(topic_id, self.time_ms + EXPIRED_HALF_MESSAGE_TTL_MS, &message);
+                expired.push(reported);
             } else {
                 let interval_ms = command.check_interval_ms;
-                let mut due_ms = self.time_ms + interval_ms;
-                if command.counts_delivered_checks {
-                    let nearest = (due_ms as f64 / interval_ms as f64).round() as u64;
-                    due_ms = nearest * interval_ms;
-                } else {
-                    half.checks += 1;
-                }
-                self.set_check(topic_id, due_ms, &message);
-                checks.push((topic_id, message.id, message.record));
+                let nearest =
+                    ((self.time_ms + interval_ms) as f64 / interval_ms as f64).round() as u64;
+                self.set_check(topic_id, nearest * interval_ms, &message);
+                checks.push(reported);
             }
         }
-        ModelReply::Fired { delivered, checks, rolled_back }
+        ModelReply::Fired { delivered, checks, expired, rolled_back }
     }
 
     fn count_checks(&mut self, command: &wire::CountChecks) -> ModelReply {
         for transaction in &command.transactions {
             let key = (transaction.topic_id, text(&transaction.transaction_id));
-            let Some(half) = self.half_messages.get_mut(&key) else { continue };
+            let half = self.half_messages.get_mut(&key).filter(|half| !half.is_expired);
+            let Some(half) = half else { continue };
             half.checks += 1;
             let message = half.message.clone();
             self.timers.retain(|timer| {
@@ -901,7 +1021,7 @@ impl Model {
                 self.add_topic(record).id
             }
         };
-        self.enqueue(topic_id, 0, Message { dead_letter: true, ..message });
+        self.enqueue(topic_id, 0, Message { dead_letter: true, recipient: None, ..message });
         Ok(ModelReply::Done)
     }
 
@@ -918,6 +1038,7 @@ impl Model {
     }
 
     fn redrive(&mut self, command: &wire::Redrive) -> Result<ModelReply, &'static str> {
+        self.groups.get(&command.group_id).ok_or("no group")?;
         let mut count = 0;
         for target in &command.messages {
             if !self.topics.contains_key(&target.to_topic_id) {
@@ -927,7 +1048,8 @@ impl Model {
             if let Some(message) =
                 self.remove_message(command.topic_id, target.queue_id, target.offset)
             {
-                let message = Message { dead_letter: false, ..message };
+                let message =
+                    Message { dead_letter: false, recipient: Some(command.group_id), ..message };
                 self.enqueue(target.to_topic_id, target.to_queue_id, message);
                 count += 1;
             }
@@ -954,7 +1076,9 @@ impl Model {
                         .messages
                         .get(offset)
                         .is_some_and(|message| message.enqueued_batch < before);
-                    is_trimmed && inflight.attempt > 0 && inflight.visible_at_ms >= held_since_ms
+                    is_trimmed
+                        && inflight.attempt > 0
+                        && progress.pinned_until_ms(inflight) >= held_since_ms
                 };
                 if progress.inflight.iter().any(is_pinned) {
                     return ModelReply::Done;

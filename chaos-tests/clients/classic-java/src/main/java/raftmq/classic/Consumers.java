@@ -62,6 +62,8 @@ final class Consumers {
     /** A push consumer in concurrent, orderly or broadcast mode. */
     private static final class Push implements Client {
         private final DefaultMQPushConsumer consumer;
+        /** The handler that replaces the events, or null. */
+        private final Handler handler;
         /** The number of deliveries that should still fail, keyed by message body. */
         private final Map<String, Integer> failures = new ConcurrentHashMap<>();
         private DefaultMQProducer replies;
@@ -80,12 +82,17 @@ final class Consumers {
                 consumer.setConsumeTimestamp(UtilAll.timeMillisToHumanString3(command.get("from_ms").getAsLong()));
             }
             consumer.setMaxReconsumeTimes((int) Main.number(command, "retries_max", -1));
+            if (command.has("threads")) {
+                consumer.setConsumeThreadMin(command.get("threads").getAsInt());
+                consumer.setConsumeThreadMax(command.get("threads").getAsInt());
+            }
             String topic = command.get("topic").getAsString();
             if (command.has("condition")) {
                 consumer.subscribe(topic, MessageSelector.bySql(command.get("condition").getAsString()));
             } else {
                 consumer.subscribe(topic, Main.text(command, "tags", "*"));
             }
+            handler = command.has("handler_ms") ? new Handler(command) : null;
             if (command.has("failures")) {
                 command.getAsJsonObject("failures").entrySet()
                         .forEach(one -> failures.put(one.getKey(), one.getValue().getAsInt()));
@@ -153,6 +160,9 @@ final class Consumers {
         }
 
         private boolean consume(String id, List<MessageExt> messages) {
+            if (handler != null) {
+                return messages.stream().allMatch(message -> handler.handle(Producer.body(message)));
+            }
             boolean done = true;
             for (MessageExt message : messages) {
                 delivered(id, message);

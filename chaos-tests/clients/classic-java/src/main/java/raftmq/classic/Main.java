@@ -58,6 +58,8 @@ public final class Main {
                 String nameServer = command.get("name_server").getAsString();
                 answer.addProperty("printed", Admin.run(nameServer, args, signing(command)));
             }
+            case "fail" -> Handler.failUntil(command.get("until_ms").getAsLong());
+            case "handled" -> answer.addProperty("calls", Handler.takeCalls());
             case "stop" -> CLIENTS.remove(id).stop();
             default -> CLIENTS.get(id).carryOut(command, answer);
         }

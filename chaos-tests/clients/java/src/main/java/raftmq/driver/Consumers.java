@@ -25,6 +25,8 @@ final class Consumers {
     private static final ClientServiceProvider PROVIDER = ClientServiceProvider.loadService();
     /** Brokers may reject shorter long polling times. */
     private static final Duration LONG_POLL = Duration.ofSeconds(5);
+    /** The client's default number of listener threads. */
+    private static final int THREADS = 20;
 
     private Consumers() {
     }
@@ -67,12 +69,15 @@ final class Consumers {
         private final String id;
         private final boolean isStuck;
         private final Closeable consumer;
+        /** The handler that replaces the events, or null. */
+        private final Handler handler;
         /** The number of deliveries that should still fail, keyed by message body. */
         private final Map<String, Integer> failures = new ConcurrentHashMap<>();
 
         Push(String id, JsonObject command) throws ClientException {
             this.id = id;
             isStuck = command.has("stuck");
+            handler = command.has("handler_ms") ? new Handler(command) : null;
             if (command.has("failures")) {
                 command.getAsJsonObject("failures").entrySet()
                     .forEach(one -> failures.put(one.getKey(), one.getValue().getAsInt()));
@@ -86,6 +91,7 @@ final class Consumers {
                     .build();
             } else {
                 consumer = PROVIDER.newPushConsumerBuilder()
+                    .setConsumptionThreadCount(command.has("threads") ? command.get("threads").getAsInt() : THREADS)
                     .setClientConfiguration(Main.configuration(command))
                     .setConsumerGroup(Main.text(command, "group"))
                     .setSubscriptionExpressions(subscription(command))
@@ -95,6 +101,10 @@ final class Consumers {
         }
 
         private ConsumeResult consume(MessageView message) {
+            if (handler != null) {
+                String body = StandardCharsets.ISO_8859_1.decode(message.getBody()).toString();
+                return handler.handle(body) ? ConsumeResult.SUCCESS : ConsumeResult.FAILURE;
+            }
             JsonObject event = describe(message);
             event.addProperty("id", id);
             Main.write(event);

@@ -50,6 +50,8 @@ public final class Main {
         switch (text(command, "do")) {
             case "producer" -> CLIENTS.put(id, new Producer(id, command));
             case "consumer" -> CLIENTS.put(id, Consumers.start(id, command));
+            case "fail" -> Handler.failUntil(command.get("until_ms").getAsLong());
+            case "handled" -> answer.addProperty("calls", Handler.takeCalls());
             case "stop" -> CLIENTS.remove(id).stop();
             default -> CLIENTS.get(id).carryOut(command, answer);
         }

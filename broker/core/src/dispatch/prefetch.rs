@@ -1,0 +1,247 @@
+//! Bounds the messages that a push consumer has received but not started to process.
+//!
+//! A consumer starts messages in the order of their delivery, so an acknowledgement shows that it
+//! has started all earlier responses. The later deliveries are its *window*. The window may hold
+//! [`WINDOW_MIN`] messages, plus as many as the consumer has acknowledged in the last ten seconds.
+//! A fast consumer's window thus doubles with each round trip, and a blocked consumer gets no more.
+//!
+//! The group setting `prefetch` replaces this rule with a fixed bound on unacknowledged messages.
+//!
+//! Windows exist only in the leader's memory. A new leader starts with empty ones.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use raftmq_env::sync::Mutex;
+use raftmq_proto::ids::{GroupId, GroupTopic};
+use raftmq_proto::raftmq as wire;
+use raftmq_state::{Delivery, SharedState, State};
+use tokio::sync::Notify;
+
+/// The size of a window without recent acknowledgements. It is one full response, and exceeds the
+/// 20 threads that RocketMQ's clients have by default.
+const WINDOW_MIN: usize = 32;
+/// The number of seconds for which an acknowledgement enlarges the window.
+const RATE_PERIOD_S: u64 = 10;
+/// The time without an acknowledgement after which a consumer's rate no longer counts.
+const BLOCKED_AFTER_MS: u64 = 1_000;
+
+/// The windows of all push consumers, by client ID, consumer group and topic.
+#[derive(Default)]
+pub(crate) struct PrefetchWindows(Mutex<BTreeMap<String, BTreeMap<GroupTopic, Arc<Window>>>>);
+
+impl PrefetchWindows {
+    pub(crate) fn get(&self, client_id: &str, ids: GroupTopic) -> Option<Arc<Window>> {
+        self.0.lock().get(client_id)?.get(&ids).cloned()
+    }
+
+    pub(crate) fn get_or_create(&self, client_id: &str, ids: GroupTopic) -> Arc<Window> {
+        self.get(client_id, ids).unwrap_or_else(|| {
+            self.0.lock().entry(client_id.to_owned()).or_default().entry(ids).or_default().clone()
+        })
+    }
+
+    /// Stops deliveries to the open requests of a client that leaves one consumer group, or all.
+    pub(crate) fn close(&self, client_id: &str, group_id: Option<GroupId>) {
+        let mut clients = self.0.lock();
+        let Some(windows) = clients.get_mut(client_id) else { return };
+        for (_, window) in
+            windows.extract_if(.., |ids, _| group_id.is_none_or(|id| id == ids.group))
+        {
+            window.state.lock().is_closed = true;
+            window.closed.notify_waiters();
+        }
+    }
+
+    /// Removes the windows that have no request, no held message and no recent acknowledgement.
+    pub(crate) fn prune(&self, state: &SharedState, now_ms: u64) {
+        let client_ids: Vec<_> = self.0.lock().keys().cloned().collect();
+        for client_id in client_ids {
+            let state = state.read();
+            let mut clients = self.0.lock();
+            let Some(windows) = clients.get_mut(&client_id) else { continue };
+            windows.retain(|_, window| {
+                let mut window_state = window.state.lock();
+                window_state.drop_settled(&state, now_ms);
+                Arc::strong_count(window) > 1
+                    || !window_state.unstarted.is_empty()
+                    || window_state.limit(now_ms) > WINDOW_MIN
+            });
+            if windows.is_empty() {
+                clients.remove(&client_id);
+            }
+        }
+    }
+}
+
+/// The window of one client in one consumer group and topic. Lock order: the replicated state first.
+#[derive(Default)]
+pub(crate) struct Window {
+    state: Mutex<WindowState>,
+    /// Wakes one request that waits for room.
+    pub(crate) freed: Notify,
+    /// Wakes all requests when the client has left.
+    pub(crate) closed: Notify,
+}
+
+#[derive(Default)]
+struct WindowState {
+    /// The deliveries in the order of their nonces, each with the hash of its connection.
+    unstarted: VecDeque<(wire::Receipt, u64)>,
+    /// The number of messages that requests hold permits for.
+    reserved: usize,
+    /// The number of acknowledgements in each recent second of log time, oldest first.
+    acks: VecDeque<(u64, usize)>,
+    last_ack_ms: u64,
+    is_closed: bool,
+}
+
+/// The request for which a window grants a permit.
+#[derive(Clone, Copy)]
+pub(crate) struct WindowRequest<'a> {
+    pub(crate) ids: GroupTopic,
+    pub(crate) client_id: &'a str,
+    /// The hash of the connection's address.
+    pub(crate) connection: u64,
+    pub(crate) count: usize,
+    /// Whether the client processes the messages of one response sequentially.
+    pub(crate) is_sequential: bool,
+    /// Whether the request holds its permit while it waits for messages. It then leaves half of the
+    /// room to the client's other requests.
+    pub(crate) is_waiting: bool,
+    pub(crate) now_ms: u64,
+}
+
+/// The permission to deliver up to `count` messages. Dropping it returns the room.
+pub(crate) struct WindowPermit<'a> {
+    window: &'a Window,
+    connection: u64,
+    pub(crate) count: usize,
+}
+
+impl WindowPermit<'_> {
+    pub(crate) fn record_deliveries(self, receipts: impl Iterator<Item = wire::Receipt>) {
+        let unstarted = &mut self.window.state.lock().unstarted;
+        for receipt in receipts {
+            let position = unstarted.partition_point(|(other, _)| other.nonce <= receipt.nonce);
+            unstarted.insert(position, (receipt, self.connection));
+        }
+    }
+}
+
+impl Drop for WindowPermit<'_> {
+    fn drop(&mut self) {
+        if self.count > 0 {
+            self.window.state.lock().reserved -= self.count;
+            self.window.freed.notify_one();
+        }
+    }
+}
+
+impl Window {
+    /// Returns a permit for as many of the requested messages as fit, which may be none.
+    pub(crate) fn acquire(&self, state: &State, request: WindowRequest<'_>) -> WindowPermit<'_> {
+        let mut window = self.state.lock();
+        let fixed =
+            state.groups.get(&request.ids.group).map_or(0, |group| group.settings().prefetch());
+        let room = match fixed as usize {
+            _ if window.is_closed => 0,
+            0 => window.adaptive_room(state, request),
+            bound => fixed_room(state, request, bound.saturating_sub(window.reserved)),
+        };
+        let count = request.count.min(if request.is_waiting { room / 2 } else { room });
+        window.reserved += count;
+        WindowPermit { window: self, connection: request.connection, count }
+    }
+
+    /// Returns whether the client has left the consumer group.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.state.lock().is_closed
+    }
+
+    /// Records that the client has processed a delivery, successfully or not.
+    pub(crate) fn record_ack(&self, receipt: &wire::Receipt, now_ms: u64) {
+        self.state.lock().record_ack(receipt, now_ms);
+        self.freed.notify_one();
+    }
+}
+
+/// Returns the number of messages that the client may receive before it holds `bound` of them.
+fn fixed_room(state: &State, request: WindowRequest<'_>, bound: usize) -> usize {
+    let Some(consumer) = state.consumer_states.get(&request.ids) else { return bound };
+    let room = bound.saturating_sub(consumer.owned_count_max(request.client_id));
+    let past = Default::default()..(request.now_ms + 1, Default::default(), Default::default());
+    if room >= request.count || consumer.unowned(.., past).next().is_none() {
+        return room;
+    }
+    // Some of the client's deliveries may have expired.
+    let owned = consumer
+        .owned_by(request.client_id)
+        .filter_map(|(queue_id, offset)| consumer.delivery(queue_id, offset)?.inflight());
+    bound - owned.filter(|record| record.is_held(request.now_ms)).take(bound).count()
+}
+
+impl WindowState {
+    fn limit(&self, now_ms: u64) -> usize {
+        let is_blocked = now_ms >= self.last_ack_ms + BLOCKED_AFTER_MS;
+        WINDOW_MIN + if is_blocked { 0 } else { self.acks.iter().map(|(_, count)| count).sum() }
+    }
+
+    fn adaptive_room(&mut self, state: &State, request: WindowRequest<'_>) -> usize {
+        self.drop_settled(state, request.now_ms);
+        let limit = self.limit(request.now_ms);
+        let room = limit.saturating_sub(self.unstarted.len() + self.reserved);
+        if request.is_sequential {
+            // A response occupies only one thread, and its later messages wait although it has been
+            // started. Beyond the limit, the other threads get single messages.
+            let consumer = state.consumer_states.get(&request.ids);
+            let owned = consumer.map_or(0, |consumer| consumer.owned_count_max(request.client_id));
+            let room = room.min(limit.saturating_sub(owned + self.reserved));
+            return if room > 0 {
+                room
+            } else {
+                usize::from(self.response_count() + self.reserved < WINDOW_MIN)
+            };
+        }
+        // The messages in the window may have been lost with their connections. A single message on
+        // another connection reveals that, because its acknowledgement empties the window.
+        let is_new_connection =
+            || self.unstarted.iter().all(|(_, connection)| *connection != request.connection);
+        if room > 0 { room } else { usize::from(self.reserved == 0 && is_new_connection()) }
+    }
+
+    /// Counts the responses in the window, up to [`WINDOW_MIN`].
+    fn response_count(&self) -> usize {
+        let mut previous = None;
+        let firsts = self
+            .unstarted
+            .iter()
+            .filter(|(receipt, _)| previous.replace(receipt.nonce) != Some(receipt.nonce));
+        firsts.take(WINDOW_MIN).count()
+    }
+
+    /// Drops the oldest deliveries that have expired or have ended without an acknowledgement.
+    fn drop_settled(&mut self, state: &State, now_ms: u64) {
+        let is_held = |receipt: &wire::Receipt| {
+            let record = state.delivery(receipt).and_then(Delivery::inflight);
+            record.is_some_and(|record| record.nonce == receipt.nonce && record.is_held(now_ms))
+        };
+        while self.unstarted.pop_front_if(|(receipt, _)| !is_held(receipt)).is_some() {}
+    }
+
+    fn record_ack(&mut self, acked: &wire::Receipt, now_ms: u64) {
+        while self.unstarted.pop_front_if(|(receipt, _)| receipt.nonce < acked.nonce).is_some() {}
+        let mut same_response =
+            self.unstarted.iter().take_while(|(receipt, _)| receipt.nonce == acked.nonce);
+        if let Some(position) = same_response.position(|(receipt, _)| receipt == acked) {
+            self.unstarted.remove(position);
+        }
+        let now_s = now_ms / 1000;
+        while self.acks.pop_front_if(|(second, _)| *second + RATE_PERIOD_S < now_s).is_some() {}
+        match self.acks.back_mut() {
+            Some((second, count)) if *second >= now_s => *count += 1,
+            _ => self.acks.push_back((now_s, 1)),
+        }
+        self.last_ack_ms = now_ms;
+    }
+}

@@ -1,0 +1,235 @@
+//! Proves that a client has received a response, with an HTTP/2 PING (RFC 9113 §6.7).
+//!
+//! A client acknowledges a ping only after it has read all earlier frames of the connection. hyper
+//! offers no way to send one, so the connection inserts the frame between hyper's own, and watches
+//! for its acknowledgement. Only one ping is in flight, and it covers all earlier responses.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::io::AsyncWrite;
+
+const PREFACE_BYTES: usize = 24;
+const HEADER_BYTES: usize = 9;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const PING: u8 = 6;
+const CONTINUATION: u8 = 9;
+const ACK: u8 = 1;
+const END_HEADERS: u8 = 4;
+const PING_FRAME: [u8; 17] = *b"\0\0\x08\x06\0\0\0\0\0received";
+/// The maximum number of responses that wait for the next ping. Further ones stay unconfirmed.
+const WAITING_MAX: usize = 1024;
+
+type Callback = Box<dyn FnOnce() + Send + Sync>;
+
+/// The callbacks of the responses that a connection has written since its last ping.
+#[derive(Default)]
+pub(crate) struct WrittenResponses {
+    callbacks: Mutex<Vec<Callback>>,
+    connection_task: AtomicWaker,
+}
+
+/// Reports that the client has received a response. Attach it to the response with
+/// [`hold_until_sent`](crate::hold_until_sent), which drops it once the data is written.
+pub struct ArrivalWatch {
+    written: Arc<WrittenResponses>,
+    callback: Mutex<Option<Callback>>,
+}
+
+impl ArrivalWatch {
+    pub(crate) fn new(written: Arc<WrittenResponses>) -> Self {
+        Self { written, callback: Mutex::default() }
+    }
+
+    /// Makes the connection run `callback` when the client has received the response. It never runs
+    /// if the connection closes first, or if the client cancels any request in the meantime.
+    pub fn on_arrival(&self, callback: impl FnOnce() + Send + Sync + 'static) {
+        *self.callback.lock() = Some(Box::new(callback));
+    }
+}
+
+impl Drop for ArrivalWatch {
+    fn drop(&mut self) {
+        let Some(callback) = self.callback.get_mut().take() else { return };
+        let mut callbacks = self.written.callbacks.lock();
+        if callbacks.len() < WAITING_MAX {
+            callbacks.push(callback);
+        }
+        drop(callbacks);
+        self.written.connection_task.wake();
+    }
+}
+
+/// Finds the frames in one direction of a connection.
+#[derive(Default)]
+struct FrameScanner {
+    /// The header of the current frame, followed by its payload if it is a ping.
+    head: [u8; PING_FRAME.len()],
+    head_bytes: usize,
+    /// The number of bytes before the next frame, once `head` is complete.
+    skipped_bytes: usize,
+}
+
+impl FrameScanner {
+    /// Calls `visit` with the type, the flags and any ping payload of each frame in `bytes`.
+    fn scan(&mut self, mut bytes: &[u8], mut visit: impl FnMut(u8, u8, &[u8])) {
+        loop {
+            let skipped = self.skipped_bytes.min(bytes.len());
+            self.skipped_bytes -= skipped;
+            let Some((byte, rest)) = bytes[skipped..].split_first() else { return };
+            bytes = rest;
+            self.head[self.head_bytes] = *byte;
+            self.head_bytes += 1;
+            let [high, middle, low, kind, flags, ..] = self.head;
+            let payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
+            let kept_bytes =
+                if kind == PING { payload_bytes.min(self.head.len() - HEADER_BYTES) } else { 0 };
+            if self.head_bytes == HEADER_BYTES + kept_bytes {
+                visit(kind, flags, &self.head[HEADER_BYTES..self.head_bytes]);
+                self.head_bytes = 0;
+                self.skipped_bytes = payload_bytes - kept_bytes;
+            }
+        }
+    }
+
+    /// Returns whether another frame may be inserted here. A header block must be contiguous.
+    fn is_at_boundary(&self) -> bool {
+        let [_, _, _, kind, flags, ..] = self.head;
+        let is_in_header_block = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
+        self.head_bytes == 0 && self.skipped_bytes == 0 && !is_in_header_block
+    }
+}
+
+/// The ping state of one HTTP/2 connection.
+pub(crate) struct Pinger {
+    written: Arc<WrittenResponses>,
+    /// The callbacks that the ping in flight covers, if there is one.
+    covered: Option<Vec<Callback>>,
+    /// The part of the ping that the socket has not taken yet.
+    unwritten: &'static [u8],
+    inbound: FrameScanner,
+    outbound: FrameScanner,
+}
+
+impl Pinger {
+    pub(crate) fn new(written: Arc<WrittenResponses>) -> Self {
+        let inbound = FrameScanner { skipped_bytes: PREFACE_BYTES, ..FrameScanner::default() };
+        Self { written, covered: None, unwritten: &[], inbound, outbound: FrameScanner::default() }
+    }
+
+    pub(crate) fn record_read(&mut self, bytes: &[u8]) {
+        self.inbound.scan(bytes, |kind, flags, payload| match kind {
+            PING if flags & ACK != 0 && payload == &PING_FRAME[HEADER_BYTES..] => {
+                self.covered.take().into_iter().flatten().for_each(|callback| callback());
+            }
+            // The client discards the response of a cancelled request, which may be any of these.
+            RST_STREAM => {
+                self.covered.iter_mut().for_each(Vec::clear);
+                self.written.callbacks.lock().clear();
+            }
+            _ => (),
+        });
+    }
+
+    pub(crate) fn record_written(&mut self, bytes: &[u8]) {
+        self.outbound.scan(bytes, |_, _, _| ());
+    }
+
+    /// Starts a ping if a response waits for one. The server must have written all its buffered frames.
+    pub(crate) fn start_if_needed(&mut self, context: &Context<'_>) {
+        if self.covered.is_some() || !self.unwritten.is_empty() || !self.outbound.is_at_boundary() {
+            return;
+        }
+        self.written.connection_task.register(context.waker());
+        let callbacks = std::mem::take(&mut *self.written.callbacks.lock());
+        if !callbacks.is_empty() {
+            self.covered = Some(callbacks);
+            self.unwritten = &PING_FRAME;
+        }
+    }
+
+    /// Writes the rest of a ping, which must precede any other write.
+    pub(crate) fn poll_write(
+        &mut self,
+        context: &mut Context<'_>,
+        mut socket: Pin<&mut (impl AsyncWrite + ?Sized)>,
+    ) -> Poll<io::Result<()>> {
+        while !self.unwritten.is_empty() {
+            match ready!(socket.as_mut().poll_write(context, self.unwritten))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => self.unwritten = &self.unwritten[count..],
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::task::Waker;
+
+    use super::*;
+
+    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+        [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, 0], payload].concat()
+    }
+
+    fn connect() -> Pinger {
+        let mut pinger = Pinger::new(Arc::default());
+        pinger.record_read(&[b'P'; PREFACE_BYTES]);
+        pinger
+    }
+
+    fn respond(pinger: &Pinger) -> mpsc::Receiver<()> {
+        let (sender, arrival) = mpsc::channel();
+        ArrivalWatch::new(pinger.written.clone()).on_arrival(move || sender.send(()).unwrap());
+        arrival
+    }
+
+    /// Returns whether a flush writes a ping.
+    fn flush(pinger: &mut Pinger) -> bool {
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut socket = Vec::new();
+        pinger.start_if_needed(context);
+        assert!(pinger.poll_write(context, Pin::new(&mut socket)).is_ready());
+        socket == PING_FRAME
+    }
+
+    #[test]
+    fn only_the_acknowledgement_of_a_later_ping_confirms_a_response() {
+        let mut pinger = connect();
+        let pong = frame(PING, ACK, b"received");
+        let first = respond(&pinger);
+        assert!(flush(&mut pinger));
+        let second = respond(&pinger);
+        assert!(!flush(&mut pinger));
+        pinger.record_read(
+            &[frame(0, 0, &pong), frame(PING, ACK, b"keepaliv"), frame(PING, ACK, &[0; 20])]
+                .concat(),
+        );
+        assert!(first.try_recv().is_err());
+        pong.chunks(1).for_each(|byte| pinger.record_read(byte));
+        assert!(first.try_recv().is_ok() && second.try_recv().is_err());
+
+        assert!(flush(&mut pinger));
+        pinger.record_read(&[frame(RST_STREAM, 0, &[0; 4]), pong].concat());
+        assert_eq!(second.try_recv(), Err(mpsc::TryRecvError::Disconnected));
+    }
+
+    #[test]
+    fn ping_splits_neither_a_frame_nor_a_header_block() {
+        let mut pinger = connect();
+        let _arrival = respond(&pinger);
+        let block = [frame(HEADERS, 0, b"abc"), frame(CONTINUATION, END_HEADERS, b"d")].concat();
+        for (index, byte) in block.iter().enumerate() {
+            pinger.record_written(&[*byte]);
+            assert_eq!(flush(&mut pinger), index + 1 == block.len());
+        }
+    }
+}
