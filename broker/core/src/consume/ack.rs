@@ -102,7 +102,7 @@ fn holds_up_consumer(state: &State, receipt: &wire::Receipt) -> bool {
             .is_some_and(|group| group.settings().prefetch() > 0)
 }
 
-/// Frees the room of a delivery in its consumer's prefetch window.
+/// Frees the capacity of a delivery in its consumer's prefetch window.
 fn record_processed(
     node: &Node,
     caller: &RequestContext,

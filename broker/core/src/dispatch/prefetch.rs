@@ -78,7 +78,7 @@ impl PrefetchWindows {
 #[derive(Default)]
 pub(crate) struct Window {
     state: Mutex<WindowState>,
-    /// Wakes one request that waits for room.
+    /// Wakes one request that waits for capacity.
     pub(crate) freed: Notify,
     /// Wakes all requests when the client has left.
     pub(crate) closed: Notify,
@@ -107,12 +107,12 @@ pub(crate) struct WindowRequest<'a> {
     /// Whether the client processes the messages of one response sequentially.
     pub(crate) is_sequential: bool,
     /// Whether the request holds its permit while it waits for messages. It then leaves half of the
-    /// room to the client's other requests.
+    /// capacity to the client's other requests.
     pub(crate) is_waiting: bool,
     pub(crate) now_ms: u64,
 }
 
-/// The permission to deliver up to `count` messages. Dropping it returns the room.
+/// The permission to deliver up to `count` messages. Dropping it returns the capacity.
 pub(crate) struct WindowPermit<'a> {
     window: &'a Window,
     connection: u64,
@@ -144,12 +144,12 @@ impl Window {
         let mut window = self.state.lock();
         let fixed =
             state.groups.get(&request.ids.group).map_or(0, |group| group.settings().prefetch());
-        let room = match fixed as usize {
+        let capacity = match fixed as usize {
             _ if window.is_closed => 0,
-            0 => window.adaptive_room(state, request),
-            bound => fixed_room(state, request, bound.saturating_sub(window.reserved)),
+            0 => window.adaptive_capacity(state, request),
+            bound => fixed_capacity(state, request, bound.saturating_sub(window.reserved)),
         };
-        let count = request.count.min(if request.is_waiting { room / 2 } else { room });
+        let count = request.count.min(if request.is_waiting { capacity / 2 } else { capacity });
         window.reserved += count;
         WindowPermit { window: self, connection: request.connection, count }
     }
@@ -167,12 +167,12 @@ impl Window {
 }
 
 /// Returns the number of messages that the client may receive before it holds `bound` of them.
-fn fixed_room(state: &State, request: WindowRequest<'_>, bound: usize) -> usize {
+fn fixed_capacity(state: &State, request: WindowRequest<'_>, bound: usize) -> usize {
     let Some(consumer) = state.consumer_states.get(&request.ids) else { return bound };
-    let room = bound.saturating_sub(consumer.owned_count_max(request.client_id));
+    let capacity = bound.saturating_sub(consumer.owned_count_max(request.client_id));
     let past = Default::default()..(request.now_ms + 1, Default::default(), Default::default());
-    if room >= request.count || consumer.unowned(.., past).next().is_none() {
-        return room;
+    if capacity >= request.count || consumer.unowned(.., past).next().is_none() {
+        return capacity;
     }
     // Some of the client's deliveries may have expired.
     let owned = consumer
@@ -187,18 +187,18 @@ impl WindowState {
         WINDOW_MIN + if is_blocked { 0 } else { self.acks.iter().map(|(_, count)| count).sum() }
     }
 
-    fn adaptive_room(&mut self, state: &State, request: WindowRequest<'_>) -> usize {
+    fn adaptive_capacity(&mut self, state: &State, request: WindowRequest<'_>) -> usize {
         self.drop_settled(state, request.now_ms);
         let limit = self.limit(request.now_ms);
-        let room = limit.saturating_sub(self.unstarted.len() + self.reserved);
+        let capacity = limit.saturating_sub(self.unstarted.len() + self.reserved);
         if request.is_sequential {
             // A response occupies only one thread, and its later messages wait although it has been
             // started. Beyond the limit, the other threads get single messages.
             let consumer = state.consumer_states.get(&request.ids);
             let owned = consumer.map_or(0, |consumer| consumer.owned_count_max(request.client_id));
-            let room = room.min(limit.saturating_sub(owned + self.reserved));
-            return if room > 0 {
-                room
+            let capacity = capacity.min(limit.saturating_sub(owned + self.reserved));
+            return if capacity > 0 {
+                capacity
             } else {
                 usize::from(self.response_count() + self.reserved < WINDOW_MIN)
             };
@@ -207,7 +207,7 @@ impl WindowState {
         // another connection reveals that, because its acknowledgement empties the window.
         let is_new_connection =
             || self.unstarted.iter().all(|(_, connection)| *connection != request.connection);
-        if room > 0 { room } else { usize::from(self.reserved == 0 && is_new_connection()) }
+        if capacity > 0 { capacity } else { usize::from(self.reserved == 0 && is_new_connection()) }
     }
 
     /// Counts the responses in the window, up to [`WINDOW_MIN`].

@@ -379,7 +379,7 @@ fn record_prefetched(permit: Option<WindowPermit<'_>>, messages: &[Delivered]) {
 }
 
 impl PopAttempt<'_> {
-    /// Reserves room in the client's prefetch window. Returns `None` if the client has none.
+    /// Reserves capacity in the client's prefetch window. Returns `None` if the client has none.
     fn acquire_window(&self, is_waiting: bool) -> Option<WindowPermit<'_>> {
         let Self { node, caller, receive, target, .. } = *self;
         let window = self.window?;
