@@ -296,7 +296,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let received = raftmq_env::task::spawn_blocking(move || incoming.received()).await??;
         match received.filter(|arrived| arrived.files.last() == Some(position)) {
             Some(arrived) => self.log.reset_after(position, arrived.keep_before).await,
-            None => self.log.purge(position).await,
+            // Raft sends no heartbeats while it waits here, so a slow disk would cause an election.
+            None => self.log.start_purge(position).await,
         }
     }
 }

@@ -494,12 +494,26 @@ impl CommitLog {
     /// # Errors
     /// Returns an error if the log ends before `position`.
     pub async fn purge(&self, position: LogPosition) -> io::Result<()> {
+        self.start_purge(position).await?;
+        self.perform(|_| Ok(())).await
+    }
+
+    /// Like [`Self::purge`], but does not wait for the disk. The writer persists the position before it
+    /// executes any later deletion.
+    pub(crate) async fn start_purge(&self, position: LogPosition) -> io::Result<()> {
         if self.last().is_none_or(|last| last.index < position.index) {
             let text =
                 format!("cannot purge up to entry {}: the log ends before it", position.index);
             return Err(io::Error::other(text));
         }
-        self.change_meta(|meta| meta.purged = meta.purged.max(Some(position))).await
+        let slot = acquire(&self.queue_slots, 1).await?;
+        let mut view = self.shared.view.write();
+        view.meta.purged = view.meta.purged.max(Some(position));
+        // A failure stops the writer, so the next operation reports it.
+        self.submit(Operation::Change {
+            change: Box::new(Writer::store_meta),
+            done: Box::new(|_| drop(slot)),
+        })
     }
 
     /// Continues the log after `position`, the last entry of an installed snapshot. If the log does
