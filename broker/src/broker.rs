@@ -55,6 +55,8 @@ const VIP_PORT_DISTANCE: u32 = 2;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which a starting node checks whether it is ready.
 const READINESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which a running node compares its TLS settings with the catalog.
+const EXPOSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An error that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +75,12 @@ pub enum StartError {
     /// Opening the data directory or starting the Raft group failed.
     #[error(transparent)]
     Raft(#[from] raftmq_raft_store::StartError),
+    /// The peer port would give anyone access to a cluster that requires authentication.
+    #[error(
+        "the cluster has several broker groups and requires authentication, but this node would accept peers \
+         without a certificate; set tls_ca, and remove allow_plaintext=all"
+    )]
+    OpenPeerPort,
 }
 
 /// A running broker node.
@@ -120,6 +128,11 @@ impl Broker {
             stop.clone(),
         )
         .await?;
+
+        if exposes_cluster(&node) {
+            raft.shutdown().await;
+            return Err(StartError::OpenPeerPort);
+        }
 
         // Bind only after the data directory is open. A client that connected earlier would wait
         // for a response, whereas a refused client fails over to another node immediately.
@@ -170,6 +183,7 @@ impl Broker {
         for task in background_tasks(&node) {
             tasks.spawn(task);
         }
+        tasks.spawn(stop.clone().run_until_cancelled_owned(exit_when_exposed(node.clone())));
         tasks.spawn(revocation::run(node.clone(), stop.clone()));
         tasks.spawn(disk::watch(node.clone(), stop.clone()));
         tasks.spawn(members::run(service.clone(), stop.clone()));
@@ -278,6 +292,22 @@ impl Broker {
         self.raft.shutdown().await;
         tracing::info!(broker = %self.node.config.broker_name(), "broker has stopped");
     }
+}
+
+/// Returns whether this node's peer port would bypass the access control of other broker groups.
+fn exposes_cluster(node: &Node) -> bool {
+    !node.config.authenticates_peers()
+        && node.catalog_requires_auth()
+        && node.catalog().members.len() > 1
+        && node.is_in_catalog()
+}
+
+/// Ends the process if a catalog arrives with which this node would not have started.
+async fn exit_when_exposed(node: Node) {
+    while !exposes_cluster(&node) {
+        raftmq_raft_store::timer::sleep_aligned(EXPOSURE_CHECK_INTERVAL).await;
+    }
+    fatal_exit(&StartError::OpenPeerPort.to_string());
 }
 
 /// Binds a port with a separate connection limit, so that exhausting one port does not block access

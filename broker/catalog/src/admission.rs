@@ -7,7 +7,7 @@ use prost::Message;
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
 use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, Resources};
-use raftmq_proto::ids::QueueId;
+use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::catalog_difference::Action;
@@ -28,6 +28,8 @@ const MEMBERS_MAX: usize = 1000;
 const DIFFERENCES_MAX: usize = 1000;
 /// The time in which a broker group must list all its items.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of delayed and half messages that a preview counts, so that it meets that timeout.
+const TIMER_SCAN_MAX: usize = 1_000_000;
 
 /// Adds a broker group that is not a member, if it needs no operator's confirmation.
 pub(crate) async fn join(node: &Node, report: &Report) -> Result<()> {
@@ -183,10 +185,15 @@ fn compare(
         ..Default::default()
     };
     let mut fingerprint = report.broker_group_id;
-    for Item { kind, name, id, definition_hash, message_count } in items {
+    for Item { kind, name, id, definition_hash, lifetimes_ms, message_count } in items {
         let action = match placed.remove(&(kind, name.clone())) {
             None => Action::Delete,
             Some(entry) if entry.id != id => Action::Replace,
+            Some(entry)
+                if lifetimes_of(entry).iter().zip(lifetimes_ms).any(|(new, old)| *new < old) =>
+            {
+                Action::Shorten
+            }
             Some(entry) => {
                 preview.kept_message_count += message_count;
                 if hash_definition(entry) == definition_hash {
@@ -222,6 +229,14 @@ fn compare(
     preview
 }
 
+/// Returns a topic's own retention and lite topic expiration in milliseconds, or `u64::MAX` if unset.
+fn lifetimes_of(entry: &wire::CatalogEntry) -> [u64; 2] {
+    let settings = entry.topic().map(wire::TopicDefinition::settings);
+    let limits_ms = settings
+        .map_or([0; 2], |settings| [settings.retention_ms(), settings.lite_expiration_ms()]);
+    limits_ms.map(|limit_ms| if limit_ms == 0 { u64::MAX } else { limit_ms })
+}
+
 fn hash_definition(entry: &wire::CatalogEntry) -> u64 {
     xxh3_64(&wire::CatalogEntry { revision: 0, ..entry.clone() }.encode_to_vec())
 }
@@ -233,6 +248,7 @@ pub(crate) struct Item {
     name: String,
     id: u64,
     definition_hash: u64,
+    lifetimes_ms: [u64; 2],
     message_count: u64,
 }
 
@@ -260,13 +276,15 @@ fn list_items(node: &Node) -> Vec<Item> {
     let stored = entries
         .iter()
         .filter(|entry| !entry.is_deleted() && entry.is_placed_in(record.local_member_id));
+    let pending = pending_counts(node);
     let items = stored.map(|entry| Item {
         kind: entry.kind,
         name: entry.name.clone(),
         id: entry.id,
         definition_hash: hash_definition(entry),
+        lifetimes_ms: lifetimes_of(entry),
         message_count: if entry.kind() == Kind::Topic {
-            message_count(node, &entry.name)
+            message_count(node, &entry.name, &pending)
         } else {
             0
         },
@@ -274,8 +292,21 @@ fn list_items(node: &Node) -> Vec<Item> {
     items.collect()
 }
 
+/// Counts the delayed and half messages of each topic.
+fn pending_counts(node: &Node) -> BTreeMap<TopicId, u64> {
+    let next_due = node.state.read().next_due;
+    let mut counts = BTreeMap::new();
+    let mut scanned = 0;
+    raftmq_state::timers_from(node.raft.store(), next_due, |_, timer, _| {
+        *counts.entry(timer.topic_id()).or_default() += u64::from(timer.newest.is_none());
+        scanned += 1;
+        scanned < TIMER_SCAN_MAX
+    });
+    counts
+}
+
 /// Counts the messages of a topic in steps, because it may have millions of lite topics.
-fn message_count(node: &Node, name: &str) -> u64 {
+fn message_count(node: &Node, name: &str, pending: &BTreeMap<TopicId, u64>) -> u64 {
     let mut count = 0;
     let mut from = QueueId(0);
     loop {
@@ -286,7 +317,7 @@ fn message_count(node: &Node, name: &str) -> u64 {
             count += queue.count_from(queue.min);
         });
         if is_done {
-            return count;
+            return count + pending.get(&topic.id()).unwrap_or(&0);
         }
     }
 }

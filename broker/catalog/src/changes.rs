@@ -1,6 +1,7 @@
 //! Changes to topics, consumer groups, users and settings, on the leader of any broker group.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join, join_all};
@@ -205,11 +206,14 @@ pub fn auto_create<'a>(
         let term = node.leading_term();
         let created = async {
             let settings = node.settings();
+            let users = node.state.read().acl.clone();
+            let is_stale =
+                || node.settings() != settings || !Arc::ptr_eq(&users, &node.state.read().acl);
             sync(node).await?;
             change(node, kind, name, &|current| match current {
                 Some(_) => Err(Status::already_exists("")),
-                // The request was admitted under settings that were out of date.
-                None if node.settings() != settings => Err(CatalogError::Conflict.into()),
+                // The request was admitted under settings or users that were out of date.
+                None if is_stale() => Err(CatalogError::Conflict.into()),
                 None => Ok(new_entry(node, name, definition.clone())),
             })
             .await

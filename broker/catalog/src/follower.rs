@@ -155,7 +155,7 @@ async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
     (follow(node, &listed).await, rejection)
 }
 
-/// Checks with a member or a slow name server that no other broker group has been promoted. An
+/// Checks with a member or a slow name server that no other broker group has a newer copy. An
 /// isolated owner would otherwise create topics whose acknowledged messages an admission deletes.
 async fn confirm_ownership(node: &Node) -> Result<()> {
     let mut members = node.other_members();
@@ -163,11 +163,11 @@ async fn confirm_ownership(node: &Node) -> Result<()> {
     if members.is_empty() {
         return Ok(());
     }
-    let own = node.catalog().version();
     let is_superseded_by = move |other: wire::CatalogVersion| {
-        other.cluster_id == own.cluster_id && other.epoch > own.epoch
+        let own = node.catalog().version();
+        other.cluster_id == own.cluster_id && other > own
     };
-    // Each witness returns a broker group with a later epoch, if it knows one.
+    // Each witness returns a broker group with a newer copy, if it knows one.
     let mut witnesses: Vec<BoxFuture<'_, Result<Option<wire::CatalogMember>, ()>>> =
         vec![Box::pin(async {
             monitor::refresh_listing(node).await.then_some(()).ok_or(())?;
@@ -185,7 +185,7 @@ async fn confirm_ownership(node: &Node) -> Result<()> {
     }
     match timeout(peer::TIMEOUT, select_ok(witnesses)).await {
         Ok(Ok((None, _))) => Ok(()),
-        Ok(Ok((Some(newer), _))) => fetch(node, &newer).await,
+        Ok(Ok((Some(newer), _))) => fetch_or_fence(node, &newer).await,
         _ => Err(CatalogError::Unavailable(format!(
             "the catalog cannot be changed, because its owner, broker group {}, reaches no name \
              server and no other broker group; start one, or repair the network",
@@ -247,24 +247,41 @@ async fn follow(node: &Node, listed: &[wire::BrokerGroup]) -> Result<()> {
         }
         _ => owner.clone(),
     };
-    let outcome = fetch(node, &source).await;
-    match (&outcome, relay) {
-        (Err(CatalogError::NotMember(_)), _) => {
-            set_fence(node, version, wire::Fence::Rejected).await?
-        }
-        (Err(CatalogError::RolledBack(_)), _) if is_owner(node) => {
-            set_fence(node, version, wire::Fence::RolledBack).await?
-        }
-        (Err(CatalogError::OwnerUnavailable { .. }), Some(relay)) if relay.name != source.name => {
-            let _failed = fetch(node, &peer::listed_member(relay)).await;
-        }
-        _ => (),
+    let outcome = fetch_or_fence(node, &source).await;
+    if matches!(outcome, Err(CatalogError::OwnerUnavailable { .. }))
+        && let Some(relay) = relay.filter(|relay| relay.name != source.name)
+    {
+        let _failed = fetch(node, &peer::listed_member(relay)).await;
     }
+
     outcome?;
     if is_owner(node) || node.catalog().owner().is_some_and(|owner| owner.name == source.name) {
         return Ok(());
     }
     Err(CatalogError::Unavailable("the ownership of the catalog has just moved; retry".to_owned()))
+}
+
+/// Fetches from a member of this broker group's cluster, and sets the fence if it rejects the local copy.
+async fn fetch_or_fence(node: &Node, source: &wire::CatalogMember) -> Result<()> {
+    let version = node.catalog().version();
+    let outcome = fetch(node, source).await;
+    let fence = match &outcome {
+        Err(CatalogError::NotMember(_)) => wire::Fence::Rejected,
+        Err(CatalogError::RolledBack(_)) if is_owner(node) => wire::Fence::RolledBack,
+        _ => return outcome,
+    };
+    set_fence(node, version, fence).await?;
+    // The fence must also keep out anonymous clients if the cluster has enabled authentication since.
+    if !node.catalog_requires_auth()
+        && let Some(newer) = peer::describe(node, source).await
+        && newer.settings.is_some_and(|settings| settings.require_auth())
+    {
+        let mut writer = Writer::acquire(node).await;
+        let update = wire::ClusterSettings { require_auth: Some(true), ..Default::default() };
+        writer.header.settings = Some(node.settings().merged(&update));
+        writer.commit().await?;
+    }
+    outcome
 }
 
 /// Fetches the changes that the local copy lacks from `source`, and applies them.

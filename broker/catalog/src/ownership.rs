@@ -16,7 +16,7 @@ use crate::shared::shared;
 use crate::writer::{Writer, is_owner, read_all, read_placed_only_in};
 use crate::{founding, monitor, peer};
 
-/// The number of epochs by which a promotion advances, so that it outranks any transfers that the
+/// The minimum number of epochs by which a promotion advances, so that it outranks any transfers that the
 /// promoted broker group has missed.
 const PROMOTION_EPOCHS: u64 = 1000;
 
@@ -118,7 +118,9 @@ pub fn promote(node: &Node, execute: bool) -> BoxFuture<'_, Result<wire::Promote
         if preview.founds_cluster {
             founding::found(node, writer).await?;
         } else {
-            writer.header.version.get_or_insert_default().epoch += PROMOTION_EPOCHS - 1;
+            // The clock orders two promotions that know nothing of each other, so that the later one wins.
+            let version = writer.header.version.get_or_insert_default();
+            version.epoch = node.wall_ms().max(version.epoch + PROMOTION_EPOCHS);
             writer.next_epoch(writer.local_member_id);
             writer.commit().await?;
             drop(writer);

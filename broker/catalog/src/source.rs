@@ -1,7 +1,7 @@
 //! Serves the catalog to the leaders of other broker groups.
 //!
 //! Any member can be the source, so that a new owner and a broker group that is cut off from the
-//! owner can catch up. Only the owner adds members or rejects a broker group.
+//! owner can catch up. Only the owner adds members, or rejects a broker group of the current epoch.
 
 use std::sync::Arc;
 
@@ -54,7 +54,11 @@ impl BrokerRequest for Fetch {
         }
         let changes = fetch(node, report).await;
         if !is_owner(node) {
-            return Ok(changes.map_err(|error| CatalogError::Unavailable(error.to_string())));
+            let has_missed_epoch = report.version().epoch < version.epoch;
+            return Ok(changes.map_err(|error| match error {
+                CatalogError::NotMember(_) if has_missed_epoch => error,
+                _ => CatalogError::Unavailable(error.to_string()),
+            }));
         }
         let rejection = changes.as_ref().err().filter(|error| !error.is_transient());
         shared(node).record_verdict(report, rejection.cloned());
@@ -110,8 +114,9 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
         .ok_or_else(CatalogError::stopping)?
 }
 
-/// Rejects a copy that has diverged within one epoch, which means that the owner has made changes on
-/// older data. The owner then stops serving until an operator chooses one of the copies.
+/// Rejects a copy that has diverged within one epoch, or that of the owner if it has diverged in an earlier
+/// one. Both mean that the owner has made changes on older data. It then stops serving until an operator
+/// chooses one of the copies.
 fn check_rollback(node: &Node, report: &Report) -> Result<()> {
     if node.fence() == wire::Fence::RolledBack {
         return Err(CatalogError::RolledBack(node.config.broker_group.clone()));
@@ -121,9 +126,12 @@ fn check_rollback(node: &Node, report: &Report) -> Result<()> {
     let is_same_epoch = (version.cluster_id, version.epoch)
         == (catalog.version().cluster_id, catalog.version().epoch);
     let oldest = catalog.timelines.first().map_or(u64::MAX, |timeline| timeline.first_revision);
-    let is_comparable = is_same_epoch
-        && report.is_in_catalog
-        && (oldest..=catalog.version().revision).contains(&version.revision);
+    let is_outdated_owner = version.cluster_id == catalog.version().cluster_id
+        && version.epoch < catalog.version().epoch
+        && report.member_in(&catalog) == catalog.owner();
+    let is_comparable = report.is_in_catalog
+        && (is_outdated_owner
+            || is_same_epoch && (oldest..=catalog.version().revision).contains(&version.revision));
     let Some(owner) =
         catalog.owner().filter(|_| is_comparable && check_history(&catalog, report).is_err())
     else {

@@ -45,7 +45,7 @@ use raftmq_core::admission::memory::{
 /// `BODY_BYTES_MAX` instead.
 const JSON_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a protobuf-encoded request or response.
-const ENCODED_BYTES_MAX: usize = 8 << 20;
+const ENCODED_BYTES_MAX: usize = raftmq_proto::limits::BODY_BYTES_MAX + (4 << 20);
 /// The responses that carry messages. They have a higher limit, so that every message fits, and so
 /// that received messages are never dropped.
 const MESSAGE_RESPONSES: [&str; 3] =

@@ -203,7 +203,7 @@ macro_rules! broker_settings {
             => transaction_check_interval: Duration = Duration::from_secs(30);
 
         transaction_check_max("COUNT"): u32,
-            "Number of checks that must reach a producer before a transaction is rolled back; \
+            "Number of checks that a producer must leave unresolved before a transaction expires; \
              0 means unlimited"
             => transaction_check_max: u32 = 15;
 

@@ -166,6 +166,9 @@ fn admission_text(name: &str, preview: &AdmitBrokerGroupResponse) -> String {
     {
         text += "The messages of a deleted or replaced topic are removed. For 24 hours, `raftmq topic undelete` restores those that have not expired.\n";
     }
+    if preview.differences.iter().any(|difference| difference.action() == Action::Shorten) {
+        text += "A shortened topic gets a shorter retention, which deletes its older messages permanently. To keep them, first run `raftmq topic update`.\n";
+    }
     if preview.shorter_retention_ms > 0 {
         let retention = raftmq_broker::duration_text(std::time::Duration::from_millis(
             preview.shorter_retention_ms,

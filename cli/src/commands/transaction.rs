@@ -20,8 +20,9 @@ Examples:
   raftmq transaction commit orders 7F0000010A2B
   raftmq transaction rollback orders 7F0000010A2B
 
-The broker checks a pending transaction with its producers, and rolls it back if they leave
-`transaction_check_max` checks unresolved. While no producer is connected, the transaction waits.";
+The broker checks a pending transaction with its producers. After `transaction_check_max` unresolved
+checks, the transaction expires, and is rolled back a week later unless an operator commits it.
+While no producer is connected, the transaction waits.";
 
 #[derive(Subcommand)]
 pub enum TransactionCommand {

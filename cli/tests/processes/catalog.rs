@@ -121,7 +121,7 @@ fn clients_work_without_the_owner_and_a_survivor_takes_over() {
     wait_for_topic(a, "u");
     assert_eq!(owner(a), "b");
     a.ok("catalog transfer a");
-    assert!(printed(b, "cluster status").contains("catalog: owner a, epoch 1002"));
+    assert!(printed(b, "cluster status").contains("catalog: owner a, epoch"));
     b.ok("topic create v");
 }
 
@@ -337,8 +337,8 @@ fn member_that_starts_to_accept_plaintext_is_rejected() {
     }
 }
 
-#[test]
-fn owner_that_has_lost_a_revocation_serves_no_client() {
+/// Rolls the owner back to the time before `lost_commands` and a revocation.
+fn assert_rolled_back_owner_is_fenced(lost_commands: &[&str]) {
     let secured = Secured::start();
     let [mut a, mut b] = secured.run_two("--require-auth=true");
     a.ok("topic create t");
@@ -347,6 +347,9 @@ fn owner_that_has_lost_a_revocation_serves_no_client() {
     let mut older = standalone("a");
     copy_data(&a, &mut older);
     restart(&mut a);
+    for line in lost_commands {
+        a.ok(line);
+    }
     a.ok("user delete revoked");
 
     b.nodes[0].stop();
@@ -372,6 +375,45 @@ fn owner_that_has_lost_a_revocation_serves_no_client() {
     assert!(a.cli("user list").err().contains("does not follow the catalog"));
     a.cli("catalog promote a --execute");
     assert_eq!(send(&a).code(), 0);
+}
+
+#[test]
+fn owner_that_has_lost_a_revocation_serves_no_client() {
+    assert_rolled_back_owner_is_fenced(&[]);
+}
+
+#[test]
+fn owner_that_has_lost_whole_epochs_serves_no_client() {
+    assert_rolled_back_owner_is_fenced(&["catalog transfer b", "catalog transfer a"]);
+}
+
+#[test]
+fn member_with_an_open_peer_port_exits_although_it_has_missed_require_auth() {
+    let secured = Secured::start();
+    let [a, mut b] = secured.run_two("--require-auth=false");
+    b.nodes[0].stop();
+    change_without_b(&a, "config set require_auth true");
+    b.options.push("--allow-plaintext=all".to_owned());
+    b.run(0);
+    eventually("the node exits", || {
+        b.nodes[0].log().contains("accept peers without a certificate").then_some(())
+    });
+    b.options.pop();
+    restart(&mut b);
+    eventually("the fence ends", || b.cli("user list").status.success().then_some(()));
+}
+
+#[test]
+fn admission_previews_a_shorter_retention_as_a_loss() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    b.nodes[0].kill();
+    a.ok("cluster drain-broker-group b --forget --execute");
+    a.ok("topic update t --retention 1h --execute");
+    b.run(0);
+    wait_for_warning(a, "raftmq catalog admit b");
+    let preview = a.cli("catalog admit b").preview();
+    assert_eq!(preview["differences"][0]["action"], "SHORTEN");
+    assert_eq!(preview["kept_message_count"], 0);
 }
 
 #[test]

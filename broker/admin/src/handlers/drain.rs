@@ -53,6 +53,9 @@ pub async fn drain(
     request: wire::DrainBrokerGroupRequest,
 ) -> Result<wire::DrainBrokerGroupResponse, Status> {
     if !request.forget.is_empty() {
+        if request.cancel {
+            return Err(Status::invalid_argument("forget cannot be combined with cancel"));
+        }
         return forget(node, request.forget, request.execute).await;
     }
     let is_cancelled = request.cancel;
@@ -81,9 +84,10 @@ pub async fn drain(
                 Status::failed_precondition(text)
             });
         }
-        // A topic must not be closed while its placement cannot be changed.
-        raftmq_catalog::sync(node).await?;
-        if !is_cancelled {
+        if is_cancelled {
+            // An interrupted move is finished, which changes the catalog.
+            raftmq_catalog::sync(node).await?;
+        } else {
             hand_over_catalog(node, &others).await?;
         }
         move_topics(node, &topics, &others, !is_cancelled).await?;
@@ -109,7 +113,6 @@ async fn forget(
     name: String,
     execute: bool,
 ) -> Result<wire::DrainBrokerGroupResponse, Status> {
-    raftmq_catalog::sync(node).await?;
     let others = node.other_broker_groups().await;
     // Only the last step of a drain forgets a running broker group, and it needs no preview.
     let is_running = match others.iter().find(|other| other.route.name == name) {

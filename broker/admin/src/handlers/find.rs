@@ -225,6 +225,7 @@ impl Search<'_> {
         } else if let Some(half) = key_index::half_message(store, self.topic.id(), message_id) {
             found.set_message_state(MessageState::Half);
             found.checks = half.checks;
+            found.is_expired = half.is_expired;
             found.next_ms = half.timer.map_or(0, |timer| timer.due_ms);
             let timer = half.timer.and_then(|timer| state::timer(store, &timer));
             // The timer is missing if the transaction has just ended.

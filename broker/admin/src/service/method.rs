@@ -52,6 +52,8 @@ pub(super) enum CatalogPart {
     Cluster,
     /// The ownership, which is taken from an owner that cannot be asked for a current copy.
     LostOwner,
+    /// The ownership, placements and members. The handler publishes each of these changes itself.
+    Drain,
 }
 
 /// An admin request together with its row of the request table.

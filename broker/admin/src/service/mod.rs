@@ -209,6 +209,14 @@ impl AdminService {
             self.node.authorize(access, resources).map_err(|error| auth_status(&error))
         };
         authorize(&access, call.message.resources())?;
+        // A promotion can undo the revocation of its own user, so it also needs a credential from outside
+        // the catalog: the operator certificate that the admin port requires.
+        let is_user_only = matches!(self.origin, AdminOrigin::Client(_)) && access.user.is_some();
+        if call.changes == Some(CatalogPart::LostOwner) && is_user_only {
+            return Err(Status::permission_denied(
+                "with require_auth, a promotion needs an operator certificate; run `raftmq catalog promote`",
+            ));
+        }
         if let Some((method, source)) = call.message.source() {
             let access = AuthContext { request: RequestName::Method(method), ..access.clone() };
             authorize(&access, source)?;
@@ -363,7 +371,7 @@ impl AdminService {
             identity::check(node, call.name, request.metadata())?;
         }
         let mut response = Response::new(call.message.handle(node, permit).await?);
-        if changes.is_some() {
+        if changes.is_some_and(|part| part != CatalogPart::Drain) {
             let missing = raftmq_catalog::publish(node).await;
             set_list(response.metadata_mut(), MISSING_HEADER, &missing.broker_groups);
             set_list(

@@ -397,7 +397,7 @@ impl Batch {
 
     fn add(
         &mut self,
-        group_id: GroupId,
+        group_id: Option<GroupId>,
         filter: &Filter,
         others: &[Filter],
         offset: QueueOffset,
@@ -405,7 +405,7 @@ impl Batch {
     ) {
         self.scanned += 1;
         self.next_offset = offset + 1;
-        if entry.is_for(group_id)
+        if group_id.is_none_or(|group_id| entry.is_for(group_id))
             && std::iter::once(filter).chain(others).any(|filter| filter.may_match(entry.tag_hash))
         {
             self.bytes += entry.decoded_bytes();
@@ -569,6 +569,8 @@ impl Pull {
         let group_id = {
             let state = node.state.read();
             let group_id = state.group(&self.group).map(|group| group.id()).unwrap_or_default();
+            // Tools also read the messages that were redriven to other groups, so that a copy loses none.
+            let group_id = (self.group != raftmq_proto::names::TOOLS_GROUP).then_some(group_id);
             let recent =
                 |offset| state.index_cache.get(state.topics.get(&topic_id)?, queue_id, offset);
             while batch.next_offset < queue.max

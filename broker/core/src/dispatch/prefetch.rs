@@ -4,6 +4,7 @@
 //! has started all earlier responses. The later deliveries are its *window*. The window may hold
 //! [`WINDOW_MIN`] messages, plus as many as the consumer has acknowledged in the last ten seconds.
 //! A fast consumer's window thus doubles with each round trip, and a blocked consumer gets no more.
+//! A delivery that expires in the window shrinks it, because the consumer had too many messages.
 //!
 //! The group setting `prefetch` replaces this rule with a fixed bound on unacknowledged messages.
 //!
@@ -24,7 +25,11 @@ const WINDOW_MIN: usize = 32;
 /// The number of seconds for which an acknowledgement enlarges the window.
 const RATE_PERIOD_S: u64 = 10;
 /// The time without an acknowledgement after which a consumer's rate no longer counts.
-const BLOCKED_AFTER_MS: u64 = 1_000;
+const BLOCKED_AFTER_MS: u64 = 100;
+/// The number of acknowledgements that restore the capacity that one expired delivery has cost.
+const ACKS_PER_EXPIRY: usize = 8;
+/// The amount by which each probe lengthens the pause before the next one.
+const PROBE_BACKOFF_MS: u64 = 500;
 
 /// The windows of all push consumers, by client ID, consumer group and topic.
 #[derive(Default)]
@@ -86,14 +91,26 @@ pub(crate) struct Window {
 
 #[derive(Default)]
 struct WindowState {
-    /// The deliveries in the order of their nonces, each with the hash of its connection.
-    unstarted: VecDeque<(wire::Receipt, u64)>,
+    /// The deliveries in the order of their nonces.
+    unstarted: VecDeque<(wire::Receipt, Grant)>,
+    /// The number of acknowledgements after which expired deliveries no longer shrink the window.
+    penalty: usize,
     /// The number of messages that requests hold permits for.
     reserved: usize,
     /// The number of acknowledgements in each recent second of log time, oldest first.
     acks: VecDeque<(u64, usize)>,
     last_ack_ms: u64,
     is_closed: bool,
+}
+
+/// The circumstances of a delivery.
+#[derive(Clone, Copy)]
+struct Grant {
+    /// The hash of the connection's address.
+    connection: u64,
+    granted_ms: u64,
+    /// The end of the time that the consumer has for processing the message.
+    deadline_ms: u64,
 }
 
 /// The request for which a window grants a permit.
@@ -109,13 +126,15 @@ pub(crate) struct WindowRequest<'a> {
     /// Whether the request holds its permit while it waits for messages. It then leaves half of the
     /// capacity to the client's other requests.
     pub(crate) is_waiting: bool,
+    /// The invisible time of the deliveries, or `None` if the leader renews them.
+    pub(crate) invisible_ms: Option<u64>,
     pub(crate) now_ms: u64,
 }
 
 /// The permission to deliver up to `count` messages. Dropping it returns the capacity.
 pub(crate) struct WindowPermit<'a> {
     window: &'a Window,
-    connection: u64,
+    grant: Grant,
     pub(crate) count: usize,
 }
 
@@ -124,7 +143,7 @@ impl WindowPermit<'_> {
         let unstarted = &mut self.window.state.lock().unstarted;
         for receipt in receipts {
             let position = unstarted.partition_point(|(other, _)| other.nonce <= receipt.nonce);
-            unstarted.insert(position, (receipt, self.connection));
+            unstarted.insert(position, (receipt, self.grant));
         }
     }
 }
@@ -142,16 +161,32 @@ impl Window {
     /// Returns a permit for as many of the requested messages as fit, which may be none.
     pub(crate) fn acquire(&self, state: &State, request: WindowRequest<'_>) -> WindowPermit<'_> {
         let mut window = self.state.lock();
-        let fixed =
-            state.groups.get(&request.ids.group).map_or(0, |group| group.settings().prefetch());
-        let capacity = match fixed as usize {
+        let default = wire::GroupSettings::default();
+        let settings =
+            state.groups.get(&request.ids.group).map_or(&default, |group| group.settings());
+        let capacity = match settings.prefetch() as usize {
             _ if window.is_closed => 0,
-            0 => window.adaptive_capacity(state, request),
+            0 => {
+                let capacity = window.adaptive_capacity(state, request);
+                let retries_locally =
+                    request.is_sequential || settings.fifo() && request.invisible_ms.is_none();
+                if capacity == 0 && retries_locally {
+                    usize::from(window.is_probe_due(request.now_ms))
+                } else {
+                    capacity
+                }
+            }
             bound => fixed_capacity(state, request, bound.saturating_sub(window.reserved)),
+        };
+        let processing_ms = request.invisible_ms.unwrap_or(settings.processing_time_limit_ms());
+        let grant = Grant {
+            connection: request.connection,
+            granted_ms: request.now_ms,
+            deadline_ms: request.now_ms + processing_ms,
         };
         let count = request.count.min(if request.is_waiting { capacity / 2 } else { capacity });
         window.reserved += count;
-        WindowPermit { window: self, connection: request.connection, count }
+        WindowPermit { window: self, grant, count }
     }
 
     /// Returns whether the client has left the consumer group.
@@ -182,9 +217,24 @@ fn fixed_capacity(state: &State, request: WindowRequest<'_>, bound: usize) -> us
 }
 
 impl WindowState {
+    /// Returns the size of the window without recent acknowledgements, which is at least 1.
+    fn base(&self) -> usize {
+        WINDOW_MIN - self.penalty.div_ceil(ACKS_PER_EXPIRY)
+    }
+
+    /// Returns whether a consumer with a full window gets one more message. A FIFO consumer retries failed
+    /// messages without telling the broker, so only such a *probe* distinguishes it from a blocked one.
+    fn is_probe_due(&self, now_ms: u64) -> bool {
+        let probes = self.unstarted.len().saturating_sub(WINDOW_MIN) as u64;
+        let pause_ms = (1 + probes) * PROBE_BACKOFF_MS;
+        let is_quiet =
+            |(_, last): &(_, Grant)| now_ms >= last.granted_ms.max(self.last_ack_ms) + pause_ms;
+        self.reserved == 0 && self.penalty == 0 && self.unstarted.back().is_some_and(is_quiet)
+    }
+
     fn limit(&self, now_ms: u64) -> usize {
         let is_blocked = now_ms >= self.last_ack_ms + BLOCKED_AFTER_MS;
-        WINDOW_MIN + if is_blocked { 0 } else { self.acks.iter().map(|(_, count)| count).sum() }
+        self.base() + if is_blocked { 0 } else { self.acks.iter().map(|(_, count)| count).sum() }
     }
 
     fn adaptive_capacity(&mut self, state: &State, request: WindowRequest<'_>) -> usize {
@@ -200,13 +250,13 @@ impl WindowState {
             return if capacity > 0 {
                 capacity
             } else {
-                usize::from(self.response_count() + self.reserved < WINDOW_MIN)
+                usize::from(self.response_count() + self.reserved < self.base())
             };
         }
         // The messages in the window may have been lost with their connections. A single message on
         // another connection reveals that, because its acknowledgement empties the window.
         let is_new_connection =
-            || self.unstarted.iter().all(|(_, connection)| *connection != request.connection);
+            || self.unstarted.iter().all(|(_, grant)| grant.connection != request.connection);
         if capacity > 0 { capacity } else { usize::from(self.reserved == 0 && is_new_connection()) }
     }
 
@@ -226,7 +276,12 @@ impl WindowState {
             let record = state.delivery(receipt).and_then(Delivery::inflight);
             record.is_some_and(|record| record.nonce == receipt.nonce && record.is_held(now_ms))
         };
-        while self.unstarted.pop_front_if(|(receipt, _)| !is_held(receipt)).is_some() {}
+        while let Some((_, grant)) = self.unstarted.pop_front_if(|(receipt, _)| !is_held(receipt)) {
+            if now_ms >= grant.deadline_ms {
+                self.penalty =
+                    (self.penalty + ACKS_PER_EXPIRY).min((WINDOW_MIN - 1) * ACKS_PER_EXPIRY);
+            }
+        }
     }
 
     fn record_ack(&mut self, acked: &wire::Receipt, now_ms: u64) {
@@ -243,5 +298,42 @@ impl WindowState {
             _ => self.acks.push_back((now_s, 1)),
         }
         self.last_ack_ms = now_ms;
+        self.penalty = self.penalty.saturating_sub(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a window of `count` responses from time 0, whose deadline is at 60 s.
+    fn window_of(count: u64) -> WindowState {
+        let grant = Grant { connection: 1, granted_ms: 0, deadline_ms: 60_000 };
+        let unstarted = (0..count)
+            .map(|nonce| (wire::Receipt { nonce, ..Default::default() }, grant))
+            .collect();
+        WindowState { unstarted, ..Default::default() }
+    }
+
+    #[test]
+    fn expired_deliveries_shrink_the_window_until_acknowledgements_restore_it() {
+        let mut lost = window_of(32);
+        lost.drop_settled(&State::default(), 30_000);
+        assert_eq!(lost.limit(30_000), WINDOW_MIN);
+
+        let mut expired = window_of(32);
+        expired.drop_settled(&State::default(), 60_000);
+        assert_eq!(expired.limit(60_000), 1);
+        for _ in 0..2 * ACKS_PER_EXPIRY {
+            expired.record_ack(&wire::Receipt::default(), 60_000);
+        }
+        assert_eq!(expired.limit(61_000), 3);
+    }
+
+    #[test]
+    fn probes_become_rarer() {
+        assert!(!window_of(32).is_probe_due(400));
+        assert!(window_of(32).is_probe_due(500));
+        assert!(!window_of(52).is_probe_due(10_000));
     }
 }

@@ -67,6 +67,12 @@ impl Node {
         self.fence() != wire::Fence::Rejected && self.is_in_catalog()
     }
 
+    /// Returns whether this broker group is fenced, or runs on restored data of a cluster with other members.
+    pub(crate) fn is_detached(&self) -> bool {
+        self.fence() != wire::Fence::None
+            || self.catalog().members.len() > 1 && !self.is_in_catalog()
+    }
+
     /// Returns the reason why this broker group's copy of the catalog is known to be outdated, if any.
     pub fn fence(&self) -> wire::Fence {
         self.state.read().catalog.fence

@@ -14,8 +14,13 @@ use raftmq_proto::ids::TopicId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The maximum number of outstanding checks per producer and topic.
-const OUTSTANDING_MAX: usize = 32;
+/// The maximum number of outstanding checks per remoting producer and topic.
+pub(crate) const OUTSTANDING_MAX: usize = 32;
+/// That number for a gRPC producer, whose undecided transactions stay outstanding until they time out.
+/// They must not keep it from getting the checks that it could resolve.
+pub(crate) const SILENT_OUTSTANDING_MAX: usize = 1024;
+/// The total size of the outstanding half messages from which a producer gets no further check.
+const OUTSTANDING_BYTES_MAX: usize = 64 << 20;
 /// The time that a silent producer gets for each check, unless the check interval is shorter.
 const TIME_PER_CHECK: Duration = Duration::from_secs(1);
 
@@ -46,6 +51,8 @@ pub(crate) struct SharedQueue {
 pub(crate) struct SentCheck {
     pub(crate) transaction_id: Bytes,
     pub(crate) sent_at: Instant,
+    /// The size of the half message.
+    pub(crate) bytes: usize,
 }
 
 struct Producer {
@@ -56,6 +63,11 @@ struct Producer {
 }
 
 impl Producer {
+    fn is_busy(&self, count_max: usize) -> bool {
+        self.checks.len() >= count_max
+            || self.checks.iter().map(|check| check.bytes).sum::<usize>() >= OUTSTANDING_BYTES_MAX
+    }
+
     fn timeout_at(&self, interval: Duration) -> Instant {
         (self.checks[0].sent_at + interval).max(self.free_since + TIME_PER_CHECK.min(interval))
     }
@@ -100,9 +112,8 @@ impl CheckQueue {
     }
 
     /// Returns the client IDs of the producers that may get no further check.
-    pub(crate) fn busy_producers(&self) -> BTreeSet<String> {
-        let busy =
-            self.producers.iter().filter(|(_, producer)| producer.checks.len() >= OUTSTANDING_MAX);
+    pub(crate) fn busy_producers(&self, count_max: usize) -> BTreeSet<String> {
+        let busy = self.producers.iter().filter(|(_, producer)| producer.is_busy(count_max));
         busy.map(|(client_id, _)| client_id.clone()).collect()
     }
 
@@ -159,9 +170,9 @@ mod tests {
     fn busy_queue(sent_at: Instant) -> CheckQueue {
         let mut queue = CheckQueue::default();
         (0..100).for_each(|number| queue.push(number.to_string().into(), 1));
-        while queue.busy_producers().is_empty() {
+        while queue.busy_producers(OUTSTANDING_MAX).is_empty() {
             let transaction_id = queue.pop().unwrap();
-            queue.record_sent("p".to_owned(), SentCheck { transaction_id, sent_at });
+            queue.record_sent("p".to_owned(), SentCheck { transaction_id, sent_at, bytes: 1 });
         }
         queue
     }

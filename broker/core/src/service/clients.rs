@@ -84,7 +84,7 @@ impl Service {
     /// Returns whether a push consumer may process the messages of one response concurrently.
     pub fn may_reorder_response(&self, id: &str, topic: &str, group: &str) -> bool {
         let state = self.node.state.read();
-        if state.group(group).is_some_and(|group| group.settings().fifo()) {
+        if state.group(group).is_some_and(|group| group.settings().fifo() && !group.became_fifo) {
             drop(state);
             return self.node.clients.is_sequential(id) == Some(false);
         }

@@ -21,7 +21,9 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::clients::notification::{Notification, Recipient};
 use crate::log::Record;
 use crate::node::Node;
-use crate::produce::check_queue::{QueuedChecks, SentCheck, SharedQueue};
+use crate::produce::check_queue::{
+    OUTSTANDING_MAX, QueuedChecks, SILENT_OUTSTANDING_MAX, SentCheck, SharedQueue,
+};
 use crate::produce::message::PRODUCER_GROUP;
 use raftmq_state as state;
 use raftmq_state::command::{CHANGES_MAX, Command};
@@ -160,7 +162,9 @@ impl Sender {
             message: Box::new(message),
             number: checks.saturating_add(1),
         };
-        let busy = shared.queue.lock().busy_producers();
+        let count_max =
+            if producers.group.is_some() { OUTSTANDING_MAX } else { SILENT_OUTSTANDING_MAX };
+        let busy = shared.queue.lock().busy_producers(count_max);
         let Some(client_id) = node.notify_except(&recipient, &check, &busy).await else {
             count_outcome(if busy.is_empty() { "no_producer" } else { "producer_busy" });
             shared.queue.lock().push(transaction_id, checks);
@@ -170,7 +174,7 @@ impl Sender {
         shared
             .queue
             .lock()
-            .record_sent(client_id, SentCheck { transaction_id, sent_at: Instant::now() });
+            .record_sent(client_id, SentCheck { transaction_id, sent_at: Instant::now(), bytes });
         Ok(())
     }
 

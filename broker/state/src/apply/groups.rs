@@ -17,6 +17,7 @@ impl ApplyContext<'_> {
             return Err(ApplyError::Exists(format!("consumer group {}", command.name)));
         }
         let record = wire::GroupRecord {
+            became_fifo: false,
             id: self.state.next_group_id.get(),
             settings: Some(command.settings().completed()),
             name: command.name,
@@ -35,6 +36,7 @@ impl ApplyContext<'_> {
         let id = self.state.group_ids.get(&command.name).copied();
         let group =
             id.and_then(|id| self.state.groups.get_mut(&id)).ok_or(ApplyError::GroupNotFound)?;
+        group.became_fifo |= command.settings().fifo() && !group.settings().fifo();
         group.settings = Some(group.settings().merged(command.settings()));
         let record = group.clone();
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());

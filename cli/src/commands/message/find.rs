@@ -323,6 +323,9 @@ fn message_state_text(found: &FoundMessage) -> String {
             "  delayed since {since}, next at {next}\n  recall handle {}\n",
             found.recall_handle
         ),
+        MessageState::Half if found.is_expired => format!(
+            "  in an expired transaction, which is rolled back at {next} unless it is committed\n"
+        ),
         MessageState::Half => format!(
             "  in a pending transaction since {since}, next at {next}, checked {}\n",
             output::plural(found.checks, "time")

@@ -393,6 +393,7 @@ impl PopAttempt<'_> {
             is_sequential: !receive.one_per_message_group
                 && (target.is_lite || state.keeps_order(target.ids)),
             is_waiting,
+            invisible_ms: (!receive.renew).then_some(receive.invisible.as_millis() as u64),
             now_ms,
         };
         Some(window.acquire(&state, request))

@@ -349,6 +349,7 @@ impl Model {
         let mut groups = self.groups.values_mut();
         let group = groups.find(|group| group.name == command.name).ok_or("no group")?;
         let update = command.settings();
+        group.became_fifo |= update.fifo() && !group.settings().fifo();
         let settings = group.settings_mut();
         settings.receive_rate_max = update.receive_rate_max.or(settings.receive_rate_max);
         settings.max_attempts = update.max_attempts.or(settings.max_attempts);
@@ -371,6 +372,7 @@ impl Model {
         }
         self.group_count += 1;
         let record = wire::GroupRecord {
+            became_fifo: false,
             id: self.group_count,
             settings: Some(command.settings().completed()),
             name: command.name,

@@ -35,7 +35,7 @@ final class Handler {
                 Thread.sleep(durationMs);
             }
         } catch (InterruptedException shutdown) {
-            Thread.currentThread().interrupt();
+            // If the interrupt flag stayed set, the client would commit the failed message instead of retrying it.
             isSuccess = false;
         }
         addCall(group, body, beginMs, isSuccess);
