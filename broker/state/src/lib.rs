@@ -419,7 +419,7 @@ impl State {
     /// Returns a lower bound on the log time at which the next timer fires, or `u64::MAX` if none does.
     pub fn next_due_ms(&self) -> u64 {
         let [log_ms, wall_ms] =
-            TimeScale::ALL.map(|scale| self.clock.fires_at(self.next_due.get(scale)));
+            TimeScale::ALL.map(|scale| self.clock.fires_at(self.next_due.get(scale).due_ms));
         log_ms.min(wall_ms)
     }
 
@@ -669,7 +669,7 @@ impl State {
         for scale in TimeScale::ALL {
             let first = wire::Timer { due_ms: scale.due_at(0), ..Default::default() };
             timers_starting_at(store, &first, |timer, _, _| {
-                state.next_due.include(timer.due_ms);
+                state.next_due.include(timer);
                 false
             });
         }

@@ -108,7 +108,7 @@ pub fn timers_from(
 ) {
     let mut continues = true;
     for scale in TimeScale::ALL {
-        let first = wire::Timer { due_ms: next_due.get(scale), ..Default::default() };
+        let first = next_due.get(scale);
         timers_starting_at(store, &first, |timer, record, entry| {
             continues = continues && visit(timer, record, entry);
             continues

@@ -49,26 +49,29 @@ impl TimeScale {
     }
 }
 
-/// For each [`TimeScale`], a lower bound on the due time of its next timer, or `u64::MAX`.
+/// For each [`TimeScale`], a lower bound on the key of its next timer. A due time alone would make each scan
+/// pass the tombstones of all timers that have fired in the same millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NextDue([u64; 2]);
+pub struct NextDue([wire::Timer; 2]);
 
 impl Default for NextDue {
     fn default() -> Self {
-        Self([u64::MAX; 2])
+        Self([wire::Timer { due_ms: u64::MAX, ..Default::default() }; 2])
     }
 }
 
 impl NextDue {
-    /// Returns the bound on `scale`.
-    pub fn get(self, scale: TimeScale) -> u64 {
+    /// Returns the bound on `scale`. Its due time is `u64::MAX` if there is no timer.
+    pub fn get(&self, scale: TimeScale) -> wire::Timer {
         self.0[scale as usize]
     }
 
-    /// Lowers the bound to the due time of a timer.
-    pub(crate) fn include(&mut self, due_ms: u64) {
-        let bound_ms = &mut self.0[TimeScale::of(due_ms) as usize];
-        *bound_ms = due_ms.min(*bound_ms);
+    /// Lowers the bound to `timer`.
+    pub(crate) fn include(&mut self, timer: wire::Timer) {
+        let bound = &mut self.0[TimeScale::of(timer.due_ms) as usize];
+        *bound = std::cmp::min_by_key(*bound, timer, |timer| {
+            (timer.due_ms, timer.log_index, timer.offset)
+        });
     }
 }
 

@@ -396,7 +396,7 @@ fn scan_delayed(
     } else {
         cursor.due_ms
     });
-    let first = wire::Timer { due_ms: next_due.get(scale), ..Default::default() };
+    let first = next_due.get(scale);
     let from = if due_ms < first.due_ms { first } else { wire::Timer { due_ms, ..cursor } };
     let mut found = Vec::new();
     let mut scanned = 0;

@@ -56,7 +56,7 @@ impl ApplyContext<'_> {
         let timer = wire::Timer { due_ms, log_index: entry.log_index.get(), offset: entry.offset };
         self.set(keys::timer_key(&timer), record.encode_to_vec());
         self.batch.put(&keys::timer_by_log_key(entry, &timer), &[]);
-        self.state.next_due.include(due_ms);
+        self.state.next_due.include(timer);
         timer
     }
 
@@ -94,7 +94,7 @@ impl ApplyContext<'_> {
         let due = timers.iter().take(count).take_while(|timer| fires_at(timer) <= until_ms).count();
         self.state.next_due = NextDue::default();
         for timer in &timers[due..] {
-            self.state.next_due.include(timer.due_ms);
+            self.state.next_due.include(*timer);
         }
         let mut fired = FiredTimers::default();
         for timer in &timers[..due] {
@@ -123,12 +123,13 @@ impl ApplyContext<'_> {
     /// It starts at `State::next_due`, to avoid rescanning the
     /// RocksDB tombstones of timers that have already fired.
     fn next_timers(&self, scale: TimeScale, until_ms: u64, count: usize) -> Vec<wire::Timer> {
-        let due_times = self.state.next_due.get(scale)..scale.due_times().end;
-        if due_times.is_empty() {
+        let first = self.state.next_due.get(scale);
+        let end = wire::Timer { due_ms: scale.due_times().end, ..Default::default() };
+        if first.due_ms >= end.due_ms {
             return Vec::new();
         }
-        let [from, to] = [due_times.start, due_times.end]
-            .map(|due_ms| keys::timer_key(&wire::Timer { due_ms, ..Default::default() }));
+        let from = keys::timer_key(&first);
+        let to = keys::timer_key(&end);
         // Timers that the log entry being applied has set or removed are only in the overlay.
         let set = self.overlay.iter().filter(|(_, value)| value.is_some());
         let set = set.map(|(key, _)| key).filter(|key| (&from..&to).contains(key));
