@@ -38,6 +38,8 @@ pub const REPLY_TOPIC_SUFFIX: &str = "_REPLY_TOPIC";
 
 /// The consumer group that the RocketMQ admin tools use.
 pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
+/// The name prefix of the consumer groups in which `raftmq mirror` stores its progress.
+pub const MIRROR_GROUP_PREFIX: &str = "RAFTMQ_MIRROR_";
 
 /// The property in which `raftmq migrate` and `raftmq mirror` record the origin of a copied
 /// message.

@@ -24,13 +24,11 @@ const SYSTEM_TOPICS: [&str; 8] = [
     "wheel_timer",
 ];
 const SYSTEM_TOPIC_PREFIXES: [&str; 3] = ["RMQ_SYS_", "rmq_sys_", names::RETRY_PREFIX];
-/// The name prefix of the consumer groups in which `raftmq mirror` stores its progress.
-pub const MIRROR_PREFIX: &str = "RAFTMQ_MIRROR_";
 /// The topic attribute that holds the initial queue count of a RaftMQ topic to which queues were
 /// added later. Message groups are still mapped to queues by this count.
 const MESSAGE_GROUP_QUEUE_COUNT: &str = "raftmq.messageGroupQueueCount";
 const SYSTEM_GROUP_PREFIXES: [&str; 9] = [
-    MIRROR_PREFIX,
+    names::MIRROR_GROUP_PREFIX,
     "TOOLS_CONSUMER",
     "FILTERSRV_CONSUMER",
     "__MONITOR_CONSUMER",

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::names::{MIRROR_GROUP_PREFIX, TOOLS_GROUP};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
@@ -570,7 +571,8 @@ impl Pull {
             let state = node.state.read();
             let group_id = state.group(&self.group).map(|group| group.id()).unwrap_or_default();
             // Tools also read the messages that were redriven to other groups, so that a copy loses none.
-            let group_id = (self.group != raftmq_proto::names::TOOLS_GROUP).then_some(group_id);
+            let is_tool = self.group == TOOLS_GROUP || self.group.starts_with(MIRROR_GROUP_PREFIX);
+            let group_id = (!is_tool).then_some(group_id);
             let recent =
                 |offset| state.index_cache.get(state.topics.get(&topic_id)?, queue_id, offset);
             while batch.next_offset < queue.max

@@ -30,6 +30,8 @@ const BLOCKED_AFTER_MS: u64 = 100;
 const ACKS_PER_EXPIRY: usize = 8;
 /// The amount by which each probe lengthens the pause before the next one.
 const PROBE_BACKOFF_MS: u64 = 500;
+/// The time by which a response may overtake one on another connection.
+const REORDERING_MS: u64 = 1_000;
 
 /// The windows of all push consumers, by client ID, consumer group and topic.
 #[derive(Default)]
@@ -284,13 +286,26 @@ impl WindowState {
         }
     }
 
+    /// Removes a delivery, and the responses that the consumer must have started before it.
+    fn remove_started(&mut self, acked: &wire::Receipt) {
+        let first = self.unstarted.partition_point(|(receipt, _)| receipt.nonce < acked.nonce);
+        let mut response =
+            self.unstarted.range(first..).take_while(|(receipt, _)| receipt.nonce == acked.nonce);
+        let position = response.position(|(receipt, _)| receipt == acked);
+        let Some((_, own)) = position.and_then(|position| self.unstarted.remove(first + position))
+        else {
+            return;
+        };
+        let arrived_earlier = |(receipt, grant): &mut (wire::Receipt, Grant)| {
+            receipt.nonce < acked.nonce
+                && (grant.connection == own.connection
+                    || grant.granted_ms + REORDERING_MS <= own.granted_ms)
+        };
+        while self.unstarted.pop_front_if(arrived_earlier).is_some() {}
+    }
+
     fn record_ack(&mut self, acked: &wire::Receipt, now_ms: u64) {
-        while self.unstarted.pop_front_if(|(receipt, _)| receipt.nonce < acked.nonce).is_some() {}
-        let mut same_response =
-            self.unstarted.iter().take_while(|(receipt, _)| receipt.nonce == acked.nonce);
-        if let Some(position) = same_response.position(|(receipt, _)| receipt == acked) {
-            self.unstarted.remove(position);
-        }
+        self.remove_started(acked);
         let now_s = now_ms / 1000;
         while self.acks.pop_front_if(|(second, _)| *second + RATE_PERIOD_S < now_s).is_some() {}
         match self.acks.back_mut() {
@@ -328,6 +343,19 @@ mod tests {
             expired.record_ack(&wire::Receipt::default(), 60_000);
         }
         assert_eq!(expired.limit(61_000), 3);
+    }
+
+    #[test]
+    fn response_on_another_connection_may_have_overtaken_recent_ones() {
+        let mut window = window_of(32);
+        for (nonce, granted_ms, remaining) in [(32, 5, 32), (33, REORDERING_MS, 0)] {
+            let receipt = wire::Receipt { nonce, ..Default::default() };
+            window
+                .unstarted
+                .push_back((receipt, Grant { connection: 2, granted_ms, deadline_ms: 60_000 }));
+            window.record_ack(&receipt, granted_ms);
+            assert_eq!(window.unstarted.len(), remaining);
+        }
     }
 
     #[test]

@@ -407,7 +407,7 @@ fn group_name(one: &TopicIds, other: &TopicIds) -> Result<String, RemotingError>
     }
     let mut sites = [one.site.as_str(), other.site.as_str()];
     sites.sort_unstable();
-    Ok(format!("{}{}", metadata::MIRROR_PREFIX, sites.join("_")))
+    Ok(format!("{}{}", raftmq_proto::names::MIRROR_GROUP_PREFIX, sites.join("_")))
 }
 
 #[cfg(test)]
