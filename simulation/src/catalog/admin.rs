@@ -156,6 +156,8 @@ fn covered<T>(world: &World, response: &Response<T>) -> Vec<usize> {
 /// Checks in a healthy cluster that one of several concurrent creations succeeds, and that every
 /// name server reflects a change as soon as it has succeeded.
 pub async fn check_routes_follow_changes(world: &World) {
+    // A name server counts as unreachable until a registration after the last partition has succeeded.
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     let name = "last";
     let check = |expected: usize| {
         for route in NAME_SERVERS.map(|host| world.route(host, name)) {
