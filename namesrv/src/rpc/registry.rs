@@ -114,11 +114,11 @@ impl NameServer for Registry {
         request: Request<FoundingLeaseRequest>,
     ) -> Result<Response<FoundingLeaseResponse>, Status> {
         self.require_broker(&request)?;
-        let result = if Instant::now() < self.grants_leases_from {
-            Err(FoundingError::Starting)
-        } else {
-            self.table.write(|table, now| table.acquire_founding_lease(request.get_ref(), now))
-        };
+        // An early request already reserves the lease, so that the first broker group becomes the owner.
+        let reserved =
+            self.table.write(|table, now| table.acquire_founding_lease(request.get_ref(), now));
+        let is_starting = Instant::now() < self.grants_leases_from;
+        let result = if is_starting { Err(FoundingError::Starting) } else { reserved };
         let rejection = result.err().map_or_else(String::new, |error| error.to_string());
         Ok(Response::new(FoundingLeaseResponse { rejection }))
     }
