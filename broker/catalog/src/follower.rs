@@ -130,7 +130,7 @@ async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
     let owners = listed.iter().filter(|other| other.is_catalog_owner);
     let listed_owner = owners.max_by_key(|other| other.catalog());
     if !own.is_in_catalog {
-        return (attach(node, listed_owner).await, None);
+        return (attach(node, &listed, listed_owner).await, None);
     }
     let cluster_id = own.version().cluster_id;
     // If both clusters are empty, the newer one joins the older. Name servers apply the same rule.
@@ -152,7 +152,16 @@ async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
     {
         return (Err(error), rejection);
     }
-    (follow(node, &listed).await, rejection)
+    let outcome = follow(node, &listed).await;
+    // The owner may have been restored and promoted while this broker group was down.
+    if matches!(outcome, Err(CatalogError::OwnerUnavailable { .. }))
+        && let Some(other) = foreign_owner.map(peer::listed_member)
+        && let Some(successor) = describe_related(node, &other).await
+        && successor.member_named(&own.name).is_some()
+    {
+        let _reported = fetch_or_fence(node, &other).await;
+    }
+    (outcome, rejection)
 }
 
 /// Checks with a member or a slow name server that no other broker group has a newer copy. An
@@ -195,12 +204,21 @@ async fn confirm_ownership(node: &Node) -> Result<()> {
 }
 
 /// Joins or founds a cluster, for a broker group that is new, restored or copied.
-async fn attach(node: &Node, listed_owner: Option<&wire::BrokerGroup>) -> Result<()> {
+async fn attach(
+    node: &Node,
+    listed: &[wire::BrokerGroup],
+    listed_owner: Option<&wire::BrokerGroup>,
+) -> Result<()> {
     let catalog = node.catalog();
+    let has_grown = listed.iter().any(|other| {
+        other.catalog().cluster_id == catalog.version().cluster_id
+            && catalog.member_named(&other.name).is_none()
+    });
     match (catalog.members.len(), listed_owner) {
-        // No other broker group can have a newer copy of a catalog that lists only one.
-        (1, _) => (),
-        (_, Some(owner)) => return fetch(node, &peer::listed_member(owner)).await,
+        // The only broker group needs no promotion, unless others have joined since its backup.
+        (1, _) if !has_grown && node.fence() == wire::Fence::None => (),
+        (0, Some(owner)) => return fetch(node, &peer::listed_member(owner)).await,
+        (_, Some(owner)) => return fetch_or_fence(node, &peer::listed_member(owner)).await,
         (0, None) => founding::acquire_lease(node).await?,
         (_, None) => {
             let name = &node.config.broker_group;
@@ -261,7 +279,13 @@ async fn follow(node: &Node, listed: &[wire::BrokerGroup]) -> Result<()> {
     Err(CatalogError::Unavailable("the ownership of the catalog has just moved; retry".to_owned()))
 }
 
-/// Fetches from a member of this broker group's cluster, and sets the fence if it rejects the local copy.
+/// Returns the header of the copy that `other` has, if it stems from the same cluster as the local one.
+async fn describe_related(node: &Node, other: &wire::CatalogMember) -> Option<wire::CatalogHeader> {
+    let header = peer::describe(node, other).await?;
+    (header.original_cluster_id == node.catalog().original_cluster_id).then_some(header)
+}
+
+/// Fetches from `source`, and sets the fence if it rejects the local copy.
 async fn fetch_or_fence(node: &Node, source: &wire::CatalogMember) -> Result<()> {
     let version = node.catalog().version();
     let outcome = fetch(node, source).await;
@@ -273,7 +297,7 @@ async fn fetch_or_fence(node: &Node, source: &wire::CatalogMember) -> Result<()>
     set_fence(node, version, fence).await?;
     // The fence must also keep out anonymous clients if the cluster has enabled authentication since.
     if !node.catalog_requires_auth()
-        && let Some(newer) = peer::describe(node, source).await
+        && let Some(newer) = describe_related(node, source).await
         && newer.settings.is_some_and(|settings| settings.require_auth())
     {
         let mut writer = Writer::acquire(node).await;

@@ -232,6 +232,22 @@ fn emptied_or_restored_member_needs_an_admission() {
 }
 
 #[test]
+fn backup_from_before_the_second_broker_group_needs_an_admission() {
+    let mut cluster = BrokerGroups::start();
+    cluster.a.ok("topic create t");
+    let location = back_up(&cluster.a);
+    cluster.run_b();
+    let BrokerGroups { a, b, .. } = &mut cluster;
+    a.ok("topic create later");
+    restore(&location, "a", a);
+    wait_for_warning(a, "raftmq catalog promote");
+    b.ok("catalog promote b --execute");
+    wait_for_warning(b, "raftmq catalog admit a");
+    b.ok("catalog admit a --execute");
+    wait_for_topic(a, "later");
+}
+
+#[test]
 fn whole_cluster_is_restored_from_its_backups() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     let location = back_up(a);

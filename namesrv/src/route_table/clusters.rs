@@ -109,8 +109,10 @@ impl RouteTable {
         // A new broker group has founded a cluster while the sender's cluster was down.
         let is_unused = others().all(|(_, owner)| owner.is_catalog_empty)
             && (is_older || !route.is_catalog_empty);
-        // The whole cluster was restored from backups at its old addresses.
+        // The whole cluster was restored from backups at its old addresses. A backup with fewer
+        // members lacks changes that the others have.
         let is_successor = others().all(|(name, _)| !self.is_live(name, now))
+            && others().count() <= route.catalog_members.len().max(1)
             && self
                 .owners
                 .get(&route.broker_group)

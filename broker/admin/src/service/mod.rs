@@ -209,12 +209,12 @@ impl AdminService {
             self.node.authorize(access, resources).map_err(|error| auth_status(&error))
         };
         authorize(&access, call.message.resources())?;
-        // A promotion can undo the revocation of its own user, so it also needs a credential from outside
+        // These requests can undo the revocation of their own user, so they also need a credential from outside
         // the catalog: the operator certificate that the admin port requires.
         let is_user_only = matches!(self.origin, AdminOrigin::Client(_)) && access.user.is_some();
-        if call.changes == Some(CatalogPart::LostOwner) && is_user_only {
-            return Err(Status::permission_denied(
-                "with require_auth, a promotion needs an operator certificate; run `raftmq catalog promote`",
+        if matches!(call.name, "promote_catalog" | "admit_broker_group") && is_user_only {
+            return Err(Status::failed_precondition(
+                "with require_auth, this request needs an operator certificate; use `raftmq catalog`",
             ));
         }
         if let Some((method, source)) = call.message.source() {

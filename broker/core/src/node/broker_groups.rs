@@ -67,10 +67,10 @@ impl Node {
         self.fence() != wire::Fence::Rejected && self.is_in_catalog()
     }
 
-    /// Returns whether this broker group is fenced, or runs on restored data of a cluster with other members.
+    /// Returns whether this broker group is fenced, or runs on restored or copied data without being a member.
     pub(crate) fn is_detached(&self) -> bool {
         self.fence() != wire::Fence::None
-            || self.catalog().members.len() > 1 && !self.is_in_catalog()
+            || !self.catalog().members.is_empty() && !self.is_in_catalog()
     }
 
     /// Returns the reason why this broker group's copy of the catalog is known to be outdated, if any.

@@ -797,7 +797,7 @@ pub(crate) mod tests {
             assert!(due.renew.is_empty(), "a renewal would count as a confirmation");
             [due.abandoned, due.lost].concat()
         };
-        assert_eq!(abandoned_after(2 * RENEWAL_MS), []);
+        assert_eq!(abandoned_after(RENEWAL_MS + 2 * OWNER_GRACE_MS), []);
         assert_eq!(abandoned_after(UNCONFIRMED_LIMIT_MS), [inherited]);
 
         // An unconfirmed delivery of the current term is known not to have been sent.
@@ -805,18 +805,18 @@ pub(crate) mod tests {
             tokio::task::yield_now().await;
         }
         let unsent = deliver(&node, 1..2, "lives", 1).await;
-        assert_eq!(abandoned_after(2 * RENEWAL_MS), [unsent]);
+        assert_eq!(abandoned_after(RENEWAL_MS + 2 * OWNER_GRACE_MS), [unsent]);
 
         // A follower that was given the response may have sent it before failing.
         let dispatcher = node.dispatchers.get_or_create(number, unsent.ids());
         dispatcher.record_progress(&unsent, DeliveryProgress::Forwarded);
-        assert_eq!(abandoned_after(2 * RENEWAL_MS), []);
+        assert_eq!(abandoned_after(RENEWAL_MS + 2 * OWNER_GRACE_MS), []);
         assert_eq!(abandoned_after(2 * UNCONFIRMED_LIMIT_MS), [inherited, unsent]);
 
         // A remoting client without a connection stands in for an owner that has died.
         let profile = test_profile(TestClient::Remoting, &[]);
         node.clients.register("lives", profile, None).unwrap();
-        assert_eq!(abandoned_after(2 * RENEWAL_MS), [inherited, unsent]);
+        assert_eq!(abandoned_after(RENEWAL_MS + 2 * OWNER_GRACE_MS), [inherited, unsent]);
         raft.shutdown().await;
     }
 

@@ -60,7 +60,10 @@ async fn run_rounds(node: &Node) {
     loop {
         retention::wait_for_next_round(node, false).await;
         let inherited = find_and_report_inherited(node, &mut cursor).await;
-        if node.leading_term().is_none() || node.config.tiered_storage_url.is_none() {
+        if node.leading_term().is_none()
+            || node.config.tiered_storage_url.is_none()
+            || node.is_detached()
+        {
             last_orphan_scan = None;
             continue;
         }
