@@ -120,6 +120,9 @@ impl Admit {
             ))
         })??;
         report.check_security(&Report::of(node))?;
+        if report.version().cluster_id != catalog.version().cluster_id {
+            report.check_objects_are_exclusive()?;
+        }
         // The request also reaches the original of a copied broker group, if that has just started.
         if report.peer_addresses != applicant.peer_addresses {
             return Err(CatalogError::Conflict);

@@ -123,8 +123,14 @@ async fn resume_adding_queues(node: &Node) {
 /// Returns the outcome for this broker group's own cluster, and the rejection by another cluster
 /// that the name servers list in its place.
 async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
+    // A restored broker group must not mistake a slow name server for the absence of other members.
+    let listing_timeout = if node.is_in_catalog() || node.catalog().members.is_empty() {
+        LISTING_TIMEOUT
+    } else {
+        JOIN_TIMEOUT
+    };
     let is_listing_current =
-        timeout(LISTING_TIMEOUT, monitor::refresh_listing(node)).await == Ok(true);
+        timeout(listing_timeout, monitor::refresh_listing(node)).await == Ok(true);
     let listed = shared(node).listed.lock().clone();
     let own = Report::of(node);
     let owners = listed.iter().filter(|other| other.is_catalog_owner);
@@ -210,10 +216,9 @@ async fn attach(
     listed_owner: Option<&wire::BrokerGroup>,
 ) -> Result<()> {
     let catalog = node.catalog();
-    let has_grown = listed.iter().any(|other| {
-        other.catalog().cluster_id == catalog.version().cluster_id
-            && catalog.member_named(&other.name).is_none()
-    });
+    let members =
+        || listed.iter().filter(|other| other.catalog().cluster_id == catalog.version().cluster_id);
+    let has_grown = members().any(|other| catalog.member_named(&other.name).is_none());
     match (catalog.members.len(), listed_owner) {
         // The only broker group needs no promotion, unless others have joined since its backup.
         (1, _) if !has_grown && node.fence() == wire::Fence::None => (),
@@ -221,6 +226,9 @@ async fn attach(
         (_, Some(owner)) => return fetch_or_fence(node, &peer::listed_member(owner)).await,
         (0, None) => founding::acquire_lease(node).await?,
         (_, None) => {
+            if members().next().is_some() {
+                set_fence(node, catalog.version(), wire::Fence::Rejected).await?;
+            }
             let name = &node.config.broker_group;
             return Err(CatalogError::NotMember(format!(
                 "broker group {name} runs on restored or copied data, and finds no catalog owner; \

@@ -96,20 +96,7 @@ pub(crate) async fn found(node: &Node, mut writer: Writer<'_>) -> Result<()> {
             "the data of this broker group is not that of {name}; restore it under its own name"
         )));
     }
-    // The ID of the Raft group names its folder in tiered storage, and a copy of the disks keeps it.
-    let is_disk_copy = !node.is_in_catalog()
-        && writer
-            .header
-            .members
-            .iter()
-            .any(|member| member.broker_group_id == node.raft.broker_group_id());
-    if is_disk_copy && node.config.tiered_storage_url.is_some() {
-        return Err(CatalogError::Rejected(format!(
-            "broker group {name} runs at new addresses, so it may be a copy that would delete the \
-             original's objects in tiered storage; stop it and run `raftmq cluster recover`, or \
-             restore its addresses"
-        )));
-    }
+    Report::of(node).check_objects_are_exclusive()?;
     let cluster_id = new_id();
     writer.header.version.get_or_insert_default().cluster_id = cluster_id;
     if writer.header.original_cluster_id == 0 {

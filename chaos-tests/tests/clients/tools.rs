@@ -29,7 +29,8 @@ fn sum(printed: &str, column: usize) -> u64 {
 
 /// Creates, inspects, updates and deletes a topic and a group with `mqadmin`.
 pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    const SENT: usize = 9;
+    // Each queue of two broker groups needs a message, because `brokerConsumeStats` omits empty ones.
+    const SENT: usize = 12;
     let driver = ctx.driver;
     let topic = ctx.name("topic");
     let group = ctx.name("group");
