@@ -129,14 +129,13 @@ async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
     } else {
         JOIN_TIMEOUT
     };
-    let is_listing_current =
-        timeout(listing_timeout, monitor::refresh_listing(node)).await == Ok(true);
+    let listing = timeout(listing_timeout, monitor::refresh_listing(node)).await.ok().flatten();
     let listed = shared(node).listed.lock().clone();
     let own = Report::of(node);
     let owners = listed.iter().filter(|other| other.is_catalog_owner);
     let listed_owner = owners.max_by_key(|other| other.catalog());
     if !own.is_in_catalog {
-        return (attach(node, &listed, listed_owner).await, None);
+        return (attach(node, listing, listed_owner).await, None);
     }
     let cluster_id = own.version().cluster_id;
     // If both clusters are empty, the newer one joins the older. Name servers apply the same rule.
@@ -152,7 +151,7 @@ async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
             .err()
             .filter(|error| !error.is_transient());
     }
-    if !is_listing_current
+    if listing.is_none()
         && is_owner(node)
         && let Err(error) = confirm_ownership(node).await
     {
@@ -185,8 +184,7 @@ async fn confirm_ownership(node: &Node) -> Result<()> {
     // Each witness returns a broker group with a newer copy, if it knows one.
     let mut witnesses: Vec<BoxFuture<'_, Result<Option<wire::CatalogMember>, ()>>> =
         vec![Box::pin(async {
-            monitor::refresh_listing(node).await.then_some(()).ok_or(())?;
-            let listed = shared(node).listed.lock().clone();
+            let listed = monitor::refresh_listing(node).await.ok_or(())?.broker_groups;
             Ok(listed
                 .iter()
                 .find(|other| is_superseded_by(other.catalog()))
@@ -212,13 +210,23 @@ async fn confirm_ownership(node: &Node) -> Result<()> {
 /// Joins or founds a cluster, for a broker group that is new, restored or copied.
 async fn attach(
     node: &Node,
-    listed: &[wire::BrokerGroup],
+    listing: Option<wire::ListClusterResponse>,
     listed_owner: Option<&wire::BrokerGroup>,
 ) -> Result<()> {
     let catalog = node.catalog();
-    let members =
-        || listed.iter().filter(|other| other.catalog().cluster_id == catalog.version().cluster_id);
-    let has_grown = members().any(|other| catalog.member_named(&other.name).is_none());
+    if listing.is_none() && !node.config.name_servers.is_empty() && catalog.members.len() == 1 {
+        let text = "this restored broker group waits for a name server, which shows whether its \
+                    cluster has other members";
+        return Err(CatalogError::Unavailable(text.to_owned()));
+    }
+    let listing = listing.unwrap_or_default();
+    let is_member =
+        |other: &wire::BrokerGroup| other.catalog().cluster_id == catalog.version().cluster_id;
+    // An empty cluster gives way to this one, so its broker groups do not count.
+    let running =
+        listing.broker_groups.iter().filter(|other| is_member(other) || !other.is_catalog_empty);
+    let mut known = running.map(|other| &other.name).chain(&listing.unreachable_broker_groups);
+    let has_grown = known.any(|name| catalog.member_named(name).is_none());
     match (catalog.members.len(), listed_owner) {
         // The only broker group needs no promotion, unless others have joined since its backup.
         (1, _) if !has_grown && node.fence() == wire::Fence::None => (),
@@ -226,7 +234,7 @@ async fn attach(
         (_, Some(owner)) => return fetch_or_fence(node, &peer::listed_member(owner)).await,
         (0, None) => founding::acquire_lease(node).await?,
         (_, None) => {
-            if members().next().is_some() {
+            if has_grown || listing.broker_groups.iter().any(is_member) {
                 set_fence(node, catalog.version(), wire::Fence::Rejected).await?;
             }
             let name = &node.config.broker_group;

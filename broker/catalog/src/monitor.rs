@@ -2,6 +2,7 @@
 
 use raftmq_core::config::{Config, cluster_setting_texts};
 use raftmq_core::node::Node;
+use raftmq_proto::raftmq::{BrokerGroup, ListClusterResponse};
 use raftmq_raft_store::Problem;
 use raftmq_raft_store::outages::{Outage, OutageLog};
 use raftmq_raft_store::timer::sleep_aligned;
@@ -23,8 +24,8 @@ pub(crate) async fn run(node: &Node) {
             report_overridden_settings(node);
         }
         report_applicants(node);
-        if refresh_listing(node).await {
-            report_outages(node, &mut outages);
+        if let Some(listing) = refresh_listing(node).await {
+            report_outages(node, &listing.broker_groups, &mut outages);
         }
     }
 }
@@ -37,11 +38,12 @@ pub(crate) fn clear(node: &Node) {
     node.raft.problems.clear(Problem::OtherBrokerGroups);
 }
 
-/// Asks the name servers for the running broker groups. Returns whether one has responded.
-pub(crate) async fn refresh_listing(node: &Node) -> bool {
-    let Some(listed) = node.query_name_servers().await else { return false };
-    *shared(node).listed.lock() = listed.broker_groups;
-    true
+/// Asks the name servers for the broker groups, and caches the running ones. Returns `None` if no name
+/// server responds.
+pub(crate) async fn refresh_listing(node: &Node) -> Option<ListClusterResponse> {
+    let listing = node.query_name_servers().await?;
+    shared(node).listed.lock().clone_from(&listing.broker_groups);
+    Some(listing)
 }
 
 /// Shows in the node's status and log why the owner rejects other broker groups.
@@ -66,8 +68,7 @@ pub(crate) fn report_applicants(node: &Node) {
         .update(Problem::OtherBrokerGroups, (!reasons.is_empty()).then(|| reasons.join("; ")));
 }
 
-fn report_outages(node: &Node, outages: &mut OutageLog) {
-    let listed = shared(node).listed.lock().clone();
+fn report_outages(node: &Node, listed: &[BrokerGroup], outages: &mut OutageLog) {
     let is_listed = |id: u64| listed.iter().any(|other| other.broker_group_id == id);
     // A name server that does not list this broker group has just started or serves another cluster.
     if !is_listed(node.raft.broker_group_id()) {

@@ -248,6 +248,23 @@ fn backup_from_before_the_second_broker_group_needs_an_admission() {
 }
 
 #[test]
+fn early_backup_founds_no_cluster_while_a_later_member_is_down() {
+    let mut cluster = BrokerGroups::start();
+    cluster.a.ok("topic create t");
+    let location = back_up(&cluster.a);
+    cluster.run_b();
+    let BrokerGroups { a, b, .. } = &mut cluster;
+    a.ok("topic create later");
+    b.nodes[0].kill();
+    eventually("the route expires", || {
+        a.nodes[0].log().contains("no name server lists a leader").then_some(())
+    });
+    restore(&location, "a", a);
+    wait_for_warning(a, "raftmq catalog promote");
+    assert_fails(a, "topic delete t --execute", 1, "restored or copied data");
+}
+
+#[test]
 fn whole_cluster_is_restored_from_its_backups() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     let location = back_up(a);
