@@ -306,7 +306,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of the sends to {{ $labels.job }} failed in the last hour."
           runbook_url: docs/guides/runbooks.md#raftmqerrorbudget
       - alert: RaftmqRequestsRejected
-        expr: sum by (job, instance, cause) (rate(raftmq_requests_rejected_total{cause!~"send_rate|disk_full"}[5m])) > 1
+        expr: sum by (job, instance, cause) (rate(raftmq_requests_rejected_total{cause!~"send_rate|topic_size|disk_full"}[5m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -42,6 +42,19 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
             command.args(arguments).args(["--admin", &admin, "--endpoint", &endpoint]).output();
         String::from_utf8_lossy(&output.unwrap().stdout).into_owned()
     };
+    raftmq(&["group", "create", "abandoned"]);
+    raftmq(&[
+        "group",
+        "reset-offset",
+        "abandoned",
+        "--topic",
+        "topic",
+        "--to",
+        "earliest",
+        "--execute",
+    ]);
+    let send = ["message", "send", "topic", "unread", "--endpoint", &endpoint];
+    assert!(paths::command().unwrap().args(send).output().unwrap().status.success());
     // Leave 100 MiB free, which is below the reserve: a quarter of the capacity on a disk this
     // small.
     volume.fill(100 << 20).unwrap();
@@ -57,6 +70,17 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
         report.contains("the disk of broker-a-1 (") && report.contains("is nearly full"),
         "{report}"
     );
+
+    for arguments in [&["doctor"][..], &["cluster", "status"]] {
+        eventually("the holders of the space to be named", TEST_TIMEOUT, async || {
+            let report = raftmq(arguments);
+            ensure!(report.contains("consumer group abandoned holds the log"), "{report}");
+            ensure!(report.contains("topic topic stores"), "{report}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
 
     let more_topics = async {
         // Keep writing to the log, because the broker notices the full disk only after it has used

@@ -176,6 +176,10 @@ pub const ALL: &[(&str, &str)] = &[
     ("raftmq_tier_read_bytes_total", "Bytes read from the object store of tiered storage."),
     ("raftmq_tier_written_bytes_total", "Bytes written to the object store of tiered storage."),
     ("raftmq_timer_lag_seconds", "Time by which the earliest pending timer is overdue."),
+    (
+        "raftmq_topic_stored_bytes",
+        "Size of the topic's messages, including delayed and half messages.",
+    ),
     ("raftmq_transaction_checks_total", "Checks of undecided transactions, by outcome."),
     (
         "raftmq_transactions_expired_total",

@@ -55,10 +55,13 @@ impl TopicSettings {
     /// Returns these settings with the mutable settings that are present in `update`. Every field
     /// of the result is present.
     pub fn merged(&self, update: &Self) -> Self {
+        let retention = if update.has_retention() { update } else { self };
         Self {
             message_types: self.message_types.clone(),
             compacted: Some(self.compacted()),
-            retention_ms: merge(self.retention_ms, update.retention_ms),
+            retention_ms: Some(retention.retention_ms()),
+            until_consumed: Some(retention.until_consumed()),
+            unconsumed_bytes_max: merge(self.unconsumed_bytes_max, update.unconsumed_bytes_max),
             send_rate_max: merge(self.send_rate_max, update.send_rate_max),
             lite_topics_max: merge(self.lite_topics_max, update.lite_topics_max),
             lite_expiration_ms: merge(self.lite_expiration_ms, update.lite_expiration_ms),
@@ -79,6 +82,37 @@ impl TopicSettings {
     /// Returns whether the topic accepts only FIFO messages.
     pub fn is_fifo(&self) -> bool {
         self.is_ordered() && !self.compacted()
+    }
+
+    fn has_retention(&self) -> bool {
+        self.retention_ms.is_some() || self.until_consumed.is_some()
+    }
+
+    /// Returns whether an update with these settings needs a preview, because it may delete messages.
+    pub fn needs_preview(&self) -> bool {
+        self.has_retention() || self.lite_expiration_ms() > 0
+    }
+
+    /// Returns the time in milliseconds for which even a consumed message is kept, or `u64::MAX` if there
+    /// is no limit. `default_ms` is the cluster's retention, or 0 if that has no limit.
+    pub fn effective_retention_ms(&self, default_ms: u64) -> u64 {
+        [self.retention_ms(), default_ms].into_iter().find(|ms| *ms > 0).unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether the retention of these settings deletes any message earlier than that of
+    /// `previous`, if the cluster's retention is `default_ms`.
+    pub fn shortens_retention(&self, previous: &Self, default_ms: u64) -> bool {
+        let retention_ms = self.effective_retention_ms(default_ms);
+        let stops_waiting = previous.until_consumed() && !self.until_consumed();
+        retention_ms < previous.effective_retention_ms(default_ms)
+            || stops_waiting && retention_ms < u64::MAX
+    }
+
+    /// Returns whether idle lite topics expire earlier with these settings than with `previous`.
+    pub fn shortens_lite_expiration(&self, previous: &Self) -> bool {
+        let previous_ms = previous.lite_expiration_ms();
+        self.lite_expiration_ms() > 0
+            && (previous_ms == 0 || self.lite_expiration_ms() < previous_ms)
     }
 }
 

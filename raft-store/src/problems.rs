@@ -35,6 +35,8 @@ pub enum Problem {
     MembersSetting,
     /// This node cannot join or create a broker group.
     Membership,
+    /// The leader rejects sends for lack of disk space. The text names what holds the space.
+    SpaceHolders,
     /// The state of this node differs from its peers' state, or is being rebuilt.
     StateDiffers,
     /// Tiered storage fails or is not configured.
@@ -52,6 +54,7 @@ impl fmt::Display for Problem {
             Self::LeaderUnreachable => formatter.write_str("network"),
             Self::Catalog => formatter.write_str("catalog"),
             Self::DiskFull => formatter.write_str("disk"),
+            Self::SpaceHolders => formatter.write_str("space"),
             Self::ConflictingHistory => formatter.write_str("history"),
             Self::InheritedSegments => formatter.write_str("inherited"),
             Self::UnverifiedTail => formatter.write_str("log"),

@@ -607,6 +607,8 @@ pub struct History {
     /// The messages of the lite topics and the compacted topic, which no consumer reads. Only
     /// messages of the compacted topic have a key.
     pub unread: BTreeMap<String, Option<String>>,
+    /// The unread messages that retention must never delete.
+    pub archived: BTreeSet<String>,
     /// The messages in entries that an operator has declared lost.
     pub lost: BTreeSet<String>,
     /// Whether a recovery has skipped a missing entry. That entry may have been the rollback of a

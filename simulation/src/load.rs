@@ -32,6 +32,9 @@ const TOPIC: &str = "orders";
 const COMPACTED_TOPIC: &str = "prices";
 /// The parent of the lite topics.
 const LITE_TOPIC: &str = "sessions";
+
+/// A topic whose retention is longer than any run. No consumer reads it.
+const ARCHIVE_TOPIC: &str = "archive";
 /// The consumer group of [`TOPIC`].
 pub const GROUP: &str = "billing";
 /// The client id of the producer that responds to transaction checks.
@@ -83,6 +86,9 @@ impl Load {
             (LITE_TOPIC, &[Lite]),
         ];
         self.create(TOPICS, GROUP, self.cluster.plan.fifo).await;
+        if self.cluster.plan.has(Feature::KeptTopics) {
+            self.create(&[(ARCHIVE_TOPIC, &[Normal])], GROUP, self.cluster.plan.fifo).await;
+        }
     }
 
     async fn create(
@@ -96,10 +102,13 @@ impl Load {
             let Some(leader) = self.cluster.leader() else { continue };
             let Some((process, broker)) = self.cluster.node(leader) else { continue };
             let queue_count = self.cluster.plan.queue_count;
+            let has_kept_topics = self.cluster.plan.has(Feature::KeptTopics);
             let create = process.run(async move {
                 for &(name, types) in topics {
                     let message_types = types.iter().map(|kind| i32::from(*kind)).collect();
                     let compacted = name == COMPACTED_TOPIC;
+                    let retention_ms = (name == ARCHIVE_TOPIC).then_some(u64::MAX / 2);
+                    let until_consumed = Some(has_kept_topics && name == TOPIC);
                     let name = name.to_owned();
                     let topic = CreateTopic {
                         name,
@@ -107,6 +116,8 @@ impl Load {
                         settings: Some(TopicSettings {
                             message_types,
                             compacted: Some(compacted),
+                            retention_ms,
+                            until_consumed,
                             ..Default::default()
                         }),
                         ..Default::default()
@@ -143,6 +154,9 @@ impl Load {
             if topic != TOPIC {
                 let unread = messages.iter().map(|sent| (id_of(sent), kind.keys.first().cloned()));
                 self.history.lock().unread.extend(unread);
+            }
+            if topic == ARCHIVE_TOPIC {
+                self.history.lock().archived.extend(messages.iter().map(id_of));
             }
             match kind.message_type() {
                 v2::MessageType::Transaction => self.transact(&client, &messages).await,
@@ -587,6 +601,7 @@ fn pick_message_kind(client: &str, plan: &Plan) -> (&'static str, v2::SystemProp
             kind.set_message_type(v2::MessageType::Lite);
             return (LITE_TOPIC, kind);
         }
+        5 if plan.has(Feature::KeptTopics) => return (ARCHIVE_TOPIC, kind),
         _ => (),
     }
     (TOPIC, kind)

@@ -161,6 +161,9 @@ const GRAY_BUGS: &[&str] = &[
     "own-clock-trusted",
 ];
 
+/// Injected bugs that the `kept-topics` plan must detect.
+const KEPT_TOPICS_BUGS: &[&str] = &["relocated-messages-trimmed"];
+
 /// Injected bugs that the `catalog` plan, which runs several broker groups, must detect.
 const CATALOG_BUGS: &[&str] = &[
     "name-reused-early",
@@ -365,6 +368,7 @@ fn selftest(
     let plans = [
         (CATALOG_BUGS, Some(catalog::PLAN)),
         (GRAY_BUGS, Some("gray")),
+        (KEPT_TOPICS_BUGS, Some("kept-topics")),
         (SWARM_BUGS, Some("swarm")),
         (DETECTABLE_BUGS, None),
     ];

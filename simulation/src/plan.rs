@@ -149,6 +149,8 @@ pub enum Feature {
     GrayFailures,
     Bursts,
     PushConsumers,
+    /// Topics keep their messages beyond the retention. Only the plan `kept-topics` enables this.
+    KeptTopics,
 }
 
 impl Feature {
@@ -270,6 +272,16 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "sends resume within 10 s of a gray failure, and no single clock moves the time",
         is_known_failure: false,
         apply: |plan| plan.restrict_faults(&GrayFault::ALL.map(Fault::Gray)),
+    },
+    DirectedPlan {
+        name: "kept-topics",
+        property: "a topic with a longer retention loses nothing when its segments are deleted",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.swarm();
+            plan.features.push(Feature::KeptTopics);
+            plan.retention = plan.retention.max(Duration::from_secs(10));
+        },
     },
     DirectedPlan {
         name: "interrupted-install",

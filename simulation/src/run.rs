@@ -361,6 +361,7 @@ impl Scenario {
             let stored = checks.stored_at(id);
             let is_gone = match history.unread.get(id) {
                 Some(key @ Some(_)) => newest.get(key).is_some_and(|newest| *newest >= stored),
+                _ if history.archived.contains(id) => false,
                 _ => stored.is_some_and(|index| index < trimmed),
             };
             let is_present =

@@ -135,7 +135,7 @@ impl Replica {
     }
 
     /// Estimates the store time of the oldest message, as Unix time in milliseconds. Compacted
-    /// topics and segments that await deletion may hold older messages.
+    /// topics, topics with a longer retention and segments that await deletion may hold older messages.
     pub fn oldest_message_ms(&self) -> u64 {
         let retention_ms = match self.node.settings().retention_ms() {
             0 => u64::MAX,

@@ -188,13 +188,11 @@ fn compare(
         ..Default::default()
     };
     let mut fingerprint = report.broker_group_id;
-    for Item { kind, name, id, definition_hash, lifetimes_ms, message_count } in items {
+    for Item { kind, name, id, definition_hash, topic_settings, message_count } in items {
         let action = match placed.remove(&(kind, name.clone())) {
             None => Action::Delete,
             Some(entry) if entry.id != id => Action::Replace,
-            Some(entry)
-                if lifetimes_of(entry).iter().zip(lifetimes_ms).any(|(new, old)| *new < old) =>
-            {
+            Some(entry) if is_shorter(entry, &topic_settings.0, report.retention_ms) => {
                 Action::Shorten
             }
             Some(entry) => {
@@ -232,12 +230,12 @@ fn compare(
     preview
 }
 
-/// Returns a topic's own retention and lite topic expiration in milliseconds, or `u64::MAX` if unset.
-fn lifetimes_of(entry: &wire::CatalogEntry) -> [u64; 2] {
-    let settings = entry.topic().map(wire::TopicDefinition::settings);
-    let limits_ms = settings
-        .map_or([0; 2], |settings| [settings.retention_ms(), settings.lite_expiration_ms()]);
-    limits_ms.map(|limit_ms| if limit_ms == 0 { u64::MAX } else { limit_ms })
+/// Returns whether a topic's entry deletes messages earlier than the settings `previous` do.
+fn is_shorter(entry: &wire::CatalogEntry, previous: &wire::TopicSettings, default_ms: u64) -> bool {
+    entry.topic().map(wire::TopicDefinition::settings).is_some_and(|settings| {
+        settings.shortens_retention(previous, default_ms)
+            || settings.shortens_lite_expiration(previous)
+    })
 }
 
 fn hash_definition(entry: &wire::CatalogEntry) -> u64 {
@@ -251,7 +249,7 @@ pub(crate) struct Item {
     name: String,
     id: u64,
     definition_hash: u64,
-    lifetimes_ms: [u64; 2],
+    topic_settings: Protobuf<wire::TopicSettings>,
     message_count: u64,
 }
 
@@ -285,7 +283,9 @@ fn list_items(node: &Node) -> Vec<Item> {
         name: entry.name.clone(),
         id: entry.id,
         definition_hash: hash_definition(entry),
-        lifetimes_ms: lifetimes_of(entry),
+        topic_settings: Protobuf(
+            entry.topic().and_then(|topic| topic.settings.clone()).unwrap_or_default(),
+        ),
         message_count: if entry.kind() == Kind::Topic {
             message_count(node, &entry.name, &pending)
         } else {

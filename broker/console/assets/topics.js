@@ -11,7 +11,7 @@ import { t } from './i18n.js';
 import { impactPreview } from './impact.js';
 import { sendDialog } from './send-message.js';
 import { remoteTable, table } from './table.js';
-import { action, badge, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, rateValue, tiles } from './ui.js';
+import { action, badge, bytesValue, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, rateValue, tiles } from './ui.js';
 
 /** The description and the message types for each value of the CLI's `--type` option. */
 const TYPES = {
@@ -59,12 +59,21 @@ export const createTopic = () => formDialog({
   },
 });
 
+const UNTIL_CONSUMED = 'until-consumed';
+const MIB = 1 << 20;
+
 function editTopic(topic) {
-  const changes = ({ rate: limit, queues, retention, unit, permission }) => ({
+  const retentionChange = (retention, unit) => {
+    if (topic.settings.compacted) return {};
+    if (unit === UNTIL_CONSUMED) return { until_consumed: ifChanged(true, topic.settings.until_consumed) };
+    return { retention_ms: ifChanged(Math.round(retention * unit), topic.settings.until_consumed ? null : topic.settings.retention_ms) };
+  };
+  const changes = ({ rate: limit, size, queues, retention, unit, permission }) => ({
     permission: ifChanged(permission, topic.settings.permission),
     send_rate_max: ifChanged(Number(limit), topic.settings.send_rate_max),
     queue_count: ifChanged(Number(queues), topic.queue_count),
-    retention_ms: topic.settings.compacted ? undefined : ifChanged(Math.round(retention * unit), topic.settings.retention_ms),
+    unconsumed_bytes_max: ifChanged(Math.round(size * MIB), topic.settings.unconsumed_bytes_max),
+    ...retentionChange(retention, unit),
   });
   const request = (values) => {
     const { queue_count, ...settings } = changes(values);
@@ -79,9 +88,16 @@ function editTopic(topic) {
     fields: {
       retention: {
         label: t('Retention'), type: 'number', min: 0, step: 'any', value: topic.settings.retention_ms / unitMs || '', optional: true, placeholder: t('Broker default'),
-        half: true, when: () => !topic.settings.compacted,
+        half: true, when: ({ unit }) => !topic.settings.compacted && unit !== UNTIL_CONSUMED,
       },
-      unit: { label: t('Unit'), options: { [MINUTE_MS]: t('Minutes'), [HOUR_MS]: t('Hours'), [DAY_MS]: t('Days') }, value: unitMs, half: true, when: () => !topic.settings.compacted },
+      unit: {
+        label: t('Unit'), options: { [MINUTE_MS]: t('Minutes'), [HOUR_MS]: t('Hours'), [DAY_MS]: t('Days'), [UNTIL_CONSUMED]: t('Until consumed') },
+        value: topic.settings.until_consumed ? UNTIL_CONSUMED : unitMs, half: true, when: () => !topic.settings.compacted,
+      },
+      size: {
+        label: t('Unconsumed size limit (MiB)'), type: 'number', min: 0, step: 'any', value: topic.settings.unconsumed_bytes_max / MIB || '', optional: true,
+        placeholder: t('Unlimited'), hint: t('Applies to each broker group.'),
+      },
       rate: {
         label: t('Send rate limit (messages/s)'), type: 'number', min: 0, value: topic.settings.send_rate_max || '', optional: true, placeholder: t('Unlimited'),
         hint: t('Applies to each broker group.'), half: true,
@@ -94,14 +110,15 @@ function editTopic(topic) {
       },
     },
     command: (values, execute) => {
-      const { send_rate_max, queue_count, retention_ms, permission } = changes(values);
+      const { send_rate_max, queue_count, retention_ms, until_consumed, unconsumed_bytes_max: size, permission } = changes(values);
       const suffix = { [MINUTE_MS]: 'm', [HOUR_MS]: 'h', [DAY_MS]: 'd' }[values.unit];
       const retention = Number.isInteger(Number(values.retention)) ? `${Number(values.retention)}${suffix}` : `${retention_ms}ms`;
       return command('topic update', [topic.name], ...option('--max-send-rate', send_rate_max), ...option('--queues', queue_count),
+        ...option('--max-size', size && (size % MIB ? `${size}B` : `${size / MIB}MiB`)), ...option('--retention', until_consumed && UNTIL_CONSUMED),
         ...(retention_ms === undefined ? [] : ['--retention', retention]), ...option('--permission', PERMISSIONS[permission]?.[1]), execute);
     },
     changes,
-    needsPreview: (values) => changes(values).retention_ms > 0,
+    needsPreview: ({ retention, unit }) => Object.values(retentionChange(retention, unit)).some((it) => it !== undefined),
     preview: async (values) => {
       const response = await send('PATCH', url, request(values));
       if (!response.impact) return t('The retention does not become shorter, so no message is lost.');
@@ -128,13 +145,14 @@ const deleteTopic = (name) => confirmDelete({
   },
 });
 
-function figures([{ queues, block_reason }, stats]) {
-  const source = { BROKER: t('Broker default'), TOPIC: t('Set for this topic'), COMPACTED: t('Newest message per key') }[stats.retention_source];
+function figures([{ topic, queues, block_reason, is_full, unconsumed_bytes, sent_bytes_per_second, received_bytes_per_second }, stats]) {
+  const source = { BROKER: t('Broker default'), TOPIC: t('Set for this topic'), COMPACTED: t('Newest message per key'), UNTIL_CONSUMED: t('Then until consumed') }[stats.retention_source];
   const [mostLagging] = stats.groups;
-  return [block_reason && notice(block_reason, 'danger'), tiles([
+  return [block_reason && notice(block_reason, 'danger'), is_full && notice(t('The topic has reached its size limit, and rejects sends until its consumers catch up.'), 'warning'), tiles([
     { label: t('Messages'), value: number(queues.reduce((sum, queue) => sum + queue.message_count, 0)), hint: t('Currently stored') },
-    { label: t('Produced'), value: rateValue(stats.sent_per_second), hint: t('Last 10 seconds') },
-    { label: t('Consumed'), value: rateValue(stats.received_per_second), hint: t('By all consumer groups') },
+    { label: t('Size'), value: bytesValue(topic.stored_bytes), hint: t('{0} unconsumed', bytes(unconsumed_bytes)), tone: is_full && 'warning' },
+    { label: t('Produced'), value: rateValue(stats.sent_per_second), hint: t('{0}/s in the last minute', bytes(sent_bytes_per_second)) },
+    { label: t('Consumed'), value: rateValue(stats.received_per_second), hint: t('{0}/s in the last minute', bytes(received_bytes_per_second)) },
     { label: t('Highest lag'), value: mostLagging ? number(mostLagging.lag_count) : NONE, hint: mostLagging?.lag_count > 0 && mostLagging.name, tone: mostLagging && lagTone(mostLagging) },
     { label: t('Retention'), value: stats.retention_ms ? durationValue(stats.retention_ms) : t('Unlimited'), hint: source },
   ])];
@@ -146,6 +164,7 @@ const configuration = ([{ topic }, stats]) => card({ title: t('Configuration') }
   [t('Queues'), topic.total_queue_count > topic.queue_count ? t('{0} ({1} per broker group)', topic.total_queue_count, topic.queue_count) : topic.queue_count],
   topic.settings.message_types.includes('LITE') && [t('Lite topics'), t('{0} of at most {1}', number(topic.lite_topic_count), number(topic.settings.lite_topics_max))],
   [t('Send rate limit'), topic.settings.send_rate_max ? t('{0} per broker group', rate(topic.settings.send_rate_max)) : t('Unlimited')],
+  [t('Unconsumed size limit'), topic.settings.unconsumed_bytes_max ? t('{0} per broker group', bytes(topic.settings.unconsumed_bytes_max)) : t('Unlimited')],
   [t('Log size limit'), stats.retention_bytes ? t('{0} for all topics of a broker group', bytes(stats.retention_bytes)) : t('Unlimited')],
   [t('Created'), time(topic.created_ms)],
 ]));
@@ -215,6 +234,7 @@ export const topicsPage = ([name], query) => (name ? topicPage(name, query) : [
       { title: t('Queues'), numeric: true, class: 'wide-only', cell: (it) => number(it.queue_count), sort: 'QUEUES' },
       { title: t('Consumer groups'), numeric: true, class: 'wide-only', cell: (it) => number(it.group_count), sort: 'GROUPS' },
       { title: t('Messages'), numeric: true, cell: (it) => number(it.message_count), sort: 'COUNT' },
+      { title: t('Size'), numeric: true, class: 'wide-only', cell: (it) => bytes(it.stored_bytes), sort: 'SIZE' },
       { title: t('Produced'), help: t('The average of up to the last 70 seconds'), numeric: true, cell: (it) => rate(it.sent_per_second), sort: 'RATE' },
     ],
   }),

@@ -2,7 +2,7 @@
 
 import { session } from './api.js';
 import { classes, fill, h, refill } from './dom.js';
-import { duration, NONE, number } from './format.js';
+import { bytes, duration, NONE, number } from './format.js';
 import { t } from './i18n.js';
 import { icon } from './icons.js';
 
@@ -45,8 +45,9 @@ export const tiles = (items) => h('dl', { class: 'tiles' }, items.filter(Boolean
 
 const withUnit = (amount, unit) => [amount, ' ', h('span', { class: 'unit' }, unit)];
 
-/** Render a message rate or a duration as the value of a tile. */
+/** Render a message rate, a size or a duration as the value of a tile. */
 export const rateValue = (value) => (value === undefined ? NONE : withUnit(number(value), t('msg/s')));
+export const bytesValue = (value) => withUnit(...bytes(value).split(' '));
 export const durationValue = (ms) => (ms ? withUnit(...duration(ms).split(' ')) : NONE);
 
 export const badge = (text, tone) => h('span', { class: classes('badge', tone) }, text);

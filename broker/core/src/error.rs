@@ -251,6 +251,19 @@ pub enum Limit {
         /// The limit in messages per second.
         max: u32,
     },
+    /// A send would exceed the limit on a topic's unconsumed bytes.
+    #[error(
+        "topic {topic} is full: {bytes} bytes are unconsumed, and its limit is {max}; retry when its \
+         consumers have caught up, or raise the limit with `raftmq topic update --max-size`"
+    )]
+    TopicSize {
+        /// The topic that rejects the send.
+        topic: String,
+        /// The unconsumed bytes in this broker group.
+        bytes: u64,
+        /// The limit in bytes.
+        max: u64,
+    },
     /// Too many receive requests of one group are long polling on one topic.
     #[error("long-polling limit reached for consumer group {group} on topic {topic} ({max})")]
     WaitingReceives {
@@ -344,6 +357,7 @@ impl Limit {
     fn cause(&self) -> &'static str {
         match self {
             Self::SendRate { .. } => "send_rate",
+            Self::TopicSize { .. } => "topic_size",
             Self::WaitingReceives { .. } => "waiting_receives",
             Self::Polls { .. } => "polls",
             Self::Requests { .. } => "requests",

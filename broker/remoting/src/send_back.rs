@@ -71,7 +71,8 @@ impl BrokerRequest for SendBack {
             (group.id(), group.settings().max_attempts(), reset_at)
         };
         let entry = node.index_entry(topic_id, self.queue_id, self.offset).await;
-        if entry.is_none() && node.state.read().compacted.contains(&topic_id) {
+        let is_compacted = |topic: &raftmq_state::Topic| topic.record.settings().compacted();
+        if entry.is_none() && node.state.read().topics.get(&topic_id).is_some_and(is_compacted) {
             // Compaction replaced the message with a newer one that has the same key.
             return Ok(());
         }

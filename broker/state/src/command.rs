@@ -37,8 +37,9 @@
 //! [`NewMessage::expansion_bytes`] (4) directly precedes the key hashes.
 //!
 //! A timer is the schedule entry of a delayed or half message, and references the message's record.
-//! A relocate body holds the number of timers (4), then for each timer: due time (8), log index
-//! (8), offset (4), record length (4) and the record.
+//! A relocate body holds the number of records (4), then for each: topic ID (4), queue ID (4), queue
+//! offset (8), previous log index (8), previous offset (4), record length (4) and the record. For a
+//! timer, both IDs are 0, and its three fields follow them.
 //!
 //! A queue's index locates a record by log index, offset in the entry body and length.
 
@@ -48,8 +49,9 @@ use std::hash::{Hash, Hasher};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
-use raftmq_proto::ids::{QueueId, TopicId};
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 pub use raftmq_raft_store::clock::Time;
 
 const VERSION: u8 = 4;
@@ -84,7 +86,8 @@ const MUST_BE_NEW: u8 = 0x10;
 const REUSED: u8 = 0x20;
 /// The bit of a message's visibility byte that is set if the message has expansion bytes.
 const EXPANDS: u8 = 0x40;
-const RELOCATED_HEADER_BYTES: usize = 24;
+/// The bytes that a relocate command needs for each record, in addition to the record itself.
+pub const RELOCATED_HEADER_BYTES: usize = 32;
 
 /// The maximum number of commands in a log entry. The nonce in a delivery's receipt is the log
 /// index times this limit plus the command's position, so more commands would repeat nonces.
@@ -266,7 +269,7 @@ pub enum Visibility {
     },
 }
 
-/// Rewrites message records at the tail of the log, because their timers outlive the segments that
+/// Rewrites message records at the tail of the log, because their messages outlive the segments that
 /// contain them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Relocate {
@@ -277,12 +280,63 @@ pub struct Relocate {
 /// A message record that is rewritten at the tail of the log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RelocatedRecord {
-    /// The timer that references the record.
-    pub timer: wire::Timer,
+    /// The timer or index entry that references the record.
+    pub reference: Reference,
     /// The encoded message.
     pub record: Bytes,
     /// The byte offset of the record in the entry body. Only set by decoding.
     pub record_offset: u32,
+}
+
+/// The row of the state store that points to a message record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reference {
+    /// The timer of a delayed message, a half message or a message of a compacted topic.
+    Timer(wire::Timer),
+    /// The index entry of a message that its topic keeps; see [`crate::retention`].
+    Queued {
+        /// The queue of the message.
+        ids: TopicQueue,
+        /// The offset of the message in that queue.
+        offset: QueueOffset,
+        /// The log index and the byte offset from which the record was copied.
+        source: (LogIndex, u32),
+    },
+}
+
+impl Reference {
+    /// Returns the log index and the byte offset of an earlier copy of the record.
+    pub fn source(&self) -> (LogIndex, u32) {
+        match self {
+            Self::Timer(timer) => (LogIndex(timer.log_index), timer.offset),
+            Self::Queued { source, .. } => *source,
+        }
+    }
+
+    fn encode(&self, bytes: &mut BytesMut) {
+        let (ids, number) = match *self {
+            Self::Timer(timer) => (TopicQueue::default(), timer.due_ms),
+            Self::Queued { ids, offset, .. } => (ids, offset.get()),
+        };
+        let (log_index, offset) = self.source();
+        bytes.put_u32_le(ids.topic.get());
+        bytes.put_u32_le(ids.queue.get());
+        bytes.put_u64_le(number);
+        bytes.put_u64_le(log_index.get());
+        bytes.put_u32_le(offset);
+    }
+
+    fn decode(bytes: &mut Bytes) -> Self {
+        let ids = TopicQueue::new(TopicId(bytes.get_u32_le()), QueueId(bytes.get_u32_le()));
+        let number = bytes.get_u64_le();
+        let log_index = bytes.get_u64_le();
+        let offset = bytes.get_u32_le();
+        if ids == TopicQueue::default() {
+            Self::Timer(wire::Timer { due_ms: number, log_index, offset })
+        } else {
+            Self::Queued { ids, offset: QueueOffset(number), source: (LogIndex(log_index), offset) }
+        }
+    }
 }
 
 /// Returns the hash of a FIFO message group, which selects the queue. Returns 0 only if the name is
@@ -548,9 +602,7 @@ fn encode_relocate(relocate: &Relocate) -> Bytes {
     let mut bytes = BytesMut::with_capacity(4 + length);
     bytes.put_u32_le(relocate.records.len() as u32);
     for relocated in &relocate.records {
-        bytes.put_u64_le(relocated.timer.due_ms);
-        bytes.put_u64_le(relocated.timer.log_index);
-        bytes.put_u32_le(relocated.timer.offset);
+        relocated.reference.encode(&mut bytes);
         bytes.put_u32_le(relocated.record.len() as u32);
         bytes.put_slice(&relocated.record);
     }
@@ -800,17 +852,13 @@ fn decode_relocate(mut rest: Bytes, offset: usize) -> Result<Relocate, DecodeErr
         if rest.len() < RELOCATED_HEADER_BYTES {
             return Err(truncated());
         }
-        let timer = wire::Timer {
-            due_ms: rest.get_u64_le(),
-            log_index: rest.get_u64_le(),
-            offset: rest.get_u32_le(),
-        };
+        let reference = Reference::decode(&mut rest);
         let length = rest.get_u32_le() as usize;
         if rest.len() < length {
             return Err(truncated());
         }
         let record_offset = (offset + total - rest.len()) as u32;
-        records.push(RelocatedRecord { timer, record: rest.split_to(length), record_offset });
+        records.push(RelocatedRecord { reference, record: rest.split_to(length), record_offset });
     }
     Ok(Relocate { records })
 }
@@ -916,7 +964,7 @@ mod tests {
     fn decoded_relocate_offsets_point_to_the_records() {
         let timer = wire::Timer { due_ms: 1 << 41, log_index: 9, offset: 8 };
         let relocated = |record: &'static [u8]| RelocatedRecord {
-            timer,
+            reference: Reference::Timer(timer),
             record: Bytes::from_static(record),
             record_offset: 0,
         };
@@ -928,7 +976,7 @@ mod tests {
         };
         for (relocated, record) in relocate.records.iter().zip([&b"one"[..], b"two!"]) {
             let start = relocated.record_offset as usize;
-            assert_eq!(relocated.timer, timer);
+            assert_eq!(relocated.reference, Reference::Timer(timer));
             assert_eq!(&entry[start..start + relocated.record.len()], record);
         }
     }

@@ -91,6 +91,20 @@ pub(crate) fn key_name(topic_id: TopicId, key_hash: u64) -> Name {
     name
 }
 
+/// Returns the hash under which the key index lists a relocated message by its ID. A new row in the
+/// message ID index would restart the deduplication window.
+pub(crate) fn relocated_id_hash(message_id: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(message_id, 1)
+}
+
+fn has_relocated(state: &SharedState, topic_id: TopicId) -> bool {
+    let state = state.read();
+    state
+        .topics
+        .get(&topic_id)
+        .is_some_and(|topic| topic.queues.iter().any(crate::Queue::has_relocated))
+}
+
 /// Appends a queue ID and an offset. The offset is incremented, so that [`NO_OFFSET`] is short.
 pub(crate) fn put_position(bytes: &mut Vec<u8>, queue_id: QueueId, offset: QueueOffset) {
     put_varint(bytes, queue_id.get().into());
@@ -159,14 +173,11 @@ pub fn by_message_id(
     let newest = state.read().message_id_index.newest_shard(&name);
     let shards = Shard::all(store, Kind::MessageId, name.clone(), newest);
     // A message has another row for each reuse of its ID, and one from before it was enqueued.
-    let mut newer: Option<DedupEntry> = None;
-    dedup_entries(store, name, shards).filter(move |entry| {
-        let is_other_message =
-            newer.is_none_or(|newer| entry.position.is_some() && entry.position != newer.position);
-        if is_other_message {
-            newer = Some(*entry);
-        }
-        is_other_message
+    let mut positions = std::collections::BTreeSet::new();
+    let relocated = has_relocated(state, topic_id)
+        .then(|| by_key(state, store, topic_id, relocated_id_hash(message_id), 0..=u64::MAX));
+    dedup_entries(store, name, shards).chain(relocated.into_iter().flatten()).filter(move |entry| {
+        (positions.is_empty() || entry.position.is_some()) && positions.insert(entry.position)
     })
 }
 
@@ -213,7 +224,8 @@ pub(crate) fn fill_filters(
 
 /// Iterates over the rows of the messages that have this key hash and were indexed within the log
 /// times `times_ms`, newest first. A delayed message has one row with its timer, and another one once
-/// it is enqueued. The caller must not hold the state lock.
+/// it is enqueued. Each relocation adds a row too, so a topic with relocated messages also yields the
+/// rows after `times_ms`. The caller must not hold the state lock.
 pub fn by_key(
     state: &SharedState,
     store: &StateStore,
@@ -221,6 +233,8 @@ pub fn by_key(
     key_hash: u64,
     times_ms: RangeInclusive<u64>,
 ) -> impl Iterator<Item = DedupEntry> {
+    let times_ms =
+        if has_relocated(state, topic_id) { *times_ms.start()..=u64::MAX } else { times_ms };
     let name = key_name(topic_id, key_hash);
     let newest = state.read().key_index.newest_shard(&name);
     let hours = times_ms.start() / keys::BUCKET_MS..=times_ms.end() / keys::BUCKET_MS;

@@ -13,7 +13,7 @@
 //! | table byte | key | value |
 //! |---|---|---|
 //! | 1 topic | topic ID (4) | `TopicRecord` |
-//! | 2 queue | topic ID (4), queue ID (4) | min offset (8), max offset (8), holes flag (1); if compacted, message count (8) and total size (8) |
+//! | 2 queue | topic ID (4), queue ID (4) | min offset (8), max offset (8), holes flag (1), end of the relocated messages (8), appended bytes (8), removed bytes (8); if compacted, message count (8) |
 //! | 3 index | topic ID (4), queue ID (4), first offset of the block (8) | index entries; see `queue_index` |
 //! | 4 group | group ID (4) | `GroupRecord` |
 //! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero or after a reset; log index (8), offset (8) and pending flag (1) of the last reset, if any |
@@ -43,8 +43,9 @@
 //! | 29 waiting retry | as in table 6 | `InflightRecord` |
 //! | 30 retry by time | group ID (4), topic ID (4), queue ID (4), due time (8), queue offset (8) | empty |
 //! | 31 retry summary | as in table 5 | `WaitingRetriesRecord` |
+//! | 32 pending bytes | topic ID (4) | size of the delayed and half messages (8), if nonzero |
 //!
-//! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed.
+//! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed or relocated.
 //!
 //! In table 8, the key without a selector holds the next IDs, the revision (the log index of the
 //! last change to a topic or consumer group) and the trim index (below which retention has deleted
@@ -100,6 +101,7 @@ pub(super) mod table {
     pub(crate) const RETRY: u8 = 29;
     pub(crate) const RETRY_BY_TIME: u8 = 30;
     pub(crate) const RETRY_SUMMARY: u8 = 31;
+    pub(crate) const PENDING_BYTES: u8 = 32;
 }
 
 /// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key

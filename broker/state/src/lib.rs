@@ -43,6 +43,7 @@ mod pop_reader;
 mod proposal;
 mod queries;
 mod queue_index;
+pub mod retention;
 mod route_changes;
 mod shared;
 mod splits;
@@ -138,8 +139,7 @@ pub struct State {
     /// Queues that a trim has moved out of `expiring` because their expiry had passed, and that
     /// remain to be trimmed. They are ordered by ID, so that all replicas trim in the same order.
     overdue: BTreeSet<TopicQueue>,
-    /// The IDs of compacted topics, which keep only the latest message for each key.
-    pub compacted: BTreeSet<TopicId>,
+
     /// The consumer groups by ID.
     pub groups: BTreeMap<GroupId, wire::GroupRecord>,
     group_ids: BTreeMap<String, GroupId>,
@@ -175,7 +175,7 @@ pub struct State {
     messages_out: MessageCounter,
     /// The log index of the last change to a topic, a consumer group or the catalog.
     pub revision: u64,
-    /// Retention has deleted all messages that were enqueued before this log index.
+    /// Retention has deleted or relocated all messages that were enqueued before this log index.
     pub trimmed_before: LogIndex,
     /// Lower bounds on the due times of the timers.
     pub next_due: NextDue,
@@ -209,6 +209,10 @@ pub struct Topic {
     /// The ID of the broker group that now stores the topic's messages: 0 for the local group, or
     /// [`MOVING`] during a handover.
     pub moved_to: u64,
+    /// The sum of [`Queue::stored_bytes`] over all queues, including those of lite topics.
+    pub queued_bytes: u64,
+    /// The size of the delayed and half messages, which are in no queue yet.
+    pub pending_bytes: u64,
 }
 
 impl Topic {
@@ -221,6 +225,24 @@ impl Topic {
     /// because the target group may not have it yet.
     pub fn is_local(&self) -> bool {
         matches!(self.moved_to, 0 | MOVING)
+    }
+
+    /// Returns the size of the topic's message records, including delayed and half messages.
+    pub fn stored_bytes(&self) -> u64 {
+        self.queued_bytes + self.pending_bytes
+    }
+
+    /// Subtracts the size of removed messages from a queue, and returns that queue.
+    fn remove_bytes(&mut self, queue_id: QueueId, bytes: u64) -> Option<&mut Queue> {
+        self.queue(queue_id)?;
+        self.queued_bytes -= bytes;
+        let queue = self.queue_mut(queue_id)?;
+        queue.removed_bytes += bytes;
+        assert!(
+            queue.removed_bytes <= queue.appended_bytes,
+            "a queue must not lose more than it has: {queue:?}"
+        );
+        Some(queue)
     }
 
     /// Returns the regular queue or lite topic queue with this ID.
@@ -289,15 +311,20 @@ pub struct Queue {
     pub compacted: Option<CompactedStats>,
     /// The age of the first message, which retention uses to find the queues to trim.
     pub head: QueueHead,
+    /// The messages before this offset have outlived their original segments; see [`retention`].
+    pub relocated_end: QueueOffset,
+    /// The size of all records that were ever appended.
+    pub appended_bytes: u64,
+    /// A lower bound on the size of the records that were removed. It is exact unless a trim has stopped
+    /// before a hole.
+    pub removed_bytes: u64,
 }
 
-/// The number and size of the live messages (one per key) in a queue of a compacted topic.
+/// The number of the live messages (one per key) in a queue of a compacted topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactedStats {
     /// The number of messages that no later message with the same key has replaced.
     pub count: u64,
-    /// The total size of the message records.
-    pub bytes: u64,
 }
 
 impl Queue {
@@ -310,16 +337,17 @@ impl Queue {
     }
 
     /// Decodes a stored queue record. Messages may have been appended since it was written, so
-    /// `max` can be out of date.
+    /// `max` and `appended_bytes` can be out of date.
     fn decode(value: &[u8]) -> Self {
         Self {
             min: keys::offset_at(value, 0),
             max: keys::offset_at(value, 8),
             has_holes: value.get(16).is_some_and(|holes| *holes != 0),
-            compacted: (value.len() > 17).then(|| CompactedStats {
-                count: keys::u64_at(value, 17),
-                bytes: keys::u64_at(value, 25),
-            }),
+            relocated_end: keys::offset_at(value, 17),
+            appended_bytes: keys::u64_at(value, 25),
+            removed_bytes: keys::u64_at(value, 33),
+            compacted: (value.len() > 41)
+                .then(|| CompactedStats { count: keys::u64_at(value, 41) }),
             head: QueueHead::default(),
         }
     }
@@ -329,10 +357,25 @@ impl Queue {
         (self.min..self.max).contains(&offset)
     }
 
-    /// Returns whether messages were only ever removed from the front of the queue. If so, the
-    /// index entry at an offset never changes.
+    /// Returns whether every offset in `min..max` has its original index entry, so that a cached entry is
+    /// still valid.
     pub fn is_contiguous(&self) -> bool {
-        !self.has_holes && self.compacted.is_none()
+        !self.has_holes && self.compacted.is_none() && !self.has_relocated()
+    }
+
+    /// Returns whether the queue starts with relocated messages.
+    pub fn has_relocated(&self) -> bool {
+        self.min < self.relocated_end
+    }
+
+    /// Returns the offset from which the records are still in their original log entries.
+    pub fn first_in_place(&self) -> QueueOffset {
+        self.min.max(self.relocated_end)
+    }
+
+    /// Returns the size of the queue's message records.
+    pub fn stored_bytes(&self) -> u64 {
+        self.appended_bytes - self.removed_bytes
     }
 
     /// Returns an upper bound on the number of messages at or after `offset`. Some offsets may be
@@ -344,6 +387,7 @@ impl Queue {
 }
 
 /// Lower bounds on the log index and the time at which the first message of a queue was enqueued.
+/// The log index disregards relocated messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueHead {
     enqueued_index: LogIndex,
@@ -464,10 +508,13 @@ impl State {
         rest.take_while(move |(first_index, ..)| *first_index < log_index)
     }
 
-    /// Returns a lower bound on the time at which the oldest message was enqueued, or 0 if unknown.
+    /// Returns a lower bound on the time at which the oldest message was enqueued, or 0 if unknown. It
+    /// disregards queues with relocated messages, which are older than the log.
     pub fn oldest_message_ms(&self) -> u64 {
-        let (_, topic_id, queue_id) = self.queues_by_age.first().copied().unwrap_or_default();
-        self.queue(topic_id, queue_id).map_or(0, |queue| queue.head.stored_ms)
+        let oldest = self.queues_by_age.iter().take(RELEASE_BATCH_MAX);
+        let mut queues =
+            oldest.filter_map(|(_, topic_id, queue_id)| self.queue(*topic_id, *queue_id));
+        queues.find(|queue| !queue.has_relocated()).map_or(0, |queue| queue.head.stored_ms)
     }
 
     /// Returns the most recently deleted topic that satisfies `predicate`.
@@ -508,7 +555,7 @@ impl State {
         for queue_id in queues.map(|(queue_id, _)| queue_id).collect::<Vec<_>>() {
             self.set_queue_head(topic_id, queue_id, None);
         }
-        self.compacted.remove(&topic_id);
+
         self.consumer_states.hide_topic(topic_id);
         if let Some(topic) = self.topics.remove(&topic_id) {
             self.deleted_topics.insert(topic_id, topic);
@@ -519,12 +566,17 @@ impl State {
         if record.deleted_ms == 0 {
             self.topic_ids.insert(record.name.clone(), record.id());
         }
-        if record.settings().compacted() {
-            self.compacted.insert(record.id());
-        }
+
         let queues = vec![Queue::new(&record); record.queue_count as usize];
         let lite = LiteTopics::default();
-        let topic = Topic { record: Arc::new(record), queues, lite, moved_to: 0 };
+        let topic = Topic {
+            record: Arc::new(record),
+            queues,
+            lite,
+            moved_to: 0,
+            queued_bytes: 0,
+            pending_bytes: 0,
+        };
         self.topics.insert(topic.id(), topic);
     }
 
@@ -599,6 +651,7 @@ impl State {
             topic.lite.insert(queue_id, &record.name, record.touched_ms);
         });
         state.load_queues(store);
+        state.load_sizes(store);
         scan(store, table::GROUP, |_, value| {
             let record: wire::GroupRecord = decode(value);
             state.group_ids.insert(record.name.clone(), record.id());
@@ -706,6 +759,18 @@ impl State {
         self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
 
+    fn load_sizes(&mut self, store: &StateStore) {
+        for topic in self.topics.values_mut() {
+            topic.queued_bytes =
+                topic.queues_from(QueueId(0)).map(|(_, queue)| queue.stored_bytes()).sum();
+        }
+        scan(store, table::PENDING_BYTES, |key, value| {
+            if let Some(topic) = self.topics.get_mut(&keys::topic_id_at(key, 1)) {
+                topic.pending_bytes = keys::u64_at(value, 0);
+            }
+        });
+    }
+
     /// Loads the bounds of all queues. Only a queue from which messages were removed has a record
     /// in the queue table; the bounds of the others follow from their index entries. These may be
     /// very many short lite topics, so all queues between two recorded ones are scanned
@@ -792,6 +857,7 @@ impl State {
         let (last_offset, last) = entries.last().unwrap_or(first);
         let is_first = queue.min == queue.max;
         queue.max = last_offset + 1;
+        queue.appended_bytes = queue.appended_bytes.max(last.end_bytes());
         topic.lite.touch(queue_id, last.stored_ms);
         if is_first {
             self.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&first.1)));
@@ -816,7 +882,11 @@ impl State {
     /// Returns whether a requeued index entry no longer exists once all messages enqueued before
     /// log index `before` are trimmed.
     fn is_trimmed(&self, requeued: &RequeuedEntry, before: LogIndex) -> bool {
-        requeued.enqueued_index < before || !self.has_queue(requeued.topic_id, requeued.queue_id)
+        let topic = self.topic_including_deleted(requeued.topic_id);
+        topic.and_then(|topic| topic.queue(requeued.queue_id)).is_none_or(|queue| {
+            requeued.offset < queue.min
+                || requeued.enqueued_index < before && requeued.offset >= queue.relocated_end
+        })
     }
 
     /// Returns the log index of the oldest record that a queue still references. It precedes

@@ -151,10 +151,12 @@ pub(crate) fn decode_timer_record(value: &[u8]) -> (wire::TimerRecord, IndexEntr
 }
 
 /// A requeued index entry: its message record was written by an earlier log entry than the entry
-/// that enqueued it. This applies to delayed, transactional and dead-lettered messages.
+/// that enqueued it. This applies to delayed, transactional and dead-lettered messages. A relocated
+/// message, whose record is in a later entry, is listed in the same table.
 pub(crate) struct RequeuedEntry {
     pub topic_id: TopicId,
     pub queue_id: QueueId,
+    pub offset: QueueOffset,
     /// The index of the log entry that contains the message record.
     pub log_index: LogIndex,
     /// The index of the log entry that enqueued the message.
@@ -170,10 +172,10 @@ pub(crate) fn requeued_before(
 ) {
     let end = keys::log_index_key(table::REQUEUED, log_index);
     store.scan(&[table::REQUEUED], &end, |key, value| {
-        let (topic_id, queue_id, _) = keys::requeued_position(key);
+        let (topic_id, queue_id, offset) = keys::requeued_position(key);
         let log_index = keys::log_index_at(key, 1);
         let enqueued_index = keys::log_index_at(value, 0);
-        visit(key, RequeuedEntry { topic_id, queue_id, log_index, enqueued_index })
+        visit(key, RequeuedEntry { topic_id, queue_id, offset, log_index, enqueued_index })
     });
 }
 

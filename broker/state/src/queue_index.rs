@@ -29,6 +29,7 @@ const HAS_TAG: u8 = 8;
 const SAME_TAG: u8 = 16;
 const HAS_EXPANSION: u8 = 32;
 const HAS_RECIPIENT: u8 = 64;
+const HAS_BYTES_BEFORE: u8 = 128;
 
 /// An element of a queue: the location of a message record in the log, and the hashes needed for
 /// filtering and ordering. It corresponds to a `ConsumeQueue` entry in RocketMQ.
@@ -52,11 +53,13 @@ pub struct IndexEntry {
     /// Whether the message is a dead letter, in which case its record names the original topic.
     pub dead_letter: bool,
     /// The index of the log entry that enqueued the message, if it was enqueued separately from its
-    /// record because it was delayed, transactional or dead-lettered. Retention judges the age of
-    /// the message by this index instead of `log_index`.
+    /// record because it was delayed, transactional or dead-lettered, or if its record was relocated.
+    /// Retention judges the age of the message by this index instead of `log_index`.
     pub requeued_index: Option<LogIndex>,
     /// The only consumer group that receives the message, if it is a redriven dead letter.
     pub recipient: Option<GroupId>,
+    /// The total size of the records that were appended to the queue before this one.
+    pub bytes_before: u64,
 }
 
 impl IndexEntry {
@@ -68,6 +71,16 @@ impl IndexEntry {
     /// Returns the index of the log entry that enqueued the message.
     pub fn enqueued_index(&self) -> LogIndex {
         self.requeued_index.unwrap_or(self.log_index)
+    }
+
+    /// Returns whether retention has copied the record to a later log entry since it was enqueued.
+    pub fn is_relocated(&self) -> bool {
+        self.log_index > self.enqueued_index()
+    }
+
+    /// Returns the `bytes_before` of the next message in the queue.
+    pub(crate) fn end_bytes(&self) -> u64 {
+        self.bytes_before + u64::from(self.length)
     }
 
     /// Returns the size in bytes with which the message counts against the limits of a response.
@@ -103,6 +116,7 @@ impl IndexEntry {
             | bit(HAS_MESSAGE_GROUP, self.message_group_hash != 0)
             | bit(HAS_ENQUEUED_INDEX, self.requeued_index.is_some())
             | bit(HAS_RECIPIENT, self.recipient.is_some())
+            | bit(HAS_BYTES_BEFORE, previous.map(Self::end_bytes) != Some(self.bytes_before))
             | bit(HAS_EXPANSION, self.expansion_bytes != 0)
             | bit(if is_same_tag { SAME_TAG } else { HAS_TAG }, self.tag_hash != 0);
         bytes.push(position | bit(SAME_LOG_ENTRY, is_same_log_entry) | bit(HAS_FLAGS, flags != 0));
@@ -130,6 +144,9 @@ impl IndexEntry {
         if let Some(group_id) = self.recipient {
             put_varint(bytes, group_id.get().into());
         }
+        if flags & HAS_BYTES_BEFORE != 0 {
+            put_varint(bytes, self.bytes_before);
+        }
     }
 
     /// Consumes the entry that follows this one, and returns it with its position in the block.
@@ -156,6 +173,11 @@ impl IndexEntry {
             message_group_hash: if flags & HAS_MESSAGE_GROUP != 0 { bytes.get_u64() } else { 0 },
             requeued_index: (flags & HAS_ENQUEUED_INDEX != 0).then(|| LogIndex(take_varint(bytes))),
             recipient: (flags & HAS_RECIPIENT != 0).then(|| GroupId(take_varint(bytes) as u32)),
+            bytes_before: if flags & HAS_BYTES_BEFORE != 0 {
+                take_varint(bytes)
+            } else {
+                self.end_bytes()
+            },
             dead_letter: flags & DEAD_LETTER != 0,
         };
         (u64::from(head) % BLOCK_OFFSETS, entry)
@@ -303,6 +325,7 @@ mod tests {
             |((index, stored_ms, tag_hash, group, requeued), (offset, length, dead_letter))| {
                 IndexEntry {
                     recipient: None,
+                    bytes_before: group / 2,
                     log_index: LogIndex(index),
                     offset,
                     length,

@@ -74,11 +74,11 @@ fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
     let timer = replica.keys(9)[0].clone();
     let read_u64 = |at: usize| u64::from_be_bytes(timer[at..at + 8].try_into().unwrap());
     let relocated = command::RelocatedRecord {
-        timer: wire::Timer {
+        reference: command::Reference::Timer(wire::Timer {
             due_ms: read_u64(0),
             log_index: read_u64(8),
             offset: u32::from_be_bytes(timer[16..20].try_into().unwrap()),
-        },
+        }),
         record: "record".into(),
         record_offset: 0,
     };

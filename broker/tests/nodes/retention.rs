@@ -577,8 +577,7 @@ async fn a_topic_can_have_a_shorter_retention_than_the_broker() {
         ..Default::default()
     };
     let mut admin = cluster.admin(0).await;
-    let rejected = admin.create_topic(topic("short", 3_600_001)).await.unwrap_err();
-    assert_eq!(rejected.code(), tonic::Code::InvalidArgument);
+
     let created = admin.create_topic(topic("short", SHORT_MS)).await.unwrap().into_inner();
     assert_eq!(created.settings().retention_ms(), SHORT_MS);
     admin.create_topic(topic("long", 0)).await.unwrap();
@@ -615,12 +614,73 @@ async fn a_topic_can_have_a_shorter_retention_than_the_broker() {
         ..Default::default()
     };
     let mut admin = cluster.admin(0).await;
-    let rejected = admin.update_topic(update(3_600_001)).await.unwrap_err();
-    assert_eq!(rejected.code(), tonic::Code::InvalidArgument);
+
     admin.update_topic(update(1)).await.unwrap();
     let (_, end) = offsets(&cluster, cluster.leader().await, "long").await;
     let updated_ms = now_ms();
     let have_expired = async || offsets(&cluster, 0, "long").await == (end, end);
     cluster::wait_for("the messages expire", have_expired).await;
     assert!(now_ms() < updated_ms + LATENESS_MAX_MS, "the messages expired late");
+}
+
+async fn update_topic(cluster: &Cluster, settings: wire::TopicSettings) {
+    let request = wire::UpdateTopicRequest {
+        name: "t".into(),
+        settings: Some(settings),
+        execute: true,
+        ..Default::default()
+    };
+    cluster.admin(0).await.update_topic(request).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unconsumed_message_outlives_its_segments_a_restart_and_a_deletion() {
+    let mut cluster = start_three_nodes().await;
+    update_topic(
+        &cluster,
+        wire::TopicSettings { until_consumed: Some(true), ..Default::default() },
+    )
+    .await;
+    send(&cluster, full_message("kept")).await;
+    let mut admin = cluster.admin(0).await;
+    admin.delete_topic(wire::DeleteTopicRequest { name: "t".into(), execute: true }).await.unwrap();
+    flush_out_segments(&cluster, "deleted", FILLER_COUNT).await;
+    admin
+        .undelete_topic(wire::UndeleteTopicRequest { name: "t".into(), ..Default::default() })
+        .await
+        .unwrap();
+    flush_out_segments(&cluster, "restored", FILLER_COUNT).await;
+    restart(&mut cluster).await;
+
+    assert_delivered(&cluster, "kept", 0).await;
+    let found = find(&cluster, 0, "kept").await;
+    let events = history(&cluster, &found).await;
+    let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();
+    assert_eq!(kinds, [Kind::Stored, Kind::Delivered, Kind::Acked]);
+    assert_eq!(events[0].time_ms, found.since_ms);
+    flush_out_segments(&cluster, "consumed", FILLER_COUNT).await;
+    assert_eq!(offsets(&cluster, 0, "t").await, (1, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_topic_rejects_sends_and_does_not_hold_the_log() {
+    let cluster = start_three_nodes().await;
+    update_topic(
+        &cluster,
+        wire::TopicSettings { unconsumed_bytes_max: Some(8000), ..Default::default() },
+    )
+    .await;
+    let try_send = async |id: &str| {
+        code(&cluster::send(&mut cluster.client(0).await, vec![full_message(id)]).await.status)
+    };
+    let ids = ["a", "b", "c", "d"];
+    let codes = futures::future::join_all(ids.map(&try_send)).await;
+    assert_eq!(codes.iter().filter(|code| **code == Code::TooManyRequests).count(), 3, "{codes:?}");
+    let accepted = ids[codes.iter().position(|code| *code == Code::Ok).unwrap()];
+
+    flush_out_segments(&cluster, "full", FILLER_COUNT_BEYOND_CACHE).await;
+    cluster.make_leader((cluster.leader().await + 1) % 3).await;
+    assert_eq!(try_send("next").await, Code::TooManyRequests);
+    assert_delivered(&cluster, accepted, 0).await;
+    cluster::wait_for("the topic accepts sends", async || try_send("next").await == Code::Ok).await;
 }

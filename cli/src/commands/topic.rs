@@ -23,7 +23,8 @@ pub const AFTER_HELP: &str = "\
 Examples:
   raftmq topic create orders --queues 16
   raftmq topic create payments --type fifo     ordered within each message group
-  raftmq topic create sensors --retention 1h   override the broker's retention time
+  raftmq topic create sensors --retention 1h   shorter or longer than the cluster's retention
+  raftmq topic create jobs --retention until-consumed --max-size 10GiB
   raftmq topic create sessions --type lite     one queue per name, created on first use
   raftmq topic create prices --type compacted  keeps the newest message of each key forever
   raftmq topic update orders --max-send-rate 500   messages per second; 0 means no limit
@@ -41,7 +42,7 @@ pub enum TopicCommand {
     /// confirmation
     #[command(group(
         ArgGroup::new("change")
-            .args(["max_send_rate", "queues", "retention", "max_lite_topics", "lite_expiration", "permission"])
+            .args(["max_send_rate", "max_size", "queues", "retention", "max_lite_topics", "lite_expiration", "permission"])
             .required(true)
             .multiple(true)
     ))]
@@ -92,9 +93,14 @@ pub struct CreateArgs {
     /// Send rate limit, in messages per second; 0 means no limit
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
     max_send_rate: u32,
-    /// Retention time of the topic's messages, such as 30m [default: the broker's retention]
-    #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
-    retention: Option<Duration>,
+    /// Retention time of the topic's messages, such as 30m or 90d, or until-consumed [default: the
+    /// cluster's retention]
+    #[arg(long, value_parser = Retention::parse, value_name = "DURATION")]
+    retention: Option<Retention>,
+    /// Limit on the unconsumed bytes in each broker group, such as 10GiB, beyond which sends are rejected; 0
+    /// means no limit
+    #[arg(long, value_parser = parse::size, value_name = "SIZE")]
+    max_size: Option<u64>,
     /// Maximum number of lite topics, for type lite [default: 200000]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     max_lite_topics: Option<u32>,
@@ -114,9 +120,14 @@ pub struct UpdateArgs {
     /// Number of queues in each broker group, up to 1024; it can only be increased
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     queues: Option<u32>,
-    /// Retention time of the topic's messages, such as 30m; 0s uses the broker's retention
-    #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
-    retention: Option<Duration>,
+    /// Retention time of the topic's messages, such as 30m or 90d, or until-consumed; 0s uses the
+    /// cluster's retention
+    #[arg(long, value_parser = Retention::parse, value_name = "DURATION")]
+    retention: Option<Retention>,
+    /// Limit on the unconsumed bytes in each broker group, such as 10GiB, beyond which sends are rejected; 0
+    /// means no limit
+    #[arg(long, value_parser = parse::size, value_name = "SIZE")]
+    max_size: Option<u64>,
     /// Maximum number of lite topics, for type lite
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     max_lite_topics: Option<u32>,
@@ -137,6 +148,46 @@ pub fn parse_permission(text: &str) -> Result<TopicPermission, Failure> {
     let mut all = [ReadWrite, ReadOnly, WriteOnly, NoAccess].into_iter();
     all.find(|permission| permission.name() == text)
         .ok_or_else(|| Failure::usage("expected read-write, read-only, write-only or none"))
+}
+
+/// The retention of a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    /// Messages are kept for this many milliseconds. With 0, the cluster's retention applies.
+    Time(u64),
+    /// Messages also outlive the cluster's retention until every consumer group has consumed them.
+    UntilConsumed,
+}
+
+impl Retention {
+    pub const UNTIL_CONSUMED: &str = "until-consumed";
+
+    pub fn of(settings: &TopicSettings) -> Self {
+        if settings.until_consumed() {
+            Self::UntilConsumed
+        } else {
+            Self::Time(settings.retention_ms())
+        }
+    }
+
+    pub fn parse(text: &str) -> Result<Self, Failure> {
+        if text == Self::UNTIL_CONSUMED {
+            return Ok(Self::UntilConsumed);
+        }
+        let time = parse::duration(text)
+            .map_err(|error| Failure::usage(format!("{error}, or use {}", Self::UNTIL_CONSUMED)))?;
+        Ok(Self::Time(time.as_millis() as u64))
+    }
+
+    /// Returns settings in which only this retention is present.
+    pub fn settings(self) -> TopicSettings {
+        match self {
+            Self::Time(ms) => TopicSettings { retention_ms: Some(ms), ..Default::default() },
+            Self::UntilConsumed => {
+                TopicSettings { until_consumed: Some(true), ..Default::default() }
+            }
+        }
+    }
 }
 
 /// The topic type, which determines the messages that a topic accepts.
@@ -198,12 +249,12 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                         .copied()
                         .map(i32::from)
                         .collect(),
-                    retention_ms: Some(create.retention.map_or(0, ms)),
+                    unconsumed_bytes_max: create.max_size,
                     send_rate_max: Some(create.max_send_rate),
                     compacted: Some(create.kind == TopicType::Compacted),
                     lite_topics_max: Some(create.max_lite_topics.unwrap_or_default()),
                     lite_expiration_ms: Some(create.lite_expiration.map_or(0, ms)),
-                    ..Default::default()
+                    ..create.retention.map(Retention::settings).unwrap_or_default()
                 }),
             };
             let created = admin.call(request, rpc::CREATE_TOPIC).await?;
@@ -216,11 +267,11 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                 queue_count: update.queues,
                 settings: Some(TopicSettings {
                     send_rate_max: update.max_send_rate,
-                    retention_ms: update.retention.map(ms),
+                    unconsumed_bytes_max: update.max_size,
                     lite_topics_max: update.max_lite_topics,
                     lite_expiration_ms: update.lite_expiration.map(ms),
                     permission: update.permission.map(i32::from),
-                    ..Default::default()
+                    ..update.retention.map(Retention::settings).unwrap_or_default()
                 }),
             };
             if !update.confirm.execute {
@@ -278,8 +329,7 @@ async fn confirm_update(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     // The broker applies any other update immediately.
-    if request.settings().retention_ms.max(request.settings().lite_expiration_ms).unwrap_or(0) == 0
-    {
+    if !request.settings().needs_preview() {
         return Ok(());
     }
     let preview = UpdateTopicRequest { execute: false, ..request.clone() };
@@ -322,10 +372,34 @@ fn restriction_text(topic: &Topic) -> String {
 /// Returns a sentence fragment with the topic's retention time, or an empty string if the broker's
 /// retention applies.
 fn retention_text(topic: &Topic) -> String {
-    match topic.settings().retention_ms() {
-        0 => String::new(),
-        retention_ms => format!(", retention {}", output::duration_ms(retention_ms)),
+    match Retention::of(topic.settings()) {
+        Retention::Time(0) => String::new(),
+        Retention::UntilConsumed => format!(", retention {}", Retention::UNTIL_CONSUMED),
+        Retention::Time(retention_ms) => {
+            format!(", retention {}", output::duration_ms(retention_ms))
+        }
     }
+}
+
+/// Returns a sentence fragment with the topic's size limit, or an empty string if it has none.
+fn size_limit_text(topic: &Topic) -> String {
+    match topic.settings().unconsumed_bytes_max() {
+        0 => String::new(),
+        max => format!(", at most {} unconsumed per broker group", output::bytes(max)),
+    }
+}
+
+/// Returns the lines with the size and the byte rates of a topic.
+fn size_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
+    format!(
+        "size: {} stored, {} unconsumed{}{}\n  last minute: {}/s sent, {}/s received",
+        output::bytes(topic.stored_bytes),
+        output::bytes(description.unconsumed_bytes),
+        size_limit_text(topic),
+        if description.is_full { " (full: sends are rejected)" } else { "" },
+        output::bytes(description.sent_bytes_per_second),
+        output::bytes(description.received_bytes_per_second),
+    )
 }
 
 fn created_text(topic: &Topic) -> String {
@@ -368,9 +442,10 @@ fn updated_text(topic: &Topic) -> String {
         output::plural(topic.total_queue_count, "queue")
     };
     format!(
-        "topic {name} now has {parts}, accepts {}{}, permission {}",
+        "topic {name} now has {parts}, accepts {}{}{}, permission {}",
         messages_per_second(topic.settings().send_rate_max()),
         retention_text(topic),
+        size_limit_text(topic),
         topic.settings().permission().name()
     )
 }
@@ -393,6 +468,7 @@ fn list_text(topics: &[Topic]) -> String {
         .column("NAME", |topic| &topic.name)
         .column("TYPE", type_name)
         .column(">QUEUES", queues)
+        .column(">SIZE", |topic| output::bytes(topic.stored_bytes))
         .column("PERMISSION", |topic| topic.settings().permission().name())
         .column("CREATED", |topic| output::time_ms(topic.created_ms))
         .text_or("no topics yet; create one with `raftmq topic create NAME`")
@@ -414,8 +490,9 @@ fn describe_text(description: &DescribeTopicResponse) -> String {
         .column(">MAX OFFSET", |queue| queue.max_offset)
         .column(">MESSAGES", |queue| queue.message_count);
     let groups = groups_text(description);
+    let size = size_text(description, topic);
     format!(
-        "topic {}\n  type {}{}, accepts {}{}, created {}\n  consumer groups: {groups}\n\n{table}",
+        "topic {}\n  type {}{}, accepts {}{}, created {}\n  {size}\n  consumer groups: {groups}\n\n{table}",
         topic.name,
         type_name(topic),
         restriction_text(topic),
@@ -432,7 +509,7 @@ fn lite_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
     };
     format!(
         "topic {name}\n  type LITE{}, accepts {}, created {}\n  lite topics: {}, at most {}; a lite \
-         topic without subscribers is deleted {expiration}\n  consumer groups: {}\n  list them: \
+         topic without subscribers is deleted {expiration}\n  {size}\n  consumer groups: {}\n  list them: \
          raftmq lite-topic list {}",
         restriction_text(topic),
         messages_per_second(topic.settings().send_rate_max()),
@@ -442,6 +519,7 @@ fn lite_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
         groups_text(description),
         names::shell_quote(&topic.name),
         name = topic.name,
+        size = size_text(description, topic),
     )
 }
 

@@ -17,9 +17,10 @@ use raftmq_state::acl::validate_policy;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
-use super::value::{Millis, Text, Types};
+use super::value::{Millis, Size, Text, Types};
 use crate::commands::group::ATTEMPTS_DEFAULT;
 use crate::commands::policy::Decision;
+use crate::commands::topic::Retention;
 use crate::commands::topic::TopicType;
 use crate::exit::Failure;
 
@@ -45,7 +46,8 @@ pub struct TopicDefinition {
     pub types: Text<Types>,
     /// The number of queues in each broker group.
     pub queues: u32,
-    pub retention: Text<Millis>,
+    pub retention: Text<Retention>,
+    pub max_size: Text<Size>,
     pub max_send_rate: u32,
     pub permission: Text<TopicPermission>,
     pub max_lite_topics: u32,
@@ -187,7 +189,8 @@ impl Default for TopicDefinition {
         Self {
             types: Text(TopicType::Normal.into()),
             queues: QUEUES_DEFAULT,
-            retention: Text::default(),
+            retention: Text(Retention::Time(0)),
+            max_size: Text::default(),
             max_send_rate: 0,
             permission: Text(TopicPermission::ReadWrite),
             max_lite_topics: raftmq_state::lite_topics_max(&TopicRecord::default()),
@@ -202,7 +205,8 @@ impl From<Topic> for TopicDefinition {
         Self {
             types: Text(Types { message_types, compacted: topic.settings().compacted() }),
             queues: topic.queue_count,
-            retention: Text(Millis(topic.settings().retention_ms())),
+            retention: Text(Retention::of(topic.settings())),
+            max_size: Text(Size(topic.settings().unconsumed_bytes_max())),
             max_send_rate: topic.settings().send_rate_max(),
             permission: Text(topic.settings().permission()),
             max_lite_topics: match topic.settings().lite_topics_max() {
@@ -233,12 +237,13 @@ impl TopicDefinition {
             validate_only,
             settings: Some(TopicSettings {
                 message_types: message_types.iter().copied().map(i32::from).collect(),
-                retention_ms: Some(self.retention.0.0),
+                unconsumed_bytes_max: Some(self.max_size.0.0),
                 send_rate_max: Some(self.max_send_rate),
                 lite_topics_max: Some(if has_lite_limit { self.max_lite_topics } else { 0 }),
                 lite_expiration_ms: Some(self.lite_expiration.0.0),
                 compacted: Some(*compacted),
                 permission: Some(self.permission.0.into()),
+                ..self.retention.0.settings()
             }),
         }
     }

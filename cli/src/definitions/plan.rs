@@ -18,6 +18,7 @@ use tonic::Code;
 use super::file::{GroupDefinition, PolicyDefinition, TopicDefinition, UserDefinition, settings};
 use super::{Definitions, read_topics_and_groups, read_users};
 use crate::commands::impact;
+use crate::commands::topic::Retention;
 use crate::config::cluster;
 use crate::exit::Failure;
 use crate::output;
@@ -93,14 +94,15 @@ pub async fn plan(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Fail
         current = admin.call(GetClusterSettingsRequest {}, rpc::GET_CLUSTER_SETTINGS).await?;
     }
     let others = ClusterSettings { require_auth: None, ..wanted.clone() };
-    let mut changes = Vec::from_iter(plan_settings(admin, &current, others).await?);
+    let mut settings = plan_settings(admin, &current, others).await?;
+    // The topics must get their own retention before that of the cluster becomes shorter.
+    let mut changes = Vec::from_iter(settings.take_if(|change| !change.shortens_retention));
     for (name, topic) in &file.topics {
         if cluster.topics.get(name) != Some(topic) {
-            let checked_ms = retention_to_check(topic.retention.0.0, &current, &wanted);
-            changes
-                .push(plan_topic(admin, name, cluster.topics.get(name), topic, checked_ms).await?);
+            changes.push(plan_topic(admin, name, cluster.topics.get(name), topic).await?);
         }
     }
+    changes.extend(settings);
     for (name, group) in &file.groups {
         if cluster.groups.get(name) != Some(group) {
             changes.push(plan_group(admin, name, cluster.groups.get(name), group).await?);
@@ -148,28 +150,14 @@ async fn plan_settings(
     Ok(Some(change))
 }
 
-/// Returns the retention with which the broker validates a topic. The broker still has the
-/// `current` limit, which the same file may raise.
-fn retention_to_check(topic_ms: u64, current: &ClusterSettings, wanted: &ClusterSettings) -> u64 {
-    let will_fit =
-        wanted.retention_ms.is_some_and(|limit_ms| limit_ms == 0 || topic_ms <= limit_ms);
-    if will_fit && current.retention_ms() > 0 {
-        topic_ms.min(current.retention_ms())
-    } else {
-        topic_ms
-    }
-}
-
 async fn plan_topic(
     admin: &Admin,
     name: &str,
     from: Option<&TopicDefinition>,
     to: &TopicDefinition,
-    checked_retention_ms: u64,
 ) -> Result<Change, Failure> {
     let mut change = Change::new("topic", name, from, to);
-    let mut validation = to.create_request(name, true);
-    validation.settings_mut().retention_ms = Some(checked_retention_ms);
+    let validation = to.create_request(name, true);
     change.check(admin.call(validation, rpc::CREATE_TOPIC).await)?;
     let Some(from) = from else {
         change.requests.push(Request::CreateTopic(to.create_request(name, false)));
@@ -189,17 +177,15 @@ async fn plan_topic(
         execute: false,
         settings: Some(TopicSettings {
             send_rate_max: changed(from.max_send_rate, to.max_send_rate),
-            retention_ms: changed(from.retention.0.0, to.retention.0.0),
+            unconsumed_bytes_max: changed(from.max_size.0.0, to.max_size.0.0),
             lite_topics_max: changed(from.max_lite_topics, to.max_lite_topics),
             lite_expiration_ms: changed(from.lite_expiration.0.0, to.lite_expiration.0.0),
             permission: changed(from.permission.0, to.permission.0).map(i32::from),
-            ..Default::default()
+            ..changed(from.retention.0, to.retention.0).map(Retention::settings).unwrap_or_default()
         }),
     };
-    // The server previews only a request that sets one of these times, and applies any other.
-    let has_preview =
-        request.settings().retention_ms.max(request.settings().lite_expiration_ms) > Some(0);
-    if has_preview && checked_retention_ms == to.retention.0.0 && change.errors.is_empty() {
+    // The server applies any other request at once.
+    if request.settings().needs_preview() && change.errors.is_empty() {
         let preview = admin.call(request.clone(), rpc::UPDATE_TOPIC).await;
         if let Some(preview) = change.check(preview)? {
             Failure::check_complete(&preview.missing_broker_groups)?;

@@ -10,7 +10,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::commands::group::parse_backoff_update;
-use crate::commands::topic::{TopicType, parse_permission};
+use crate::commands::topic::{Retention, TopicType, parse_permission};
 use crate::config::units::deserialize_text;
 use crate::exit::Failure;
 use crate::parse;
@@ -52,6 +52,33 @@ impl Spelling for Millis {
             0 => "0s".to_owned(),
             ms => raftmq_broker::duration_text(std::time::Duration::from_millis(ms)),
         }
+    }
+}
+
+impl Spelling for Retention {
+    fn parse(text: &str) -> Result<Self, Failure> {
+        Retention::parse(text)
+    }
+
+    fn format(&self) -> String {
+        match self {
+            Self::Time(ms) => Millis(*ms).format(),
+            Self::UntilConsumed => Self::UNTIL_CONSUMED.to_owned(),
+        }
+    }
+}
+
+/// A size in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size(pub u64);
+
+impl Spelling for Size {
+    fn parse(text: &str) -> Result<Self, Failure> {
+        parse::size(text).map(Self)
+    }
+
+    fn format(&self) -> String {
+        raftmq_broker::size_text(self.0)
     }
 }
 

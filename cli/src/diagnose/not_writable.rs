@@ -167,6 +167,15 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
     if !described.block_reason.is_empty() {
         return Finding::new(format!("all sends are rejected: {}", described.block_reason), status);
     }
+    if described.is_full {
+        let max = crate::output::bytes(topic.settings().unconsumed_bytes_max());
+        return Finding::new(
+            format!("{name} has reached its limit of {max} of unconsumed messages"),
+            format!(
+                "let its consumers catch up, or run: raftmq topic update {quoted_name} --max-size SIZE"
+            ),
+        );
+    }
     if let Some(found) = observations.sender.as_ref().and_then(|sender| check_sender(sender, name))
     {
         return found;

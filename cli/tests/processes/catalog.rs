@@ -474,3 +474,30 @@ fn authentication_is_enabled_at_run_time_and_weaker_broker_groups_are_rejected()
     restart(&mut open);
     wait_for_topic(&open, "t");
 }
+
+#[test]
+fn size_limit_and_retention_apply_to_each_broker_group() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &start();
+    let file = a.dir.path().join("definitions.toml");
+    fs::write(&file, "topics.t = { queues = 1, retention = 'until-consumed', max_size = '10B' }")
+        .unwrap();
+    b.ok(&format!("apply --file {}", file.display()));
+    let exported = &a.ok("export")["topics"]["t"];
+    assert_eq!([&exported["retention"], &exported["max_size"]], ["until-consumed", "10B"]);
+
+    let size = |option: &str| {
+        a.ok(&format!("topic describe t {option}"))["topic"]["stored_bytes"].as_u64().unwrap()
+    };
+    assert_eq!(
+        a.ok("topic describe t")["unconsumed_bytes"],
+        size("--broker-group a") + size("--broker-group b")
+    );
+    let rejected = command(&["message", "send", "t", "x", "--endpoint", &b.nodes[0].client()])
+        .output()
+        .unwrap();
+    assert!(rejected.err().contains("topic t is full"), "{rejected:?}");
+    let doctor = printed(a, &format!("doctor send t --endpoint {}", a.name_server));
+    assert!(doctor.contains("has reached its limit of 10 B"), "{doctor}");
+    a.ok("topic update t --max-size 0");
+    send("t", "later", &b.nodes[0].client());
+}

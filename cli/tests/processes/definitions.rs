@@ -110,7 +110,7 @@ fn invalid_or_unconfirmed_file_changes_nothing() {
     let before = export(&cluster);
     for (text, code, part) in [
         ("topics.z.queues = 5000", 2, "topic z: "),
-        ("topics.z.retention = '30d'", 2, "topic z: "),
+        ("topics.z = { type = 'lite', retention = '30d' }", 2, "topic z: "),
         ("groups.z.backoff = '13h'", 2, "consumer group z: "),
         ("topics.t.queues = 4", 2, "queues cannot change from 8 to 4"),
         ("topics.t.type = 'fifo'", 2, "type cannot change"),

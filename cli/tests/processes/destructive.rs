@@ -97,11 +97,15 @@ fn nothing_is_lost_without_a_confirmation() {
         cluster.ok("topic update orders --retention 2h")["topic"]["settings"]["retention_ms"],
         7_200_000
     );
-    let rejected = cluster.cli("topic update orders --retention 7d").err();
-    assert!(
-        rejected.contains("168h is too long") && rejected.contains("at most 72h"),
-        "{rejected}"
-    );
+    for retention in ["7d", "until-consumed"] {
+        cluster.ok(&format!("topic update orders --retention {retention}"));
+        // The cluster's retention is shorter than both.
+        assert_eq!(
+            cluster.cli("topic update orders --retention 0s").preview()["impact"]["message_count"],
+            0
+        );
+        cluster.ok("topic update orders --retention 0s --execute");
+    }
 
     let deleted = http(&cluster, "DELETE /v1/topics/orders?execute=true", "").1;
     assert_eq!((&deleted["executed"], &deleted["notice"]), (&json!(true), &Value::Null));

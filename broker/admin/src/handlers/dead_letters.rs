@@ -61,7 +61,7 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
             status.oldest_stored_ms = status.oldest_stored_ms.min(node.to_wall(entry.stored_ms));
             status.newest_stored_ms = status.newest_stored_ms.max(node.to_wall(entry.stored_ms));
         };
-        if !queue.is_contiguous() {
+        if queue.has_holes {
             state::index_entries(store, topic_id, queue_id, min, max, |_, entry| {
                 add(1, entry);
                 true

@@ -271,17 +271,31 @@ impl Search<'_> {
         let store = self.node.raft.store();
         let mut found = Vec::new();
         let mut timers = BTreeSet::new();
-        let rows =
-            key_index::by_key(&self.node.state, store, self.topic.id(), key_hash(key), times_ms);
+        let mut positions = BTreeSet::new();
+        let rows = key_index::by_key(
+            &self.node.state,
+            store,
+            self.topic.id(),
+            key_hash(key),
+            times_ms.clone(),
+        );
         let mut rows = rows.filter(|row| self.includes_queue(row.queue_id));
         for row in rows.by_ref().take(KEY_SCAN_MAX) {
+            // A message has another row for each relocation.
             let message = match (row.position, row.timer) {
                 (Some((queue_id, offset)), _) => match self.index_entry(queue_id, offset) {
-                    Some(entry) => self.describe_queued(queue_id, offset, &entry)?,
-                    None => None,
+                    Some(entry)
+                        if times_ms.contains(&entry.stored_ms)
+                            && positions.insert((queue_id, offset)) =>
+                    {
+                        self.describe_queued(queue_id, offset, &entry)?
+                    }
+                    _ => None,
                 },
-                // A delayed message has another row for each relocation.
-                (None, Some(timer)) if timers.insert((timer.log_index, timer.offset)) => {
+                (None, Some(timer))
+                    if times_ms.contains(&row.time_ms)
+                        && timers.insert((timer.log_index, timer.offset)) =>
+                {
                     Some(self.describe_unqueued(&[], &row)?)
                 }
                 (None, _) => None,

@@ -104,6 +104,8 @@ fn read(
     }
     positions.sort_by_key(|position| position.entry.enqueued_index());
     let from = positions.first().map_or(LogIndex(0), |first| first.entry.enqueued_index());
+    // A relocated message is older than the log.
+    let from = from.max(node.state.read().trimmed_before);
     let mut history = History::new(names, message_id.as_bytes(), positions);
     history.push_initial_event(stored);
     Scan {
@@ -146,6 +148,13 @@ struct SendInfo {
 fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<SendInfo, Status> {
     let mut location = (position.entry.log_index, position.entry.offset);
     let mut event = wire::HistoryEvent { kind: Kind::Stored.into(), ..Default::default() };
+    if position.entry.is_relocated() {
+        // Retention has deleted the send, or is about to.
+        event.log_index = position.entry.enqueued_index().get();
+        event.time_ms = position.entry.stored_ms;
+        event.place = Some(names.position(position));
+        return Ok(SendInfo { event, position: Some(*position), sent_back_from: None });
+    }
     loop {
         event.log_index = location.0.get();
         let Some((time_ms, commands)) = commands_at(node, location.0)? else {
@@ -183,16 +192,16 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
                 Command::Relocate(relocate) => {
                     let relocated =
                         relocate.records.iter().find(|record| record.record_offset == location.1);
-                    relocated_from = relocated_from.or(relocated.map(|record| record.timer));
+                    relocated_from =
+                        relocated_from.or(relocated.map(|record| record.reference.source()));
                 }
                 _ => (),
             }
         }
-        let Some(timer) = relocated_from.filter(|timer| LogIndex(timer.log_index) < location.0)
-        else {
+        let Some(source) = relocated_from.filter(|source| source.0 < location.0) else {
             return Err(Status::internal(format!("message not found in log entry {}", location.0)));
         };
-        location = (LogIndex(timer.log_index), timer.offset);
+        location = source;
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! All functions block, and release the state lock between steps.
 
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state as state;
 use raftmq_state::{FIRST_LITE_QUEUE_ID, Queue, QueueCursor, State, Topic};
@@ -55,28 +55,25 @@ pub(super) fn of_topic_update(
 ) -> Option<wire::Impact> {
     let topic_id = topic.id();
     let now_ms = node.now_ms();
-    // A time of 0 is unlimited.
-    let shorter =
-        |new: Option<u64>, old: u64| new.filter(|&new| new > 0 && (old == 0 || new < old));
-    let retention_ms = match topic.settings().retention_ms() {
-        0 => node.settings().retention_ms(),
-        own_ms => own_ms,
-    };
-    let mut impact = if let Some(retention_ms) =
-        shorter(update.settings().retention_ms, retention_ms)
-    {
+    let default_ms = node.settings().retention_ms();
+    let settings = topic.settings().merged(update.settings());
+    let mut impact = if settings.shortens_retention(topic.settings(), default_ms) {
         let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
-        let since_ms = now_ms.saturating_sub(retention_ms);
+        let since_ms = now_ms.saturating_sub(settings.effective_retention_ms(default_ms));
         let first_kept = |(queue_id, queue)| {
             state::offset_at(node.raft.store(), topic_id, queue_id, queue, since_ms)
         };
         let cutoffs: Vec<_> = QueueId::all().zip(queues).map(first_kept).collect();
-        of_messages(node, topic_id, &|_, _, queue_id, queue| {
-            cutoffs.get(queue_id.index()).copied().unwrap_or(queue.min)
+        of_messages(node, topic_id, &|state, _, queue_id, queue| {
+            let unexpired = cutoffs.get(queue_id.index()).copied().unwrap_or(queue.min);
+            if settings.until_consumed() {
+                unexpired.min(state.unconsumed_offsets(TopicQueue::new(topic_id, queue_id)).start)
+            } else {
+                unexpired
+            }
         })
-    } else {
-        let expiration_ms =
-            shorter(update.settings().lite_expiration_ms, topic.settings().lite_expiration_ms())?;
+    } else if settings.shortens_lite_expiration(topic.settings()) {
+        let expiration_ms = settings.lite_expiration_ms();
         of_messages(node, topic_id, &|state, topic, queue_id, queue| {
             let touched_ms = topic.lite.get(queue_id).map_or(now_ms, |lite| lite.touched_ms);
             let mut consumers = state.consumer_states.for_topic(topic_id);
@@ -84,6 +81,8 @@ pub(super) fn of_topic_update(
                 && consumers.all(|(_, consumer)| consumer.lite.subscriber_count(queue_id) == 0);
             if expires { queue.max } else { queue.min }
         })
+    } else {
+        return None;
     };
     impact.consumers.iter_mut().for_each(|consumer| consumer.offset_count = 0);
     Some(impact)

@@ -1,7 +1,5 @@
 //! Creates, updates, deletes, restores and describes topics.
 
-use std::time::Duration;
-
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::raftmq::{MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
@@ -12,7 +10,6 @@ use super::{
     create_item, delete_item, execute, find_topic, impact, invalid_argument, or_not_found,
     run_blocking, topic_not_found, validate_limit,
 };
-use raftmq_core::config::duration_text;
 use raftmq_core::node::Node;
 use raftmq_state as state;
 use raftmq_state::Topic;
@@ -29,7 +26,8 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
         let text = "a compacted topic accepts only NORMAL messages; remove the other types";
         return Err(Status::invalid_argument(text));
     }
-    check_retention(node, &settings, settings.retention_ms())?;
+    check_retention(&settings, &settings)?;
+    check_size_limit(&request.name, &settings)?;
     check_lite(&settings, settings.lite_topics_max() > 0 || settings.lite_expiration_ms() > 0)?;
     check_permission(&request.name, settings.permission.unwrap_or_default())?;
     let queue_count =
@@ -42,7 +40,7 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     let settings = Some(settings.completed());
     if !is_catalog_topic(&name) {
         let create = wire::CreateTopic { name, queue_count, settings, ..Default::default() };
-        return Ok(to_wire(node, &execute(node, create).await?, 0));
+        return Ok(to_wire(node, &execute(node, create).await?, None));
     }
     let topic = wire::TopicDefinition { queue_count, settings, consumers: Vec::new() };
     let entry = create_item(node, &name, Definition::Topic(topic)).await?;
@@ -65,8 +63,7 @@ fn to_record(entry: &wire::CatalogEntry) -> wire::TopicRecord {
 /// Returns whether `request` gets only a preview: it sets a time after which messages are deleted,
 /// and lacks `execute`. The result depends on no state, so it is the same in every broker group.
 pub(crate) fn is_update_preview(request: &wire::UpdateTopicRequest) -> bool {
-    let times = [request.settings().retention_ms, request.settings().lite_expiration_ms];
-    !request.execute && times.into_iter().flatten().any(|time_ms| time_ms > 0)
+    !request.execute && request.settings().needs_preview()
 }
 
 pub async fn update(
@@ -96,7 +93,7 @@ async fn preview_update(
 ) -> Result<wire::UpdateTopicResponse, Status> {
     check_not_moved(node, &update.name)?;
     let topic = find_topic(&node.state.read(), &update.name)?.record.clone();
-    check_update(node, &topic, &update)?;
+    check_update(&topic, &update)?;
     node.refresh_remote_consumers().await;
     let unchanged = Some(changed_topic_to_wire(node, &topic));
     let impact =
@@ -110,7 +107,7 @@ async fn update_in_catalog(
 ) -> Result<wire::TopicRecord, Status> {
     let entry = raftmq_catalog::change(node, Kind::Topic, &update.name, &|current| {
         let entry = current.ok_or_else(|| topic_not_found(&update.name))?;
-        check_update(node, &to_record(entry), update)?;
+        check_update(&to_record(entry), update)?;
         let mut topic = entry.topic().cloned().unwrap_or_default();
         topic.queue_count = update.queue_count.unwrap_or(topic.queue_count);
         topic.settings = Some(topic.settings().merged(update.settings()));
@@ -125,7 +122,7 @@ async fn update_local(
     update: &wire::UpdateTopic,
 ) -> Result<wire::TopicRecord, Status> {
     let topic = find_topic(&node.state.read(), &update.name)?.record.clone();
-    check_update(node, &topic, update)?;
+    check_update(&topic, update)?;
     loop {
         let topic = execute(node, update.clone()).await?;
         // One command adds a limited number of queues, so repeat it until all exist.
@@ -136,11 +133,7 @@ async fn update_local(
 }
 
 /// Validates an update of `topic`.
-fn check_update(
-    node: &Node,
-    topic: &wire::TopicRecord,
-    update: &wire::UpdateTopic,
-) -> Result<(), Status> {
+fn check_update(topic: &wire::TopicRecord, update: &wire::UpdateTopic) -> Result<(), Status> {
     update.queue_count.map_or(Ok(()), |count| check_queue_count(topic, count))?;
     let update = update.settings();
     let name = &topic.name;
@@ -153,34 +146,41 @@ fn check_update(
              them, or create another topic"
         )));
     }
-    check_retention(node, current, update.retention_ms())?;
+    check_retention(current, update)?;
+    check_size_limit(name, update)?;
     check_lite(current, update.lite_topics_max.is_some() || update.lite_expiration_ms.is_some())?;
     check_permission(name, update.permission.unwrap_or_default())?;
     validate_limit("lite_topics_max", update.lite_topics_max(), 0, LITE_TOPICS_MAX).map(drop)
 }
 
-/// Validates a per-topic retention time. A value of 0 selects the broker's retention time.
-fn check_retention(
-    node: &Node,
-    topic: &wire::TopicSettings,
-    retention_ms: u64,
-) -> Result<(), Status> {
-    let broker_retention = node.settings().retention();
-    if !broker_retention.is_zero() && retention_ms > broker_retention.as_millis() as u64 {
-        let text = format!(
-            "a retention of {} is too long: a topic keeps messages for at most {}, the brokers' \
-             retention; to keep them longer, run `raftmq config set retention DURATION`",
-            duration_text(Duration::from_millis(retention_ms)),
-            duration_text(broker_retention)
-        );
-        return Err(Status::invalid_argument(text));
+/// Rejects a size limit on a topic to which consumers must be able to send retries and dead letters.
+fn check_size_limit(topic: &str, requested: &wire::TopicSettings) -> Result<(), Status> {
+    if requested.unconsumed_bytes_max() > 0 && names::group_of_topic(topic).is_some() {
+        return Err(Status::failed_precondition(format!(
+            "topic {topic} holds retries or dead letters, and cannot have a size limit; set a \
+             shorter retention instead"
+        )));
     }
-    if retention_ms > 0 && topic.message_types.contains(&MessageType::Lite.into()) {
+    Ok(())
+}
+
+/// Validates the `requested` retention for a topic with the type in `topic`.
+fn check_retention(
+    topic: &wire::TopicSettings,
+    requested: &wire::TopicSettings,
+) -> Result<(), Status> {
+    if requested.retention_ms() > 0 && requested.until_consumed() {
+        return Err(Status::invalid_argument(
+            "set either retention_ms or until_consumed, not both",
+        ));
+    }
+    let has_retention = requested.retention_ms() > 0 || requested.until_consumed();
+    if has_retention && topic.message_types.contains(&MessageType::Lite.into()) {
         let text =
             "a LITE topic cannot have its own retention; set an expiration for idle lite topics";
         return Err(Status::invalid_argument(text));
     }
-    if retention_ms > 0 && topic.compacted() {
+    if has_retention && topic.compacted() {
         let text = "a compacted topic cannot have a retention; it keeps messages until replaced";
         return Err(Status::invalid_argument(text));
     }
@@ -351,6 +351,12 @@ pub async fn describe(
     let name = request.name.as_str();
     check_not_moved(node, name)?;
     let groups = node.consumer_groups(name);
+    let record = find_topic(&node.state.read(), name)?.record.clone();
+    let topic_id = record.id();
+    let unconsumed_bytes =
+        run_blocking(node, move |node| Ok(node.unconsumed_bytes(topic_id))).await?;
+    let is_full = node.is_topic_full(&record, unconsumed_bytes);
+    let [sent_bytes_per_second, received_bytes_per_second] = node.byte_rates(topic_id);
     let state = node.state.read();
     let topic = find_topic(&state, name)?;
     let queues = topic.queues.iter().zip(0..).map(|(queue, queue_id)| wire::QueueRange {
@@ -367,24 +373,28 @@ pub async fn describe(
         queues: queues.collect(),
         groups: groups.into_iter().collect(),
         block_reason: node.disk_budget.send_block_reason().unwrap_or_default(),
+        unconsumed_bytes,
+        sent_bytes_per_second,
+        received_bytes_per_second,
+        is_full,
         ..Default::default()
     })
 }
 
-/// Converts a changed topic, and adds its creation time and lite topic count in this broker group.
+/// Converts a changed topic, and adds its creation time, size and lite topic count in this broker group.
 fn changed_topic_to_wire(node: &Node, topic: &wire::TopicRecord) -> wire::Topic {
     let state = node.state.read();
     let local = state.topic(&topic.name);
     let created_ms = local.map_or(0, |local| node.to_wall(local.record.created_ms));
-    wire::Topic { created_ms, ..to_wire(node, topic, local.map_or(0, |local| local.lite.len())) }
+    wire::Topic { created_ms, ..to_wire(node, topic, local) }
 }
 
 /// Converts a topic to its form in the admin API.
 pub fn topic_to_wire(node: &Node, topic: &Topic) -> wire::Topic {
-    to_wire(node, &topic.record, topic.lite.len())
+    to_wire(node, &topic.record, Some(topic))
 }
 
-fn to_wire(node: &Node, topic: &wire::TopicRecord, lite_topic_count: usize) -> wire::Topic {
+fn to_wire(node: &Node, topic: &wire::TopicRecord, local: Option<&Topic>) -> wire::Topic {
     let mut settings = topic.settings().clone();
     if settings.message_types.contains(&MessageType::Lite.into()) {
         // Report the effective limit instead of the 0 that selects the default.
@@ -396,7 +406,8 @@ fn to_wire(node: &Node, topic: &wire::TopicRecord, lite_topic_count: usize) -> w
         total_queue_count: topic.queue_count,
         settings: Some(settings),
         created_ms: node.to_wall(topic.created_ms),
-        lite_topic_count: lite_topic_count as u64,
+        lite_topic_count: local.map_or(0, |local| local.lite.len() as u64),
+        stored_bytes: local.map_or(0, Topic::stored_bytes),
     }
 }
 

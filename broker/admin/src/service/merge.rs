@@ -105,6 +105,7 @@ pub(super) fn any<R, A: Default>(_: &R, parts: Parts<A>) -> Merged<A> {
 
 fn add_topic(sum: &mut wire::Topic, part: wire::Topic) {
     sum.total_queue_count += part.total_queue_count;
+    sum.stored_bytes += part.stored_bytes;
     sum.lite_topic_count += part.lite_topic_count;
 }
 
@@ -204,6 +205,10 @@ pub(super) fn topic(
         add_topic(sum.topic.get_or_insert_default(), part.topic.unwrap_or_default());
         sum.queues.extend(part.queues);
         sum.groups.extend(part.groups);
+        sum.unconsumed_bytes += part.unconsumed_bytes;
+        sum.sent_bytes_per_second += part.sent_bytes_per_second;
+        sum.received_bytes_per_second += part.received_bytes_per_second;
+        sum.is_full |= part.is_full;
         first_text(&mut sum.block_reason, part.block_reason);
     });
     sort_unique(&mut merged.groups);

@@ -106,6 +106,7 @@ fn topic_key(topic: &wire::TopicSummary, order: Order) -> (&str, Option<f64>) {
         Order::Rate => Some(topic.sent_per_second),
         Order::Queues => Some(topic.queue_count.into()),
         Order::Groups => Some(topic.group_count.into()),
+        Order::Size => Some(topic.stored_bytes as f64),
         Order::Age | Order::Inflight | Order::Topics => None,
     };
     (&topic.name, number)
@@ -119,7 +120,7 @@ fn group_key(group: &wire::GroupSummary, order: Order) -> (&str, Option<f64>) {
         Order::Age => Some(group.lag_ms as f64),
         Order::Inflight => Some(group.inflight_count as f64),
         Order::Topics => Some(group.topic_count.into()),
-        Order::Queues | Order::Groups => None,
+        Order::Queues | Order::Groups | Order::Size => None,
     };
     (&group.name, number)
 }

@@ -63,6 +63,7 @@ pub(super) fn topics(parts: Parts<wire::PageTopicsResponse>) -> wire::PageTopics
         |sum, part| {
             sum.queue_count += part.queue_count;
             sum.message_count += part.message_count;
+            sum.stored_bytes += part.stored_bytes;
             sum.sent_per_second += part.sent_per_second;
             sum.group_count = sum.group_count.max(part.group_count);
             sum.lite_topic_count += part.lite_topic_count;

@@ -266,10 +266,9 @@ impl PartHandler {
         let broker_ms = node.settings().retention_ms();
         let (retention_ms, source) = match topic.settings().retention_ms() {
             _ if topic.settings().compacted() => (0, RetentionSource::Compacted),
-            own_ms if own_ms > 0 && (broker_ms == 0 || own_ms <= broker_ms) => {
-                (own_ms, RetentionSource::Topic)
-            }
-            _ => (broker_ms, RetentionSource::Broker),
+            _ if topic.settings().until_consumed() => (broker_ms, RetentionSource::UntilConsumed),
+            0 => (broker_ms, RetentionSource::Broker),
+            own_ms => (own_ms, RetentionSource::Topic),
         };
         node.refresh_remote_consumers().await;
         let groups = run_blocking(node, move |node| Ok(topic_consumers(node, topic_id))).await?;

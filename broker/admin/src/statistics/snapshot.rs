@@ -297,6 +297,7 @@ fn topic_rows(
             lite_topic_count: topic.lite.len() as u64,
             permission: record.settings().permission().into(),
             compacted: record.settings().compacted(),
+            stored_bytes: topic.stored_bytes(),
         };
         Some(Row { id: record.id(), total, stats })
     });

@@ -488,7 +488,14 @@ mod tests {
         };
         let record = wire::TopicRecord::default().into();
         let queues = vec![Queue::default()];
-        let topic = Topic { record, queues, lite: LiteTopics::default(), moved_to: 0 };
+        let topic = Topic {
+            record,
+            queues,
+            lite: LiteTopics::default(),
+            moved_to: 0,
+            queued_bytes: 0,
+            pending_bytes: 0,
+        };
         let is_deliverable = |abandoned| {
             let record = wire::InflightRecord {
                 attempt: 1,

@@ -32,6 +32,7 @@ pub fn collect(node: &Node, timers: &mut TimerCache) -> String {
     // all nodes counts each message once.
     if node.leading_term().is_some() {
         lag::write(node, &mut page);
+        write_topic_sizes(node, &mut page);
         write_broker_groups(node, &mut page);
         timers::write(node, timers, &mut page);
     }
@@ -141,6 +142,18 @@ fn write_lite_topics(node: &Node, page: &mut MetricsPage) {
     page.set_truncated("raftmq_lite_topics", lite.len() > SERIES_MAX);
     for (topic, count) in lite.into_iter().take(SERIES_MAX) {
         page.add_gauge("raftmq_lite_topics", &[("topic", &topic.name)], count);
+    }
+}
+
+/// Writes the sizes of the largest topics.
+fn write_topic_sizes(node: &Node, page: &mut MetricsPage) {
+    let mut topics = node.state.filter_map_topics(|topic| {
+        (topic.stored_bytes() > 0).then(|| (topic.record.clone(), topic.stored_bytes()))
+    });
+    topics.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+    page.set_truncated("raftmq_topic_stored_bytes", topics.len() > SERIES_MAX);
+    for (topic, bytes) in topics.into_iter().take(SERIES_MAX) {
+        page.add_gauge("raftmq_topic_stored_bytes", &[("topic", &topic.name)], bytes);
     }
 }
 

@@ -171,6 +171,8 @@ mod tests {
             queues: Vec::new(),
             lite: LiteTopics::default(),
             moved_to: 0,
+            queued_bytes: 0,
+            pending_bytes: 0,
         };
         state.write().topics.insert(TopicId(1), topic);
         counters.write(&state, &mut page);

@@ -25,7 +25,7 @@ pub struct ConsumedVolume {
     pub bytes: f64,
 }
 
-/// A sliding window counter: the deliveries of the current minute, which started at `begin`, and of
+/// A sliding window counter: the messages of the current minute, which started at `begin`, and of
 /// the previous minute.
 #[derive(Debug)]
 struct MinuteWindow {
@@ -35,6 +35,14 @@ struct MinuteWindow {
 }
 
 impl MinuteWindow {
+    fn new() -> Self {
+        Self {
+            begin: Instant::now(),
+            current: ConsumedVolume::default(),
+            previous: ConsumedVolume::default(),
+        }
+    }
+
     fn rotate(&mut self) {
         let elapsed = self.begin.elapsed();
         if elapsed >= MINUTE {
@@ -59,6 +67,8 @@ impl MinuteWindow {
 pub struct Throughput {
     /// The recent deliveries of each consumer group from each topic.
     consumed: Mutex<BTreeMap<GroupTopic, MinuteWindow>>,
+    /// The recent sends to each topic.
+    sent: Mutex<BTreeMap<TopicId, MinuteWindow>>,
     stored: AtomicU64,
     delivered: AtomicU64,
     /// The number of stored send requests. `sends_us` is their total latency in microseconds.
@@ -95,15 +105,27 @@ impl Throughput {
         self.sends_us.fetch_add(latency.as_micros() as u64, Ordering::Relaxed);
     }
 
+    /// Adds the size of a send to the byte rate of its topic.
+    pub(crate) fn record_sent_bytes(&self, topic_id: TopicId, bytes: u64) {
+        let mut sent = self.sent.lock();
+        let window = sent.entry(topic_id).or_insert_with(MinuteWindow::new);
+        window.rotate();
+        window.current.bytes += bytes as f64;
+    }
+
+    /// Returns an estimate of the bytes that were sent to a topic in the last minute.
+    pub(crate) fn sent_bytes(&self, topic_id: TopicId) -> f64 {
+        self.sent.lock().get_mut(&topic_id).map_or(0.0, |window| {
+            window.rotate();
+            window.estimate().bytes
+        })
+    }
+
     /// Records a delivery.
     pub(crate) fn record_delivery(&self, ids: GroupTopic, count: u64, bytes: u64) {
         self.delivered.fetch_add(count, Ordering::Relaxed);
         let mut consumed = self.consumed.lock();
-        let window = consumed.entry(ids).or_insert_with(|| MinuteWindow {
-            begin: Instant::now(),
-            current: ConsumedVolume::default(),
-            previous: ConsumedVolume::default(),
-        });
+        let window = consumed.entry(ids).or_insert_with(MinuteWindow::new);
         window.rotate();
         window.current.messages += count as f64;
         window.current.bytes += bytes as f64;
@@ -142,7 +164,7 @@ impl Throughput {
         }
     }
 
-    /// Takes a sample, and evicts the entries of `consumed` whose current minute started at least
+    /// Takes a sample, and evicts the windows whose current minute started at least
     /// two minutes ago. Must be called every 10 s.
     pub fn sample(&self) {
         let mut samples = self.samples.lock();
@@ -152,6 +174,7 @@ impl Throughput {
         }
         samples.push_back(sample);
         self.consumed.lock().retain(|_, window| window.begin.elapsed() < 2 * MINUTE);
+        self.sent.lock().retain(|_, window| window.begin.elapsed() < 2 * MINUTE);
     }
 
     /// Returns the `[inbound, outbound]` rates in messages per second over the last 10 s, 1 min and

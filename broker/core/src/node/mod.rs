@@ -17,6 +17,7 @@ mod reservations;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 mod time;
+mod topic_size;
 
 pub use self::assemble::assemble;
 use std::collections::BTreeSet;

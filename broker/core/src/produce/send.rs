@@ -179,6 +179,12 @@ impl BrokerRequest for SendMessages {
         let _reservation = node.disk_budget.reserve(&sizes)?;
         let topic = check_topic(node, self)?;
         let topic_id = topic.id();
+        let bytes = sizes.iter().sum::<usize>() as u64;
+        let _size_permit = if self.is_size_limited(topic.settings()) {
+            Some(Box::pin(node.acquire_size_permit(&topic, bytes)).await?)
+        } else {
+            None
+        };
         let messages = choose_queues(node, caller, self, &topic).await?;
         let (mut sent, rest) = store(node, topic_id, messages).await?;
         let mut new_ids = Vec::new();
@@ -194,6 +200,7 @@ impl BrokerRequest for SendMessages {
         let mut new_ids = new_ids.into_iter();
         let duplicates = sent.iter().filter(|sent| sent.is_duplicate).count() as u64;
         node.throughput.record_send(sizes.len() as u64 - duplicates, started.elapsed());
+        node.throughput.record_sent_bytes(topic_id, bytes);
         self.record_metrics(node, topic_id, &sizes, duplicates);
         let recall_handle = |timer| handle::encode_recall(topic_id, &timer);
         let stored = sent.into_iter().map(|sent| Stored {
@@ -211,6 +218,13 @@ impl SendMessages {
     /// Creates a send from the messages of a single client request, with the default options.
     pub fn new(topic: String, messages: Vec<Record>, queue_id: Option<QueueId>) -> Self {
         Self { topic, messages, queue_id, queue_ids: Vec::new(), options: SendOptions::default() }
+    }
+
+    /// Returns whether the topic's size limit applies. Tombstones are exempt, because they free space.
+    fn is_size_limited(&self, topic: &wire::TopicSettings) -> bool {
+        topic.unconsumed_bytes_max() > 0
+            && !(topic.compacted()
+                && self.messages.iter().all(|record| message::deletes_key(record)))
     }
 
     fn record_metrics(&self, node: &Node, topic_id: TopicId, sizes: &[usize], duplicates: u64) {

@@ -5,7 +5,9 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use futures::future::BoxFuture;
+use raftmq_proto::ids::{QueueId, TopicId, TopicQueue};
 use raftmq_raft_store::MemberInfo;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::timer::sleep_aligned;
@@ -22,6 +24,9 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout of a status request. A follower that misses it is ignored: either the quorum does
 /// not need that follower, or the group has no quorum anyway.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The number of the largest topics that the status of a full disk names.
+const HOLDERS_MAX: usize = 3;
 
 /// The leader's measurement of the disks of the other voters.
 struct FollowerDisks {
@@ -134,6 +139,51 @@ fn choose_successor(local: &DiskUsage, followers: &[DiskUsage], needed: usize) -
         return None;
     }
     candidates.into_iter().max_by_key(|disk| disk.spare_bytes()).map(|disk| disk.node_id)
+}
+
+/// Describes what holds the disk space: the queue whose unconsumed message keeps retention from deleting
+/// later segments, and the largest topics.
+pub(super) fn describe_holders(node: &Node, oldest_unconsumed: Option<TopicQueue>) -> String {
+    let mut parts = vec!["sends are rejected, because a disk is nearly full".to_owned()];
+    parts.extend(oldest_unconsumed.and_then(|ids| {
+        let state = node.state.read();
+        let topic = &state.topics.get(&ids.topic)?.record.name;
+        Some(match state.slowest_consumer(ids) {
+            Some((group, _)) => format!(
+                "consumer group {} holds the log with its backlog in topic {topic}",
+                group.name
+            ),
+            None => {
+                format!("topic {topic} holds the log, because its messages count as unconsumed")
+            }
+        })
+    }));
+    let mut topics = node.state.filter_map_topics(|topic| {
+        (topic.stored_bytes() > 0).then(|| (topic.record.clone(), topic.stored_bytes()))
+    });
+    topics.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    for (topic, bytes) in topics.iter().take(HOLDERS_MAX) {
+        let slowest = slowest_group(node, topic.id(), topic.queue_count);
+        let backlog = slowest.map(|group| format!(" (longest backlog: consumer group {group})"));
+        parts.push(format!(
+            "topic {} stores {}{}",
+            topic.name,
+            ByteSize(*bytes),
+            backlog.unwrap_or_default()
+        ));
+    }
+    parts.join("; ")
+}
+
+/// Returns the consumer group that is furthest behind in any queue of a topic, unless none lags.
+fn slowest_group(node: &Node, topic_id: TopicId, queue_count: u32) -> Option<String> {
+    let queue_ids: Vec<_> = (0..queue_count).map(QueueId).collect();
+    let lags = node.state.flat_map_in_steps(&queue_ids, |state, queue_id| {
+        let (group, offset) = state.slowest_consumer(TopicQueue::new(topic_id, *queue_id))?;
+        let lag = state.topics.get(&topic_id)?.queue(*queue_id)?.count_from(offset);
+        (lag > 0).then(|| (lag, group.name.clone()))
+    });
+    lags.into_iter().max().map(|(_, group)| group)
 }
 
 #[cfg(test)]

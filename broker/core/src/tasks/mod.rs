@@ -4,6 +4,7 @@
 //! - `disk` monitors free disk space.
 //! - `registrar` registers routes with the name servers.
 //! - `retention` deletes old messages.
+//! - `relocation`, which `retention` runs, copies the messages that their topics keep for longer.
 //! - `revocation` evicts the consumers whose user may no longer consume.
 //! - `tiering` moves old segments to the object store.
 //! - `timers` fires delayed messages and transaction checks.
@@ -18,6 +19,7 @@ mod clock;
 pub mod disk;
 pub mod redelivery;
 pub mod registrar;
+mod relocation;
 pub(crate) mod remote_consumers;
 pub mod retention;
 pub mod revocation;

@@ -14,9 +14,9 @@
 //!
 //! Pending delayed and half messages may wait for years, so they are relocated (copied) to the tail
 //! of the log, as are the messages of compacted topics. Each of these messages has a timer in the
-//! state store, through which retention finds its record (a *timer record*). Other messages are not
-//! relocated: a dead letter, for example, keeps the segment with its original record until the dead
-//! letter itself is trimmed.
+//! state store, through which retention finds its record (a *timer record*). `relocation` does
+//! the same for a topic with a longer retention or a size limit. Other messages are not relocated: a
+//! dead letter, for example, keeps the segment with its original record until it is trimmed.
 //!
 //! # Invariants
 //!
@@ -25,39 +25,31 @@
 //! - A message is deleted by age only if it was not in flight during the last retention period.
 //! - A reader that has opened a segment can read it to the end.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::future::join_all;
-use raftmq_env::time;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::Problem;
 use raftmq_raft_store::state::manifest::SegmentRecord;
 use raftmq_raft_store::state::{StateStore, manifest};
 use raftmq_raft_store::timer::until_aligned;
-use raftmq_raft_store::{LogIndex, RecordLocation};
+use raftmq_raft_store::{LogIndex, Problem, ProposeError, RecordLocation};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::disk;
+use super::relocation::{self, Progress, RELOCATE_BYTES_MAX, RELOCATE_MAX};
 use crate::node::Node;
 use raftmq_state as state;
-use raftmq_state::command::{CHANGES_MAX, Command, Relocate, RelocatedRecord};
-use raftmq_state::{Completion, QueueCursor, TrimBudget, TrimCandidate};
+use raftmq_state::command::{CHANGES_MAX, Command, Reference, RelocatedRecord};
+use raftmq_state::{Completion, TrimBudget, TrimCandidate};
 
-/// The maximum number of records that one command relocates. Together with the byte limit, it
-/// bounds how long one entry blocks the applier (the task that applies committed log entries).
-const RELOCATE_MAX: usize = CHANGES_MAX;
-const RELOCATE_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of bytes to relocate per round. They occupy the disk twice until the old
 /// segments are deleted.
 const RELOCATE_ROUND_BYTES_MAX: u64 = 256 << 20;
-/// The size of pending messages is cached for this multiple of the time that it took to compute.
-const CACHE_TTL_FACTOR: u32 = 20;
 
 /// The interval between rounds while a disk is nearly full.
 const URGENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,7 +73,7 @@ const QUEUE_SCAN_MAX: usize = 500;
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut has_more = false;
-        let mut pending = PendingBytes::default();
+
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -90,7 +82,7 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
             node.retention_rounds.fetch_add(1, Ordering::Relaxed);
             let is_leader = node.leading_term().is_some();
             // A broker group that waits for its admission may have missed an increase of the retention.
-            has_more = is_leader && !node.is_detached() && run_round(&node, &mut pending).await;
+            has_more = is_leader && !node.is_detached() && run_round(&node).await;
             if is_leader {
                 expire_segments(&node).await;
             }
@@ -98,6 +90,7 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
                 tracing::warn!(%error, "failed to delete expired segments");
             }
             node.raft.problems.update(Problem::TieredStorage, node.raft.tier_failure());
+            report_space_holders(&node).await;
         }
     })
 }
@@ -119,17 +112,15 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
 
 /// Runs one retention round on the leader. Returns whether more can be deleted as soon as this
 /// round's segments are gone.
-async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
+async fn run_round(node: &Node) -> bool {
     let now_ms = node.now_ms();
     let retention_ms = node.settings().retention_ms();
     let has_time_limit = retention_ms > 0;
     let age_limit_ms =
         has_time_limit.then(|| node.state.clock_history().cutoff_ms(now_ms, retention_ms));
     let expired_ms = age_limit_ms.unwrap_or(0);
-    let cached = *pending;
-    let computed = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms, cached));
-    let Some((cutoffs, recounted)) = computed.await else { return false };
-    *pending = recounted;
+    let computed = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms));
+    let Some(cutoffs) = computed.await else { return false };
     let Cutoffs { by_age: expired, overall: before } = cutoffs;
     // When deleting for space, abandoned messages are unpinned early. Otherwise a consumer group
     // that has disappeared would fill the disk.
@@ -139,6 +130,7 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
         before_log_index: before.get(),
         stored_before_ms,
         held_since_ms: pinned_since_ms,
+        default_retention_ms: retention_ms,
     };
     let mut before_log_index = LogIndex(0);
     let mut has_more = false;
@@ -153,24 +145,35 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
             before_log_index = before_log_index.get(),
             "retention is deleting old messages"
         );
-        trim_queues(node, before_log_index, pinned_since_ms).await;
-        // Without a time limit, the indexes by message ID and by key are pruned up to the time of
-        // the last trimmed segment.
-        let stored_before_ms = if has_time_limit {
-            expired_ms
-        } else {
-            node.raft.query_state(move |store| stored_by_ms(store, before_log_index)).await
+        let command = wire::TrimQueues {
+            before_log_index: before_log_index.get(),
+            held_since_ms: pinned_since_ms,
+            default_retention_ms: retention_ms,
+            queues: Vec::new(),
         };
-        let trim = |step| {
-            let expires_records = has_time_limit || step == before_log_index;
-            trim(step, if expires_records { stored_before_ms } else { 0 })
-        };
+        if trim_queues(node, &command).await.is_err() {
+            return false;
+        }
+        let Progress { before: before_log_index, is_over_budget } = relocation::relocate_kept(
+            node,
+            before_log_index,
+            retention_ms,
+            RELOCATE_ROUND_BYTES_MAX,
+        )
+        .await;
+        has_more |= is_over_budget;
+        // The indexes by message ID and by key are pruned up to the time of the last trimmed segment, but
+        // not within the retention time.
+        let trimmed_ms =
+            node.raft.query_state(move |store| stored_by_ms(store, before_log_index)).await;
+        let stored_before_ms = age_limit_ms.map_or(trimmed_ms, |limit_ms| limit_ms.min(trimmed_ms));
+        let trim = |step| trim(step, if step == before_log_index { stored_before_ms } else { 0 });
         trim_before(node, before_log_index, trim).await;
     }
     for _ in 0..EXPIRING_TRIMS_MAX {
         // Use the round's start time. Under steady load, using the current time would never finish.
         let expired = node.spawn_blocking(move |node| has_expired_queues(node, now_ms)).await;
-        let command = Command::Trim(trim(LogIndex(0), expired_ms));
+        let command = Command::Trim(trim(LogIndex(0), 0));
         if expired != Some(true) || node.proposer.propose(&command).await.is_err() {
             break;
         }
@@ -178,31 +181,29 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
     has_more
 }
 
-/// Trims the messages enqueued before `before_log_index`, a few queues at a time. This leaves
-/// little for [`trim_before`], which cannot split up a log entry that wrote to many queues.
-async fn trim_queues(node: &Node, before_log_index: LogIndex, pinned_since_ms: u64) {
+/// Applies `command` to all queues that it affects, a few at a time. This leaves little for
+/// [`trim_before`], which cannot split up a log entry that wrote to many queues.
+async fn trim_queues(node: &Node, command: &wire::TrimQueues) -> Result<(), ProposeError> {
+    let before = LogIndex(command.before_log_index);
+    let retention_ms = command.default_retention_ms;
+    let find = move |node: &Node| relocation::with_obsolete_messages(node, retention_ms);
+    let mut relocated = node.spawn_blocking(find).await.unwrap_or_default();
     let mut last = Default::default();
     loop {
-        let queues = next_queues(node, before_log_index, &mut last);
+        let queues = match relocated.pop() {
+            Some(ids) => {
+                vec![wire::QueueId { topic_id: ids.topic.get(), queue_id: ids.queue.get() }]
+            }
+            None => next_queues(node, before, &mut last),
+        };
         if queues.is_empty() {
-            return;
+            return Ok(());
         }
         let candidates = state::trim_candidates(&node.state.read(), &queues);
-        read_ahead(node, before_log_index, &candidates).await;
-        let command = wire::TrimQueues {
-            before_log_index: before_log_index.get(),
-            held_since_ms: pinned_since_ms,
-            queues,
-        };
-        loop {
-            match node.proposer.execute(command.clone()).await {
-                // One command drops the delivery state of a limited number of unacknowledged
-                // messages, so repeat it.
-                Ok(Ok(Completion::Partial)) => (),
-                Ok(_) => break,
-                Err(_) => return,
-            }
-        }
+        read_ahead(node, before, &candidates).await;
+        let command = wire::TrimQueues { queues, ..*command };
+        // One command drops the delivery state of a limited number of unacknowledged messages.
+        while node.proposer.execute(command.clone()).await? == Ok(Completion::Partial) {}
     }
 }
 
@@ -301,52 +302,6 @@ struct Cutoffs {
     overall: LogIndex,
 }
 
-/// The cached total size of pending delayed and half messages.
-#[derive(Clone, Copy, Default)]
-struct PendingBytes {
-    bytes: u64,
-    /// The size of pending and compacted messages in deleted topics that can still be restored.
-    deleted_bytes: u64,
-    /// The size of the local log when the sizes were computed.
-    log_bytes: u64,
-    /// The expiry of the cached sizes, or `None` if they have not been computed yet.
-    valid_until: Option<time::Instant>,
-}
-
-impl PendingBytes {
-    /// Returns whether the sizes have expired, or the log has grown by more than a quarter. New
-    /// pending messages would otherwise count as space that relocation can free.
-    fn is_stale(&self, log_bytes: u64) -> bool {
-        log_bytes > self.log_bytes + self.log_bytes / 4
-            || self.valid_until.is_none_or(|until| time::Instant::now() >= until)
-    }
-
-    fn count(node: &Node, log_bytes: u64) -> Self {
-        let started = time::Instant::now();
-        let topic_ids = BTreeSet::from_iter(node.state.filter_map_topics(|topic| Some(topic.id())));
-        let mut deleted_ids = BTreeSet::new();
-        let mut deleted_bytes = 0;
-        for (topic_id, topic) in &node.state.read().deleted_topics {
-            deleted_ids.insert(*topic_id);
-            deleted_bytes +=
-                topic.queues.iter().filter_map(|queue| Some(queue.compacted?.bytes)).sum::<u64>();
-        }
-        let next_due = node.state.read().next_due;
-        let mut bytes = 0;
-        state::timers_from(node.raft.store(), next_due, |_, timer, entry| {
-            // Messages of compacted topics are counted separately.
-            if timer.newest.is_none() && topic_ids.contains(&timer.topic_id()) {
-                bytes += u64::from(entry.length);
-            } else if timer.newest.is_none() && deleted_ids.contains(&timer.topic_id()) {
-                deleted_bytes += u64::from(entry.length);
-            }
-            true
-        });
-        let valid_until = time::Instant::now() + started.elapsed() * CACHE_TTL_FACTOR;
-        Self { bytes, deleted_bytes, log_bytes, valid_until: Some(valid_until) }
-    }
-}
-
 /// The local segments according to the manifest, and the disk space that they use.
 pub(super) struct Usage {
     pub(super) local: Vec<SegmentRecord>,
@@ -381,11 +336,7 @@ impl Usage {
 
 /// Computes the cutoffs for this round. Segments sealed (closed) at or before `expired_ms` are too
 /// old.
-fn compute_cutoffs(
-    node: &Node,
-    expired_ms: Option<u64>,
-    mut pending: PendingBytes,
-) -> (Cutoffs, PendingBytes) {
+fn compute_cutoffs(node: &Node, expired_ms: Option<u64>) -> Cutoffs {
     let config = &node.config;
     let manifest = node.raft.store().manifest();
     let mut expired = LogIndex(0);
@@ -401,7 +352,7 @@ fn compute_cutoffs(
         && (node.raft.tier_write_failure().is_none()
             || node.disk_budget.send_block_reason().is_none())
     {
-        return (cutoffs, pending);
+        return cutoffs;
     }
     // Deleting a local segment also deletes all remote segments, which are older, even if they are
     // unconsumed. So the size limit does not apply.
@@ -410,15 +361,12 @@ fn compute_cutoffs(
         |total| !is_tiered && config.retention_bytes > 0 && total > config.retention_bytes;
     let mut usage = Usage::from_manifest(node, node.raft.log_start_index());
     if usage.shortfall == 0 && !exceeds_size_limit(usage.total) {
-        return (cutoffs, pending);
+        return cutoffs;
     }
-    if pending.is_stale(usage.total) {
-        pending = PendingBytes::count(node, usage.total);
-    }
-    let deleted_bytes = if usage.shortfall > 0 { 0 } else { pending.deleted_bytes };
-    let relocatable_bytes = compacted_bytes(node) + pending.bytes + deleted_bytes;
-    let first_relocatable = first_timer_index(node.raft.store(), LogIndex::MAX);
-    let consumed = if usage.shortfall > 0 { consumed_before(node) } else { LogIndex(0) };
+    let (kept_bytes, first_kept) = relocation::kept_bytes(node, usage.shortfall == 0);
+    let relocatable_bytes = timer_record_bytes(node, usage.shortfall == 0) + kept_bytes;
+    let first_relocatable = first_timer_index(node.raft.store(), first_kept);
+    let consumed = if usage.shortfall > 0 { oldest_unconsumed(node).0 } else { LogIndex(0) };
     for segment in std::mem::take(&mut usage.local) {
         let next_index = LogIndex(segment.next_index);
         let frees_space = usage.shortfall > 0 && next_index <= consumed;
@@ -433,7 +381,7 @@ fn compute_cutoffs(
         cutoffs.overall = next_index.max(expired);
         usage.remove(&segment);
     }
-    (cutoffs, pending)
+    cutoffs
 }
 
 /// Returns the first log index before `before` with a record that must be relocated before its
@@ -448,14 +396,14 @@ fn first_timer_index(store: &StateStore, before: LogIndex) -> LogIndex {
     first
 }
 
-/// Returns the total size of the messages in compacted topics.
-fn compacted_bytes(node: &Node) -> u64 {
-    let topic_ids: Vec<_> = node.state.read().compacted.iter().copied().collect();
-    let bytes = node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
-        let queues = state.topics.get(topic_id).map_or(&[][..], |topic| &topic.queues);
-        Some(queues.iter().filter_map(|queue| Some(queue.compacted?.bytes)).sum::<u64>())
-    });
-    bytes.into_iter().sum()
+/// Returns the total size of the pending messages and of the messages in compacted topics.
+fn timer_record_bytes(node: &Node, with_deleted: bool) -> u64 {
+    let bytes = |topic: &state::Topic| {
+        if topic.record.settings().compacted() { topic.stored_bytes() } else { topic.pending_bytes }
+    };
+    let live: u64 = node.state.filter_map_topics(|topic| Some(bytes(topic))).into_iter().sum();
+    let deleted: u64 = node.state.read().deleted_topics.values().map(bytes).sum();
+    if with_deleted { live + deleted } else { live }
 }
 
 /// Returns the log time by which all segments before `log_index` were sealed.
@@ -469,51 +417,56 @@ fn stored_by_ms(store: &StateStore, log_index: LogIndex) -> u64 {
     time_ms
 }
 
-/// Returns the log index before which every message has been consumed by all consumer groups of its
-/// topic. Messages in lite topics, and in topics without a consumer group, count as unconsumed.
-fn consumed_before(node: &Node) -> LogIndex {
+/// Returns the log index before which no unconsumed message holds up the log, and the queue of the
+/// first one that does.
+fn oldest_unconsumed(node: &Node) -> (LogIndex, Option<TopicQueue>) {
     // Read the applied index first, so that the scan below sees every message up to that index.
     let before = LogIndex(node.raft.applied().position.map_or(0, |applied| applied.index + 1));
-    first_enqueued(node, before, |topic_id, queue_id| unconsumed_offsets(node, topic_id, queue_id))
+    first_enqueued(node, before, |ids| Some(node.state.read().unconsumed_offsets(ids)))
 }
 
-/// Returns the lowest log index that enqueued one of the selected messages, capped at `before`.
-/// `find` selects an offset range for each topic ID and queue ID.
+/// Names in the leader's status what holds the disk space, for as long as it rejects sends.
+async fn report_space_holders(node: &Node) {
+    let mut text = None;
+    if node.leading_term().is_some() && node.disk_budget.send_block_reason().is_some() {
+        text = node
+            .spawn_blocking(|node| disk::describe_holders(node, oldest_unconsumed(node).1))
+            .await;
+    }
+    node.raft.problems.update(Problem::SpaceHolders, text);
+}
+
+/// Returns the lowest log index that enqueued one of the selected messages, capped at `before`, and
+/// that message's queue. `find` selects an offset range in each queue whose messages are not relocated.
 fn first_enqueued(
     node: &Node,
     mut before: LogIndex,
-    find: impl Fn(TopicId, QueueId) -> Option<Range<QueueOffset>>,
-) -> LogIndex {
+    find: impl Fn(TopicQueue) -> Option<Range<QueueOffset>>,
+) -> (LogIndex, Option<TopicQueue>) {
     let store = node.raft.store();
+    let retention_ms = node.settings().retention_ms();
     let mut last = Default::default();
+    let mut oldest = None;
     loop {
         let queues: Vec<_> =
             node.state.read().queues_older_than(before, last).take(QUEUE_SCAN_MAX).collect();
-        let Some(&end) = queues.last() else { return before };
+        let Some(&end) = queues.last() else { return (before, oldest) };
         last = end;
         for (_, topic_id, queue_id) in queues {
-            let Some(Range { start, end }) = find(topic_id, queue_id) else { continue };
-            let first = state::first_index_entry(store, topic_id, queue_id, start, end);
-            before = first.map_or(before, |(_, entry)| before.min(entry.enqueued_index()));
+            let ids = TopicQueue::new(topic_id, queue_id);
+            if node.state.read().kept(ids, retention_ms, 0).is_some() {
+                continue;
+            }
+            let Some(Range { start, end }) = find(ids) else { continue };
+            if let Some((_, entry)) =
+                state::first_index_entry(store, topic_id, queue_id, start, end)
+                && entry.enqueued_index() < before
+            {
+                before = entry.enqueued_index();
+                oldest = Some(ids);
+            }
         }
     }
-}
-
-/// Returns the offsets of a queue, starting at the first one that some consumer group has not
-/// consumed.
-fn unconsumed_offsets(
-    node: &Node,
-    topic_id: TopicId,
-    queue_id: QueueId,
-) -> Option<Range<QueueOffset>> {
-    let state = node.state.read();
-    let queue = state.topics.get(&topic_id)?.queue(queue_id)?;
-    let groups = state.consumer_states.for_topic(topic_id).filter(|_| !state::is_lite(queue_id));
-    let consumed = groups.map(|(_, consumer)| {
-        consumer.cursor(queue_id).map_or(QueueOffset(0), QueueCursor::commit_offset)
-    });
-    let next = consumed.min().unwrap_or_default().max(queue.min);
-    (next < queue.max).then_some(next..queue.max)
 }
 
 /// Relocates up to `bytes_max` bytes of pending delayed and half messages from the log index range
@@ -549,18 +502,14 @@ pub(super) async fn relocate(
             // An unreadable record keeps its segment until it is repaired from another copy or an
             // admin intervenes, unless its topic is deleted.
             let record = record.ok().or_else(|| is_deleted().then(Default::default))?;
-            Some(RelocatedRecord { timer, record, record_offset: 0 })
+            Some(RelocatedRecord { reference: Reference::Timer(timer), record, record_offset: 0 })
         });
         let records = records.collect::<Vec<_>>();
         if records.is_empty() {
             return bytes > 0 && !has_budget;
         }
         bytes += records.iter().map(|relocated| relocated.record.len() as u64).sum::<u64>();
-        metrics::counter!("raftmq_relocated_records_total", node.labels())
-            .increment(records.len() as u64);
-        let command = Command::Relocate(Relocate { records });
-        if let Err(error) = node.proposer.propose(&command).await {
-            tracing::debug!(%error, "failed to relocate records; retrying in the next round");
+        if !relocation::propose(node, records).await {
             return false;
         }
     }
@@ -612,8 +561,8 @@ fn next_relocation_batch(
 /// records, and messages that were in flight at `since_ms` or later.
 fn oldest_in_use(node: &Node, cutoff: LogIndex, since_ms: u64) -> LogIndex {
     let cut = first_timer_index(node.raft.store(), cutoff);
-    let cut = first_enqueued(node, cut, |topic_id, queue_id| {
-        let offset = first_pinned(node, topic_id, queue_id, since_ms)?;
+    let (cut, _) = first_enqueued(node, cut, |ids| {
+        let offset = first_pinned(node, ids.topic, ids.queue, since_ms)?;
         Some(offset..offset + 1)
     });
     let pinned_index = if cut < cutoff { cut.get() as f64 } else { 0.0 };
@@ -721,7 +670,7 @@ mod tests {
         }
         deliver(&node, 0..4, "", node.now_ms() - 31_000).await;
         deliver(&node, 4..5, "", node.now_ms()).await;
-        run_round(&node, &mut PendingBytes::default()).await;
+        run_round(&node).await;
         let first = node.state.read().topics[&TopicId(1)].queues[0].min;
         assert_eq!(first, QueueOffset(4), "a live consumer could still receive offset 4 again");
         let term = node.leading_term().unwrap();
@@ -770,7 +719,7 @@ mod tests {
         }
         let applied = || node.raft.applied().position.unwrap().index;
         let before = applied();
-        run_round(&node, &mut PendingBytes::default()).await;
+        run_round(&node).await;
         assert_eq!(applied() - before, 1);
         raft.shutdown().await;
     }
@@ -794,7 +743,8 @@ mod tests {
         node.proposer.propose(&Command::Send(send)).await.unwrap();
         let applied = || node.raft.applied().position.unwrap().index;
         let before = applied();
-        trim_queues(&node, LogIndex(before + 1), 0).await;
+        let command = wire::TrimQueues { before_log_index: before + 1, ..Default::default() };
+        trim_queues(&node, &command).await.unwrap();
         assert!(applied() - before >= 3);
         assert!(
             node.state.read().topics[&TopicId(1)]

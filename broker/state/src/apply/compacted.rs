@@ -68,18 +68,19 @@ impl ApplyContext<'_> {
 
     /// Updates the queue's statistics for an added or removed message.
     fn update_compacted_stats(&mut self, record: &wire::TimerRecord, is_added: bool) {
+        let removed_bytes =
+            if is_added { 0 } else { IndexEntry::decode(&record.entry).length.into() };
         let topic = self.state.topic_including_deleted_mut(record.topic_id());
-        let Some(queue) = topic.and_then(|topic| topic.queue_mut(record.queue_id())) else {
+        let Some(queue) =
+            topic.and_then(|topic| topic.remove_bytes(record.queue_id(), removed_bytes))
+        else {
             return;
         };
         let Some(stats) = &mut queue.compacted else { return };
-        let bytes = u64::from(IndexEntry::decode(&record.entry).length);
         if is_added {
             stats.count += 1;
-            stats.bytes += bytes;
         } else {
             stats.count -= 1;
-            stats.bytes -= bytes;
             queue.has_holes = true;
         }
         let queue = *queue;

@@ -106,7 +106,8 @@ impl ApplyContext<'_> {
         }
         // Persist the bounds: loading derives the end of a queue from its last index entry, which
         // may be the one just removed.
-        let queue = self.state.topic_including_deleted_mut(topic_id)?.queue_mut(queue_id)?;
+        let topic = self.state.topic_including_deleted_mut(topic_id)?;
+        let queue = topic.remove_bytes(queue_id, entry.length.into())?;
         queue.has_holes = true;
         let queue = *queue;
         self.put_queue(topic_id, queue_id, queue);

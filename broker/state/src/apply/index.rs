@@ -71,6 +71,11 @@ impl IndexWrites {
         self.appended.get(&ids).filter(reaches)
     }
 
+    /// Returns the first new entry of a queue at or after the offset `from`.
+    pub(super) fn first_appended(&self, ids: TopicQueue, from: QueueOffset) -> Option<IndexEntry> {
+        self.appended.get(&ids)?.iter().find(|(offset, _)| *offset >= from).map(|(_, entry)| *entry)
+    }
+
     /// Adds the changes to `batch`.
     pub(super) fn write(self, batch: &mut Batch) {
         let mut bytes = Vec::new();
@@ -178,7 +183,11 @@ impl ApplyContext<'_> {
         };
         let position = position(entries, offset)?;
         Some(match entry {
-            Some(entry) => std::mem::replace(&mut entries[position].1, entry),
+            Some(entry) => {
+                let stored = &mut entries[position].1;
+                let bytes_before = stored.bytes_before;
+                std::mem::replace(stored, IndexEntry { bytes_before, ..entry })
+            }
             None => entries.remove(position).1,
         })
     }

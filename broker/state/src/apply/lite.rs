@@ -129,7 +129,9 @@ impl ApplyContext<'_> {
         self.state.set_queue_head(topic_id, queue_id, None);
         let queue = self.state.queue(topic_id, queue_id);
         let offsets = queue.map_or_else(Default::default, |queue| queue.min..queue.max);
+        let bytes = queue.map_or(0, Queue::stored_bytes);
         if let Some(topic) = self.state.topics.get_mut(&topic_id) {
+            topic.remove_bytes(queue_id, bytes);
             topic.lite.remove(queue_id);
         }
         for table in [table::LITE, table::QUEUE] {

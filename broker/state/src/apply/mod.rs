@@ -27,6 +27,7 @@ mod locks;
 mod loss;
 mod offsets;
 mod pop;
+mod relocation;
 mod reply;
 mod retention;
 mod retries;
@@ -435,6 +436,7 @@ impl ApplyContext<'_> {
             dead_letter: topic.is_dead_letter_topic(),
             requeued_index: None,
             recipient: None,
+            bytes_before: 0,
         };
         let not_enqueued =
             |queue_id, timer| Sent { queue_id, offset: NO_OFFSET, is_duplicate: false, timer };
@@ -582,6 +584,9 @@ impl ApplyContext<'_> {
         let offset = queue.max;
         let was_empty = queue.min == queue.max;
         queue.max += 1;
+        let entry = IndexEntry { bytes_before: queue.appended_bytes, ..entry };
+        queue.appended_bytes = entry.end_bytes();
+        topic.queued_bytes += u64::from(entry.length);
         let ids = TopicQueue::new(topic_id, queue_id);
         if self.index_writes.append(ids, offset, entry) {
             if is_lite {

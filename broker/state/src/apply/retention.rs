@@ -56,6 +56,13 @@ impl ApplyContext<'_> {
         self.trim_expired();
         let before = LogIndex(command.before_log_index);
         let mut cuts = self.plan_cuts(before);
+        let removes_kept = |(ids, min): (&TopicQueue, &QueueOffset)| {
+            self.first_kept(*ids, command.default_retention_ms).is_some_and(|first| first < *min)
+        };
+        if cuts.iter().any(removes_kept) {
+            // The topic's retention or a cursor has changed. The leader will relocate these messages.
+            return Ok(CommandReply::Done);
+        }
         let partial = limit_cuts(self.state, &mut cuts, RELEASE_BATCH_MAX);
         if is_any_pinned(self.state, &cuts, command.held_since_ms) {
             // A consumer now holds an affected message. The leader will reevaluate the trim.
@@ -84,15 +91,24 @@ impl ApplyContext<'_> {
     pub(super) fn trim_queues(&mut self, command: &wire::TrimQueues) -> CommandReply {
         let before = LogIndex(command.before_log_index);
         let mut cuts = BTreeMap::new();
-        for TrimCandidate { topic_id, queue_id, queue, .. } in
-            trim_candidates(self.state, &command.queues)
-        {
-            let min = self.first_retained(topic_id, queue_id, queue, before);
+        let mut is_shortened = false;
+        for candidate in trim_candidates(self.state, &command.queues) {
+            let TrimCandidate { topic_id, queue_id, queue, .. } = candidate;
+            let ids = TopicQueue::new(topic_id, queue_id);
+            let mut min = self.first_retained(topic_id, queue_id, queue, before);
+            if let Some(first_kept) = self.first_kept(ids, command.default_retention_ms) {
+                // Such a queue does not hold up the log, so its pinned messages are relocated too.
+                let end = min.max(queue.relocated_end).min(first_kept);
+                let candidate =
+                    TrimCandidate { stored_before_ms: command.held_since_ms, ..candidate };
+                min = candidate.new_min_offset(self.state, end).unwrap_or(queue.min);
+                is_shortened |= queue.min < min && min < end;
+            }
             if min != queue.min {
-                cuts.insert(TopicQueue::new(topic_id, queue_id), min);
+                cuts.insert(ids, min);
             }
         }
-        let partial = limit_cuts(self.state, &mut cuts, CHANGES_MAX);
+        let partial = limit_cuts(self.state, &mut cuts, CHANGES_MAX).or(is_shortened.then_some(0));
         if is_any_pinned(self.state, &cuts, command.held_since_ms) {
             return CommandReply::Done;
         }
@@ -175,7 +191,7 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the first offset that remains in a queue when all messages enqueued before log index
-    /// `before` are trimmed.
+    /// `before` are trimmed. Relocated messages are trimmed only together with a later message.
     fn first_retained(
         &self,
         topic_id: TopicId,
@@ -183,20 +199,42 @@ impl ApplyContext<'_> {
         queue: Queue,
         before: LogIndex,
     ) -> QueueOffset {
-        first_retained_offset(queue, before, |from, to, visit| {
+        let in_place = Queue { min: queue.first_in_place(), ..queue };
+        let min = first_retained_offset(in_place, before, |from, to, visit| {
             self.index_entries(topic_id, queue_id, from, to, visit);
-        })
+        });
+        if min == in_place.min { queue.min } else { min }
+    }
+
+    /// Returns the first offset that a queue keeps beyond its segment, or `None` if it has no such rule.
+    fn first_kept(&self, ids: TopicQueue, default_retention_ms: u64) -> Option<QueueOffset> {
+        let kept = self.state.kept(ids, default_retention_ms, self.time_ms)?;
+        Some(kept.first_offset(|from, to| self.first_index_entry(ids.topic, ids.queue, from, to)))
     }
 
     /// Updates the recorded head (the age of the first message) of a queue from the store.
-    fn refresh_head(&mut self, topic_id: TopicId, queue_id: QueueId, queue: Queue) {
-        let head = match self.first_index_entry(topic_id, queue_id, queue.min, queue.max) {
-            Some((_, entry)) => Some(QueueHead::from_entry(&entry)),
+    pub(super) fn refresh_head(&mut self, topic_id: TopicId, queue_id: QueueId, queue: Queue) {
+        let head_from = |offset| match self.first_index_entry(topic_id, queue_id, offset, queue.max)
+        {
+            Some((_, entry)) => QueueHead::from_entry(&entry),
             // Messages appended by the log entry being applied are not in the store yet.
-            None => (queue.min < queue.max)
-                .then_some(QueueHead { enqueued_index: self.index, stored_ms: self.time_ms }),
+            None => QueueHead { enqueued_index: self.index, stored_ms: self.time_ms },
         };
-        self.state.set_queue_head(topic_id, queue_id, head);
+        let mut head = head_from(queue.min);
+        if queue.has_relocated() {
+            head.enqueued_index = head_from(queue.relocated_end).enqueued_index;
+        }
+        self.state.set_queue_head(topic_id, queue_id, (queue.min < queue.max).then_some(head));
+    }
+
+    /// Returns the size of the messages of a queue before `min`. A later hole makes it a lower bound.
+    fn bytes_before(&self, topic_id: TopicId, queue_id: QueueId, min: QueueOffset) -> u64 {
+        let Some(queue) = self.state.queue(topic_id, queue_id) else { return 0 };
+        let first =
+            self.first_index_entry(topic_id, queue_id, min, queue.max).map(|(_, entry)| entry);
+        let first = first
+            .or_else(|| self.index_writes.first_appended(TopicQueue::new(topic_id, queue_id), min));
+        queue.stored_bytes() - first.map_or(0, |first| queue.bytes_from(&first))
     }
 
     /// Deletes old rows from a table whose keys start with an hour number. An hour's rows are
@@ -251,8 +289,9 @@ impl ApplyContext<'_> {
     }
 
     fn trim_queue(&mut self, topic_id: TopicId, queue_id: QueueId, min: QueueOffset) {
+        let bytes = self.bytes_before(topic_id, queue_id, min);
         let Some(topic) = self.state.topics.get_mut(&topic_id) else { return };
-        let Some(queue) = topic.queue_mut(queue_id) else { return };
+        let Some(queue) = topic.remove_bytes(queue_id, bytes) else { return };
         assert!(
             (queue.min..=queue.max).contains(&min),
             "trim offset {min} is out of range for queue {queue_id} of topic {topic_id}: {queue:?}"
@@ -306,9 +345,11 @@ impl ApplyContext<'_> {
         let mut value = queue.min.get().to_be_bytes().to_vec();
         value.extend_from_slice(&queue.max.get().to_be_bytes());
         value.push(queue.has_holes.into());
+        for number in [queue.relocated_end.get(), queue.appended_bytes, queue.removed_bytes] {
+            value.extend_from_slice(&number.to_be_bytes());
+        }
         if let Some(stats) = queue.compacted {
             value.extend_from_slice(&stats.count.to_be_bytes());
-            value.extend_from_slice(&stats.bytes.to_be_bytes());
         }
         self.batch.put(&keys::key(table::QUEUE, (topic_id, queue_id)), &value);
     }

@@ -10,7 +10,7 @@ use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, keys};
-use crate::command::{NewMessage, Relocate};
+use crate::command::{NewMessage, RelocatedRecord};
 use crate::{DEDUP_WINDOW_MS, NO_OFFSET, NextDue, Sent, TimeScale};
 
 impl ApplyContext<'_> {
@@ -34,7 +34,20 @@ impl ApplyContext<'_> {
         };
         let timer = self.set_timer(due_ms, &entry, &record);
         self.index_delayed(timer, &record);
+        self.add_pending_bytes(topic_id, entry.length.into());
         timer
+    }
+
+    /// Changes the size of a topic's delayed and half messages. Does nothing if the topic is purged.
+    pub(super) fn add_pending_bytes(&mut self, topic_id: TopicId, bytes: i64) {
+        let Some(topic) = self.state.topic_including_deleted_mut(topic_id) else { return };
+        let sum = topic.pending_bytes.checked_add_signed(bytes);
+        topic.pending_bytes = sum.expect("each pending message is subtracted only once");
+        let key = keys::key(keys::table::PENDING_BYTES, topic_id);
+        match topic.pending_bytes {
+            0 => self.batch.delete(&key),
+            bytes => self.batch.put(&key, &bytes.to_be_bytes()),
+        }
     }
 
     fn index_delayed(&mut self, timer: wire::Timer, record: &wire::TimerRecord) {
@@ -76,8 +89,12 @@ impl ApplyContext<'_> {
         timer: &wire::Timer,
         record: &wire::TimerRecord,
     ) {
-        self.remove_timer(timer, &IndexEntry::decode(&record.entry));
+        let entry = IndexEntry::decode(&record.entry);
+        self.remove_timer(timer, &entry);
         self.remove_compacted_key(record);
+        if record.newest.is_none() {
+            self.add_pending_bytes(record.topic_id(), -i64::from(entry.length));
+        }
         if record.check {
             self.unset(keys::half_message_key(record.topic_id(), &record.message_id));
         }
@@ -149,6 +166,7 @@ impl ApplyContext<'_> {
 
     /// Enqueues a delayed message. Returns `false` if its topic has been purged.
     fn enqueue_delayed(&mut self, record: &wire::TimerRecord, entry: IndexEntry) -> bool {
+        self.add_pending_bytes(record.topic_id(), -i64::from(entry.length));
         let entry = self.requeued(entry);
         let wire::TimerRecord { key_hashes, message_id, .. } = record;
         let sent = self.enqueue(record.topic_id(), record.queue_id(), entry, key_hashes);
@@ -174,7 +192,7 @@ impl ApplyContext<'_> {
             self.timer_record(&timer).filter(|record| !record.check && record.newest.is_none());
         let record = record.filter(|record| record.topic_id() == command.topic_id());
         if let Some(record) = record {
-            self.remove_timer(&timer, &IndexEntry::decode(&record.entry));
+            self.remove_timer_and_message(&timer, &record);
             self.set(recalled, record.message_id.to_vec());
             return Ok(CommandReply::Recalled { message_id: record.message_id });
         }
@@ -194,49 +212,47 @@ impl ApplyContext<'_> {
         Err(ApplyError::NotPending(text.into()))
     }
 
-    /// Points timers at the copies of their message records in the log entry being applied. Removes
-    /// the timers of deleted topics instead.
-    pub(super) fn relocate(&mut self, relocate: &Relocate) -> CommandReply {
-        for relocated in &relocate.records {
-            let Some(record) = self.timer_record(&relocated.timer) else { continue };
-            let previous = IndexEntry::decode(&record.entry);
-            // The leader does not copy the records of deleted topics, so that retention frees them.
-            let is_omitted = relocated.record.is_empty() && previous.length > 0;
-            if is_omitted && self.state.topics.contains_key(&record.topic_id()) {
-                // The deleted topic was restored after the leader proposed this command. A later
-                // command relocates the record.
-                continue;
-            }
-            if self.state.topic_including_deleted(record.topic_id()).is_none() {
-                self.remove_timer(&relocated.timer, &previous);
-                continue;
-            }
-            if is_omitted {
-                self.remove_timer_and_message(&relocated.timer, &record);
-                continue;
-            }
-            let entry = IndexEntry {
-                log_index: self.index,
-                offset: relocated.record_offset,
-                length: relocated.record.len() as u32,
-                ..previous
-            };
-            let encoded = entry.encode();
-            self.batch.delete(&keys::timer_by_log_key(&previous, &relocated.timer));
-            self.batch.put(&keys::timer_by_log_key(&entry, &relocated.timer), &[]);
-            if record.check {
-                self.relocate_half_message(&record, &encoded);
-            } else if record.newest.is_none() {
-                // Retention deletes the old rows of the key index together with the old record.
-                self.index_delayed(relocated.timer, &record);
-            }
-            if let Some(newest) = record.newest {
-                let offset = newest.queue_offset();
-                self.replace_index_entry(record.topic_id(), record.queue_id(), offset, Some(entry));
-            }
-            let record = wire::TimerRecord { entry: encoded.into(), ..record };
-            self.set(keys::timer_key(&relocated.timer), record.encode_to_vec());
+    /// Points a timer at the copy of its message record in the log entry being applied. Removes the timer
+    /// of a deleted topic instead.
+    pub(super) fn relocate_timer(&mut self, timer: wire::Timer, relocated: &RelocatedRecord) {
+        let Some(record) = self.timer_record(&timer) else { return };
+        let previous = IndexEntry::decode(&record.entry);
+        // The leader does not copy the records of deleted topics, so that retention frees them.
+        let is_omitted = relocated.record.is_empty() && previous.length > 0;
+        if is_omitted && self.state.topics.contains_key(&record.topic_id()) {
+            // The deleted topic was restored after the leader proposed this command. A later
+            // command relocates the record.
+            return;
         }
-        CommandReply::Done
+        if self.state.topic_including_deleted(record.topic_id()).is_none() {
+            self.remove_timer(&timer, &previous);
+            return;
+        }
+        if is_omitted {
+            self.remove_timer_and_message(&timer, &record);
+            return;
+        }
+        let entry = IndexEntry {
+            log_index: self.index,
+            offset: relocated.record_offset,
+            length: relocated.record.len() as u32,
+            ..previous
+        };
+        assert_eq!(entry.length, previous.length, "a relocation must copy the whole record");
+        let encoded = entry.encode();
+        self.batch.delete(&keys::timer_by_log_key(&previous, &timer));
+        self.batch.put(&keys::timer_by_log_key(&entry, &timer), &[]);
+        if record.check {
+            self.relocate_half_message(&record, &encoded);
+        } else if record.newest.is_none() {
+            // Retention deletes the old rows of the key index together with the old record.
+            self.index_delayed(timer, &record);
+        }
+        if let Some(newest) = record.newest {
+            let offset = newest.queue_offset();
+            self.replace_index_entry(record.topic_id(), record.queue_id(), offset, Some(entry));
+        }
+        let record = wire::TimerRecord { entry: encoded.into(), ..record };
+        self.set(keys::timer_key(&timer), record.encode_to_vec());
     }
 }

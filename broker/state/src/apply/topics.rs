@@ -62,12 +62,15 @@ impl ApplyContext<'_> {
         if let Some(count) = command.queue_count {
             self.add_queues(id, count);
         }
-        if let Some(retention_ms) = command.settings().retention_ms {
-            self.state.set_retention(id, retention_ms);
+        let previous =
+            self.state.topics.get(&id).ok_or(ApplyError::TopicNotFound)?.record.settings();
+        let settings = previous.merged(command.settings());
+        if settings.retention_ms() != previous.retention_ms() {
+            self.state.set_retention(id, settings.retention_ms());
         }
         let topic = self.state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
         let record = Arc::make_mut(&mut topic.record);
-        record.settings = Some(record.settings().merged(command.settings()));
+        record.settings = Some(settings);
         let record = record.clone();
         self.batch.put(&keys::key(table::TOPIC, id), &record.encode_to_vec());
         self.change_route(&record.name);
@@ -195,9 +198,7 @@ impl ApplyContext<'_> {
         let record = record.clone();
         self.batch.put(&keys::key(table::TOPIC, id), &record.encode_to_vec());
         self.state.topic_ids.insert(record.name.clone(), id);
-        if record.settings().compacted() {
-            self.state.compacted.insert(id);
-        }
+
         let live = self.state.topics.insert(id, topic);
         assert!(live.is_none(), "topic {id} must not be both live and deleted");
         self.state.consumer_states.unhide_topic(id);
@@ -215,6 +216,9 @@ impl ApplyContext<'_> {
         self.batch.delete(&keys::key(table::TOPIC, id));
         if topic.moved_to != 0 {
             self.batch.delete(&keys::key(table::MOVED_TOPIC, id));
+        }
+        if topic.pending_bytes > 0 {
+            self.batch.delete(&keys::key(table::PENDING_BYTES, id));
         }
         // Timers are not deleted here. When they fire, they find that the topic no longer exists.
         let prefix = |table| keys::key(table, id);

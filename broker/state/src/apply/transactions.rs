@@ -32,6 +32,7 @@ impl ApplyContext<'_> {
             !self.is_transaction_pending(topic_id, transaction_id),
             "a half message must not replace another one: {transaction_id:?}"
         );
+        self.add_pending_bytes(topic_id, entry.length.into());
         let timer = self.schedule_check(topic_id, check_ms, &entry, transaction_id);
         let half = wire::HalfMessageRecord {
             queue_id: message.queue_id.get(),
@@ -111,7 +112,7 @@ impl ApplyContext<'_> {
         } else {
             ended.set_outcome(Outcome::RolledBack);
         }
-        self.record_outcome(topic_id, transaction_id, &ended);
+        self.record_outcome(topic_id, transaction_id, &entry, &ended);
         Ok(CommandReply::TransactionEnded(ended))
     }
 
@@ -119,8 +120,10 @@ impl ApplyContext<'_> {
         &mut self,
         topic_id: TopicId,
         transaction_id: &[u8],
+        entry: &IndexEntry,
         ended: &wire::TransactionOutcomeRecord,
     ) {
+        self.add_pending_bytes(topic_id, -i64::from(entry.length));
         self.unset(keys::half_message_key(topic_id, transaction_id));
         self.set(
             keys::transaction_outcome_key(self.time_ms, topic_id, transaction_id),
@@ -172,7 +175,7 @@ impl ApplyContext<'_> {
             let mut ended =
                 wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
             ended.set_outcome(Outcome::ChecksExhausted);
-            self.record_outcome(topic_id, transaction_id, &ended);
+            self.record_outcome(topic_id, transaction_id, &entry, &ended);
             fired.rolled_back.push(check);
             return;
         }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
-use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Visibility};
+use raftmq_state::command::{
+    Command, NewMessage, Reference, Relocate, RelocatedRecord, Visibility,
+};
 use raftmq_state::{ApplyError, CommandReply, FiredTimers, TOMBSTONE_TTL_MS};
 
 use crate::replica::{Replica, commands};
@@ -49,7 +51,7 @@ fn send(ids: &[&str]) -> Command {
 fn relocate_all(replica: &mut Replica, time_ms: u64) {
     let timers = replica.state.read().view(&replica.store).timers();
     let relocated = |(timer, _, entry): &(wire::Timer, wire::TimerRecord, _)| RelocatedRecord {
-        timer: *timer,
+        reference: Reference::Timer(*timer),
         record: replica.read(entry).into(),
         record_offset: 0,
     };

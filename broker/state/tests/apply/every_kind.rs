@@ -9,7 +9,9 @@ use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::{MessageType, TransactionResolution};
 use raftmq_raft_store::RaftHandle;
-use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Visibility};
+use raftmq_state::command::{
+    Command, NewMessage, Reference, Relocate, RelocatedRecord, Visibility,
+};
 use raftmq_state::{CommandReply, IndexEntry, SharedState, command};
 
 use crate::replica::commands as simple;
@@ -212,7 +214,8 @@ impl Writer {
             self.write_one(command).await;
         }
         let before_log_index = self.node.applied().position.unwrap().index;
-        let trim = wire::TrimQueues { before_log_index, held_since_ms: 0, queues };
+        let trim =
+            wire::TrimQueues { before_log_index, held_since_ms: 0, queues, ..Default::default() };
         self.write_one(Command::TrimQueues(trim)).await;
     }
 
@@ -299,7 +302,7 @@ impl Writer {
         let timers = state.read().view(self.node.store()).timers();
         let relocated =
             |(timer, _, entry): &(wire::Timer, wire::TimerRecord, IndexEntry)| RelocatedRecord {
-                timer: *timer,
+                reference: Reference::Timer(*timer),
                 record: vec![b'c'; entry.length as usize].into(),
                 record_offset: 0,
             };

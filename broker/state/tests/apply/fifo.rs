@@ -270,7 +270,12 @@ fn trim_unblocks_first_remaining_message_of_message_group() {
     let before_log_index = replica.next_index();
     setup::send_fifo(&mut replica, 3, &ids[3..]);
     setup::pop(&mut replica, 10, select_new(&ids, 0, 5, &[0]));
-    let trim = wire::Trim { before_log_index, stored_before_ms: 0, held_since_ms: 2_000 };
+    let trim = wire::Trim {
+        before_log_index,
+        stored_before_ms: 0,
+        held_since_ms: 2_000,
+        ..Default::default()
+    };
     setup::apply_one(&mut replica, 3_000, Command::Trim(trim));
     assert_eq!(setup::ready_offsets(&replica), [3]);
     assert_eq!(replica.keys(BLOCKED_TABLE).len(), 1);
@@ -286,7 +291,12 @@ fn large_blocked_backlog_is_trimmed_in_batches() {
     let mut replica = fifo_replica(&ids);
     let before_log_index = replica.next_index();
     setup::pop(&mut replica, 10, select_new(&ids, 0, MANY, &[0]));
-    let trim = wire::Trim { before_log_index, stored_before_ms: 0, held_since_ms: 2_000 };
+    let trim = wire::Trim {
+        before_log_index,
+        stored_before_ms: 0,
+        held_since_ms: 2_000,
+        ..Default::default()
+    };
     let mut ready = Vec::new();
     while let CommandReply::Processed { .. } =
         setup::apply_one(&mut replica, 3_000, Command::Trim(trim))

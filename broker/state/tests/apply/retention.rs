@@ -234,8 +234,12 @@ fn queue_trim_skips_pinned_messages_and_other_queues() {
     let (mut replica, _) = replica_with_dead_letter();
     setup::send(&mut replica, 5, &["b"]);
     let queues = vec![wire::QueueId { topic_id: 1, queue_id: 0 }];
-    let trim =
-        wire::TrimQueues { before_log_index: replica.next_index(), held_since_ms: 0, queues };
+    let trim = wire::TrimQueues {
+        before_log_index: replica.next_index(),
+        held_since_ms: 0,
+        queues,
+        ..Default::default()
+    };
     setup::send(&mut replica, 6, &["c"]);
     let popped = setup::pop(&mut replica, 7, commands::new_messages(1, 2, &[1]));
     setup::apply_one(&mut replica, 8, Command::TrimQueues(trim.clone()));
@@ -300,7 +304,12 @@ fn many_abandoned_inflight_messages_are_trimmed_in_batches() {
     setup::pop_many(&mut replica, 2);
     let before_log_index = replica.next_index();
     // The messages are in flight until 1002 ms.
-    let trim = wire::Trim { before_log_index, stored_before_ms: 0, held_since_ms: 1003 };
+    let trim = wire::Trim {
+        before_log_index,
+        stored_before_ms: 0,
+        held_since_ms: 1003,
+        ..Default::default()
+    };
     let mut remaining = setup::MANY;
     while let CommandReply::Processed { count } =
         setup::apply_one(&mut replica, 4, Command::Trim(trim))

@@ -4,7 +4,9 @@
 use raftmq_proto::ids::{QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
-use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Time, Visibility};
+use raftmq_state::command::{
+    Command, NewMessage, Reference, Relocate, RelocatedRecord, Time, Visibility,
+};
 use raftmq_state::{ApplyError, CommandReply, NO_OFFSET, TimeScale};
 
 use crate::replica::{Replica, commands};
@@ -47,7 +49,11 @@ fn is_already_delivered(reply: &CommandReply) -> bool {
 /// Returns a command that relocates (copies) the message record of `timer` to the tail of the log,
 /// so that retention can delete the segment with the original.
 fn relocate(timer: wire::Timer, record: &'static str) -> Command {
-    let records = vec![RelocatedRecord { timer, record: record.into(), record_offset: 0 }];
+    let records = vec![RelocatedRecord {
+        reference: Reference::Timer(timer),
+        record: record.into(),
+        record_offset: 0,
+    }];
     Command::Relocate(Relocate { records })
 }
 

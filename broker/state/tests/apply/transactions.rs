@@ -6,7 +6,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use raftmq_proto::v2::TransactionResolution::{Commit, Rollback};
 use raftmq_raft_store::LogIndex;
-use raftmq_state::command::{Command, Relocate, RelocatedRecord};
+use raftmq_state::command::{Command, Reference, Relocate, RelocatedRecord};
 use raftmq_state::{
     ApplyError, CommandReply, DEDUP_WINDOW_MS, EXPIRED_HALF_MESSAGE_TTL_MS, FiredTimers, NO_OFFSET,
     TRANSACTION_OUTCOME_TTL_MS,
@@ -254,7 +254,11 @@ fn relocated_half_message_is_checked_and_committed_at_new_location() {
         state.view(&replica.store).timers()[0].0
     };
     let relocated_index = replica.next_index();
-    let records = vec![RelocatedRecord { timer, record: "x".into(), record_offset: 0 }];
+    let records = vec![RelocatedRecord {
+        reference: Reference::Timer(timer),
+        record: "x".into(),
+        record_offset: 0,
+    }];
     replica.apply(20, &[Command::Relocate(Relocate { records }), commands::trim(relocated_index)]);
     replica.reload();
     let fired = fire(&mut replica, 1_000);

@@ -3,7 +3,7 @@
 
 use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::raftmq as wire;
-use raftmq_state::command::{Command, Relocate, RelocatedRecord};
+use raftmq_state::command::{Command, Reference, Relocate, RelocatedRecord};
 use raftmq_state::{ApplyError, CommandReply, MOVING};
 
 use crate::replica::{Replica, commands};
@@ -74,7 +74,11 @@ fn delayed_message_due_while_deleted_is_restored_unless_dropped() {
     // `Relocate` copies delayed messages to the end of the log, so that retention can trim the
     // originals. The leader omits the record if the topic is deleted, which drops the message.
     let timer = dropped[0].timer.unwrap();
-    let records = vec![RelocatedRecord { timer, record: Default::default(), record_offset: 0 }];
+    let records = vec![RelocatedRecord {
+        reference: Reference::Timer(timer),
+        record: Default::default(),
+        record_offset: 0,
+    }];
     setup::apply_one(&mut replica, 13, Command::Relocate(Relocate { records }));
     setup::apply_one(&mut replica, 200, commands::fire_timers(200));
     setup::apply_one(&mut replica, 201, undelete("t"));

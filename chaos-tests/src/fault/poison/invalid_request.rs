@@ -222,6 +222,8 @@ fn admin_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
                 settings: Some(wire::TopicSettings {
                     message_types: vec![random.random()],
                     retention_ms: Some(extreme_number(random)),
+                    until_consumed: Some(random.random()),
+                    unconsumed_bytes_max: Some(extreme_number(random)),
                     send_rate_max: Some(random.random()),
                     compacted: Some(random.random()),
                     lite_topics_max: Some(random.random()),

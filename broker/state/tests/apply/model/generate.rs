@@ -10,7 +10,9 @@ use std::collections::BTreeSet;
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::TransactionResolution;
-use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Send, Visibility};
+use raftmq_state::command::{
+    Command, NewMessage, Reference, Relocate, RelocatedRecord, Send, Visibility,
+};
 use raftmq_state::{EXPIRED_HALF_MESSAGE_TTL_MS, RETRY_DELAY_MIN_MS};
 
 use super::reference::{
@@ -509,7 +511,12 @@ fn trim(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comma
     let before = before.saturating_sub(rng.below(8)).max(applied.trimmed_before);
     let stored_before_ms = projected.time_ms.saturating_sub(rng.below(200));
     let held_since_ms = projected.time_ms.saturating_sub(rng.below(200));
-    Some(Command::Trim(wire::Trim { before_log_index: before, stored_before_ms, held_since_ms }))
+    Some(Command::Trim(wire::Trim {
+        before_log_index: before,
+        stored_before_ms,
+        held_since_ms,
+        ..Default::default()
+    }))
 }
 
 fn relocate(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
@@ -518,7 +525,11 @@ fn relocate(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> 
     let selected: Vec<_> =
         if rng.chance(50) { timers.into_iter().take(4).collect() } else { rng.sample(&timers, 30) };
     let relocated = |timer: Timer| RelocatedRecord {
-        timer: wire::Timer { due_ms: timer.due_ms, log_index: timer.order, offset: 0 },
+        reference: Reference::Timer(wire::Timer {
+            due_ms: timer.due_ms,
+            log_index: timer.order,
+            offset: 0,
+        }),
         record: timer.message.record.into(),
         record_offset: 0,
     };

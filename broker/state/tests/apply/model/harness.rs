@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::command::{Command, Relocate, RelocatedRecord};
+use raftmq_state::command::{Command, Reference, Relocate, RelocatedRecord};
 use raftmq_state::{ApplyError, CommandReply, NO_OFFSET, TransactionCheck};
 
 use super::observed::ObservedState;
@@ -211,7 +211,7 @@ impl MappedReplica {
         let records = relocate.records.iter();
         let relocated = records.filter_map(|record| {
             let timer = find_timer(&record.record)?;
-            Some(RelocatedRecord { timer, ..record.clone() })
+            Some(RelocatedRecord { reference: Reference::Timer(timer), ..record.clone() })
         });
         Relocate { records: relocated.collect() }
     }

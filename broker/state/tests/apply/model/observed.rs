@@ -182,6 +182,7 @@ fn consumer_state_from_model(
 pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> ObservedState {
     let state = replica.state.read();
     let view = state.view(&replica.store);
+    check_sizes(&state, view);
     let first_needed_index = view.first_needed_index();
     let next_due_ms = view.next_due_ms();
     let read = |entry: &IndexEntry| {
@@ -310,5 +311,28 @@ fn consumer_state_from_replica(
         ready: view.ready,
         attempts: view.attempts,
         subscriptions: view.subscriptions,
+    }
+}
+
+/// Compares the byte counters of each topic with its messages.
+fn check_sizes(state: &raftmq_state::State, view: raftmq_state::View<'_>) {
+    let timers = view.timers();
+    for topic in state.topics.values() {
+        let pending = timers
+            .iter()
+            .filter(|(_, timer, _)| timer.topic_id() == topic.id() && timer.newest.is_none());
+        assert_eq!(
+            topic.pending_bytes,
+            pending.map(|(.., entry)| u64::from(entry.length)).sum::<u64>()
+        );
+        for (queue, contents) in topic.queues.iter().zip(view.queues(topic.id())) {
+            let bytes: u64 =
+                contents.messages.iter().map(|(_, entry)| u64::from(entry.length)).sum();
+            let counted = queue.stored_bytes();
+            assert!(
+                counted == bytes || queue.has_holes && counted > bytes,
+                "{queue:?} has {bytes} bytes"
+            );
+        }
     }
 }

@@ -287,7 +287,9 @@ impl Model {
             }
             Command::Relocate(relocate) => {
                 for record in relocate.records {
-                    self.relocate(&record.timer);
+                    if let raftmq_state::command::Reference::Timer(timer) = &record.reference {
+                        self.relocate(timer);
+                    }
                 }
                 Ok(ModelReply::Done)
             }

@@ -1,0 +1,94 @@
+//! The command that copies message records to the tail of the log, so that retention can delete the
+//! segments that contained them.
+
+use std::collections::BTreeSet;
+
+use prost::Message as _;
+use raftmq_proto::ids::{QueueOffset, TopicQueue};
+use raftmq_proto::raftmq as wire;
+
+use super::{ApplyContext, CommandReply, Sent};
+use crate::command::{self, Reference, Relocate, RelocatedRecord};
+use crate::{IndexEntry, Queue, key_index, keys};
+
+impl ApplyContext<'_> {
+    pub(super) fn relocate(&mut self, relocate: &Relocate) -> CommandReply {
+        let mut changed = BTreeSet::new();
+        for relocated in &relocate.records {
+            match relocated.reference {
+                Reference::Timer(timer) => self.relocate_timer(timer, relocated),
+                Reference::Queued { ids, offset, .. } => {
+                    self.relocate_queued(ids, offset, relocated);
+                    changed.insert(ids);
+                }
+            }
+        }
+        for ids in changed {
+            let Some(&mut queue) = self.queue_including_deleted(ids) else { continue };
+            self.put_queue(ids.topic, ids.queue, queue);
+            self.refresh_head(ids.topic, ids.queue, queue);
+        }
+        CommandReply::Done
+    }
+
+    fn queue_including_deleted(&mut self, ids: TopicQueue) -> Option<&mut Queue> {
+        self.state.topic_including_deleted_mut(ids.topic)?.queue_mut(ids.queue)
+    }
+
+    /// Points an index entry at the copy of its record. Does nothing if the entry has changed since the
+    /// leader read it, or if an earlier message of the queue has not been relocated.
+    fn relocate_queued(
+        &mut self,
+        ids: TopicQueue,
+        offset: QueueOffset,
+        relocated: &RelocatedRecord,
+    ) {
+        let TopicQueue { topic: topic_id, queue: queue_id } = ids;
+        let Some(&mut queue) = self.queue_including_deleted(ids) else { return };
+        let Some(previous) = self.index_entry(topic_id, queue_id, offset) else { return };
+        if (previous.log_index, previous.offset) != relocated.reference.source()
+            || self.first_index_entry(topic_id, queue_id, queue.first_in_place(), offset).is_some()
+        {
+            return;
+        }
+        assert_eq!(
+            relocated.record.len(),
+            previous.length as usize,
+            "a relocation must copy the whole record"
+        );
+        let enqueued_index = previous.enqueued_index();
+        let entry = IndexEntry {
+            log_index: self.index,
+            offset: relocated.record_offset,
+            requeued_index: Some(enqueued_index),
+            ..previous
+        };
+        self.replace_index_entry(topic_id, queue_id, offset, Some(entry));
+        let key = |log_index| keys::requeued_key(log_index, topic_id, queue_id, offset);
+        if previous.requeued_index.is_some() {
+            self.unset(key(previous.log_index));
+        }
+        self.set(key(self.index), enqueued_index.get().to_be_bytes().to_vec());
+        if let Some(queue) = self.queue_including_deleted(ids) {
+            queue.relocated_end = queue.relocated_end.max(offset + 1);
+        }
+        // The indexes omit dead letters and redriven messages.
+        if !entry.dead_letter && entry.recipient.is_none() {
+            self.index_relocated(ids, offset, relocated);
+        }
+    }
+
+    /// Indexes a message again, because retention deletes its old rows together with its old record.
+    fn index_relocated(
+        &mut self,
+        ids: TopicQueue,
+        offset: QueueOffset,
+        relocated: &RelocatedRecord,
+    ) {
+        let message = wire::Message::decode(relocated.record.clone()).unwrap_or_default();
+        let mut hashes = command::key_hashes(&message.keys);
+        hashes.push(key_index::relocated_id_hash(message.message_id.as_bytes()));
+        let sent = Sent { queue_id: ids.queue, offset, is_duplicate: false, timer: None };
+        self.index_keys(ids.topic, &hashes, &sent);
+    }
+}
