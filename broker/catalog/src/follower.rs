@@ -91,6 +91,7 @@ pub(crate) async fn run(node: &Node) {
         let error = outcome.err();
         if error.is_none() {
             succeeded_at = Instant::now();
+            node.confirm_catalog();
         }
         let is_lasting =
             |error: &CatalogError| !error.is_transient() || succeeded_at.elapsed() >= JOIN_TIMEOUT;
@@ -157,7 +158,8 @@ async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
     {
         return (Err(error), rejection);
     }
-    let outcome = follow(node, &listed).await;
+    let known = [&listed[..], &shared(node).probed.lock()[..]].concat();
+    let outcome = follow(node, &known).await;
     // The owner may have been restored and promoted while this broker group was down.
     if matches!(outcome, Err(CatalogError::OwnerUnavailable { .. }))
         && let Some(other) = foreign_owner.map(peer::listed_member)
@@ -271,9 +273,14 @@ async fn follow(node: &Node, listed: &[wire::BrokerGroup]) -> Result<()> {
         .max_by_key(|other| (other.catalog().epoch, other.is_catalog_owner, other.catalog()));
     let relay =
         sources.filter(|other| other.name != owner.name).max_by_key(|other| other.catalog());
+    let to_member = |other: &wire::BrokerGroup| {
+        let member =
+            catalog.members.iter().find(|member| member.broker_group_id == other.broker_group_id);
+        member.cloned().unwrap_or_else(|| peer::listed_member(other))
+    };
     let source = match newest {
         Some(newest) if is_own(owner) || newest.catalog().epoch > version.epoch => {
-            peer::listed_member(newest)
+            to_member(newest)
         }
         _ if is_own(owner) => {
             source::update_addresses(node, &own).await?;
@@ -285,7 +292,7 @@ async fn follow(node: &Node, listed: &[wire::BrokerGroup]) -> Result<()> {
     if matches!(outcome, Err(CatalogError::OwnerUnavailable { .. }))
         && let Some(relay) = relay.filter(|relay| relay.name != source.name)
     {
-        let _failed = fetch(node, &peer::listed_member(relay)).await;
+        let _failed = fetch(node, &to_member(relay)).await;
     }
 
     outcome?;
@@ -301,13 +308,25 @@ async fn describe_related(node: &Node, other: &wire::CatalogMember) -> Option<wi
     (header.original_cluster_id == node.catalog().original_cluster_id).then_some(header)
 }
 
+/// Returns whether authentication relies on a copy with the same history as a rolled-back `source`.
+async fn shares_lost_revocations(node: &Node, source: &wire::CatalogMember) -> bool {
+    node.settings().require_auth()
+        && peer::describe(node, source)
+            .await
+            .is_some_and(|copy| copy.descends_from(node.catalog().version()))
+}
+
 /// Fetches from `source`, and sets the fence if it rejects the local copy.
 async fn fetch_or_fence(node: &Node, source: &wire::CatalogMember) -> Result<()> {
     let version = node.catalog().version();
     let outcome = fetch(node, source).await;
     let fence = match &outcome {
         Err(CatalogError::NotMember(_)) => wire::Fence::Rejected,
-        Err(CatalogError::RolledBack(_)) if is_owner(node) => wire::Fence::RolledBack,
+        Err(CatalogError::RolledBack(_))
+            if is_owner(node) || shares_lost_revocations(node, source).await =>
+        {
+            wire::Fence::RolledBack
+        }
         _ => return outcome,
     };
     set_fence(node, version, fence).await?;

@@ -1,5 +1,6 @@
 //! Reports the broker groups that are down or rejected, and the settings that have no effect.
 
+use futures::future::join_all;
 use raftmq_core::config::{Config, cluster_setting_texts};
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq::{BrokerGroup, ListClusterResponse};
@@ -7,6 +8,7 @@ use raftmq_raft_store::Problem;
 use raftmq_raft_store::outages::{Outage, OutageLog};
 use raftmq_raft_store::timer::sleep_aligned;
 
+use crate::peer;
 use crate::shared::{POLL_INTERVAL, shared};
 
 /// The number of broker groups for which one more `POLL_INTERVAL` passes between two listings.
@@ -24,15 +26,17 @@ pub(crate) async fn run(node: &Node) {
             report_overridden_settings(node);
         }
         report_applicants(node);
-        if let Some(listing) = refresh_listing(node).await {
-            report_outages(node, &listing.broker_groups, &mut outages);
-        }
+        let listing = refresh_listing(node).await.unwrap_or_default();
+        report_outages(node, &listing.broker_groups, &mut outages);
+        let probed = probe_unlisted(node, &listing.broker_groups).await;
+        *shared(node).probed.lock() = probed;
     }
 }
 
 /// Withdraws the reports of a node that is no longer the leader.
 pub(crate) fn clear(node: &Node) {
     node.set_broker_groups_up(Vec::new());
+    shared(node).probed.lock().clear();
 
     node.raft.problems.clear(Problem::Catalog);
     node.raft.problems.clear(Problem::OtherBrokerGroups);
@@ -44,6 +48,31 @@ pub(crate) async fn refresh_listing(node: &Node) -> Option<ListClusterResponse> 
     let listing = node.query_name_servers().await?;
     shared(node).listed.lock().clone_from(&listing.broker_groups);
     Some(listing)
+}
+
+/// Requests the catalog versions of the members that `listed` lacks, so that a leader finds a newer copy
+/// even if its name servers are down or wrong. A member that follows the owner needs no other source.
+async fn probe_unlisted(node: &Node, listed: &[BrokerGroup]) -> Vec<BrokerGroup> {
+    if !crate::writer::is_owner(node) && shared(node).completed_round.borrow().1.is_none() {
+        return Vec::new();
+    }
+    let mut members = node.other_members();
+    members.retain(|member| {
+        listed.iter().all(|other| other.broker_group_id != member.broker_group_id)
+    });
+    let requests: Vec<_> = members.iter().map(|member| peer::describe(node, member)).collect();
+    let copies = join_all(requests).await;
+    let running = members.into_iter().zip(copies).filter_map(|(member, copy)| {
+        let copy = copy?;
+        Some(BrokerGroup {
+            name: member.name,
+            broker_group_id: member.broker_group_id,
+            catalog: copy.version,
+            is_catalog_owner: copy.owner_member_id == member.member_id,
+            ..Default::default()
+        })
+    });
+    running.collect()
 }
 
 /// Shows in the node's status and log why the owner rejects other broker groups.

@@ -15,6 +15,9 @@ use crate::report::Report;
 
 /// The interval at which a leader fetches changes without a notification.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The minimum number of epochs by which a promotion advances, so that it outranks any transfers that the
+/// promoted broker group has missed. A smaller difference shows that only transfers have happened.
+pub(crate) const PROMOTION_EPOCHS: u64 = 1000;
 /// The time after its last request for which a rejected broker group counts as running.
 const APPLICANT_TTL: Duration = Duration::from_secs(5);
 const APPLICANTS_MAX: usize = 100;
@@ -49,6 +52,8 @@ pub(crate) struct Shared {
     pub(crate) completed_round: watch::Sender<(u64, Option<CatalogError>)>,
     /// The broker groups that a name server has last listed.
     pub(crate) listed: Mutex<Vec<wire::BrokerGroup>>,
+    /// The running members that no name server lists, without their addresses.
+    pub(crate) probed: Mutex<Vec<wire::BrokerGroup>>,
     /// The last report of each member that has fetched from this node, by name.
     pub(crate) followers: watch::Sender<BTreeMap<String, Report>>,
     applicants: Mutex<Vec<Applicant>>,

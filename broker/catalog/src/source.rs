@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{CatalogError, Result};
 use crate::report::Report;
-use crate::shared::shared;
+use crate::shared::{PROMOTION_EPOCHS, shared};
 use crate::writer::{Writer, is_owner, read_after, set_fence};
 use crate::{admission, monitor};
 
@@ -114,23 +114,27 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
         .ok_or_else(CatalogError::stopping)?
 }
 
-/// Rejects a copy that has diverged within one epoch, or that of the owner if it has diverged in an earlier
-/// one. Both mean that the owner has made changes on older data. It then stops serving until an operator
+/// Rejects a copy that has diverged without a promotion, or the owner's copy if it has diverged in an earlier
+/// epoch. Both mean that the owner has made changes on older data. It then stops serving until an operator
 /// chooses one of the copies.
 fn check_rollback(node: &Node, report: &Report) -> Result<()> {
-    if node.fence() == wire::Fence::RolledBack {
-        return Err(CatalogError::RolledBack(node.config.broker_group.clone()));
-    }
     let catalog = node.catalog();
+    if let Some(owner) = catalog.owner().filter(|_| node.fence() == wire::Fence::RolledBack) {
+        return Err(CatalogError::RolledBack(owner.name.clone()));
+    }
     let version = report.version();
     let is_same_epoch = (version.cluster_id, version.epoch)
         == (catalog.version().cluster_id, catalog.version().epoch);
     let oldest = catalog.timelines.first().map_or(u64::MAX, |timeline| timeline.first_revision);
-    let is_outdated_owner = version.cluster_id == catalog.version().cluster_id
-        && version.epoch < catalog.version().epoch
-        && report.member_in(&catalog) == catalog.owner();
+    let is_earlier_epoch = version.cluster_id == catalog.version().cluster_id
+        && version.epoch < catalog.version().epoch;
+    let member = report.member_in(&catalog);
+    // Unlike a promotion, a transfer must not discard a member's changes.
+    let was_only_transferred = member.is_some()
+        && catalog.version().epoch < version.epoch + PROMOTION_EPOCHS
+        && version.revision >= oldest;
     let is_comparable = report.is_in_catalog
-        && (is_outdated_owner
+        && (is_earlier_epoch && (member == catalog.owner() || was_only_transferred)
             || is_same_epoch && (oldest..=catalog.version().revision).contains(&version.revision));
     let Some(owner) =
         catalog.owner().filter(|_| is_comparable && check_history(&catalog, report).is_err())

@@ -501,3 +501,32 @@ fn size_limit_and_retention_apply_to_each_broker_group() {
     a.ok("topic update t --max-size 0");
     send("t", "later", &b.nodes[0].client());
 }
+
+#[test]
+fn stale_member_does_not_apply_an_outdated_retention() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    b.options.push("--retention-check-interval=1h".to_owned());
+    restart(b);
+    wait_for_membership(b);
+    b.ok("topic update t --retention 1s --execute");
+    b.nodes[0].kill();
+    change_without_b(a, "topic update t --retention 30d --execute");
+    a.nodes[0].kill();
+    *b.options.last_mut().unwrap() = "--retention-check-interval=1s".to_owned();
+    restart(b);
+    // The warning takes 5 s, which covers several rounds of retention.
+    wait_for_warning(b, "its owner, broker group a, is unavailable");
+    assert_eq!(b.ok("topic describe t --broker-group b")["queues"][0]["message_count"], 1);
+}
+
+#[test]
+fn replaced_owner_finds_its_successor_despite_a_wrong_name_server() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    a.nodes[0].kill();
+    b.ok("catalog promote b --execute");
+    let mut other = Cluster::new(1);
+    other.run_name_server(0);
+    a.name_server = other.nodes[0].client();
+    restart(a);
+    eventually("the former owner follows", || (owner(a) == "b").then_some(()));
+}

@@ -355,6 +355,9 @@ pub async fn sweep(node: &Node, leading_for: Duration) {
             }
         }
     }
+    if !node.may_expire_messages() {
+        return;
+    }
     for (topic_id, queue_ids) in node.spawn_blocking(find_idle).await.unwrap_or_default() {
         let queue_ids = queue_ids.into_iter().map(QueueId::get).collect();
         let expire = wire::ExpireLiteTopics { topic_id: topic_id.get(), queue_ids };

@@ -22,6 +22,9 @@ const ROLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time to live of the cached broker group list that is used to forward sends and replies.
 const GROUP_CACHE_TTL: Duration = Duration::from_secs(1);
 
+/// The time for which the local copy of the catalog counts as current after it was confirmed.
+const CONFIRMATION_TTL: Duration = Duration::from_secs(10);
+
 /// Another broker group of the cluster.
 #[derive(Clone)]
 pub struct OtherBrokerGroup {
@@ -71,6 +74,20 @@ impl Node {
     pub(crate) fn is_detached(&self) -> bool {
         self.fence() != wire::Fence::None
             || !self.catalog().members.is_empty() && !self.is_in_catalog()
+    }
+
+    /// Records that this leader has every change of the catalog.
+    pub fn confirm_catalog(&self) {
+        *self.cluster_view.catalog_confirmed_at.lock() = Some(Instant::now());
+    }
+
+    /// Returns whether this leader may delete expired messages. An outdated catalog may lack an increase of
+    /// a retention, so it deletes them only to keep a member's disk from filling up.
+    pub(crate) fn may_expire_messages(&self) -> bool {
+        let confirmed_at = *self.cluster_view.catalog_confirmed_at.lock();
+        let is_current = self.catalog().members.len() < 2
+            || confirmed_at.is_some_and(|at| at.elapsed() < CONFIRMATION_TTL);
+        !self.is_detached() && (is_current || self.disk_budget.shortfall_bytes() > 0)
     }
 
     /// Returns the reason why this broker group's copy of the catalog is known to be outdated, if any.

@@ -39,6 +39,8 @@ pub struct ClusterView {
     /// it. Only the leader keeps it up to date.
     pub(crate) is_group_up: Mutex<Vec<(String, bool)>>,
     pub(crate) remote_consumers: RemoteConsumers,
+    /// The last time at which this node, as the leader, had every change of the catalog.
+    pub(super) catalog_confirmed_at: Mutex<Option<Instant>>,
 }
 
 /// A guard that marks a topic as moving to another broker group until it is dropped.

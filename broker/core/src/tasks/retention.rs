@@ -81,8 +81,7 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
             }
             node.retention_rounds.fetch_add(1, Ordering::Relaxed);
             let is_leader = node.leading_term().is_some();
-            // A broker group that waits for its admission may have missed an increase of the retention.
-            has_more = is_leader && !node.is_detached() && run_round(&node).await;
+            has_more = is_leader && node.may_expire_messages() && run_round(&node).await;
             if is_leader {
                 expire_segments(&node).await;
             }
