@@ -53,7 +53,11 @@ def topics(browser, cluster):
     assert topic["queue_count"] == 3
     assert topic["settings"].items() >= {"send_rate_max": 500, "retention_ms": 5_400_000}.items()
     browser.sees("500/s", "90 min", "Set for this topic")
-    browser.act("Edit", "update_topic", rate="", retention="")
+    command = browser.act("Edit", "update_topic", preview="no message is lost", unit="until-consumed", size="0.00001")
+    assert "--max-size 10B --retention until-consumed" in command, command
+    browser.sees("Then until consumed", "10 B per broker group", "has reached its size limit")
+    browser.screenshot("topic-full")
+    browser.act("Edit", "update_topic", preview="will expire immediately: 0", rate="", size="", unit="3600000")
     browser.sees("72 h", "Broker default")
     browser.act("Delete", "delete_topic", preview="will be deleted: 1.", name="made-normal")
     assert here.status("GET", "topics/made-normal") == 404
