@@ -32,7 +32,7 @@ rust_tests() {
     fi
 }
 
-[ "${1:-}" = check ] || echo "make test usually takes 27 min on two cores the first time, and 10 to 20 min afterwards."
+[ "${1:-}" = check ] || echo "make test usually takes 25 to 40 min on two cores the first time, and 10 to 20 min afterwards."
 step "installing missing build tools" "1 min the first time" scripts/setup.sh test
 step "checking the formatting" "5 s" check_format
 step "running Clippy" "4 min the first time, then under 1 min" clippy
