@@ -633,6 +633,22 @@ async fn update_topic(cluster: &Cluster, settings: wire::TopicSettings) {
     cluster.admin(0).await.update_topic(request).await.unwrap();
 }
 
+/// Receives, inspects and acknowledges a relocated message, which retention may then delete at once.
+async fn consume_relocated(cluster: &Cluster, id: &str) {
+    let mut client = cluster.client(0).await;
+    let received = cluster::receive(&mut client, "t", "g", Duration::from_secs(10)).await;
+    assert_intact(&received[0], id);
+    cluster.wait_for_convergence().await;
+    for node in 0..3 {
+        assert_intact(&find(cluster, node, id).await.message.unwrap(), id);
+    }
+    let found = find(cluster, 0, id).await;
+    let events = history(cluster, &found).await;
+    assert_eq!((events[0].kind(), events[0].time_ms), (Kind::Stored, found.since_ms));
+    let response = cluster::ack(&mut client, "t", "g", &received).await;
+    assert_eq!(code(&response.entries[0].status), Code::Ok, "{response:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn unconsumed_message_outlives_its_segments_a_restart_and_a_deletion() {
     let mut cluster = start_three_nodes().await;
@@ -652,12 +668,7 @@ async fn unconsumed_message_outlives_its_segments_a_restart_and_a_deletion() {
     flush_out_segments(&cluster, "restored", FILLER_COUNT).await;
     restart(&mut cluster).await;
 
-    assert_delivered(&cluster, "kept", 0).await;
-    let found = find(&cluster, 0, "kept").await;
-    let events = history(&cluster, &found).await;
-    let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();
-    assert_eq!(kinds, [Kind::Stored, Kind::Delivered, Kind::Acked]);
-    assert_eq!(events[0].time_ms, found.since_ms);
+    consume_relocated(&cluster, "kept").await;
     flush_out_segments(&cluster, "consumed", FILLER_COUNT).await;
     assert_eq!(offsets(&cluster, 0, "t").await, (1, 1));
 }
@@ -681,6 +692,6 @@ async fn full_topic_rejects_sends_and_does_not_hold_the_log() {
     flush_out_segments(&cluster, "full", FILLER_COUNT_BEYOND_CACHE).await;
     cluster.make_leader((cluster.leader().await + 1) % 3).await;
     assert_eq!(try_send("next").await, Code::TooManyRequests);
-    assert_delivered(&cluster, accepted, 0).await;
+    consume_relocated(&cluster, accepted).await;
     cluster::wait_for("the topic accepts sends", async || try_send("next").await == Code::Ok).await;
 }

@@ -260,7 +260,8 @@ fn early_backup_founds_no_cluster_while_a_later_member_is_down() {
         a.nodes[0].log().contains("no name server lists a leader").then_some(())
     });
     restore(&location, "a", a);
-    wait_for_warning(a, "raftmq catalog promote");
+    // This warning appears once the route of the previous process has expired.
+    wait_for_warning(a, "restored or copied data");
     assert_fails(a, "topic delete t --execute", 1, "restored or copied data");
 }
 
