@@ -113,6 +113,24 @@ impl ObjectStore {
         }
     }
 
+    /// Reads the object `name`, or returns `None` if it does not exist.
+    pub(crate) async fn read_if_exists(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        match self.read(name).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            // Without the list permission, S3 reports a missing object as forbidden.
+            #[cfg(feature = "object-store")]
+            Err(error)
+                if matches!(
+                    error.get_ref().and_then(|cause| cause.downcast_ref()),
+                    Some(object_store::Error::PermissionDenied { .. })
+                ) =>
+            {
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+
     /// Writes the object `name` atomically and durably.
     pub async fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         match &self.backend {

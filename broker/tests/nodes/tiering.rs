@@ -235,7 +235,7 @@ async fn nodes_that_do_not_share_a_store_keep_their_local_segments() {
 /// The orphan stands for an object that a leader uploaded but did not record in the Raft log before
 /// it was deposed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_leader_deletes_orphaned_objects() {
+async fn a_new_leader_deletes_only_expired_orphans() {
     let directory = tempfile::tempdir().unwrap();
     let store = directory.path().join("store");
     let mut cluster = Cluster::start_with(1, |config| enable_tiering(config, &store)).await;
@@ -249,7 +249,9 @@ async fn a_new_leader_deletes_orphaned_objects() {
     let first = used.first().unwrap();
     let first_index = first.file_name().unwrap().to_str().unwrap().split_once('-').unwrap().0;
     let next_index = first_index.parse::<u64>().unwrap() + 1;
-    let orphan = first.with_file_name(format!("{first_index}-{next_index:020}"));
+    let unexpired = first.with_file_name(format!("{first_index}-{next_index:020}"));
+    std::fs::write(&unexpired, "entry").unwrap();
+    let orphan = first.with_file_name(format!("{:020}-{:020}", 0, 0));
     std::fs::write(&orphan, "entry").unwrap();
 
     cluster.stop_node(0).await;
@@ -257,6 +259,7 @@ async fn a_new_leader_deletes_orphaned_objects() {
     wait_for("the orphan is deleted", async || !orphan.exists()).await;
     assert!(objects(&store).is_superset(&used));
     receive_all(&cluster, "t", "g", 20).await;
+    assert!(unexpired.exists(), "a newer copy of the disks may need this object");
 }
 
 /// An object can go missing if a broker group is restored from a backup and the original group has

@@ -155,26 +155,13 @@ impl Member {
         Ok(())
     }
 
-    /// Lists all objects of this group, and deletes those that the replicated list of segments will
-    /// never reference, for example because their segment expired during the upload.
+    /// Lists all objects of this group, and deletes those whose entries have expired. Until then, an
+    /// object that the manifest lacks is kept, because a newer copy of the disks may need it.
     pub async fn delete_orphans(&self) -> io::Result<()> {
         let objects = &self.segments.objects;
-        let mut listed = objects.list(self.broker_group_id()).await?;
-        let orphans = self.query_state(move |store| {
-            let manifest = store.manifest();
-            let first_index = store.manifest().first_index();
-            listed.retain(|listed| {
-                let Some(SegmentRecord { objects, .. }) = manifest.segment(listed.first_index)
-                else {
-                    return listed.next_index <= first_index;
-                };
-                // It is not an orphan while this group may still be uploading its segment.
-                objects.first().is_some_and(|object| object.group_id == listed.group_id)
-                    && !objects.iter().any(|object| StoredObject { bytes: 0, ..*object } == *listed)
-            });
-            listed
-        });
-        for orphan in orphans.await {
+        let listed = objects.list(self.broker_group_id()).await?;
+        let expired_end = self.query_state(|store| store.manifest().first_index()).await;
+        for orphan in listed.into_iter().filter(|object| object.next_index <= expired_end) {
             let StoredObject { first_index, next_index, .. } = orphan;
             let broker_group_id = format!("{:016x}", orphan.group_id);
             tracing::info!(broker_group_id, first_index, next_index, "deleting an orphaned object");

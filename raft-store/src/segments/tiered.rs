@@ -233,10 +233,23 @@ impl TieredStorage {
     }
 
     /// Uploads `content` as `object`. The caller must then verify it with [`Self::verify`].
+    ///
+    /// # Errors
+    /// Fails if the object exists with other entries, which another copy of the broker group needs.
     pub(crate) async fn write(&self, object: StoredObject, content: Bytes) -> io::Result<()> {
         self.throttle.acquire(object.bytes).await;
+        let name = object_name(&object);
         let write = move |objects: Arc<ObjectStore>| async move {
-            objects.write(&object_name(&object), &content).await
+            if let Some(stored) = objects.read_if_exists(&name).await?
+                && let Some(index) = first_conflict(&stored.into(), &content, object.first_index)
+            {
+                return Err(io::Error::other(format!(
+                    "{name} already holds a different log entry {index}, so this broker group \
+                     runs on an older copy of its disks; start it on the newest disks, or give it \
+                     its own folder with `raftmq cluster recover`"
+                )));
+            }
+            objects.write(&name, &content).await
         };
         self.request(Operation::Write, write).await
     }
@@ -379,6 +392,18 @@ impl TieredStorage {
     }
 }
 
+/// Returns the first log index for which two versions of an object have different intact entries.
+fn first_conflict(stored: &Bytes, new: &Bytes, first_index: u64) -> Option<u64> {
+    let entries = |content| -> BTreeMap<u64, Bytes> {
+        let frames = format::salvage(content, first_index).into_iter();
+        let intact = frames.filter(|(frame, _)| !frame.is_placeholder());
+        intact.map(|(frame, encoded)| (frame.index, encoded)).collect()
+    };
+    let stored = entries(stored);
+    let differs = |(index, new): &(u64, Bytes)| stored.get(index).is_some_and(|old| old != new);
+    entries(new).into_iter().find(differs).map(|(index, _)| index)
+}
+
 /// Returns the objects to prefetch for a reader of `object`.
 fn objects_after(manifest: Manifest<'_>, object: StoredObject) -> Vec<StoredObject> {
     let mut ahead = Vec::new();
@@ -467,6 +492,21 @@ mod tests {
             panic!("the object must be missing")
         };
         assert!(text.contains(&object_name(&object(2))), "{text}");
+    }
+
+    #[tokio::test]
+    async fn an_upload_replaces_a_corrupt_object_but_not_another_history() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(directory.path(), 0);
+        let mut corrupt = content(0);
+        corrupt[9] ^= 1;
+        store.write(object(0), corrupt.into()).await.unwrap();
+        store.write(object(0), content(0).into()).await.unwrap();
+
+        let other = format::encode_frame(1, 0, FrameKind::Normal, b"other");
+        let error = store.write(object(0), other.to_vec().into()).await.unwrap_err();
+        assert!(error.to_string().contains("a different log entry 0"), "{error}");
+        store.verify(object(0), content(0).into()).await.unwrap();
     }
 
     /// Retention must see that uploads fail, or it keeps waiting for them to free a full disk.

@@ -75,8 +75,6 @@ async fn run_rounds(node: &Node) {
                                 );
             }
         }
-        // Scan after the uploads: the remains of a previous leader's interrupted upload are not
-        // recognized as orphans while their segment is still local.
         if last_orphan_scan.is_none_or(|last_scan| last_scan.elapsed() >= ORPHAN_SCAN_INTERVAL) {
             last_orphan_scan = Some(Instant::now());
             if let Err(error) = node.raft.delete_orphans().await {
