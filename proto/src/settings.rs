@@ -99,7 +99,7 @@ impl TopicSettings {
         [self.retention_ms(), default_ms].into_iter().find(|ms| *ms > 0).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether the retention of these settings deletes any message earlier than that of
+    /// Returns whether retention deletes any message earlier with these settings than with
     /// `previous`, if the cluster's retention is `default_ms`.
     pub fn shortens_retention(&self, previous: &Self, default_ms: u64) -> bool {
         let retention_ms = self.effective_retention_ms(default_ms);

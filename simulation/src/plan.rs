@@ -275,7 +275,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
     },
     DirectedPlan {
         name: "kept-topics",
-        property: "a topic with a longer retention loses nothing when its segments are deleted",
+        property: "long-retention and until-consumed topics lose nothing when segments are deleted",
         is_known_failure: false,
         apply: |plan| {
             plan.swarm();

@@ -19,7 +19,7 @@ use crate::checks::History;
 use crate::cluster::Cluster;
 use crate::load::Load;
 use crate::operator::Operator;
-use crate::plan::Plan;
+use crate::plan::{Feature, Plan};
 use crate::{catalog, faults};
 
 /// The time for the group to converge after all faults are healed.
@@ -274,7 +274,9 @@ impl Scenario {
         if !self.cluster.checks.is_sync_flush() {
             return None;
         }
-        let trimmed = self.trimmed_before();
+        // A trim does not excuse a missing delivery if the topic keeps its unconsumed messages.
+        let keeps_unconsumed = self.cluster.plan.has(Feature::KeptTopics);
+        let trimmed = if keeps_unconsumed { 0 } else { self.trimmed_before() };
         let history = self.load.history.lock();
         let is_expected = |id: &&String| {
             !history.consumed.contains(*id)
@@ -357,11 +359,15 @@ impl Scenario {
                 *index = checks.stored_at(id).max(*index);
             }
         }
+        let keeps_unconsumed = self.cluster.plan.has(Feature::KeptTopics);
         for (id, offset) in history.acknowledged.iter().filter(|_| checks.is_sync_flush()) {
             let stored = checks.stored_at(id);
+            let may_be_consumed =
+                history.consumed.contains(id) || history.maybe_consumed.contains(id);
             let is_gone = match history.unread.get(id) {
                 Some(key @ Some(_)) => newest.get(key).is_some_and(|newest| *newest >= stored),
                 _ if history.archived.contains(id) => false,
+                None if keeps_unconsumed && !may_be_consumed => false,
                 _ => stored.is_some_and(|index| index < trimmed),
             };
             let is_present =

@@ -175,7 +175,7 @@ pub fn by_message_id(
     // A message has another row for each reuse of its ID, and one from before it was enqueued.
     let mut positions = std::collections::BTreeSet::new();
     let relocated = has_relocated(state, topic_id)
-        .then(|| by_key(state, store, topic_id, relocated_id_hash(message_id), 0..=u64::MAX));
+        .then(|| key_rows(state, store, topic_id, relocated_id_hash(message_id), 0..=u64::MAX));
     dedup_entries(store, name, shards).chain(relocated.into_iter().flatten()).filter(move |entry| {
         (positions.is_empty() || entry.position.is_some()) && positions.insert(entry.position)
     })
@@ -235,6 +235,17 @@ pub fn by_key(
 ) -> impl Iterator<Item = DedupEntry> {
     let times_ms =
         if has_relocated(state, topic_id) { *times_ms.start()..=u64::MAX } else { times_ms };
+    key_rows(state, store, topic_id, key_hash, times_ms)
+}
+
+/// Iterates over the rows of a key hash that were written within `times_ms`, newest first.
+fn key_rows(
+    state: &SharedState,
+    store: &StateStore,
+    topic_id: TopicId,
+    key_hash: u64,
+    times_ms: RangeInclusive<u64>,
+) -> impl Iterator<Item = DedupEntry> {
     let name = key_name(topic_id, key_hash);
     let newest = state.read().key_index.newest_shard(&name);
     let hours = times_ms.start() / keys::BUCKET_MS..=times_ms.end() / keys::BUCKET_MS;

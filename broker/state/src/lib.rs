@@ -119,6 +119,9 @@ pub const NO_OFFSET: QueueOffset = QueueOffset::MAX;
 
 /// The maximum number of [`RequeuedEntry`] values to scan while holding the state lock.
 const REQUEUED_SCAN_MAX: usize = 1000;
+
+/// The maximum number of queues that [`State::oldest_message_ms`] scans under the state lock.
+const OLDEST_QUEUES_SCAN_MAX: usize = 1000;
 /// The number of index blocks to read sequentially before seeking instead. Reading this many costs
 /// about as much as one seek.
 const SEQUENTIAL_BLOCKS_MAX: usize = 4;
@@ -209,7 +212,7 @@ pub struct Topic {
     /// The ID of the broker group that now stores the topic's messages: 0 for the local group, or
     /// [`MOVING`] during a handover.
     pub moved_to: u64,
-    /// The sum of [`Queue::stored_bytes`] over all queues, including those of lite topics.
+    /// The sum of [`Queue::stored_bytes`] over all queues, including the queues of lite topics.
     pub queued_bytes: u64,
     /// The size of the delayed and half messages, which are in no queue yet.
     pub pending_bytes: u64,
@@ -306,9 +309,9 @@ pub struct Queue {
     pub max: QueueOffset,
     /// Whether individual messages were removed, so that some offsets in `min..max` may be empty.
     pub has_holes: bool,
-    /// Statistics of the live messages if the topic is compacted. Retention never trims a compacted
-    /// queue.
-    pub compacted: Option<CompactedStats>,
+    /// The number of live messages (one per key) if the topic is compacted. Retention never trims a
+    /// compacted queue.
+    pub compacted_count: Option<u64>,
     /// The age of the first message, which retention uses to find the queues to trim.
     pub head: QueueHead,
     /// The messages before this offset have outlived their original segments; see [`retention`].
@@ -320,20 +323,10 @@ pub struct Queue {
     pub removed_bytes: u64,
 }
 
-/// The number of the live messages (one per key) in a queue of a compacted topic.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CompactedStats {
-    /// The number of messages that no later message with the same key has replaced.
-    pub count: u64,
-}
-
 impl Queue {
     /// Creates an empty queue for `topic`.
     fn new(topic: &wire::TopicRecord) -> Self {
-        Self {
-            compacted: topic.settings().compacted().then(CompactedStats::default),
-            ..Self::default()
-        }
+        Self { compacted_count: topic.settings().compacted().then_some(0), ..Self::default() }
     }
 
     /// Decodes a stored queue record. Messages may have been appended since it was written, so
@@ -346,8 +339,7 @@ impl Queue {
             relocated_end: keys::offset_at(value, 17),
             appended_bytes: keys::u64_at(value, 25),
             removed_bytes: keys::u64_at(value, 33),
-            compacted: (value.len() > 41)
-                .then(|| CompactedStats { count: keys::u64_at(value, 41) }),
+            compacted_count: (value.len() > 41).then(|| keys::u64_at(value, 41)),
             head: QueueHead::default(),
         }
     }
@@ -360,7 +352,7 @@ impl Queue {
     /// Returns whether every offset in `min..max` has its original index entry, so that a cached entry is
     /// still valid.
     pub fn is_contiguous(&self) -> bool {
-        !self.has_holes && self.compacted.is_none() && !self.has_relocated()
+        !self.has_holes && self.compacted_count.is_none() && !self.has_relocated()
     }
 
     /// Returns whether the queue starts with relocated messages.
@@ -382,7 +374,7 @@ impl Queue {
     /// empty.
     pub fn count_from(&self, offset: QueueOffset) -> u64 {
         let count = self.max.distance_from(offset);
-        self.compacted.map_or(count, |stats| stats.count.min(count))
+        self.compacted_count.map_or(count, |live| live.min(count))
     }
 }
 
@@ -511,7 +503,7 @@ impl State {
     /// Returns a lower bound on the time at which the oldest message was enqueued, or 0 if unknown. It
     /// disregards queues with relocated messages, which are older than the log.
     pub fn oldest_message_ms(&self) -> u64 {
-        let oldest = self.queues_by_age.iter().take(RELEASE_BATCH_MAX);
+        let oldest = self.queues_by_age.iter().take(OLDEST_QUEUES_SCAN_MAX);
         let mut queues =
             oldest.filter_map(|(_, topic_id, queue_id)| self.queue(*topic_id, *queue_id));
         queues.find(|queue| !queue.has_relocated()).map_or(0, |queue| queue.head.stored_ms)
@@ -538,6 +530,11 @@ impl State {
     /// Returns the topic with this ID, even if it is deleted, as long as it can be restored.
     pub fn topic_including_deleted(&self, topic_id: TopicId) -> Option<&Topic> {
         self.topics.get(&topic_id).or_else(|| self.deleted_topics.get(&topic_id))
+    }
+
+    /// Returns a queue, even if its topic is deleted, as long as the topic can be restored.
+    pub fn queue_including_deleted(&self, ids: TopicQueue) -> Option<&Queue> {
+        self.topic_including_deleted(ids.topic)?.queue(ids.queue)
     }
 
     /// Returns a mutable reference to the topic with this ID, even if it is deleted but restorable.
@@ -589,7 +586,7 @@ impl State {
         self.queues_by_age.remove(&(queue.head.enqueued_index, topic_id, queue_id));
         self.expiring.remove(&(queue.head.expires_ms(retention_ms), topic_id, queue_id));
         self.overdue.remove(&TopicQueue::new(topic_id, queue_id));
-        if let Some(head) = head.filter(|_| queue.compacted.is_none()) {
+        if let Some(head) = head.filter(|_| queue.compacted_count.is_none()) {
             queue.head = head;
             self.queues_by_age.insert((head.enqueued_index, topic_id, queue_id));
             // Lite topics expire when they are idle, not by per-topic retention.
@@ -818,14 +815,14 @@ impl State {
     fn load_queue(&mut self, store: &StateStore, ids: TopicQueue, recorded: Queue) {
         let queue = self.topics.get_mut(&ids.topic).and_then(|topic| topic.queue_mut(ids.queue));
         let Some(queue) = queue else { return };
-        let compacted = recorded.compacted.or(queue.compacted);
-        *queue = Queue { max: recorded.min, compacted, ..recorded };
+        let compacted_count = recorded.compacted_count.or(queue.compacted_count);
+        *queue = Queue { max: recorded.min, compacted_count, ..recorded };
         // Start at `min`, because all earlier keys have been deleted.
         let from = queue_index::block_key(ids, recorded.min);
         let end = keys::prefix_end(&keys::key(table::INDEX, ids));
         // Finding the first message of a compacted queue can be slow, because very many deleted
         // keys may precede it.
-        let mut has_first = compacted.is_some();
+        let mut has_first = compacted_count.is_some();
         if !has_first {
             store.scan(&from, &end, |key, value| {
                 self.load_block(ids, key, value);
@@ -876,14 +873,14 @@ impl State {
     }
 
     fn has_queue(&self, topic_id: TopicId, queue_id: QueueId) -> bool {
-        self.topic_including_deleted(topic_id).is_some_and(|topic| topic.queue(queue_id).is_some())
+        self.queue_including_deleted(TopicQueue::new(topic_id, queue_id)).is_some()
     }
 
     /// Returns whether a requeued index entry no longer exists once all messages enqueued before
     /// log index `before` are trimmed.
     fn is_trimmed(&self, requeued: &RequeuedEntry, before: LogIndex) -> bool {
-        let topic = self.topic_including_deleted(requeued.topic_id);
-        topic.and_then(|topic| topic.queue(requeued.queue_id)).is_none_or(|queue| {
+        let ids = TopicQueue::new(requeued.topic_id, requeued.queue_id);
+        self.queue_including_deleted(ids).is_none_or(|queue| {
             requeued.offset < queue.min
                 || requeued.enqueued_index < before && requeued.offset >= queue.relocated_end
         })

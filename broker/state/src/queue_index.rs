@@ -58,7 +58,7 @@ pub struct IndexEntry {
     pub requeued_index: Option<LogIndex>,
     /// The only consumer group that receives the message, if it is a redriven dead letter.
     pub recipient: Option<GroupId>,
-    /// The total size of the records that were appended to the queue before this one.
+    /// The total size of the records that were appended to the queue before this record.
     pub bytes_before: u64,
 }
 

@@ -78,6 +78,14 @@ impl Kept {
 }
 
 impl State {
+    /// Returns whether a queue has a [`Rule`].
+    pub fn has_retention_rule(&self, ids: TopicQueue, default_ms: u64) -> bool {
+        let Some(topic) = self.topics.get(&ids.topic) else { return false };
+        topic
+            .queue(ids.queue)
+            .is_some_and(|queue| Rule::of(self, topic, queue, default_ms).is_some())
+    }
+
     /// Returns what a queue keeps at the log time `time_ms`, or `None` if it has no [`Rule`].
     pub fn kept(&self, ids: TopicQueue, default_ms: u64, time_ms: u64) -> Option<Kept> {
         let topic = self.topics.get(&ids.topic)?;

@@ -633,30 +633,28 @@ async fn update_topic(cluster: &Cluster, settings: wire::TopicSettings) {
     cluster.admin(0).await.update_topic(request).await.unwrap();
 }
 
-/// Receives, inspects and acknowledges a relocated message, which retention may then delete at once.
-async fn consume_relocated(cluster: &Cluster, id: &str) {
-    let mut client = cluster.client(0).await;
-    let received = cluster::receive(&mut client, "t", "g", Duration::from_secs(10)).await;
-    assert_intact(&received[0], id);
-    cluster.wait_for_convergence().await;
-    for node in 0..3 {
-        assert_intact(&find(cluster, node, id).await.message.unwrap(), id);
-    }
+/// Consumes a relocated message, and checks its lookups and its history.
+///
+/// Retention could delete the message as soon as it is acknowledged. The topic therefore has a long
+/// retention during the checks, and gets its `original` settings back afterwards.
+async fn consume_relocated(cluster: &Cluster, id: &str, original: wire::TopicSettings) {
+    const MONTH_MS: u64 = 30 * 86_400_000;
+    let extended = wire::TopicSettings { retention_ms: Some(MONTH_MS), ..Default::default() };
+    update_topic(cluster, extended).await;
+    assert_delivered(cluster, id, 0).await;
     let found = find(cluster, 0, id).await;
     let events = history(cluster, &found).await;
-    assert_eq!((events[0].kind(), events[0].time_ms), (Kind::Stored, found.since_ms));
-    let response = cluster::ack(&mut client, "t", "g", &received).await;
-    assert_eq!(code(&response.entries[0].status), Code::Ok, "{response:?}");
+    let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();
+    assert_eq!(kinds, [Kind::Stored, Kind::Delivered, Kind::Acked]);
+    assert_eq!(events[0].time_ms, found.since_ms);
+    update_topic(cluster, original).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unconsumed_message_outlives_its_segments_a_restart_and_a_deletion() {
     let mut cluster = start_three_nodes().await;
-    update_topic(
-        &cluster,
-        wire::TopicSettings { until_consumed: Some(true), ..Default::default() },
-    )
-    .await;
+    let settings = wire::TopicSettings { until_consumed: Some(true), ..Default::default() };
+    update_topic(&cluster, settings.clone()).await;
     send(&cluster, full_message("kept")).await;
     let mut admin = cluster.admin(0).await;
     admin.delete_topic(wire::DeleteTopicRequest { name: "t".into(), execute: true }).await.unwrap();
@@ -668,7 +666,7 @@ async fn unconsumed_message_outlives_its_segments_a_restart_and_a_deletion() {
     flush_out_segments(&cluster, "restored", FILLER_COUNT).await;
     restart(&mut cluster).await;
 
-    consume_relocated(&cluster, "kept").await;
+    consume_relocated(&cluster, "kept", settings).await;
     flush_out_segments(&cluster, "consumed", FILLER_COUNT).await;
     assert_eq!(offsets(&cluster, 0, "t").await, (1, 1));
 }
@@ -676,11 +674,12 @@ async fn unconsumed_message_outlives_its_segments_a_restart_and_a_deletion() {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_topic_rejects_sends_and_does_not_hold_the_log() {
     let cluster = start_three_nodes().await;
-    update_topic(
-        &cluster,
-        wire::TopicSettings { unconsumed_bytes_max: Some(8000), ..Default::default() },
-    )
-    .await;
+    let settings = wire::TopicSettings {
+        unconsumed_bytes_max: Some(8000),
+        retention_ms: Some(0),
+        ..Default::default()
+    };
+    update_topic(&cluster, settings.clone()).await;
     let try_send = async |id: &str| {
         code(&cluster::send(&mut cluster.client(0).await, vec![full_message(id)]).await.status)
     };
@@ -692,6 +691,6 @@ async fn full_topic_rejects_sends_and_does_not_hold_the_log() {
     flush_out_segments(&cluster, "full", FILLER_COUNT_BEYOND_CACHE).await;
     cluster.make_leader((cluster.leader().await + 1) % 3).await;
     assert_eq!(try_send("next").await, Code::TooManyRequests);
-    consume_relocated(&cluster, accepted).await;
+    consume_relocated(&cluster, accepted, settings).await;
     cluster::wait_for("the topic accepts sends", async || try_send("next").await == Code::Ok).await;
 }

@@ -95,7 +95,7 @@ pub async fn plan(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Fail
     }
     let others = ClusterSettings { require_auth: None, ..wanted.clone() };
     let mut settings = plan_settings(admin, &current, others).await?;
-    // The topics must get their own retention before that of the cluster becomes shorter.
+    // The topics must get their own retention before the cluster's retention becomes shorter.
     let mut changes = Vec::from_iter(settings.take_if(|change| !change.shortens_retention));
     for (name, topic) in &file.topics {
         if cluster.topics.get(name) != Some(topic) {

@@ -363,9 +363,7 @@ pub async fn describe(
         queue_id,
         min_offset: queue.min.get(),
         max_offset: queue.max.get(),
-        message_count: queue
-            .compacted
-            .map_or(queue.max.get() - queue.min.get(), |newest| newest.count),
+        message_count: queue.compacted_count.unwrap_or(queue.max.get() - queue.min.get()),
         ..Default::default()
     });
     Ok(wire::DescribeTopicResponse {

@@ -84,31 +84,38 @@ impl Counters {
     /// Increments the named counters of a series.
     pub fn add(&self, key: SeriesKey, counts: &[(&'static str, u64)]) {
         for (name, count) in counts {
-            self.series(name, key).total.fetch_add(*count, Ordering::Relaxed);
+            self.update(name, key, |series| {
+                series.total.fetch_add(*count, Ordering::Relaxed);
+            });
         }
     }
 
     /// Records sizes in bytes in the histogram `name`.
     pub(crate) fn add_sizes(&self, key: SeriesKey, name: &'static str, sizes: &[usize]) {
-        let series = self.series(name, key);
-        for size in sizes {
-            series.total.fetch_add(*size as u64, Ordering::Relaxed);
-            let bucket = SIZE_BUCKETS.partition_point(|bound| bound < size);
-            series.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        }
+        self.update(name, key, |series| {
+            let mut total = 0;
+            for size in sizes {
+                total += *size as u64;
+                let bucket = SIZE_BUCKETS.partition_point(|bound| bound < size);
+                series.buckets[bucket].fetch_add(1, Ordering::Relaxed);
+            }
+            series.total.fetch_add(total, Ordering::Relaxed);
+        });
     }
 
-    fn series(&self, name: &'static str, key: SeriesKey) -> Arc<Series> {
-        let existing = self.0.read().get(name).and_then(|metric| {
+    /// Calls `change` on a series. Only the creation of a series needs the write lock.
+    fn update(&self, name: &'static str, key: SeriesKey, change: impl FnOnce(&Series)) {
+        if let Some(metric) = self.0.read().get(name) {
             let others = || metric.get(&key.overflow_key()).filter(|_| metric.len() >= SERIES_MAX);
-            metric.get(&key).or_else(others).cloned()
-        });
-        existing.unwrap_or_else(|| {
-            let mut all = self.0.write();
-            let metric = all.entry(name).or_default();
-            let is_full = metric.len() >= SERIES_MAX;
-            metric.entry(if is_full { key.overflow_key() } else { key }).or_default().clone()
-        })
+            if let Some(series) = metric.get(&key).or_else(others) {
+                return change(series);
+            }
+        }
+        let mut all = self.0.write();
+        let metric = all.entry(name).or_default();
+        let key = if metric.len() >= SERIES_MAX { key.overflow_key() } else { key };
+        let series: &Arc<Series> = metric.entry(key).or_default();
+        change(series);
     }
 
     /// Writes the counters to `page` and removes the series of deleted topics and groups.

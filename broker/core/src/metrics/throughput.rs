@@ -43,8 +43,8 @@ impl MinuteWindow {
         }
     }
 
-    fn rotate(&mut self) {
-        let elapsed = self.begin.elapsed();
+    fn rotate(&mut self, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.begin);
         if elapsed >= MINUTE {
             let current = std::mem::take(&mut self.current);
             self.previous = if elapsed < 2 * MINUTE { current } else { ConsumedVolume::default() };
@@ -106,17 +106,17 @@ impl Throughput {
     }
 
     /// Adds the size of a send to the byte rate of its topic.
-    pub(crate) fn record_sent_bytes(&self, topic_id: TopicId, bytes: u64) {
+    pub(crate) fn record_sent_bytes(&self, topic_id: TopicId, bytes: u64, sent_at: Instant) {
         let mut sent = self.sent.lock();
         let window = sent.entry(topic_id).or_insert_with(MinuteWindow::new);
-        window.rotate();
+        window.rotate(sent_at);
         window.current.bytes += bytes as f64;
     }
 
     /// Returns an estimate of the bytes that were sent to a topic in the last minute.
     pub(crate) fn sent_bytes(&self, topic_id: TopicId) -> f64 {
         self.sent.lock().get_mut(&topic_id).map_or(0.0, |window| {
-            window.rotate();
+            window.rotate(Instant::now());
             window.estimate().bytes
         })
     }
@@ -126,7 +126,7 @@ impl Throughput {
         self.delivered.fetch_add(count, Ordering::Relaxed);
         let mut consumed = self.consumed.lock();
         let window = consumed.entry(ids).or_insert_with(MinuteWindow::new);
-        window.rotate();
+        window.rotate(Instant::now());
         window.current.messages += count as f64;
         window.current.bytes += bytes as f64;
     }
@@ -141,7 +141,7 @@ impl Throughput {
         let mut sum = ConsumedVolume::default();
         let mut consumed = self.consumed.lock();
         for (_, window) in consumed.range_mut(range) {
-            window.rotate();
+            window.rotate(Instant::now());
             let ConsumedVolume { messages, bytes } = window.estimate();
             sum.messages += messages;
             sum.bytes += bytes;

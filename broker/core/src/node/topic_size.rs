@@ -3,16 +3,18 @@
 //! A measurement reads one index entry per queue, so the leader reuses it briefly and adds the sends
 //! that it has admitted since. Topics without a limit cost nothing.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
-use raftmq_proto::ids::{QueueId, TopicId, TopicQueue};
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
-use raftmq_state::{self as state, Topic};
+use raftmq_state::{self as state, IndexEntry, Topic};
 use tokio::time::Instant;
 
 use super::Node;
@@ -41,7 +43,7 @@ struct Usage {
 struct Measurement {
     term: u64,
     taken_at: Instant,
-    /// The measured bytes, plus those that were admitted since.
+    /// The measured bytes, plus the bytes that were admitted since.
     bytes: u64,
 }
 
@@ -63,8 +65,9 @@ fn fits(used_bytes: u64, send_bytes: u64, max: u64) -> bool {
 }
 
 impl Node {
-    /// Returns the size of a topic's delayed and half messages, plus that of each queue from its first
-    /// unconsumed message on. In a LITE or compacted topic, all messages count. Blocks on the state store.
+    /// Returns the size of a topic's delayed and half messages, plus the size of each queue from its
+    /// first unconsumed message on. In a LITE or compacted topic, all messages count. Blocks on the
+    /// state store.
     pub fn unconsumed_bytes(&self, topic_id: TopicId) -> u64 {
         let (pending_bytes, queue_ids) = match self.state.read().topics.get(&topic_id) {
             None => return 0,
@@ -77,15 +80,35 @@ impl Node {
         };
         let queues = self.state.flat_map_in_steps(&queue_ids, |state, queue_id| {
             let queue = *state.topics.get(&topic_id)?.queue(*queue_id)?;
-            Some((*queue_id, queue, state.unconsumed_offsets(TopicQueue::new(topic_id, *queue_id))))
+            let ids = TopicQueue::new(topic_id, *queue_id);
+            Some((ids, queue, state.unconsumed_offsets(ids)))
         });
-        let store = self.raft.store();
-        let sizes = queues.into_iter().filter_map(|(queue_id, queue, offsets)| {
-            let (_, first) =
-                state::first_index_entry(store, topic_id, queue_id, offsets.start, offsets.end)?;
+        let sizes = queues.into_iter().filter_map(|(ids, queue, offsets)| {
+            let first = self.first_entry(ids, offsets)?;
             Some(queue.bytes_from(&first))
         });
         pending_bytes + sizes.sum::<u64>()
+    }
+
+    /// Returns the first index entry of a queue within `offsets`. Blocks on the state store.
+    pub(crate) fn first_entry(
+        &self,
+        ids: TopicQueue,
+        offsets: Range<QueueOffset>,
+    ) -> Option<IndexEntry> {
+        let store = self.raft.store();
+        let first =
+            state::first_index_entry(store, ids.topic, ids.queue, offsets.start, offsets.end);
+        first.map(|(_, entry)| entry)
+    }
+
+    /// Returns the topics that store messages, with their sizes in bytes, largest first.
+    pub(crate) fn topics_by_size(&self) -> Vec<(Arc<wire::TopicRecord>, u64)> {
+        let mut topics = self.state.filter_map_topics(|topic| {
+            (topic.stored_bytes() > 0).then(|| (topic.record.clone(), topic.stored_bytes()))
+        });
+        topics.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        topics
     }
 
     /// Returns whether `topic`, which has `unconsumed_bytes`, would reject any send or the last one again.
@@ -119,15 +142,17 @@ impl Node {
         let usage = self.usage(topic.id());
         let mut last = usage.measurement.lock().await;
         let term = self.leading_term().ok_or(ProposeError::NotLeader)?;
-        let is_reusable = |last: &Measurement| {
-            let ttl = if fits(last.bytes, bytes, max) { ADMISSION_TTL } else { REJECTION_TTL };
-            last.term == term && last.taken_at.elapsed() < ttl
-        };
-        // The first rejection needs a new measurement, because consumers may have kept up.
         let was_rejected = usage.rejected_bytes.load(Ordering::Relaxed) > 0;
-        let reusable =
-            last.filter(|last| is_reusable(last) && (was_rejected || fits(last.bytes, bytes, max)));
-        let measurement = match reusable {
+        let is_reusable = |last: &Measurement| {
+            let age = last.taken_at.elapsed();
+            if fits(last.bytes, bytes, max) {
+                age < ADMISSION_TTL
+            } else {
+                // The first rejection needs a new measurement, because consumers may have kept up.
+                was_rejected && age < REJECTION_TTL
+            }
+        };
+        let measurement = match last.filter(|last| last.term == term && is_reusable(last)) {
             Some(measurement) => measurement,
             None => {
                 // A send that completes during the measurement counts twice instead of being missed.
@@ -147,7 +172,8 @@ impl Node {
         measurement.bytes += bytes;
         usage.rejected_bytes.store(0, Ordering::Relaxed);
         usage.inflight_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Ok(SizePermit { usage: usage.clone(), bytes })
+        drop(last);
+        Ok(SizePermit { usage, bytes })
     }
 
     /// Returns the unconsumed bytes of a topic, or an upper bound that is at most `tolerated_bytes`.
@@ -162,8 +188,11 @@ impl Node {
     }
 
     fn usage(&self, topic_id: TopicId) -> Arc<Usage> {
-        let topic_count = self.state.read().topics.len();
         let usages = self.extension::<Usages>();
+        if let Some(usage) = usages.0.lock().get(&topic_id) {
+            return usage.clone();
+        }
+        let topic_count = self.state.read().topics.len();
         let mut usages = usages.0.lock();
         if usages.len() > 2 * topic_count {
             // Most entries belong to deleted topics. Those without a send in flight are only a cache.

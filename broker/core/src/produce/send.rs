@@ -200,8 +200,8 @@ impl BrokerRequest for SendMessages {
         let mut new_ids = new_ids.into_iter();
         let duplicates = sent.iter().filter(|sent| sent.is_duplicate).count() as u64;
         node.throughput.record_send(sizes.len() as u64 - duplicates, started.elapsed());
-        node.throughput.record_sent_bytes(topic_id, bytes);
-        self.record_metrics(node, topic_id, &sizes, duplicates);
+        node.throughput.record_sent_bytes(topic_id, bytes, started);
+        self.record_metrics(node, topic_id, &sizes, bytes, duplicates);
         let recall_handle = |timer| handle::encode_recall(topic_id, &timer);
         let stored = sent.into_iter().map(|sent| Stored {
             topic_id,
@@ -227,13 +227,19 @@ impl SendMessages {
                 && self.messages.iter().all(|record| message::deletes_key(record)))
     }
 
-    fn record_metrics(&self, node: &Node, topic_id: TopicId, sizes: &[usize], duplicates: u64) {
+    fn record_metrics(
+        &self,
+        node: &Node,
+        topic_id: TopicId,
+        sizes: &[usize],
+        bytes: u64,
+        duplicates: u64,
+    ) {
         // The messages of one request almost always have the same type.
         let message_type =
             self.messages.first().map_or("", |message| message.message_type().as_str_name());
         let counted = SeriesKey::topic(topic_id).with_label("message_type", message_type);
         let count = sizes.len() as u64 - duplicates;
-        let bytes = sizes.iter().sum::<usize>() as u64;
         let counts =
             [("rocketmq_messages_in_total", count), ("rocketmq_throughput_in_total", bytes)];
         node.counters.add(counted, &counts);

@@ -142,9 +142,12 @@ fn choose_successor(local: &DiskUsage, followers: &[DiskUsage], needed: usize) -
 }
 
 /// Describes what holds the disk space: the queue whose unconsumed message keeps retention from deleting
-/// later segments, and the largest topics.
-pub(super) fn describe_holders(node: &Node, oldest_unconsumed: Option<TopicQueue>) -> String {
-    let mut parts = vec!["sends are rejected, because a disk is nearly full".to_owned()];
+/// later segments, and the largest topics. Returns `None` if no topic stores messages.
+pub(super) fn describe_holders(
+    node: &Node,
+    oldest_unconsumed: Option<TopicQueue>,
+) -> Option<String> {
+    let mut parts = Vec::new();
     parts.extend(oldest_unconsumed.and_then(|ids| {
         let state = node.state.read();
         let topic = &state.topics.get(&ids.topic)?.record.name;
@@ -158,11 +161,7 @@ pub(super) fn describe_holders(node: &Node, oldest_unconsumed: Option<TopicQueue
             }
         })
     }));
-    let mut topics = node.state.filter_map_topics(|topic| {
-        (topic.stored_bytes() > 0).then(|| (topic.record.clone(), topic.stored_bytes()))
-    });
-    topics.sort_by_key(|(_, bytes)| Reverse(*bytes));
-    for (topic, bytes) in topics.iter().take(HOLDERS_MAX) {
+    for (topic, bytes) in node.topics_by_size().iter().take(HOLDERS_MAX) {
         let slowest = slowest_group(node, topic.id(), topic.queue_count);
         let backlog = slowest.map(|group| format!(" (longest backlog: consumer group {group})"));
         parts.push(format!(
@@ -172,7 +171,7 @@ pub(super) fn describe_holders(node: &Node, oldest_unconsumed: Option<TopicQueue
             backlog.unwrap_or_default()
         ));
     }
-    parts.join("; ")
+    (!parts.is_empty()).then(|| format!("disk usage: {}", parts.join("; ")))
 }
 
 /// Returns the consumer group that is furthest behind in any queue of a topic, unless none lags.

@@ -18,7 +18,7 @@ use raftmq_state::{self as state, IndexEntry, Queue, Topic};
 
 use crate::node::Node;
 
-/// The maximum number of records that one command relocates. Together with the byte limit, it bounds
+/// The maximum number of records per relocation command. Together with the byte limit, it bounds
 /// how long one entry blocks the applier.
 pub(super) const RELOCATE_MAX: usize = CHANGES_MAX;
 pub(super) const RELOCATE_BYTES_MAX: usize = 1 << 20;
@@ -212,18 +212,7 @@ pub(super) async fn propose(node: &Node, records: Vec<RelocatedRecord>) -> bool 
 }
 
 fn queue(node: &Node, ids: TopicQueue) -> Option<Queue> {
-    node.state.read().topic_including_deleted(ids.topic)?.queue(ids.queue).copied()
-}
-
-fn first_entry(node: &Node, ids: TopicQueue, offsets: Range<QueueOffset>) -> Option<IndexEntry> {
-    let first = state::first_index_entry(
-        node.raft.store(),
-        ids.topic,
-        ids.queue,
-        offsets.start,
-        offsets.end,
-    );
-    first.map(|(_, entry)| entry)
+    node.state.read().queue_including_deleted(ids).copied()
 }
 
 /// Returns the regular queues of `topic` that have messages and satisfy `predicate`.
@@ -257,7 +246,7 @@ fn deleted_queues(node: &Node, retention_ms: u64) -> Vec<TopicQueue> {
     let trimmed_before = node.state.read().trimmed_before;
     queues.retain(|ids| {
         let first = queue(node, *ids)
-            .and_then(|queue| first_entry(node, *ids, queue.first_in_place()..queue.max));
+            .and_then(|queue| node.first_entry(*ids, queue.first_in_place()..queue.max));
         first.is_none_or(|entry| entry.enqueued_index() >= trimmed_before)
     });
     queues
@@ -297,9 +286,9 @@ pub(super) fn kept_bytes(node: &Node, with_deleted: bool) -> (u64, LogIndex) {
         let Some((queue, from)) = first_kept(node, ids, retention_ms).or_else(whole) else {
             continue;
         };
-        let Some(first) = first_entry(node, ids, from..queue.max) else { continue };
+        let Some(first) = node.first_entry(ids, from..queue.max) else { continue };
         bytes += queue.bytes_from(&first) + queue.count_from(from) * RELOCATED_HEADER_BYTES as u64;
-        if let Some(in_place) = first_entry(node, ids, from.max(queue.relocated_end)..queue.max) {
+        if let Some(in_place) = node.first_entry(ids, from.max(queue.relocated_end)..queue.max) {
             first_index = first_index.min(in_place.enqueued_index());
         }
         if from < queue.relocated_end {

@@ -430,7 +430,8 @@ async fn report_space_holders(node: &Node) {
     if node.leading_term().is_some() && node.disk_budget.send_block_reason().is_some() {
         text = node
             .spawn_blocking(|node| disk::describe_holders(node, oldest_unconsumed(node).1))
-            .await;
+            .await
+            .flatten();
     }
     node.raft.problems.update(Problem::SpaceHolders, text);
 }
@@ -442,7 +443,6 @@ fn first_enqueued(
     mut before: LogIndex,
     find: impl Fn(TopicQueue) -> Option<Range<QueueOffset>>,
 ) -> (LogIndex, Option<TopicQueue>) {
-    let store = node.raft.store();
     let retention_ms = node.settings().retention_ms();
     let mut last = Default::default();
     let mut oldest = None;
@@ -453,12 +453,11 @@ fn first_enqueued(
         last = end;
         for (_, topic_id, queue_id) in queues {
             let ids = TopicQueue::new(topic_id, queue_id);
-            if node.state.read().kept(ids, retention_ms, 0).is_some() {
+            if node.state.read().has_retention_rule(ids, retention_ms) {
                 continue;
             }
-            let Some(Range { start, end }) = find(ids) else { continue };
-            if let Some((_, entry)) =
-                state::first_index_entry(store, topic_id, queue_id, start, end)
+            let Some(offsets) = find(ids) else { continue };
+            if let Some(entry) = node.first_entry(ids, offsets)
                 && entry.enqueued_index() < before
             {
                 before = entry.enqueued_index();

@@ -76,11 +76,11 @@ impl ApplyContext<'_> {
         else {
             return;
         };
-        let Some(stats) = &mut queue.compacted else { return };
+        let Some(count) = &mut queue.compacted_count else { return };
         if is_added {
-            stats.count += 1;
+            *count += 1;
         } else {
-            stats.count -= 1;
+            *count -= 1;
             queue.has_holes = true;
         }
         let queue = *queue;
@@ -97,7 +97,8 @@ impl ApplyContext<'_> {
         queue_id: QueueId,
         message_group_hash: u64,
     ) {
-        if self.state.queue(ids.topic, queue_id).is_none_or(|queue| queue.compacted.is_none()) {
+        if self.state.queue(ids.topic, queue_id).is_none_or(|queue| queue.compacted_count.is_none())
+        {
             return;
         }
         let cursor = self

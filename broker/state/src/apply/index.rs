@@ -108,9 +108,7 @@ impl ApplyContext<'_> {
     /// Returns whether `offset` is within the bounds of a queue. The state store may still have
     /// other offsets, if this log entry has trimmed or removed the queue.
     fn is_in_queue(&self, ids: TopicQueue, offset: QueueOffset) -> bool {
-        let topic = self.state.topic_including_deleted(ids.topic);
-        let queue = topic.and_then(|topic| topic.queue(ids.queue));
-        queue.is_some_and(|queue| queue.contains(offset))
+        self.state.queue_including_deleted(ids).is_some_and(|queue| queue.contains(offset))
     }
 
     /// Returns the index entry at `offset`, taking this log entry's changes into account.

@@ -155,7 +155,7 @@ impl ApplyContext<'_> {
             };
             for (queue_id, queue) in topic
                 .queues_from(QueueId(0))
-                .filter(|(_, queue)| queue.compacted.is_none() && may_be_affected(queue))
+                .filter(|(_, queue)| queue.compacted_count.is_none() && may_be_affected(queue))
             {
                 if found.len() >= limit {
                     break;

@@ -36,7 +36,7 @@ mod topics;
 mod transactions;
 mod users;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -194,6 +194,7 @@ impl Apply for Applier {
             overlay: BTreeMap::new(),
             cleared_prefixes: Vec::new(),
             index_writes: IndexWrites::default(),
+            pending_bytes_changed: BTreeSet::new(),
             queues_to_wake: &mut self.queues_to_wake,
             lite_topics_to_wake: &mut self.lite_topics_to_wake,
         };
@@ -304,6 +305,8 @@ struct ApplyContext<'a> {
     /// The key prefixes under which this entry has deleted all keys.
     cleared_prefixes: Vec<Vec<u8>>,
     index_writes: IndexWrites,
+    /// The topics whose `pending_bytes` this entry has changed.
+    pending_bytes_changed: BTreeSet<TopicId>,
     /// The regular queues and lite topics to pass to [`WakeFn`].
     queues_to_wake: &'a mut Vec<TopicQueue>,
     lite_topics_to_wake: &'a mut Vec<TopicQueue>,
@@ -359,7 +362,8 @@ impl ApplyContext<'_> {
     }
 
     /// Adds the writes to the batch that are made once per log entry.
-    fn finish(self) {
+    fn finish(mut self) {
+        self.write_pending_bytes();
         self.index_writes.write(self.batch);
         self.state.message_id_index.finish_entry(self.batch, self.time_ms);
         self.state.key_index.finish_entry(self.batch, self.time_ms);

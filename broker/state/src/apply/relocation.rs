@@ -9,7 +9,7 @@ use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, CommandReply, Sent};
 use crate::command::{self, Reference, Relocate, RelocatedRecord};
-use crate::{IndexEntry, Queue, key_index, keys};
+use crate::{IndexEntry, key_index, keys};
 
 impl ApplyContext<'_> {
     pub(super) fn relocate(&mut self, relocate: &Relocate) -> CommandReply {
@@ -24,15 +24,11 @@ impl ApplyContext<'_> {
             }
         }
         for ids in changed {
-            let Some(&mut queue) = self.queue_including_deleted(ids) else { continue };
+            let Some(&queue) = self.state.queue_including_deleted(ids) else { continue };
             self.put_queue(ids.topic, ids.queue, queue);
             self.refresh_head(ids.topic, ids.queue, queue);
         }
         CommandReply::Done
-    }
-
-    fn queue_including_deleted(&mut self, ids: TopicQueue) -> Option<&mut Queue> {
-        self.state.topic_including_deleted_mut(ids.topic)?.queue_mut(ids.queue)
     }
 
     /// Points an index entry at the copy of its record. Does nothing if the entry has changed since the
@@ -44,7 +40,7 @@ impl ApplyContext<'_> {
         relocated: &RelocatedRecord,
     ) {
         let TopicQueue { topic: topic_id, queue: queue_id } = ids;
-        let Some(&mut queue) = self.queue_including_deleted(ids) else { return };
+        let Some(&queue) = self.state.queue_including_deleted(ids) else { return };
         let Some(previous) = self.index_entry(topic_id, queue_id, offset) else { return };
         if (previous.log_index, previous.offset) != relocated.reference.source()
             || self.first_index_entry(topic_id, queue_id, queue.first_in_place(), offset).is_some()
@@ -69,7 +65,8 @@ impl ApplyContext<'_> {
             self.unset(key(previous.log_index));
         }
         self.set(key(self.index), enqueued_index.get().to_be_bytes().to_vec());
-        if let Some(queue) = self.queue_including_deleted(ids) {
+        let topic = self.state.topic_including_deleted_mut(topic_id);
+        if let Some(queue) = topic.and_then(|topic| topic.queue_mut(queue_id)) {
             queue.relocated_end = queue.relocated_end.max(offset + 1);
         }
         // The indexes omit dead letters and redriven messages.

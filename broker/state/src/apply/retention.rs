@@ -97,7 +97,7 @@ impl ApplyContext<'_> {
             let ids = TopicQueue::new(topic_id, queue_id);
             let mut min = self.first_retained(topic_id, queue_id, queue, before);
             if let Some(first_kept) = self.first_kept(ids, command.default_retention_ms) {
-                // Such a queue does not hold up the log, so its pinned messages are relocated too.
+                // A queue with a rule must not hold up the log, so pinned messages are relocated too.
                 let end = min.max(queue.relocated_end).min(first_kept);
                 let candidate =
                     TrimCandidate { stored_before_ms: command.held_since_ms, ..candidate };
@@ -170,7 +170,7 @@ impl ApplyContext<'_> {
         let Some(topic) = self.state.topics.get(&topic_id) else { return };
         let queues = topic
             .queues_from(QueueId(0))
-            .filter(|(_, queue)| queue.min < queue.max && queue.compacted.is_none());
+            .filter(|(_, queue)| queue.min < queue.max && queue.compacted_count.is_none());
         for (queue_id, queue) in
             queues.map(|(queue_id, queue)| (queue_id, *queue)).collect::<Vec<_>>()
         {
@@ -348,8 +348,8 @@ impl ApplyContext<'_> {
         for number in [queue.relocated_end.get(), queue.appended_bytes, queue.removed_bytes] {
             value.extend_from_slice(&number.to_be_bytes());
         }
-        if let Some(stats) = queue.compacted {
-            value.extend_from_slice(&stats.count.to_be_bytes());
+        if let Some(count) = queue.compacted_count {
+            value.extend_from_slice(&count.to_be_bytes());
         }
         self.batch.put(&keys::key(table::QUEUE, (topic_id, queue_id)), &value);
     }
@@ -487,7 +487,12 @@ impl TrimCandidate {
     /// Returns a candidate for trimming by log index, if the queue exists and is not compacted.
     fn by_index(state: &State, topic_id: TopicId, queue_id: QueueId) -> Option<Self> {
         let queue = *state.queue(topic_id, queue_id)?;
-        queue.compacted.is_none().then_some(Self { topic_id, queue_id, queue, stored_before_ms: 0 })
+        queue.compacted_count.is_none().then_some(Self {
+            topic_id,
+            queue_id,
+            queue,
+            stored_before_ms: 0,
+        })
     }
 
     /// Returns a candidate for trimming by age. Returns `None`, without reading the store, if the

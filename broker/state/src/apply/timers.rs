@@ -43,10 +43,19 @@ impl ApplyContext<'_> {
         let Some(topic) = self.state.topic_including_deleted_mut(topic_id) else { return };
         let sum = topic.pending_bytes.checked_add_signed(bytes);
         topic.pending_bytes = sum.expect("each pending message is subtracted only once");
-        let key = keys::key(keys::table::PENDING_BYTES, topic_id);
-        match topic.pending_bytes {
-            0 => self.batch.delete(&key),
-            bytes => self.batch.put(&key, &bytes.to_be_bytes()),
+        self.pending_bytes_changed.insert(topic_id);
+    }
+
+    /// Writes the sizes that this log entry has changed with [`Self::add_pending_bytes`].
+    pub(super) fn write_pending_bytes(&mut self) {
+        for &topic_id in &self.pending_bytes_changed {
+            let key = keys::key(keys::table::PENDING_BYTES, topic_id);
+            // A later command of the entry may have purged the topic.
+            let topic = self.state.topic_including_deleted(topic_id);
+            match topic.map_or(0, |topic| topic.pending_bytes) {
+                0 => self.batch.delete(&key),
+                bytes => self.batch.put(&key, &bytes.to_be_bytes()),
+            }
         }
     }
 

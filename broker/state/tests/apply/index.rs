@@ -24,12 +24,12 @@ fn send_numbers(numbers: std::ops::Range<u64>) -> Command {
     commands::send(numbers.map(|number| commands::message(&number.to_string())).collect())
 }
 
-fn offsets_by_id(replica: &Replica, id: &str) -> Vec<u64> {
+pub fn offsets_by_id(replica: &Replica, id: &str) -> Vec<u64> {
     let rows = key_index::by_message_id(&replica.state, &replica.store, TopicId(1), id.as_bytes());
     rows.map(|row| row.position.unwrap().1.get()).collect()
 }
 
-fn offsets_by_key(replica: &Replica, key_hash: u64, times_ms: RangeInclusive<u64>) -> Vec<u64> {
+pub fn offsets_by_key(replica: &Replica, key_hash: u64, times_ms: RangeInclusive<u64>) -> Vec<u64> {
     let rows = key_index::by_key(&replica.state, &replica.store, TopicId(1), key_hash, times_ms);
     rows.map(|row| row.position.unwrap().1.get()).collect()
 }

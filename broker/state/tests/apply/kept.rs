@@ -1,13 +1,17 @@
 //! Topics that keep their messages beyond the cluster's retention.
 
+use prost::Message as _;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
-use raftmq_state::command::{self, Command, Reference, Relocate, RelocatedRecord};
+use raftmq_state::DEDUP_WINDOW_MS;
+use raftmq_state::command::{self, Command, NewMessage, Reference, Relocate, RelocatedRecord};
 
+use crate::index::{offsets_by_id, offsets_by_key};
 use crate::replica::{Replica, commands};
 use crate::setup;
 
 const DEFAULT_MS: u64 = 100;
+const HOUR_MS: u64 = 3_600_000;
 
 /// Returns a replica whose topic has `settings` and three messages, of which the first is consumed.
 fn replica_with(settings: wire::TopicSettings) -> Replica {
@@ -82,6 +86,50 @@ fn log_is_trimmed_only_after_the_kept_messages_are_relocated() {
     let end = replica.next_index();
     assert_eq!(trim(&mut replica, 500, end), end);
     assert_eq!(setup::bounds(&replica, 1), (3, 3));
+}
+
+#[test]
+fn relocated_message_is_found_after_its_original_hour_bucket_is_deleted() {
+    let mut replica = replica_with(until_consumed());
+    let key_hash = command::key_hash("key");
+    let record =
+        wire::Message { message_id: "kept".into(), keys: vec!["key".into()], ..Default::default() };
+    let consumed = NewMessage { key_hashes: vec![key_hash], ..commands::message("consumed") };
+    let kept = NewMessage {
+        key_hashes: vec![key_hash],
+        record: record.encode_to_vec().into(),
+        ..commands::message("kept")
+    };
+    replica.apply(20, &[commands::send(vec![consumed, kept])]);
+    replica.apply(20, &[commands::commit_offset(4)]);
+    assert_eq!(offsets_by_id(&replica, "consumed"), [3]);
+    assert_eq!(offsets_by_key(&replica, key_hash, 0..=20), [4, 3]);
+
+    let later_ms = DEDUP_WINDOW_MS + 2 * HOUR_MS;
+    assert_eq!(trim_all(&mut replica, later_ms), 4);
+    let relocated_at = replica.next_index();
+    replica.apply(later_ms, &[relocation(&replica, &[4])]);
+    let prune = wire::Trim {
+        before_log_index: relocated_at,
+        held_since_ms: later_ms,
+        stored_before_ms: HOUR_MS,
+        default_retention_ms: DEFAULT_MS,
+    };
+    replica.apply(later_ms, &[Command::Trim(prune)]);
+
+    let assert_found = |replica: &Replica| {
+        assert!(offsets_by_id(replica, "consumed").is_empty(), "the first hour must be deleted");
+        assert_eq!(offsets_by_id(replica, "kept"), [4]);
+        assert_eq!(offsets_by_key(replica, key_hash, 0..=u64::MAX), [4]);
+        assert_eq!(
+            offsets_by_key(replica, key_hash, 0..=20),
+            [4],
+            "the time of the send must match"
+        );
+    };
+    assert_found(&replica);
+    replica.reload();
+    assert_found(&replica);
 }
 
 #[test]
