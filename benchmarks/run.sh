@@ -43,6 +43,15 @@ scale) ## sends under background load, written to docs/internals/performance.md;
     read -r -a rows <<< "${ROWS:-}"
     python3 benchmarks/scale.py "${rows[@]}"
     ;;
+namesrv) ## memory and route queries of a name server with 100 broker groups and 100,000 topics; SERVER_BINARY skips the build
+    [[ -n ${SERVER_BINARY:-} ]] || prepare
+    python3 benchmarks/namesrv.py "$SERVER_BINARY"
+    ;;
+move) ## the rate of a topic move against that of the disk; DISKS="plain limited" selects disks, and limited needs root
+    [[ -n ${SERVER_BINARY:-} ]] || prepare
+    read -r -a disks <<< "${DISKS:-plain limited}"
+    python3 benchmarks/move.py "$SERVER_BINARY" "${disks[@]}"
+    ;;
 faults) ## the same process faults in RaftMQ and in Apache RocketMQ
     prepare
     build_client_drivers

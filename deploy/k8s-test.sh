@@ -259,7 +259,7 @@ part_groups() {
 # Each node has a dedicated disk limited to 1 MiB/s of writes. N broker groups must reach at least
 # 0.8 * N times the throughput of one.
 part_disks() {
-    local count=0 group node one rate
+    local count=0 group node one rate placement=broker-a
     for node in 1 2 3; do make_disk "broker-a-$node"; done
     install --set "broker.storage.class=$namespace,broker.storage.size=1Gi"
     raftmq topic create bench > /dev/null
@@ -268,6 +268,8 @@ part_disks() {
             for node in 1 2 3; do make_disk "$group-$node"; done
             change --set "brokerGroups.$group.nodes=3"
             settle
+            placement+=,$group
+            await "the topic is placed in $group" raftmq topic move bench --to "$placement" --yes
         fi
         for node in 1 2 3; do limit_writes "raftmq-${group%-a}-$node"; done
         await "$group has the topic" raftmq topic describe bench --broker-group "$group"

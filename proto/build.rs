@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "raftmq/v1/store.proto",
         "raftmq/v1/command.proto",
         "raftmq/v1/catalog.proto",
+        "raftmq/v1/move.proto",
         "raftmq/v1/route.proto",
         "raftmq/v1/admin.proto",
         "raftmq/v1/console.proto",

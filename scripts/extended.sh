@@ -81,6 +81,11 @@ run_shard() {
         build_release
         cargo_workspace test --test workloads -- --ignored --nocapture --test-threads 1 "${filter[@]}"
         ;;
+    move) ## a FIFO topic with a backlog of 1 GiB moves under Java clients while three leaders are killed; needs 8 GiB of space
+        scripts/setup.sh java
+        build_release
+        cargo_workspace test --test move_drill -- --nocapture
+        ;;
     large) ## large variants of Rust tests, with new random seeds; a 10 GiB backup needs 40 GiB of space
         PROPTEST_CASES=100 cargo_workspace test --test apply model::
         RAFTMQ_LITE_TOPICS=100000 cargo_workspace test --test nodes many_lite_topics

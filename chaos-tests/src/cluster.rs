@@ -33,6 +33,8 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const PEEK_COUNT: u32 = 100;
+/// The largest number of broker groups that a topic gets by default.
+const DEFAULT_PLACEMENT_MAX: usize = 4;
 
 /// The environment variable that holds the broker group at a lower feature level (format version).
 /// Servers inherit it.
@@ -569,7 +571,11 @@ impl Cluster {
                 let routes = server.routes().await?;
                 let missing = topics.iter().find(|topic| {
                     let is_ordered = topic.settings().is_ordered();
-                    let expected = if is_ordered { 1 } else { self.broker_group_count() };
+                    let expected = match topic.broker_groups.len() {
+                        0 if is_ordered => 1,
+                        0 => self.broker_group_count().min(DEFAULT_PLACEMENT_MAX),
+                        count => count,
+                    };
                     routes.iter().filter(|route| has_topic(route, &topic.name)).count() < expected
                 });
                 ensure!(missing.is_none(), "{missing:?} is not known to {}", server.name);

@@ -179,8 +179,11 @@ fn acknowledged_changes_survive_crashes_and_partitions_of_the_owner() -> Result<
     })?;
     drill.query("a1", "user create root --super")?;
     let _others = [drill.start("b1")?, drill.start("c1")?];
+    eventually_blocking("the broker groups join", TIMEOUT, || {
+        drill.query("a1", "topic move steady --to a,b,c --execute")
+    })?;
     for node in &NODES[3..] {
-        eventually_blocking("the broker group joins", TIMEOUT, || {
+        eventually_blocking("the broker group has the topic", TIMEOUT, || {
             drill.query(node, "message send steady x")
         })?;
     }

@@ -24,7 +24,7 @@ pub use self::plan::{Change, plan};
 use crate::exit::Failure;
 
 /// Reads all definitions of the cluster. Also returns the broker groups that did not respond, whose
-/// FIFO and compacted topics are absent.
+/// topics may be absent.
 pub async fn export(admin: &Admin) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
     let (mut definitions, missing) = read_topics_and_groups(admin).await?;
     definitions.users = read_users(admin).await?;

@@ -31,6 +31,7 @@ mod escaping;
 mod exit;
 mod logging;
 mod memory;
+mod moves;
 mod output;
 mod parse;
 mod progress;

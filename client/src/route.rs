@@ -70,8 +70,7 @@ impl Route {
 }
 
 impl Queue {
-    /// Returns whether messages may be sent to the queue. The queues of a draining broker group
-    /// (one being emptied for removal) are read-only.
+    /// Returns whether messages may be sent to the queue.
     pub(crate) fn is_writable(&self) -> bool {
         !matches!(self.wire.permission(), Permission::Read | Permission::None)
     }

@@ -18,9 +18,13 @@
 //!   last is evicted or rejected.
 //! - All groups with the same cluster name have the same cluster id.
 //! - The newest registered catalog decides which groups are members, and which topic a name means.
+//! - Each group name has at most one stored route, live or expired. The topic index lists exactly
+//!   the topics of these routes, so a query for an existing topic reads only that topic's groups.
+//! - The route of an ordered topic has one group per cluster, even while the topic moves.
 
 mod clusters;
 mod nodes;
+mod topics;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
@@ -32,10 +36,11 @@ use raftmq_proto::limits::TERM_STEP_MAX;
 use raftmq_proto::raftmq::{BrokerGroup, GroupRoute, ListClusterRequest, ListedRoute, RouteTopic};
 use raftmq_proto::remoting::route::Placement;
 use raftmq_proto::route::Shape;
-use raftmq_proto::v2::{Assignment, MessageQueue, Permission, Resource};
+use raftmq_proto::v2::{Assignment, MessageQueue, Resource};
 use raftmq_proto::{names, route};
 
 pub use self::clusters::FoundingError;
+use self::topics::{TopicIndex, Topics};
 
 /// The minimum route TTL. With less, a single late heartbeat would expire a healthy group.
 pub const TTL_MIN: Duration = Duration::from_secs(1);
@@ -47,8 +52,9 @@ pub const GROUPS_MAX: usize = 1_000;
 /// The maximum number of members per group: five voters plus learners.
 pub const MEMBERS_MAX: usize = 15;
 /// The maximum number of topics across all groups, not counting the first [`TOPICS_GUARANTEED`] of
-/// each group. This many topics take about 60 MB.
-pub const TOPICS_MAX: usize = 200_000;
+/// each group. A topic counts once for each group that lists it. The limit allows 100,000 topics with
+/// four placements each, plus 1,000 retry and 1,000 dead-letter topics in each of 100 groups.
+pub const TOPICS_MAX: usize = 600_000;
 /// The number of topics that every group may register, regardless of other groups.
 pub const TOPICS_GUARANTEED: usize = 200;
 /// The maximum encoded size of a route or assignment. Some official clients accept only 4 MiB.
@@ -80,6 +86,7 @@ pub struct RouteTable {
     /// The end of [`STARTUP_GRACE_PERIOD`], set by the first registration.
     grace_period_end: Option<Instant>,
     nodes: nodes::Nodes,
+    index: TopicIndex,
 }
 
 #[derive(Debug)]
@@ -90,38 +97,22 @@ struct RouteEntry {
     expires: Instant,
 }
 
-impl RouteEntry {
-    fn placement(&self, topic: &str) -> Option<Placement<'_>> {
-        self.topics.get(topic).map(|topic| Placement::new(&self.route, topic))
-    }
+/// A topic in the stored route of one group.
+#[derive(Clone, Copy)]
+struct GroupTopic<'a> {
+    route: &'a GroupRoute,
+    topic: &'a RouteTopic,
+    is_live: bool,
 }
 
-/// The topics of a group by name, including incomplete deletions. They are copied on write, so they
-/// can be listed without holding the table lock.
-#[derive(Clone, Debug, Default)]
-struct Topics {
-    all: BTreeMap<String, RouteTopic>,
-}
-
-impl From<Vec<RouteTopic>> for Topics {
-    fn from(all: Vec<RouteTopic>) -> Self {
-        Self { all: all.into_iter().map(|topic| (topic.name.clone(), topic)).collect() }
-    }
-}
-
-impl Topics {
-    fn get(&self, name: &str) -> Option<&RouteTopic> {
-        self.all.get(name).filter(|topic| !topic.is_deleted)
+impl<'a> GroupTopic<'a> {
+    fn placement(self) -> Placement<'a> {
+        Placement { is_unreachable: !self.is_live, ..Placement::new(self.route, self.topic) }
     }
 
-    fn existing(&self) -> impl Iterator<Item = &RouteTopic> {
-        self.all.values().filter(|topic| !topic.is_deleted)
-    }
-
-    /// Returns whether the topic exists and is ordered (FIFO or compacted). An ordered topic exists
-    /// in only one group.
-    fn has_ordered(&self, name: &str) -> bool {
-        self.get(name).is_some_and(|topic| route::is_ordered(&topic.message_types, topic.compacted))
+    /// Returns whether the topic is FIFO or compacted, so that only one group stores it.
+    fn is_ordered(self) -> bool {
+        route::is_ordered(&self.topic.message_types, self.topic.compacted)
     }
 }
 
@@ -152,23 +143,24 @@ impl From<RouteSnapshot> for ListedRoute {
     }
 }
 
-/// A leader's route, validated and indexed before the table is locked, because it can contain very
+/// A leader's route, validated and sorted before the table is locked, because it can contain very
 /// many topics.
 ///
-/// After a successful [`RouteTable::register_prepared`] it holds the replaced topics, so that they
+/// After a successful [`RouteTable::register_prepared`] it still holds its topics, so that they
 /// are freed outside the lock.
 #[derive(Debug)]
 pub struct Registration {
     /// The route, with its topics moved to `topics`.
     route: GroupRoute,
-    topics: Arc<Topics>,
+    topics: BTreeMap<String, RouteTopic>,
     validation: Result<(), RegisterError>,
 }
 
 impl From<GroupRoute> for Registration {
     fn from(mut route: GroupRoute) -> Self {
         let validation = check_topics(&route.topics);
-        let topics = Arc::new(mem::take(&mut route.topics).into());
+        let topics = mem::take(&mut route.topics).into_iter();
+        let topics = topics.map(|topic| (topic.name.clone(), topic)).collect();
         Self { route, topics, validation }
     }
 }
@@ -311,8 +303,7 @@ pub enum NoRoute {
     UnknownTopic,
     /// No group is live, so it is unknown whether the topic exists.
     NoGroup,
-    /// The topic is ordered and its only group has stopped reporting. Creating it in another group
-    /// would break message ordering.
+    /// All groups that have the topic have stopped reporting. No other group accepts its messages.
     Leaderless,
 }
 
@@ -322,7 +313,7 @@ impl NoRoute {
         match self {
             Self::UnknownTopic => names::topic_not_found_message(topic),
             Self::NoGroup => "no broker group has registered yet".to_owned(),
-            Self::Leaderless => format!("the broker group of topic {topic} has no leader"),
+            Self::Leaderless => format!("no broker group of topic {topic} has a leader"),
         }
     }
 }
@@ -345,7 +336,7 @@ impl RouteTable {
         self.register_prepared(&mut route.into(), ttl, now)
     }
 
-    /// Registers a route like [`Self::register`], but keeps the expensive work outside the table
+    /// Registers a route like [`Self::register`], but validates and sorts it outside the table
     /// lock. The caller builds `registration` before locking and drops it after unlocking.
     ///
     /// # Errors
@@ -386,47 +377,51 @@ impl RouteTable {
             return Err(RegisterError::NeedsTopics);
         }
         let mut evicted = displaced.clone();
-        if route.base_revision.is_none() || !registration.topics.all.is_empty() {
+        if route.base_revision.is_none() || !registration.topics.is_empty() {
             self.select_evictions(route, self.topic_count_after(registration), now, &mut evicted)?;
         }
         // The registration is accepted.
+        for name in &evicted {
+            self.remove_entry(name);
+        }
         for name in &displaced {
             self.owners.remove(name);
         }
-        for name in &evicted {
-            self.groups.remove(name);
-        }
         self.remove_former_members(route);
+        let existing = self.take_entry(&route.broker_group);
         self.record_owner(route, now);
-        let existing = self.groups.remove(&route.broker_group);
         let mut route = mem::take(&mut registration.route);
-        let mut topics = mem::take(&mut registration.topics);
+        let mut topics = existing.map(|entry| entry.topics).unwrap_or_default();
         let removed = mem::take(&mut route.removed_topics);
-        match (existing, route.base_revision.take()) {
-            (Some(existing), Some(_)) => {
-                let changed = Arc::unwrap_or_clone(mem::replace(&mut topics, existing.topics));
-                for name in removed {
-                    Arc::make_mut(&mut topics).all.remove(&name);
-                }
-                for (name, topic) in changed.all {
-                    Arc::make_mut(&mut topics).all.insert(name, topic);
-                }
-            }
-            (Some(existing), None) => registration.topics = existing.topics,
-            (None, _) => (),
+        if route.base_revision.take().is_some() {
+            self.index.update(&route.broker_group, &mut topics, &removed, &registration.topics);
+        } else {
+            self.index.replace(&route.broker_group, &mut topics, &registration.topics);
         }
         self.groups.insert(route.broker_group.clone(), RouteEntry { route, topics, expires });
         Ok(accepted)
+    }
+
+    /// Takes the live or expired route of a group out of the table. The caller updates the index.
+    fn take_entry(&mut self, name: &str) -> Option<RouteEntry> {
+        self.groups.remove(name).or_else(|| self.owners.get_mut(name)?.expired.take())
+    }
+
+    /// Removes the live or expired route of a group from the table and from the index.
+    fn remove_entry(&mut self, name: &str) {
+        if let Some(entry) = self.take_entry(name) {
+            self.index.remove_all(name, &entry.topics);
+        }
     }
 
     /// Returns the number of topics that a group has if its registration is accepted.
     fn topic_count_after(&self, registration: &Registration) -> usize {
         let Registration { route, topics, .. } = registration;
         let base = route.base_revision.and(self.groups.get(&route.broker_group));
-        let Some(RouteEntry { topics: base, .. }) = base else { return topics.all.len() };
-        let mentioned: BTreeSet<_> = topics.all.keys().chain(&route.removed_topics).collect();
-        let replaced = mentioned.into_iter().filter(|name| base.all.contains_key(*name)).count();
-        base.all.len() - replaced + topics.all.len()
+        let Some(RouteEntry { topics: base, .. }) = base else { return topics.len() };
+        let mentioned: BTreeSet<_> = topics.keys().chain(&route.removed_topics).collect();
+        let replaced = mentioned.into_iter().filter(|name| base.contains(name)).count();
+        base.count() - replaced + topics.len()
     }
 
     /// Extends a leaderless group's ownership of its name, if the reporting member has the owner's
@@ -472,7 +467,10 @@ impl RouteTable {
         if self.owners.len() >= GROUPS_MAX && !self.owners.contains_key(&route.broker_group) {
             let oldest = self.owners.iter().min_by_key(|(_, owner)| owner.last_seen);
             let oldest = oldest.map(|(name, _)| name.clone());
-            oldest.and_then(|name| self.owners.remove(&name));
+            let removed = oldest.and_then(|name| self.owners.remove(&name));
+            if let Some(entry) = removed.and_then(|owner| owner.expired) {
+                self.index.remove_all(&entry.route.broker_group, &entry.topics);
+            }
         }
         let previous = self.owners.remove(&route.broker_group);
         let previous = previous.filter(|previous| previous.group_id == route.broker_group_id);
@@ -496,8 +494,7 @@ impl RouteTable {
     /// queues first.
     ///
     /// If no group has the topic, returns the queues that it will have in the first group that
-    /// auto-creates topics, without modifying the table. The queues of a draining group are
-    /// read-only if a group that is not draining also has the topic.
+    /// auto-creates topics, without modifying the table.
     ///
     /// # Errors
     /// Returns [`NoRoute`] if the topic has no route.
@@ -508,17 +505,10 @@ impl RouteTable {
         now: Instant,
     ) -> Result<Vec<MessageQueue>, NoRoute> {
         let name = names::qualified_name(resource);
-        let budget = self.budget_per_group(&name, now);
-        let is_not_draining = |entry: &RouteEntry| !entry.route.is_draining;
-        let has_other_group = self.groups_with_topic(&name, now).any(is_not_draining);
-        self.collect(&name, now, |group, topic| {
-            let mut queues =
-                take_within_budget(budget, route::message_queues(group, topic, resource, shape));
-            if group.is_draining && has_other_group {
-                let permission = Permission::from(topic.permission().without_writes());
-                queues.iter_mut().for_each(|queue| queue.set_permission(permission));
-            }
-            queues
+        let groups = self.routed_groups(&name, now);
+        let budget = RESPONSE_BYTES_MAX / groups.len().max(1);
+        self.collect(&name, groups, now, |group, topic| {
+            take_within_budget(budget, route::message_queues(group, topic, resource, shape))
         })
     }
 
@@ -533,8 +523,9 @@ impl RouteTable {
         now: Instant,
     ) -> Result<Vec<Assignment>, NoRoute> {
         let name = names::qualified_name(resource);
-        let budget = self.budget_per_group(&name, now);
-        self.collect(&name, now, |group, topic| {
+        let groups = self.routed_groups(&name, now);
+        let budget = RESPONSE_BYTES_MAX / groups.len().max(1);
+        self.collect(&name, groups, now, |group, topic| {
             take_within_budget(budget, route::assignments(group, topic, resource, shape))
         })
     }
@@ -569,34 +560,29 @@ impl RouteTable {
     /// Returns the placements of a topic that a live group has. Unless the topic is ordered and
     /// thus in only one group, they include the unreachable groups of the same cluster.
     fn existing_placements(&self, topic: &str, now: Instant) -> Vec<Placement<'_>> {
-        let mut placements: Vec<_> =
-            self.groups_with_topic(topic, now).filter_map(|entry| entry.placement(topic)).collect();
-        let Some(first) = self.groups_with_topic(topic, now).next() else { return placements };
-        let unreachable = self.unreachable_owners(now);
-        let unreachable = unreachable.filter_map(|(name, owner)| self.last_entry(name, owner));
-        let shared = unreachable.filter(|entry| {
-            entry.route.cluster == first.route.cluster
-                && entry.topics.get(topic).map(|own| own.id)
-                    == first.topics.get(topic).map(|current| current.id)
-                && !entry.topics.has_ordered(topic)
-                && !first.topics.has_ordered(topic)
-        });
-        let shared = shared.filter_map(|entry| entry.placement(topic));
-        placements.extend(shared.map(|placement| Placement { is_unreachable: true, ..placement }));
+        let mut groups = self.routed_groups(topic, now);
+        let first = groups.iter().copied().min_by_key(|listed| listed.route.broker_group.as_str());
+        if let Some(first) = first.filter(|first| !first.is_ordered()) {
+            groups.extend(self.unreachable_with_topic(topic, now).into_iter().filter(|listed| {
+                listed.route.cluster == first.route.cluster
+                    && listed.topic.id == first.topic.id
+                    && !listed.is_ordered()
+            }));
+        }
+        let mut placements: Vec<_> = groups.into_iter().map(GroupTopic::placement).collect();
         placements.sort_by(|one, other| one.route.broker_group.cmp(&other.route.broker_group));
         placements
     }
 
     /// Returns the placement of `topic` if it is a FIFO or compacted topic of a live group.
     pub fn ordered_placement(&self, topic: &str, now: Instant) -> Option<Placement<'_>> {
-        self.groups_with_topic(topic, now)
-            .find(|entry| entry.topics.has_ordered(topic))?
-            .placement(topic)
+        let mut groups = self.routed_groups(topic, now).into_iter();
+        groups.find(|listed| listed.is_ordered()).map(GroupTopic::placement)
     }
 
     /// Returns whether a live group has `topic`.
     pub fn has_topic(&self, topic: &str, now: Instant) -> bool {
-        self.groups_with_topic(topic, now).next().is_some()
+        !self.groups_with_topic(topic, now).is_empty()
     }
 
     /// Returns all live groups.
@@ -605,12 +591,13 @@ impl RouteTable {
     }
 
     /// Returns the client addresses of the leaders of all groups that have the topic, sorted by
-    /// group.
+    /// group. They include both groups of a move, because either may hold a delayed message.
     ///
     /// # Errors
     /// Returns [`NoRoute`] if the topic has no route.
     pub fn leaders(&self, resource: &Resource, now: Instant) -> Result<Vec<String>, NoRoute> {
-        self.collect(&names::qualified_name(resource), now, |group, _| {
+        let name = names::qualified_name(resource);
+        self.collect(&name, self.groups_with_topic(&name, now), now, |group, _| {
             group.leader().map(|member| member.client_address.clone()).into_iter().collect()
         })
     }
@@ -620,7 +607,10 @@ impl RouteTable {
     /// # Errors
     /// Returns [`NoRoute`] if the topic has no route.
     pub fn members(&self, resource: &Resource, now: Instant) -> Result<Vec<Vec<String>>, NoRoute> {
-        self.collect(&names::qualified_name(resource), now, |group, _| vec![addresses(group)])
+        let name = names::qualified_name(resource);
+        self.collect(&name, self.groups_with_topic(&name, now), now, |group, _| {
+            vec![addresses(group)]
+        })
     }
 
     /// Returns the members' client addresses for each live group, leader first.
@@ -633,7 +623,7 @@ impl RouteTable {
         let groups = self.live(now).filter(|entry| entry.route.cluster == request.cluster);
         groups
             .map(|entry| BrokerGroup {
-                topic_count: entry.topics.all.len() as u64,
+                topic_count: entry.topics.count() as u64,
                 ..entry.route.summary()
             })
             .collect()
@@ -684,22 +674,34 @@ impl RouteTable {
         let mut names = Vec::new();
         for (name, entry) in expired {
             let kept = self.owners.values().filter_map(|owner| owner.expired.as_ref());
-            let kept = kept.map(|entry| entry.topics.all.len()).sum::<usize>();
+            let kept = kept.map(|entry| entry.topics.count()).sum::<usize>();
             if let Some(owner) = self.owners.get_mut(&name)
-                && kept + entry.topics.all.len() <= TOPICS_MAX
+                && kept + entry.topics.count() <= TOPICS_MAX
             {
                 owner.expired = Some(entry);
+            } else {
+                self.index.remove_all(&name, &entry.topics);
             }
             names.push(name);
         }
         names
     }
 
-    /// Returns the unreachable groups that have `topic` as an ordered topic.
-    fn leaderless(&self, topic: &str, now: Instant) -> impl Iterator<Item = (&String, &Owner)> {
-        self.unreachable_owners(now).filter(move |(name, owner)| {
-            self.last_entry(name, owner).is_some_and(|entry| entry.topics.has_ordered(topic))
-        })
+    /// Returns the groups that had `topic` when they stopped reporting.
+    fn unreachable_with_topic(&self, topic: &str, now: Instant) -> Vec<GroupTopic<'_>> {
+        // A draining group needs its topics until they have moved, but it may still list the
+        // broker's own topics when it is empty.
+        let is_expected_back = |owner: &Owner| {
+            now < owner.last_seen + UNREACHABLE_GROUP_TTL
+                && !(owner.is_draining && names::is_broker_managed_topic(topic))
+        };
+        let mut groups = self.listings(topic, now);
+        groups.retain(|listed| {
+            !listed.is_live
+                && !listed.topic.is_deleted
+                && self.owners.get(&listed.route.broker_group).is_some_and(is_expected_back)
+        });
+        groups
     }
 
     /// Returns the last registration of an unreachable group, if it was kept.
@@ -710,7 +712,7 @@ impl RouteTable {
     /// Returns the numbers of groups and topics in memory. Expired routes are counted until
     /// [`RouteTable::expire`] removes them.
     pub fn size(&self) -> (usize, usize) {
-        (self.groups.len(), self.groups.values().map(|entry| entry.topics.all.len()).sum())
+        (self.groups.len(), self.groups.values().map(|entry| entry.topics.count()).sum())
     }
 
     fn is_live(&self, group: &str, now: Instant) -> bool {
@@ -721,43 +723,70 @@ impl RouteTable {
         self.groups.values().filter(move |entry| entry.expires > now)
     }
 
-    /// Returns the live groups that have `topic`. Omits a group that has missed the topic's deletion.
-    fn groups_with_topic(&self, topic: &str, now: Instant) -> impl Iterator<Item = &RouteEntry> {
+    /// Returns the entries for `topic` in all stored routes, including expired routes and deletions,
+    /// in the order in which the groups first registered the topic.
+    fn listings(&self, topic: &str, now: Instant) -> Vec<GroupTopic<'_>> {
+        let listings = self.index.get(topic).iter().filter_map(|listing| {
+            let name: &str = &listing.group;
+            let entry = match self.groups.get(name) {
+                Some(entry) => entry,
+                None => self.owners.get(name)?.expired.as_ref()?,
+            };
+            let is_live = entry.expires > now;
+            Some(GroupTopic { route: &entry.route, topic: &listing.topic, is_live })
+        });
+        listings.collect()
+    }
+
+    /// Returns the live groups that have `topic`, in the order of [`Self::listings`]. Omits a group
+    /// that has missed the topic's deletion.
+    fn groups_with_topic(&self, topic: &str, now: Instant) -> Vec<GroupTopic<'_>> {
+        let mut groups = self.listings(topic, now);
+        groups.retain(|listed| listed.is_live);
         // The newest catalog version that mentions the topic, and its entry, by cluster id.
         let mut newest = BTreeMap::new();
-        for entry in self.live(now) {
-            let Some(listed) = entry.topics.all.get(topic) else { continue };
-            let version = entry.route.catalog();
-            let current = newest.entry(version.cluster_id).or_insert((version, listed));
+        for listed in &groups {
+            let version = listed.route.catalog();
+            let current = newest.entry(version.cluster_id).or_insert((version, listed.topic));
             if current.0 < version {
-                *current = (version, listed);
+                *current = (version, listed.topic);
             }
         }
-        self.live(now).filter(move |entry| {
-            entry.topics.get(topic).is_some_and(|own| {
-                let (_, current) = newest[&entry.route.catalog().cluster_id];
-                current.id == own.id && !current.is_deleted
-            })
-        })
+        groups.retain(|listed| {
+            let (_, current) = newest[&listed.route.catalog().cluster_id];
+            current.id == listed.topic.id && !current.is_deleted && !listed.topic.is_deleted
+        });
+        groups
     }
 
-    /// Returns the number of response bytes available to each group that has `topic`.
-    fn budget_per_group(&self, topic: &str, now: Instant) -> usize {
-        RESPONSE_BYTES_MAX / self.groups_with_topic(topic, now).count().max(1)
+    /// Returns the live groups that the route of `topic` lists.
+    ///
+    /// The source and the target of a move briefly both register an ordered topic. Listing both
+    /// would double its queues, so a queue selector would reorder messages. The route lists the
+    /// group that registered the topic last. After a restart of the name server, that may be the
+    /// source, which forwards requests to the target.
+    fn routed_groups(&self, topic: &str, now: Instant) -> Vec<GroupTopic<'_>> {
+        let mut groups = self.groups_with_topic(topic, now);
+        let mut clusters = BTreeSet::new();
+        groups.reverse();
+        groups.retain(|listed| {
+            !listed.is_ordered() || clusters.insert(listed.route.catalog().cluster_id)
+        });
+        groups
     }
 
-    /// Concatenates the results of `to_items` for all live groups that have `topic`. If there are
-    /// none, calls it for the group that would auto-create the topic.
+    /// Concatenates the results of `to_items` for `groups`, sorted by group. If there are none,
+    /// calls it for the group that would auto-create `topic`.
     fn collect<'a, T>(
         &'a self,
         topic: &str,
+        mut groups: Vec<GroupTopic<'a>>,
         now: Instant,
         to_items: impl Fn(&'a GroupRoute, &RouteTopic) -> Vec<T>,
     ) -> Result<Vec<T>, NoRoute> {
-        let groups = self
-            .groups_with_topic(topic, now)
-            .filter_map(|entry| Some((&entry.route, entry.topics.get(topic)?)));
-        let found: Vec<T> = groups.flat_map(|(group, topic)| to_items(group, topic)).collect();
+        groups.sort_by(|one, other| one.route.broker_group.cmp(&other.route.broker_group));
+        let found: Vec<T> =
+            groups.into_iter().flat_map(|listed| to_items(listed.route, listed.topic)).collect();
         if !found.is_empty() {
             return Ok(found);
         }
@@ -778,8 +807,8 @@ impl RouteTable {
 
     /// Returns the reason why no live group has `topic`.
     fn no_route(&self, topic: &str, now: Instant) -> NoRoute {
-        let is_deleted = self.live(now).any(|entry| entry.topics.all.contains_key(topic));
-        if !is_deleted && self.leaderless(topic, now).next().is_some() {
+        let is_deleted = self.listings(topic, now).iter().any(|listed| listed.is_live);
+        if !is_deleted && !self.unreachable_with_topic(topic, now).is_empty() {
             NoRoute::Leaderless
         } else if self.live(now).next().is_some() {
             NoRoute::UnknownTopic
@@ -802,7 +831,7 @@ impl RouteTable {
             let others = self.groups.iter();
             let others =
                 others.filter(|(name, _)| **name != route.broker_group && !evicted.contains(*name));
-            let topics = others.clone().map(|(_, entry)| excess(entry.topics.all.len()));
+            let topics = others.clone().map(|(_, entry)| excess(entry.topics.count()));
             let groups = others.clone().count();
             let topics = topics.sum::<usize>();
             let is_full = groups >= GROUPS_MAX;
@@ -812,7 +841,7 @@ impl RouteTable {
             let first_seen =
                 |name: &str| self.owners.get(name).map_or(now, |owner| owner.first_seen);
             let last = others
-                .filter(|(_, entry)| is_full || entry.topics.all.len() > TOPICS_GUARANTEED)
+                .filter(|(_, entry)| is_full || entry.topics.count() > TOPICS_GUARANTEED)
                 .map(|(name, _)| (first_seen(name), name.clone()))
                 .max();
             match last {

@@ -3,7 +3,7 @@
 use raftmq_proto::raftmq::RouteMember;
 
 use raftmq_proto::route::Shape;
-use raftmq_proto::v2::MessageType;
+use raftmq_proto::v2::{MessageType, Permission};
 
 use raftmq_proto::raftmq::{CatalogVersion, FoundingLeaseRequest};
 
@@ -113,7 +113,7 @@ fn route_expires_unless_renewed() {
     assert!(first_broker(&table, now + TTL).is_some());
     assert_eq!(
         table.message_queues(&demo(), Shape::OneAddress, later + TTL),
-        Err(NoRoute::NoGroup)
+        Err(NoRoute::Leaderless)
     );
     assert!(table.list(later + TTL).is_empty());
     assert_eq!(table.expire(later + TTL), ["a"]);
@@ -266,7 +266,7 @@ fn an_ordered_topic_is_not_created_elsewhere_while_its_group_has_no_leader() {
 }
 
 #[test]
-fn draining_group_is_read_only_if_another_group_has_the_topic() {
+fn draining_group_stays_writable() {
     let mut table = RouteTable::default();
     let now = Instant::now();
     let drained = GroupRoute { is_draining: true, ..group("a", 1, 1, 1) };
@@ -279,7 +279,7 @@ fn draining_group_is_read_only_if_another_group_has_the_topic() {
     };
     assert_eq!(writable(&table), (6, 6));
     table.register(group("b", 1, 1, 1), TTL, now).unwrap();
-    assert_eq!(writable(&table), (6, 12));
+    assert_eq!(writable(&table), (12, 12));
     assert_eq!(table.assignments(&demo(), Shape::OneAddress, now).unwrap().len(), 6);
 }
 
@@ -569,12 +569,13 @@ fn limits_evict_newest_group_and_guarantee_a_minimum() {
     let later = later + Duration::from_secs(1);
     table.register(with_topics("small", TOPICS_GUARANTEED), TTL, later).unwrap();
     let error = table.register(with_topics("late", TOPICS_GUARANTEED + 1), TTL, later).unwrap_err();
-    let expected = "topic limit exceeded: cannot add 201 topics to the 200000 of broker groups that \
+    let expected = "topic limit exceeded: cannot add 201 topics to the 600000 of broker groups that \
                     registered earlier";
     assert_eq!(error.to_string(), expected);
     let grown = GroupRoute { revision: 2, ..with_topics("first", TOPICS_GUARANTEED + 1) };
     assert_eq!(table.register(grown, TTL, later), Ok(Accepted::NewTopics));
     assert_eq!(table.size(), (2, 2 * TOPICS_GUARANTEED + 1), "the greedy group must be evicted");
+    assert_eq!(indexed(&table, "t0"), ["first", "small"]);
 
     let mut table = RouteTable::default();
     for number in 0..GROUPS_MAX {
@@ -641,8 +642,10 @@ fn remoting_route_keeps_the_queues_of_an_unreachable_group() {
     table.register(GroupRoute { topics, ..group("a", 1, 1, 1) }, TTL, now).unwrap();
     table.register(GroupRoute { is_draining: true, ..group("c", 1, 1, 1) }, TTL, now).unwrap();
     let later = now + TTL;
-    table.register(group("b", 1, 1, 1), TTL, later).unwrap();
-    let outage = Ok(vec![("a".to_owned(), true), ("b".to_owned(), false)]);
+    let topics = vec![topic("demo"), RouteTopic { is_deleted: true, ..topic("deleted") }];
+    table.register(GroupRoute { topics, ..group("b", 1, 1, 1) }, TTL, later).unwrap();
+    // The draining group has stopped before its queues have moved.
+    let outage = Ok(vec![("a".to_owned(), true), ("b".to_owned(), false), ("c".to_owned(), true)]);
     assert_eq!(placed(&table, "demo", later), outage);
     table.expire(later);
     assert_eq!(placed(&table, "demo", later), outage);
@@ -666,4 +669,67 @@ fn rejected_registration_evicts_no_group() {
     let too_many = with_topics("first", TOPICS_MAX + TOPICS_GUARANTEED + 1);
     assert!(matches!(table.register(too_many, TTL, later), Err(RegisterError::TooMany(_))));
     assert_eq!(table.list(later).len(), 2);
+}
+
+/// Returns the groups that the index lists for `topic`.
+fn indexed(table: &RouteTable, topic: &str) -> Vec<String> {
+    table.index.get(topic).iter().map(|listing| listing.group.to_string()).collect()
+}
+
+#[test]
+fn index_shares_equal_entries_and_follows_the_stored_routes() {
+    let mut table = RouteTable::default();
+    let now = Instant::now();
+    for id in 1..=3 {
+        table.register(member(id, 1, topic("demo")), TTL, now).unwrap();
+    }
+    let listings = table.index.get("demo");
+    assert!(Arc::ptr_eq(&listings[0].topic, &listings[2].topic));
+    let later = now + TTL;
+    table.expire(later);
+    assert_eq!(indexed(&table, "demo"), ["g1", "g2", "g3"]);
+    // The first group returns without the topic, and its catalog no longer lists the third group.
+    table.register(member(1, 2, topic("other")), TTL, later).unwrap();
+    assert_eq!(indexed(&table, "demo"), ["g2"]);
+    assert_eq!(indexed(&table, "other"), ["g1"]);
+}
+
+#[test]
+fn topic_whose_groups_are_all_unreachable_is_not_created_elsewhere() {
+    for is_draining in [false, true] {
+        let mut table = RouteTable::default();
+        let now = Instant::now();
+        table.register(GroupRoute { is_draining, ..group("a", 1, 1, 1) }, TTL, now).unwrap();
+        let later = now + TTL;
+        let creates = GroupRoute { auto_create_topics: true, ..with_topics("b", 0) };
+        table.register(creates, TTL, later).unwrap();
+        table.expire(later);
+        let queues = table.message_queues(&demo(), Shape::OneAddress, later);
+        assert_eq!(queues, Err(NoRoute::Leaderless));
+        assert_eq!(placed(&table, "demo", later), Err(NoRoute::Leaderless));
+    }
+}
+
+#[test]
+fn moving_ordered_topic_is_routed_only_to_its_target() {
+    let with_fifo = |name: &str, term: u64| {
+        let fifo = RouteTopic { message_types: vec![MessageType::Fifo.into()], ..topic("demo") };
+        GroupRoute { topics: vec![fifo], ..group(name, term, 1, 1) }
+    };
+    for (source, target) in [("a", "b"), ("b", "a")] {
+        let mut table = RouteTable::default();
+        let now = Instant::now();
+        table.register(with_fifo(source, 1), TTL, now).unwrap();
+        table.register(with_fifo(target, 1), 2 * TTL, now).unwrap();
+        table.register(with_fifo(source, 2), TTL, now).unwrap();
+        assert_eq!(table.leaders(&demo(), now).unwrap().len(), 2);
+        // The source's route expires while it still lists the topic.
+        for at in [now, now + TTL] {
+            table.expire(at);
+            assert_eq!(placed(&table, "demo", at), Ok(vec![(target.to_owned(), false)]));
+            assert_eq!(first_broker(&table, at), Some(format!("{target}-2")));
+            assert_eq!(table.assignments(&demo(), Shape::OneAddress, at).unwrap().len(), 3);
+            assert_eq!(table.ordered_placement("demo", at).unwrap().route.broker_group, target);
+        }
+    }
 }

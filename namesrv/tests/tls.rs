@@ -93,9 +93,16 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     broker.announce_node(node()).await.unwrap();
 
     // Limits also apply to authenticated brokers, and a rejected group does not affect others.
-    let topics = (0..=TOPICS_MAX + TOPICS_GUARANTEED)
+    // One request cannot contain enough topics, so the third of three groups exceeds the limit.
+    let topics: Vec<_> = (0..=TOPICS_MAX / 3 + TOPICS_GUARANTEED)
         .map(|number| auto_created_topic(&format!("t{number}")))
         .collect();
+    for name in ["large-1", "large-2"] {
+        let large =
+            GroupRoute { broker_group: name.to_owned(), topics: topics.clone(), ..route.clone() };
+        let request = RegisterRequest { route: Some(large), ttl_ms: 60_000 };
+        assert_eq!(broker.register(request).await.unwrap().into_inner().rejection, "");
+    }
     for (route, expected) in [
         (GroupRoute { term: u64::MAX, ..route.clone() }, "implausibly far ahead"),
         (GroupRoute { broker_group: "greedy".to_owned(), topics, ..route.clone() }, "topic limit"),

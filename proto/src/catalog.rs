@@ -1,11 +1,12 @@
 //! Accessors for the messages of `catalog.proto`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::raftmq::catalog_entry::{Definition, Kind};
 use crate::raftmq::{
     BrokerGroup, CatalogEntry, CatalogHeader, CatalogMember, CatalogVersion, ClusterSettings,
-    GroupRoute, GroupSettings, TopicDefinition, UserRecord,
+    GroupRoute, GroupSettings, PlannedMove, TopicDefinition, UserRecord,
 };
 
 impl CatalogHeader {
@@ -27,6 +28,12 @@ impl CatalogHeader {
     /// Returns the owner, or `None` if there is no catalog.
     pub fn owner(&self) -> Option<&CatalogMember> {
         self.member(self.owner_member_id)
+    }
+
+    /// Returns the sorted names of the members in a topic's placement.
+    pub fn names(&self, placement: &[u64]) -> Vec<String> {
+        let placed = self.members.iter().filter(|member| placement.contains(&member.member_id));
+        placed.map(|member| member.name.clone()).collect()
     }
 
     /// Returns whether `version` is this catalog's version or one of its earlier ones. A copy at
@@ -68,7 +75,12 @@ impl CatalogEntry {
 
     /// Returns the entry that deletes this item.
     pub fn deleted(&self) -> Self {
-        Self { definition: None, name: self.name.clone(), ..*self }
+        Self {
+            definition: None,
+            name: self.name.clone(),
+            placement: self.placement.clone(),
+            ..*self
+        }
     }
 
     /// Returns this entry with another definition.
@@ -78,7 +90,59 @@ impl CatalogEntry {
 
     /// Returns whether the member with this `member_id` stores the item.
     pub fn is_placed_in(&self, member_id: u64) -> bool {
-        self.placement == 0 || self.placement == member_id
+        self.kind() != Kind::Topic || self.placement.contains(&member_id)
+    }
+
+    /// Returns whether a member stores the item, or may have received it in the running move.
+    pub fn may_be_in(&self, member_id: u64) -> bool {
+        self.is_placed_in(member_id)
+            || self.moves().first().is_some_and(|first| first.target_member_id == member_id)
+    }
+
+    /// Returns the members that store a topic or will receive it.
+    pub fn present_and_future_members(&self) -> BTreeSet<u64> {
+        let placed = self.placement.iter().copied().filter(|_| !self.is_deleted());
+        placed.chain(self.moves().iter().map(|planned| planned.target_member_id)).collect()
+    }
+
+    /// Adds a member to the placement of a topic.
+    pub fn place_in(&mut self, member_id: u64) {
+        if let Err(position) = self.placement.binary_search(&member_id) {
+            self.placement.insert(position, member_id);
+        }
+    }
+
+    /// Returns the entry of a topic after the loss of a member. The target of a running move out of that
+    /// member takes its place, because it may already serve the queues. A topic that has no place left
+    /// is deleted.
+    pub fn without_member(&self, member_id: u64) -> Self {
+        let mut entry = self.clone();
+        entry.placement.retain(|placed| *placed != member_id);
+        if let Some(running) =
+            self.moves().first().filter(|first| first.source_member_id == member_id)
+        {
+            entry.place_in(running.target_member_id);
+        }
+        entry.topic_mut().moves.retain(|planned| {
+            planned.source_member_id != member_id && planned.target_member_id != member_id
+        });
+        if entry.placement.is_empty() { self.deleted() } else { entry }
+    }
+
+    /// Returns the unfinished moves of a topic. Only the first one runs.
+    pub fn moves(&self) -> &[PlannedMove] {
+        self.topic().map_or(&[], |topic| &topic.moves)
+    }
+
+    /// Returns the definition of a topic for modification.
+    ///
+    /// # Panics
+    /// Panics if the entry does not define a topic.
+    pub fn topic_mut(&mut self) -> &mut TopicDefinition {
+        match &mut self.definition {
+            Some(Definition::Topic(topic)) => topic,
+            _ => panic!("the entry {} must define a topic", self.name),
+        }
     }
 
     /// Returns the definition if the entry is a topic.
@@ -160,6 +224,7 @@ impl GroupRoute {
             is_draining: self.is_draining,
             leader_id: self.leader_id,
             topic_count: 0,
+            log_bytes: self.log_bytes,
         }
     }
 }

@@ -132,6 +132,11 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("name", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     ("lite_bind_topic", RESERVED_TOPIC_LEN_MAX, Code::IllegalTopic),
     ("forget", LABEL_BYTES_MAX, Code::BadRequest),
+    ("broker_groups", LABEL_BYTES_MAX, Code::BadRequest),
+    ("targets", LABEL_BYTES_MAX, Code::BadRequest),
+    ("source", LABEL_BYTES_MAX, Code::BadRequest),
+    ("target", LABEL_BYTES_MAX, Code::BadRequest),
+    ("moves.error", LABEL_BYTES_MAX, Code::BadRequest),
     ("deleted_name", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     ("key", PROPERTY_BYTES_MAX, Code::BadRequest),
     ("value", LABEL_BYTES_MAX, Code::BadRequest),
@@ -171,8 +176,7 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     // The entries of an acknowledgement request.
     ("entries", 1024, Code::BadRequest),
     ("publishing.topics", 4096, Code::BadRequest),
-    // The topics in a broker group's registration. The name server has a lower limit, so that
-    // normally its own error is reported.
+    // The topics in a broker group's registration. The name server also limits their total.
     ("route.topics", 250_000, Code::BadRequest),
     ("removed_topics", 10_000, Code::BadRequest),
     ("catalog_members", 1000, Code::BadRequest),
@@ -207,7 +211,7 @@ pub struct RejectedRequest {
 pub(crate) struct MessageLimits(Vec<Option<FieldLimits>>);
 
 /// The highest field number that can have a limit.
-const FIELD_NUMBER_MAX: usize = 31;
+const FIELD_NUMBER_MAX: usize = 32;
 
 struct FieldLimits {
     /// The dot-separated path of the field, starting at the request.

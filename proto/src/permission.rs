@@ -30,11 +30,6 @@ impl TopicPermission {
         matches!(self, Self::ReadWrite | Self::WriteOnly)
     }
 
-    /// Returns this permission without the right to send.
-    pub fn without_writes(self) -> Self {
-        Self::new(self.is_readable(), false)
-    }
-
     /// Returns this permission without the right to receive.
     pub fn without_reads(self) -> Self {
         Self::new(false, self.is_writable())

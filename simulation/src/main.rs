@@ -173,6 +173,9 @@ const CATALOG_BUGS: &[&str] = &[
     "founding-lease-ignored",
 ];
 
+/// Injected bugs that the `moves` plan must detect.
+const MOVE_BUGS: &[&str] = &["move-without-fence", "move-drops-deliveries", "move-skips-cursors"];
+
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     let suite = |bug: Option<String>, trace, stop_at_first| Suite {
@@ -195,6 +198,7 @@ fn main() -> anyhow::Result<ExitCode> {
                 println!("{:20} {state:5} {}", plan.name, plan.property);
             }
             println!("{:20} holds {}", catalog::PLAN, catalog::PROPERTY);
+            println!("{:20} holds {}", catalog::moves::PLAN, catalog::moves::PROPERTY);
             Ok(ExitCode::SUCCESS)
         }
         Command::Run { seeds, plan, trace, stop_at_first, budget_s } => {
@@ -367,6 +371,7 @@ fn selftest(
     let mut missed = 0;
     let plans = [
         (CATALOG_BUGS, Some(catalog::PLAN)),
+        (MOVE_BUGS, Some(catalog::moves::PLAN)),
         (GRAY_BUGS, Some("gray")),
         (KEPT_TOPICS_BUGS, Some("kept-topics")),
         (SWARM_BUGS, Some("swarm")),

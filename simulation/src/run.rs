@@ -78,7 +78,9 @@ pub struct Report {
 /// Fails if the plan is unknown, the process was not started by `sim run`, or the trace file or the
 /// runtime cannot be created. An invariant violation is not an error; it is part of the report.
 pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::Result<Report> {
-    let plan = (plan != Some(catalog::PLAN)).then(|| Plan::new(seed, plan)).transpose()?;
+    let has_moves = plan == Some(catalog::moves::PLAN);
+    let has_one_broker_group = !has_moves && plan != Some(catalog::PLAN);
+    let plan = has_one_broker_group.then(|| Plan::new(seed, plan)).transpose()?;
     anyhow::ensure!(
         std::env::var("RAFTMQ_SIM_SEED").is_ok_and(|text| text == seed.to_string()),
         "system entropy is not deterministic in this process; use: sim run --seeds {seed}"
@@ -100,7 +102,7 @@ pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     let report = match plan {
         Some(plan) => runtime.block_on(simulate(seed, plan)),
-        None => runtime.block_on(simulate_broker_groups(seed)),
+        None => runtime.block_on(simulate_broker_groups(seed, has_moves)),
     };
     // Leak the runtime, because dropping it would run the destructors of the tasks of killed
     // simulated processes.
@@ -145,9 +147,9 @@ async fn simulate(seed: u64, plan: Plan) -> Report {
     }
 }
 
-async fn simulate_broker_groups(seed: u64) -> Report {
+async fn simulate_broker_groups(seed: u64, has_moves: bool) -> Report {
     time::elapsed();
-    let world = catalog::World::new();
+    let world = catalog::World::new(has_moves);
     tokio::select! {
         biased;
         () = wait_for_violation() => (),

@@ -114,7 +114,8 @@ async fn state_lock_is_never_held_for_long() {
     let topic = "lite".to_owned();
     let group = "g".to_owned();
     propose(&node, Command::DeleteGroup(wire::DeleteGroup { name: group })).await;
-    propose(&node, Command::DeleteTopic(wire::DeleteTopic { name: topic })).await;
+    propose(&node, Command::DeleteTopic(wire::DeleteTopic { name: topic, ..Default::default() }))
+        .await;
     raft.shutdown().await;
     assert_eq!(node.state.long_lock_hold_count.load(Ordering::Relaxed), 0);
     assert_eq!(*LONG_READS.lock(), [].into());

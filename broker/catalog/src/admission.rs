@@ -1,6 +1,7 @@
 //! Adds broker groups to the cluster: an empty one by itself, and one with data on command.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
@@ -31,6 +32,9 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of delayed and half messages that a preview counts, so that it meets that timeout.
 const TIMER_SCAN_MAX: usize = 1_000_000;
 
+/// Stands for the `member_id` of a new member in a preview.
+const NEW_MEMBER_ID: u64 = 0;
+
 /// Adds a broker group that is not a member, if it needs no operator's confirmation.
 pub(crate) async fn join(node: &Node, report: &Report) -> Result<()> {
     let writer = Writer::acquire_as_owner(node).await?;
@@ -52,10 +56,16 @@ pub(crate) async fn join(node: &Node, report: &Report) -> Result<()> {
              `raftmq catalog admit {name}`"
         )));
     }
-    add_member(node, writer, report).await
+    add_member(node, writer, report, Vec::new()).await
 }
 
-async fn add_member(node: &Node, mut writer: Writer<'_>, report: &Report) -> Result<()> {
+/// Adds or replaces a member, and places the topics `adopted` in it.
+async fn add_member(
+    node: &Node,
+    mut writer: Writer<'_>,
+    report: &Report,
+    adopted: Vec<String>,
+) -> Result<()> {
     let replaced = writer.header.member_named(&report.name).map(|member| member.member_id);
     if replaced.is_none() && writer.header.members.len() >= MEMBERS_MAX {
         return Err(report.rejection(&format!(
@@ -63,7 +73,15 @@ async fn add_member(node: &Node, mut writer: Writer<'_>, report: &Report) -> Res
         )));
     }
     let revision = writer.next_revision();
-    writer.put_member(report.to_member(replaced.unwrap_or(revision)));
+    let member_id = replaced.unwrap_or(revision);
+    // The member comes last, so that it never sees a catalog that lacks some of its topics.
+    for name in adopted {
+        let entry = node.state.read().catalog.get(Kind::Topic, &name).cloned();
+        let Some(mut entry) = entry.map(Arc::unwrap_or_clone) else { continue };
+        entry.place_in(member_id);
+        writer.revise(entry).await?;
+    }
+    writer.put_member(report.to_member(member_id));
     writer.header.settings = Some(node.settings().as_ref().clone());
     writer.commit().await?;
     tracing::info!(target: "audit", broker_group = report.name, revision, "added a broker group to the cluster");
@@ -127,9 +145,14 @@ impl Admit {
         if report.peer_addresses != applicant.peer_addresses {
             return Err(CatalogError::Conflict);
         }
-        let entries = read_all(node).await?;
-        let mut preview =
-            compare(&report, items, &entries, member.map_or(0, |member| member.member_id));
+        let mut entries = read_all(node).await?;
+        let adopted = if member.is_none() { adopt(&items, &mut entries) } else { Vec::new() };
+        let mut preview = compare(
+            &report,
+            items,
+            &entries,
+            member.map_or(NEW_MEMBER_ID, |member| member.member_id),
+        );
         preview.replaces_member = replaced.is_some();
         let previous =
             wire::ClusterSettings { retention_ms: Some(report.retention_ms), ..Default::default() };
@@ -143,7 +166,7 @@ impl Admit {
             {
                 return Err(CatalogError::Conflict);
             }
-            add_member(node, writer, &report).await?;
+            add_member(node, writer, &report, adopted).await?;
             preview.executed = true;
         }
         Ok(preview)
@@ -172,15 +195,30 @@ async fn find_applicant(node: &Node, name: &str) -> Result<Report> {
     }
 }
 
+/// Adds a new member to the placement of each unordered topic that it stores, as a forgotten broker
+/// group does. Returns the names of these topics.
+fn adopt(items: &[Item], entries: &mut [Arc<wire::CatalogEntry>]) -> Vec<String> {
+    let stored: BTreeMap<_, _> = items.iter().map(|item| (item.id, &item.name)).collect();
+    let mut adopted = Vec::new();
+    for entry in entries {
+        if entry.topic().is_some_and(|topic| !topic.settings().is_ordered())
+            && stored.get(&entry.id) == Some(&&entry.name)
+        {
+            Arc::make_mut(entry).place_in(NEW_MEMBER_ID);
+            adopted.push(entry.name.clone());
+        }
+    }
+    adopted
+}
+
 /// Returns what `entries` would change in the broker group that has `items`.
 fn compare(
     report: &Report,
     items: Vec<Item>,
-    entries: &[std::sync::Arc<wire::CatalogEntry>],
+    entries: &[Arc<wire::CatalogEntry>],
     member_id: u64,
 ) -> wire::AdmitBrokerGroupResponse {
-    let placed =
-        entries.iter().filter(|entry| !entry.is_deleted() && entry.is_placed_in(member_id));
+    let placed = entries.iter().filter(|entry| !entry.is_deleted() && entry.may_be_in(member_id));
     let mut placed: BTreeMap<_, _> =
         placed.map(|entry| ((entry.kind, entry.name.clone()), entry)).collect();
     let mut preview = wire::AdmitBrokerGroupResponse {
@@ -239,7 +277,9 @@ fn is_shorter(entry: &wire::CatalogEntry, previous: &wire::TopicSettings, defaul
 }
 
 fn hash_definition(entry: &wire::CatalogEntry) -> u64 {
-    xxh3_64(&wire::CatalogEntry { revision: 0, ..entry.clone() }.encode_to_vec())
+    xxh3_64(
+        &wire::CatalogEntry { revision: 0, placement: Vec::new(), ..entry.clone() }.encode_to_vec(),
+    )
 }
 
 /// A user, consumer group or topic that a broker group stores.
@@ -276,7 +316,7 @@ fn list_items(node: &Node) -> Vec<Item> {
     let (record, entries) = read_after(node, 0);
     let stored = entries
         .iter()
-        .filter(|entry| !entry.is_deleted() && entry.is_placed_in(record.local_member_id));
+        .filter(|entry| !entry.is_deleted() && entry.may_be_in(record.local_member_id));
     let pending = pending_counts(node);
     let items = stored.map(|entry| Item {
         kind: entry.kind,

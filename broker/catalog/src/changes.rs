@@ -20,6 +20,7 @@ use crate::follower::sync;
 use crate::founding::new_id;
 use crate::owner::{self, Change, Submit};
 use crate::peer;
+use crate::placement;
 use crate::report::Report;
 use crate::shared::shared;
 use crate::writer::is_owner;
@@ -38,16 +39,28 @@ const ATTEMPTS_MAX: usize = 16;
 type Edit<'a> =
     &'a (dyn Fn(Option<&wire::CatalogEntry>) -> Result<wire::CatalogEntry, Status> + Sync);
 
-/// Returns the entry of a new item. A FIFO or compacted topic is placed in this broker group.
+/// Returns the entry of a new item. A topic is placed in the least loaded broker groups.
 pub fn new_entry(node: &Node, name: &str, definition: Definition) -> wire::CatalogEntry {
-    let is_ordered =
-        matches!(&definition, Definition::Topic(topic) if topic.settings().is_ordered());
+    placed_entry(node, name, definition, false)
+}
+
+/// Implements [`new_entry`]. See [`placement::choose`] for `includes_local`.
+fn placed_entry(
+    node: &Node,
+    name: &str,
+    definition: Definition,
+    includes_local: bool,
+) -> wire::CatalogEntry {
+    let placement = match &definition {
+        Definition::Topic(topic) => placement::choose(node, topic.settings(), includes_local),
+        _ => Vec::new(),
+    };
     wire::CatalogEntry {
         kind: kind_of(&definition).into(),
         name: name.to_owned(),
         id: new_id(),
         revision: 0,
-        placement: if is_ordered { node.state.read().catalog.local_member_id } else { 0 },
+        placement,
         definition: Some(definition),
     }
 }
@@ -214,7 +227,8 @@ pub fn auto_create<'a>(
                 Some(_) => Err(Status::already_exists("")),
                 // The request was admitted under settings or users that were out of date.
                 None if is_stale() => Err(CatalogError::Conflict.into()),
-                None => Ok(new_entry(node, name, definition.clone())),
+                // The client's route leads to this broker group.
+                None => Ok(placed_entry(node, name, definition.clone(), true)),
             })
             .await
         };
@@ -236,11 +250,13 @@ pub fn auto_create<'a>(
             }
         }
         // Clients get here with a synthesized route while the topic's only broker group is down.
-        match node.state.read().catalog.remote_placement(name).filter(|_| kind == Kind::Topic) {
-            Some(member) => Err(RequestError::Unavailable(format!(
-                "topic {name} exists only in broker group {}; retry when a name server has a route \
-                 to that broker group",
-                member.name
+        let state = node.state.read();
+        let entry = state.catalog.get(kind, name);
+        match entry.filter(|entry| !entry.is_placed_in(state.catalog.local_member_id)) {
+            Some(entry) => Err(RequestError::Unavailable(format!(
+                "topic {name} exists only in broker group {}; connect through a name server, and \
+                 retry when it has a route to the topic",
+                state.catalog.header.names(&entry.placement).join(", ")
             ))
             .into()),
             None => Ok(()),

@@ -23,9 +23,7 @@ pub(crate) fn plan(
             Kind::ConsumerGroup => {
                 state.group(&name).map(|_| Effect::DeleteGroup(wire::DeleteGroup { name }))
             }
-            Kind::Topic => {
-                state.topic(&name).map(|_| Effect::DeleteTopic(wire::DeleteTopic { name }))
-            }
+            Kind::Topic => delete_topic(state, entry),
         },
         Some(Definition::User(user)) => {
             let user = wire::UserRecord { revision: entry.revision, ..user.clone() };
@@ -36,17 +34,37 @@ pub(crate) fn plan(
             (!is_current).then_some(Effect::PutUser(wire::PutUser { user: Some(user) }))
         }
         Some(Definition::ConsumerGroup(settings)) => plan_group(state, name, settings.completed()),
+        // Only the move creates and removes the topic in its source and its target.
+        Some(Definition::Topic(topic)) if is_in_transit(state, member_id, entry) => {
+            let local = state.topic(&name);
+            return local.map_or_else(Vec::new, |local| update_topic(&name, &local.record, topic));
+        }
         Some(Definition::Topic(topic)) if entry.is_placed_in(member_id) => {
             return plan_topic(state, entry, topic, [consumers, &topic.consumers].concat());
         }
-        // A topic that has moved away is closed, and forwards late sends. One that is still open
-        // comes from a backup, and would be a second copy of an ordered topic.
-        Some(Definition::Topic(_)) => {
-            let open = state.topic(&name).filter(|topic| topic.moved_to == 0);
-            open.map(|_| Effect::DeleteTopic(wire::DeleteTopic { name }))
-        }
+        // The local topic comes from a backup, and would be a second copy of queues that have moved.
+        Some(Definition::Topic(_)) => delete_topic(state, entry),
     };
     Vec::from_iter(effect)
+}
+
+/// Returns whether the running move of `entry` has fenced the topic here, or is bringing it here.
+fn is_in_transit(state: &State, member_id: u64, entry: &wire::CatalogEntry) -> bool {
+    let move_id = if entry.is_placed_in(member_id) {
+        state.moves.export(&entry.name).map(|export| export.move_id)
+    } else {
+        state.moves.import(&entry.name).map(|import| import.move_id)
+    };
+    entry.moves().first().is_some_and(|running| Some(running.id) == move_id)
+}
+
+fn delete_topic(state: &State, entry: &wire::CatalogEntry) -> Option<Effect> {
+    let name = entry.name.clone();
+    // An import may give the topic its name before the command is applied.
+    let may_exist = state.topic(&name).is_some() || state.moves.import(&name).is_some();
+    may_exist.then(|| {
+        Effect::DeleteTopic(wire::DeleteTopic { name, placement: entry.placement.clone() })
+    })
 }
 
 fn plan_group(state: &State, name: String, mut settings: wire::GroupSettings) -> Option<Effect> {
@@ -67,14 +85,10 @@ fn plan_topic(
     consumers: Vec<String>,
 ) -> Vec<Effect> {
     let name = entry.name.clone();
-    let mut effects = Vec::new();
     if let Some(local) = state.topic(&name) {
-        effects.extend(update_topic(&name, &local.record, topic));
-        if !local.is_local() {
-            effects.push(Effect::ReopenTopic(wire::ReopenTopic { name, consumers }));
-        }
-        return effects;
+        return update_topic(&name, &local.record, topic);
     }
+    let mut effects = Vec::new();
     if let Some(deleted) = state.last_deleted(|deleted| deleted.uid == entry.id) {
         effects.push(Effect::UndeleteTopic(wire::UndeleteTopic {
             topic_id: deleted.id,
@@ -113,7 +127,7 @@ fn update_topic(
 /// adds a limited number of queues.
 pub(crate) fn next_queues(state: &State, name: &str) -> Option<Effect> {
     let queue_count = state.catalog.get(Kind::Topic, name)?.topic()?.queue_count;
-    let local = state.topic(name).filter(|topic| topic.is_local())?;
+    let local = state.topic(name).filter(|topic| topic.incoming.is_empty())?;
     add_queues(name, &local.record, queue_count)
 }
 

@@ -14,9 +14,9 @@ use crate::error::{CatalogError, Result};
 use crate::report::Report;
 use crate::writer::Writer;
 
-/// Generates the ID of a cluster, topic, consumer group or user. The upper bits are a timestamp, so
+/// Generates the ID of a cluster, topic, consumer group, user or move. The upper bits are a timestamp, so
 /// older IDs are smaller.
-pub(crate) fn new_id() -> u64 {
+pub fn new_id() -> u64 {
     const RANDOM_BITS: u32 = 22;
     (clock::system_ms() << RANDOM_BITS) | (rand::random::<u64>() >> (u64::BITS - RANDOM_BITS))
 }

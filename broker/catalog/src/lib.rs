@@ -18,6 +18,7 @@
 //! | modules | responsibility |
 //! |---|---|
 //! | `changes`, `ownership`, `bootstrap_user` | the operations of admin requests and clients |
+//! | `placement`, `load`, `moves` | the broker groups of each topic, and the transfer of its data |
 //! | `follower`, `founding`, `monitor` | the background work of every leader |
 //! | `owner`, `admission`, `source` | the requests of other broker groups |
 //! | `writer`, `effects` | the commands that update the local copy |
@@ -30,10 +31,13 @@ mod effects;
 mod error;
 mod follower;
 mod founding;
+mod load;
 mod monitor;
+mod moves;
 mod owner;
 mod ownership;
 mod peer;
+mod placement;
 mod report;
 mod shared;
 mod source;
@@ -47,7 +51,11 @@ use tokio_util::sync::CancellationToken;
 pub use self::changes::{Missing, auto_create, change, new_entry, publish, update_settings};
 pub use self::error::CatalogError;
 pub use self::follower::sync;
-pub use self::ownership::{admit, forget, is_running, promote, status, topics_placed_in, transfer};
+pub use self::founding::new_id;
+pub use self::load::{LoadReport, TopicLoad, is_drained, measure_loads};
+pub use self::moves::{MoveProgress, local_bytes, move_progress};
+pub use self::ownership::{admit, forget, promote, set_draining, status, topics, transfer};
+pub use self::placement::BROKER_GROUPS_DEFAULT;
 
 /// Registers the request types that broker groups send to each other.
 pub fn register_requests(registry: &mut RequestRegistry) {
@@ -57,6 +65,9 @@ pub fn register_requests(registry: &mut RequestRegistry) {
     registry.register::<admission::Admit>();
     registry.register::<admission::ListItems>();
     registry.register::<peer::Describe>();
+    registry.register::<load::MeasureLoad>();
+    registry.register::<load::CheckDrained>();
+    moves::register_requests(registry);
 }
 
 /// Maintains the catalog whenever this node is the leader, until `stop` is cancelled.
@@ -69,6 +80,8 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
                 () = node.wait_for_leadership_loss(term) => (),
                 () = Box::pin(follower::run(&node)) => (),
                 () = Box::pin(monitor::run(&node)) => (),
+                () = Box::pin(moves::run(&node)) => (),
+                () = Box::pin(moves::run_drain(&node)) => (),
                 () = Box::pin(bootstrap_user::run(&node)) => (),
             }
             monitor::clear(&node);

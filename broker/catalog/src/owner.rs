@@ -19,7 +19,7 @@ use crate::error::{CatalogError, Result};
 use crate::peer;
 use crate::report::Report;
 use crate::shared::{POLL_INTERVAL, PendingChange, shared};
-use crate::writer::{Writer, read_placed_only_in};
+use crate::writer::{Writer, read_topics};
 
 /// The number of incomplete deletions at which creations fail. Deletions never do.
 const DELETIONS_MAX: usize = 100_000;
@@ -34,6 +34,8 @@ pub(crate) enum Change {
     Transfer(String),
     /// Removes the member with this name.
     Forget(String),
+    /// Starts or cancels the drain of a member.
+    Drain { name: String, is_draining: bool },
 }
 
 /// Asks the owner to make a change.
@@ -82,6 +84,7 @@ pub(crate) async fn execute(node: &Node, change: Change) -> Result<()> {
         Change::Settings(Protobuf(update)) => update_settings(node, update).await,
         Change::Transfer(name) => transfer(node, &name).await,
         Change::Forget(name) => forget(node, &name).await,
+        Change::Drain { name, is_draining } => set_draining(node, &name, is_draining).await,
     }
 }
 
@@ -144,15 +147,13 @@ fn validate(
     users: &mut Arc<AccessControl>,
 ) -> Result<()> {
     let state = node.state.read();
-    let revision =
-        state.catalog.get(entry.kind(), &entry.name).map_or(0, |current| current.revision);
-    let has_placement =
-        entry.placement == 0 || state.catalog.header.member(entry.placement).is_some();
+    let current = state.catalog.get(entry.kind(), &entry.name).cloned();
     let deletion_count = state.catalog.deletions().len();
     drop(state);
-    if revision != replaces || !(has_placement || entry.is_deleted()) {
+    if current.as_ref().map_or(0, |current| current.revision) != replaces {
         return Err(CatalogError::Conflict);
     }
+    check_placement(&node.catalog(), current.as_deref(), entry)?;
     if replaces == 0 && deletion_count >= DELETIONS_MAX {
         return Err(CatalogError::OverLimit(format!(
             "{deletion_count} deletions are incomplete, and the limit is {DELETIONS_MAX}; start or \
@@ -174,6 +175,31 @@ fn validate(
         }
     }
     check_name_is_free(node, entry)
+}
+
+/// Rejects a topic that has no broker group, or that gets one that is draining or gone.
+fn check_placement(
+    catalog: &wire::CatalogHeader,
+    current: Option<&wire::CatalogEntry>,
+    entry: &wire::CatalogEntry,
+) -> Result<()> {
+    if entry.topic().is_some() && entry.placement.is_empty() {
+        return Err(CatalogError::Rejected(format!(
+            "topic {} cannot be placed, because every broker group is draining; cancel a drain",
+            entry.name
+        )));
+    }
+    let previous = current.map(wire::CatalogEntry::present_and_future_members).unwrap_or_default();
+    for member_id in entry.present_and_future_members().difference(&previous) {
+        let member = catalog.member(*member_id).ok_or(CatalogError::Conflict)?;
+        if member.is_draining {
+            return Err(CatalogError::Rejected(format!(
+                "broker group {} is draining, and gets no topics; choose another one",
+                member.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Rejects a new item while a broker group may still serve the deleted one of the same name, and
@@ -261,9 +287,13 @@ async fn transfer(node: &Node, name: &str) -> Result<()> {
         .applicants()
         .iter()
         .any(|applicant| applicant.report.member_in(&before) == Some(&member));
-    if !is_current || is_rejected || peer::describe(node, &member).await.is_none() {
+    if !is_current
+        || is_rejected
+        || member.is_draining
+        || peer::describe(node, &member).await.is_none()
+    {
         return Err(CatalogError::Rejected(format!(
-            "broker group {name} cannot own the catalog, because it is down or does not follow it; \
+            "broker group {name} cannot own the catalog, because it is draining, is down or does not follow it; \
              see `raftmq cluster status`"
         )));
     }
@@ -273,6 +303,18 @@ async fn transfer(node: &Node, name: &str) -> Result<()> {
     }
     writer.collect_confirmations();
     writer.next_epoch(member.member_id);
+    writer.commit().await
+}
+
+async fn set_draining(node: &Node, name: &str, is_draining: bool) -> Result<()> {
+    let mut writer = Writer::acquire_as_owner(node).await?;
+    let member = find_member(&writer.header, name)?;
+    // This keeps two broker groups from being drained into each other.
+    if is_draining && member.member_id == writer.header.owner_member_id {
+        return Err(CatalogError::Conflict);
+    }
+    writer.next_revision();
+    writer.put_member(wire::CatalogMember { is_draining, ..member });
     writer.commit().await
 }
 
@@ -288,16 +330,17 @@ async fn forget(node: &Node, name: &str) -> Result<()> {
     // The member goes first, so that it never applies the deletions if it is still running.
     writer.header.members.retain(|member| member.member_id != member_id);
     writer.next_revision();
-    for entry in read_placed_only_in(node, member_id).await? {
-        tracing::warn!(
-            topic = entry.name,
-            broker_group = name,
-            "deleting the topic of a forgotten broker group"
-        );
-        let revision = writer.next_revision();
-        writer.put(wire::CatalogEntry { revision, ..entry.deleted() }, &[]);
-        if writer.is_full() {
-            writer.commit().await?;
+    for entry in read_topics(node).await? {
+        let remaining = entry.without_member(member_id);
+        if remaining.is_deleted() {
+            tracing::warn!(
+                topic = entry.name,
+                broker_group = name,
+                "deleting the topic of a forgotten broker group"
+            );
+        }
+        if remaining != *entry {
+            writer.revise(remaining).await?;
         }
     }
     shared(node).followers.send_modify(|followers| drop(followers.remove(name)));

@@ -13,7 +13,7 @@ use crate::follower::sync;
 use crate::owner::Change;
 use crate::report::Report;
 use crate::shared::{PROMOTION_EPOCHS, shared};
-use crate::writer::{Writer, is_owner, read_all, read_placed_only_in};
+use crate::writer::{Writer, is_owner, read_all, read_topics};
 use crate::{founding, monitor, peer};
 
 /// Describes this node's copy of the catalog.
@@ -28,13 +28,12 @@ pub fn status(node: &Node) -> wire::CatalogStatus {
     }
 }
 
-/// Returns whether the leader of the member `name` responds.
-pub fn is_running<'a>(node: &'a Node, name: &'a str) -> BoxFuture<'a, bool> {
-    Box::pin(async move {
-        let catalog = node.catalog();
-        let Some(member) = catalog.member_named(name) else { return false };
-        peer::describe(node, member).await.is_some()
-    })
+/// Records whether this broker group is draining.
+///
+/// # Errors
+/// Fails if the owner is unavailable, or if this broker group is the owner and would be drained.
+pub fn set_draining(node: &Node, is_draining: bool) -> BoxFuture<'_, Result<()>> {
+    Box::pin(submit(node, Change::Drain { name: node.config.broker_group.clone(), is_draining }))
 }
 
 /// Moves the ownership to the broker group `name`.
@@ -53,18 +52,12 @@ pub fn forget(node: &Node, name: String) -> BoxFuture<'_, Result<()>> {
     Box::pin(submit(node, Change::Forget(name)))
 }
 
-/// Returns the names of the topics that only the broker group `name` stores.
+/// Returns the entries of all topics in this node's copy of the catalog.
 ///
 /// # Errors
 /// Fails if this node is shutting down.
-pub fn topics_placed_in<'a>(node: &'a Node, name: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
-    Box::pin(async move {
-        let Some(member) = node.catalog().member_named(name).cloned() else {
-            return Ok(Vec::new());
-        };
-        let entries = read_placed_only_in(node, member.member_id).await?;
-        Ok(entries.iter().map(|entry| entry.name.clone()).collect())
-    })
+pub fn topics(node: &Node) -> BoxFuture<'_, Result<Vec<std::sync::Arc<wire::CatalogEntry>>>> {
+    Box::pin(read_topics(node))
 }
 
 /// Previews or executes the admission of a running broker group that the owner has rejected.

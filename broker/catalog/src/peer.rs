@@ -32,6 +32,20 @@ pub(crate) async fn call<C: BrokerRequest>(
     Ok(select_ok(calls).await?.0)
 }
 
+/// Like [`call`], for a member that may be this broker group.
+pub(crate) async fn call_any<C: BrokerRequest>(
+    node: &Node,
+    member: &wire::CatalogMember,
+    request: &C,
+    timeout: Duration,
+) -> Result<C::Response, Status> {
+    if member.name != node.config.broker_group {
+        return call(node, member, request, timeout).await;
+    }
+    let response = request.handle(node, &RequestContext::internal(node, timeout)).await;
+    response.map_err(|error| Status::unavailable(error.to_string()))
+}
+
 fn addresses(node: &Node, member: &wire::CatalogMember) -> Result<Vec<String>, Status> {
     let mut addresses = member.peer_addresses.clone();
     // The leader may be a node that this copy of the catalog does not list yet.

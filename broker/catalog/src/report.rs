@@ -94,6 +94,7 @@ impl Report {
             peer_addresses: self.peer_addresses.clone(),
             admitted_version: Some(self.version()),
             tls_level: self.tls,
+            is_draining: false,
         }
     }
 

@@ -47,13 +47,10 @@ pub(crate) async fn read_all(node: &Node) -> Result<Vec<Arc<wire::CatalogEntry>>
     node.spawn_blocking(|node| read_after(node, 0).1).await.ok_or_else(CatalogError::stopping)
 }
 
-/// Returns the topics that only the member `member_id` stores.
-pub(crate) async fn read_placed_only_in(
-    node: &Node,
-    member_id: u64,
-) -> Result<Vec<Arc<wire::CatalogEntry>>> {
+/// Returns the entries of the topics that exist.
+pub(crate) async fn read_topics(node: &Node) -> Result<Vec<Arc<wire::CatalogEntry>>> {
     let mut entries = read_all(node).await?;
-    entries.retain(|entry| entry.placement == member_id && !entry.is_deleted());
+    entries.retain(|entry| entry.topic().is_some());
     Ok(entries)
 }
 
@@ -188,6 +185,16 @@ impl<'a> Writer<'a> {
             self.changes += effect_changes(&effect);
             self.command.effects.push(effect);
         }
+    }
+
+    /// Gives `entry` the next revision and adds it, after committing the command if that is full.
+    pub(crate) async fn revise(&mut self, entry: wire::CatalogEntry) -> Result<()> {
+        if self.is_full() {
+            self.commit().await?;
+        }
+        let revision = self.next_revision();
+        self.put(wire::CatalogEntry { revision, ..entry }, &[]);
+        Ok(())
     }
 
     /// Returns whether the next command should take no more entries.

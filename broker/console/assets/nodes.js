@@ -7,6 +7,7 @@ import { h, href } from './dom.js';
 import { bytes, NONE, number, time } from './format.js';
 import { brokerGroupStatus, nodesUp, problemList, ROLES } from './health.js';
 import { t } from './i18n.js';
+import { movesSection } from './moves.js';
 import { table } from './table.js';
 import { action, badge, card, keyValues, linkButton, live, menu, meter, pageHeader, status } from './ui.js';
 
@@ -153,5 +154,6 @@ function brokerGroupCard(summary, { cluster, problems }) {
 
 export const nodesPage = () => [
   pageHeader({ title: t('Nodes'), description: t('The nodes of a broker group replicate one log. The broker group is available while a majority of them is up.') }),
+  movesSection(),
   live(() => get('v1/overview'), (overview) => overview.broker_groups.map((it) => brokerGroupCard(it, overview))).element,
 ];

@@ -7,6 +7,7 @@ import { duration, number } from './format.js';
 import { brokerGroupStatus, lagTone, nodesUp, problemList, ROLES } from './health.js';
 import { t } from './i18n.js';
 import { icon } from './icons.js';
+import { movesSection } from './moves.js';
 import { table } from './table.js';
 import { createTopic } from './topics.js';
 import { action, card, codeBlock, durationValue, livePage, pageHeader, rateValue, tiles, toneIcon } from './ui.js';
@@ -85,5 +86,6 @@ const firstSteps = ({ topic_count }) => topic_count === 0 && card(
 
 export const overviewPage = (_, query) => livePage(() => get('v1/overview'), () => pageHeader({ title: t('Overview') }), (slot) => [
   slot((overview) => [health(overview), firstSteps(overview), figures(overview), topology(overview)]),
+  movesSection(),
   h('div', { class: 'split' }, throughputCard((range) => get('v1/traffic', range), query), slot(highestLag)),
 ], REFRESH_MS);

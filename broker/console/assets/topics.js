@@ -9,6 +9,7 @@ import { bytes, DAY_MS, duration, HOUR_MS, MINUTE_MS, NONE, number, queueName, r
 import { groupStatus, lagScale, lagTone } from './health.js';
 import { t } from './i18n.js';
 import { impactPreview } from './impact.js';
+import { movesSection } from './moves.js';
 import { sendDialog } from './send-message.js';
 import { remoteTable, table } from './table.js';
 import { action, badge, bytesValue, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, rateValue, tiles } from './ui.js';
@@ -158,10 +159,17 @@ function figures([{ topic, queues, block_reason, is_full, unconsumed_bytes, sent
   ])];
 }
 
+/** Formats the number of queues. After a merge, a broker group has more than `queue_count`. */
+function queueCount({ queue_count: each, total_queue_count: total, broker_groups: placement }) {
+  const isEven = placement.length === 0 || total === each * placement.length;
+  return isEven && total > each ? t('{0} ({1} per broker group)', total, each) : total;
+}
+
 const configuration = ([{ topic }, stats]) => card({ title: t('Configuration') }, keyValues([
   [t('Type'), topic.settings.compacted ? t('Compacted') : topic.settings.message_types.map((it) => TYPE_NAMES[it]).join(', ')],
   [t('Permission'), PERMISSIONS[topic.settings.permission][0]],
-  [t('Queues'), topic.total_queue_count > topic.queue_count ? t('{0} ({1} per broker group)', topic.total_queue_count, topic.queue_count) : topic.queue_count],
+  topic.broker_groups.length > 0 && [t('Broker groups'), [topic.broker_groups.join(', '), ' ', topic.is_pinned && badge(t('Pinned'))]],
+  [t('Queues'), queueCount(topic)],
   topic.settings.message_types.includes('LITE') && [t('Lite topics'), t('{0} of at most {1}', number(topic.lite_topic_count), number(topic.settings.lite_topics_max))],
   [t('Send rate limit'), topic.settings.send_rate_max ? t('{0} per broker group', rate(topic.settings.send_rate_max)) : t('Unlimited')],
   [t('Unconsumed size limit'), topic.settings.unconsumed_bytes_max ? t('{0} per broker group', bytes(topic.settings.unconsumed_bytes_max)) : t('Unlimited')],
@@ -216,6 +224,7 @@ function topicPage(name, query) {
   });
   return livePage(() => Promise.all([get(path`v1/topics/${name}`), get(path`v1/topics/${name}/stats`)]), header, (slot) => [
     slot(figures),
+    movesSection(name),
     throughputCard((range) => get(path`v1/topics/${name}/traffic`, range), query),
     slot((data) => [h('div', { class: 'split' }, consumerGroups(data), configuration(data)), queueTable(data)]),
   ]);

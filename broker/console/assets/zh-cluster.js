@@ -1,4 +1,4 @@
-// The Chinese texts of the pages for clients, name servers and node settings.
+// The Chinese texts of the pages for clients, name servers, topic moves and node settings.
 
 export default {
   'Source address': '来源地址',
@@ -44,6 +44,16 @@ export default {
   'Restart it. It needs no data, and brokers register again within seconds.': '重启即可，无需恢复数据。Broker 会在几秒内重新注册。',
   'This node has no name servers': '本节点未配置 NameServer',
   'Clients connect to the brokers directly. To add a second broker group, run name servers and list them in the setting name_servers.': '客户端直接连接 Broker。如需添加第二个 Broker 组，请运行 NameServer，并将其写入配置项 name_servers。',
+
+  'Topic moves': '主题迁移',
+  'No topic is moving.': '没有正在迁移的主题。',
+  'Waiting to move': '等待迁移',
+  'Copying': '复制中',
+  'Switching over': '切换中',
+  'Cancelling': '取消中',
+  'Move failing': '迁移出错',
+  'Progress': '进度',
+  'Pinned': '已固定',
 
   'Setting': '配置项',
   'Value': '值',

@@ -227,10 +227,9 @@ fn topic_and_receipt_handle(
     request: &ClientRequest<'_>,
 ) -> Result<(String, String), RemotingError> {
     let text = request.field("extraInfo").split(' ').nth(RECEIPT_HANDLE_INDEX).unwrap_or("");
-    let receipt = handle::decode(text);
-    let receipt =
-        receipt.ok_or_else(|| bad_request("extraInfo contains no valid receipt handle"))?;
-    let topic = request.service().topic_name(receipt.topic_id());
+    handle::decode(text)
+        .ok_or_else(|| bad_request("extraInfo contains no valid receipt handle"))?;
+    let topic = request.service().topic_of_receipt(text);
     let topic = topic.filter(|topic| request.may_access(topic));
     Ok((topic.unwrap_or_else(|| request.field("topic").to_owned()), text.to_owned()))
 }

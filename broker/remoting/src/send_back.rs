@@ -16,7 +16,9 @@ use raftmq_core::compat::sent_back::sent_back_id;
 use raftmq_core::consume::{count_dead_letter, ensure_internal_topic};
 use raftmq_core::log::Record;
 use raftmq_core::node::Node;
-use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use raftmq_core::request::{
+    BrokerRequest, Forwarding, HandleError, RequestContext, RequestError, Resources, TopicAccess,
+};
 use raftmq_state::command;
 use raftmq_state::command::{Command, NewMessage, Visibility};
 
@@ -33,7 +35,7 @@ const FIRST_LEVEL: usize = 3;
 
 /// A request to retry or dead-letter a message. It is idempotent unless the leader changes between
 /// attempts.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct SendBack {
     /// The consumer group that failed to process the message.
     pub(super) group: String,
@@ -55,6 +57,15 @@ pub(super) struct SendBack {
 impl BrokerRequest for SendBack {
     const NAME: &'static str = "send-back";
     type Response = ();
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Consume)
+    }
+
+    fn for_other_broker_group(&self, forwarding: &Forwarding) -> Option<Self> {
+        let queue_id = forwarding.new_queue_id(self.queue_id.get().into());
+        Some(Self { queue_id: queue_id.try_into().map_or(QueueId::MAX, QueueId), ..self.clone() })
+    }
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic_and_group(&self.topic, &self.group)
@@ -107,7 +118,7 @@ impl BrokerRequest for SendBack {
         // persisted and differs on a node that has restarted, so a request that is repeated on the
         // next leader may add a second retry. That is less harmful than losing the retry.
         let message_id = sent_back_id((topic_id, self.queue_id, self.offset), reset_at).into();
-        let record = Record::new(wire::Message { retries, ..message });
+        let record = Record::new(wire::Message { retries, first_stored_ms: 0, ..message });
         let _copy_memory = node.memory.reserve_decoded(requester, record.bytes().len())?;
         let _reservation = node.reserve_disk(&[record.bytes().len()])?;
         let command = Command::Send(command::Send {

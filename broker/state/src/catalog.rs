@@ -13,6 +13,7 @@ use raftmq_proto::raftmq as wire;
 pub use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_raft_store::state::StateStore;
 
+use crate::Counts;
 use crate::keys::{self, table};
 
 /// The position of an entry in the order of changes: its revision, kind and name. Revisions can
@@ -35,6 +36,12 @@ pub struct Catalog {
     positions: BTreeSet<Position>,
     /// The positions of the incomplete deletions.
     deletions: BTreeSet<Position>,
+    /// The number of topics that each member stores or will receive, by `member_id`.
+    topic_counts: Counts<u64>,
+    /// The topics with moves, by the source of the running one.
+    moving: BTreeSet<(u64, Arc<str>)>,
+    /// The part of `moving` whose running move is cancelled.
+    cancelled: BTreeSet<(u64, Arc<str>)>,
 }
 
 impl Catalog {
@@ -61,10 +68,51 @@ impl Catalog {
             && !self.header.settings.as_ref().is_some_and(|settings| settings.require_auth())
     }
 
-    /// Returns the broker group that stores a FIFO or compacted topic, unless that is this one.
+    /// Returns a broker group that stores a topic, unless this one does.
     pub fn remote_placement(&self, topic: &str) -> Option<&wire::CatalogMember> {
-        let entry = self.get(Kind::Topic, topic)?;
-        self.header.member(entry.placement).filter(|_| !entry.is_placed_in(self.local_member_id))
+        let entry = self
+            .get(Kind::Topic, topic)
+            .filter(|entry| !entry.is_placed_in(self.local_member_id))?;
+        entry.placement.iter().find_map(|member_id| self.header.member(*member_id))
+    }
+
+    /// Returns the number of topics that a member stores or will receive.
+    pub fn topic_count(&self, member_id: u64) -> usize {
+        self.topic_counts.get(&member_id)
+    }
+
+    /// Returns whether this broker group is being emptied for its removal.
+    pub fn is_draining(&self) -> bool {
+        self.header.member(self.local_member_id).is_some_and(|member| member.is_draining)
+    }
+
+    /// Returns whether this broker group is draining, and has no topic of the catalog left.
+    pub fn is_vacated(&self) -> bool {
+        self.topic_count(self.local_member_id) == 0 && self.is_draining()
+    }
+
+    /// Returns the first move of a topic.
+    pub fn running_move(&self, topic: &str) -> Option<wire::PlannedMove> {
+        self.get(Kind::Topic, topic)?.moves().first().copied()
+    }
+
+    /// Iterates over the topics that have moves.
+    pub fn moving(&self) -> impl ExactSizeIterator<Item = &Arc<str>> {
+        self.moving.iter().map(|(_, topic)| topic)
+    }
+
+    /// Iterates over the topics after the name `last` whose running move has the source `member_id`.
+    pub fn moving_from<'a>(
+        &'a self,
+        member_id: u64,
+        last: &str,
+    ) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
+        topics_of(&self.moving, member_id, last)
+    }
+
+    /// Iterates over the topics whose running move has the source `member_id` and is cancelled.
+    pub fn cancelled_from(&self, member_id: u64) -> impl Iterator<Item = &Arc<str>> {
+        topics_of(&self.cancelled, member_id, "")
     }
 
     /// Iterates over the incomplete deletions, oldest first.
@@ -107,11 +155,27 @@ impl Catalog {
             self.deletions.insert(position.clone());
         }
         self.positions.insert(position);
+        for member_id in entry.present_and_future_members() {
+            self.topic_counts.update(member_id, 0, 1);
+        }
+        if let Some(running) = entry.moves().first() {
+            let key = (running.source_member_id, name.clone());
+            self.cancelled.extend(running.is_cancelled.then(|| key.clone()));
+            self.moving.insert(key);
+        }
         self.entries[entry.kind() as usize].insert(name, Arc::new(entry));
     }
 
     pub(crate) fn remove(&mut self, kind: Kind, name: &str) {
         if let Some((name, entry)) = self.entries[kind as usize].remove_entry(name) {
+            for member_id in entry.present_and_future_members() {
+                self.topic_counts.update(member_id, 1, 0);
+            }
+            if let Some(running) = entry.moves().first() {
+                let key = (running.source_member_id, name.clone());
+                self.cancelled.remove(&key);
+                self.moving.remove(&key);
+            }
             let position = (entry.revision, kind, name);
             self.positions.remove(&position);
             self.deletions.remove(&position);
@@ -126,4 +190,13 @@ impl Catalog {
         crate::scan(store, table::CATALOG_ENTRY, |_, value| catalog.put(crate::decode(value)));
         catalog
     }
+}
+
+fn topics_of<'a>(
+    index: &'a BTreeSet<(u64, Arc<str>)>,
+    member_id: u64,
+    last: &str,
+) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
+    let later = index.range((Bound::Excluded((member_id, Arc::from(last))), Bound::Unbounded));
+    later.map_while(move |(source, topic)| (*source == member_id).then_some(topic))
 }

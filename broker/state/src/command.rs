@@ -7,7 +7,7 @@
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 1 | version, 4 |
+//! | 0 | 1 | version, 5 |
 //! | 1 | 3 | zero |
 //! | 4 | 4 | number of commands |
 //! | 8 | 8 | log time in milliseconds |
@@ -54,11 +54,11 @@ use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
 pub use raftmq_raft_store::clock::Time;
 
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
 /// group has reached the command's level (docs/internals/formats.md).
-const LAST_KINDS: [u8; 1] = [43];
+const LAST_KINDS: [u8; 1] = [44];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// A level without features, which tests use to simulate the next release. Only builds with debug
@@ -138,12 +138,13 @@ pub enum Command {
     RecordBackup(wire::RecordBackup),
     PutUser(wire::PutUser),
     DeleteUser(wire::DeleteUser),
-    Drain(wire::Drain),
+    ExportTopic(wire::ExportTopic),
+    ImportTopic(Box<wire::ImportTopic>),
+    AppendMoved(wire::AppendMoved),
     UpdateManifest(wire::UpdateManifest),
     SplitQueues(wire::SplitQueues),
     AcceptLoss(wire::AcceptLoss),
     UpdateCatalog(Box<wire::UpdateCatalog>),
-    ReopenTopic(wire::ReopenTopic),
     Tick(wire::Tick),
     UndeleteTopic(wire::UndeleteTopic),
     PurgeTopic(wire::PurgeTopic),
@@ -162,7 +163,6 @@ impl Command {
             Effect::SplitQueues(command) => Self::SplitQueues(command),
             Effect::DeleteTopic(command) => Self::DeleteTopic(command),
             Effect::UndeleteTopic(command) => Self::UndeleteTopic(command),
-            Effect::ReopenTopic(command) => Self::ReopenTopic(command),
             Effect::CreateGroup(command) => Self::CreateGroup(command),
             Effect::UpdateGroup(command) => Self::UpdateGroup(command),
             Effect::DeleteGroup(command) => Self::DeleteGroup(command),
@@ -175,6 +175,8 @@ impl Command {
     pub fn record_bytes(&self) -> usize {
         match self {
             Self::Send(send) => send.messages.iter().map(|message| message.record.len()).sum(),
+            Self::ImportTopic(import) => import.records.len(),
+            Self::AppendMoved(append) => append.records.len(),
             Self::Relocate(relocate) => {
                 relocate.records.iter().map(|relocated| relocated.record.len()).sum()
             }
@@ -481,14 +483,15 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::RecordBackup(message) => (28, message.encode_to_vec().into()),
         Command::PutUser(message) => (29, message.encode_to_vec().into()),
         Command::DeleteUser(message) => (30, message.encode_to_vec().into()),
-        Command::Drain(message) => (31, message.encode_to_vec().into()),
+        Command::ExportTopic(message) => (31, message.encode_to_vec().into()),
         Command::CommitOffsets(message) => (COMMIT_OFFSETS, message.encode_to_vec().into()),
         Command::TrimQueues(message) => (33, message.encode_to_vec().into()),
         Command::UpdateManifest(message) => (34, message.encode_to_vec().into()),
         Command::SplitQueues(message) => (35, message.encode_to_vec().into()),
         Command::AcceptLoss(message) => (36, message.encode_to_vec().into()),
         Command::UpdateCatalog(message) => (37, message.encode_to_vec().into()),
-        Command::ReopenTopic(message) => (41, message.encode_to_vec().into()),
+        Command::AppendMoved(message) => (44, message.encode_to_vec().into()),
+        Command::ImportTopic(message) => (41, message.encode_to_vec().into()),
         Command::UndeleteTopic(message) => (38, message.encode_to_vec().into()),
         Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
         Command::CountChecks(message) => (40, message.encode_to_vec().into()),
@@ -515,6 +518,7 @@ fn estimate_changes(command: &Command) -> usize {
         Command::CommitOffsets(commit) => commit.queues.len(),
         Command::Trim(_) | Command::TrimQueues(_) | Command::ExpireLiteTopics(_) => CHANGES_MAX,
         Command::UpdateTopic(update) if update.queue_count.is_some() => CHANGES_MAX,
+        Command::ExportTopic(_) | Command::ImportTopic(_) | Command::AppendMoved(_) => CHANGES_MAX,
         Command::SplitQueues(_) | Command::UndeleteTopic(_) => CHANGES_MAX,
         Command::DeleteTopic(_) | Command::PurgeTopic(_) | Command::DeleteGroup(_) => {
             DELETION_CHANGES
@@ -721,6 +725,7 @@ fn message<M: Message + Default>(body: Bytes) -> Result<M, DecodeError> {
 }
 
 fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> {
+    let end = offset + body.len();
     Ok(match kind {
         SEND => Command::Send(decode_send(body, offset)?),
         2 => Command::CreateTopic(message(body)?),
@@ -752,7 +757,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         28 => Command::RecordBackup(message(body)?),
         29 => Command::PutUser(message(body)?),
         30 => Command::DeleteUser(message(body)?),
-        31 => Command::Drain(message(body)?),
+        31 => Command::ExportTopic(message(body)?),
         COMMIT_OFFSETS => Command::CommitOffsets(message(body)?),
         33 => Command::TrimQueues(message(body)?),
         34 => Command::UpdateManifest(message(body)?),
@@ -763,7 +768,16 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         39 => Command::PurgeTopic(message(body)?),
         43 => Command::LoadRetries(message(body)?),
         40 => Command::CountChecks(message(body)?),
-        41 => Command::ReopenTopic(message(body)?),
+        41 => {
+            let mut import: Box<wire::ImportTopic> = message(body)?;
+            import.records_offset = (end - import.records.len()) as u32;
+            Command::ImportTopic(import)
+        }
+        44 => {
+            let mut append: wire::AppendMoved = message(body)?;
+            append.records_offset = (end - append.records.len()) as u32;
+            Command::AppendMoved(append)
+        }
         42 => Command::Tick(message(body)?),
         other => {
             let text = format!(

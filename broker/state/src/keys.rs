@@ -6,8 +6,8 @@
 //! its message was enqueued by a later log entry than the one that contains its record. A *cursor*
 //! is a consumer group's position in a queue. A *deferred* message was passed by the cursor but not
 //! delivered, and later ones of its message group are *blocked*. A *timer* schedules a delayed
-//! delivery or a transaction check, or tracks the latest message of a key in a compacted topic. A
-//! *draining* broker group is being emptied for removal. An operator accepts a *loss* to drop the
+//! delivery or a transaction check, or tracks the latest message of a key in a compacted topic. An
+//! operator accepts a *loss* to drop the
 //! messages of log entries of which no copy is left.
 //!
 //! | table byte | key | value |
@@ -19,7 +19,7 @@
 //! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero or after a reset; log index (8), offset (8) and pending flag (1) of the last reset, if any |
 //! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
 //! | 7 message ID | hour stored (4), generation (4), shard (4), spill (4) | rows; see `lookup_table` |
-//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, `CatalogRecord`, `ClockRecord` |
+//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, lost messages, `CatalogRecord`, `ClockRecord` |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
 //! | 11 half message | topic ID (4), transaction ID | `HalfMessageRecord` |
@@ -35,7 +35,7 @@
 //! | 21 user | name | `UserRecord` |
 //! | 22 compacted key | topic ID (4), two key hashes (8 each) | timer (20) of the key's latest message |
 //! | 23 catalog entry | kind (1), name | `CatalogEntry` |
-//! | 24 moved topic | topic ID (4) | ID of the broker group that now stores the topic (8); `u64::MAX` during the handover |
+//! | 24 export | topic name | `ExportTopic` |
 //! | 25 loss | log index that accepted the loss (8), sequence number (4) | `LossRecord` |
 //! | 26 message ID generation | hour stored (4), generation (4) | hash seed (8), end time (8), number of rows (8), number of spills (8) |
 //! | 27 key generation | as in table 26 | as in table 26 |
@@ -44,12 +44,13 @@
 //! | 30 retry by time | group ID (4), topic ID (4), queue ID (4), due time (8), queue offset (8) | empty |
 //! | 31 retry summary | as in table 5 | `WaitingRetriesRecord` |
 //! | 32 pending bytes | topic ID (4) | size of the delayed and half messages (8), if nonzero |
+//! | 33 import | topic name | `ImportRecord` |
 //!
 //! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed or relocated.
 //!
 //! In table 8, the key without a selector holds the next IDs, the revision (the log index of the
 //! last change to a topic or consumer group) and the trim index (below which retention has deleted
-//! all messages). Selector 1 holds the timestamp and the message totals. Selectors 2 to 7 hold the
+//! all messages). Selector 1 holds the timestamp and the message totals. Selectors 2, 3 and 5 to 7 hold the
 //! remaining values in the order listed, where the backup is the last complete one.
 //!
 //! Tables 5, 6, 14, 18 to 20 and 29 to 31 may temporarily contain keys of deleted topics and consumer groups;
@@ -93,7 +94,7 @@ pub(super) mod table {
     pub(crate) const USER: u8 = 21;
     pub(crate) const COMPACTED_KEY: u8 = 22;
     pub(crate) const CATALOG_ENTRY: u8 = 23;
-    pub(crate) const MOVED_TOPIC: u8 = 24;
+    pub(crate) const EXPORT: u8 = 24;
     pub(crate) const LOSS: u8 = 25;
     pub(crate) const MESSAGE_ID_GENERATION: u8 = 26;
     pub(crate) const KEY_GENERATION: u8 = 27;
@@ -102,6 +103,7 @@ pub(super) mod table {
     pub(crate) const RETRY_BY_TIME: u8 = 30;
     pub(crate) const RETRY_SUMMARY: u8 = 31;
     pub(crate) const PENDING_BYTES: u8 = 32;
+    pub(crate) const IMPORT: u8 = 33;
 }
 
 /// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key
@@ -224,8 +226,9 @@ pub(super) fn retry_by_time_key(
     key_with_suffix(table::RETRY_BY_TIME, (ids, queue_id), suffix.as_flattened())
 }
 
-pub(super) fn user_key(name: &str) -> Vec<u8> {
-    [&[table::USER][..], name.as_bytes()].concat()
+/// Builds a key from a table byte and the name of a user or topic.
+pub(super) fn name_key(table: u8, name: &str) -> Vec<u8> {
+    [&[table][..], name.as_bytes()].concat()
 }
 
 /// The key of the `CatalogRecord`.

@@ -39,6 +39,7 @@ pub mod key_index;
 mod keys;
 mod lite;
 mod lookup_table;
+pub mod moves;
 mod pop_reader;
 mod proposal;
 mod queries;
@@ -81,6 +82,7 @@ pub use self::lite::{
 };
 pub use self::lookup_table::set_deduplication_bytes_max;
 use self::lookup_table::{Kind, LookupTable};
+use self::moves::{MoveRole, Moves};
 pub use self::pop_reader::{Candidate, CursorSnapshot, DeliveryStatus, PopReader};
 pub use self::proposal::{Completion, Proposal};
 use self::queries::{RequeuedEntry, decode_timer_record, requeued_before};
@@ -152,8 +154,8 @@ pub struct State {
     pub catalog: Catalog,
     /// The topics whose routes have recently changed.
     pub route_changes: RouteChanges,
-    /// Whether producers should send to other broker groups instead.
-    pub is_draining: bool,
+    /// The moves of topics from and to this broker group.
+    pub moves: Moves,
     /// The progress of every consumer group in every topic.
     pub consumer_states: ConsumerStates,
     /// All queues that retention may trim, ordered by a lower bound on the log index that enqueued
@@ -195,10 +197,6 @@ pub struct State {
     pending_drops: Vec<Box<dyn Any + Send + Sync>>,
 }
 
-/// The value of `Topic::moved_to` until the target broker group has taken over the topic. No broker
-/// group has this ID.
-pub const MOVING: u64 = u64::MAX;
-
 /// A topic and its queues.
 #[derive(Clone, Debug)]
 pub struct Topic {
@@ -209,9 +207,10 @@ pub struct Topic {
     pub queues: Vec<Queue>,
     /// The lite topics of this topic. Each is backed by one queue.
     pub lite: LiteTopics,
-    /// The ID of the broker group that now stores the topic's messages: 0 for the local group, or
-    /// [`MOVING`] during a handover.
-    pub moved_to: u64,
+    /// The queues that a move is filling, whose IDs follow those of `queues`.
+    pub incoming: Vec<Queue>,
+    /// The part that the topic plays in a move.
+    pub move_role: MoveRole,
     /// The sum of [`Queue::stored_bytes`] over all queues, including the queues of lite topics.
     pub queued_bytes: u64,
     /// The size of the delayed and half messages, which are in no queue yet.
@@ -224,10 +223,19 @@ impl Topic {
         self.record.id()
     }
 
-    /// Returns whether the topic belongs to this broker group. A topic that is moving still does,
-    /// because the target group may not have it yet.
+    /// Returns whether routes and listings show the topic in this broker group. A fenced topic is shown
+    /// until its target serves it.
     pub fn is_local(&self) -> bool {
-        matches!(self.moved_to, 0 | MOVING)
+        !self.queues.is_empty() && self.move_role != MoveRole::Source(wire::MovePhase::Readable)
+    }
+
+    /// Returns whether a move is still filling this queue, so that clients must not see it.
+    pub fn is_incoming(&self, queue_id: QueueId) -> bool {
+        self.queues.is_empty()
+            || queue_id
+                .index()
+                .checked_sub(self.queues.len())
+                .is_some_and(|index| index < self.incoming.len())
     }
 
     /// Returns the size of the topic's message records, including delayed and half messages.
@@ -253,7 +261,7 @@ impl Topic {
         if is_lite(queue_id) {
             self.lite.get(queue_id).map(|lite| &lite.queue)
         } else {
-            self.queues.get(queue_id.index())
+            self.queues.iter().chain(&self.incoming).nth(queue_id.index())
         }
     }
 
@@ -262,14 +270,17 @@ impl Topic {
         if is_lite(queue_id) {
             self.lite.queue_mut(queue_id)
         } else {
-            self.queues.get_mut(queue_id.index())
+            self.queues.iter_mut().chain(&mut self.incoming).nth(queue_id.index())
         }
     }
 
     /// Iterates over all queues, including lite topic queues, in ID order, starting at `queue_id`.
     pub fn queues_from(&self, queue_id: QueueId) -> impl Iterator<Item = (QueueId, &Queue)> {
         let lite = self.lite.iter_from(queue_id).map(|(queue_id, lite)| (queue_id, &lite.queue));
-        QueueId::all().zip(&self.queues).skip(queue_id.index()).chain(lite)
+        QueueId::all()
+            .zip(self.queues.iter().chain(&self.incoming))
+            .skip(queue_id.index())
+            .chain(lite)
     }
 
     /// Returns whether this topic is a parent of lite topics.
@@ -403,6 +414,11 @@ impl State {
         self.topics.get(self.topic_ids.get(name)?)
     }
 
+    /// Returns the ID that the next topic will get.
+    pub fn next_topic_id(&self) -> TopicId {
+        self.next_topic_id
+    }
+
     /// Returns the consumer group with this name.
     pub fn group(&self, name: &str) -> Option<&wire::GroupRecord> {
         self.groups.get(self.group_ids.get(name)?)
@@ -428,6 +444,15 @@ impl State {
         let is_fifo_topic =
             self.topics.get(&ids.topic).is_some_and(|topic| topic.record.settings().is_fifo());
         self.groups.get(&ids.group).is_some_and(|group| group.settings().keeps_order(is_fifo_topic))
+    }
+
+    /// Returns the queue count in a topic's definition. A move can add further queues, and in a priority
+    /// topic, each queue's priority is its ID modulo this number.
+    pub fn defined_queue_count(&self, topic: &wire::TopicRecord) -> u32 {
+        let entry = self.catalog.get(catalog::Kind::Topic, &topic.name);
+        let defined =
+            entry.and_then(|entry| entry.topic()).map(|defined| defined.queue_count.max(1));
+        defined.unwrap_or(u32::MAX).min(topic.queue_count)
     }
 
     /// Copies the catalog's fence to `acl`, which requests read without the state lock.
@@ -463,28 +488,6 @@ impl State {
     /// receipt belongs to an earlier delivery of the message.
     pub fn delivery(&self, receipt: &wire::Receipt) -> Option<&Delivery> {
         self.cursor(receipt.ids(), receipt.queue_id())?.inflight.get(&receipt.offset())
-    }
-
-    /// Returns the backlog of a topic, summed over its consumer groups. If no group consumes the
-    /// topic, returns the number of messages in it.
-    pub fn unconsumed_count(&self, topic_id: TopicId) -> u64 {
-        let Some(topic) = self.topics.get(&topic_id) else { return 0 };
-        let mut consumer_states = self.consumer_states.for_topic(topic_id).peekable();
-        if consumer_states.peek().is_none() {
-            return topic.queues_from(QueueId(0)).map(|(_, queue)| queue.max - queue.min).sum();
-        }
-        let mut count = 0;
-        for (_, consumer_state) in consumer_states {
-            for (queue_id, queue) in topic.queues_from(QueueId(0)) {
-                count += match consumer_state.cursor(queue_id) {
-                    Some(cursor) => {
-                        queue.max.distance_from(cursor.next_offset) + cursor.unconsumed_count()
-                    }
-                    None => queue.max - queue.min,
-                };
-            }
-        }
-        count
     }
 
     /// Iterates over the queues that may contain messages enqueued before `log_index`, oldest
@@ -548,7 +551,9 @@ impl State {
         let Some(topic) = self.topics.get(&topic_id) else { return };
         // A topic may have millions of lite topics. Remove a bounded number from `queues_by_age`
         // now; later trims drop the rest as they encounter them.
-        let queues = topic.queues_from(QueueId(0)).take(topic.queues.len() + RELEASE_BATCH_MAX);
+        let queues = topic
+            .queues_from(QueueId(0))
+            .take(topic.queues.len() + topic.incoming.len() + RELEASE_BATCH_MAX);
         for queue_id in queues.map(|(queue_id, _)| queue_id).collect::<Vec<_>>() {
             self.set_queue_head(topic_id, queue_id, None);
         }
@@ -560,7 +565,7 @@ impl State {
     }
 
     fn insert_topic(&mut self, record: wire::TopicRecord) {
-        if record.deleted_ms == 0 {
+        if record.deleted_ms == 0 && record.queue_count > 0 {
             self.topic_ids.insert(record.name.clone(), record.id());
         }
 
@@ -570,7 +575,8 @@ impl State {
             record: Arc::new(record),
             queues,
             lite,
-            moved_to: 0,
+            incoming: Vec::new(),
+            move_role: MoveRole::None,
             queued_bytes: 0,
             pending_bytes: 0,
         };
@@ -598,7 +604,10 @@ impl State {
 
     /// Changes the retention period of a topic.
     fn set_retention(&mut self, topic_id: TopicId, retention_ms: u64) {
-        let queues = self.topics.get(&topic_id).map_or_else(Vec::new, |topic| topic.queues.clone());
+        let queues = self
+            .topics
+            .get(&topic_id)
+            .map_or_else(Vec::new, |topic| [&topic.queues[..], &topic.incoming].concat());
         // The keys in `expiring` depend on the retention period, so remove them before changing it.
         for queue_id in QueueId::all().take(queues.len()) {
             self.set_queue_head(topic_id, queue_id, None);
@@ -647,6 +656,8 @@ impl State {
             let Some(topic) = state.topics.get_mut(&topic_id) else { return };
             topic.lite.insert(queue_id, &record.name, record.touched_ms);
         });
+        scan(store, table::EXPORT, |_, value| state.insert_export(decode(value)));
+        scan(store, table::IMPORT, |_, value| state.insert_import(decode(value)));
         state.load_queues(store);
         state.load_sizes(store);
         scan(store, table::GROUP, |_, value| {
@@ -660,11 +671,7 @@ impl State {
         state.catalog = Catalog::load(store);
         state.sync_fence();
         state.route_changes = RouteChanges::new(state.revision);
-        scan(store, table::MOVED_TOPIC, |key, value| {
-            if let Some(topic) = state.topics.get_mut(&keys::topic_id_at(key, 1)) {
-                topic.moved_to = keys::u64_at(value, 0);
-            }
-        });
+
         let loaded_at = LogIndex(store.applied().position.map_or(0, |position| position.index));
         scan(store, table::CURSOR, |key, value| {
             let ids = keys::group_topic(key);
@@ -753,7 +760,6 @@ impl State {
         }
         self.lost_messages =
             store.get(&[table::COUNTERS, 5]).map_or(0, |value| keys::u64_at(&value, 0));
-        self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
 
     fn load_sizes(&mut self, store: &StateStore) {

@@ -105,6 +105,9 @@ proposals! {
     wire::CreateGroup -> wire::GroupRecord { CommandReply::Group(group) => group }
     wire::UpdateGroup -> wire::GroupRecord { CommandReply::Group(group) => group }
     wire::DeleteGroup -> () { CommandReply::Done => () }
+    wire::ExportTopic -> () { CommandReply::Done => () }
+    wire::ImportTopic -> wire::ImportRecord { CommandReply::Imported(import) => *import }
+    wire::AppendMoved -> () { CommandReply::Done => () }
     wire::UpdateCatalog -> () { CommandReply::Done => () }
     wire::PutUser -> () { CommandReply::Done => () }
     wire::DeleteUser -> () { CommandReply::Done => () }

@@ -87,8 +87,12 @@ impl SharedState {
     /// Collects the results of `map` for all topics, in ID order. The lock is released
     /// periodically, so concurrent changes may or may not be visible.
     #[track_caller]
-    pub fn filter_map_topics<T>(&self, map: impl FnMut(&Topic) -> Option<T>) -> Vec<T> {
-        self.filter_map_in_steps(|state| &state.topics, map)
+    pub fn filter_map_topics<T>(&self, mut map: impl FnMut(&Topic) -> Option<T>) -> Vec<T> {
+        // A topic has no queues while a move is copying its first ones.
+        self.filter_map_in_steps(
+            |state| &state.topics,
+            |topic| if topic.queues.is_empty() { None } else { map(topic) },
+        )
     }
 
     /// Collects the results of `map` for all consumer groups, in ID order. The lock is released

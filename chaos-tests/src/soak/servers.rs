@@ -154,7 +154,7 @@ impl Servers {
         let mut commands = vec![format!("topic create {BULK_TOPIC} --queues 1")];
         for topic in &TOPICS {
             let (kind, order) = match topic.fifo_in {
-                Some(group) => (format!("fifo --broker-group {}", BROKER_GROUPS[group]), "--fifo"),
+                Some(group) => (format!("fifo --broker-groups {}", BROKER_GROUPS[group]), "--fifo"),
                 None => ("normal".to_owned(), ""),
             };
             commands.push(format!("topic create {} --queues 2 --type {kind}", topic.name));

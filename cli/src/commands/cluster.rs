@@ -3,6 +3,7 @@
 
 mod drain_group;
 mod losses;
+mod rebalance;
 mod recover;
 pub(super) mod status;
 
@@ -20,6 +21,7 @@ use raftmq_proto::rpc;
 use super::AdminCommand;
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, Failure};
+use crate::moves::MoveOptions;
 use crate::output::OutputArgs;
 use crate::parse;
 use crate::progress::Progress;
@@ -34,6 +36,7 @@ Examples:
   raftmq cluster add-node broker-4:8082   add a running node that has an empty disk
   raftmq cluster replace-node 2 broker-4:8082
   raftmq cluster remove-node 4
+  raftmq cluster rebalance                after adding a broker group
   raftmq cluster drain-broker-group broker-c     before removing the broker group
   raftmq cluster snapshot --node 2
   raftmq cluster recover --data-dir ./data/node-1   after permanent loss of the quorum
@@ -112,11 +115,15 @@ pub enum ClusterCommand {
         /// Peer address of the new node, as host:port
         peer_address: String,
     },
-    /// Drain a broker group before removing it, and wait until it is empty
+    /// Move topics to even out the stored bytes and the traffic of the broker groups
     ///
-    /// Producers switch to the other broker groups without failed sends, and FIFO topics keep the
-    /// order within each message group. If this command is interrupted, the broker group keeps
-    /// draining; run the command again to resume.
+    /// Shows the plan and asks for confirmation. Pinned topics do not move. If this command is
+    /// interrupted, the moves continue.
+    Rebalance(MoveOptions),
+    /// Move all data out of a broker group, and remove it from the cluster
+    ///
+    /// Shows the plan and asks for confirmation. Clients keep running, and no consumer is needed.
+    /// If this command is interrupted, the moves continue; run it again to complete the drain.
     DrainBrokerGroup(drain_group::DrainGroupArgs),
     /// Build a snapshot on one node
     Snapshot {
@@ -152,6 +159,7 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
         args.command,
         ClusterCommand::Status
             | ClusterCommand::Losses
+            | ClusterCommand::Rebalance(_)
             | ClusterCommand::DrainBrokerGroup(_)
             | ClusterCommand::Recover(_)
     ) {
@@ -195,6 +203,7 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
             let text = format!("node {node_id} is no longer a member: stop its process");
             report(ResponseJson::new(&removed).with("node_id", node_id), text)
         }
+        ClusterCommand::Rebalance(options) => rebalance::run(options, &admin, output).await,
         ClusterCommand::DrainBrokerGroup(args) => drain_group::run(args, &admin, output).await,
         ClusterCommand::Snapshot { node } => {
             let (node_id, built) = snapshot(&admin, node).await?;
@@ -454,7 +463,7 @@ fn is_transient(error: &AdminError) -> bool {
 ///
 /// A leader can fail in the middle of a change, which its successor then completes. Once the change
 /// may have started, transient errors are therefore tolerated for `UNAVAILABLE_TIMEOUT`.
-fn tolerate_transient(
+pub fn tolerate_transient(
     error: AdminError,
     last_response_at: &mut Option<Instant>,
 ) -> Result<(), Failure> {

@@ -26,7 +26,8 @@ Examples:
   raftmq export | raftmq apply --file -
 
 Resources that the file does not list are left alone. A key that is omitted has its default value,
-and the listed policies of a user replace its current policies. See docs/guides/definitions.md.";
+and the listed policies of a user replace its current policies. A topic without broker_groups keeps
+its placement. See docs/guides/definitions.md.";
 
 /// The first lines of an exported file.
 const HEADER: &str = "\
@@ -104,8 +105,13 @@ pub async fn apply(args: ApplyArgs) -> Result<(), Failure> {
     if args.dry_run {
         return output.print(&result(false), |_| diff + "this is a dry run; nothing was changed");
     }
-    if changes.iter().any(Change::is_destructive) {
-        let question = "Apply these changes, and delete the messages that expire?";
+    let is_destructive = changes.iter().any(Change::is_destructive);
+    if is_destructive || changes.iter().any(Change::may_reorder) {
+        let question = if is_destructive {
+            "Apply these changes, and delete the messages that expire?"
+        } else {
+            "Apply these changes, although they can reorder messages?"
+        };
         args.confirm.confirm(output, &result(false), |_| diff, question)?;
     } else if output.output == Format::Text {
         output.report(&(), |()| diff)?;

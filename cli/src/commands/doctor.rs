@@ -58,6 +58,8 @@ pub(super) struct Report {
     /// The restricted topics and paused consumer groups. They are not problems, because an operator
     /// has set them on purpose.
     restrictions: BTreeSet<String>,
+    /// Descriptions of the drains and the unfinished moves.
+    moves: Vec<String>,
     unchecked: Vec<SkippedCheck>,
 }
 
@@ -89,6 +91,7 @@ pub(super) async fn check(collector: &Collector, topic: Option<&str>) -> Report 
         address_count: observations.advertised.len(),
         node_count: topology.members().count(),
         restrictions: Box::pin(collector.restrictions(topology)).await,
+        moves: crate::moves::status_lines(&observations.moves),
         unchecked: observations.unchecked,
     }
 }
@@ -101,8 +104,8 @@ pub(super) fn text(report: &Report) -> String {
     if text.is_empty() {
         text.push_str("found nothing wrong\n");
     }
-    for restriction in &report.restrictions {
-        text.push_str(&output::lines([format!("note: {restriction}")]));
+    for note in report.restrictions.iter().chain(&report.moves) {
+        text.push_str(&output::lines([format!("note: {note}")]));
     }
     let Report { endpoint_count, address_count, node_count, unchecked, .. } = report;
     text.push_str(&format!(
@@ -129,8 +132,15 @@ mod tests {
         let findings = Vec::new();
         let unchecked = Vec::new();
         let restrictions = ["consumer group g is paused".to_owned()].into();
-        let report =
-            Report { findings, endpoint_count, address_count, node_count, restrictions, unchecked };
+        let report = Report {
+            findings,
+            endpoint_count,
+            address_count,
+            node_count,
+            restrictions,
+            moves: Vec::new(),
+            unchecked,
+        };
         assert!(
             text(&report).starts_with("found nothing wrong\nnote: consumer group g is paused\n")
         );

@@ -1,4 +1,6 @@
-//! `raftmq topic`: creates, updates, lists, describes, deletes and restores topics.
+//! `raftmq topic`: creates, updates, moves, lists, describes, deletes and restores topics.
+
+mod move_topic;
 
 use std::time::Duration;
 
@@ -47,6 +49,11 @@ pub enum TopicCommand {
             .multiple(true)
     ))]
     Update(UpdateArgs),
+    /// Move a topic with its messages and consumer progress to other broker groups
+    ///
+    /// Shows the plan and asks for confirmation. Clients keep running. If this command is
+    /// interrupted, the move continues.
+    Move(move_topic::MoveArgs),
     /// List all topics
     List {
         #[command(flatten)]
@@ -86,6 +93,10 @@ pub struct CreateArgs {
     #[arg(long, default_value_t = 8, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..))]
     queues: u32,
+    /// Broker groups that store the topic, which a rebalance then does not change [default: up to
+    /// four of the least loaded; one for types fifo and compacted]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    broker_groups: Vec<String>,
     /// Message type that the topic accepts; mixed accepts normal, fifo, delay and transaction
     /// messages
     #[arg(long = "type", value_enum, ignore_case = true, default_value_t, value_name = "TYPE")]
@@ -237,10 +248,16 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
     match args.command {
         TopicCommand::Create(create) => {
             names::validate_new_topic(&create.name).map_err(Failure::usage)?;
+            let mut broker_groups = create.broker_groups;
+            let is_ordered = matches!(create.kind, TopicType::Fifo | TopicType::Compacted);
+            if is_ordered && broker_groups.is_empty() {
+                broker_groups.extend(admin.broker_group().map(str::to_owned));
+            }
             let request = CreateTopicRequest {
                 name: create.name,
                 queue_count: create.queues,
                 validate_only: false,
+                broker_groups,
                 settings: Some(TopicSettings {
                     message_types: create
                         .kind
@@ -283,6 +300,7 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                 updated_text(&updated.topic.clone().unwrap_or_default())
             })
         }
+        TopicCommand::Move(args) => Box::pin(move_topic::run(args, &admin, output)).await,
         TopicCommand::List { read } => {
             let request = ListTopicsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
@@ -389,10 +407,21 @@ fn size_limit_text(topic: &Topic) -> String {
     }
 }
 
-/// Returns the lines with the size and the byte rates of a topic.
+/// Returns the broker groups that store the topic, or `-` if each broker group manages its own.
+fn placement_text(topic: &Topic) -> String {
+    if topic.broker_groups.is_empty() {
+        return "-".to_owned();
+    }
+    let pinned = if topic.is_pinned { " (pinned)" } else { "" };
+    topic.broker_groups.join(",") + pinned
+}
+
+/// Returns the lines with the placement, the size and the byte rates of a topic.
 fn size_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
     format!(
-        "size: {} stored, {} unconsumed{}{}\n  last minute: {}/s sent, {}/s received",
+        "broker groups: {}\n  size: {} stored, {} unconsumed{}{}\n  \
+         last minute: {}/s sent, {}/s received",
+        placement_text(topic),
         output::bytes(topic.stored_bytes),
         output::bytes(description.unconsumed_bytes),
         size_limit_text(topic),
@@ -405,9 +434,10 @@ fn size_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
 fn created_text(topic: &Topic) -> String {
     let name = &topic.name;
     let quoted_name = names::shell_quote(&topic.name);
+    let placement = placement_text(topic);
     if is_lite(topic) {
         return format!(
-            "topic {name} is ready for lite topics\n  \
+            "topic {name} is ready for lite topics in {placement}\n  \
              send to one:       raftmq message send {quoted_name} --lite-topic s1 'hello'\n  \
              receive from it:   raftmq group create readers\n                     \
              raftmq message receive {quoted_name} --lite-topic s1 --group readers"
@@ -427,7 +457,7 @@ fn created_text(topic: &Topic) -> String {
     };
     let queues = crate::output::plural(topic.total_queue_count, "queue");
     format!(
-        "topic {name} is ready with {queues}\n  \
+        "topic {name} is ready with {queues} in {placement}\n  \
          send to it:       {send}\n  \
          receive from it:  raftmq group create readers\n                    \
          raftmq message receive {quoted_name} --group readers"
@@ -454,7 +484,10 @@ fn list_text(topics: &[Topic]) -> String {
     let broker_group_count = |topic: &Topic| {
         let total = topic.total_queue_count;
         let each = topic.queue_count;
-        total.checked_div(each).filter(|count| *count > 1 && count * each == total)
+        // After a merge, a broker group has more queues than the topic's queue count.
+        let placed = topic.broker_groups.len() as u32;
+        let count = total.checked_div(each).filter(|count| placed == 0 || *count == placed);
+        count.filter(|count| *count > 1 && count * each == total)
     };
     let queues = |topic: &Topic| match broker_group_count(topic) {
         Some(count) => {
@@ -471,6 +504,7 @@ fn list_text(topics: &[Topic]) -> String {
         .column(">SIZE", |topic| output::bytes(topic.stored_bytes))
         .column("PERMISSION", |topic| topic.settings().permission().name())
         .column("CREATED", |topic| output::time_ms(topic.created_ms))
+        .column("BROKER GROUPS", placement_text)
         .text_or("no topics yet; create one with `raftmq topic create NAME`")
         + legend
 }
@@ -564,6 +598,10 @@ mod tests {
         };
         assert!(list(32).contains("32 (2 x 16)"), "{}", list(32));
         assert!(!list(16).contains(" x "), "{}", list(16));
+        let broker_groups = vec!["a".to_owned()];
+        let merged =
+            Topic { queue_count: 16, total_queue_count: 32, broker_groups, ..Topic::default() };
+        assert!(!list_text(&[merged]).contains(" x "));
     }
 
     #[test]

@@ -223,9 +223,12 @@ pub async fn create_mirror_topic(
     sources: &[Queue],
 ) -> Result<Vec<Queue>, RemotingError> {
     let settings = settings_at(from, topic, &sources[0].broker).await?.unwrap_or_default();
-    let targets = to.brokers().await?;
-    // The queues are spread over all broker groups of `to`, and can never be removed again.
+    let mut targets = to.brokers().await?;
+    // The queues are spread evenly over `targets`, and can never be removed again.
     if settings.attributes.get("message.type").is_none_or(|kind| kind != "FIFO") {
+        if !is_dead_letter_topic(topic) {
+            targets = mirror_brokers(topic, sources, &targets)?;
+        }
         let sources = sources.iter().map(|queue| &*queue.broker);
         let brokers = [sources.collect(), targets.iter().map(String::as_str).collect()];
         check_broker_group_counts(topic, brokers)?;
@@ -233,6 +236,35 @@ pub async fn create_mirror_topic(
     create_topic(to, &targets, topic, &settings, sources.len()).await?;
     let queues = queues(to, topic).await?;
     if queues.len() >= sources.len() { Ok(queues) } else { Err(not_visible_yet(topic)) }
+}
+
+/// Selects the `brokers` of as many broker groups as the sorted `sources` are in. The selection
+/// depends on the topic's name, so that topics spread over the cluster.
+fn mirror_brokers(
+    topic: &str,
+    sources: &[Queue],
+    brokers: &[String],
+) -> Result<Vec<String>, RemotingError> {
+    let parts =
+        sources.chunk_by(|one, next| broker_group(&one.broker) == broker_group(&next.broker));
+    let counts: Vec<_> = parts.map(<[Queue]>::len).collect();
+    if counts.iter().any(|count| *count != counts[0]) {
+        return Err(RemotingError::Permanent(format!(
+            "topic {topic} cannot be mirrored, because its broker groups have different queue \
+             counts ({counts:?}): merge them into one broker group with `raftmq topic move`"
+        )));
+    }
+    let all = broker_groups(brokers);
+    let first = topic.bytes().map(usize::from).sum::<usize>() % all.len().max(1);
+    let selected: Vec<_> = all.iter().copied().cycle().skip(first).take(counts.len()).collect();
+    Ok(brokers.iter().filter(|broker| selected.contains(&broker_group(broker))).cloned().collect())
+}
+
+/// Returns the broker groups of the sorted broker names `brokers`.
+fn broker_groups(brokers: &[String]) -> Vec<&str> {
+    let mut names: Vec<_> = brokers.iter().map(|broker| broker_group(broker)).collect();
+    names.dedup();
+    names
 }
 
 /// Fails unless the broker names that store `topic` in two clusters belong to the same number of
@@ -249,8 +281,8 @@ pub fn check_broker_group_counts(
     let [one, other] = [one, other].map(|groups| Vec::from_iter(groups).join(", "));
     Err(RemotingError::Permanent(format!(
         "topic {topic} needs the same number of broker groups in both clusters (found {one} in \
-         one, and {other} in the other): start or add the missing ones; if a drain has moved the \
-         topic, see docs/guides/mirror.md"
+         one, and {other} in the other): start or add the missing ones, or change the placement \
+         with `raftmq topic move`; see docs/guides/mirror.md"
     )))
 }
 
@@ -317,6 +349,10 @@ async fn create_topic(
     let per_broker_group = queues_per_broker_group(queue_count, brokers.len(), is_fifo);
     let first_count = settings.attributes.get(MESSAGE_GROUP_QUEUE_COUNT);
     let first_count = first_count.and_then(|count| count.parse().ok()).unwrap_or(per_broker_group);
+    // The queue counts assume this placement. Naming it also pins the topic, so it is omitted if
+    // any single broker group will do.
+    let needs_placement = !is_fifo && broker_groups(&to.brokers().await?).len() > 1;
+    let placement = if needs_placement { broker_groups(brokers).join(",") } else { String::new() };
     for broker in brokers {
         let create = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
             .with("topic", topic)
@@ -325,6 +361,7 @@ async fn create_topic(
             .with("writeQueueNums", per_broker)
             .with("queueCount", per_broker_group)
             .with("messageGroupQueueCount", first_count)
+            .with("brokerGroups", &placement)
             .with("perm", 6)
             .with("topicFilterType", "SINGLE_TAG")
             .with("topicSysFlag", 0)
@@ -524,6 +561,15 @@ mod tests {
             copy_groups(&from.await, &to.await, paused).await.unwrap();
             assert_eq!(*created.lock(), expected);
         }
+    }
+
+    #[test]
+    fn mirrored_topic_gets_as_many_broker_groups_as_its_source() {
+        let brokers = ["x.0", "x.1", "y.0", "y.1", "z.0", "z.1"].map(str::to_owned);
+        let sources = ["a.0", "b.0", "b.1"].map(|name| Queue { broker: name.to_owned(), id: 0 });
+        let selected = mirror_brokers("t", &sources[..2], &brokers).unwrap();
+        assert_eq!(selected, ["x.0", "x.1", "z.0", "z.1"]);
+        assert!(mirror_brokers("t", &sources, &brokers).is_err());
     }
 
     #[test]

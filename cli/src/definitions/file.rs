@@ -46,6 +46,8 @@ pub struct TopicDefinition {
     pub types: Text<Types>,
     /// The number of queues in each broker group.
     pub queues: u32,
+    /// The pinned placement, sorted. If a file omits it, an existing topic keeps its placement.
+    pub broker_groups: Vec<String>,
     pub retention: Text<Retention>,
     pub max_size: Text<Size>,
     pub max_send_rate: u32,
@@ -110,7 +112,9 @@ impl Definitions {
         let mut check = |kind: &str, name: &str, result: Result<(), Failure>| {
             errors.extend(result.err().map(|error| format!("  {kind} {name}: {error}")));
         };
-        for (name, topic) in &file.topics {
+        for (name, topic) in &mut file.topics {
+            topic.broker_groups.sort_unstable();
+            topic.broker_groups.dedup();
             check("topic", name, topic.validate(name));
         }
         for (name, group) in &file.groups {
@@ -189,6 +193,7 @@ impl Default for TopicDefinition {
         Self {
             types: Text(TopicType::Normal.into()),
             queues: QUEUES_DEFAULT,
+            broker_groups: Vec::new(),
             retention: Text(Retention::Time(0)),
             max_size: Text::default(),
             max_send_rate: 0,
@@ -205,6 +210,7 @@ impl From<Topic> for TopicDefinition {
         Self {
             types: Text(Types { message_types, compacted: topic.settings().compacted() }),
             queues: topic.queue_count,
+            broker_groups: if topic.is_pinned { topic.broker_groups.clone() } else { Vec::new() },
             retention: Text(Retention::of(topic.settings())),
             max_size: Text(Size(topic.settings().unconsumed_bytes_max())),
             max_send_rate: topic.settings().send_rate_max(),
@@ -234,6 +240,7 @@ impl TopicDefinition {
         CreateTopicRequest {
             name: name.to_owned(),
             queue_count: self.queues,
+            broker_groups: self.broker_groups.clone(),
             validate_only,
             settings: Some(TopicSettings {
                 message_types: message_types.iter().copied().map(i32::from).collect(),

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
     ClusterSettings, CreateGroupRequest, CreateTopicRequest, CreateUserRequest,
-    GetClusterSettingsRequest, GroupSettings, Impact, TopicSettings, UpdateClusterSettingsRequest,
-    UpdateGroupRequest, UpdatePoliciesRequest, UpdateTopicRequest, UpdateUserRequest,
+    GetClusterSettingsRequest, GroupSettings, Impact, ListMovesRequest, MoveTopicRequest,
+    TopicMove, TopicSettings, UpdateClusterSettingsRequest, UpdateGroupRequest,
+    UpdatePoliciesRequest, UpdateTopicRequest, UpdateUserRequest,
 };
 use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
@@ -21,8 +22,8 @@ use crate::commands::impact;
 use crate::commands::topic::Retention;
 use crate::config::cluster;
 use crate::exit::Failure;
-use crate::output;
 use crate::response::ResponseJson;
+use crate::{moves, output};
 
 /// The keys that only the creation of a topic or consumer group can set.
 const IMMUTABLE_KEYS: [&str; 3] = ["type", "start", "lite_exclusive"];
@@ -37,6 +38,9 @@ pub struct Change {
     /// The server's preview of the data that the change deletes.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "serialize_loss")]
     loss: Option<Impact>,
+    /// The server's preview of the moves that the change starts.
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "serialize_moves")]
+    moves: Vec<TopicMove>,
     /// Whether the change shortens the retention of the whole cluster.
     #[serde(skip)]
     shortens_retention: bool,
@@ -52,6 +56,13 @@ fn serialize_loss<S: serde::Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     loss.as_ref().map(ResponseJson::new).serialize(serializer)
+}
+
+fn serialize_moves<S: serde::Serializer>(
+    moves: &[TopicMove],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(moves.iter().map(ResponseJson::new))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
@@ -73,6 +84,7 @@ enum Request {
     UpdateSettings(UpdateClusterSettingsRequest),
     CreateTopic(CreateTopicRequest),
     UpdateTopic(UpdateTopicRequest),
+    MoveTopic(MoveTopicRequest),
     CreateGroup(CreateGroupRequest),
     UpdateGroup(UpdateGroupRequest),
     CreateUser(CreateUserRequest),
@@ -86,7 +98,7 @@ enum Request {
 /// # Errors
 /// Fails if a broker group does not respond, or with a list of all changes that cannot be applied.
 pub async fn plan(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Failure> {
-    let (cluster, missing) = read_topics_and_groups(admin).await?;
+    let (mut cluster, missing) = read_topics_and_groups(admin).await?;
     Failure::check_complete(&missing)?;
     let wanted = cluster::from_table(&file.settings)?;
     let mut current = ClusterSettings::default();
@@ -98,6 +110,13 @@ pub async fn plan(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Fail
     // The topics must get their own retention before the cluster's retention becomes shorter.
     let mut changes = Vec::from_iter(settings.take_if(|change| !change.shortens_retention));
     for (name, topic) in &file.topics {
+        if let Some(existing) = cluster.topics.get_mut(name) {
+            if topic.broker_groups.is_empty() {
+                existing.broker_groups.clear();
+            } else if !existing.broker_groups.is_empty() {
+                include_unfinished_moves(admin, name, &mut existing.broker_groups).await?;
+            }
+        }
         if cluster.topics.get(name) != Some(topic) {
             changes.push(plan_topic(admin, name, cluster.topics.get(name), topic).await?);
         }
@@ -120,6 +139,23 @@ pub async fn plan(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Fail
         return Ok(changes);
     }
     Err(Failure::usage("nothing was changed, because the file cannot be applied:").details(errors))
+}
+
+/// Changes `placement` to the one that the topic will have after its unfinished moves, so that
+/// applying a file again does not repeat them.
+async fn include_unfinished_moves(
+    admin: &Admin,
+    name: &str,
+    placement: &mut Vec<String>,
+) -> Result<(), AdminError> {
+    let listed = admin.call(ListMovesRequest { topic: name.to_owned() }, rpc::LIST_MOVES).await?;
+    for unfinished in listed.moves.into_iter().filter(|listed| !listed.is_cancelled) {
+        placement.retain(|broker_group| *broker_group != unfinished.source);
+        placement.push(unfinished.target);
+    }
+    placement.sort_unstable();
+    placement.dedup();
+    Ok(())
 }
 
 /// Returns `to` if it differs from `from`.
@@ -157,7 +193,11 @@ async fn plan_topic(
     to: &TopicDefinition,
 ) -> Result<Change, Failure> {
     let mut change = Change::new("topic", name, from, to);
-    let validation = to.create_request(name, true);
+    let mut validation = to.create_request(name, true);
+    if from.is_some() {
+        // The preview of the move validates a new placement.
+        validation.broker_groups.clear();
+    }
     change.check(admin.call(validation, rpc::CREATE_TOPIC).await)?;
     let Some(from) = from else {
         change.requests.push(Request::CreateTopic(to.create_request(name, false)));
@@ -192,7 +232,21 @@ async fn plan_topic(
             change.loss = preview.impact;
         }
     }
-    change.requests.push(Request::UpdateTopic(UpdateTopicRequest { execute: true, ..request }));
+    if change.differences.iter().any(|difference| difference.key != "broker_groups") {
+        change.requests.push(Request::UpdateTopic(UpdateTopicRequest { execute: true, ..request }));
+    }
+    // The move comes last, because the queue count of a moving topic cannot change.
+    if from.broker_groups != to.broker_groups {
+        let request = MoveTopicRequest {
+            name: name.to_owned(),
+            targets: to.broker_groups.clone(),
+            is_pinned: Some(true),
+            ..Default::default()
+        };
+        let preview = admin.call(request.clone(), rpc::MOVE_TOPIC).await;
+        change.moves = change.check(preview)?.unwrap_or_default().moves;
+        change.requests.push(Request::MoveTopic(MoveTopicRequest { execute: true, ..request }));
+    }
     Ok(change)
 }
 
@@ -345,6 +399,7 @@ impl Change {
             action,
             differences,
             loss: None,
+            moves: Vec::new(),
             requests,
             errors,
         }
@@ -401,6 +456,10 @@ impl Change {
         self.loss.is_some() || self.shortens_retention
     }
 
+    pub fn may_reorder(&self) -> bool {
+        self.moves.iter().any(|planned| planned.may_reorder)
+    }
+
     /// Formats the change as a diff.
     pub fn text(&self) -> String {
         let sign = if self.action == Action::Create { '+' } else { '~' };
@@ -409,6 +468,14 @@ impl Change {
             lines.extend(from.iter().map(|value| format!("    - {key} = {value}")));
             lines.extend(to.iter().map(|value| format!("    + {key} = {value}")));
         }
+        for TopicMove { source, target, bytes, .. } in &self.moves {
+            if !source.is_empty() {
+                let size = output::bytes(*bytes);
+                lines
+                    .push(format!("    ! {size} move from {source} to {target} in the background"));
+            }
+        }
+        lines.extend(moves::warnings(&self.moves).iter().map(|line| format!("    ! {line}")));
         if self.shortens_retention {
             lines.push("    ! older messages of all topics would expire immediately".to_owned());
         }
@@ -431,6 +498,9 @@ impl Change {
                 }
                 Request::UpdateTopic(request) => {
                     admin.call(request.clone(), rpc::UPDATE_TOPIC).await?;
+                }
+                Request::MoveTopic(request) => {
+                    admin.call(request.clone(), rpc::MOVE_TOPIC).await?;
                 }
                 Request::CreateGroup(request) => {
                     admin.call(request.clone(), rpc::CREATE_GROUP).await?;

@@ -25,8 +25,8 @@ use super::not_writable::{Sender, TopicSample};
 use super::{health, lag, not_writable, slow};
 use crate::exit::{Exit, Failure};
 use crate::parse::now_ms;
-use crate::status;
 use crate::status::Overview;
+use crate::{moves, status};
 
 /// The timeout for connecting to a server and receiving its first response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -71,6 +71,7 @@ impl Collector {
             member_conflicts(&self.admin, &broker_groups).await;
         let (missing_topics, missing_consumer_groups) =
             missing_resources(&self.admin, &broker_groups).await;
+        let moves = moves::observe(&self.admin, &broker_groups).await;
         let topology = Topology { endpoints, broker_groups, missing };
         let mut targets = advertised(&topology);
         // Neither a name server nor an admin port has listed any address, so ask the endpoints that
@@ -94,6 +95,7 @@ impl Collector {
             advertised,
             restart_problems,
             oldest_transactions,
+            moves,
             filter_conflicts,
             shared_client_ids,
             unordered,
@@ -205,8 +207,10 @@ impl Collector {
         let worst = worst_broker_group(admin).await?;
         let admin = scoped(admin, &part_name);
         // A leaderless broker group could not respond, so assume that it has the topic too, unless
-        // the topic is of a type that exists in only one broker group.
-        let may_have_topic = status::leader(&worst).is_none() && !before.is_in_one_broker_group();
+        // the topic's type or placement rules that out.
+        let may_have_topic = status::leader(&worst).is_none()
+            && !before.is_in_one_broker_group()
+            && before.may_be_placed_in(&worst.broker_group);
         let broker_group =
             if may_have_topic || part_name.is_empty() || worst.broker_group == part_name {
                 worst

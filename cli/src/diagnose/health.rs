@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftmq_admin::health::{self, CERTIFICATE_NOTICE_MS, NodeProblem, Problem};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, FilterConflict, MemberStatus, MissingTopic, NodeStatusResponse,
-    SharedClientId, Transaction, UnorderedConsumer,
+    ClusterStatusResponse, FilterConflict, ListMovesResponse, MemberStatus, MissingTopic,
+    NodeStatusResponse, SharedClientId, TopicMove, Transaction, UnorderedConsumer,
 };
 use raftmq_proto::route::broker_group_of;
 use raftmq_transport::is_loopback;
@@ -37,6 +37,8 @@ pub struct Observations {
     pub restart_problems: Vec<String>,
     /// The oldest pending transaction of each broker group.
     pub oldest_transactions: Vec<Transaction>,
+    /// The unfinished moves and the draining broker groups.
+    pub moves: ListMovesResponse,
     /// The topics for which the remoting members of a consumer group have different filters.
     pub filter_conflicts: Vec<FilterConflict>,
     /// The client IDs that several processes of a consumer group use.
@@ -117,6 +119,7 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     findings.extend(observations.filter_conflicts.iter().map(filter_conflict_finding));
     findings.extend(observations.shared_client_ids.iter().map(shared_client_id_finding));
     findings.extend(observations.unordered.iter().map(unordered_finding));
+    findings.extend(observations.moves.moves.iter().filter_map(check_move));
     findings.extend(check_clocks(observations));
     findings.extend(check_endpoints(observations));
     findings.extend(check_settings_across(&observations.topology.broker_groups));
@@ -125,6 +128,22 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     findings.extend(check_missing_topics(observations));
     findings.extend(check_missing_consumer_groups(observations));
     findings
+}
+
+/// Reports a move whose last attempt has failed.
+fn check_move(unfinished: &TopicMove) -> Option<Finding> {
+    let TopicMove { topic, source, target, error, .. } = unfinished;
+    if error.is_empty() {
+        return None;
+    }
+    let problem = format!("the move of topic {topic} from {source} to {target} fails: {error}");
+    let fix = format!(
+        "broker group {source} keeps retrying; make sure that broker group {target} and the \
+         catalog owner have a leader and free disk space. While the move is copying, `raftmq topic \
+         move {} --cancel` cancels it",
+        names::shell_quote(topic)
+    );
+    Some(Finding::new(problem, fix))
 }
 
 /// Words a problem of a broker group and adds its remedy. Returns `None` if another finding covers

@@ -77,6 +77,15 @@ impl TopicSample {
         topic.settings().is_ordered()
     }
 
+    /// Returns whether the topic's placement is unknown or includes `broker_group`.
+    pub fn may_be_placed_in(&self, broker_group: &str) -> bool {
+        let Self::Topic(DescribeTopicResponse { topic: Some(topic), .. }) = self else {
+            return true;
+        };
+        let placement = &topic.broker_groups;
+        placement.is_empty() || placement.iter().any(|name| name == broker_group)
+    }
+
     fn message_count(&self) -> u64 {
         match self {
             Self::Topic(topic) => topic.queues.iter().map(|queue| queue.max_offset).sum(),

@@ -89,7 +89,7 @@ fn copy_data(source: &Cluster, target: &mut Cluster) {
 #[test]
 fn name_is_reused_only_after_every_broker_group_has_deleted_it() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    b.ok("topic create ordered --type fifo");
+    b.ok("topic create ordered --type fifo --broker-groups b");
     b.nodes[0].kill();
     change_without_b(a, "topic delete t --execute");
     assert_fails(a, "topic create t", 1, "broker group b has not confirmed its deletion");
@@ -151,7 +151,7 @@ fn restored_copy_changes_nothing_in_the_cluster() {
     restore(&back_up(a), "a", &mut test);
     assert_fails(&test, "topic delete t --execute", 1, "restored or copied data");
     test.ok("catalog promote test --execute");
-    test.ok("cluster drain-broker-group b --forget");
+    test.ok("cluster drain-broker-group b --forget --execute");
     for line in ["topic delete t --execute", "user create intruder --super", "topic create own"] {
         test.ok(line);
     }
@@ -169,7 +169,8 @@ fn restored_copy_changes_nothing_in_the_cluster() {
     assert!(topics(&test).contains("own"));
 
     a.ok("catalog admit test --execute");
-    assert_eq!(topics(&test), topics(a));
+    assert_eq!(topics(&test), BTreeSet::new(), "a new member gets no existing topic");
+    assert_intact(a);
     assert_eq!(test.ok("user list")["users"], json!([]));
     a.ok("topic undelete own");
     assert_eq!(bodies(a, "own").len(), 1);
@@ -215,7 +216,7 @@ fn owner_on_older_data_catches_up_instead_of_undoing_changes() {
 #[test]
 fn emptied_or_restored_member_needs_an_admission() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    b.ok("topic create ordered --type fifo");
+    b.ok("topic create ordered --type fifo --broker-groups b");
     client("message send ordered x --message-group k", &b.nodes[0].client());
     let location = back_up(a);
     wipe(b);
@@ -282,7 +283,7 @@ fn whole_cluster_is_restored_from_its_backups() {
 #[test]
 fn forgotten_broker_group_is_rejected_when_it_returns() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    b.ok("topic create ordered --type fifo");
+    b.ok("topic create ordered --type fifo --broker-groups b");
     b.nodes[0].kill();
     assert_eq!(
         a.cli("cluster drain-broker-group b --forget").preview()["lost_topics"][0],
@@ -473,6 +474,9 @@ fn authentication_is_enabled_at_run_time_and_weaker_broker_groups_are_rejected()
     open.options.push("--require-auth=true".to_owned());
     open.cli_env.clone_from(&a.cli_env);
     restart(&mut open);
+    eventually("the broker group is a member", || {
+        a.cli("topic move t --to a,b,open --execute").status.success().then_some(())
+    });
     wait_for_topic(&open, "t");
 }
 

@@ -67,7 +67,8 @@ fn export_of_two_broker_groups_round_trips() {
     assert_prints(&apply(a, FILE, ""), 0, "nothing changes");
 
     // A FIFO topic is exported and updated through a broker group that does not have it.
-    broker_groups.b.ok("topic create far --type fifo --queues 1");
+    broker_groups.b.ok("topic create far --type fifo --queues 1 --broker-groups b");
+    a.ok("topic move far --unpin");
     assert_prints(&apply(a, "topics.far = { type = 'fifo', queues = 2 }", ""), 0, "~ topic far");
     let exported = export(a);
     assert_eq!(exported, export(&broker_groups.b));

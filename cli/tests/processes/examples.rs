@@ -63,7 +63,7 @@ const ADDED_OPTIONS: &[(&str, &str)] = &[
     ("raftmq namesrv", "--print-config"),
     // A drain would wait 35 s for clients to refresh their routes.
     ("raftmq cluster drain-node", "--wait-for-clients 0s"),
-    ("raftmq cluster drain-broker-group broker-c", "--no-wait"),
+    ("raftmq cluster drain-broker-group broker-c", "--no-wait --execute"),
     ("raftmq mirror", "--interval 200ms"),
 ];
 

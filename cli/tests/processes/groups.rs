@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::binary::remoting_request;
 use crate::cluster::{Cluster, OutputExt, client, command, eventually};
 use crate::json::peeked_bodies;
+use crate::moves::{move_topic, wait_for_placement};
 
 /// A name server and two single-node broker groups that register with it. Initially only group `a`
 /// is running.
@@ -93,13 +94,14 @@ fn metadata_propagates_to_every_broker_group() {
     broker_groups.a.ok("group create readers --max-attempts 5");
     broker_groups.run_b();
     // A new group synchronizes the metadata before it appears in routes.
-    assert!(topics(&broker_groups.b).contains("t"));
     assert_eq!(
         broker_groups.b.ok("group list --local")["groups"][0]["settings"]["max_attempts"],
         5
     );
 
     // A change has reached the other groups by the time the command returns.
+    move_topic(&broker_groups.a, "t", "a,b");
+    assert!(topics(&broker_groups.b).contains("t"));
     broker_groups.b.ok("topic create u");
     assert!(topics(&broker_groups.a).contains("u"));
     broker_groups.a.ok("group update readers --max-attempts 6");
@@ -172,6 +174,8 @@ fn mirror_keeps_its_pairs_when_broker_groups_are_added() {
     // The new broker group sorts before `a` in one cluster, and after it in the other.
     east.b.options[1] = "0".to_owned();
     east.b.run(0);
+    wait_for_membership(&east.b);
+    move_topic(&east.a, "t", "0,a");
     eventually("the mirror reports the missing partner", || {
         east.name_servers.nodes[mirror]
             .log()
@@ -179,6 +183,7 @@ fn mirror_keeps_its_pairs_when_broker_groups_are_added() {
             .then_some(())
     });
     west.run_b();
+    move_topic(&west.a, "t", "a,b");
     send("new-1", &east.b);
     expect(&west.b, &["new-1"]);
 
@@ -257,8 +262,8 @@ fn every_broker_assigns_all_broker_groups_to_a_push_consumer() {
 #[test]
 fn follow_receives_from_every_broker_group_and_outlasts_a_frozen_one() {
     let mut broker_groups = BrokerGroups::start();
-    broker_groups.a.ok("topic create t");
     broker_groups.run_b();
+    broker_groups.a.ok("topic create t");
     let name_server = broker_groups.name_servers.nodes[0].client();
     let mut follow = command(&["message", "receive", "t", "--follow", "--group", "g"]);
     let path = broker_groups.a.dir.path().join("follow.out");
@@ -307,8 +312,8 @@ fn fault_in_one_group_is_diagnosed_through_another_group() {
 #[test]
 fn broker_with_a_duplicate_group_name_cannot_delete_topics() {
     let mut broker_groups = BrokerGroups::start();
-    broker_groups.a.ok("topic create t");
     broker_groups.run_b();
+    broker_groups.a.ok("topic create t");
     // An operator starts an experimental broker with a group name that is already in use.
     let mut stray = Cluster::new(1);
     stray.name_server = broker_groups.a.name_server.clone();
@@ -337,15 +342,12 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
     let broker = broker_groups.a.nodes[0].client();
     let send = "message send orders 1 --message-group k";
     client(send, &broker);
-    let remaining = broker_groups.a.ok("cluster drain-broker-group a --no-wait");
-    assert_eq!(remaining["can_be_removed"], false);
     client("message receive orders --group readers", &broker);
     // Group `b` has no consumer offsets for the topic, which must not count as lag.
     assert_eq!(broker_groups.a.ok("doctor lag readers")["cause"], "readers is not behind");
-    eventually("the topic moves", || {
-        let remaining = broker_groups.a.ok("cluster drain-broker-group a --no-wait");
-        (remaining["fifo_topic_count"] == 0).then_some(())
-    });
+    broker_groups.a.ok("cluster drain-broker-group a --no-wait --execute");
+    wait_for_placement(&broker_groups.a, "orders", &["b"]);
+    wait_for_placement(&broker_groups.a, "t", &["b"]);
 
     // A producer with a stale route is not rejected.
     client(send, &broker);
@@ -360,11 +362,8 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
     // The topic moves back with the settings that were changed in group `b`.
     broker_groups.b.ok("topic update orders --queues 32 --max-send-rate 500");
     broker_groups.a.ok("cluster drain-broker-group a --cancel");
-    eventually("the topic moves back", || {
-        let output = broker_groups.b.cli("cluster drain-broker-group b --no-wait");
-        let remaining: Value = serde_json::from_slice(&output.stdout).ok()?;
-        (remaining["fifo_topic_count"] == 0).then_some(())
-    });
+    broker_groups.b.ok("cluster drain-broker-group b --no-wait --execute");
+    wait_for_placement(&broker_groups.a, "orders", &["a"]);
     let listed = broker_groups.a.ok("topic list --local");
     let orders = listed["topics"]
         .as_array()
@@ -453,37 +452,24 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     second.extend(send_to_both("third"));
     eventually("the mirror has copied the rest", || is_mirrored(&second));
     drop(site);
-    // Delete the mirror's consumer group. Otherwise the drain below would count the messages that
-    // the mirror has read as consumed.
-    let groups = field_values(&broker_groups.a.ok("group list")["groups"], "name");
-    for name in groups.iter().filter(|name| name.starts_with("RAFTMQ_MIRROR_")) {
-        broker_groups.a.ok(&format!("group delete {name} --execute"));
-    }
 
-    // A draining group is not empty until all its messages are consumed, even after a crash.
+    // A drain continues after a crash of the draining group.
     eventually("the drain has started", || {
-        let output = broker_groups.a.cli("cluster drain-broker-group b --no-wait");
-        serde_json::from_slice::<Value>(&output.stdout).ok()
+        let output = broker_groups.a.cli("cluster drain-broker-group b --no-wait --execute");
+        output.status.success().then_some(())
     });
     broker_groups.b.nodes[0].kill();
-    broker_groups.run_b();
-    let remaining = || -> Value {
-        eventually("the group is being drained", || {
-            let output = broker_groups.a.cli("cluster drain-broker-group b --no-wait");
-            serde_json::from_slice(&output.stdout).ok()
-        })
-    };
-    eventually("all messages count as unconsumed", || {
-        (remaining()["unconsumed_count"] == 6).then_some(())
-    });
+    broker_groups.b.run(0);
+    for topic in ["archive", "orders", "chats"] {
+        wait_for_placement(&broker_groups.a, topic, &["a"]);
+    }
     for (topic, sent) in [("archive", first), ("orders", second)] {
         let receive =
             format!("message receive {topic} --group readers --wait 30s --count {}", sent.len());
         assert_eq!(field_values(&Value::Array(client(&receive, &name_server)), "body"), sent);
     }
-    assert_eq!(remaining()["unconsumed_count"], 1, "the message of the lite topic");
-    client("message receive chats --group readers --lite-topic session", &brokers[1]);
-    assert_eq!(remaining()["unconsumed_count"], 0);
+    let receive = "message receive chats --group readers --lite-topic session";
+    assert_eq!(client(receive, &brokers[0])[0]["body"], "x");
 }
 
 #[test]
@@ -495,6 +481,7 @@ fn restrictions_and_copied_offsets_reach_every_broker_group() {
     broker_groups.a.ok("topic update t --permission read-only");
     broker_groups.a.ok("group update readers --paused true");
     broker_groups.run_b();
+    move_topic(&broker_groups.a, "t", "a,b");
     let BrokerGroups { a, b, name_servers } = &broker_groups;
     let settings = |cluster: &Cluster| {
         let topic = cluster.ok("topic describe t --local");
@@ -532,9 +519,9 @@ fn restrictions_and_copied_offsets_reach_every_broker_group() {
 #[test]
 fn a_reset_fails_if_it_could_miss_a_broker_group() {
     let mut broker_groups = BrokerGroups::start();
+    broker_groups.run_b();
     broker_groups.a.ok("topic create t");
     broker_groups.a.ok("group create readers");
-    broker_groups.run_b();
     let reset = "group reset-offset readers --topic t --to latest --execute";
     broker_groups.b.nodes[0].kill();
     eventually("the route of the dead group expires", || {

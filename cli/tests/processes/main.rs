@@ -19,6 +19,7 @@ mod fake;
 mod groups;
 mod json;
 mod members;
+mod moves;
 mod observability;
 mod permissions;
 mod recover;

@@ -102,6 +102,10 @@ impl Servers {
             groups[0].ok(&format!("topic create {topic}"));
         }
         groups[1].run(0);
+        for topic in [TOPIC, POLLED_TOPIC, "own-topic"] {
+            let line = format!("topic move {topic} --to a,b --execute");
+            eventually(&line, || groups[0].cli(&line).status.success().then_some(()));
+        }
         eventually("both broker groups have the topics", || {
             let described = groups[0].cli("topic describe own-topic --broker-group b");
             described.status.success().then_some(())

@@ -37,9 +37,9 @@ fn column(list: &Value, field: &str) -> Value {
 /// consumer group `g` has consumed none.
 fn start() -> BrokerGroups {
     let mut broker_groups = BrokerGroups::start();
+    broker_groups.run_b();
     broker_groups.a.ok("topic create t --queues 1");
     broker_groups.a.ok("group create g");
-    broker_groups.run_b();
     let BrokerGroups { a, b, .. } = &broker_groups;
     client("message send t x --key in-a", &a.nodes[0].client());
     client("message send t x --key in-b --count 2", &b.nodes[0].client());
@@ -50,7 +50,7 @@ fn start() -> BrokerGroups {
 #[test]
 fn any_node_reports_and_changes_the_whole_cluster() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &start();
-    b.ok("topic create ordered --type fifo");
+    b.ok("topic create ordered --type fifo --broker-groups b");
     for node in [a, b] {
         assert_eq!(listed_lag(&node.ok("group list"), "g"), 3);
         assert_eq!(get(node, "groups")["groups"][0]["lag_count"], 3);
@@ -126,7 +126,7 @@ fn reset_covers_a_broker_group_in_which_its_source_has_not_started() {
     assert!(rejected.contains("specific to a broker group"), "{rejected}");
     a.ok("group reset-offset g --topic t --to group:source --execute");
     assert_eq!(offsets(), json!([1, 0]));
-    b.ok("topic create ordered --type fifo");
+    b.ok("topic create ordered --type fifo --broker-groups b");
     a.ok("group reset-offset g --topic ordered --to offset:0 --execute");
 }
 
@@ -284,7 +284,7 @@ fn console_data_covers_all_broker_groups_and_their_outage() {
 #[test]
 fn missing_broker_group_is_named_until_it_is_forgotten() {
     let BrokerGroups { a, b, name_servers } = &mut start();
-    b.ok("topic create ordered --type fifo");
+    b.ok("topic create ordered --type fifo --broker-groups b");
     assert_eq!(a.cli("cluster drain-broker-group b --forget").code(), 1, "it is running");
     name_servers.nodes[0].kill();
     assert_eq!(listed_lag(&a.ok("group list"), "g"), 3, "b is reached without a name server");
@@ -370,8 +370,6 @@ fn lag_and_previews_cover_a_broker_group_without_a_receive() {
     }
     let diagnosis = a.cli("doctor lag g").out();
     assert!(diagnosis.contains("cause") && !diagnosis.contains("not behind"), "{diagnosis}");
-    let drained = a.ok("cluster drain-broker-group b --no-wait");
-    assert_eq!(drained["backlogs"], json!([{ "consumer_group": "g", "topic": "t", "count": 3 }]));
     assert_eq!(client("message receive t --group g --count 3", &b.nodes[0].client()).len(), 3);
     assert_eq!(listed_lag(&a.ok("group list"), "g"), 0);
 }
@@ -382,5 +380,7 @@ fn drain_over_http_requires_a_broker_group() {
     let rejected = http(a, "POST /v1/cluster/drain", "{}");
     assert_eq!(rejected["error"]["code"], "INVALID_ARGUMENT", "{rejected}");
     let drained = http(a, "POST /v1/cluster/drain?broker_group=b", "{}");
-    assert_eq!(drained["unconsumed_count"], 2, "{drained}");
+    assert_eq!(column(&drained["plan"]["moves"], "source"), json!(["b"]), "{drained}");
+    assert_eq!(drained["plan"]["executed"], false, "{drained}");
+    assert_eq!(drained["is_empty"], false, "{drained}");
 }

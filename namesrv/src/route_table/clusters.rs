@@ -143,8 +143,8 @@ impl RouteTable {
             self.last_entry(name, owner).is_some_and(|entry| excludes(route, &entry.route))
         });
         for name in former.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            self.remove_entry(&name);
             self.owners.remove(&name);
-            self.groups.remove(&name);
         }
     }
 }

@@ -263,6 +263,23 @@ mod tests {
         assert!(pull(1).next().await.unwrap().is_ok());
     }
 
+    #[tokio::test]
+    async fn acknowledgement_passes_the_brokers_that_reject_its_handle() {
+        let codes = [Code::InvalidReceiptHandle, Code::Ok, Code::InvalidReceiptHandle];
+        let attempts = std::cell::Cell::new(0_usize);
+        let call = |_: MessagingServiceClient<Channel>, _: Request<()>| {
+            let code = codes[attempts.get()];
+            attempts.set(attempts.get() + 1);
+            let status = Some(Status { code: code.into(), message: code.as_str_name().to_owned() });
+            std::future::ready(Ok::<_, tonic::Status>(Response::new(status)))
+        };
+        let brokers = vec!["127.0.0.1:1".to_owned(); codes.len()];
+        let forwarder = Forwarder::default();
+        let status = forwarder.unary(brokers, Request::new(()), call, |status| status).await;
+        assert_eq!(status.unwrap().unwrap().code(), Code::Ok);
+        assert_eq!(attempts.get(), 2);
+    }
+
     #[test]
     fn no_op_success_does_not_stop_forwarding() {
         let ok = |message: &str| Status { code: Code::Ok.into(), message: message.to_owned() };

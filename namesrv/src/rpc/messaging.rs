@@ -360,6 +360,9 @@ impl Messaging {
 
     /// Returns the addresses of the leaders of all groups that have `topic`. For an invalid topic
     /// name, returns an arbitrary node, which then reports the error.
+    ///
+    /// The issuer of a receipt handle may no longer have the topic. The forwarder tries each leader,
+    /// and thus reaches the one that has received the queues and translates the handle.
     fn leaders<T>(
         &self,
         request: &Request<T>,

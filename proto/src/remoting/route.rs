@@ -140,13 +140,7 @@ pub struct RouteFormat {
 /// at the next broker name in its list, which then belongs to another group. The Java client sorts
 /// `queueDatas` by name, so `orderTopicConf` repeats the writable queues in the intended order.
 pub fn topic_route_data(placements: &[Placement<'_>], format: RouteFormat) -> Vec<u8> {
-    let has_writable_group = placements
-        .iter()
-        .any(|placement| !placement.is_unreachable && !placement.route.is_draining);
     let permission = |placement: &Placement<'_>| match placement.permission {
-        permission if placement.route.is_draining && has_writable_group => {
-            permission.without_writes()
-        }
         permission if placement.is_unreachable => permission.without_reads(),
         permission => permission,
     };
@@ -327,21 +321,23 @@ mod tests {
     }
 
     #[test]
-    fn draining_group_is_read_only_unless_it_is_the_only_group() {
+    fn draining_group_keeps_the_permission_of_its_topics() {
         let drained = GroupRoute { is_draining: true, ..route(1, &[]) };
         let other = route(1, &[]);
-        let permissions = |groups: &[&GroupRoute], permission| {
+        let permissions = |groups: &[&GroupRoute], permission: TopicPermission| {
             let placements =
                 groups.iter().map(|route| Placement { permission, ..placement(route, 3) });
             let route = parsed(&placements.collect::<Vec<_>>(), RouteFormat::default());
             // Producers would send to every queue in this field, whatever its permission.
-            assert!(route["orderTopicConf"].is_null(), "{route}");
+            let has_order = groups.len() > 1 && permission.is_writable();
+            assert_eq!(route["orderTopicConf"].is_string(), has_order, "{route}");
             column(&route["queueDatas"], "perm")
         };
         assert_eq!(permissions(&[&drained], TopicPermission::ReadWrite), json!([6, 6, 6]));
         let both = [&drained, &other];
-        assert_eq!(permissions(&both, TopicPermission::ReadWrite), json!([4, 6, 4, 6, 4, 6]));
-        assert_eq!(permissions(&both, TopicPermission::WriteOnly), json!([0, 2, 0, 2, 0, 2]));
+        assert_eq!(permissions(&both, TopicPermission::ReadWrite), json!([6, 6, 6, 6, 6, 6]));
+        assert_eq!(permissions(&both, TopicPermission::ReadOnly), json!([4, 4, 4, 4, 4, 4]));
+        assert_eq!(permissions(&both, TopicPermission::WriteOnly), json!([2, 2, 2, 2, 2, 2]));
     }
 
     #[test]

@@ -22,6 +22,7 @@ macro_rules! admin {
         result
     }};
 }
+pub(super) use admin;
 
 /// Creates a FIFO topic in each broker group, a consumer group and a super user.
 pub async fn create_initial_topics(world: &World) {
@@ -88,6 +89,7 @@ pub async fn create_topic(world: &World, via: usize, name: &str, is_fifo: bool) 
         .settings_mut()
         .message_types
         .extend(is_fifo.then_some(i32::from(wire::MessageType::Fifo)));
+    create.broker_groups.extend(is_fifo.then(|| world.broker_group(via).name));
     let is_created = admin!(world, via, create_topic, create).is_ok();
     if is_created {
         world.model.lock().add_topic(name, is_fifo.then_some(via));

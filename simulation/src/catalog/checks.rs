@@ -6,21 +6,16 @@ use std::time::Duration;
 use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_env::trace;
 use raftmq_proto::names;
+use raftmq_state::catalog::Kind;
 
 use super::world::{MEMBERS, NAME_SERVERS, World};
 use crate::cluster::eventually;
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Describes the topics, consumer groups and users that every broker group must have.
+/// Describes the consumer groups and users that every broker group must have.
 fn definitions(broker: &SimulatedBroker) -> BTreeSet<String> {
     let state = broker.state().read();
-    let shared =
-        state.topics.values().filter(|topic| !topic.is_ordered()).map(|topic| &topic.record);
-    let topics = shared.filter(|topic| !names::is_broker_managed_topic(&topic.name));
-    let topics = topics.map(|topic| {
-        format!("topic {} ({:x}) with {} queues", topic.name, topic.uid, topic.queue_count)
-    });
     let groups = state
         .groups
         .values()
@@ -28,7 +23,7 @@ fn definitions(broker: &SimulatedBroker) -> BTreeSet<String> {
     let users = state.acl.users().map(|user| format!("user {}", user.name));
     let version =
         format!("{:?} (partial: {})", state.catalog.header.version(), state.catalog.is_partial);
-    topics.chain(groups).chain(users).chain([version]).collect()
+    groups.chain(users).chain([version]).collect()
 }
 
 /// Returns the reason why the cluster has not converged yet, if any.
@@ -48,6 +43,40 @@ fn divergence(world: &World) -> Option<String> {
             if let Some(different) = first.symmetric_difference(&own).next() {
                 return Some(format!("broker groups 0 and {index} disagree about {different}"));
             }
+        }
+    }
+    topic_divergence(world)
+}
+
+/// Describes a topic that is not stored exactly where the catalog places it, or whose definition
+/// differs between nodes.
+fn topic_divergence(world: &World) -> Option<String> {
+    let nodes: Vec<_> = MEMBERS.flat_map(|index| world.nodes(index)).collect();
+    let mut topics = BTreeSet::new();
+    for (_, broker) in &nodes {
+        let state = broker.state().read();
+        topics.extend(state.topics.values().map(|topic| topic.record.name.clone()));
+    }
+    for name in topics.iter().filter(|name| !names::is_broker_managed_topic(name)) {
+        let mut variants = BTreeSet::new();
+        for (process, broker) in &nodes {
+            let state = broker.state().read();
+            let entry = state.catalog.get(Kind::Topic, name);
+            let is_placed =
+                entry.is_some_and(|entry| entry.is_placed_in(state.catalog.local_member_id));
+            let stored = state.topic(name).filter(|topic| topic.is_local());
+            if stored.is_some() != is_placed {
+                return Some(format!(
+                    "{process:?} does not follow the placement of topic {name} (placed: {is_placed})"
+                ));
+            }
+            let Some(topic) = stored else { continue };
+            // A merge increases the queue count in only one broker group.
+            let queue_count = (!world.has_moves).then_some(topic.record.queue_count);
+            variants.insert((topic.record.uid, queue_count));
+        }
+        if variants.len() > 1 {
+            return Some(format!("topic {name} has several ids or queue counts: {variants:?}"));
         }
     }
     None
@@ -78,7 +107,14 @@ pub async fn check_acknowledged(world: &World) {
                     report(format!("lost the acknowledged {id} of topic {name}"));
                 }
             }
-            if state.topic(name).is_some() != topic.fifo_in.is_none_or(|only| only == index) {
+            let entry = state.catalog.get(Kind::Topic, name);
+            if entry.is_none_or(|entry| entry.placement.is_empty()) {
+                report(format!("has no placement for the topic {name}"));
+            }
+            let is_placed =
+                entry.is_some_and(|entry| entry.is_placed_in(state.catalog.local_member_id));
+            let is_expected = topic.fifo_in.map_or(is_placed, |only| only == index);
+            if state.topic(name).is_some() != is_expected {
                 report(format!("lacks or duplicates the topic {name}"));
             }
         }

@@ -113,6 +113,18 @@ pub async fn receive(
     topic: &str,
     group: &str,
 ) -> Option<v2::SystemProperties> {
+    receive_batch(world, broker_group, topic, group, 1, INVISIBLE_S).await.pop()
+}
+
+/// Receives at most `batch_size` messages, which stay invisible for `invisible_s` seconds.
+pub async fn receive_batch(
+    world: &World,
+    broker_group: usize,
+    topic: &str,
+    group: &str,
+    batch_size: i32,
+    invisible_s: i64,
+) -> Vec<v2::SystemProperties> {
     let receive = v2::ReceiveMessageRequest {
         group: Some(resource(group)),
         message_queue: Some(v2::MessageQueue {
@@ -120,8 +132,8 @@ pub async fn receive(
             id: -1,
             ..Default::default()
         }),
-        batch_size: 1,
-        invisible_duration: Some(prost_types::Duration { seconds: INVISIBLE_S, nanos: 0 }),
+        batch_size,
+        invisible_duration: Some(prost_types::Duration { seconds: invisible_s, nanos: 0 }),
         long_polling_timeout: Some(prost_types::Duration { seconds: 0, nanos: 100_000_000 }),
         ..Default::default()
     };
@@ -129,8 +141,10 @@ pub async fn receive(
     let items = world.call(broker_group, async |broker| {
         Ok(broker.client().receive_message(receive).await?.into_inner().collect::<Vec<_>>().await)
     });
-    items.await.ok()?.into_iter().find_map(|item| match item.ok()?.content? {
+    let items = items.await.unwrap_or_default();
+    let messages = items.into_iter().filter_map(|item| match item.ok()?.content? {
         Content::Message(message) => message.system_properties,
         Content::Status(_) | Content::DeliveryTimestamp(_) => None,
-    })
+    });
+    messages.collect()
 }

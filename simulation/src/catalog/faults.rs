@@ -53,7 +53,8 @@ async fn make_changes(world: &World, via: Vec<usize>) {
     }
 }
 
-fn hosts_except(world: &World, index: usize) -> Vec<u64> {
+/// Returns the hosts of all other broker groups of the cluster.
+pub fn hosts_except(world: &World, index: usize) -> Vec<u64> {
     MEMBERS
         .filter(|other| *other != index)
         .flat_map(|other| world.broker_group(other).hosts)
@@ -137,6 +138,8 @@ async fn vandalize(world: &World, index: usize) {
     // A member's producer would create its deleted FIFO topic again, as a normal one.
     let mut topics = world.model.lock().topics.clone();
     topics.retain(|_, topic| topic.fifo_in != Some(index));
+    // It would also create a topic of other broker groups again, in its own broker group.
+    topics.retain(|name, _| !MEMBERS.contains(&index) || world.placement(name).contains(&index));
     let topic = pick(topics.into_keys());
     admin::delete_topic(world, index, &topic.unwrap_or_default()).await;
     let name = world.model.lock().new_name("intruder");
@@ -145,7 +148,7 @@ async fn vandalize(world: &World, index: usize) {
 }
 
 /// Returns the owner of the catalog in a converged cluster.
-fn owner(world: &World) -> Option<usize> {
+pub fn owner(world: &World) -> Option<usize> {
     let (_, leader) = world.leader(0)?;
     let name = leader.state().read().catalog.header.owner()?.name.clone();
     MEMBERS.into_iter().find(|index| world.broker_group(*index).name == name)

@@ -3,12 +3,14 @@
 //! An operator changes topics, consumer groups and users through random broker groups (`admin`),
 //! while `clients` send and receive. Each episode injects one of the `faults`. `model` records what
 //! was acknowledged, and `checks` compares it with the state of the broker groups.
+//! `moves` is a second scenario for the same cluster.
 
 mod admin;
 mod checks;
 mod clients;
 mod faults;
 mod model;
+pub mod moves;
 mod world;
 
 use std::sync::Arc;
@@ -25,6 +27,9 @@ pub const PROPERTY: &str =
 
 /// Runs the scenario of one seed.
 pub async fn run(world: &Arc<World>) {
+    if world.has_moves {
+        return Box::pin(moves::run(world)).await;
+    }
     faults::start_together(world).await;
     checks::wait_for_convergence(world).await;
     admin::create_initial_topics(world).await;

@@ -10,6 +10,7 @@ use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_broker::{Config, Member, Tls};
 use raftmq_env::{Disk, Process, draw, net, task, trace};
 use raftmq_namesrv::simulation::SimulatedNameServer;
+use raftmq_state::catalog::Kind;
 use tonic::Status;
 
 use super::model::Model;
@@ -50,6 +51,8 @@ pub struct Counts {
 
 /// All simulated hosts, and the model of what they must contain.
 pub struct World {
+    /// Whether the run follows the plan `moves`.
+    pub has_moves: bool,
     /// The [`MEMBERS`], followed by the copies that faults have started.
     pub broker_groups: Mutex<Vec<BrokerGroup>>,
     hosts: Mutex<BTreeMap<u64, Host>>,
@@ -71,11 +74,11 @@ pub fn any_member() -> usize {
 
 impl World {
     /// Creates the cluster without starting it. One broker group has three nodes, and the others
-    /// have one, which keeps a run short.
-    pub fn new() -> Arc<Self> {
-        let replicated = any_member();
+    /// have one, which keeps a run short. With `has_moves`, all have one node in most runs.
+    pub fn new(has_moves: bool) -> Arc<Self> {
+        let replicated = (!has_moves || draw().one_in(4)).then(any_member);
         let broker_groups = MEMBERS.map(|index| {
-            let node_count = if index == replicated { 3 } else { 1 };
+            let node_count = if Some(index) == replicated { 3 } else { 1 };
             BrokerGroup {
                 name: format!("broker-{index}"),
                 hosts: (1..=node_count).map(|node_id| 10 * (index as u64 + 1) + node_id).collect(),
@@ -83,6 +86,7 @@ impl World {
             }
         });
         Arc::new(Self {
+            has_moves,
             broker_groups: Mutex::new(broker_groups.collect()),
             hosts: Mutex::default(),
             model: Mutex::default(),
@@ -104,6 +108,7 @@ impl World {
             None => 0,
         };
         self.counts.lock().restarts += incarnation.min(1);
+        net::set_power(host, true);
         slot.process = Some(Process::start(host, incarnation, slot.disk.clone()));
         slot.process.clone()
     }
@@ -145,6 +150,11 @@ impl World {
     }
 
     pub fn kill(&self, host: u64) {
+        self.crash(host, false);
+    }
+
+    /// Kills the process on `host`. With `power_lost`, its disk loses unflushed data.
+    pub fn crash(&self, host: u64, power_lost: bool) {
         let process = {
             let mut hosts = self.hosts.lock();
             let slot = hosts.entry(host).or_default();
@@ -154,8 +164,9 @@ impl World {
             slot.process.clone()
         };
         if let Some(process) = process.filter(|process| !process.is_dead()) {
+            net::set_power(host, !power_lost);
             process.kill("injected crash");
-            process.disk().crash(false);
+            process.disk().crash(power_lost);
         }
     }
 
@@ -177,6 +188,18 @@ impl World {
     pub fn route(&self, host: u64, topic: &str) -> Vec<String> {
         let name_server = self.hosts.lock().get(&host).and_then(|host| host.name_server.clone());
         name_server.map(|name_server| name_server.route(topic)).unwrap_or_default()
+    }
+
+    /// Returns the running broker groups whose own copy of the catalog places `topic` in them.
+    pub fn placement(&self, topic: &str) -> Vec<usize> {
+        let is_placed = |broker: &SimulatedBroker| {
+            let state = broker.state().read();
+            let entry = state.catalog.get(Kind::Topic, topic);
+            entry.is_some_and(|entry| entry.is_placed_in(state.catalog.local_member_id))
+        };
+        MEMBERS
+            .filter(|index| self.nodes(*index).iter().any(|(_, broker)| is_placed(broker)))
+            .collect()
     }
 
     /// Returns the running nodes of a broker group.
@@ -206,8 +229,14 @@ impl World {
         let (process, broker) =
             pick(self.nodes(index)).ok_or_else(|| Status::unavailable("no node is running"))?;
         self.counts.lock().calls += 1;
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, process.run(call(broker))).await;
-        response.unwrap_or_else(|_| {
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, process.run(call(broker)));
+        let response = tokio::select! {
+            biased;
+            response = response => response.ok(),
+            // The timeout would take about as long as a whole run of the plan `moves`.
+            _ = process.wait_for_exit(), if self.has_moves => None,
+        };
+        response.unwrap_or_else(|| {
             self.counts.lock().unknown += 1;
             Err(Status::unknown("no response"))
         })

@@ -141,7 +141,8 @@ fn redrive_target(
     let state = node.state.read();
     // Skip compacted topics, which may have a newer message for the key, and topics that have moved
     // to another broker group.
-    let is_eligible = |topic: &&Topic| !topic.record.settings().compacted() && topic.moved_to == 0;
+    let is_eligible =
+        |topic: &&Topic| !topic.record.settings().compacted() && !topic.move_role.is_fenced();
     let topic = state.topic(&found.origin).filter(is_eligible)?;
     if topic.is_lite() {
         let topic_id = topic.id();
@@ -149,7 +150,9 @@ fn redrive_target(
         let Some(lite) = lite else { return Some(TopicQueue::new(topic_id, QueueId(0))) };
         return Some(TopicQueue::new(topic_id, *lite.get(&topic_id)?.get(name)?));
     }
-    let priority = topic.is_priority_topic().then_some(found.priority);
+    let priority = topic
+        .is_priority_topic()
+        .then(|| found.priority.min(state.defined_queue_count(&topic.record) - 1));
     let queue_id = produce::choose_queue(&topic.record, found.message_group_hash, priority);
     Some(TopicQueue::new(topic.id(), queue_id))
 }

@@ -9,6 +9,7 @@
 //! handler. `raftmq-state` defines the effect of each command.
 
 pub(crate) mod backups;
+mod balance;
 pub(crate) mod catalog;
 pub(crate) mod cluster;
 pub(crate) mod dead_letters;
@@ -20,6 +21,7 @@ mod impact;
 pub(crate) mod lite;
 pub mod losses;
 pub(crate) mod messages;
+pub(crate) mod moves;
 pub(crate) mod offsets;
 mod replay;
 pub(crate) mod scan;
@@ -64,15 +66,18 @@ async fn create_item(
     name: &str,
     definition: Definition,
 ) -> Result<CatalogEntry, Status> {
-    let entry = raftmq_catalog::new_entry(node, name, definition);
+    create_entry(node, raftmq_catalog::new_entry(node, name, definition)).await
+}
+
+/// Like [`create_item`], for an entry that is already placed.
+async fn create_entry(node: &Node, entry: CatalogEntry) -> Result<CatalogEntry, Status> {
+    let name = &entry.name;
     let kind = entry.kind();
     raftmq_catalog::change(node, kind, name, &|current| {
         let Some(current) = current else { return Ok(entry.clone()) };
-        let catalog = node.catalog();
-        let other = catalog
-            .member(current.placement)
-            .filter(|member| member.name != node.config.broker_group);
-        let place = other.map(|member| format!(" in broker group {}", member.name));
+        let names = node.catalog().names(&current.placement);
+        let is_remote = !names.is_empty() && !names.contains(&node.config.broker_group);
+        let place = is_remote.then(|| format!(" in broker group {}", names.join(", ")));
         Err(Status::already_exists(format!(
             "{} {name} already exists{}",
             kind.noun(),
@@ -90,7 +95,9 @@ async fn delete_item(
     not_found: fn(&str) -> Status,
 ) -> Result<(), Status> {
     raftmq_catalog::change(node, kind, name, &|current| {
-        Ok(current.ok_or_else(|| not_found(name))?.deleted())
+        let entry = current.ok_or_else(|| not_found(name))?;
+        moves::check_not_moving(entry)?;
+        Ok(entry.deleted())
     })
     .await
     .map(drop)
@@ -125,6 +132,7 @@ fn apply_error_status(error: ApplyError) -> Status {
         | ApplyError::NotLite(_)
         | ApplyError::LiteTopicGone
         | ApplyError::TopicMoved
+        | ApplyError::MoveRejected(_)
         | ApplyError::TopicNotWritable
         | ApplyError::TooManyFilters(_) => Status::failed_precondition(text),
     }

@@ -4,17 +4,17 @@ use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::raftmq::{MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
 use raftmq_proto::{names, raftmq as wire};
+use raftmq_state::moves::QUEUES_MAX;
 use tonic::Status;
 
 use super::{
-    create_item, delete_item, execute, find_topic, impact, invalid_argument, or_not_found,
+    create_entry, delete_item, execute, find_topic, impact, invalid_argument, moves, or_not_found,
     run_blocking, topic_not_found, validate_limit,
 };
 use raftmq_core::node::Node;
 use raftmq_state as state;
 use raftmq_state::Topic;
 
-const QUEUES_MAX: u32 = 1024;
 /// The highest allowed lite topic limit. This many lite topics use 2 GB of memory on every node.
 const LITE_TOPICS_MAX: u32 = 10_000_000;
 
@@ -33,6 +33,7 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     let queue_count =
         validate_limit("queue_count", request.queue_count, QUEUES_DEFAULT, QUEUES_MAX)?;
     validate_limit("lite_topics_max", settings.lite_topics_max(), 0, LITE_TOPICS_MAX)?;
+    let placement = moves::placement(&node.catalog(), &settings, &request.broker_groups)?;
     if request.validate_only {
         return Ok(wire::Topic::default());
     }
@@ -40,10 +41,15 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     let settings = Some(settings.completed());
     if !is_catalog_topic(&name) {
         let create = wire::CreateTopic { name, queue_count, settings, ..Default::default() };
-        return Ok(to_wire(node, &execute(node, create).await?, None));
+        return Ok(changed_topic_to_wire(node, &execute(node, create).await?));
     }
-    let topic = wire::TopicDefinition { queue_count, settings, consumers: Vec::new() };
-    let entry = create_item(node, &name, Definition::Topic(topic)).await?;
+    let is_pinned = !placement.is_empty();
+    let topic = wire::TopicDefinition { queue_count, settings, is_pinned, ..Default::default() };
+    let mut entry = raftmq_catalog::new_entry(node, &name, Definition::Topic(topic));
+    if is_pinned {
+        entry.placement = placement;
+    }
+    let entry = create_entry(node, entry).await?;
     Ok(changed_topic_to_wire(node, &to_record(&entry)))
 }
 
@@ -93,7 +99,8 @@ async fn preview_update(
 ) -> Result<wire::UpdateTopicResponse, Status> {
     check_not_moved(node, &update.name)?;
     let topic = find_topic(&node.state.read(), &update.name)?.record.clone();
-    check_update(&topic, &update)?;
+    let queue_count = node.state.read().defined_queue_count(&topic);
+    check_update(&wire::TopicRecord { queue_count, ..wire::TopicRecord::clone(&topic) }, &update)?;
     node.refresh_remote_consumers().await;
     let unchanged = Some(changed_topic_to_wire(node, &topic));
     let impact =
@@ -109,6 +116,9 @@ async fn update_in_catalog(
         let entry = current.ok_or_else(|| topic_not_found(&update.name))?;
         check_update(&to_record(entry), update)?;
         let mut topic = entry.topic().cloned().unwrap_or_default();
+        if update.queue_count.is_some_and(|count| count != topic.queue_count) {
+            moves::check_not_moving(entry)?;
+        }
         topic.queue_count = update.queue_count.unwrap_or(topic.queue_count);
         topic.settings = Some(topic.settings().merged(update.settings()));
         Ok(entry.redefined(Definition::Topic(topic)))
@@ -274,7 +284,7 @@ pub async fn delete(
         delete_item(node, Kind::Topic, &name, topic_not_found).await?;
     } else {
         let named = or_not_found(topic_not_found(&name));
-        execute(node, wire::DeleteTopic { name }).await.map_err(named)?;
+        execute(node, wire::DeleteTopic { name, ..Default::default() }).await.map_err(named)?;
     }
     Ok(wire::DeleteTopicResponse { impact, executed: request.execute, ..Default::default() })
 }
@@ -299,16 +309,27 @@ pub(crate) async fn undelete(
             "topic {name} is managed by the broker; choose another name"
         )));
     }
+    // The queues that a move has added do not count towards the definition.
+    let moved = deleted.origins.iter().map(|origin| origin.first_queue).filter(|first| *first > 0);
     let topic = wire::TopicDefinition {
-        queue_count: deleted.queue_count,
+        queue_count: moved.min().unwrap_or(deleted.queue_count),
         settings: deleted.settings.clone(),
-        consumers: Vec::new(),
+        ..Default::default()
     };
-    // Each broker group restores the deleted topic that has this ID.
-    let restored = wire::CatalogEntry {
+    let catalog = node.catalog();
+    let mut placement = deleted.placement.clone();
+    placement.retain(|member_id| catalog.member(*member_id).is_some());
+    // Each of these broker groups restores the deleted topic that has this ID.
+    let mut restored = wire::CatalogEntry {
         id: deleted.uid,
+        placement,
         ..raftmq_catalog::new_entry(node, &name, Definition::Topic(topic))
     };
+    let member_id = node.state.read().catalog.local_member_id;
+    if !restored.is_placed_in(member_id) {
+        // This is a copy of queues that have moved away, so it becomes a topic of its own.
+        restored.placement = vec![member_id];
+    }
     let entry = raftmq_catalog::change(node, Kind::Topic, &name, &|current| match current {
         None => Ok(restored.clone()),
         Some(_) => Err(Status::already_exists(format!(
@@ -335,9 +356,12 @@ pub async fn list(
     _: wire::ListTopicsRequest,
 ) -> Result<wire::ListTopicsResponse, Status> {
     run_blocking(node, |node| {
-        let mut topics = node
+        let topics = node
             .state
             .filter_map_topics(|topic| topic.is_local().then(|| topic_to_wire(node, topic)));
+        let mut topics = node
+            .state
+            .flat_map_in_steps(&topics, |state, topic| [with_definition(state, topic.clone())]);
         topics.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(wire::ListTopicsResponse { topics, ..Default::default() })
     })
@@ -367,7 +391,7 @@ pub async fn describe(
         ..Default::default()
     });
     Ok(wire::DescribeTopicResponse {
-        topic: Some(topic_to_wire(node, topic)),
+        topic: Some(with_definition(&state, topic_to_wire(node, topic))),
         queues: queues.collect(),
         groups: groups.into_iter().collect(),
         block_reason: node.disk_budget.send_block_reason().unwrap_or_default(),
@@ -384,7 +408,7 @@ fn changed_topic_to_wire(node: &Node, topic: &wire::TopicRecord) -> wire::Topic 
     let state = node.state.read();
     let local = state.topic(&topic.name);
     let created_ms = local.map_or(0, |local| node.to_wall(local.record.created_ms));
-    wire::Topic { created_ms, ..to_wire(node, topic, local) }
+    wire::Topic { created_ms, ..with_definition(&state, to_wire(node, topic, local)) }
 }
 
 /// Converts a topic to its form in the admin API.
@@ -406,7 +430,20 @@ fn to_wire(node: &Node, topic: &wire::TopicRecord, local: Option<&Topic>) -> wir
         created_ms: node.to_wall(topic.created_ms),
         lite_topic_count: local.map_or(0, |local| local.lite.len() as u64),
         stored_bytes: local.map_or(0, Topic::stored_bytes),
+        ..Default::default()
     }
+}
+
+/// Adds the placement and the queue count that the catalog defines for a topic.
+pub(crate) fn with_definition(state: &state::State, mut topic: wire::Topic) -> wire::Topic {
+    if let Some(entry) = state.catalog.get(Kind::Topic, &topic.name)
+        && let Some(definition) = entry.topic()
+    {
+        topic.queue_count = definition.queue_count.min(topic.queue_count);
+        topic.broker_groups = state.catalog.header.names(&entry.placement);
+        topic.is_pinned = definition.is_pinned;
+    }
+    topic
 }
 
 #[cfg(test)]

@@ -499,6 +499,31 @@ pub(super) fn losses(
     Ok(wire::ListLossesResponse { missing_broker_groups, ..merged })
 }
 
+/// Every broker group lists every move, but only its source knows the progress.
+pub(super) fn moves(
+    _: &wire::ListMovesRequest,
+    parts: Parts<wire::ListMovesResponse>,
+) -> Merged<wire::ListMovesResponse> {
+    let (mut merged, missing_broker_groups) = parts.reduce(|sum, part| {
+        sum.moves.extend(part.moves);
+        sum.move_count = sum.move_count.max(part.move_count);
+        sum.draining_broker_groups.extend(part.draining_broker_groups);
+    });
+    combine(
+        &mut merged.moves,
+        |listed| (listed.topic.clone(), listed.source.clone()),
+        |first, other| {
+            if (other.phase, other.bytes) > (first.phase, first.bytes) {
+                *first = other;
+            }
+        },
+    );
+    handlers::moves::keep_running_first(&mut merged.moves);
+    merged.draining_broker_groups.sort();
+    merged.draining_broker_groups.dedup();
+    Ok(wire::ListMovesResponse { missing_broker_groups, ..merged })
+}
+
 merge! {
     status(_: ClusterStatusRequest) -> ClusterStatusResponse,
     add |sum, part| sum.other_broker_groups.push(part),

@@ -35,7 +35,6 @@ use raftmq_core::request::Resources;
 ///   Every response is then charged with its encoded size.
 /// - `changes`: the [`CatalogPart`] that the request changes. For topics, it is followed by the
 ///   field with the name, because the topics that the broker manages are not in the catalog.
-///   `unless` names a flag with which the request needs no current copy.
 /// - `previews if`: whether the request is only a preview of the change.
 /// - `across`: the functions of `merge` that return the broker groups that the request covers, and
 ///   that combine their responses. Without it, a request addresses one broker group.
@@ -47,7 +46,7 @@ macro_rules! admin_methods {
             $file:ident::$function:ident, $at:ident $(($which:ident))?
             $(, about $about:ident($($field:ident),+))? $(, also ($also:ident))?
             $(, with $permit:ident)? $(, reserves $reserved:tt)?
-            $(, changes $kind:ident $(($name:ident))? $(unless $exempt:ident)?)?
+            $(, changes $kind:ident $(($name:ident))?)?
             $(, previews if |$asked:ident| ($is_preview:expr))?
             $(, across $scope:ident $(by $merge:ident)?)?
         })*
@@ -70,7 +69,7 @@ macro_rules! admin_methods {
                 };
                 let mut call = Call::new(stringify!($call), Target::$at $((message.$which))?, Box::new(typed));
                 call.rpc = Some(Rpc::<wire::$request, wire::$response>::erase(rpc::$rpc));
-                $(call.changes = Some(CatalogPart::$kind)$(.filter(|_| is_catalog_topic(&message.$name)))?$(.filter(|_| !message.$exempt))?;)?
+                $(call.changes = Some(CatalogPart::$kind)$(.filter(|_| is_catalog_topic(&message.$name)))?;)?
                 $(call.reserved_bytes = $reserved;)?
                 $(call.scope = merge::$scope(&*message);)?
                 $(
@@ -243,7 +242,14 @@ admin_methods! {
         { catalog::admit, Leader, changes Cluster, previews if |asked| (!asked.execute) }
     LIST_BROKER_GROUPS: list_broker_groups(ListBrokerGroupsRequest) -> ListClusterResponse { cluster::broker_groups, Anywhere }
     DRAIN_BROKER_GROUP: drain_broker_group(DrainBrokerGroupRequest) -> DrainBrokerGroupResponse
-        { drain::drain, ConfirmedLeader, changes Drain unless cancel, across drain_scope }
+        { drain::drain, ConfirmedLeader, changes Drain,
+          previews if |asked| (!asked.execute && !asked.cancel && asked.forget.is_empty()), across drain_scope }
+    MOVE_TOPIC: move_topic(MoveTopicRequest) -> MovePlan
+        { moves::move_topic, Leader, changes Cluster, previews if |asked| (!asked.execute) }
+    REBALANCE_CLUSTER: rebalance_cluster(RebalanceClusterRequest) -> MovePlan
+        { moves::rebalance, Leader, changes Cluster, previews if |asked| (!asked.execute) }
+    LIST_MOVES: list_moves(ListMovesRequest) -> ListMovesResponse
+        { moves::list, ConfirmedLeader, across all by moves }
     TRANSFER_LEADER: transfer_leader(TransferLeaderCommand) -> TransferLeaderResult { cluster::transfer_leader, Leader }
     ADD_NODE: add_node(AddNodeRequest) -> AddNodeResponse { cluster::add_node, Leader }
     REMOVE_NODE: remove_node(RemoveNodeRequest) -> RemoveNodeResponse { cluster::remove_node, Leader, previews if |asked| (!asked.execute) }

@@ -143,6 +143,11 @@ impl DiskBudget {
         Ok(DiskReservation { budget: self, bytes })
     }
 
+    /// Returns the bytes that the disks can take before sends are rejected.
+    pub fn available_bytes(&self) -> u64 {
+        self.spare_bytes.load(Ordering::Relaxed).max(0) as u64
+    }
+
     /// Checks that enough disk space remains to deliver messages.
     ///
     /// # Errors

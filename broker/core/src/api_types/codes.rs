@@ -87,7 +87,7 @@ fn apply_error_code(error: &ApplyError) -> Code {
         ApplyError::LiteTopicGone => Code::IllegalLiteTopic,
         // Clients retry on this code until they reach the broker group to which the topic has
         // moved.
-        ApplyError::TopicMoved => Code::HaNotAvailable,
+        ApplyError::TopicMoved | ApplyError::MoveRejected(_) => Code::HaNotAvailable,
         ApplyError::TopicNotWritable => Code::Forbidden,
         ApplyError::TooManyLiteTopics { .. } => Code::LiteTopicQuotaExceeded,
         ApplyError::TooManyLiteSubscriptions { .. } => Code::LiteSubscriptionQuotaExceeded,

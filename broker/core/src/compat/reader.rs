@@ -46,6 +46,12 @@ impl Progress {
     pub(crate) fn new(epoch: Epoch, first: QueueOffset, end: QueueOffset) -> Self {
         Self { epoch, first, end }
     }
+
+    /// Returns the progress of a forwarded pull under the ID that its topic has had here. That epoch
+    /// ends if other queues of the topic take the place of those that have moved.
+    pub(crate) fn in_topic(self, topic_id: TopicId) -> Self {
+        Self { epoch: Epoch { topic_id, ..self.epoch }, ..self }
+    }
 }
 
 /// The state of a consumer of one queue, derived from the requests on one connection.

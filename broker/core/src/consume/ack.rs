@@ -12,9 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::metrics::SeriesKey;
 use crate::node::Node;
-use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
+use crate::request::{
+    BrokerRequest, HandleError, RequestContext, RequestError, Resources, TopicAccess, handle,
+};
 use raftmq_state::command::Command;
-use raftmq_state::{Delivery, RELEASE_BATCH_MAX, State, command};
+use raftmq_state::{ApplyError, Delivery, RELEASE_BATCH_MAX, State, command};
 
 /// A request to acknowledge deliveries. Each one succeeds or fails independently.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,6 +39,12 @@ impl BrokerRequest for Ack {
         // Only requests with a small response may share one stream to the leader. Even a tiny
         // handle can produce a full error message, so the size of the batch is limited.
         self.receipt_handles.len() <= 32
+    }
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Settle(
+            self.receipt_handles.first().map_or(0, |first| handle::issuer(first)),
+        ))
     }
 
     fn resources(&self) -> Resources<'_> {
@@ -74,9 +82,12 @@ impl BrokerRequest for Ack {
             outcomes.push(match submitted {
                 Err(error) => Err(error),
                 Ok((receipt, submitted)) => {
-                    let outcome = submitted.outcome().await?;
+                    let outcome = submitted.outcome().await?.into_result();
+                    if matches!(outcome, Err(ApplyError::TopicMoved)) {
+                        return Err(ApplyError::TopicMoved.into());
+                    }
                     record_processed(node, caller, ids, &receipt);
-                    outcome.into_result().map(drop).map_err(Into::into)
+                    outcome.map(drop).map_err(Into::into)
                 }
             });
         }
@@ -140,6 +151,10 @@ impl BrokerRequest for ChangeInvisible {
         true
     }
 
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Settle(handle::issuer(&self.receipt_handle)))
+    }
+
     fn resources(&self) -> Resources<'_> {
         Resources::topic_and_group(&self.topic, &self.group)
     }
@@ -174,6 +189,10 @@ pub struct ForwardToDeadLetter {
 impl BrokerRequest for ForwardToDeadLetter {
     const NAME: &'static str = "forward-to-dead-letter";
     type Response = ();
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Settle(handle::issuer(&self.receipt_handle)))
+    }
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic_and_group(&self.topic, &self.group)
@@ -261,10 +280,30 @@ fn decode_receipt(
         let retries = group.and_then(|group| state.topic(&names::retry_topic(&group.name)));
         retries.is_some_and(|retries| retries.id() == issued.topic)
     };
-    let found = handle::decode_with_issuer(receipt_handle).filter(|(receipt, issuer)| {
-        *issuer == node.raft.broker_group_id() && (receipt.ids() == ids || is_retry(receipt.ids()))
-    });
-    found.map(|(receipt, _)| receipt).ok_or(RequestError::ForeignReceipt)
+    let (receipt, issuer) =
+        handle::decode_with_issuer(receipt_handle).ok_or(RequestError::ForeignReceipt)?;
+    if issuer == node.raft.broker_group_id() && (receipt.ids() == ids || is_retry(receipt.ids())) {
+        return Ok(receipt);
+    }
+    moved_receipt(&node.state.read(), ids, receipt, issuer).ok_or(RequestError::ForeignReceipt)
+}
+
+/// Translates a receipt that `issuer` has issued before the queue moved to this broker group.
+fn moved_receipt(
+    state: &State,
+    ids: GroupTopic,
+    receipt: wire::Receipt,
+    issuer: u64,
+) -> Option<wire::Receipt> {
+    let mut origins = state.topics.get(&ids.topic)?.record.origins.iter();
+    let origin = origins
+        .find(|origin| origin.broker_group_id == issuer && origin.topic_id == receipt.topic_id)?;
+    Some(wire::Receipt {
+        group_id: ids.group.get(),
+        topic_id: ids.topic.get(),
+        queue_id: receipt.queue_id.checked_add(origin.first_queue)?,
+        ..receipt
+    })
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use crate::clients::notification::{Notification, Recipient};
 use crate::node::Node;
 use crate::request::{
     BrokerRequest, HandleError, InvalidMessage, Limit, RequestContext, RequestError, Resources,
-    validate_label,
+    TopicAccess, validate_label,
 };
 use raftmq_state as state;
 use raftmq_state::acl::user_hash_of_client;
@@ -162,6 +162,10 @@ impl BrokerRequest for SubscribeLite {
 
     fn decoded_bytes(&self) -> usize {
         (self.added.len() + self.removed.len()) * NAME_OVERHEAD_BYTES
+    }
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Consume)
     }
 
     fn resources(&self) -> Resources<'_> {

@@ -77,7 +77,10 @@ impl QueuedMessage {
         offset: QueueOffset,
         entry: &IndexEntry,
     ) -> Self {
-        let stored_ms = node.to_wall(entry.stored_ms);
+        // A redrive or dead letter reuses the record of an appended message, but has its own time.
+        let is_appended = message.first_stored_ms > 0 && entry.log_index >= entry.enqueued_index();
+        let stored_ms =
+            if is_appended { message.first_stored_ms } else { node.to_wall(entry.stored_ms) };
         let is_dead_letter = entry.dead_letter;
         Self { message, queue_id, offset, stored_ms, is_dead_letter }
     }
@@ -85,6 +88,9 @@ impl QueuedMessage {
 
 /// Checks that the consumer group is not paused and that the topic is readable.
 fn check_unrestricted(state: &State, ids: GroupTopic) -> Result<(), RequestError> {
+    if state.move_role(ids.topic).holds_consumers() {
+        return Err(ApplyError::TopicMoved.into());
+    }
     Restriction::of_delivery(state, ids).map_or(Ok(()), |restriction| Err(restriction.into()))
 }
 

@@ -14,7 +14,9 @@ use crate::compat::start::starts_at_first;
 use crate::dispatch::pulls::BufferedOffsets;
 use crate::node::Node;
 use crate::request::queue::{ResolvedQueue, find_consumer, find_queue};
-use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use crate::request::{
+    BrokerRequest, Forwarding, HandleError, RequestContext, RequestError, Resources, TopicAccess,
+};
 use raftmq_state as state;
 use raftmq_state::Queue;
 use raftmq_state::command::Command;
@@ -34,7 +36,7 @@ pub(super) async fn confirm_leadership(node: &Node) -> Result<(), HandleError> {
 }
 
 /// A request for the offset at which a consumer group resumes in a queue.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GetOffset {
     /// The topic that contains the queue.
     pub topic: String,
@@ -53,6 +55,14 @@ pub struct GetOffset {
 impl BrokerRequest for GetOffset {
     const NAME: &'static str = "get-offset";
     type Response = QueueOffset;
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Consume)
+    }
+
+    fn for_other_broker_group(&self, forwarding: &Forwarding) -> Option<Self> {
+        Some(Self { queue_id: forwarding.new_queue_id(self.queue_id), ..self.clone() })
+    }
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic_and_group(&self.topic, &self.group)
@@ -151,7 +161,7 @@ impl GetOffset {
 
 /// A request to set a group's offset in a queue. Moving the offset backwards discards the group's
 /// in-flight deliveries in that queue.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CommitOffset {
     /// The topic that contains the queue.
     pub topic: String,
@@ -176,6 +186,16 @@ impl BrokerRequest for CommitOffset {
 
     fn is_multiplexed(&self) -> bool {
         true
+    }
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Consume)
+    }
+
+    fn for_other_broker_group(&self, forwarding: &Forwarding) -> Option<Self> {
+        // The reader describes the log of this broker group.
+        let reader = self.reader.map(|_| Reader::default());
+        Some(Self { queue_id: forwarding.new_queue_id(self.queue_id), reader, ..self.clone() })
     }
 
     fn resources(&self) -> Resources<'_> {
@@ -374,7 +394,7 @@ pub enum Position {
 }
 
 /// A request for the offset that corresponds to a position in a queue.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QueryOffset {
     /// The topic that contains the queue.
     pub topic: String,
@@ -388,6 +408,14 @@ pub struct QueryOffset {
 impl BrokerRequest for QueryOffset {
     const NAME: &'static str = "query-offset";
     type Response = QueueOffset;
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Consume)
+    }
+
+    fn for_other_broker_group(&self, forwarding: &Forwarding) -> Option<Self> {
+        Some(Self { queue_id: forwarding.new_queue_id(self.queue_id), ..self.clone() })
+    }
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic(&self.topic)

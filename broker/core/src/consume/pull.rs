@@ -37,7 +37,8 @@ use crate::log::Record;
 use crate::node::Node;
 use crate::request::queue::{ResolvedQueue, find_consumer, find_queue, resolve_queue};
 use crate::request::{
-    AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources,
+    AutoCreation, BrokerRequest, Forwarding, HandleError, RequestContext, RequestError, Resources,
+    TopicAccess,
 };
 use raftmq_filter::Filter;
 use raftmq_state as state;
@@ -174,6 +175,24 @@ impl BrokerRequest for Pull {
     const NAME: &'static str = "pull";
     const AUTO_CREATE: AutoCreation = AutoCreation::ConsumerResources;
     type Response = Pulled;
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Consume)
+    }
+
+    fn for_other_broker_group(&self, forwarding: &Forwarding) -> Option<Self> {
+        // The reader describes the log of this broker group.
+        let reader = self.reader.map(|_| Reader::default());
+        Some(Self { queue_id: forwarding.new_queue_id(self.queue_id), reader, ..self.clone() })
+    }
+
+    fn translate_response(pulled: &mut Pulled, forwarding: &Forwarding) {
+        pulled.topic_id = forwarding.topic_id;
+        pulled.progress = pulled.progress.map(|progress| progress.in_topic(forwarding.topic_id));
+        for message in &mut pulled.messages {
+            message.queue_id = forwarding.old_queue_id(message.queue_id);
+        }
+    }
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic_and_group(&self.topic, &self.group)

@@ -479,7 +479,7 @@ mod tests {
             max_attempts: 2,
             fifo: true,
             attempt_hash: 0,
-            by_priority: false,
+            priority_levels: None,
             one_lite_topic: true,
             one_per_message_group: false,
             may_add_deliveries: true,

@@ -46,8 +46,8 @@ pub(crate) struct SelectQuery<'a> {
     pub fifo: bool,
     /// The hash of the attempt id, or 0 if the request has none.
     pub attempt_hash: u64,
-    /// Whether queues with a higher id are served first.
-    pub(crate) by_priority: bool,
+    /// In a priority topic, queues with a higher ID modulo this number are served first.
+    pub(crate) priority_levels: Option<usize>,
     /// Whether the response may contain messages of only one lite topic.
     pub(crate) one_lite_topic: bool,
     /// Whether the response may contain only one message per message group.
@@ -92,8 +92,8 @@ pub(crate) struct PendingPop {
     pub(crate) has_more: bool,
     /// Whether the messages were selected in FIFO order.
     pub(crate) fifo: bool,
-    /// Whether the messages were selected by queue priority.
-    pub(crate) by_priority: bool,
+    /// See [`SelectQuery::priority_levels`].
+    pub(crate) priority_levels: Option<usize>,
 }
 
 /// The resources that one pop reserves until its outcome is known.
@@ -243,7 +243,7 @@ impl Selection {
             new_count,
             has_more: self.has_more,
             fifo: request.fifo,
-            by_priority: request.by_priority,
+            priority_levels: request.priority_levels,
         }
     }
 }

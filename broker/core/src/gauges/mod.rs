@@ -82,7 +82,7 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
     }
     // A draining broker group sends producers elsewhere before it is decommissioned. This gauge
     // lets alerts distinguish its later shutdown from an outage.
-    page.add_gauge("raftmq_draining", &[], node.state.read().is_draining.into());
+    page.add_gauge("raftmq_draining", &[], node.state.read().catalog.is_draining().into());
     for (follower, matched) in &status.matched_index {
         let lag = status.last_log_index.saturating_sub(*matched);
         page.add_gauge("raftmq_raft_follower_lag", &[("follower_id", &follower.to_string())], lag);

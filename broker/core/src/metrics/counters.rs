@@ -177,7 +177,8 @@ mod tests {
             record: record.into(),
             queues: Vec::new(),
             lite: LiteTopics::default(),
-            moved_to: 0,
+            incoming: Vec::new(),
+            move_role: Default::default(),
             queued_bytes: 0,
             pending_bytes: 0,
         };

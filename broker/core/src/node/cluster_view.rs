@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -33,28 +34,14 @@ pub const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct ClusterView {
     /// The cached list of other broker groups and the time at which it was fetched.
     pub(super) cached_groups: Mutex<Option<(Instant, Arc<[wire::BrokerGroup]>)>>,
-    /// The IDs of topics that are being moved to another broker group. Sends to these topics wait.
-    moving: watch::Sender<BTreeSet<TopicId>>,
+    /// See [`Node::forwarded_count`].
+    pub(crate) forwarded_count: AtomicU64,
     /// The name of each other broker group, and whether the last response of a name server listed
     /// it. Only the leader keeps it up to date.
     pub(crate) is_group_up: Mutex<Vec<(String, bool)>>,
     pub(crate) remote_consumers: RemoteConsumers,
     /// The last time at which this node, as the leader, had every change of the catalog.
     pub(super) catalog_confirmed_at: Mutex<Option<Instant>>,
-}
-
-/// A guard that marks a topic as moving to another broker group until it is dropped.
-pub struct TopicMoveGuard<'a> {
-    cluster_view: &'a ClusterView,
-    topic_id: TopicId,
-}
-
-impl Drop for TopicMoveGuard<'_> {
-    fn drop(&mut self) {
-        self.cluster_view.moving.send_modify(|topics| {
-            topics.remove(&self.topic_id);
-        });
-    }
 }
 
 impl Node {
@@ -75,14 +62,6 @@ impl Node {
             }
             empty
         })
-    }
-
-    /// Marks a topic as moving until the guard is dropped.
-    pub fn begin_move(&self, topic_id: TopicId) -> TopicMoveGuard<'_> {
-        self.cluster_view.moving.send_modify(|topics| {
-            topics.insert(topic_id);
-        });
-        TopicMoveGuard { cluster_view: &self.cluster_view, topic_id }
     }
 
     /// Returns the assignments of all broker groups, from the first name server that has some. The
@@ -190,34 +169,6 @@ impl Node {
     /// server as a broker group.
     pub fn trusts_broker_groups(&self) -> bool {
         !self.settings().require_auth() || self.config.authenticates_peers()
-    }
-
-    /// Returns the ID of the broker group that a topic has moved to, if any. Waits while a move is
-    /// in progress.
-    pub(crate) async fn moved_to(&self, topic: &str) -> Option<u64> {
-        let lookup = || {
-            let state = self.state.read();
-            state.topic(topic).map(|topic| (topic.id(), topic.moved_to))
-        };
-        let (topic_id, mut broker_group_id) = lookup()?;
-        if self.cluster_view.moving.borrow().contains(&topic_id) {
-            let mut moving = self.cluster_view.moving.subscribe();
-            // This cannot fail, because the sender lives as long as the node.
-            let _ = moving.wait_for(|topics| !topics.contains(&topic_id)).await;
-            broker_group_id = lookup()?.1;
-        }
-        match broker_group_id {
-            0 => None,
-            raftmq_state::MOVING => Some(broker_group_id),
-            // The topic may have moved again, or its broker group may have been restored.
-            _ => Some(
-                self.state
-                    .read()
-                    .catalog
-                    .remote_placement(topic)
-                    .map_or(broker_group_id, |member| member.broker_group_id),
-            ),
-        }
     }
 }
 

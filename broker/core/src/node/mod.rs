@@ -11,6 +11,7 @@ mod assemble;
 pub mod broker_groups;
 pub mod cluster_view;
 mod extensions;
+pub(crate) mod moves;
 pub(crate) mod name_servers;
 pub(crate) mod remote_consumers;
 mod reservations;
@@ -339,7 +340,7 @@ impl Node {
         };
         let state = self.state.read();
         let revision = state.revision;
-        let is_draining = state.is_draining;
+        let is_draining = state.catalog.is_draining();
         let catalog = state.catalog.header.clone();
         let is_catalog_owner = state.catalog.local_member_id == catalog.owner_member_id;
         let is_catalog_empty = state.catalog.is_empty() && !state.catalog.is_partial;
@@ -381,6 +382,7 @@ impl Node {
             is_draining,
             leader_peer_address,
             is_leaderless: leader_id == 0,
+            log_bytes: self.raft.log().disk_bytes(),
             ..Default::default()
         }
     }

@@ -15,7 +15,7 @@ pub const PRODUCER_GROUP: &str = "PGROUP";
 const DELETE_KEY: &str = "DELETE_KEY";
 
 /// Returns whether the message is a tombstone that deletes its key from a compacted topic.
-pub(super) fn deletes_key(message: &wire::Message) -> bool {
+pub fn deletes_key(message: &wire::Message) -> bool {
     message.body.is_empty() || message.properties.contains_key(DELETE_KEY)
 }
 

@@ -26,8 +26,9 @@ use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::store::store;
 use crate::request::{
-    AutoCreation, BrokerRequest, HandleError, InvalidLabel, InvalidMessage, Limit, RequestContext,
-    RequestError, Resources, Restriction, handle, has_control_chars, validate_label,
+    AutoCreation, BrokerRequest, Forwarding, HandleError, InvalidLabel, InvalidMessage, Limit,
+    RequestContext, RequestError, Resources, Restriction, TopicAccess, handle, has_control_chars,
+    validate_label,
 };
 use raftmq_state as state;
 use raftmq_state::command;
@@ -125,21 +126,28 @@ impl BrokerRequest for SendMessages {
         Resources::topic(&self.topic)
     }
 
-    fn target_topic(&self) -> Option<&str> {
-        Some(&self.topic)
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Send)
+    }
+
+    fn translate_response(response: &mut Vec<Stored>, forwarding: &Forwarding) {
+        for stored in response {
+            stored.topic_id = forwarding.topic_id;
+            stored.queue_id = forwarding.old_queue_id(stored.queue_id);
+        }
     }
 
     /// Removes the responder from each message, because a node ID is valid only within its broker
     /// group. The other group then stores a producer's retry again instead of guessing.
-    fn for_other_broker_group(&self) -> Option<Self> {
+    fn for_other_broker_group(&self, forwarding: &Forwarding) -> Option<Self> {
         let messages = self.messages.iter().map(|record| {
             Record::new(wire::Message { responder_node_id: 0, ..wire::Message::clone(record) })
         });
         Some(Self {
             topic: self.topic.clone(),
             messages: messages.collect(),
-            queue_id: self.queue_id,
-            queue_ids: self.queue_ids.clone(),
+            queue_id: self.queue_id.map(|id| forwarding.new_send_queue_id(id)),
+            queue_ids: self.queue_ids.iter().map(|id| forwarding.new_send_queue_id(*id)).collect(),
             options: self.options,
         })
     }
@@ -262,6 +270,7 @@ async fn choose_queues(
         send.messages.iter().filter_map(|message| message.lite_topic.clone()).collect();
     let lite_ids = lite_topics::queue_ids(node, &caller.client_key, topic.id(), &names).await?;
     let now_ms = LazyCell::new(|| node.now_ms());
+    let priority_max = LazyCell::new(|| node.state.read().defined_queue_count(topic) - 1);
     let messages = send.messages.iter().enumerate().map(|(index, record)| {
         let key = record.keys.iter().find(|key| topic.settings().compacted() && !key.is_empty());
         // Messages are also ordered within a lite topic, and per key in a compacted topic.
@@ -280,7 +289,10 @@ async fn choose_queues(
                 (None, Some(queue_id)) if !is_ordered || message_group_hash == 0 || is_copy => {
                     RemotingQueue::from_queue_id(queue_id).queue_id_within(topic.queue_count)
                 }
-                (None, _) => choose_queue(topic, message_group_hash, record.priority),
+                (None, _) => {
+                    let priority = record.priority.map(|priority| priority.min(*priority_max));
+                    choose_queue(topic, message_group_hash, priority)
+                }
             },
             tag_hash: raftmq_filter::tag_hash(record.tag.as_deref()),
             message_group_hash,

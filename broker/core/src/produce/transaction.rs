@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::check_queue::QueuedChecks;
 use crate::metrics::SeriesKey;
 use crate::node::Node;
-use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use crate::request::{
+    BrokerRequest, HandleError, RequestContext, RequestError, Resources, TopicAccess,
+};
 
 /// A request to commit or roll back a transaction. It is rejected if the transaction is unknown or
 /// already has the opposite outcome.
@@ -43,6 +45,10 @@ pub enum Resolution {
 impl BrokerRequest for EndTransaction {
     const NAME: &'static str = "end-transaction";
     type Response = ();
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Consume)
+    }
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic(&self.topic)

@@ -43,6 +43,11 @@ pub fn decode_with_issuer(handle: &str) -> Option<(Receipt, u64)> {
     Some((receipt, issuer))
 }
 
+/// Returns the ID of the broker group that a receipt handle names, or 0. It verifies nothing.
+pub(crate) fn issuer(handle: &str) -> u64 {
+    handle.rsplit('-').nth(1).and_then(|text| u64::from_str_radix(text, 16).ok()).unwrap_or(0)
+}
+
 /// Encodes the recall handle for a delayed message.
 pub fn encode_recall(topic_id: TopicId, timer: &Timer) -> String {
     let topic_id = topic_id.get();

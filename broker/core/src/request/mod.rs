@@ -26,6 +26,7 @@ pub use crate::error::HandleError;
 pub(crate) use crate::error::{InvalidLabel, validate_label};
 pub use crate::error::{InvalidMessage, Limit, RequestError, Restriction, has_control_chars};
 use crate::node::Node;
+pub use crate::node::moves::{Forwarding, TopicAccess};
 
 /// The missing resources that a request creates before it is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,16 +83,19 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Returns the topic and consumer group that the request accesses.
     fn resources(&self) -> Resources<'_>;
 
-    /// Returns the topic that the request writes messages to, if any. If the topic has moved, the
-    /// request is forwarded to its new broker group.
-    fn target_topic(&self) -> Option<&str> {
+    /// Returns the data of its topic that the request needs, if any. The request waits while a move
+    /// transfers that data, and is forwarded to the new broker group afterwards.
+    fn topic_access(&self) -> Option<TopicAccess> {
         None
     }
 
     /// Returns the request to forward to another broker group, if it differs from this one.
-    fn for_other_broker_group(&self) -> Option<Self> {
+    fn for_other_broker_group(&self, _forwarding: &Forwarding) -> Option<Self> {
         None
     }
+
+    /// Translates the IDs in the response of another broker group to those that the client knows.
+    fn translate_response(_response: &mut Self::Response, _forwarding: &Forwarding) {}
 
     /// Performs all validation that needs no state. Runs once, on the node that received the
     /// request.

@@ -124,7 +124,9 @@ impl Service {
 pub(super) fn missing_resources<'a>(node: &Node, resources: Resources<'a>) -> Resources<'a> {
     let state = node.state.read();
     Resources {
-        topic: resources.topic.filter(|name| state.topic(name).is_none()),
+        topic: resources
+            .topic
+            .filter(|name| state.topic(name).is_none() && state.moves.export(name).is_none()),
         group: resources.group.filter(|name| state.group(name).is_none()),
     }
 }
@@ -179,12 +181,12 @@ pub(super) async fn ensure_topic(
     check_capacity(node, client_key, TOPIC_BYTES)?;
     let topic = route::auto_created_topic(name);
     let definition = Definition::Topic(wire::TopicDefinition {
-        consumers: Vec::new(),
         queue_count: queue_count.unwrap_or(topic.queue_count),
         settings: Some(wire::TopicSettings {
             message_types: topic.message_types,
             ..Default::default()
         }),
+        ..Default::default()
     });
     (node.auto_create)(node, name, definition).await?;
     // A remoting consumer that started first has no route yet, and requests one when it rebalances.

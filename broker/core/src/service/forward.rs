@@ -31,6 +31,7 @@ use crate::consume;
 use crate::node::Node;
 use crate::peers::FORWARDED_FRAME_BYTES_MAX;
 use crate::remote::{self, Destination, EncodedRequest};
+use crate::request::Forwarding;
 use crate::request::{BrokerRequest, HandleError, Receiver, RequestContext};
 
 /// The maximum size of a response chunk. The forwarding node always accepts the first chunk, and
@@ -64,22 +65,32 @@ pub(super) async fn forward_to_leader(
 /// Returns the handler's error, or [`HandleError::RetryOnLeader`] if no valid response arrived.
 pub(super) async fn forward_to_broker_group(
     node: &Node,
-    broker_group_id: u64,
+    forwarding: Forwarding,
     context: &RequestContext,
     request: &dyn AnyRequest,
 ) -> Result<AnyResponse, HandleError> {
     let response = async {
         let running = node.running_broker_groups().await;
-        let target = running.iter().find(|other| other.broker_group_id == broker_group_id);
+        let target =
+            running.iter().find(|other| other.broker_group_id == forwarding.broker_group_id);
         let destination = Destination::leader_of(
             target.ok_or_else(|| Status::unavailable("the broker group has no leader"))?,
         );
-        forward(node, destination, context, request, request.encode_for_other_broker_group()?).await
+        forward(
+            node,
+            destination,
+            context,
+            request,
+            request.encode_for_other_broker_group(&forwarding)?,
+        )
+        .await
     };
-    response.await.unwrap_or_else(|status| {
+    let mut response = response.await.map_err(|status| {
         tracing::debug!(%status, "failed to forward the request to another broker group");
-        Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
-    })
+        HandleError::RetryOnLeader(ProposeError::OutcomeUnknown)
+    })??;
+    request.translate_response(&mut response, &forwarding);
+    Ok(response)
 }
 
 /// Calls [`forward_to_broker_group`], and returns the response as its own type.
@@ -89,7 +100,9 @@ pub(super) async fn call_broker_group<C: BrokerRequest>(
     context: &RequestContext,
     request: &C,
 ) -> Result<C::Response, HandleError> {
-    forward_to_broker_group(node, broker_group_id, context, request).await.map(downcast::<C>)
+    forward_to_broker_group(node, Forwarding::to(broker_group_id), context, request)
+        .await
+        .map(downcast::<C>)
 }
 
 async fn forward(

@@ -9,6 +9,8 @@ use raftmq_proto::ids::{GroupId, TopicId};
 use raftmq_proto::raftmq::{GroupRecord, GroupRoute, RouteTopic};
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_state::State;
+use raftmq_state::catalog::Kind;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -16,6 +18,7 @@ use super::Service;
 use crate::config::Config;
 use crate::node::{Node, route_topic};
 use crate::request::RequestError;
+use crate::request::handle;
 
 impl Service {
     /// Returns the wall time of the broker group, as Unix time in milliseconds.
@@ -73,18 +76,19 @@ impl Service {
         self.node.topic_id(name)
     }
 
-    /// Returns the name of the topic with this ID, if there is one.
-    pub fn topic_name(&self, id: TopicId) -> Option<String> {
-        self.node.state.read().topics.get(&id).map(|topic| topic.record.name.clone())
+    /// Returns the name of the topic in a receipt handle, if this broker group has issued it.
+    pub fn topic_of_receipt(&self, receipt_handle: &str) -> Option<String> {
+        let (receipt, issuer) = handle::decode_with_issuer(receipt_handle)?;
+        topic_name(&self.node.state.read(), receipt.topic_id())
+            .filter(|_| issuer == self.node.raft.broker_group_id())
     }
 
     /// Returns the names of the topics whose IDs are `first` plus a multiple of `step`, which must
     /// not be 0.
     pub fn topic_names_from(&self, first: TopicId, step: usize) -> Vec<String> {
         let state = self.node.state.read();
-        let last = state.topics.last_key_value().map_or(0, |(id, _)| id.get());
-        let ids = (first.get()..=last).step_by(step);
-        ids.filter_map(|id| Some(state.topics.get(&TopicId(id))?.record.name.clone())).collect()
+        let ids = (first.get()..state.next_topic_id().get()).step_by(step);
+        ids.filter_map(|id| topic_name(&state, TopicId(id))).collect()
     }
 
     /// Returns a topic's send rate limit in messages per second, which is 0 if it has none. Returns
@@ -93,9 +97,21 @@ impl Service {
         self.node.state.read().topic(topic).map(|topic| topic.record.settings().send_rate_max())
     }
 
-    /// Returns a topic as routes list it, or `None` if it does not exist.
+    /// Returns a topic as routes list it, or `None` if it does not exist. A topic that has moved away
+    /// keeps its route, because this broker group forwards its requests.
     pub fn topic_route(&self, name: &str) -> Option<RouteTopic> {
-        self.node.state.read().topic(name).map(|topic| route_topic(&topic.record))
+        let state = self.node.state.read();
+        if let Some(topic) = state.topic(name) {
+            return Some(route_topic(&topic.record));
+        }
+        let export = state.moves.export(name)?;
+        Some(route_topic(&raftmq_proto::raftmq::TopicRecord {
+            name: name.to_owned(),
+            uid: export.uid,
+            queue_count: export.queue_count,
+            settings: state.catalog.get(Kind::Topic, name)?.topic()?.settings.clone(),
+            ..Default::default()
+        }))
     }
 
     /// Returns this node's view of the broker group's route, without the topics.
@@ -165,4 +181,10 @@ impl Service {
         });
         !locks.is_empty()
     }
+}
+
+/// Returns the name of the topic that has this ID, or had it before it moved away.
+fn topic_name(state: &State, id: TopicId) -> Option<String> {
+    let local = state.topics.get(&id).map(|topic| &topic.record.name);
+    local.or_else(|| state.moves.exported_name(id)).cloned()
 }

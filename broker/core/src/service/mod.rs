@@ -35,12 +35,14 @@ pub mod throughput;
 use std::borrow::Cow;
 use std::error::Error as _;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use raftmq_proto::names;
 use raftmq_raft_store::{Leadership, ProposeError};
+use raftmq_state::ApplyError;
 use raftmq_transport::{Quota, QuotaPermit};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -53,6 +55,7 @@ use self::registry::{AnyRequest, AnyResponse};
 use crate::admission::memory::response_budget_exceeded;
 use crate::log::proposer;
 use crate::node::Node;
+use crate::node::moves::{Location, TopicAccess};
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources,
 };
@@ -320,11 +323,18 @@ async fn handle_unconfirmed(
     context: &RequestContext,
     request: &dyn AnyRequest,
 ) -> Result<AnyResponse, HandleError> {
-    if let Some(topic) = request.target_topic()
-        && let Some(broker_group_id) = node.moved_to(topic).await
-    {
-        return Box::pin(forward::forward_to_broker_group(node, broker_group_id, context, request))
-            .await;
+    let topic = request.resources().topic.unwrap_or_default();
+    if let Some(access) = request.topic_access() {
+        let location = node.locate_topic(&node.state.read(), topic, access);
+        let location = match location {
+            Some(location) => location,
+            None => Box::pin(wait_for_move(node, topic, access)).await?,
+        };
+        if let Location::Remote(forwarding) = location {
+            node.cluster_view.forwarded_count.fetch_add(1, Ordering::Relaxed);
+            return Box::pin(forward::forward_to_broker_group(node, forwarding, context, request))
+                .await;
+        }
     }
     if request.auto_creation() != AutoCreation::Nothing {
         let Resources { topic, group } = create::missing_resources(node, request.resources());
@@ -339,7 +349,29 @@ async fn handle_unconfirmed(
             Box::pin(create::ensure_group(node, &context.client_key, group)).await?;
         }
     }
-    proposer::for_client(&context.address, request.handle(node, context)).await
+    let outcome = proposer::for_client(&context.address, request.handle(node, context)).await;
+    let has_moved = match &outcome {
+        Err(HandleError::Rejected(RequestError::Rejected(ApplyError::TopicMoved))) => true,
+        Err(HandleError::Rejected(
+            RequestError::TopicNotFound(_) | RequestError::Rejected(ApplyError::TopicNotFound),
+        )) => request.topic_access().is_some() && node.state.read().moves.export(topic).is_some(),
+        _ => false,
+    };
+    if has_moved { Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown)) } else { outcome }
+}
+
+/// Waits until a move has transferred the data that a request needs.
+async fn wait_for_move(
+    node: &Node,
+    topic: &str,
+    access: TopicAccess,
+) -> Result<Location, ProposeError> {
+    let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
+    tokio::select! {
+        biased;
+        location = node.wait_for_applied(|state| node.locate_topic(state, topic, access)) => Ok(location),
+        () = node.wait_for_leadership_loss(term) => Err(ProposeError::NotLeader),
+    }
 }
 
 /// Validates the topic and consumer group names of a request.

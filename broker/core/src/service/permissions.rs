@@ -101,9 +101,11 @@ impl RequestName {
             | "list_settings"
             | "get_cluster_settings"
             | "get_metrics"
+            | "list_moves"
             | "list_losses" => cluster(&[Get]),
             "transfer_leader" | "add_node" | "remove_node" | "trigger_snapshot"
-            | "change_setting" | "transfer_catalog" | "drain_broker_group" => cluster(&[Update]),
+            | "change_setting" | "transfer_catalog" | "drain_broker_group" | "move_topic"
+            | "rebalance_cluster" => cluster(&[Update]),
 
             "create_user" | "update_user" | "delete_user" | "list_users" | "update_policies" => {
                 SUPER_USER

@@ -17,6 +17,7 @@ use crate::remote::{self, EncodedRequest, Outcome};
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, Receiver, RequestContext, RequestError, Resources,
 };
+use crate::request::{Forwarding, TopicAccess};
 
 /// Maps the name of each request type to its decoder.
 pub struct RequestRegistry {
@@ -87,7 +88,7 @@ pub(super) trait AnyRequest: Send + Sync {
     fn receiver(&self) -> Receiver;
     fn auto_creation(&self) -> AutoCreation;
     fn resources(&self) -> Resources<'_>;
-    fn target_topic(&self) -> Option<&str>;
+    fn topic_access(&self) -> Option<TopicAccess>;
     fn validate(&self, node: &Node) -> Result<(), RequestError>;
     fn payload_bytes(&self) -> usize;
     fn decoded_bytes(&self) -> usize;
@@ -99,7 +100,11 @@ pub(super) trait AnyRequest: Send + Sync {
         context: &'a RequestContext,
     ) -> BoxFuture<'a, Result<AnyResponse, HandleError>>;
     fn encode(&self) -> Result<EncodedRequest, Status>;
-    fn encode_for_other_broker_group(&self) -> Result<EncodedRequest, Status>;
+    fn encode_for_other_broker_group(
+        &self,
+        forwarding: &Forwarding,
+    ) -> Result<EncodedRequest, Status>;
+    fn translate_response(&self, response: &mut AnyResponse, forwarding: &Forwarding);
     fn decode_outcome(&self, bytes: &[u8]) -> Result<Result<AnyResponse, HandleError>, Status>;
     /// Returns the encoded outcome, and the receipt handles of the messages that it delivers.
     fn encode_outcome(
@@ -123,8 +128,8 @@ impl<C: BrokerRequest> AnyRequest for C {
         BrokerRequest::resources(self)
     }
 
-    fn target_topic(&self) -> Option<&str> {
-        BrokerRequest::target_topic(self)
+    fn topic_access(&self) -> Option<TopicAccess> {
+        BrokerRequest::topic_access(self)
     }
 
     fn validate(&self, node: &Node) -> Result<(), RequestError> {
@@ -162,8 +167,16 @@ impl<C: BrokerRequest> AnyRequest for C {
     }
 
     #[inline(never)]
-    fn encode_for_other_broker_group(&self) -> Result<EncodedRequest, Status> {
-        EncodedRequest::new(self.for_other_broker_group().as_ref().unwrap_or(self))
+    fn encode_for_other_broker_group(
+        &self,
+        forwarding: &Forwarding,
+    ) -> Result<EncodedRequest, Status> {
+        EncodedRequest::new(self.for_other_broker_group(forwarding).as_ref().unwrap_or(self))
+    }
+
+    fn translate_response(&self, response: &mut AnyResponse, forwarding: &Forwarding) {
+        let response = response.downcast_mut().expect("the response belongs to this request");
+        <C as BrokerRequest>::translate_response(response, forwarding);
     }
 
     #[inline(never)]

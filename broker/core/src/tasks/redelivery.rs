@@ -353,6 +353,9 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     ids.extend(&next.loading);
     let mut seen = HashSet::new();
     ids.retain(|ids| seen.insert(*ids));
+    let ids = node.state.flat_map_in_steps(&ids, |state, ids| {
+        (!state.move_role(ids.topic).holds_consumers()).then_some(*ids)
+    });
     let started = Instant::now();
     for batch in ids.chunks(SCAN_BATCH_SIZE) {
         for ids in batch {
@@ -850,7 +853,10 @@ pub(crate) mod tests {
         node.wait_for_leadership().await;
         let create = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
         let create = Command::CreateTopic(wire::CreateTopic { uid: 7, ..create });
-        for command in [create, Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() })] {
+        for command in [
+            create,
+            Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned(), ..Default::default() }),
+        ] {
             node.proposer.propose(&command).await.unwrap();
         }
         let deleted_ms = node.state.read().deleted_topics[&TopicId(1)].record.deleted_ms;

@@ -120,7 +120,9 @@ async fn run_round(node: &Node) -> bool {
     let expired_ms = age_limit_ms.unwrap_or(0);
     let computed = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms));
     let Some(cutoffs) = computed.await else { return false };
-    let Cutoffs { by_age: expired, overall: before } = cutoffs;
+    let Some(limit) = node.state.read().moves.retention_limit() else { return false };
+    let expired = cutoffs.by_age.min(limit);
+    let before = cutoffs.overall.min(limit);
     // When deleting for space, abandoned messages are unpinned early. Otherwise a consumer group
     // that has disappeared would fill the disk.
     let abandoned_ms = now_ms.saturating_sub(REDELIVERY_WINDOW.as_millis() as u64);

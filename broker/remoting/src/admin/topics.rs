@@ -80,9 +80,12 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     {
         return Err(order_error(&name));
     }
+    // `raftmq migrate` and `raftmq mirror` name the broker groups that they copy to.
+    let broker_groups = request.field("brokerGroups").split_terminator(',');
     let create = wire::CreateTopicRequest {
         name: name.clone(),
         queue_count: initial_count,
+        broker_groups: broker_groups.map(str::to_owned).collect(),
         settings: Some(wire::TopicSettings {
             message_types: message_types.clone(),
             compacted: Some(compacted),

@@ -1,4 +1,4 @@
-//! Commands that update the copy of the catalog, and that move topics between broker groups.
+//! Commands that update the copy of the catalog.
 
 use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
@@ -31,6 +31,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn put_catalog_entry(&mut self, entry: wire::CatalogEntry) {
         if entry.kind() == Kind::Topic {
+            self.reconcile_moves(&entry);
             self.change_route(&entry.name);
         }
         self.batch.put(&keys::catalog_entry_key(entry.kind(), &entry.name), &entry.encode_to_vec());
@@ -50,40 +51,6 @@ impl ApplyContext<'_> {
                 self.change_route(&name);
             }
         }
-    }
-
-    /// Records whether this broker group is draining (being emptied for removal), and which broker
-    /// group stores new messages of a topic (0 means this one). A topic does not move away while it
-    /// has unconsumed messages in this group.
-    pub(super) fn drain(&mut self, command: &wire::Drain) -> CommandReply {
-        let wire::Drain { draining, to_broker_group_id, .. } = *command;
-        if std::mem::replace(&mut self.state.is_draining, draining) != draining {
-            self.bump_revision();
-        }
-        self.batch.put(&[table::COUNTERS, 4], &[u8::from(draining)]);
-        if to_broker_group_id == 0 || self.state.unconsumed_count(command.topic_id()) == 0 {
-            self.set_moved_to(command.topic_id(), to_broker_group_id);
-        }
-        CommandReply::Done
-    }
-
-    pub(super) fn reopen_topic(&mut self, command: &wire::ReopenTopic) -> ApplyResult {
-        let topic_id = self.state.topic(&command.name).ok_or(ApplyError::TopicNotFound)?.id();
-        self.start_consumers(topic_id, &command.consumers);
-        self.set_moved_to(topic_id, 0);
-        Ok(CommandReply::Done)
-    }
-
-    pub(super) fn set_moved_to(&mut self, topic_id: TopicId, broker_group_id: u64) {
-        let Some(topic) = self.state.topics.get_mut(&topic_id) else { return };
-        topic.moved_to = broker_group_id;
-        let record = topic.record.clone();
-        let key = keys::key(table::MOVED_TOPIC, topic_id);
-        match broker_group_id {
-            0 => self.batch.delete(&key),
-            _ => self.batch.put(&key, &broker_group_id.to_be_bytes()),
-        }
-        self.change_route(&record.name);
     }
 
     /// Makes consumer groups that have not read the topic here receive all its future messages.

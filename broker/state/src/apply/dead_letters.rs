@@ -60,7 +60,8 @@ impl ApplyContext<'_> {
             let is_unavailable = |target: &Topic| {
                 // If the topic moved to another broker group after the leader checked it, no
                 // consumer would read the message here.
-                target.moved_to != 0 || is_lite && target.queue(redriven.to_queue_id()).is_none()
+                target.move_role.is_fenced()
+                    || is_lite && target.queue(redriven.to_queue_id()).is_none()
             };
             if target.is_none_or(is_unavailable) {
                 continue;

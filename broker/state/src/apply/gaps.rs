@@ -38,7 +38,7 @@ impl Gaps {
 
     /// Records a gap after the entries that `state` has applied.
     pub(super) fn add(&mut self, state: &State) {
-        let moved = state.topics.iter().filter(|(_, topic)| topic.moved_to != 0);
+        let moved = state.topics.iter().filter(|(_, topic)| topic.move_role.is_fenced());
         self.closed_topics.extend(moved.chain(&state.deleted_topics).map(|(id, _)| *id));
     }
 
@@ -62,7 +62,11 @@ impl ApplyContext<'_> {
     ) -> Option<Command> {
         match &mut command {
 Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
-            Command::Send(send) => {
+            Command::ImportTopic(step) => {
+step.previous_step_id = self.state.moves.import(&step.topic).map_or(0, |import| import.step_id);
+// Without all its rows, a cursor would skip messages.
+step.consumer_rows.clear();
+}Command::Send(send) => {
                 self.resolve_topic(gaps, send);
                 self.resolve_lite_topics(send);
             }
@@ -72,7 +76,7 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             | Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, .. })
             | Command::UndeleteTopic(wire::UndeleteTopic { topic_id, .. })
             | Command::PurgeTopic(wire::PurgeTopic { topic_id })
-            | Command::Drain(wire::Drain { topic_id, .. }) => {
+            | Command::AppendMoved(wire::AppendMoved { topic_id, .. }) => {
                 if let Some(id) = gaps.current_id(TopicId(*topic_id)) {
                     *topic_id = id.get();
                 } else {
@@ -152,7 +156,7 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
         let undelete = wire::UndeleteTopic { topic_id: id.get(), name: name.to_owned() };
         // If the name is taken, the messages go to the topic that has it.
         let _ = self.undelete_topic(undelete);
-        self.set_moved_to(id, 0);
+        self.end_export(name);
         self.add_to_catalog(name);
     }
 
@@ -165,14 +169,14 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
         let definition = wire::TopicDefinition {
             queue_count: topic.record.queue_count,
             settings: topic.record.settings.clone(),
-            consumers: Vec::new(),
+            ..Default::default()
         };
         self.put_catalog_entry(wire::CatalogEntry {
             kind: Kind::Topic.into(),
             name: name.to_owned(),
             id: topic.record.uid,
             revision: catalog.header.version().revision.max(1),
-            placement: if topic.is_ordered() { catalog.local_member_id } else { 0 },
+            placement: vec![catalog.local_member_id],
             definition: Some(Definition::Topic(definition)),
         });
     }

@@ -53,7 +53,7 @@ impl ApplyContext<'_> {
         let name = names::retry_topic(&command.name);
         self.change_route(&name);
         if self.state.topic_ids.contains_key(&name) {
-            self.delete_topic(&wire::DeleteTopic { name })?;
+            self.delete_topic(&wire::DeleteTopic { name, placement: Vec::new() })?;
         }
         Ok(CommandReply::Done)
     }

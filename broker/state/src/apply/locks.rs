@@ -21,7 +21,17 @@ impl ApplyContext<'_> {
     fn lock_queue(&mut self, command: &wire::LockQueues, queue: wire::QueueId) -> bool {
         let topic_id = queue.topic_id();
         let queue_id = queue.queue_id();
-        if !self.state.has_queue(topic_id, queue_id) {
+        let is_moving = |topic: &crate::Topic| {
+            topic.move_role.is_fenced()
+                || topic.is_incoming(queue_id)
+                || self.state.moves.import(&topic.record.name).is_some_and(|import| {
+                    import.phase() == wire::MovePhase::Writable
+                        && queue_id.get() >= import.first_queue
+                })
+        };
+        if !self.state.has_queue(topic_id, queue_id)
+            || self.state.topics.get(&topic_id).is_some_and(is_moving)
+        {
             return false;
         }
         let ids = GroupTopic::new(command.group_id(), topic_id);
@@ -57,7 +67,7 @@ impl ApplyContext<'_> {
         true
     }
 
-    fn put_lock(&mut self, ids: GroupTopic, queue_id: QueueId, lock: wire::LockRecord) {
+    pub(super) fn put_lock(&mut self, ids: GroupTopic, queue_id: QueueId, lock: wire::LockRecord) {
         if let Some(previous) = self.state.consumer_state(ids).locks.get(&queue_id) {
             assert!(
                 previous.client_id == lock.client_id || previous.until_ms <= self.time_ms,

@@ -21,10 +21,12 @@ mod deleted;
 mod deliveries;
 mod gaps;
 mod groups;
+mod import;
 mod index;
 mod lite;
 mod locks;
 mod loss;
+mod moves;
 mod offsets;
 mod pop;
 mod relocation;
@@ -314,6 +316,7 @@ struct ApplyContext<'a> {
 
 impl ApplyContext<'_> {
     fn apply_command(&mut self, command: Command) -> ApplyResult {
+        self.check_not_moving(&command)?;
         match command {
             Command::Send(send) => self.send(send),
             Command::CreateTopic(command) => self.create_topic(command),
@@ -350,12 +353,13 @@ impl ApplyContext<'_> {
             Command::PutUser(command) => self.put_user(command),
             Command::DeleteUser(command) => self.delete_user(command.name),
             Command::Tick(command) => Ok(self.tick(command)),
-            Command::Drain(command) => Ok(self.drain(&command)),
+            Command::ExportTopic(command) => self.export_topic(command),
+            Command::ImportTopic(command) => self.import_topic(*command),
+            Command::AppendMoved(command) => self.append_moved(&command),
             Command::UpdateManifest(command) => Ok(self.update_manifest(command)),
             Command::AcceptLoss(command) => Ok(self.accept_loss(&command)),
             Command::SplitQueues(command) => self.split_queues(command),
             Command::UpdateCatalog(command) => self.update_catalog(*command),
-            Command::ReopenTopic(command) => self.reopen_topic(&command),
             Command::UndeleteTopic(command) => self.undelete_topic(command),
             Command::PurgeTopic(command) => Ok(self.purge_topic(command.topic_id())),
         }
@@ -374,7 +378,7 @@ impl ApplyContext<'_> {
     /// message.
     fn send(&mut self, send: command::Send) -> ApplyResult {
         let topic = self.state.topics.get(&send.topic_id).ok_or(ApplyError::TopicNotFound)?;
-        if topic.moved_to != 0 {
+        if topic.move_role.is_fenced() {
             return Err(ApplyError::TopicMoved);
         }
         if !topic.record.settings().permission().is_writable() {
@@ -572,7 +576,6 @@ impl ApplyContext<'_> {
             self.index,
             "index entries must be enqueued in log order"
         );
-        assert_eq!(entry.stored_ms, self.time_ms, "index entries must be enqueued in time order");
         assert!(
             entry.log_index <= self.index,
             "a record must be in the log before entry {} enqueues it: {entry:?}",
@@ -582,8 +585,16 @@ impl ApplyContext<'_> {
         // operator may restore the topic.
         let topic = self.state.topic_including_deleted_mut(topic_id)?;
         let is_lite = crate::is_lite(queue_id);
-        let queue_id =
-            if is_lite { queue_id } else { QueueId(queue_id.get() % topic.queues.len() as u32) };
+        let is_incoming = topic.is_incoming(queue_id);
+        assert!(
+            is_incoming || entry.stored_ms == self.time_ms,
+            "index entries must be enqueued in time order"
+        );
+        let queue_id = if is_lite || is_incoming {
+            queue_id
+        } else {
+            QueueId(queue_id.get() % topic.queues.len() as u32)
+        };
         let queue = topic.queue_mut(queue_id)?;
         let offset = queue.max;
         let was_empty = queue.min == queue.max;
@@ -592,7 +603,10 @@ impl ApplyContext<'_> {
         queue.appended_bytes = entry.end_bytes();
         topic.queued_bytes += u64::from(entry.length);
         let ids = TopicQueue::new(topic_id, queue_id);
-        if self.index_writes.append(ids, offset, entry) {
+        let is_first = self.index_writes.append(ids, offset, entry);
+        if is_incoming {
+            topic.lite.touch(queue_id, entry.stored_ms);
+        } else if is_first {
             if is_lite {
                 topic.lite.touch(queue_id, self.time_ms);
                 self.lite_topics_to_wake.push(ids);

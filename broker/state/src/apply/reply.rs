@@ -52,6 +52,8 @@ pub enum CommandReply {
         /// value are no longer valid.
         nonce: u64,
     },
+    /// The state of a move in its target after a step.
+    Imported(Box<wire::ImportRecord>),
     /// The command completed and has no result.
     Done,
     /// The command was rejected and changed nothing.
@@ -155,9 +157,12 @@ pub enum ApplyError {
     /// The lite topic expired after the leader proposed the command.
     #[error("the lite topic no longer exists")]
     LiteTopicGone,
-    /// Another broker group stores the messages of the topic.
-    #[error("the topic has moved to another broker group")]
+    /// A move has fenced the topic, or has not finished to import it.
+    #[error("the topic is moving between broker groups; retry")]
     TopicMoved,
+    /// A step of a move does not fit the state of this broker group.
+    #[error("{0}")]
+    MoveRejected(String),
     /// The topic stopped accepting sends after the leader proposed the command.
     #[error("the topic does not accept sends")]
     TopicNotWritable,

@@ -53,8 +53,11 @@ impl TrimBudget {
 
 impl ApplyContext<'_> {
     pub(super) fn trim(&mut self, command: &wire::Trim) -> ApplyResult {
-        self.trim_expired();
         let before = LogIndex(command.before_log_index);
+        if self.state.moves.retention_limit() < Some(before) {
+            return Ok(CommandReply::Done);
+        }
+        self.trim_expired();
         let mut cuts = self.plan_cuts(before);
         let removes_kept = |(ids, min): (&TopicQueue, &QueueOffset)| {
             self.first_kept(*ids, command.default_retention_ms).is_some_and(|first| first < *min)
@@ -90,6 +93,9 @@ impl ApplyContext<'_> {
     /// many queues for one command.
     pub(super) fn trim_queues(&mut self, command: &wire::TrimQueues) -> CommandReply {
         let before = LogIndex(command.before_log_index);
+        if self.state.moves.retention_limit() < Some(before) {
+            return CommandReply::Done;
+        }
         let mut cuts = BTreeMap::new();
         let mut is_shortened = false;
         for candidate in trim_candidates(self.state, &command.queues) {
@@ -503,7 +509,8 @@ impl TrimCandidate {
         time_ms: u64,
         hint: &mut PinHint,
     ) -> Option<Self> {
-        let topic = state.topics.get(&topic_id)?;
+        // The source may keep an expired message of an incoming queue for a delivery.
+        let topic = state.topics.get(&topic_id).filter(|topic| !topic.is_incoming(queue_id))?;
         let queue = *topic.queue(queue_id)?;
         let stored_before_ms = time_ms.saturating_sub(topic.record.settings().retention_ms());
         let candidate = Self { topic_id, queue_id, queue, stored_before_ms };

@@ -62,6 +62,18 @@ impl ApplyContext<'_> {
             self.take_retry(ids, queue_id, offset);
             return self.put_delivery(ids, queue_id, offset, record.into());
         }
+        self.store_retry(ids, queue_id, offset, record);
+    }
+
+    /// Replaces the delivery at `offset`, if there is one, with a waiting retry.
+    pub(super) fn store_retry(
+        &mut self,
+        ids: GroupTopic,
+        queue_id: QueueId,
+        offset: QueueOffset,
+        record: Inflight,
+    ) {
+        let due_ms = record.visible_at_ms;
         self.remove_delivery(ids, queue_id, offset);
 
         let empty = wire::WaitingRetriesRecord {

@@ -157,17 +157,21 @@ impl ApplyContext<'_> {
         let from = keys::timer_key(&first);
         let to = keys::timer_key(&end);
         // Timers that the log entry being applied has set or removed are only in the overlay.
-        let set = self.overlay.iter().filter(|(_, value)| value.is_some());
-        let set = set.map(|(key, _)| key).filter(|key| (&from..&to).contains(key));
-        let mut found: Vec<Vec<u8>> = set.cloned().collect();
+        let is_due =
+            |key: &[u8]| self.state.clock.fires_at(keys::timer_at(key, 1).due_ms) <= until_ms;
+        let is_skipped = |key: &[u8], value: &[u8]| is_due(key) && self.is_timer_suspended(value);
+        let set = self.overlay.range(from.clone()..to.clone());
+        let set =
+            set.filter(|(key, value)| value.as_ref().is_some_and(|value| !is_skipped(key, value)));
+        let mut found: Vec<Vec<u8>> = set.map(|(key, _)| key.clone()).collect();
         let mut remaining = count;
-        self.store.scan(&from, &to, |key, _| {
-            if self.overlay.contains_key(key) {
+        self.store.scan(&from, &to, |key, value| {
+            if self.overlay.contains_key(key) || is_skipped(key, value) {
                 return true;
             }
             found.push(key.to_vec());
             remaining = remaining.saturating_sub(1);
-            remaining > 0 && self.state.clock.fires_at(keys::timer_at(key, 1).due_ms) <= until_ms
+            remaining > 0 && is_due(key)
         });
         found.sort_unstable();
         found.iter().map(|key| keys::timer_at(key, 1)).collect()

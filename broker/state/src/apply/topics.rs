@@ -120,7 +120,7 @@ impl ApplyContext<'_> {
         let previous_count = topic.record.queue_count;
         let added_max = (CURSORS_ADDED_MAX / active_groups.len().max(1)).max(1) as u32;
         let count = count.min(previous_count + added_max);
-        if count <= previous_count {
+        if count <= previous_count || !topic.incoming.is_empty() {
             return;
         }
         topic.queues.resize(count as usize, Queue::new(&topic.record));
@@ -163,9 +163,11 @@ impl ApplyContext<'_> {
     pub(super) fn delete_topic(&mut self, command: &wire::DeleteTopic) -> ApplyResult {
         let id = self.state.topic_ids.remove(&command.name).ok_or(ApplyError::TopicNotFound)?;
         let topic = self.state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
-        let is_restorable = topic.record.uid != 0 && topic.is_local();
+        let is_restorable = topic.record.uid != 0;
         if is_restorable {
-            Arc::make_mut(&mut topic.record).deleted_ms = self.time_ms.max(1);
+            let record = Arc::make_mut(&mut topic.record);
+            record.deleted_ms = self.time_ms.max(1);
+            record.placement.clone_from(&command.placement);
             self.batch.put(&keys::key(table::TOPIC, id), &topic.record.encode_to_vec());
         }
         self.state.hide_topic(id);
@@ -214,9 +216,7 @@ impl ApplyContext<'_> {
         assert!(!self.state.topics.contains_key(&id), "live topic {id} must not be purged");
         let queues = || topic.queues_from(QueueId(0));
         self.batch.delete(&keys::key(table::TOPIC, id));
-        if topic.moved_to != 0 {
-            self.batch.delete(&keys::key(table::MOVED_TOPIC, id));
-        }
+
         if topic.pending_bytes > 0 {
             self.batch.delete(&keys::key(table::PENDING_BYTES, id));
         }

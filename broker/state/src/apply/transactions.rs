@@ -26,7 +26,7 @@ impl ApplyContext<'_> {
         check_ms: u64,
         entry: IndexEntry,
         message: &NewMessage,
-    ) {
+    ) -> wire::HalfMessageRecord {
         let transaction_id = &message.message_id;
         debug_assert!(
             !self.is_transaction_pending(topic_id, transaction_id),
@@ -44,6 +44,7 @@ impl ApplyContext<'_> {
             key_hashes: message.key_hashes.clone(),
         };
         self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
+        half
     }
 
     fn schedule_check(

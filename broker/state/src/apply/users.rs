@@ -14,7 +14,7 @@ impl ApplyContext<'_> {
             self.state.acl.user(&user.name).map_or(self.time_ms, |existing| existing.created_ms);
         user.changed_ms = self.time_ms;
         let record = user.encode_to_vec();
-        let key = keys::user_key(&user.name);
+        let key = keys::name_key(keys::table::USER, &user.name);
         if !Arc::make_mut(&mut self.state.acl).put(user) {
             return Err(ApplyError::TooManyUsers(self.state.acl.users().count()));
         }
@@ -27,7 +27,7 @@ impl ApplyContext<'_> {
         if !Arc::make_mut(&mut self.state.acl).remove(&name) {
             return Err(ApplyError::UserNotFound(name));
         }
-        self.batch.delete(&keys::user_key(&name));
+        self.batch.delete(&keys::name_key(keys::table::USER, &name));
         self.bump_revision();
         Ok(CommandReply::Done)
     }

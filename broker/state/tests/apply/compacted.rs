@@ -137,7 +137,8 @@ fn forged_recall_handle_cannot_remove_compacted_message() {
 fn deleted_topic_leaves_no_compacted_keys_or_timers() {
     let mut replica = compacted_replica(commands::group("g", 3));
     setup::apply_one(&mut replica, 2, send(&["a1", "b-"]));
-    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() });
+    let delete =
+        Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned(), ..Default::default() });
     setup::apply_one(&mut replica, 3, delete);
     relocate_all(&mut replica, 4);
     assert!(replica.keys(COMPACTED_KEY_TABLE).is_empty());

@@ -228,7 +228,9 @@ fn deleting_group_deletes_its_retry_topic() {
     let retry_topic = names::retry_topic("g");
     setup::apply_one(&mut replica, 2, commands::topic(&retry_topic, 1));
     setup::apply_one(&mut replica, 3, Command::DeleteGroup(wire::DeleteGroup { name: "g".into() }));
-    let delete = |name: &str| Command::DeleteTopic(wire::DeleteTopic { name: name.into() });
+    let delete = |name: &str| {
+        Command::DeleteTopic(wire::DeleteTopic { name: name.into(), ..Default::default() })
+    };
     let reply = setup::apply_one(&mut replica, 4, delete(&retry_topic));
     assert_eq!(reply, CommandReply::Rejected(ApplyError::TopicNotFound));
     assert_eq!(setup::apply_one(&mut replica, 5, delete("t")), CommandReply::Done);

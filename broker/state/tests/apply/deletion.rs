@@ -22,7 +22,7 @@ fn subscribe(group_id: u32, topic_id: u32) -> Command {
 }
 
 fn delete_topic(name: &str) -> Command {
-    Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned() })
+    Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned(), ..Default::default() })
 }
 
 fn delete_group(name: &str) -> Command {

@@ -116,7 +116,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
             1 => (1..4u32, prop::collection::vec(queue_id(), 1..3)).prop_map(|(topic_id, queue_ids)| {
                 Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids })
             }),
-            1 => name().prop_map(|name| Command::DeleteTopic(wire::DeleteTopic { name })),
+            1 => name().prop_map(|name| Command::DeleteTopic(wire::DeleteTopic { name, ..Default::default() })),
             2 => (name(), any::<bool>()).prop_map(|(name, fifo)| if fifo {simple::fifo_group(&name, 2)
     } else {simple::group(&name, 2)
     }),

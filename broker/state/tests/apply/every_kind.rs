@@ -346,10 +346,10 @@ impl Writer {
         let name = || "gone".to_owned();
         let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id, name: name() });
         for command in [
-            Command::DeleteTopic(wire::DeleteTopic { name: name() }),
+            Command::DeleteTopic(wire::DeleteTopic { name: name(), ..Default::default() }),
             undelete,
             Command::ReopenTopic(wire::ReopenTopic { name: name(), consumers: Vec::new() }),
-            Command::DeleteTopic(wire::DeleteTopic { name: name() }),
+            Command::DeleteTopic(wire::DeleteTopic { name: name(), ..Default::default() }),
             Command::PurgeTopic(wire::PurgeTopic { topic_id }),
         ] {
             self.write_one(command).await;

@@ -57,7 +57,10 @@ fn empty_topic_is_undeleted_although_its_id_has_changed() {
     let name = || "orders".to_owned();
     let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id: 2, name: name() });
     replica.apply(1, &[commands::restorable_topic("orders", 7)]);
-    replica.apply(2, &[Command::DeleteTopic(wire::DeleteTopic { name: name() })]);
+    replica.apply(
+        2,
+        &[Command::DeleteTopic(wire::DeleteTopic { name: name(), ..Default::default() })],
+    );
     replica.apply(3, &[undelete]);
     replica.apply(4, &[send(2, "orders", "a", Visibility::Immediate)]);
     assert_eq!(message_count(&replica, "orders"), 1);
@@ -78,7 +81,8 @@ fn transaction_commits_although_its_topic_id_has_changed() {
 
 #[test]
 fn send_reopens_a_topic_only_if_it_was_closed_before_the_gap() {
-    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "orders".to_owned() });
+    let delete =
+        Command::DeleteTopic(wire::DeleteTopic { name: "orders".to_owned(), ..Default::default() });
     let move_away =
         Command::Drain(wire::Drain { draining: true, topic_id: 1, to_broker_group_id: 9 });
     for close in [delete, move_away] {
@@ -97,7 +101,13 @@ fn send_reopens_a_topic_only_if_it_was_closed_before_the_gap() {
     let mut replica = replica_with_shifted_ids();
     replica.apply(3, &[commands::restorable_topic("late", 7)]);
     replica.apply(4, &[send(4, "late", "b", Visibility::Immediate)]);
-    replica.apply(5, &[Command::DeleteTopic(wire::DeleteTopic { name: "late".to_owned() })]);
+    replica.apply(
+        5,
+        &[Command::DeleteTopic(wire::DeleteTopic {
+            name: "late".to_owned(),
+            ..Default::default()
+        })],
+    );
     replica.apply(6, &[send(4, "late", "rejected", Visibility::Immediate)]);
     assert!(replica.state.read().topic("late").is_none());
 }

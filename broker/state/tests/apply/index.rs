@@ -84,7 +84,8 @@ fn removals_and_appends_share_blocks_in_any_grouping_into_log_entries() {
             raftmq_state::first_index_entry(&replica.store, TopicId(1), QueueId(0), from, to)
         };
         assert_eq!([0, 128].map(|from| first(from).unwrap().0.get()), [70, 192]);
-        let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() });
+        let delete =
+            Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned(), ..Default::default() });
         let purge = Command::PurgeTopic(wire::PurgeTopic { topic_id: 1 });
         replica.apply(5, &[commands::discard(1, &[73]), send_numbers(262..400), delete, purge]);
         assert!(replica.keys(INDEX_TABLE).is_empty());

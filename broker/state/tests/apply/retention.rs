@@ -257,7 +257,7 @@ fn queue_trim_skips_pinned_messages_and_other_queues() {
 fn deleted_topic_does_not_pin_log() {
     let (mut replica, next) = replica_with_dead_letter();
     setup::apply_one(&mut replica, 5, commands::redrive(DLQ_TOPIC_ID, &[0]));
-    let delete = wire::DeleteTopic { name: "t".to_owned() };
+    let delete = wire::DeleteTopic { name: "t".to_owned(), ..Default::default() };
     replica.apply(6, &[Command::DeleteTopic(delete), commands::trim(next)]);
     assert_eq!((trimmed_before(&replica), first_needed_index(&replica)), (next, next));
 }

@@ -57,7 +57,7 @@ fn offset_reset_and_deletions_discard_waiting_retries() {
     for command in [
         commands::reset_offset(0),
         Command::DeleteGroup(wire::DeleteGroup { name: "g".into() }),
-        Command::DeleteTopic(wire::DeleteTopic { name: "t".into() }),
+        Command::DeleteTopic(wire::DeleteTopic { name: "t".into(), ..Default::default() }),
     ] {
         let mut replica = replica_with_retries();
         setup::apply_one(&mut replica, 5, command.clone());

@@ -246,7 +246,8 @@ fn deleting_topic_drops_its_delayed_messages() {
     let mut replica = new_replica();
     let timer = send_delayed(&mut replica, 10, "a", 100);
     send_delayed(&mut replica, 10, "b", 200);
-    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() });
+    let delete =
+        Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned(), ..Default::default() });
     let replies =
         replica.apply(100, &[delete, commands::topic("t", 1), commands::fire_timers(100)]);
     assert_eq!(setup::expect_fired(replies[2].clone()).late_ms.len(), 0);

@@ -277,7 +277,8 @@ fn relocated_half_message_is_checked_and_committed_at_new_location() {
 #[test]
 fn deleting_topic_drops_its_half_messages() {
     let mut replica = replica_with_half_message();
-    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() });
+    let delete =
+        Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned(), ..Default::default() });
     let replies = replica.apply(1_000, &[delete, commands::fire_timers(1_000)]);
     assert_eq!(setup::expect_fired(replies[1].clone()), FiredTimers::default());
     assert_eq!(pending_count(&replica), 0);

@@ -15,7 +15,7 @@ const CURSOR_TABLE: u8 = 5;
 const MOVED_TOPIC_TABLE: u8 = 24;
 
 fn delete(name: &str) -> Command {
-    Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned() })
+    Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned(), ..Default::default() })
 }
 
 /// Returns a command that restores topic 1 under `name`.

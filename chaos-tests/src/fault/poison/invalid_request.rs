@@ -219,6 +219,9 @@ fn admin_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
                 name: invalid_name(random),
                 queue_count: random.random(),
                 validate_only: false,
+                broker_groups: (0..random.random_range(0..2))
+                    .map(|_| invalid_name(random))
+                    .collect(),
                 settings: Some(wire::TopicSettings {
                     message_types: vec![random.random()],
                     retention_ms: Some(extreme_number(random)),

@@ -1,122 +1,156 @@
-//! `raftmq cluster drain-broker-group`: directs producers away from a broker group and waits until it is
-//! empty.
+//! `raftmq cluster drain-broker-group`: moves all data out of a broker group, and removes the broker
+//! group from the cluster.
 
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use raftmq_client::Admin;
-use raftmq_proto::names;
-use raftmq_proto::raftmq::{Backlog, DrainBrokerGroupRequest, DrainBrokerGroupResponse};
+use raftmq_client::{Admin, AdminError};
+use raftmq_proto::raftmq::{DrainBrokerGroupRequest, DrainBrokerGroupResponse, ListMovesRequest};
 use raftmq_proto::rpc;
+use tonic::Code;
 
-use super::tolerate_transient;
-use crate::confirm::ConfirmArgs;
+use super::{UNAVAILABLE_TIMEOUT, tolerate_transient};
 use crate::exit::Failure;
+use crate::moves::{self, MoveOptions, MoveProgress, POLL_INTERVAL};
 use crate::output::OutputArgs;
-use crate::progress::Progress;
 use crate::response::ResponseJson;
-use crate::{logging, output};
-
-/// The interval between polls of the remaining backlog.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which the cause of the wait is printed if there is no progress bar.
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// The time without new messages after which an empty broker group counts as drained. It exceeds
-/// the 30 s interval at which clients refresh their routes and so learn of the drain.
-const QUIET_PERIOD: Duration = Duration::from_secs(35);
+use crate::{output, parse};
 
 #[derive(Args)]
 pub struct DrainGroupArgs {
     /// Broker group to drain
     name: String,
 
-    /// Cancel the drain, so that producers send to the broker group again
-    #[arg(long)]
+    /// Cancel the drain and its moves; topics that have moved are not moved back
+    #[arg(long, conflicts_with_all = ["no_wait", "rate"])]
     cancel: bool,
 
-    /// Start the drain, print the remaining backlog, and exit without waiting
-    #[arg(long, conflicts_with = "cancel")]
-    no_wait: bool,
-
     /// Do not drain, but remove a broker group that is permanently lost from the cluster, together
-    /// with its FIFO and compacted topics
-    #[arg(long, conflicts_with_all = ["cancel", "no_wait"])]
+    /// with the topics that only it stores
+    #[arg(long, conflicts_with_all = ["cancel", "no_wait", "rate"])]
     forget: bool,
 
+    /// Time without client requests after which the empty broker group is removed; clients refresh
+    /// their routes every 30 s
+    #[arg(long, default_value = "35s", value_parser = parse::duration, value_name = "DURATION")]
+    quiet_period: Duration,
+
     #[command(flatten)]
-    confirm: ConfirmArgs,
+    options: MoveOptions,
 }
 
 pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     if args.forget {
-        let mut forgotten = forget(admin, &args.name, false).await?;
-        if !forgotten.lost_topics.is_empty() {
-            let heading = format!(
-                "only broker group {} stores these topics, which would be deleted:",
-                args.name
-            );
-            let topics = forgotten.lost_topics.iter().map(|topic| format!("  {topic}"));
-            let text = output::lines(std::iter::once(heading).chain(topics));
-            let question = format!("Forget broker group {}?", args.name);
-            args.confirm.confirm_response(output, &forgotten, text, &question)?;
-            forgotten = forget(admin, &args.name, true).await?;
-        }
-        output.print_response(&forgotten, |_| {
-            format!("broker group {} is no longer a member of the cluster", args.name)
-        })?;
-        return Failure::check_complete(&forgotten.missing_broker_groups);
+        return run_forget(&args, admin, output).await;
     }
-    let broker_group = admin.for_broker_group(&args.name);
-    let mut request = DrainBrokerGroupRequest { cancel: args.cancel, ..Default::default() };
-    let mut progress = Progress::new(output, 1);
-    let mut last_response_at = None;
-    let mut reported_at: Option<Instant> = None;
-    // The number of messages ever sent to the broker group, and the time at which it last changed.
-    let mut last_send = (0, Instant::now());
+    let name = &args.name;
+    let broker_group = moves::tolerant_admin(admin).for_broker_group(name);
+    let request =
+        DrainBrokerGroupRequest { cancel: args.cancel, execute: args.cancel, ..Default::default() };
+    let response = broker_group.call(request, rpc::DRAIN_BROKER_GROUP).await?;
+    if args.cancel {
+        let text = format!("the drain of broker group {name} is cancelled");
+        return output.print_response(&response, |_| text);
+    }
+    let preview = moves::plan_text(&response.plan.clone().unwrap_or_default());
+    let question = format!("Drain broker group {name}?");
+    args.options.confirm.confirm_response(output, &response, preview, &question)?;
+    let remaining = drain(&args, admin, output).await?;
+    let text = if args.options.no_wait {
+        format!(
+            "broker group {name} is draining: {}\nrun the command without --no-wait to complete \
+             the drain",
+            blocker_text(&remaining, args.quiet_period)
+        )
+    } else {
+        format!("broker group {name} is empty: stop its nodes")
+    };
+    let json = ResponseJson::new(&remaining).with("can_be_removed", !args.options.no_wait);
+    output.print(&json, |_| text)?;
+    Failure::check_complete(&remaining.missing_broker_groups)
+}
+
+/// Repeats the drain request until the cluster has forgotten the broker group, and returns the last
+/// response. With `--no-wait`, it returns the first one.
+async fn drain(
+    args: &DrainGroupArgs,
+    admin: &Admin,
+    output: OutputArgs,
+) -> Result<DrainBrokerGroupResponse, Failure> {
+    let broker_group = moves::tolerant_admin(admin).for_broker_group(&args.name);
+    let mut request = DrainBrokerGroupRequest {
+        execute: true,
+        bytes_per_second: args.options.rate,
+        ..Default::default()
+    };
+    let mut progress = MoveProgress::new(output);
+    let mut last_response_at = Some(Instant::now());
+    let mut forwarded_count = None;
+    let mut quiet_since = Instant::now();
     loop {
-        let remaining = match broker_group.call(request.clone(), rpc::DRAIN_BROKER_GROUP).await {
+        let mut remaining = match broker_group.call(request.clone(), rpc::DRAIN_BROKER_GROUP).await
+        {
             Ok(remaining) => remaining,
             Err(error) => {
                 tolerate_transient(error, &mut last_response_at)?;
+                forwarded_count = None;
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
         };
+        if args.options.no_wait {
+            return Ok(remaining);
+        }
         last_response_at = Some(Instant::now());
         request.has_begun = true;
-        if args.cancel {
-            let text =
-                format!("drain canceled; producers send to broker group {} again", args.name);
-            return output.print_response(&remaining, |_| text);
+        if !remaining.is_empty || forwarded_count != Some(remaining.forwarded_count) {
+            forwarded_count = Some(remaining.forwarded_count);
+            quiet_since = Instant::now();
         }
-        if remaining.sent_count != last_send.0 {
-            last_send = (remaining.sent_count, Instant::now());
+        if remaining.is_empty && quiet_since.elapsed() >= args.quiet_period {
+            match forget(admin, &args.name, true).await {
+                Ok(forgotten) => {
+                    remaining.missing_broker_groups = forgotten.missing_broker_groups;
+                    return Ok(remaining);
+                }
+                // The broker group may have stored new data, which restarts the quiet period. A
+                // rejection that persists while it is empty has another cause.
+                Err(
+                    AdminError::Rejected { code: Code::FailedPrecondition, .. }
+                    | AdminError::Unavailable(_),
+                ) if quiet_since.elapsed() < args.quiet_period + UNAVAILABLE_TIMEOUT => (),
+                Err(error) => return Err(error.into()),
+            }
         }
-        let is_empty = remaining.unconsumed_count == 0
-            && remaining.fifo_topic_count == 0
-            && remaining.compacted_topics.is_empty()
-            && remaining.next_due_ms == 0;
-        let can_be_removed = is_empty && last_send.1.elapsed() >= QUIET_PERIOD;
-        let print = || {
-            let json = ResponseJson::new(&remaining).with("can_be_removed", can_be_removed);
-            output.print(&json, |_| text(&args.name, &remaining, can_be_removed))
-        };
-        if can_be_removed {
-            let forgotten = forget(admin, &args.name, true).await?;
-            print()?;
-            return Failure::check_complete(&forgotten.missing_broker_groups);
-        }
-        if args.no_wait {
-            return print();
-        }
-        let blocker = blocker_text(&remaining);
-        progress.show(0, &blocker);
-        if progress.is_hidden() && reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
-            logging::print(&output::lines([format!("waiting: {blocker}")]));
-            reported_at = Some(Instant::now());
-        }
+        // The moves are only displayed, so an error does not end the drain.
+        let listed = broker_group.call(ListMovesRequest::default(), rpc::LIST_MOVES).await;
+        let mut unfinished = listed.unwrap_or_default().moves;
+        unfinished.retain(|listed| listed.source == args.name || listed.target == args.name);
+        progress.show(&unfinished, &blocker_text(&remaining, args.quiet_period));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn run_forget(
+    args: &DrainGroupArgs,
+    admin: &Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let name = &args.name;
+    let mut forgotten = forget(admin, name, false).await?;
+    if !forgotten.lost_topics.is_empty() {
+        let heading =
+            format!("only broker group {name} stores these topics, which would be deleted:");
+        let topics = forgotten.lost_topics.iter().map(|topic| format!("  {topic}"));
+        let text = output::lines(std::iter::once(heading).chain(topics));
+        let question = format!("Forget broker group {name}?");
+        args.options.confirm.confirm_response(output, &forgotten, text, &question)?;
+        forgotten = forget(admin, name, true).await?;
+    }
+    output.print_response(&forgotten, |_| {
+        format!("broker group {name} is no longer a member of the cluster")
+    })?;
+    Failure::check_complete(&forgotten.missing_broker_groups)
 }
 
 /// Removes the broker group `name` from the cluster. If that deletes topics, it needs `execute`.
@@ -124,7 +158,7 @@ async fn forget(
     admin: &Admin,
     name: &str,
     execute: bool,
-) -> Result<DrainBrokerGroupResponse, Failure> {
+) -> Result<DrainBrokerGroupResponse, AdminError> {
     let request =
         DrainBrokerGroupRequest { forget: name.to_owned(), execute, ..Default::default() };
     let admin = admin.for_all_broker_groups();
@@ -133,68 +167,22 @@ async fn forget(
     Ok(forgotten)
 }
 
-fn blocker_text(remaining: &DrainBrokerGroupResponse) -> String {
-    let next_due = (remaining.next_due_ms > 0).then(|| output::time_ms(remaining.next_due_ms));
-    if let Some(Backlog { consumer_group, topic, count }) = remaining.backlogs.first() {
-        if consumer_group.is_empty() {
-            return format!(
-                "no consumer group reads the {} of topic {topic}: consume the topic, or delete it \
-                 from the whole cluster with `raftmq topic delete {}`",
-                output::plural(count, "message"),
-                names::shell_quote(topic)
-            );
-        }
-        return format!(
-            "{} not consumed, including {count} by consumer group {consumer_group} in topic {topic}",
-            output::counted(remaining.unconsumed_count, "message is", "messages are")
-        );
+/// Describes what the drain is waiting for.
+fn blocker_text(remaining: &DrainBrokerGroupResponse, quiet_period: Duration) -> String {
+    if remaining.topic_count > 0 {
+        let topics = output::counted(remaining.topic_count, "topic has", "topics have");
+        return format!("{topics} not moved yet");
     }
-    if remaining.fifo_topic_count > 0 {
-        let detail = next_due.map_or_else(String::new, |time| {
-            format!(
-                ": topics with delayed messages or open transactions wait for them; the next is \
-                 due at {time}"
-            )
-        });
-        let topics =
-            output::counted(remaining.fifo_topic_count, "FIFO topic is", "FIFO topics are");
-        return format!("{topics} moving{detail}");
+    if !remaining.is_empty {
+        let size = output::bytes(remaining.local_bytes);
+        return format!("{size} of retries, dead letters and traces have not moved yet");
     }
-    if let Some(topic) = remaining.compacted_topics.first() {
-        return format!(
-            "topic {topic} is compacted and cannot be moved: copy its messages to a topic in \
-             another broker group, then delete it"
-        );
-    }
-    match next_due {
-        Some(time) => format!(
-            "a delayed message or a transaction check is due at {time}. A transaction without a \
-             producer waits until you end it with `raftmq transaction`"
-        ),
-        None => format!(
-            "clients may not have fetched the new routes yet. If this takes longer than {} s, \
-             pause the producers that still send to this broker group, as the gRPC clients for Go, \
-             Rust and C++ do",
-            2 * QUIET_PERIOD.as_secs()
-        ),
-    }
-}
-
-fn text(name: &str, remaining: &DrainBrokerGroupResponse, can_be_removed: bool) -> String {
-    let mut text = if can_be_removed {
-        format!("broker group {name} is empty: stop its nodes")
-    } else {
-        format!("broker group {name} is not empty yet: {}", blocker_text(remaining))
-    };
-    if remaining.dead_letter_count > 0 {
-        text.push_str(&format!(
-            "\n{} will be lost with the broker group unless you redrive them first: \
-             raftmq dlq list --broker-group {}",
-            crate::output::plural(remaining.dead_letter_count, "dead letter"),
-            names::shell_quote(name)
-        ));
-    }
-    text
+    format!(
+        "all data has moved, and clients must not use the broker group for {} (forwarded requests: \
+         {}). If this number keeps growing, restart the clients that do not refresh their routes",
+        output::duration(quiet_period),
+        remaining.forwarded_count
+    )
 }
 
 #[cfg(test)]
@@ -202,16 +190,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn topic_without_consumers_suggests_a_remedy() {
-        let blocker = |consumer_group: &str| {
-            let consumer_group = consumer_group.to_owned();
-            let topic = "logs".to_owned();
-            let backlogs = vec![Backlog { consumer_group, topic, count: 7 }];
+    fn each_stage_of_a_drain_names_what_it_waits_for() {
+        for (topic_count, is_empty, expected) in
+            [(2, false, "2 topics"), (0, false, "dead letters"), (0, true, "restart the clients")]
+        {
             let remaining =
-                DrainBrokerGroupResponse { backlogs, ..DrainBrokerGroupResponse::default() };
-            blocker_text(&remaining)
-        };
-        assert!(blocker("").ends_with("`raftmq topic delete logs`"));
-        assert!(blocker("readers").ends_with("by consumer group readers in topic logs"));
+                DrainBrokerGroupResponse { topic_count, is_empty, ..Default::default() };
+            let text = blocker_text(&remaining, Duration::ZERO);
+            assert!(text.contains(expected), "{text}");
+        }
     }
 }

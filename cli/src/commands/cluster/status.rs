@@ -10,7 +10,7 @@ use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
 use crate::response::ResponseJson;
 use crate::status::{Overview, has_formed};
-use crate::{output, status};
+use crate::{moves, output, status};
 
 pub async fn run(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     let overview = status::overview(admin).await.map_err(|error| match error {
@@ -19,8 +19,18 @@ pub async fn run(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
         error => error.into(),
     })?;
     check_selection(admin, &overview)?;
-    let text = text(&overview);
-    output.report(&json(&overview), |_| text)?;
+    let mut text = text(&overview);
+    let mut json = json(&overview);
+    let listed = moves::observe(admin, &overview.broker_groups).await;
+    let lines = moves::status_lines(&listed);
+    if !lines.is_empty() {
+        text += &format!("\n{}", output::lines(lines));
+        let fields = serde_json::to_value(ResponseJson::new(&listed)).map_err(Failure::failed)?;
+        for name in ["moves", "move_count", "draining_broker_groups"] {
+            json = json.with(name, fields[name].clone());
+        }
+    }
+    output.report(&json, |_| text)?;
     status::check_available(&overview.broker_groups, &overview.missing)
 }
 

@@ -393,3 +393,14 @@ fn requests_for_a_missing_topic_are_summed_over_name_servers_and_brokers() {
                     ns:8081, broker-a-2)";
     assert_eq!(problems, [expected]);
 }
+
+#[test]
+fn only_a_failing_move_is_a_finding() {
+    let mut observations = healthy();
+    observations.moves.moves.push(TopicMove { topic: "orders".to_owned(), ..Default::default() });
+    assert!(diagnose(&observations).is_empty());
+    observations.moves.moves[0].error = "the disk is full".to_owned();
+    let findings = diagnose(&observations);
+    assert!(findings[0].problem.ends_with("fails: the disk is full"), "{findings:?}");
+    assert!(findings[0].fix.contains("`raftmq topic move orders --cancel`"), "{findings:?}");
+}

@@ -38,7 +38,8 @@ use crate::dispatch::{
 };
 use crate::node::{Node, remote_consumers};
 use crate::request::{
-    AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle,
+    AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources, TopicAccess,
+    handle,
 };
 use raftmq_filter::Filter;
 use raftmq_state::command::{self, Command};
@@ -106,6 +107,10 @@ impl BrokerRequest for Receive {
     const NAME: &'static str = "receive";
     const AUTO_CREATE: AutoCreation = AutoCreation::Everything;
     type Response = Vec<Delivered>;
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Consume)
+    }
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic_and_group(&self.topic, &self.group)
@@ -477,18 +482,23 @@ pub fn confirm_response(node: &Node, receipt_handles: &[String], deadline: Insta
 /// the client is alive. The leader does not renew an unconfirmed delivery.
 pub(crate) fn confirm_deliveries(node: &Node, receipt_handles: &[String]) {
     let term = node.leading_term();
-    let receipts = receipt_handles.iter().filter_map(|text| handle::decode_with_issuer(text));
-    // The receipts of a topic that has moved refer to the log of another broker group.
-    for (receipt, _) in receipts.filter(|(_, issuer)| *issuer == node.raft.broker_group_id()) {
+    for receipt in own_receipts(node, receipt_handles) {
         node.dispatchers.confirm(term, receipt);
     }
+}
+
+/// Decodes receipt handles, except those that another broker group has issued for a moved topic.
+fn own_receipts(node: &Node, receipt_handles: &[String]) -> impl Iterator<Item = wire::Receipt> {
+    let receipts = receipt_handles.iter().filter_map(|text| handle::decode_with_issuer(text));
+    receipts
+        .filter_map(|(receipt, issuer)| (issuer == node.raft.broker_group_id()).then_some(receipt))
 }
 
 /// Records that the leader passed these deliveries to a follower, which confirms them once it has
 /// sent them to their client. Until then, they stay reserved for that client for a limited time.
 pub(crate) fn record_forwarded_deliveries(node: &Node, receipt_handles: &[String]) {
     let Some(term) = node.leading_term() else { return };
-    for receipt in receipt_handles.iter().filter_map(|text| handle::decode(text)) {
+    for receipt in own_receipts(node, receipt_handles) {
         let dispatcher = node.dispatchers.get_or_create(term, receipt.ids());
         dispatcher.record_progress(&receipt, DeliveryProgress::Forwarded);
     }

@@ -36,7 +36,7 @@ impl PopAttempt<'_> {
         };
         let bytes = pending.entries.values().map(IndexEntry::decoded_bytes).sum();
         caller.response_permit.resize(bytes);
-        let PendingPop { has_more, fifo, by_priority, .. } = pending;
+        let PendingPop { has_more, fifo, priority_levels, .. } = pending;
         if has_more && fifo {
             selector.wake_concurrent();
         }
@@ -58,8 +58,8 @@ impl PopAttempt<'_> {
         if has_more || fifo {
             selector.wake_next(&caller.client_key);
         }
-        if by_priority {
-            popped.sort_by_key(|grant| std::cmp::Reverse(grant.queue_id));
+        if let Some(levels) = priority_levels {
+            popped.sort_by_key(|grant| std::cmp::Reverse(grant.queue_id.index() % levels));
         }
         Ok(self.deliver(&popped, &entries, filter_results).await?)
     }
@@ -162,7 +162,11 @@ impl PopAttempt<'_> {
             fifo: state.keeps_order(target.ids),
             prefetches: receive.prefetches,
             attempt_hash: receive.attempt_hash,
-            by_priority: state.topics.get(&target.ids.topic).is_some_and(Topic::is_priority_topic),
+            priority_levels: state
+                .topics
+                .get(&target.ids.topic)
+                .filter(|topic| topic.is_priority_topic())
+                .map(|topic| state.defined_queue_count(&topic.record) as usize),
             one_lite_topic: target.one_lite_topic,
             one_per_message_group: receive.one_per_message_group,
             may_add_deliveries: may_add_deliveries(

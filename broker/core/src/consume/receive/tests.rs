@@ -33,7 +33,7 @@ pub async fn fill(node: &Node, fifo: bool, messages: Vec<NewMessage>) {
 /// Deletes topic `t` and recreates it with these messages.
 pub(crate) async fn recreate_topic(node: &Node, messages: Vec<NewMessage>) {
     let topic = "t".to_owned();
-    let delete = wire::DeleteTopic { name: topic.clone() };
+    let delete = wire::DeleteTopic { name: topic.clone(), ..Default::default() };
     let create = wire::CreateTopic { name: topic, queue_count: 1, ..Default::default() };
     for command in [
         Command::DeleteTopic(delete),

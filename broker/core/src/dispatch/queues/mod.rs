@@ -443,7 +443,7 @@ pub(crate) mod tests {
             max_attempts: 16,
             fifo,
             attempt_hash: 0,
-            by_priority: false,
+            priority_levels: None,
             one_lite_topic: false,
             one_per_message_group: false,
             may_add_deliveries: true,

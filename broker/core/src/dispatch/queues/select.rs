@@ -361,9 +361,12 @@ impl Reservations {
     fn scan_order(&self, request: &SelectQuery<'_>) -> impl Iterator<Item = usize> + use<> {
         let count = self.queues.len();
         let first = self.first_queue;
-        let by_priority = request.by_priority;
-        (0..count)
-            .map(move |step| if by_priority { count - 1 - step } else { (first + step) % count })
+        // Without priorities, all queues have the same level.
+        let levels = request.priority_levels.unwrap_or(1);
+        (0..levels.min(count)).rev().flat_map(move |level| {
+            let peers = (count - level).div_ceil(levels);
+            (0..peers).map(move |step| level + (first + step) % peers * levels)
+        })
     }
 
     /// Selects expired deliveries. Deliveries made with the request's filter are scanned first,

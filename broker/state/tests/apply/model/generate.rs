@@ -595,5 +595,5 @@ fn delete(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
     }
     let names: Vec<String> =
         applied.topics.values().map(|topic| topic.record.name.clone()).collect();
-    Some(Command::DeleteTopic(wire::DeleteTopic { name: rng.pick(&names)? }))
+    Some(Command::DeleteTopic(wire::DeleteTopic { name: rng.pick(&names)?, ..Default::default() }))
 }

@@ -1,0 +1,308 @@
+//! Transfers messages whose queue also exists in the other broker group: dead letters, retries,
+//! traces, and the lite topics of a merge. Each batch is appended there, and then removed here.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message as _;
+use prost::bytes::Bytes;
+use raftmq_core::node::Node;
+use raftmq_core::remote::Protobuf;
+use raftmq_proto::ids::{QueueId, QueueOffset};
+use raftmq_proto::{names, raftmq as wire};
+use raftmq_state::command::{CHANGES_MAX, Command};
+use raftmq_state::moves::Page;
+use raftmq_state::{QueueCursor, State};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::batch::{Batch, Limits, QueueReader};
+use super::progress;
+use super::target::{self, Append};
+use crate::{CatalogError, peer};
+
+const BATCH_MAX: Limits = Limits { messages: CHANGES_MAX, bytes: 1 << 20 };
+/// The time for which a merge of lite topics waits for consumers to acknowledge what they hold.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Transfers the retries and dead letters of a topic that has moved and, if `appends`, its own messages.
+pub(super) async fn finish_move(
+    node: &Node,
+    topic: &Arc<wire::TopicRecord>,
+    planned: wire::PlannedMove,
+    appends: bool,
+) -> Result<(), Status> {
+    let destination = |origin: &str| (origin == topic.name).then_some(planned.target_member_id);
+    let transfer = |topic| Transfer {
+        node,
+        topic,
+        destination: &destination,
+        bytes_per_second: planned.bytes_per_second,
+    };
+    if appends {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        while has_held_deliveries(node, topic) && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+        let everything = |_: &str| Some(planned.target_member_id);
+        Transfer { destination: &everything, ..transfer(topic.clone()) }.run().await?;
+    }
+    for group in node.consumer_groups(&topic.name) {
+        for name in [names::retry_topic(&group), names::dead_letter_topic(&group)] {
+            let local = node.state.read().topic(&name).map(|local| local.record.clone());
+            if let Some(local) = local {
+                transfer(local).run().await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn has_held_deliveries(node: &Node, topic: &wire::TopicRecord) -> bool {
+    let at = |time_ms| (time_ms, QueueId(0), QueueOffset(0));
+    let now = at(node.now_ms());
+    let state = node.state.read();
+    state.consumer_states.for_topic(topic.id()).any(|(_, consumer)| {
+        consumer.owned.range(now..).next().is_some()
+            || consumer.unowned(.., now..at(u64::MAX)).next().is_some()
+    })
+}
+
+/// Empties the topics that are not in the catalog whenever a drain has moved all others. Never returns.
+pub(crate) async fn run_drain(node: &Node) {
+    let mut last_error = None;
+    loop {
+        node.wait_for_applied(|state| state.catalog.is_vacated().then_some(())).await;
+        let error = empty_local_topics(node).await.err().map(|status| status.message().to_owned());
+        if error.is_some() && error != last_error {
+            tracing::warn!(error, "failed to move retries, dead letters and traces; retrying");
+        }
+        last_error = error;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn empty_local_topics(node: &Node) -> Result<(), Status> {
+    // A dead letter can be redriven only where its topic is.
+    let destination = |origin: &str| {
+        let state = node.state.read();
+        let catalog = &state.catalog;
+        let any = || catalog.header.members.iter().find(|member| !member.is_draining);
+        let member = catalog.remote_placement(origin).or_else(any).filter(|_| catalog.is_vacated());
+        member.map(|member| member.member_id)
+    };
+    let topics = node.spawn_blocking(nonempty_local_topics).await.unwrap_or_default();
+    for (topic, _) in topics {
+        Transfer { node, topic, destination: &destination, bytes_per_second: 0 }.run().await?;
+    }
+    Ok(())
+}
+
+/// Returns the size of the topics that are not in the catalog, which is 0 only if they have no
+/// message. Blocks on the state store.
+pub fn local_bytes(node: &Node) -> u64 {
+    nonempty_local_topics(node).iter().map(|(_, bytes)| bytes).sum()
+}
+
+fn nonempty_local_topics(node: &Node) -> Vec<(Arc<wire::TopicRecord>, u64)> {
+    let mut topics = node.state.filter_map_topics(|topic| {
+        (topic.record.uid == 0 && topic.stored_bytes() > 0).then(|| topic.clone())
+    });
+    // The size of a queue with holes is only an upper bound.
+    topics.retain(|topic| {
+        topic.pending_bytes > 0
+            || topic.queues_from(QueueId(0)).any(|(queue_id, queue)| {
+                raftmq_state::first_index_entry(
+                    node.raft.store(),
+                    topic.id(),
+                    queue_id,
+                    queue.min,
+                    queue.max,
+                )
+                .is_some()
+            })
+    });
+    topics.iter().map(|topic| (topic.record.clone(), topic.stored_bytes())).collect()
+}
+
+struct Transfer<'a> {
+    node: &'a Node,
+    topic: Arc<wire::TopicRecord>,
+    /// Returns the member that gets a message that was sent to the given topic, or `None` if it stays.
+    destination: &'a (dyn Fn(&str) -> Option<u64> + Sync),
+    bytes_per_second: u64,
+}
+
+impl Transfer<'_> {
+    /// Transfers the delayed messages first, because they can enter a queue meanwhile.
+    async fn run(&self) -> Result<(), Status> {
+        let topic_id = self.topic.id();
+        let has_pending = self
+            .node
+            .state
+            .read()
+            .topics
+            .get(&topic_id)
+            .is_some_and(|topic| topic.pending_bytes > 0);
+        let mut next = has_pending.then(Vec::new);
+        while let Some(from) = next {
+            let mut page = self
+                .node
+                .raft
+                .query_state(move |store| Page::of_delayed(store, topic_id, &from))
+                .await;
+            next = page.next.take();
+            Box::pin(self.transfer_delayed(page)).await?;
+        }
+        let mut reader = QueueReader::new(self.topic.clone(), Vec::new());
+        loop {
+            let batch = reader.read(self.node, BATCH_MAX).await?;
+            let is_last = batch.is_last;
+            Box::pin(self.transfer_queued(batch)).await?;
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns an ID that is unique to a place in this topic. No client's ID has a control character.
+    fn source_id(&self, major: u64, minor: u64) -> String {
+        format!("\0{:x}-{:x}-{major:x}-{minor:x}", self.node.raft.broker_group_id(), self.topic.id)
+    }
+
+    async fn transfer_delayed(&self, page: Page) -> Result<(), Status> {
+        let timers: Vec<_> = page.pending.iter().map(|pending| pending.timer).collect();
+        let batch = Batch::of_pending(self.node, page.pending).await?;
+        let records = Bytes::from(batch.records);
+        let mut outgoing = BTreeMap::<u64, Batch>::new();
+        let mut removals = Vec::new();
+        for (mut message, timer) in batch.pending.into_iter().zip(timers) {
+            let record = decode(&records, &message);
+            let Some(member_id) = (self.destination)(&record.topic) else { continue };
+            message.source_id = self.source_id(timer.log_index, timer.offset.into()) + "-delayed";
+            // The ID of a retry is a position, which means another message in the target.
+            message.message_id = message.source_id.clone().into();
+            let batch = outgoing.entry(member_id).or_default();
+            encode(&mut batch.records, &mut message, &record);
+            batch.pending.push(message);
+            removals.push(Command::Recall(wire::Recall {
+                topic_id: self.topic.id,
+                timer: Some(timer),
+            }));
+        }
+        self.send_and_remove(outgoing, removals).await
+    }
+
+    async fn transfer_queued(&self, batch: Batch) -> Result<(), Status> {
+        let records = Bytes::from(batch.records);
+        let is_retry_topic = self.topic.name.starts_with(names::RETRY_PREFIX);
+        let mut outgoing = BTreeMap::<u64, Batch>::new();
+        let mut discard = wire::Discard { topic_id: self.topic.id, messages: Vec::new() };
+        for mut queue in batch.queues {
+            let queue_id = QueueId(queue.queue_id);
+            for mut message in std::mem::take(&mut queue.messages) {
+                let mut record = decode(&records, &message);
+                let Some(member_id) = (self.destination)(&record.topic) else { continue };
+                discard
+                    .messages
+                    .push(wire::QueueOffset::new(queue_id, QueueOffset(message.offset)));
+                self.exclude_finished_groups(&self.node.state.read(), queue_id, &mut message);
+                if is_retry_topic && message.recipients == Some(Default::default()) {
+                    continue;
+                }
+                if record.first_stored_ms == 0 {
+                    record.first_stored_ms = message.stored_ms;
+                }
+                message.source_id = self.source_id(queue.queue_id.into(), message.offset);
+                let batch = outgoing.entry(member_id).or_default();
+                encode(&mut batch.records, &mut message, &record);
+                batch.queues.push(wire::MovedQueue { messages: vec![message], ..queue.clone() });
+            }
+        }
+        let removal = (!discard.messages.is_empty()).then_some(Command::Discard(discard));
+        self.send_and_remove(outgoing, Vec::from_iter(removal)).await
+    }
+
+    /// Restricts the recipients of a message, if any consumer group has consumed it.
+    fn exclude_finished_groups(
+        &self,
+        state: &State,
+        queue_id: QueueId,
+        message: &mut wire::MovedMessage,
+    ) {
+        let offset = QueueOffset(message.offset);
+        let mut finished = Vec::new();
+        let mut all = Vec::new();
+        for (ids, consumer) in state.consumer_states.for_topic(self.topic.id()) {
+            let name = &state.groups[&ids.group].name;
+            all.push(name.clone());
+            finished.extend(
+                consumer
+                    .cursor(queue_id)
+                    .is_some_and(|cursor| has_consumed(cursor, offset))
+                    .then_some(name),
+            );
+        }
+        if !finished.is_empty() {
+            let recipients =
+                message.recipients.get_or_insert(wire::Recipients { consumer_groups: all });
+            recipients.consumer_groups.retain(|name| !finished.contains(&name));
+        }
+    }
+
+    async fn send_and_remove(
+        &self,
+        outgoing: BTreeMap<u64, Batch>,
+        removals: Vec<Command>,
+    ) -> Result<(), Status> {
+        let node = self.node;
+        let catalog = node.catalog();
+        for (member_id, Batch { queues, pending, records, .. }) in outgoing {
+            let member = catalog
+                .member(member_id)
+                .filter(|_| node.is_in_cluster())
+                .ok_or(CatalogError::Conflict)?;
+            progress::throttle(node, records.len() as u64, self.bytes_per_second).await;
+            let timeout = target::timeout(records.len());
+            let command = wire::AppendMoved {
+                queues,
+                pending,
+                records: records.into(),
+                source_time_ms: node.now_ms(),
+                ..Default::default()
+            };
+            let request = Append {
+                topic: Protobuf(wire::TopicRecord::clone(&self.topic)),
+                command: Protobuf(command),
+                version: Protobuf(catalog.version()),
+            };
+            target::flatten(member, peer::call(node, member, &request, timeout).await)?;
+        }
+        let proposals: Vec<_> =
+            removals.iter().map(|removal| node.proposer.propose(removal)).collect();
+        // A delayed message that has become due cannot be recalled, and is transferred once more.
+        futures::future::try_join_all(proposals).await.map_err(CatalogError::from)?;
+        Ok(())
+    }
+}
+
+/// Returns whether a message is consumed for certain, without reading the state store.
+fn has_consumed(cursor: &QueueCursor, offset: QueueOffset) -> bool {
+    let is_all_in_memory = cursor.unconsumed_count() == cursor.inflight.len() as u64;
+    offset < cursor.commit_offset()
+        || is_all_in_memory && offset < cursor.next_offset && !cursor.inflight.contains_key(&offset)
+}
+
+fn decode(records: &Bytes, message: &wire::MovedMessage) -> wire::Message {
+    let start = message.record_start as usize;
+    let record = records.slice(start..start + message.record_length as usize);
+    wire::Message::decode(record).expect("the record was decoded when it was read")
+}
+
+fn encode(records: &mut Vec<u8>, message: &mut wire::MovedMessage, record: &wire::Message) {
+    message.record_start = records.len() as u32;
+    message.record_length = record.encoded_len() as u32;
+    records.extend(record.encode_to_vec());
+}

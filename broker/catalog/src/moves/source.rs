@@ -1,0 +1,306 @@
+//! Takes one move through its phases. An attempt keeps no state of its own: it starts by asking the
+//! target how far the move has come, and ends at the first error.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, try_join};
+use raftmq_core::node::Node;
+use raftmq_core::remote::{Destination, Protobuf};
+use raftmq_proto::ids::{QueueId, QueueOffset};
+use raftmq_proto::raftmq::catalog_entry::Kind;
+use raftmq_proto::raftmq::{self as wire, MovePhase};
+use raftmq_state::moves::Page;
+use raftmq_state::{State, Topic};
+use tonic::Status;
+
+use super::batch::{Batch, Limits, QueueReader};
+use super::target::{self, Import, Imported};
+use super::{append, progress};
+use crate::{CatalogError, change, effects, peer, publish, sync};
+
+/// The limits of a step, which bound the time for which it delays the target's other commands.
+const BATCH_MAX: Limits = Limits { messages: 4096, bytes: 4 << 20 };
+/// The number of steps per second into which a low rate limit is divided.
+const STEPS_PER_SECOND: u64 = 4;
+/// The longest wait for the rate limit after which the source still counts as caught up.
+const CAUGHT_UP_WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// Completes or abandons a move, and records that in the catalog.
+pub(super) async fn run(
+    node: &Node,
+    topic: &str,
+    planned: wire::PlannedMove,
+) -> Result<(), Status> {
+    if !node.is_in_cluster() {
+        return Err(Status::unavailable("the source is not a member of the cluster"));
+    }
+    let phase = |state: &State| {
+        let export = state.moves.export(topic).filter(|export| export.move_id == planned.id);
+        export.map_or(MovePhase::Copying, wire::ExportTopic::phase)
+    };
+    // Neither outcome can change later, because the fence is rejected after a cancellation.
+    let is_complete = node.wait_for_applied(|state| {
+        let running = state.catalog.running_move(topic).filter(|running| running.id == planned.id);
+        let is_abandoned = state.catalog.header.member(planned.target_member_id).is_none()
+            || running
+                .is_none_or(|running| running.is_cancelled && phase(state) == MovePhase::Copying);
+        (is_abandoned || phase(state) == MovePhase::Complete).then_some(!is_abandoned)
+    });
+    let is_complete = tokio::select! {
+        biased;
+        is_complete = is_complete => is_complete,
+        moved = Box::pin(transfer(node, topic, planned)) => moved.map(|()| true)?,
+    };
+    sync(node).await?;
+    if node.state.read().catalog.running_move(topic).is_none_or(|running| running.id != planned.id)
+    {
+        return Ok(());
+    }
+    change(node, Kind::Topic, topic, &|current| {
+        let is_running = |entry: &&wire::CatalogEntry| {
+            entry.moves().first().is_some_and(|first| first.id == planned.id)
+        };
+        let mut entry = current.filter(is_running).ok_or(CatalogError::Conflict)?.clone();
+        entry.topic_mut().moves.remove(0);
+        if is_complete {
+            entry.placement.retain(|member_id| *member_id != planned.source_member_id);
+            entry.place_in(planned.target_member_id);
+        }
+        Ok(entry)
+    })
+    .await?;
+    tracing::info!(topic, is_complete, "ended the move of a topic");
+    publish(node).await;
+    Ok(())
+}
+
+async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result<(), Status> {
+    let (mut attempt, ends) = Attempt::begin(node, name, planned).await?;
+    if attempt.import.phase() == MovePhase::Copying {
+        attempt.copy_queues(ends).await?;
+    } else if attempt.import.appends {
+        attempt.enter(MovePhase::Fenced).await?;
+    }
+    attempt.enter(MovePhase::Writable).await?;
+    attempt.copy_rows(MovePhase::Writable, MovePhase::Readable).await?;
+    attempt.enter(MovePhase::Readable).await?;
+    attempt.copy_rows(MovePhase::Readable, MovePhase::Complete).await?;
+    // A remoting consumer fetches the new route when it rebalances.
+    node.wait_for_registration(peer::TIMEOUT).await;
+    node.clients.mark_changed(node.consumer_groups(name));
+    Box::pin(append::finish_move(node, &attempt.topic, planned, attempt.import.appends)).await?;
+    attempt.enter(MovePhase::Complete).await
+}
+
+struct Attempt<'a> {
+    node: &'a Node,
+    planned: wire::PlannedMove,
+    topic: Arc<wire::TopicRecord>,
+    target: wire::CatalogMember,
+    /// The peer address of the target's leader, once it has responded.
+    leader_address: Option<String>,
+    /// The state of the target after the last step.
+    import: wire::ImportRecord,
+}
+
+impl<'a> Attempt<'a> {
+    /// Starts an attempt, and returns it with the ends of the target's queues.
+    async fn begin(
+        node: &'a Node,
+        name: &str,
+        planned: wire::PlannedMove,
+    ) -> Result<(Self, Vec<(QueueId, QueueOffset)>), Status> {
+        let (topic, target) = {
+            let state = node.state.read();
+            let topic = state.topic(name).filter(|_| effects::next_queues(&state, name).is_none());
+            let topic =
+                topic.ok_or_else(|| Status::unavailable("the source is still creating queues"))?;
+            let target = state.catalog.header.member(planned.target_member_id);
+            (topic.record.clone(), target.ok_or(CatalogError::Conflict)?.clone())
+        };
+        let own = wire::QueueOrigin {
+            broker_group_id: node.raft.broker_group_id(),
+            topic_id: topic.id,
+            first_queue: 0,
+        };
+        let begin = wire::BeginImport {
+            queue_count: topic.queue_count,
+            message_group_queue_count: topic.message_group_queue_count,
+            split_offsets: topic.split_offsets.clone(),
+            origins: [&[own][..], &topic.origins].concat(),
+        };
+        let mut attempt =
+            Self { node, planned, topic, target, leader_address: None, import: Default::default() };
+        let begun =
+            attempt.call(wire::ImportTopic { begin: Some(begin), ..Default::default() }).await?;
+        attempt.leader_address = Some(begun.leader_address);
+        progress::record_start(node, planned.id, begun.copied_bytes);
+        Ok((attempt, begun.ends))
+    }
+
+    fn phase(&self) -> MovePhase {
+        let state = self.node.state.read();
+        state.moves.export(&self.topic.name).map_or(MovePhase::Copying, wire::ExportTopic::phase)
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        self.node.state.read().topics.get(&self.topic.id()).map_or(0, Topic::stored_bytes)
+    }
+
+    /// Makes this broker group enter `phase`, unless it has done so.
+    async fn enter(&self, phase: MovePhase) -> Result<(), Status> {
+        if self.phase() >= phase {
+            return Ok(());
+        }
+        let command = wire::ExportTopic {
+            topic: self.topic.name.clone(),
+            move_id: self.planned.id,
+            phase: phase.into(),
+            target_member_id: self.target.member_id,
+            uid: self.topic.uid,
+            topic_id: self.topic.id,
+            queue_count: self.topic.queue_count,
+            first_queue: self.import.first_queue,
+            appends: self.import.appends,
+        };
+        let applied = self.node.proposer.execute(command).await.map_err(CatalogError::from)?;
+        applied.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        tracing::info!(
+            topic = self.topic.name,
+            to = self.target.name,
+            ?phase,
+            "a move entered its next phase"
+        );
+        Ok(())
+    }
+
+    /// Has the target apply `step` as the successor of the previous one.
+    fn call(&mut self, step: wire::ImportTopic) -> BoxFuture<'_, Result<Imported, Status>> {
+        let node = self.node;
+        let timeout = target::timeout(step.records.len());
+        let request = Import {
+            step: Protobuf(wire::ImportTopic {
+                topic: self.topic.name.clone(),
+                move_id: self.planned.id,
+                previous_step_id: self.import.step_id,
+                source_time_ms: node.now_ms(),
+                ..step
+            }),
+            version: Protobuf(node.catalog().version()),
+            topic_bytes: self.stored_bytes(),
+            is_urgent: matches!(self.phase(), MovePhase::Fenced | MovePhase::Writable),
+        };
+        Box::pin(async move {
+            let response = match &self.leader_address {
+                None => peer::call(node, &self.target, &request, timeout).await,
+                Some(peer_address) => {
+                    let leader =
+                        Destination { peer_address, broker_group_id: self.target.broker_group_id };
+                    node.call_peer(leader, &request, timeout).await
+                }
+            };
+            let imported = target::flatten(&self.target, response)?;
+            self.import.clone_from(&imported.record.0);
+            Ok(imported)
+        })
+    }
+
+    /// Sends the messages of `batch` together with the other parts of `step`.
+    async fn send(&mut self, batch: Batch, step: wire::ImportTopic) -> Result<(), Status> {
+        let Batch { queues, pending, records, .. } = batch;
+        let bytes = records.len() as u64;
+        self.call(wire::ImportTopic { queues, pending, records: records.into(), ..step }).await?;
+        progress::record_step(self.node, self.planned.id, bytes);
+        Ok(())
+    }
+
+    /// Copies the queues, fences them, and has the target open them.
+    async fn copy_queues(&mut self, ends: Vec<(QueueId, QueueOffset)>) -> Result<(), Status> {
+        let mut reader = QueueReader::new(self.topic.clone(), ends);
+        if self.phase() == MovePhase::Copying {
+            self.catch_up(&mut reader).await?;
+            self.enter(MovePhase::Fenced).await?;
+        }
+        while self.import.phase() == MovePhase::Copying {
+            let batch = reader.read(self.node, BATCH_MAX).await?;
+            let phase = if batch.is_last { MovePhase::Writable } else { MovePhase::Copying };
+            self.send(batch, wire::ImportTopic { phase: phase.into(), ..Default::default() })
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Copies until the target lacks only what was sent during the last two steps. New messages do not
+    /// count against the rate limit, because faster producers would keep the move from ending.
+    async fn catch_up(&mut self, reader: &mut QueueReader) -> Result<(), Status> {
+        let node = self.node;
+        let rate = self.planned.bytes_per_second;
+        let step_bytes = if rate == 0 { u64::MAX } else { rate.div_ceil(STEPS_PER_SECOND) };
+        let limits = |new_bytes: u64| Limits {
+            bytes: step_bytes.saturating_add(new_bytes).min(BATCH_MAX.bytes as u64) as usize,
+            ..BATCH_MAX
+        };
+        let mut appended_bytes = self.appended_bytes();
+        let mut new_bytes = 0_u64;
+        let mut batch = reader.read(node, limits(0)).await?;
+        loop {
+            let bytes = batch.records.len() as u64;
+            let waited = progress::throttle(node, bytes.saturating_sub(new_bytes), rate).await;
+            if batch.is_last && waited <= CAUGHT_UP_WAIT_MAX {
+                return self.send(batch, Default::default()).await;
+            }
+            let previous = std::mem::replace(&mut appended_bytes, self.appended_bytes());
+            new_bytes = new_bytes.saturating_sub(bytes) + appended_bytes.saturating_sub(previous);
+            let sent = self.send(batch, Default::default());
+            ((), batch) = try_join(sent, reader.read(node, limits(new_bytes))).await?;
+        }
+    }
+
+    /// Returns a counter that grows with each new message, even if an old one is removed.
+    fn appended_bytes(&self) -> u64 {
+        let state = self.node.state.read();
+        let Some(topic) = state.topics.get(&self.topic.id()) else { return 0 };
+        topic.queued_bytes + topic.queues.iter().map(|queue| queue.removed_bytes).sum::<u64>()
+    }
+
+    /// Copies the rows that belong to `phase`, unless the target has them, and has it enter `next`.
+    async fn copy_rows(&mut self, phase: MovePhase, next: MovePhase) -> Result<(), Status> {
+        while self.import.phase() == phase {
+            let topic_id = self.topic.id();
+            let from = self.import.position.clone();
+            let page = self.node.spawn_blocking(move |node| {
+                let state = node.state.read();
+                let pairs = state.consumer_states.ids_for_topic(topic_id);
+                let groups = pairs.filter_map(|ids| state.groups.get(&ids.group));
+                let groups: BTreeMap<_, _> =
+                    groups.map(|group| (group.id(), group.name.clone())).collect();
+                let has_pending = state.topics.get(&topic_id)?.pending_bytes > 0;
+                drop(state);
+                Some(match phase {
+                    MovePhase::Writable => {
+                        Page::of_consumers(node.raft.store(), topic_id, &groups, &from)
+                    }
+                    _ if has_pending => Page::of_delayed(node.raft.store(), topic_id, &from),
+                    _ => Page::default(),
+                })
+            });
+            let page = page.await.flatten().ok_or(CatalogError::Conflict)?;
+            let batch = Batch::of_pending(self.node, page.pending).await?;
+            let step = wire::ImportTopic {
+                consumer_rows: page.consumer_rows,
+                phase: if page.next.is_some() { phase } else { next }.into(),
+                position: page.next.unwrap_or_default().into(),
+                ..Default::default()
+            };
+            let bytes = batch.records.len() as u64;
+            self.send(batch, step).await?;
+            // The delayed messages are copied in the order of their due times, and no client waits.
+            if phase == MovePhase::Readable && self.import.phase() == phase {
+                progress::throttle(self.node, bytes, self.planned.bytes_per_second).await;
+            }
+        }
+        Ok(())
+    }
+}

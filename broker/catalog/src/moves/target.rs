@@ -1,0 +1,229 @@
+//! The requests that the source of a move sends to the leader of its target.
+
+use std::time::Duration;
+
+use raftmq_core::node::Node;
+use raftmq_core::remote::Protobuf;
+use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
+use raftmq_proto::raftmq::{self as wire, MovePhase};
+use raftmq_state::Queue;
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+use crate::shared::shared;
+use crate::{effects, peer};
+
+/// The maximum wait for the name servers to list the topic here, before the source withdraws its route.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns the timeout of a request with this many bytes of messages, which allows for 1 MB per second.
+pub(super) fn timeout(bytes: usize) -> Duration {
+    peer::TIMEOUT + Duration::from_micros(bytes as u64)
+}
+
+/// Combines the two ways in which a request to `member` can fail.
+pub(super) fn flatten<T>(
+    member: &wire::CatalogMember,
+    response: Result<Result<T, RequestError>, Status>,
+) -> Result<T, Status> {
+    let name = &member.name;
+    Err(Status::unavailable(match response {
+        Ok(Ok(response)) => return Ok(response),
+        Ok(Err(error)) => format!("broker group {name} rejects the data: {error}"),
+        Err(status) => {
+            format!("the leader of broker group {name} did not respond ({})", status.message())
+        }
+    }))
+}
+
+fn unavailable(text: String) -> HandleError {
+    RequestError::Unavailable(text).into()
+}
+
+/// Fails unless this broker group is a member and its catalog includes the version `needed`.
+fn check_catalog(node: &Node, needed: &Protobuf<wire::CatalogVersion>) -> Result<(), HandleError> {
+    let is_partial = node.state.read().catalog.is_partial;
+    if !is_partial && node.is_in_cluster() && node.catalog().descends_from(needed.0) {
+        return Ok(());
+    }
+    shared(node).request_round();
+    Err(unavailable("its copy of the catalog is behind that of the source".to_owned()))
+}
+
+/// Checks that no consumer group of a request is unknown only because this catalog lags.
+fn check_groups(
+    node: &Node,
+    queues: &[wire::MovedQueue],
+    rows: &[wire::MovedConsumerRow],
+    version: &Protobuf<wire::CatalogVersion>,
+) -> Result<(), HandleError> {
+    let recipients =
+        queues.iter().flat_map(|queue| &queue.messages).flat_map(|one| &one.recipients);
+    let recipients = recipients.flat_map(|recipients| &recipients.consumer_groups);
+    let mut names = recipients.chain(rows.iter().map(|row| &row.consumer_group));
+    let are_known = names.all(|name| node.state.read().group(name).is_some());
+    if are_known && node.is_in_cluster() { Ok(()) } else { check_catalog(node, version) }
+}
+
+/// Applies one step of a move.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Import {
+    pub(super) step: Protobuf<wire::ImportTopic>,
+    pub(super) version: Protobuf<wire::CatalogVersion>,
+    /// The size of the topic in the source.
+    pub(super) topic_bytes: u64,
+    /// Whether sends wait for this step, which may then use the reserve of the disks.
+    pub(super) is_urgent: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Imported {
+    pub(super) record: Protobuf<wire::ImportRecord>,
+    /// The remaining fields are set only for a step that begins an attempt.
+    pub(super) leader_address: String,
+    /// The end of each incoming queue, by its ID in the source.
+    pub(super) ends: Vec<(QueueId, QueueOffset)>,
+    pub(super) copied_bytes: u64,
+}
+
+#[tonic::async_trait]
+impl BrokerRequest for Import {
+    const NAME: &'static str = "import-topic";
+    /// A rejection is a response, so that the failures of the followers do not hide it.
+    type Response = Result<Imported, RequestError>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    fn payload_bytes(&self) -> usize {
+        prost::Message::encoded_len(&self.step.0)
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        match self.execute(node).await {
+            Err(HandleError::Rejected(error)) => Ok(Err(error)),
+            outcome => outcome.map(Ok),
+        }
+    }
+}
+
+impl Import {
+    async fn execute(&self, node: &Node) -> Result<Imported, HandleError> {
+        let Protobuf(step) = &self.step;
+        check_groups(node, &step.queues, &step.consumer_rows, &self.version)?;
+        let known_id = node.state.read().moves.import(&step.topic).map(|import| import.move_id);
+        if known_id != Some(step.move_id) {
+            self.check_start(node)?;
+        }
+        let reserve = || node.reserve_disk(&[step.records.len()]);
+        let _reservation = (!self.is_urgent).then(reserve).transpose()?;
+        let record = node.proposer.execute(step.clone()).await??;
+        if step.phase() == MovePhase::Readable {
+            node.wait_for_registration(REGISTRATION_TIMEOUT).await;
+        }
+        let mut imported = Imported {
+            leader_address: String::new(),
+            ends: Vec::new(),
+            copied_bytes: 0,
+            record: Protobuf(record.clone()),
+        };
+        if step.begin.is_some() {
+            imported.leader_address = node.route_without_topics().leader_peer_address;
+            for (queue_id, queue) in moved_queues(node, &record) {
+                imported.ends.push((QueueId(queue_id.get() - record.first_queue), queue.max));
+                imported.copied_bytes += queue.stored_bytes();
+            }
+        }
+        Ok(imported)
+    }
+
+    fn check_start(&self, node: &Node) -> Result<(), HandleError> {
+        let Protobuf(step) = &self.step;
+        let running = node.state.read().catalog.running_move(&step.topic);
+        if running.is_none_or(|running| running.id != step.move_id) {
+            check_catalog(node, &self.version)?;
+        }
+        if effects::next_queues(&node.state.read(), &step.topic).is_some() {
+            return Err(unavailable("it is still adding queues to the topic".to_owned()));
+        }
+        let available = node.disk_budget.available_bytes();
+        if self.topic_bytes > available && node.config.tiered_storage_url.is_none() {
+            return Err(unavailable(format!(
+                "the topic has {} bytes, but its disks have room for {available}; enlarge them, or \
+                 cancel the move",
+                self.topic_bytes
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the queues that an import has added. It releases the state lock between steps.
+fn moved_queues(node: &Node, import: &wire::ImportRecord) -> Vec<(QueueId, Queue)> {
+    let mut queues = Vec::new();
+    let mut from = QueueId(import.first_queue);
+    loop {
+        let state = node.state.read();
+        let topic = state.topics.get(&TopicId(import.topic_id)).filter(|_| !import.appends);
+        let Some(topic) = topic else { return queues };
+        let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
+            from = queue_id.next();
+            queues.push((queue_id, *queue));
+        });
+        if is_done {
+            return queues;
+        }
+    }
+}
+
+/// Appends messages to a topic. One that is not in the catalog is created if necessary.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Append {
+    /// The topic in the source.
+    pub(super) topic: Protobuf<wire::TopicRecord>,
+    pub(super) command: Protobuf<wire::AppendMoved>,
+    pub(super) version: Protobuf<wire::CatalogVersion>,
+}
+
+#[tonic::async_trait]
+impl BrokerRequest for Append {
+    const NAME: &'static str = "append-moved";
+    /// See [`Import`].
+    type Response = Result<(), RequestError>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        match self.execute(node).await {
+            Err(HandleError::Rejected(error)) => Ok(Err(error)),
+            outcome => outcome.map(Ok),
+        }
+    }
+}
+
+impl Append {
+    async fn execute(&self, node: &Node) -> Result<(), HandleError> {
+        let Protobuf(command) = &self.command;
+        let wire::TopicRecord { name, queue_count, settings, uid, .. } = self.topic.0.clone();
+        check_groups(node, &command.queues, &[], &self.version)?;
+        if node.state.read().catalog.is_vacated() {
+            return Err(unavailable("it is being drained".to_owned()));
+        }
+        let _reservation = node.reserve_disk(&[command.records.len()])?;
+        if uid == 0 && node.topic_id(&name).is_err() {
+            let create = wire::CreateTopic {
+                name: name.clone(),
+                queue_count,
+                settings,
+                ..Default::default()
+            };
+            let _exists = node.proposer.execute(create).await?;
+        }
+        let topic_id = node.topic_id(&name)?.get();
+        Ok(node.proposer.execute(wire::AppendMoved { topic_id, ..command.clone() }).await??)
+    }
+}

@@ -1,0 +1,323 @@
+//! The phases of a move in its source and its target. `import` stores the data that it carries.
+
+use std::sync::Arc;
+
+use prost::Message as _;
+use raftmq_proto::ids::{QueueId, TopicId, TopicQueue};
+use raftmq_proto::raftmq::{self as wire, MovePhase};
+
+use super::import::Step;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply};
+use crate::catalog::Kind;
+use crate::command::Command;
+use crate::keys::{self, table};
+use crate::moves::QUEUES_MAX;
+use crate::{Queue, TimeScale, queue_index};
+
+/// The number of earlier places whose receipt handles stay valid.
+const ORIGINS_MAX: usize = 16;
+
+fn rejection(reason: &str) -> ApplyError {
+    ApplyError::MoveRejected(reason.to_owned())
+}
+
+impl ApplyContext<'_> {
+    /// Rejects a command that would change what a move is copying. A send has its own check.
+    pub(super) fn check_not_moving(&self, command: &Command) -> Result<(), ApplyError> {
+        let is_held = |topic_id| self.state.move_role(TopicId(topic_id)).holds_consumers();
+        let is_rejected = match command {
+            Command::Ack(wire::Ack { receipt, .. })
+            | Command::ChangeInvisible(wire::ChangeInvisible { receipt, .. })
+            | Command::DeadLetter(wire::DeadLetter { receipt, .. }) => {
+                let topic_id = receipt.unwrap_or_default().topic_id;
+                is_held(topic_id) && !self.keeps_deliveries(TopicId(topic_id))
+            }
+            Command::Pop(wire::Pop { topic_id, .. })
+            | Command::LoadRetries(wire::LoadRetries { topic_id, .. })
+            | Command::SetOffsets(wire::SetOffsets { topic_id, .. })
+            | Command::CommitOffsets(wire::CommitOffsets { topic_id, .. })
+            | Command::Subscribe(wire::Subscribe { topic_id, .. })
+            | Command::SubscribeLite(wire::SubscribeLite { topic_id, .. })
+            | Command::Recall(wire::Recall { topic_id, .. })
+            | Command::EndTransaction(wire::EndTransaction { topic_id, .. }) => is_held(*topic_id),
+            Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, .. })
+            | Command::AppendMoved(wire::AppendMoved { topic_id, .. }) => {
+                self.state.move_role(TopicId(*topic_id)).is_fenced()
+            }
+            _ => false,
+        };
+        if is_rejected { Err(ApplyError::TopicMoved) } else { Ok(()) }
+    }
+
+    /// Returns whether consumers settle the deliveries of a fenced topic here, since they do not move.
+    fn keeps_deliveries(&self, topic_id: TopicId) -> bool {
+        let moves = &self.state.moves;
+        let export = moves.exported_name(topic_id).and_then(|name| moves.export(name));
+        export.is_some_and(|export| export.appends)
+    }
+
+    pub(super) fn export_topic(&mut self, command: wire::ExportTopic) -> ApplyResult {
+        let name = &command.topic;
+        let running = self.running_move(name, command.move_id)?;
+        let previous = self.state.moves.export(name).filter(|export| export.move_id == running.id);
+        match previous {
+            Some(previous) if previous.phase >= command.phase => return Ok(CommandReply::Done),
+            Some(_) => (),
+            None if running.is_cancelled => return Err(rejection("the move was cancelled")),
+            None if command.phase() != MovePhase::Fenced => {
+                return Err(rejection(
+                    "the target has taken over a topic that the source has not fenced, as if the \
+                     source ran on older data; cancel the move to keep the source's data",
+                ));
+            }
+            None => (),
+        }
+        let topic_id = self.state.topic(name).ok_or(ApplyError::TopicNotFound)?.id();
+        self.interrupt_consumers(topic_id);
+        if command.phase() == MovePhase::Complete {
+            self.state.topic_ids.remove(name);
+            self.state.hide_topic(topic_id);
+            self.purge_topic(topic_id);
+            self.resume_timers();
+        }
+        self.change_route(name);
+        let export = wire::ExportTopic { topic_id: topic_id.get(), ..command };
+        self.batch.put(&keys::name_key(table::EXPORT, &export.topic), &export.encode_to_vec());
+        self.state.insert_export(export);
+        Ok(CommandReply::Done)
+    }
+
+    fn running_move(&self, topic: &str, move_id: u64) -> Result<wire::PlannedMove, ApplyError> {
+        let running = self.state.catalog.running_move(topic).filter(|found| found.id == move_id);
+        running.ok_or_else(|| rejection("this copy of the catalog does not list the move"))
+    }
+
+    /// Wakes the waiting requests of a topic, and makes its dispatchers discard their selections.
+    fn interrupt_consumers(&mut self, topic_id: TopicId) {
+        for ids in self.state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
+            self.state.consumer_state(ids).last_reset_index = self.index;
+        }
+        let count = self.state.topics.get(&topic_id).map_or(0, |topic| topic.queues.len());
+        let queues = QueueId::all().take(count);
+        self.queues_to_wake.extend(queues.map(|queue_id| TopicQueue::new(topic_id, queue_id)));
+    }
+
+    /// Returns whether a due timer must not fire, because the target would miss its effect.
+    pub(super) fn is_timer_suspended(&self, value: &[u8]) -> bool {
+        let catalog = &self.state.catalog;
+        if catalog.moving_from(catalog.local_member_id, "").next().is_none() {
+            return false;
+        }
+        let record: wire::TimerRecord = crate::decode(value);
+        self.state.move_role(record.topic_id()).is_fenced()
+            || record.newest.is_some() && self.state.is_moving_away(record.topic_id())
+    }
+
+    /// Makes the next scan of the timers revisit those that were suspended.
+    pub(super) fn resume_timers(&mut self) {
+        for scale in TimeScale::ALL {
+            let first = wire::Timer { due_ms: scale.due_at(0), ..Default::default() };
+            self.state.next_due.include(first);
+        }
+    }
+
+    /// Ends the export and the import of a topic, unless its new catalog entry still needs them.
+    pub(super) fn reconcile_moves(&mut self, entry: &wire::CatalogEntry) {
+        let name = &entry.name;
+        let is_running = |move_id| entry.moves().first().is_some_and(|first| first.id == move_id);
+        let member_id = self.state.catalog.local_member_id;
+        if self.state.catalog.running_move(name).is_some() {
+            self.resume_timers();
+        }
+        if let Some(export) = self.state.moves.export(name) {
+            let forwards = export.phase() == MovePhase::Complete
+                && export.uid == entry.id
+                && !entry.is_deleted()
+                && !entry.is_placed_in(member_id);
+            if !forwards && !is_running(export.move_id) {
+                self.end_export(name);
+            }
+        }
+        if self.state.moves.import(name).is_some_and(|import| !is_running(import.move_id)) {
+            self.end_import(name);
+        }
+    }
+
+    pub(super) fn end_export(&mut self, name: &str) {
+        if let Some(export) = self.state.remove_export(name) {
+            self.batch.delete(&keys::name_key(table::EXPORT, name));
+            self.interrupt_consumers(TopicId(export.topic_id));
+        }
+    }
+
+    /// Removes the record of an import, and its queues unless they are open.
+    fn end_import(&mut self, name: &str) {
+        let Some(import) = self.state.remove_import(name) else { return };
+        self.batch.delete(&keys::name_key(table::IMPORT, name));
+        let topic_id = TopicId(import.topic_id);
+        match import.phase() {
+            MovePhase::Copying if import.first_queue == 0 => {
+                self.state.hide_topic(topic_id);
+                self.purge_topic(topic_id);
+            }
+            MovePhase::Copying => self.discard_incoming(topic_id),
+            MovePhase::Writable => self.admit_consumers(&import),
+            _ => (),
+        }
+    }
+
+    fn discard_incoming(&mut self, topic_id: TopicId) {
+        let Some(topic) = self.state.topics.get(&topic_id) else { return };
+        for (queue_id, queue) in QueueId::all().skip(topic.queues.len()).zip(topic.incoming.clone())
+        {
+            let ids = TopicQueue::new(topic_id, queue_id);
+            self.state.set_queue_head(topic_id, queue_id, None);
+            self.batch.delete(&keys::key(table::QUEUE, ids));
+            self.index_writes.discard(topic_id, Some(queue_id));
+            let blocks = queue_index::block_keys(ids, queue.min..queue.max);
+            self.delete_prefix(&keys::key(table::INDEX, ids), blocks);
+        }
+        if let Some(topic) = self.state.topics.get_mut(&topic_id) {
+            topic.queued_bytes -= topic.incoming.iter().map(Queue::stored_bytes).sum::<u64>();
+            topic.incoming.clear();
+        }
+        // Later queues reuse these IDs.
+        self.state.index_cache = Default::default();
+    }
+
+    pub(super) fn import_topic(&mut self, command: wire::ImportTopic) -> ApplyResult {
+        self.running_move(&command.topic, command.move_id)?;
+        let mut import = match &command.begin {
+            Some(source) => self.begin_import(&command, source)?,
+            None => self.continue_import(&command)?,
+        };
+        import.step_id = self.nonce();
+        self.batch.put(&keys::name_key(table::IMPORT, &import.topic), &import.encode_to_vec());
+        self.state.insert_import(import.clone());
+        Ok(CommandReply::Imported(Box::new(import)))
+    }
+
+    fn begin_import(
+        &mut self,
+        command: &wire::ImportTopic,
+        source: &wire::BeginImport,
+    ) -> Result<wire::ImportRecord, ApplyError> {
+        let name = &command.topic;
+        // A source that was restored has another ID, and may have other messages at the same offsets.
+        if let Some(import) = self.state.moves.import(name)
+            && (import.source.as_ref() == Some(source) || import.phase() != MovePhase::Copying)
+        {
+            return Ok(import.clone());
+        }
+        let local = self.state.topic(name);
+        let first_queue = local.map_or(0, |topic| topic.record.queue_count);
+        let appends = local.is_some_and(|topic| topic.is_lite());
+        if local.is_some_and(|topic| topic.is_ordered() || topic.move_role.is_fenced()) {
+            return Err(rejection("the target has a conflicting copy of the topic"));
+        }
+        let queue_count = first_queue.saturating_add(source.queue_count);
+        if source.queue_count == 0 || queue_count > QUEUES_MAX && !appends {
+            return Err(rejection(&format!(
+                "the topic would have {queue_count} queues in the target, and the limit is \
+                 {QUEUES_MAX}; cancel the move, and choose a broker group without this topic"
+            )));
+        }
+        let local_id = local.map(|topic| topic.record.id);
+        let entry = self.state.catalog.get(Kind::Topic, name).ok_or(ApplyError::TopicNotFound)?;
+        let without_queues = wire::TopicRecord {
+            name: name.clone(),
+            uid: entry.id,
+            settings: entry.topic().and_then(|topic| topic.settings.clone()),
+            message_group_queue_count: source.message_group_queue_count,
+            split_offsets: source.split_offsets.clone(),
+            ..Default::default()
+        };
+        self.end_import(name);
+        Ok(wire::ImportRecord {
+            topic: name.clone(),
+            move_id: command.move_id,
+            source: Some(source.clone()),
+            topic_id: local_id.unwrap_or_else(|| self.add_topic(without_queues).id),
+            first_queue,
+            appends,
+            first_index: self.index.get(),
+            phase: if appends { MovePhase::Readable } else { MovePhase::Copying }.into(),
+            ..Default::default()
+        })
+    }
+
+    fn continue_import(
+        &mut self,
+        command: &wire::ImportTopic,
+    ) -> Result<wire::ImportRecord, ApplyError> {
+        let import = self.state.moves.import(&command.topic);
+        let import = import.filter(|import| import.step_id == command.previous_step_id);
+        let mut import = import.ok_or_else(|| rejection("another attempt has taken over"))?.clone();
+        let step = Step {
+            topic_id: TopicId(import.topic_id),
+            first_queue: import.first_queue,
+            source_time_ms: command.source_time_ms,
+            records_offset: command.records_offset,
+        };
+        self.state.topics.get(&step.topic_id).ok_or(ApplyError::TopicNotFound)?;
+        if import.phase() == MovePhase::Copying {
+            command.queues.iter().for_each(|queue| self.import_queue(step, queue));
+        } else {
+            command.consumer_rows.iter().for_each(|row| self.import_consumer_row(step, row));
+            for message in &command.pending {
+                if !self.has_arrived(step.topic_id, message) {
+                    self.import_pending(step, message);
+                }
+            }
+        }
+        import.position = command.position.to_vec().into();
+        match (import.phase(), command.phase()) {
+            (MovePhase::Copying, MovePhase::Writable) => self.open_incoming(&import),
+            (MovePhase::Writable, MovePhase::Readable) => self.admit_consumers(&import),
+            (MovePhase::Readable, MovePhase::Complete) => (),
+            _ => return Ok(import),
+        }
+        import.phase = command.phase;
+        self.change_route(&import.topic);
+        Ok(import)
+    }
+
+    /// Adds the incoming queues to those that clients see.
+    fn open_incoming(&mut self, import: &wire::ImportRecord) {
+        let topic = self.state.topics.get_mut(&TopicId(import.topic_id));
+        let topic = topic.expect("the caller has checked the topic");
+        topic.queues.append(&mut topic.incoming);
+        let record = Arc::make_mut(&mut topic.record);
+        record.queue_count = topic.queues.len() as u32;
+        if record.message_group_queue_count == 0 {
+            // The message groups of the older queues stay where they are.
+            record.message_group_queue_count = import.first_queue;
+        }
+        let origins = import.source.iter().flat_map(|source| &source.origins);
+        let origins = origins.map(|origin| wire::QueueOrigin {
+            first_queue: origin.first_queue.saturating_add(import.first_queue),
+            ..*origin
+        });
+        record.origins.splice(..0, origins);
+        record.origins.truncate(ORIGINS_MAX);
+        self.state.topic_ids.insert(record.name.clone(), record.id());
+        self.end_export(&import.topic);
+        // This stores the record, with the settings that may have changed during the copy.
+        let entry = self.state.catalog.get(Kind::Topic, &import.topic);
+        let settings = entry.and_then(|entry| Some(entry.topic()?.settings().completed()));
+        let update = wire::UpdateTopic { name: import.topic.clone(), settings, queue_count: None };
+        self.update_topic(&update).expect("the topic has its name");
+    }
+
+    /// Ends the import of the consumers' state. After a merge, a consumer group that had read only
+    /// from the source or only from the target gets all messages of the other queues.
+    fn admit_consumers(&mut self, import: &wire::ImportRecord) {
+        let topic_id = TopicId(import.topic_id);
+        if import.first_queue > 0 {
+            for ids in self.state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
+                self.init_cursors(ids, true);
+            }
+        }
+        self.interrupt_consumers(topic_id);
+    }
+}

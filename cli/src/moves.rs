@@ -1,0 +1,327 @@
+//! Previews topic moves, shows their progress, and waits for them. `topic move`,
+//! `cluster rebalance`, `cluster drain-broker-group`, `apply` and the diagnostics share this module.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use futures::future::join_all;
+use raftmq_client::{Admin, AdminError};
+use raftmq_proto::raftmq::{
+    ClusterStatusResponse, ListMovesRequest, ListMovesResponse, ListTopicsRequest, MovePhase,
+    MovePlan, TopicMove,
+};
+use raftmq_proto::rpc;
+
+use crate::commands::cluster::tolerate_transient;
+use crate::confirm::{self, ConfirmArgs};
+use crate::exit::Failure;
+use crate::output::{OutputArgs, Table};
+use crate::progress::Progress;
+use crate::{logging, output, parse, status};
+
+/// The interval between polls of the progress.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval at which the progress is printed if there is no progress bar.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// The time for which a copy of the catalog may still show the old placement after a move.
+const CATALOG_LAG_MAX: Duration = Duration::from_secs(5);
+/// The time for which a diagnostic command waits for the moves of one broker group.
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of moves that a status lists.
+const STATUS_MOVES_MAX: usize = 20;
+
+/// The options of every command that starts moves.
+#[derive(Args, Clone, Copy)]
+pub struct MoveOptions {
+    /// Rate limit of the copy, in bytes per second; 0 means no limit [default: 64MiB]
+    #[arg(long, value_parser = parse::size, value_name = "SIZE")]
+    pub rate: Option<u64>,
+    /// Exit without waiting until the moves have ended
+    #[arg(long)]
+    pub no_wait: bool,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
+}
+
+/// Returns a client that covers the cluster, and for which a missing broker group does not fail the
+/// command. A move outlasts the failure of a leader.
+pub fn tolerant_admin(admin: &Admin) -> Admin {
+    admin.for_all_broker_groups().on_missing(|_| ())
+}
+
+/// Formats the preview of a plan.
+pub fn plan_text(plan: &MovePlan) -> String {
+    let mut text = Table::new(&plan.moves)
+        .column("TOPIC", |planned| &planned.topic)
+        .column("FROM", |planned| match planned.source.as_str() {
+            "" => "(new queues)",
+            source => source,
+        })
+        .column("TO", |planned| &planned.target)
+        .column(">SIZE", |planned| output::bytes(planned.bytes))
+        .text_or("no further topic needs to move\n");
+    text += &output::lines(omitted_text(plan.move_count, plan.moves.len()));
+    if !plan.loads.is_empty() {
+        let rate = |bytes: u64| format!("{}/s", output::bytes(bytes));
+        let loads = Table::new(&plan.loads)
+            .column("BROKER GROUP", |load| &load.broker_group)
+            .column(">SIZE", |load| output::bytes(load.stored_bytes))
+            .column(">SIZE AFTER", |load| output::bytes(load.planned_stored_bytes))
+            .column(">TRAFFIC", |load| rate(load.bytes_per_second))
+            .column(">TRAFFIC AFTER", |load| rate(load.planned_bytes_per_second));
+        text += &format!("\n{loads}");
+    }
+    text += &output::lines(warnings(&plan.moves));
+    text + &confirm::missing_text(&plan.missing_broker_groups)
+}
+
+fn omitted_text(move_count: u64, shown: usize) -> Option<String> {
+    let omitted = move_count.saturating_sub(shown as u64);
+    (omitted > 0).then(|| format!("and {}", output::plural(omitted, "more move")))
+}
+
+/// Returns one line for each effect of `moves` that applications can notice.
+pub fn warnings(moves: &[TopicMove]) -> Vec<String> {
+    let mut lines = Vec::new();
+    let reordering = moves.iter().filter(|planned| planned.may_reorder);
+    let topics: BTreeSet<_> = reordering.map(|planned| planned.topic.as_str()).collect();
+    if !topics.is_empty() {
+        lines.push(format!(
+            "warning: the list of queues changes, which can reorder messages that a queue selector \
+             or a message group outside a FIFO topic keeps in order, in these topics: {}",
+            Vec::from_iter(topics).join(", ")
+        ));
+    }
+    if moves.iter().any(|planned| !planned.source.is_empty()) {
+        let note = "note: broadcasting remoting consumers keep their offsets locally, and treat \
+                    moved queues as new queues";
+        lines.push(note.to_owned());
+    }
+    lines
+}
+
+/// Describes an unfinished move on one line.
+fn progress_text(unfinished: &TopicMove) -> String {
+    let TopicMove { topic, source, target, error, .. } = unfinished;
+    let state = if unfinished.phase() != MovePhase::Copying {
+        "switching over".to_owned()
+    } else if unfinished.is_cancelled {
+        "cancelling".to_owned()
+    } else if unfinished.phase.is_none() {
+        "waiting".to_owned()
+    } else {
+        let copied = output::bytes(unfinished.copied_bytes);
+        format!("copied {copied} of {}", output::bytes(unfinished.bytes))
+    };
+    let retry = if error.is_empty() { "" } else { "; retrying after an error: " };
+    format!("topic {topic} is moving from {source} to {target}: {state}{retry}{error}")
+}
+
+/// Returns one line for each drain, and for each of the first moves.
+pub fn status_lines(listed: &ListMovesResponse) -> Vec<String> {
+    let draining = listed.draining_broker_groups.iter();
+    let mut lines: Vec<_> =
+        draining.map(|name| format!("broker group {name} is draining")).collect();
+    lines.extend(listed.moves.iter().take(STATUS_MOVES_MAX).map(progress_text));
+    lines.extend(omitted_text(listed.move_count, STATUS_MOVES_MAX));
+    lines
+}
+
+/// Lists the moves and drains for a diagnostic command, with failing and running moves first. It
+/// asks only the broker groups that have a leader, so that an outage does not delay the diagnosis,
+/// and ignores errors.
+pub async fn observe(admin: &Admin, broker_groups: &[ClusterStatusResponse]) -> ListMovesResponse {
+    let admin = tolerant_admin(admin).with_timeout(OBSERVE_TIMEOUT);
+    let mut requests = Vec::new();
+    for broker_group in broker_groups {
+        if status::leader(broker_group).is_some() {
+            let admin = admin.for_broker_group(broker_group.broker_group.as_str());
+            requests.push(async move {
+                admin.call(ListMovesRequest::default(), rpc::LIST_MOVES).await.unwrap_or_default()
+            });
+        }
+    }
+    let mut all = ListMovesResponse::default();
+    for part in join_all(requests).await {
+        all.moves.extend(part.moves);
+        all.move_count = all.move_count.max(part.move_count);
+        all.draining_broker_groups.extend(part.draining_broker_groups);
+    }
+    // Only the source knows the progress of a move, so its entry sorts before the duplicates.
+    all.moves.sort_by_key(|listed| (listed.error.is_empty(), listed.phase.is_none()));
+    let mut seen = BTreeSet::new();
+    all.moves.retain(|listed| seen.insert((listed.topic.clone(), listed.source.clone())));
+    all.move_count = all.move_count.max(all.moves.len() as u64);
+    all.draining_broker_groups.sort_unstable();
+    all.draining_broker_groups.dedup();
+    all
+}
+
+/// Shows the progress of moves as a bar or, without a terminal, as occasional lines.
+pub struct MoveProgress {
+    bar: Progress,
+    /// The largest number of bytes that were left to copy.
+    total_bytes: u64,
+    reported_at: Option<Instant>,
+}
+
+impl MoveProgress {
+    const STEP_COUNT: u64 = 100;
+
+    pub fn new(output: OutputArgs) -> Self {
+        Self { bar: Progress::new(output, Self::STEP_COUNT), total_bytes: 0, reported_at: None }
+    }
+
+    /// Shows the first of the `unfinished` moves, preferring one that fails. If there is none, it
+    /// shows `idle_text`.
+    pub fn show(&mut self, unfinished: &[TopicMove], idle_text: &str) {
+        let left_bytes: u64 =
+            unfinished.iter().map(|listed| listed.bytes.saturating_sub(listed.copied_bytes)).sum();
+        self.total_bytes = self.total_bytes.max(left_bytes);
+        let done = (self.total_bytes - left_bytes) * Self::STEP_COUNT / self.total_bytes.max(1);
+        let failing = unfinished.iter().find(|listed| !listed.error.is_empty());
+        let shown = failing.or(unfinished.first());
+        let mut text = shown.map_or_else(|| idle_text.to_owned(), progress_text);
+        if let Some(omitted) = omitted_text(unfinished.len() as u64, 1) {
+            text += &format!(" ({omitted})");
+        }
+        self.bar.show(done, &output::escape(&text));
+        let is_due = self.reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL);
+        if self.bar.is_hidden() && is_due {
+            logging::print(&output::lines([format!("waiting: {text}")]));
+            self.reported_at = Some(Instant::now());
+        }
+    }
+}
+
+/// The placements of topics, by topic name.
+type Placements = BTreeMap<String, Vec<String>>;
+
+/// Waits until `topics` have no unfinished move, and returns their placements.
+///
+/// # Errors
+/// Fails if the placements do not reflect all `expected` moves, or if the cluster stays unavailable.
+pub async fn wait(
+    admin: &Admin,
+    output: OutputArgs,
+    topics: &BTreeSet<String>,
+    expected: &[TopicMove],
+) -> Result<Placements, Failure> {
+    let mut progress = MoveProgress::new(output);
+    let mut last_response_at = Some(Instant::now());
+    let mut moving_at = Instant::now();
+    loop {
+        match poll(admin, topics, &mut progress).await {
+            Ok(None) => {
+                last_response_at = Some(Instant::now());
+                moving_at = Instant::now();
+            }
+            Ok(Some(placements)) => {
+                let unmoved = unmoved_topics(expected, &placements);
+                if unmoved.is_empty() {
+                    return Ok(placements);
+                }
+                if moving_at.elapsed() >= CATALOG_LAG_MAX {
+                    let names = Vec::from_iter(unmoved).join(", ");
+                    let text = format!("the moves of these topics were cancelled: {names}");
+                    return Err(Failure::failed(text).hint("`raftmq topic list` shows placements"));
+                }
+            }
+            Err(error) => {
+                moving_at = Instant::now();
+                tolerate_transient(error, &mut last_response_at).map_err(|failure| {
+                    failure.hint("the moves continue; `raftmq cluster status` shows their progress")
+                })?;
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the placements of `topics` if their moves have ended, and otherwise shows the progress.
+async fn poll(
+    admin: &Admin,
+    topics: &BTreeSet<String>,
+    progress: &mut MoveProgress,
+) -> Result<Option<Placements>, AdminError> {
+    let topic = topics.first().filter(|_| topics.len() == 1).cloned().unwrap_or_default();
+    let mut listed = admin.call(ListMovesRequest { topic }, rpc::LIST_MOVES).await?;
+    let is_truncated = listed.move_count > listed.moves.len() as u64;
+    listed.moves.retain(|unfinished| topics.contains(&unfinished.topic));
+    if is_truncated || !listed.moves.is_empty() {
+        progress.show(&listed.moves, "other topics are moving");
+        return Ok(None);
+    }
+    let listed = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS).await?;
+    let found = listed.topics.into_iter().filter(|topic| topics.contains(&topic.name));
+    let placements: Placements = found.map(|topic| (topic.name, topic.broker_groups)).collect();
+    if placements.len() < topics.len()
+        && let Some(missing) = listed.missing_broker_groups.first()
+    {
+        progress.show(&[], &format!("broker group {} does not respond", missing.name));
+        return Ok(None);
+    }
+    Ok(Some(placements))
+}
+
+/// Returns the topics whose placement is not the result of the `expected` moves.
+fn unmoved_topics<'a>(expected: &'a [TopicMove], placements: &Placements) -> BTreeSet<&'a str> {
+    // The last move that involves a broker group decides whether it stores the topic.
+    let mut results = BTreeMap::new();
+    for planned in expected {
+        results.insert((planned.topic.as_str(), &planned.source), false);
+        results.insert((planned.topic.as_str(), &planned.target), true);
+    }
+    let mut unmoved = BTreeSet::new();
+    for ((topic, broker_group), is_placed) in results {
+        if placements.get(topic).is_some_and(|names| names.contains(broker_group)) != is_placed {
+            unmoved.insert(topic);
+        }
+    }
+    unmoved
+}
+
+/// Describes a plan that the command has started, but does not wait for.
+pub fn started_text(plan: &MovePlan) -> String {
+    let count = output::plural(plan.move_count, "move");
+    format!("started {count}; `raftmq cluster status` shows the progress")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn planned(topic: &str, source: &str, target: &str) -> TopicMove {
+        TopicMove {
+            topic: topic.to_owned(),
+            source: source.to_owned(),
+            target: target.to_owned(),
+            ..TopicMove::default()
+        }
+    }
+
+    #[test]
+    fn preview_names_only_the_topics_that_may_be_reordered() {
+        let reordered = TopicMove { may_reorder: true, ..planned("orders", "a", "b") };
+        let moves = vec![planned("logs", "a", "b"), reordered];
+        let text = plan_text(&MovePlan { moves, move_count: 3, ..MovePlan::default() });
+        for part in ["in these topics: orders\n", "and 1 more move\n", "note: broadcasting"] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+
+    #[test]
+    fn cancelled_merge_is_detected_although_the_target_has_the_topic() {
+        let placements = Placements::from([("t".to_owned(), vec!["a".to_owned(), "b".to_owned()])]);
+        assert!(unmoved_topics(&[planned("t", "a", "b")], &placements).contains("t"));
+        let completed = [planned("t", "c", "d"), planned("t", "d", "b"), planned("t", "", "a")];
+        assert!(unmoved_topics(&completed, &placements).is_empty());
+    }
+
+    #[test]
+    fn progress_includes_the_error() {
+        let failing = TopicMove { error: "the disk is full".to_owned(), ..planned("t", "a", "b") };
+        assert!(progress_text(&failing).ends_with("after an error: the disk is full"));
+    }
+}

@@ -1,0 +1,159 @@
+//! The faults that hit a move.
+
+use std::time::Duration;
+
+use raftmq_env::disk::Faults;
+use raftmq_env::net::{self, LinkQuality};
+use raftmq_env::{draw, trace};
+use raftmq_proto::raftmq::MovePhase;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Scenario, clients};
+use crate::catalog::admin;
+use crate::catalog::faults::{hosts_except, owner};
+use crate::catalog::world::{MEMBERS, NAME_SERVERS, World, any_member, pick, set_cut};
+
+/// The time for which a fault waits for its phase, which a cancelled move never reaches.
+const PHASE_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    CrashLeader,
+    CrashBrokerGroup,
+    PauseLeader,
+    TransferLeadership,
+    HungDisk,
+    SlowDisk,
+    SeparateSourceAndTarget,
+    IsolateBrokerGroup,
+    BadLinks,
+    RestartNameServers,
+    TransferCatalog,
+}
+
+/// The faults to choose from. Crashes are listed twice, because half of them are power cuts.
+const FAULTS: [Fault; 13] = [
+    Fault::CrashLeader,
+    Fault::CrashLeader,
+    Fault::CrashBrokerGroup,
+    Fault::CrashBrokerGroup,
+    Fault::PauseLeader,
+    Fault::TransferLeadership,
+    Fault::HungDisk,
+    Fault::SlowDisk,
+    Fault::SeparateSourceAndTarget,
+    Fault::IsolateBrokerGroup,
+    Fault::BadLinks,
+    Fault::RestartNameServers,
+    Fault::TransferCatalog,
+];
+
+/// Gives all links and disks their normal latency, without which a phase would take no time.
+pub fn reset_latencies(world: &World) {
+    let hosts: Vec<_> = MEMBERS.flat_map(|index| world.broker_group(index).hosts).collect();
+    set_quality(&hosts, &hosts, LinkQuality { delay_us: (100, 2_000), ..LinkQuality::default() });
+    for (process, _) in MEMBERS.flat_map(|index| world.nodes(index)) {
+        process
+            .disk()
+            .set_faults(|faults| *faults = Faults { flush_us: (100, 2_000), ..Faults::default() });
+    }
+}
+
+fn set_quality(hosts: &[u64], others: &[u64], quality: LinkQuality) {
+    for host in hosts {
+        for other in others {
+            net::set_quality(*host, *other, quality);
+            net::set_quality(*other, *host, quality);
+        }
+    }
+}
+
+/// Returns the ID and the phase of the last move of `topic` out of `source`.
+fn export(world: &World, topic: &str, source: usize) -> Option<(u64, MovePhase)> {
+    let (_, leader) = world.leader(source)?;
+    let state = leader.state().read();
+    state.moves.export(topic).map(|export| (export.move_id, export.phase()))
+}
+
+/// Disrupts the move that is about to start, mostly just after its fence, and heals the cluster.
+pub async fn disrupt(scenario: &Scenario, topic: &'static str, source: usize, target: usize) {
+    let world = &scenario.world;
+    let catalog_owner = owner(world).unwrap_or(source);
+    let previous_id = export(world, topic, source).map(|(move_id, _)| move_id);
+    let deadline = Instant::now() + PHASE_TIMEOUT;
+    let wait_for = async |awaited: MovePhase| {
+        while Instant::now() < deadline {
+            let current = export(world, topic, source);
+            if current
+                .is_some_and(|(move_id, phase)| Some(move_id) != previous_id && phase >= awaited)
+            {
+                trace::record(format_args!("the move of {topic} has reached {awaited:?}"));
+                return;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    if draw().one_in(3) {
+        sleep(draw().micros(0, 500_000)).await;
+    } else {
+        wait_for(MovePhase::Fenced).await;
+        tokio::spawn(clients::send_burst(scenario.clone(), topic, source));
+        match draw().between(0, 4) {
+            0 => wait_for(MovePhase::Writable).await,
+            1 => wait_for(MovePhase::Readable).await,
+            2 => wait_for(MovePhase::Complete).await,
+            _ => (),
+        }
+        sleep(draw().micros(0, 5_000)).await;
+    }
+    for _ in 0..draw().between(1, 2) {
+        let victim = pick([source, source, target, target, catalog_owner]).unwrap_or(source);
+        Box::pin(inject(world, victim, source, target)).await;
+        // Only a few faults outlast the request timeouts, which keeps most runs short.
+        let duration_max_us = if draw().one_in(12) { 6_000_000 } else { 500_000 };
+        sleep(draw().micros(0, duration_max_us)).await;
+    }
+    for (process, _) in MEMBERS.flat_map(|index| world.nodes(index)) {
+        process.resume();
+    }
+    Box::pin(world.heal()).await;
+    reset_latencies(world);
+    trace::record(format_args!("all faults are healed"));
+}
+
+async fn inject(world: &World, victim: usize, source: usize, target: usize) {
+    let Some(fault) = pick(FAULTS) else { return };
+    let Some((process, leader)) = world.leader(victim) else { return };
+    let hosts = world.broker_group(victim).hosts;
+    let power_lost = draw().one_in(2);
+    world.counts.lock().faults += 1;
+    trace::record(format_args!("fault {fault:?} hits broker group {victim}"));
+    match fault {
+        Fault::CrashLeader => world.crash(process.node_id(), power_lost),
+        Fault::CrashBrokerGroup => hosts.iter().for_each(|host| world.crash(*host, power_lost)),
+        Fault::PauseLeader => process.pause(),
+        Fault::TransferLeadership => {
+            let raft = leader.raft();
+            let transfer = process.run(async move { raft.transfer_leader(None).await });
+            // A rejection is a valid outcome.
+            let _ = timeout(Duration::from_secs(1), transfer).await;
+        }
+        Fault::HungDisk => process.disk().set_faults(|faults| faults.hangs = true),
+        Fault::SlowDisk => process.disk().set_faults(|faults| faults.flush_us = (10_000, 100_000)),
+        Fault::SeparateSourceAndTarget => {
+            set_cut(&world.broker_group(source).hosts, &world.broker_group(target).hosts, true);
+        }
+        Fault::IsolateBrokerGroup => {
+            set_cut(&hosts, &hosts_except(world, victim), true);
+            set_cut(&hosts, &NAME_SERVERS, true);
+        }
+        Fault::BadLinks => {
+            let quality = LinkQuality { delay_us: (100, 50_000), lost_permille: 50, kib_us: 0 };
+            set_quality(&hosts, &hosts_except(world, victim), quality);
+        }
+        Fault::RestartNameServers => {
+            NAME_SERVERS[victim % 2..].iter().for_each(|host| world.kill(*host))
+        }
+        Fault::TransferCatalog => admin::transfer(world, victim, any_member()).await,
+    }
+}
