@@ -134,7 +134,7 @@ def replaced_node():
         processes.append(start(directory, BESIDE, 3, 4, []))
         wait_until_ready(BESIDE + 33, "/livez")
         begin = time.monotonic()
-        replace = [RAFTMQ, "cluster", "replace-node", "3", f"127.0.0.1:{BESIDE + 31}"]
+        replace = [RAFTMQ, "cluster", "replace-node", "3", "4", "--execute"]
         subprocess.run([*replace, f"--admin=127.0.0.1:{BESIDE + 2}"], check=True, timeout=900)
         if processes[3].poll() is not None:
             raise subprocess.SubprocessError("the load ended before the node was replaced")

@@ -188,11 +188,16 @@ pub fn absent_node_warnings(broker_group: &ClusterStatusResponse) -> Vec<(String
     });
     let warning = |AbsentNode { node_id, peer_address, is_waiting }: &AbsentNode| {
         let voters = output::plural(voter_count, "voter");
-        let address = shell_quote(peer_address);
-        let quoted_name = shell_quote(name);
-        let add = format!("raftmq cluster add-node {address} --broker-group {quoted_name}");
+        let readmit = format!(
+            "if it was removed, it joins only after `raftmq cluster readmit-node {node_id} \
+             --broker-group {}`",
+            shell_quote(name)
+        );
         if *is_waiting {
-            (format!("broker group {name} has {voters}, and node {node_id} waits to be added"), add)
+            (
+                format!("broker group {name} has {voters}, and node {node_id} waits to be added"),
+                format!("the log of the node at {peer_address} has the reason; {readmit}"),
+            )
         } else {
             (
                 format!(
@@ -200,8 +205,7 @@ pub fn absent_node_warnings(broker_group: &ClusterStatusResponse) -> Vec<(String
                      but is not a member"
                 ),
                 format!(
-                    "start it with an empty data directory and run `{add}`, or remove it from \
-                     `members`"
+                    "start it with an empty data directory, or remove it from `members`; {readmit}"
                 ),
             )
         }

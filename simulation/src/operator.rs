@@ -16,7 +16,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::objects::ObjectStore;
 use raftmq_raft_store::offline::{Recover, Recovery, Report, Survivor, Target};
-use raftmq_raft_store::{LogIndex, RaftHandle};
+use raftmq_raft_store::{ChangeError, LogIndex, RaftHandle};
 use tokio::time::Instant;
 
 use crate::checks::History;
@@ -33,6 +33,8 @@ const TOOL_HOST: u64 = 200;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
 /// The time for which an operation waits for a healthy group before it is skipped.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time within which a removed node that still runs asks to join again.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time within which retention or tiered storage must remove all sealed (closed) segments from
 /// the disks.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(90);
@@ -119,13 +121,28 @@ impl Operator {
         Ok(())
     }
 
-    /// Adds a running node to the group and waits until it is a voter.
-    async fn add_node(&self, node_id: u64, replaces: Option<u64>) {
-        self.retry("add a node", async || {
+    /// Waits until a new node has joined the group by itself and is a voter.
+    async fn wait_for_voter(&self, node_id: u64) {
+        self.retry("find a new node among the voters", async || {
             self.request(self.cluster.leader(), move |broker| async move {
-                let added =
-                    broker.raft().add_node(&format!("node-{node_id}:8082"), replaces, true).await?;
-                anyhow::ensure!(added.done, "node {node_id} lacks {} entries", added.lag_entries);
+                let members = broker.raft().members();
+                let is_voter =
+                    members.iter().any(|member| member.node_id == node_id && member.voter);
+                anyhow::ensure!(is_voter, "node {node_id} is not a voter");
+                Ok(())
+            })
+            .await
+        })
+        .await;
+    }
+
+    /// Removes a node and waits until it is no longer a member.
+    async fn remove_node(&self, node_id: u64) {
+        self.retry("remove a node", async || {
+            self.request(self.cluster.leader(), move |broker| async move {
+                let result = broker.raft().remove_node(node_id).await;
+                let has_left = result == Err(ChangeError::Unknown(node_id));
+                anyhow::ensure!(has_left, "node {node_id} has not left: {result:?}");
                 Ok(())
             })
             .await
@@ -145,18 +162,34 @@ impl Operator {
             cluster.retire(old);
         }
         let kill_leader = async {
-            tokio::time::sleep(draw().micros(0, 3_000_000)).await;
+            tokio::time::sleep(draw().micros(0, 5_000_000)).await;
             if let Some(leader) = cluster.leader().filter(|_| draw().one_in(2)) {
                 cluster.kill(leader, Crash::default(), "killed during a replacement");
             }
         };
-        tokio::join!(self.add_node(new, Some(old)), kill_leader);
+        let replace = async {
+            self.wait_for_voter(new).await;
+            self.remove_node(old).await;
+        };
+        tokio::join!(replace, kill_leader);
         // The old node counts towards the quorum until the last membership change is committed, so
         // wait for a quorum to confirm the leader before killing that node for good.
         let commit = |broker: Arc<SimulatedBroker>| async move {
             broker.raft().confirm_leadership().await.map_err(anyhow::Error::new)
         };
         self.retry("reach the leader", async || self.request(cluster.leader(), commit).await).await;
+        let has_returned = || {
+            cluster.leader_node().is_some_and(|(_, broker)| {
+                broker
+                    .raft()
+                    .members()
+                    .iter()
+                    .any(|member| member.node_id == old && !member.leaving)
+            })
+        };
+        if cluster.node(old).is_some() && eventually(RETURN_TIMEOUT, has_returned).await {
+            trace::violation(format_args!("the removed node {old} has joined again"));
+        }
         cluster.retire(old);
     }
 
@@ -377,7 +410,7 @@ impl Operator {
         true
     }
 
-    /// Adds the other nodes to the new group of node `first`. With tiered storage, deletes the old
+    /// Waits for the others to join the group of node `first`. With tiered storage, deletes the old
     /// group's objects once the leader's status no longer reports that it is copying them.
     async fn complete_group(&self, first: u64, old_group: u64) {
         let cluster = &self.cluster;
@@ -387,7 +420,7 @@ impl Operator {
                 .set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 60)));
         }
         for node_id in cluster.ids().filter(|id| *id != first) {
-            self.add_node(node_id, None).await;
+            self.wait_for_voter(node_id).await;
         }
         wait_for_rejoin(cluster).await;
         cluster.checks.set_quorum(cluster.ids().len() / 2 + 1);

@@ -9,7 +9,7 @@ import { brokerGroupStatus, nodesUp, problemList, ROLES } from './health.js';
 import { t } from './i18n.js';
 import { movesSection } from './moves.js';
 import { table } from './table.js';
-import { action, badge, card, keyValues, linkButton, live, menu, meter, pageHeader, status } from './ui.js';
+import { badge, card, keyValues, linkButton, live, menu, meter, pageHeader, status } from './ui.js';
 
 const POLL_MS = 500;
 const REMOVAL_TIMEOUT_MS = 60_000;
@@ -21,25 +21,6 @@ const transferLeader = (brokerGroup, member) => formDialog({
   command: () => commandIn(brokerGroup, 'cluster transfer-leader', [], '--to', member.node_id),
   success: t('Leadership transferred'),
   run: async () => void await send('POST', inBrokerGroup('v1/cluster/leader', brokerGroup), { to_node_id: member.node_id }),
-});
-
-/** Opens the dialog that adds a node. If `replaced` is given, the new node replaces that member. */
-const addNode = (brokerGroup, replaced) => formDialog({
-  title: replaced ? t('Replace {0}', replaced.broker_name) : t('Add a node to {0}', brokerGroup),
-  submit: replaced ? t('Replace node') : t('Add node'),
-  destructive: Boolean(replaced),
-  description: t('Start the new node first, with an empty disk and a node ID that has never been used.'),
-  fields: { address: { label: t('Peer address of the new node'), placeholder: 'host:8082' } },
-  command: ({ address }) => commandIn(brokerGroup, `cluster ${replaced ? 'replace' : 'add'}-node`, [...replaced ? [replaced.node_id] : [], address || 'HOST:8082']),
-  success: t('Node added'),
-  run: async ({ address }, progress) => {
-    for (let has_begun = false; ; has_begun = true) {
-      const added = await send('POST', inBrokerGroup('v1/cluster/nodes', brokerGroup), { peer_address: address, replaced_node_id: replaced?.node_id, has_begun });
-      if (added.done) return;
-      if (!progress(t('The node has {0} of {1} log entries left to copy. The operation continues if you leave this page.', number(added.lag_entries), number(added.log_entries)))) return;
-      await sleep();
-    }
-  },
 });
 
 function removeNode(brokerGroup, { node_id, broker_name }) {
@@ -69,7 +50,6 @@ function nodeStatus(member) {
   if (!member.status) return member.is_up ? status(t('Up'), 'ok') : status(t('Down'), 'danger');
   if (member.status.membership === 'NONE') return status(t('Not a member'));
   if (member.leaving) return status(t('Leaving'), 'warning');
-  if (member.replaces) return status(t('Replacing node {0}', member.replaces), 'info');
   return member.status.not_ready ? status(t('Not ready'), 'warning') : status(t('Up'), 'ok');
 }
 
@@ -123,13 +103,11 @@ function brokerGroupCard(summary, { cluster, problems }) {
   const members = summary.nodes.map((node) => ({ ...node, broker_name: node.name, ...details?.members.find((it) => it.node_id === node.node_id) }));
   const actions = (member) => details && menu(member.broker_name, [
     member.role !== 'LEADER' && member.status?.membership === 'VOTER' && { text: t('Make leader'), icon: 'leader', onclick: () => transferLeader(name, member) },
-    { text: t('Replace'), icon: 'refresh', onclick: () => addNode(name, member) },
     { text: t('Remove'), icon: 'trash', danger: true, onclick: () => removeNode(name, member) },
   ]);
   return card({
     title: [name, brokerGroupStatus(summary), members.length > 0 && h('span', { class: 'caption wide-only' }, nodesUp(members.filter((it) => it.is_up).length, members.length)),
       ...catalogBadges(name, cluster)],
-    actions: details && action(t('Add node'), () => addNode(name), { icon: 'plus', small: true, subject: name }),
     flush: true,
   }, table({
     label: t('Nodes of {0}', name),

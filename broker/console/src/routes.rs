@@ -51,7 +51,7 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/name-servers", "Console/ListNameServers", "cluster_status"),
     ("GET", "/v1/cluster", "Admin/ClusterStatus", "cluster_status"),
     ("POST", "/v1/cluster/leader", "Admin/TransferLeader", "transfer_leader"),
-    ("POST", "/v1/cluster/nodes", "Admin/AddNode", "add_node"),
+    ("POST", "/v1/cluster/nodes/{node_id}/readmit", "Admin/ReadmitNode", "readmit_node"),
     ("DELETE", "/v1/cluster/nodes/{node_id}", "Admin/RemoveNode", "remove_node"),
     ("GET", "/v1/cluster/nodes/{node_id}/settings", "Admin/ListSettings", "list_settings"),
     ("PATCH", "/v1/cluster/nodes/{node_id}/settings", "Admin/ChangeSetting", "change_setting"),

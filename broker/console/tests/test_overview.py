@@ -36,7 +36,7 @@ def charts(browser, cluster):
 
 
 def nodes(browser, cluster):
-    """Transfers leadership, then adds, removes and replaces a node."""
+    """Transfers leadership, then removes a node that has joined."""
     def started(number):
         node = cluster.add(number)
         until(f"node {number}", lambda: node.status("GET", "openapi.json"))
@@ -52,15 +52,10 @@ def nodes(browser, cluster):
     until("the chosen leader", lambda: cluster.leader() is chosen)
     until("its row", lambda: any(re.match(rf"{chosen.name}\s+Up\s+Leader", row) for row in browser.texts("tbody tr")))
     added = started(4)
-    browser.act("Add node", "add_node", of="broker-a", address=added.peer)
     has_voters({1, 2, 3, 4})
     browser.act("Remove", "remove_node", preview="keep a copy", of=added.name, name=added.name)
     has_voters({1, 2, 3})
     added.kill()
-    old = cluster.follower()
-    browser.act("Replace", "add_node", of=old.name, address=started(5).peer)
-    has_voters({1, 2, 3, 5} - {old.number})
-    old.kill()
 
 
 def failover(browser, cluster):

@@ -425,21 +425,23 @@ async fn a_node_can_join_a_single_node_that_has_a_corrupt_message() {
     let mut cluster = Cluster::start_with(2, |config| {
         config.segment_bytes = 64 << 10;
         config.retention_interval = Duration::from_millis(200);
-        // The first node forms a single-node broker group.
-        config.members.truncate(config.node_id as usize);
+        // Each node forms a single-node broker group. The second one starts over below.
+        config.members = vec![config.members[config.node_id as usize - 1].clone()];
     })
     .await;
+    cluster.stop_node(1).await;
+    std::fs::remove_dir_all(cluster.data_dir(1)).unwrap();
     cluster.create_topic_and_group("t", "g").await;
     send_80(&cluster, 0).await;
     cluster.stop_node(0).await;
     flip_bit(&segments(cluster.data_dir(0))[3]);
     cluster.start_node(0).await;
     cluster.wait_until_ready().await;
-    let peer_address = cluster.configs[1].peer_listen.clone();
-    let request = wire::AddNodeRequest { peer_address, ..Default::default() };
+    let first = cluster.configs[0].members[0].clone();
+    cluster.configs[1].members.push(first);
+    cluster.start_node(1).await;
     wait_for("the new node is a voter", async || {
-        let added = cluster.admin(0).await.add_node(request.clone()).await;
-        added.is_ok_and(|added| added.get_ref().done)
+        status_matches(&cluster, 1, |status| status.is_voter()).await
     })
     .await;
     wait_for("the new node reports the corruption", async || {

@@ -206,8 +206,6 @@ pub fn next_steps(name: &str, directory: &str) -> String {
          It forms a broker group with a new ID. If the cluster has several broker groups, make it a \
          member again. If it owned the catalog, promote a new owner first (docs/guides/catalog.md):\n  \
          raftmq catalog admit {name}\n\
-         Then start each other node with an empty data \
-         directory, and add it by its peer address:\n  \
-         raftmq cluster add-node HOST:PORT --broker-group {name}"
+         Then start the other nodes with empty data directories. They join automatically."
     )
 }

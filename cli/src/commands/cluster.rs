@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
-    AcceptClockJumpRequest, AcceptClockJumpResponse, AddNodeRequest, AddNodeResponse,
-    ClusterStatusRequest, ClusterStatusResponse, RemoveNodeRequest, RemoveNodeResponse,
-    TransferLeaderCommand, TransferLeaderResult, TriggerSnapshotRequest, TriggerSnapshotResponse,
+    AcceptClockJumpRequest, AcceptClockJumpResponse, ClusterStatusRequest, ClusterStatusResponse,
+    ReadmitNodeRequest, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderCommand,
+    TransferLeaderResult, TriggerSnapshotRequest, TriggerSnapshotResponse,
 };
 use raftmq_proto::rpc;
 
@@ -33,14 +33,15 @@ Examples:
   raftmq cluster status                   show leaders, replication lag and problems
   raftmq cluster transfer-leader --to 2   before maintenance on the leader's machine
   raftmq cluster drain-node 2             before stopping node 2
-  raftmq cluster add-node broker-4:8082   add a running node that has an empty disk
-  raftmq cluster replace-node 2 broker-4:8082
+  raftmq cluster replace-node 2 4 --execute      after starting node 4
   raftmq cluster remove-node 4
   raftmq cluster rebalance                after adding a broker group
+  raftmq cluster readmit-node 4           let a removed node join again
   raftmq cluster drain-broker-group broker-c     before removing the broker group
   raftmq cluster snapshot --node 2
   raftmq cluster recover --data-dir ./data/node-1   after permanent loss of the quorum
 
+A new node needs no command: it joins the nodes that its `members` setting lists.
 In a cluster with several broker groups, commands on nodes require --broker-group.";
 
 /// The interval between progress polls during a membership change or a drain (moving traffic off a
@@ -85,35 +86,39 @@ pub enum ClusterCommand {
         #[arg(long, default_value = "35s", value_parser = parse::duration, value_name = "DURATION")]
         wait_for_clients: Duration,
     },
-    /// Add a node, and wait until it has caught up and become a voter
+    /// Remove nodes one at a time, and wait until they are no longer members
     ///
-    /// Start the node first, with an empty data directory, a node id that has never been used, and
-    /// the broker group's nodes in `members`. If this command is interrupted, the broker group
-    /// completes the change anyway.
-    AddNode {
-        /// Peer address of the new node, as host:port
-        peer_address: String,
-    },
-    /// Remove a node, and wait until it is no longer a member
-    ///
-    /// The request is rejected if the remaining nodes would lack a quorum. A leader transfers its
-    /// leadership first. Stop the node's process afterwards; until then, it forwards the requests
-    /// of clients that still connect to it.
+    /// A node that is not a member is skipped. The request is rejected if the remaining nodes would
+    /// lack a quorum. A leader transfers its leadership first. Stop the processes afterwards; until
+    /// then, they forward the requests of clients that still connect to them.
     RemoveNode {
-        /// Node to remove
-        node_id: u64,
+        /// Nodes to remove
+        #[arg(required = true, value_name = "NODE_ID")]
+        node_ids: Vec<u64>,
+        /// Time to wait afterwards for clients to fetch routes without the nodes; they refresh
+        /// routes every 30 s
+        #[arg(long, default_value = "0s", value_parser = parse::duration, value_name = "DURATION")]
+        wait_for_clients: Duration,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Replace a running or failed node with a new one
+    /// Wait until a new node is a voter, and then remove a running or failed node
     ///
-    /// Start the new node first, as described for add-node. The old node is removed as soon as the
-    /// new one has caught up.
+    /// Start the new node first, with an empty data directory, a new node id, and the broker
+    /// group's nodes in `members`. If this command is interrupted, run it again.
     ReplaceNode {
-        /// Node to replace
+        /// Node to remove
         node_id: u64,
-        /// Peer address of the new node, as host:port
-        peer_address: String,
+        /// Node that replaces it
+        new_node_id: u64,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Allow removed nodes to join their broker group again
+    ReadmitNode {
+        /// Nodes to readmit
+        #[arg(required = true, value_name = "NODE_ID")]
+        node_ids: Vec<u64>,
     },
     /// Move topics to even out the stored bytes and the traffic of the broker groups
     ///
@@ -173,6 +178,14 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
             }
         })
     };
+    let report_removal = |node_id: u64, removed: RemoveNodeResponse| {
+        let text = if removed.executed {
+            format!("node {node_id} is no longer a member: stop its process")
+        } else {
+            format!("node {node_id} is not a member, so nothing was changed")
+        };
+        report(ResponseJson::new(&removed).with("node_id", node_id), text)
+    };
     match args.command {
         ClusterCommand::Status => status::run(&admin, output).await,
         ClusterCommand::TransferLeader { to, from } => {
@@ -189,19 +202,30 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
             let text = format!("node {node_id} is drained and can be stopped");
             report(ResponseJson::new(&result).with("node_id", node_id), text)
         }
-        ClusterCommand::AddNode { peer_address } => {
-            let added = add(&admin, output, peer_address, 0).await?;
-            report(ResponseJson::new(&added), format!("node {} is a voter", added.node_id))
+        ClusterCommand::ReplaceNode { node_id, new_node_id, confirm } => {
+            if node_id == new_node_id {
+                let text = format!("node {node_id} cannot replace itself");
+                let hint = "a node that keeps its id needs no command: start it with an empty disk";
+                return Err(Failure::usage(text).hint(hint));
+            }
+            wait_for_voter(&admin, output, new_node_id).await?;
+            report_removal(node_id, remove(&admin, output, node_id, confirm).await?)
         }
-        ClusterCommand::ReplaceNode { node_id: old, peer_address } => {
-            let added = add(&admin, output, peer_address, old).await?;
-            let text = format!("node {} has replaced node {old}", added.node_id);
-            report(ResponseJson::new(&added), text)
+        ClusterCommand::RemoveNode { node_ids, wait_for_clients, confirm } => {
+            for node_id in node_ids {
+                report_removal(node_id, remove(&admin, output, node_id, confirm).await?)?;
+            }
+            tokio::time::sleep(wait_for_clients).await;
+            Ok(())
         }
-        ClusterCommand::RemoveNode { node_id, confirm } => {
-            let removed = remove(&admin, output, node_id, confirm).await?;
-            let text = format!("node {node_id} is no longer a member: stop its process");
-            report(ResponseJson::new(&removed).with("node_id", node_id), text)
+        ClusterCommand::ReadmitNode { node_ids } => {
+            for node_id in node_ids {
+                let response =
+                    admin.call(ReadmitNodeRequest { node_id }, rpc::READMIT_NODE).await?;
+                let text = format!("node {node_id} may join");
+                report(ResponseJson::new(&response).with("node_id", node_id), text)?;
+            }
+            Ok(())
         }
         ClusterCommand::Rebalance(options) => rebalance::run(options, &admin, output).await,
         ClusterCommand::DrainBrokerGroup(args) => drain_group::run(args, &admin, output).await,
@@ -383,34 +407,46 @@ fn stop_blockers(broker_group: &ClusterStatusResponse, node_id: u64) -> Vec<Stri
     blockers.collect()
 }
 
-/// Adds a node, waits until it is a voter, and returns the last response.
-async fn add(
-    admin: &Admin,
-    output: OutputArgs,
-    peer_address: String,
-    replaced_node_id: u64,
-) -> Result<AddNodeResponse, Failure> {
-    let mut request = AddNodeRequest { peer_address, replaced_node_id, has_begun: false };
-    let mut progress = Progress::new(output, 100);
-    let mut last_response_at = None;
-    loop {
-        match admin.call(request.clone(), rpc::ADD_NODE).await {
-            Ok(added) if added.done => return Ok(added),
-            Ok(added) => {
-                last_response_at = Some(Instant::now());
-                let lag_percent = 100 * added.lag_entries / added.log_entries.max(1);
-                let text =
-                    format!("node {} is {} entries behind", added.node_id, added.lag_entries);
-                progress.show(100_u64.saturating_sub(lag_percent), &text);
+/// Waits until a node is a ready voter. Fails if it is not a reachable member for
+/// `UNAVAILABLE_TIMEOUT`.
+async fn wait_for_voter(admin: &Admin, output: OutputArgs, node_id: u64) -> Result<(), Failure> {
+    let mut progress = Progress::new(output, 1);
+    let mut seen_at = Instant::now();
+    while seen_at.elapsed() < UNAVAILABLE_TIMEOUT {
+        let members = match admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await {
+            Ok(broker_group) => broker_group.members,
+            Err(error) if is_transient(&error) => Vec::new(),
+            Err(error) => return Err(error.into()),
+        };
+        // A responding node that is not a member lists itself without an address.
+        if let Some(member) = members.iter().find(|member| member.node_id == node_id)
+            && !member.peer_address.is_empty()
+            && let Some(status) = &member.status
+        {
+            if status.is_voter() && status.not_ready.is_empty() {
+                return Ok(());
             }
-            Err(error) => tolerate_transient(error, &mut last_response_at)?,
+            seen_at = Instant::now();
+            progress.show(0, &format!("node {node_id} is {} entries behind", member.lag_entries));
         }
-        request.has_begun = last_response_at.is_some();
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    let text = format!("node {node_id} is unreachable or has not joined the broker group");
+    let hint = "start it with the broker group's nodes in `members`, and check its log";
+    Err(Failure::new(Exit::Unavailable, text).hint(hint))
 }
 
-/// Removes a node and waits until it is no longer a member. Returns the last response.
+/// Returns the result of removing a node that was not found, unless the whole broker group is
+/// unknown, which has the same error code.
+async fn skip_removal(admin: &Admin) -> Result<RemoveNodeResponse, Failure> {
+    let overview = Box::pin(crate::status::overview(admin)).await?;
+    status::check_selection(admin, &overview)?;
+    crate::status::check_available(&overview.broker_groups, &overview.missing)?;
+    Ok(RemoveNodeResponse::default())
+}
+
+/// Removes a node and waits until it is no longer a member. Returns the last response, in which
+/// `executed` is false if the node was not a member.
 async fn remove(
     admin: &Admin,
     output: OutputArgs,
@@ -419,7 +455,10 @@ async fn remove(
 ) -> Result<RemoveNodeResponse, Failure> {
     let request = |execute| RemoveNodeRequest { node_id, execute };
     if !confirm.execute {
-        let preview = admin.call(request(false), rpc::REMOVE_NODE).await?;
+        let preview = match admin.call(request(false), rpc::REMOVE_NODE).await {
+            Err(error) if error.is_not_found() => return skip_removal(admin).await,
+            preview => preview?,
+        };
         let remaining: Vec<_> = preview.remaining_node_ids.iter().map(u64::to_string).collect();
         let text = format!(
             "node {node_id} would leave the broker group permanently; nodes that keep a copy of the \
@@ -439,6 +478,7 @@ async fn remove(
                 last_response_at = Some(Instant::now());
             }
             Err(error) if error.is_not_found() && last_response_at.is_some() => return Ok(removed),
+            Err(error) if error.is_not_found() => return skip_removal(admin).await,
             Err(error) => tolerate_transient(error, &mut last_response_at)?,
         }
         progress.show(0, &format!("waiting for node {node_id} to leave"));

@@ -44,7 +44,7 @@ fn name_server_address_reaches_every_broker_group() {
     for line in [
         "cluster drain-node 1",
         "cluster transfer-leader",
-        "cluster add-node 127.0.0.1:1",
+        "cluster readmit-node 2",
         "cluster remove-node 1",
         "config show",
         "topic list --local",
@@ -84,7 +84,8 @@ fn name_server_leads_to_a_broker_group_without_a_route() {
 #[test]
 fn client_port_is_an_endpoint_and_wrong_ports_are_named() {
     let mut cluster = Cluster::start(1);
-    let waiting = cluster.run_new(2);
+    let waiting = cluster.join(2);
+    cluster.remove_and_empty(waiting);
     let node = &cluster.nodes[0];
     let waiting = &cluster.nodes[waiting];
     for address in [
@@ -102,8 +103,6 @@ fn client_port_is_an_endpoint_and_wrong_ports_are_named() {
     ] {
         assert_fails(&run(&line), 4, text);
     }
-    let added = cluster.cli(&format!("cluster add-node {}", waiting.admin()));
-    assert!(added.err().contains("is not a peer port"), "{added:?}");
 }
 
 #[test]

@@ -172,6 +172,30 @@ impl Cluster {
         node
     }
 
+    /// Starts a node with a new id, and waits until it is a ready voter. Returns its index.
+    pub fn join(&mut self, id: u64) -> usize {
+        let node = self.run_new(id);
+        eventually("the new node is a ready voter", || {
+            self.nodes[node].http_get("/readyz").starts_with("HTTP/1.0 200").then_some(())
+        });
+        node
+    }
+
+    /// Removes a node, and restarts it with an empty data directory, so that it waits to be added.
+    pub fn remove_and_empty(&mut self, node: usize) {
+        self.ok(&format!("cluster remove-node {} --execute", self.nodes[node].id));
+        self.nodes[node].kill();
+        std::fs::remove_dir_all(&self.nodes[node].dir).unwrap();
+        self.run(node);
+        self.wait_for_warning(node, "was removed from the broker group");
+    }
+
+    pub fn wait_for_warning(&self, node: usize, text: &str) {
+        eventually(text, || {
+            self.status_of(node)?["warnings"].as_str()?.contains(text).then_some(())
+        });
+    }
+
     /// Adds a stopped node that has the same node id as `node`. Returns its index.
     pub fn add_with_same_id(&mut self, node: usize) -> usize {
         self.add(self.nodes[node].id)
@@ -242,16 +266,6 @@ impl Cluster {
         let output = self.cli(line);
         assert_eq!(output.code(), 0, "{line}: {}", output.err());
         serde_json::from_slice(&output.stdout).unwrap_or_default()
-    }
-
-    /// Runs an admin command like [`Self::ok`] that adds a running node. Repeats it while the node
-    /// responds too slowly to the leader's probe.
-    pub fn ok_after_probe(&self, line: &str) -> Value {
-        eventually(line, || {
-            let output = self.cli(line);
-            let errors = ["no node responds at", "is not reachable at its advertised"];
-            (!errors.iter().any(|error| output.err().contains(error))).then(|| output.json())
-        })
     }
 
     /// Returns the status of the broker group as reported by `node`.

@@ -70,16 +70,13 @@ fn commands_name_the_node_that_a_secured_broker_group_waits_for() {
 
 #[test]
 fn doctor_reports_a_configured_node_that_waits_to_be_added() {
-    let mut cluster = Cluster::start(1);
-    cluster.nodes[0].stop();
-    let waiting = cluster.add(2);
-    cluster.run(0);
-    cluster.run(waiting);
+    let mut cluster = Cluster::start(2);
+    cluster.remove_and_empty(1);
     eventually("the node is reported", || {
         let expected = "broker group broker-a has 1 voter, and node 2 waits to be added";
         doctor_findings(&cluster).iter().any(|finding| finding == expected).then_some(())
     });
-    cluster.ok_after_probe(&format!("cluster add-node {}", cluster.nodes[waiting].peer()));
+    cluster.ok("cluster readmit-node 2");
     eventually("there are no findings", || doctor_findings(&cluster).is_empty().then_some(()));
 }
 

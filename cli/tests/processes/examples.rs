@@ -84,7 +84,7 @@ fn examples_in_help_texts_and_runbooks_work() {
     assert!(runbook_count > 30 && examples.len() > 120, "has the notation changed? {examples:?}");
 
     // Examples that change the nodes or broker groups of the cluster come last, in this order.
-    let last = ["add-node", "replace-node", "remove-node", "drain-broker-group broker-c"];
+    let last = ["replace-node", "remove-node", "drain-broker-group broker-c"];
     examples.sort_by_key(|example| last.iter().position(|part| example.contains(part)));
 
     let mut fixture = Fixture::start();
@@ -305,9 +305,8 @@ impl Fixture {
                     ));
                 }
             }
-            ["cluster", "add-node" | "replace-node", ..] => {
-                let node = self.cluster.run_new(self.cluster.nodes.len() as u64 + 1);
-                self.values.insert("broker-4:8082", self.cluster.nodes[node].peer());
+            ["cluster", "replace-node", ..] => {
+                self.cluster.run_new(4);
             }
             ["debug", "bundle", "--file", file] => drop(fs::remove_file(self.dir.join(file))),
             ["cluster", "drain-broker-group", _, "--forget"] => (),

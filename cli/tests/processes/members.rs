@@ -146,18 +146,13 @@ fn a_group_grows_and_shrinks_under_load() {
     cluster.ok("topic create load");
     let load = cluster.load(0, 12);
     for id in [4, 5] {
-        let node = cluster.run_new(id);
-        let added =
-            cluster.ok_after_probe(&format!("cluster add-node {}", cluster.nodes[node].peer()));
-        assert_eq!(added["node_id"], id);
+        cluster.run_new(id);
     }
-    assert_eq!(cluster.voters(), [1, 2, 3, 4, 5]);
+    cluster.wait_for_voters(&[1, 2, 3, 4, 5]);
     // Make node 2 the leader and remove it first, which forces a leadership transfer. The load is
     // sent to node 1, which stays.
     cluster.ok("cluster transfer-leader --to 2");
-    for id in [2, 3] {
-        assert_eq!(cluster.ok(&format!("cluster remove-node {id} --execute"))["node_id"], id);
-    }
+    cluster.ok("cluster remove-node 2 3 --execute");
     assert_eq!(cluster.voters(), [1, 4, 5]);
     let report: Value = serde_json::from_slice(&load.wait_with_output().unwrap().stdout).unwrap();
     assert_eq!(report["errors"], 0, "{report}");
@@ -202,7 +197,8 @@ fn removal_that_would_lose_the_quorum_is_rejected() {
     assert!(stderr.contains(&format!("node {dead} is unreachable")), "{stderr}");
     assert_eq!(cluster.voters(), [1, 2, 3]);
     cluster.ok(&format!("cluster remove-node {dead} --execute"));
-    assert_eq!(cluster.cli(&format!("cluster remove-node {dead} --execute")).code(), 3);
+    assert_eq!(cluster.ok(&format!("cluster remove-node {dead} --execute"))["executed"], false);
+    assert_ne!(cluster.cli("cluster remove-node 9 --execute --broker-group other").code(), 0);
 
     // Shrink the group to one node, which must then work without the others.
     cluster.ok(&format!("cluster remove-node {other} --execute"));
@@ -344,16 +340,14 @@ fn replacement_of_the_only_node_receives_the_whole_log() {
     }
     let log_bytes = bytes(&cluster, 0);
     let successor = cluster.run_new(2);
-    let peer = cluster.nodes[successor].peer();
-    let replaced = cluster.ok_after_probe(&format!("cluster replace-node 1 {peer}"));
-    assert_eq!(replaced["node_id"], 2);
+    assert_eq!(cluster.ok("cluster replace-node 1 2 --execute")["executed"], true);
     assert!(bytes(&cluster, successor) >= log_bytes, "expected at least {log_bytes} bytes");
     assert_eq!(cluster.voters(), [2]);
     cluster.nodes[0].kill();
     cluster.send(successor);
 
-    let rejected = cluster.cli(&format!("cluster replace-node 77 {peer}"));
-    assert!(rejected.err().contains("is already a member"), "{}", rejected.err());
+    assert_eq!(cluster.ok("cluster replace-node 1 2 --execute")["executed"], false);
+    assert_eq!(cluster.cli("cluster replace-node 2 2 --execute").code(), 2);
 }
 
 #[test]
@@ -382,8 +376,6 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     cluster.ok("cluster snapshot");
 
     let node = cluster.run_new(2);
-    let peer = cluster.nodes[node].peer();
-    let add = spawn(cluster.command(&format!("cluster add-node {peer}")));
     let status = eventually("the new node is fetching the log", || {
         let status = cluster.status_of_member(0, 2)?;
         let fetched = &status["fetched_bytes"];
@@ -408,16 +400,11 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     assert!(cluster.nodes[node].counter(fetched_bytes) > kept_bytes / 2);
 
     cluster.nodes[node].kill();
-    // Keep the node down long enough for `add-node`, which polls twice per second, to see the
-    // outage.
-    std::thread::sleep(Duration::from_secs(1));
     cluster.run(node);
     eventually("the node responds again", || cluster.status_of(node));
     let changed = cluster.ok("config set recovery_bytes_per_second 0 --node 1");
     assert_eq!(changed[0]["after_restart"], "256KiB", "{changed}");
-    let added = add.wait_with_output().unwrap();
-    assert_eq!(added.code(), 0, "{}", added.err());
-    assert_eq!(cluster.voters(), [1, 2]);
+    cluster.wait_for_voters(&[1, 2]);
     let response = cluster.nodes[node].http_get("/startupz");
     assert!(response.starts_with("HTTP/1.0 200"), "{response}");
     // The transfer resumed without fetching the complete segment again.
@@ -440,9 +427,8 @@ fn membership_change_completes_when_the_leader_crashes() {
     let dead = cluster.follower();
     let dead_id = cluster.nodes[dead].id;
     cluster.nodes[dead].kill();
-    let node = cluster.run_new(6);
-    let peer = cluster.nodes[node].peer();
-    let replace = cluster.command(&format!("cluster replace-node {dead_id} {peer}"));
+    cluster.run_new(6);
+    let replace = cluster.command(&format!("cluster replace-node {dead_id} 6 --execute"));
     let replace = spawn(replace);
     eventually("the new member is recorded", || cluster.has_member(6).then_some(()));
     let leader = cluster.leader();
@@ -615,8 +601,79 @@ fn learner_copies_the_log_at_the_rate_of_the_leader() {
     cluster.fill(0);
     // At its own rate, the new node would never catch up.
     cluster.options.push("--recovery-bytes-per-second=1".to_owned());
-    let node = cluster.run_new(2);
-    let add = spawn(cluster.command(&format!("cluster add-node {}", cluster.nodes[node].peer())));
+    cluster.run_new(2);
     cluster.wait_for_voters(&[1, 2]);
-    assert_eq!(add.wait_with_output().unwrap().code(), 0);
+}
+
+#[test]
+fn new_nodes_wait_for_a_stopped_member_instead_of_creating_a_group() {
+    // The new nodes are a majority of `members`, and one of them has the lowest id.
+    let mut cluster = Cluster::new(0);
+    let old = cluster.join(3);
+    cluster.ok("topic create t");
+    let group_id = cluster.group_id(old);
+    cluster.nodes[old].kill();
+    let added = [1, 2].map(|id| cluster.add(id));
+    for node in added {
+        cluster.run(node);
+    }
+    for node in added {
+        cluster.wait_for_warning(node, &format!("waiting for {}:", cluster.nodes[old].peer()));
+    }
+    cluster.run(old);
+    cluster.wait_for_voters(&[1, 2, 3]);
+    for node in added {
+        assert_eq!(cluster.group_id(node), group_id);
+        cluster.send(node);
+    }
+}
+
+#[test]
+fn new_nodes_join_once_a_quorum_of_the_members_runs() {
+    let mut cluster = Cluster::start(3);
+    cluster.make_leader(1);
+    cluster.nodes[1].kill();
+    cluster.nodes[0].kill();
+    for id in [4, 5] {
+        let node = cluster.run_new(id);
+        cluster.wait_for_warning(node, "has no leader");
+    }
+    cluster.run(0);
+    eventually("both nodes are voters", || (cluster.voters() == [1, 2, 3, 4, 5]).then_some(()));
+    cluster.run(1);
+    cluster.wait_for_voters(&[1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn new_node_joins_neither_of_two_groups_with_its_name() {
+    let mut cluster = Cluster::start(1);
+    let mut stray = Cluster::new(0);
+    stray.join(2);
+    cluster.nodes.append(&mut stray.nodes);
+    let node = cluster.run_new(3);
+    cluster.wait_for_warning(node, "belong to different broker groups");
+    cluster.nodes[1].kill();
+    cluster.wait_for_voters(&[1, 3]);
+}
+
+#[test]
+fn removed_nodes_join_only_after_they_are_readmitted() {
+    let mut cluster = Cluster::start(3);
+    cluster.remove_and_empty(2);
+
+    // The record of the removal outlives the nodes that made it, and a restart.
+    let successor = cluster.join(4);
+    cluster.ok("cluster remove-node 1 2 --execute");
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.run(successor);
+    for node in 0..3 {
+        cluster.run(node);
+        cluster.wait_for_warning(node, "was removed from the broker group");
+    }
+    cluster.wait_for_voters(&[4]);
+
+    // Node 2 has its old data, and node 3 has none.
+    cluster.ok("cluster readmit-node 2 3");
+    cluster.wait_for_voters(&[2, 3, 4]);
+    cluster.send(1);
 }

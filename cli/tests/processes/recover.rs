@@ -29,8 +29,7 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     let options = cluster.options.clone();
     let first_id = cluster.nodes[0].id;
     for id in [11, 12] {
-        let node = cluster.run_new(id);
-        cluster.ok_after_probe(&format!("cluster add-node {}", cluster.nodes[node].peer()));
+        cluster.join(id);
     }
     for id in [11, 12, first_id] {
         cluster.make_leader(id);
@@ -390,8 +389,7 @@ fn copy_from_before_the_group_grew_does_not_lead_alone() {
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     for id in [2, 3] {
-        let node = cluster.run_new(id);
-        cluster.ok_after_probe(&format!("cluster add-node {}", cluster.nodes[node].peer()));
+        cluster.join(id);
     }
     client("message send orders order-5", &cluster.nodes[0].client());
     wait_for_equal_states(&cluster);

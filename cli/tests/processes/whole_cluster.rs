@@ -229,8 +229,7 @@ fn console_data_covers_all_broker_groups_and_their_outage() {
     assert_eq!(column(&name_server["broker_groups"], "leader_id"), json!([1, 1]));
 
     // The leader of another broker group passes a request for a node on to that node.
-    let added = b.run_new(2);
-    b.ok_after_probe(&format!("cluster add-node {} --broker-group b", b.nodes[added].peer()));
+    b.join(2);
     let settings = get(a, "cluster/nodes/2/settings?broker_group=b");
     let setting = |key: &str| {
         let mut all = settings["settings"].as_array().unwrap().iter();

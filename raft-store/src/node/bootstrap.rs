@@ -14,7 +14,8 @@
 //!    both before it votes. The group then survives its creator, and late nodes can find it.
 //!
 //! Two groups cannot form: a node belongs to one group, and a group needs a quorum of the initial
-//! members.
+//! members. A node that is added later lists a member, so it waits while that member is down. The
+//! members need not list the new node.
 //!
 //! Errors of writes to the log are ignored here, because a failed write terminates the process.
 
@@ -130,6 +131,24 @@ async fn join_or_create(member: &Member) -> Leadership {
         status.is_member && (own_group == 0 || own_group == status.broker_group_id)
     };
     let mut contacts: Vec<_> = statuses.iter().filter(|(_, status)| is_contact(status)).collect();
+    let config = &member.config;
+    let groups: BTreeMap<u64, &str> = contacts
+        .iter()
+        .filter(|(_, status)| {
+            status.cluster == config.cluster && status.broker_group == config.group
+        })
+        .map(|(address, status)| (status.broker_group_id, address.as_str()))
+        .collect();
+    // Each of these groups would add this node.
+    if groups.len() > 1 {
+        let text = format!(
+            "the nodes at {} belong to different broker groups with the same name; stop the wrong \
+             ones, or remove them from `members`",
+            groups.into_values().collect::<Vec<_>>().join(", ")
+        );
+        member.problems.set(Problem::Membership, text);
+        return Leadership::None;
+    }
     // Contact the leader last, so that its response takes precedence.
     contacts.sort_by_key(|(_, status)| status.is_leader());
     if !contacts.is_empty() {

@@ -1,7 +1,9 @@
 //! The leader's side of membership changes (Raft thesis §4). The joining side is in `bootstrap`.
 //!
-//! An operator's intent to remove or replace a node (`leaving`, `replaces`) is part of the logged
-//! membership. The leader works towards it step by step, so a change survives a leader change.
+//! A new node asks to join, is added as a learner, and is promoted once it has caught up. An
+//! operator's intent to remove a node (`leaving`) is part of the logged membership. The leader works
+//! towards it step by step, so a change survives a leader change. The membership also keeps the ids
+//! of removed nodes, so that they cannot join again, even with an empty disk.
 //!
 //! A node that lost its disk returns with its old node id and a new volume id, which identifies its
 //! data directory. It has forgotten its votes and entries, so it rejoins as a learner (Raft thesis
@@ -23,15 +25,14 @@ use tokio::sync::MutexGuard;
 
 use super::{Member, Metrics, match_index};
 use crate::commit_log::Identity;
-use crate::error::{MemberError, ProbeError};
+use crate::error::MemberError;
 use crate::network::probe::{
-    STATUS_TIMEOUT, accepts_connections, fetch_status, fetch_verified_status, is_empty_node,
-    node_from_status, request_status,
+    STATUS_TIMEOUT, accepts_connections, fetch_verified_status, request_status,
 };
 use crate::node::recovery::startup_log_server::volume_from_error;
 use crate::problems::Problem;
 use crate::timer::sleep_aligned;
-use crate::types::{Node, NodeId};
+use crate::types::{Membership, Node, NodeId};
 use crate::{feature_level, types};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,11 +59,8 @@ pub enum ChangeError {
     /// A concurrent change did not commit in time.
     #[error("the previous membership change is not committed yet; try again")]
     Busy,
-    /// The new node is unreachable at the given address, for the given reason.
-    #[error("no node responds at {0}, which must be the peer port of the new node: {1}")]
-    Unreachable(String, ProbeError),
     /// The change is not possible now, for the given reason: another node is being added or
-    /// removed, the new node is not eligible, or the remaining voters could not form a quorum.
+    /// removed, or the remaining voters could not form a quorum.
     #[error("{0}")]
     Rejected(String),
     /// The node is not a member.
@@ -108,7 +106,6 @@ impl Member {
         let group_id = self.broker_group_id();
         let node_id = request.node_id;
         let retry_later = |text: String| Err(JoinError(Reason::RetryLater, text));
-        let not_a_member = |text: String| Err(JoinError(Reason::NotAMember, text));
         if request.encoded_len() > JOIN_BYTES_MAX {
             return retry_later(format!("join request exceeds the {JOIN_BYTES_MAX}-byte limit"));
         }
@@ -157,17 +154,57 @@ impl Member {
             _ if !is_leader => retry_later(format!("node {} is not the leader", config.node_id)),
             _ if !is_committed => retry_later("a membership change is in progress".to_owned()),
             Some(known) => self.replace_volume(known, request).await,
-            // The node has the broker group id, so it was a member before.
-            None if request.broker_group_id == group_id => not_a_member(format!(
-                "node {node_id} was removed from the broker group; its process can be stopped"
-            )),
-            None => not_a_member(format!(
-                "node {node_id} is not a member of the broker group; add it with: raftmq cluster \
-                 add-node {} --broker-group {}",
-                shell_quote(&request.peer_address),
-                shell_quote(&config.group)
-            )),
+            None => {
+                self.add_learner(request).await?;
+                // The next request is handled like that of any other member.
+                retry_later(format!("node {node_id} is being added to the broker group"))
+            }
         }
+    }
+
+    /// Adds the sender of `request` as a learner, which becomes a voter once it has caught up (Raft
+    /// thesis §4.2.1). Nodes are added one at a time.
+    async fn add_learner(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
+        let retry_later = |error: ChangeError| JoinError(Reason::RetryLater, error.to_string());
+        let node_id = request.node_id;
+        let metrics = self.metrics();
+        let membership = metrics.membership_config.membership();
+        if membership.get_node(&node_id).is_some() {
+            return Ok(());
+        }
+        if removed_node_ids(membership).contains(&node_id) {
+            let text = format!(
+                "node {node_id} was removed from the broker group; stop its process, or let it \
+                 join again with: raftmq cluster readmit-node {node_id} --broker-group {}",
+                shell_quote(&self.config.group)
+            );
+            return Err(JoinError(Reason::NotAMember, text));
+        }
+        check_idle(&metrics, node_id).map_err(retry_later)?;
+        let node = updated_node(request, &Node::default());
+        feature_level::check(membership, node_id, &node)
+            .map_err(|error| JoinError(Reason::Fatal, error.to_string()))?;
+        let status = fetch_verified_status(&node).await.map_err(|error| {
+            let text = format!(
+                "the leader cannot reach node {node_id}: {error}; check its address in `members`"
+            );
+            JoinError(Reason::RetryLater, text)
+        })?;
+        // This leader may be outdated, and must not take a node from the current membership.
+        if status.is_member || status.node_id != node_id {
+            let text = format!(
+                "node {node_id} has the data of a member, but node {} leads without it; if it was \
+                 removed, start it with an empty data directory",
+                self.config.node_id
+            );
+            return Err(JoinError(Reason::RetryLater, text));
+        }
+        // The checks above need no lock, because the change fails if the membership has changed.
+        let (_guard, _) = self.begin_change().await.map_err(retry_later)?;
+        let change = ChangeMembers::AddNodes(BTreeMap::from([(node_id, node)]));
+        self.change(*metrics.membership_config.log_id(), change).await.map_err(retry_later)?;
+        tracing::info!(node_id, address = request.peer_address.as_str(), "added a node");
+        Ok(())
     }
 
     /// Checks that a member that restarted or lost leader contact is reachable and no longer runs
@@ -314,10 +351,7 @@ async fn probe_address(
     let taken = || {
         let text = format!(
             "node id {node_id} is taken by the node at {address}; give this node a unique node_id \
-             and an empty data directory, then add it with: raftmq cluster add-node {} \
-             --broker-group {}",
-            shell_quote(&request.peer_address),
-            shell_quote(&request.broker_group)
+             and an empty data directory"
         );
         Err(JoinError(Reason::Fatal, text))
     };
@@ -339,77 +373,23 @@ async fn probe_address(
 }
 
 impl Member {
-    /// Adds the node at the peer address `address` as a learner, which becomes a voter once it has
-    /// caught up (Raft thesis §4.2.1). The node `replaces`, if any, is then removed.
-    ///
-    /// Returns once the learner is committed; the leader completes the change in the background.
-    /// Call it again with `has_started` to poll the progress.
-    pub fn add_node<'a>(
-        &'a self,
-        address: &'a str,
-        replaces: Option<NodeId>,
-        has_started: bool,
-    ) -> BoxFuture<'a, Result<wire::AddNodeResponse, ChangeError>> {
+    /// Allows a removed node to join again. Does nothing if the node was not removed.
+    pub fn readmit_node(&self, node_id: NodeId) -> BoxFuture<'_, Result<(), ChangeError>> {
         Box::pin(async move {
-            let unreachable = |reason| ChangeError::Unreachable(address.to_owned(), reason);
-            let status = fetch_status(address).await.map_err(unreachable)?;
-            let node_id = status.node_id;
-            let unusable =
-                |why: String| Err(ChangeError::Rejected(format!("the node at {address} {why}")));
-            if (&status.cluster, &status.broker_group) != (&self.config.cluster, &self.config.group)
-            {
-                return unusable(format!(
-                    "is configured for broker group {} of cluster {}",
-                    status.broker_group, status.cluster
-                ));
-            }
-            let replaces = replaces.unwrap_or(0);
             let (_guard, metrics) = self.begin_change().await?;
             let membership = metrics.membership_config.membership();
-            if let Some(known) = membership.get_node(&node_id) {
-                if known.volume_id == status.volume_id {
-                    if replaces != 0 && !has_started && known.replaces != replaces {
-                        return unusable(format!(
-                            "is already a member (node {node_id}) and cannot replace another node; to \
-                         remove node {replaces}, run: raftmq cluster remove-node {replaces} \
-                         --broker-group {}",
-                            shell_quote(&self.config.group)
-                        ));
-                    }
-                    return Ok(progress(&metrics, node_id, replaces));
-                }
-                return unusable(format!(
-                    "has node id {node_id}, which belongs to the member at {}; give it a unique id",
-                    known.peer_address
-                ));
+            if membership.get_node(&node_id).is_some_and(|node| node.leaving) {
+                return Err(ChangeError::Rejected(format!(
+                    "node {node_id} is still being removed; try again when it has left"
+                )));
             }
-            if !is_empty_node(&status) && status.broker_group_id != self.broker_group_id() {
-                return unusable(format!(
-                    "has data of another broker group, with id {:016x}; empty its data directory \
-                 first",
-                    status.broker_group_id
-                ));
+            let mut removed = removed_node_ids(membership);
+            if removed.remove(&node_id) {
+                let change = record_removed(membership, &removed);
+                self.change(*metrics.membership_config.log_id(), change).await?;
+                tracing::info!(node_id, "readmitted a node");
             }
-            if status.is_member {
-                return unusable(
-                    "has not learned of its removal yet; try again shortly".to_owned(),
-                );
-            }
-            if replaces != 0 && membership.get_node(&replaces).is_none() {
-                return Err(ChangeError::Unknown(replaces));
-            }
-            check_idle(&metrics, replaces)?;
-            let node = Node { replaces, ..node_from_status(&status) };
-            if let Err(reason) = feature_level::check(membership, node_id, &node) {
-                return unusable(format!("cannot be added: {reason}"));
-            }
-            if let Err(reason) = fetch_verified_status(&node).await {
-                return unusable(format!("is not reachable at its advertised address: {reason}"));
-            }
-            let change = ChangeMembers::AddNodes(BTreeMap::from([(node_id, node)]));
-            self.change(*metrics.membership_config.log_id(), change).await?;
-            tracing::info!(node_id, replaces, "added a node");
-            Ok(progress(&metrics, node_id, replaces))
+            Ok(())
         })
     }
 
@@ -469,22 +449,24 @@ impl Member {
     }
 }
 
-fn progress(metrics: &Metrics, node_id: NodeId, replaces: NodeId) -> wire::AddNodeResponse {
-    let membership = metrics.membership_config.membership();
-    let (log_entries, lag_entries) = lag(metrics, node_id);
-    wire::AddNodeResponse {
-        node_id,
-        done: membership.voter_ids().any(|id| id == node_id)
-            && membership.get_node(&replaces).is_none(),
-        lag_entries,
-        log_entries,
-    }
+/// Returns the nodes that an operator has removed and not readmitted.
+fn removed_node_ids(membership: &Membership) -> BTreeSet<NodeId> {
+    membership.nodes().flat_map(|(_, node)| node.removed_node_ids.iter().copied()).collect()
 }
 
-/// Returns the length of the leader's log and the number of entries by which a node lags.
-fn lag(metrics: &Metrics, node_id: NodeId) -> (u64, u64) {
+/// Returns the change that stores `removed` in the record of every remaining member.
+fn record_removed(membership: &Membership, removed: &BTreeSet<NodeId>) -> Change {
+    let remaining = membership.nodes().filter(|(node_id, _)| !removed.contains(*node_id));
+    let records = remaining.map(|(node_id, node)| {
+        (*node_id, Node { removed_node_ids: removed.iter().copied().collect(), ..node.clone() })
+    });
+    ChangeMembers::SetNodes(records.collect())
+}
+
+/// Returns the number of entries by which a node lags behind the leader.
+fn lag(metrics: &Metrics, node_id: NodeId) -> u64 {
     let entries = metrics.last_log_index.map_or(0, |last| last + 1);
-    (entries, entries.saturating_sub(match_index(metrics, node_id).map_or(0, |last| last + 1)))
+    entries.saturating_sub(match_index(metrics, node_id).map_or(0, |last| last + 1))
 }
 
 /// Rejects a change while any node other than `except` is being added or removed.
@@ -575,8 +557,8 @@ async fn check_serving(
     match lag(metrics, node_id) {
         // The node still lacks log segments, which hold the message bodies that a snapshot omits.
         _ if status.is_fetching => fetching(),
-        (_, 0..=CAUGHT_UP_LAG_MAX) => Ok(()),
-        (_, entry_count) => Err(MemberError::Lagging { node_id, entry_count }),
+        0..=CAUGHT_UP_LAG_MAX => Ok(()),
+        entry_count => Err(MemberError::Lagging { node_id, entry_count }),
     }
 }
 
@@ -642,41 +624,20 @@ async fn next_step(
                 return Some(Step::Change("demoting a leaving voter", change));
             }
             (false, true) => {
-                let change = ChangeMembers::RemoveNodes(only);
+                let mut removed = removed_node_ids(membership);
+                removed.insert(node_id);
+                let change = ChangeMembers::Batch(vec![
+                    ChangeMembers::RemoveNodes(only),
+                    record_removed(membership, &removed),
+                ]);
                 return Some(Step::Change("removing a node", change));
             }
             (false, false)
                 if has_caught_up(node_id)
                     && check_serving(member, metrics, node_id).await.is_ok() =>
             {
-                let old = membership.get_node(&node.replaces).filter(|_| node.replaces != 0);
-                // To replace a sole voter, promote the new node first, so that it can lead.
-                let old = old.filter(|_| voters.len() > 1);
-                let Some(old) = old else {
-                    let change = ChangeMembers::AddVoterIds(only);
-                    return Some(Step::Change("promoting a caught-up learner", change));
-                };
-                if node.replaces == own_id {
-                    return Some(Step::TransferLeadership);
-                }
-                let change = ChangeMembers::Batch(vec![
-                    ChangeMembers::AddVoterIds(only),
-                    ChangeMembers::RemoveVoters(BTreeSet::from([node.replaces])),
-                    set(node.replaces, Node { leaving: true, ..old.clone() }),
-                    set(node_id, Node { replaces: 0, ..node.clone() }),
-                ]);
-                return Some(Step::Change("replacing a voter with a caught-up learner", change));
-            }
-            (true, false) if node.replaces == own_id => return Some(Step::TransferLeadership),
-            (true, false) if node.replaces != 0 => {
-                let clear_replaces = set(node_id, Node { replaces: 0, ..node.clone() });
-                let Some(old) = membership.get_node(&node.replaces) else {
-                    let reason = "the replaced node is already removed";
-                    return Some(Step::Change(reason, clear_replaces));
-                };
-                let leaves = set(node.replaces, Node { leaving: true, ..old.clone() });
-                let change = ChangeMembers::Batch(vec![leaves, clear_replaces]);
-                return Some(Step::Change("marking a replaced node as leaving", change));
+                let change = ChangeMembers::AddVoterIds(only);
+                return Some(Step::Change("promoting a caught-up learner", change));
             }
             (_, false) => (),
         }
@@ -686,7 +647,11 @@ async fn next_step(
     // A leader below the group's feature level is about to exit and must not lower that level.
     let is_compatible = feature_level::check(membership, own_id, &moved).is_ok();
     (is_compatible && !types::is_up_to_date(recorded, &moved)).then(|| {
-        let moved = Node { leaving: recorded.leaving, replaces: recorded.replaces, ..moved };
+        let moved = Node {
+            leaving: recorded.leaving,
+            removed_node_ids: recorded.removed_node_ids.clone(),
+            ..moved
+        };
         Step::Change("updating the leader's membership record", set(own_id, moved))
     })
 }

@@ -29,8 +29,6 @@ pub struct MemberInfo {
     pub draining: bool,
     /// Whether the member is being removed.
     pub leaving: bool,
-    /// The node to remove once this member has caught up, or 0 for none.
-    pub replaces: NodeId,
 }
 
 impl Member {
@@ -59,7 +57,6 @@ impl Member {
                 unreachable: is_unreachable(*node_id),
                 draining: draining == Some(*node_id) && draining != metrics.current_leader,
                 leaving: node.leaving,
-                replaces: node.replaces,
             })
             .collect()
     }

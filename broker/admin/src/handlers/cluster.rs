@@ -50,7 +50,6 @@ pub async fn status(
             status,
             lag_entries: 0,
             leaving: member.leaving,
-            replaces: member.replaces,
             disk_reserve_bytes: disk::reserve_bytes(disk_bytes),
         }
     });
@@ -222,18 +221,12 @@ pub async fn transfer_leader(
     Ok(wire::TransferLeaderResult { leader_id: node.raft.status().leader_id })
 }
 
-pub async fn add_node(
+pub(crate) async fn readmit_node(
     node: &Node,
-    request: wire::AddNodeRequest,
-) -> Result<wire::AddNodeResponse, Status> {
-    let replaced = Some(request.replaced_node_id).filter(|node_id| *node_id != 0);
-    let added = node.raft.add_node(&request.peer_address, replaced, request.has_begun).await;
-    added.map_err(|error| match error {
-        // The caller is polling an addition that has already begun, and the new node may only
-        // be busy or restarting. The addition continues, so the caller should retry.
-        ChangeError::Unreachable(..) if request.has_begun => Status::unavailable(error.to_string()),
-        error => membership_error_status(error),
-    })
+    request: wire::ReadmitNodeRequest,
+) -> Result<wire::ReadmitNodeResponse, Status> {
+    node.raft.readmit_node(request.node_id).await.map_err(membership_error_status)?;
+    Ok(wire::ReadmitNodeResponse {})
 }
 
 pub(crate) async fn remove_node(
@@ -258,9 +251,7 @@ fn membership_error_status(error: ChangeError) -> Status {
             Status::unavailable(text)
         }
         ChangeError::Unknown(_) => Status::not_found(text),
-        ChangeError::Rejected(_) | ChangeError::Unreachable(..) => {
-            Status::failed_precondition(text)
-        }
+        ChangeError::Rejected(_) => Status::failed_precondition(text),
     }
 }
 

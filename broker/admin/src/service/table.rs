@@ -251,7 +251,7 @@ admin_methods! {
     LIST_MOVES: list_moves(ListMovesRequest) -> ListMovesResponse
         { moves::list, ConfirmedLeader, across all by moves }
     TRANSFER_LEADER: transfer_leader(TransferLeaderCommand) -> TransferLeaderResult { cluster::transfer_leader, Leader }
-    ADD_NODE: add_node(AddNodeRequest) -> AddNodeResponse { cluster::add_node, Leader }
+    READMIT_NODE: readmit_node(ReadmitNodeRequest) -> ReadmitNodeResponse { cluster::readmit_node, ConfirmedLeader }
     REMOVE_NODE: remove_node(RemoveNodeRequest) -> RemoveNodeResponse { cluster::remove_node, Leader, previews if |asked| (!asked.execute) }
     TRIGGER_SNAPSHOT: trigger_snapshot(TriggerSnapshotRequest) -> TriggerSnapshotResponse { cluster::snapshot, Here }
     ACCEPT_CLOCK_JUMP: accept_clock_jump(AcceptClockJumpRequest) -> AcceptClockJumpResponse

@@ -103,7 +103,7 @@ impl RequestName {
             | "get_metrics"
             | "list_moves"
             | "list_losses" => cluster(&[Get]),
-            "transfer_leader" | "add_node" | "remove_node" | "trigger_snapshot"
+            "transfer_leader" | "readmit_node" | "remove_node" | "trigger_snapshot"
             | "change_setting" | "transfer_catalog" | "drain_broker_group" | "move_topic"
             | "rebalance_cluster" => cluster(&[Update]),
 

@@ -166,11 +166,7 @@ fn membership_text(member: &MemberStatus, own: &NodeStatusResponse) -> String {
     let membership = own.membership();
     // A removed node may still be marked as leaving.
     let is_leaving = member.leaving && membership != Membership::None;
-    match (is_leaving, member.replaces) {
-        (true, _) => format!("{membership}, leaving"),
-        (false, 0) => membership.to_string(),
-        (false, old) => format!("{membership}, replaces {old}"),
-    }
+    if is_leaving { format!("{membership}, leaving") } else { membership.to_string() }
 }
 
 /// Formats the free disk space, for example `1.2 GiB (12%)`.
