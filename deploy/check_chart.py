@@ -10,8 +10,10 @@ import json
 import os
 import pathlib
 import re
+import shutil
 import subprocess
 import sys
+import tempfile
 
 import yaml
 
@@ -113,7 +115,9 @@ def main():
     if any(kind == "Deployment" for kind, _ in objects((directory / "prod.yaml").read_text())):
         sys.exit("an upgrade would restart all name servers at once; put them in one StatefulSet")
 
-    check_security({file.stem: objects(file.read_text()) for file in directory.iterdir()})
+    check_security({file.stem: objects(file.read_text()) for file in directory.glob("*.yaml")})
+
+    check_scaling(directory)
 
     in_zones = objects((directory / "prod-zones.yaml").read_text())["StatefulSet", "raftmq-broker"]
     if in_zones["spec"]["template"]["spec"]["topologySpreadConstraints"][0].get("minDomains") != 3:
@@ -180,6 +184,31 @@ def check_options(rendered):
         for rule in filter(lambda rule: "alert" in rule, rules["rules"]):
             expected = f"https://wiki.example.com/runbooks#{rule['alert'].lower()}"
             require(rule["annotations"]["runbook_url"] == expected, f"{rule['alert']} ignores monitoring.runbookUrl")
+
+
+def check_scaling(directory):
+    """Renders upgrades of two broker groups. A file replaces `lookup`, which needs a cluster."""
+    two = "--set=brokerGroups.broker-b.nodes=3"
+    installed = [*objects(render(two)).values(), *objects(render("--set=broker.nodes=7", release="other")).values()]
+    with tempfile.TemporaryDirectory() as temporary:
+        chart = shutil.copytree(os.environ["CHART"], pathlib.Path(temporary) / "chart")
+        (chart / "installed.json").write_text(json.dumps({"items": [it for it in installed if it["kind"] == "StatefulSet"]}))
+        template = chart / "templates/scaling.yaml"
+        template.write_text(re.sub(r"\(lookup .*?\)", '(.Files.Get "installed.json" | fromJson)', template.read_text()))
+        swap = "brokerGroups.broker-b=null,brokerGroups.broker-c.nodes=3"
+        for values, before, after in (
+            ("scaling.drain=true,scaling.rebalance=true", None, None),
+            ("broker.nodes=5", "readmit-node 5 4 --broker-group broker-a", None),
+            ("broker.nodes=1", "remove-node 3 2 --broker-group broker-a --execute", None),
+            (swap, None, None),
+            (f"{swap},scaling.drain=true,scaling.rebalance=true", "drain-broker-group broker-b --yes", "rebalance --yes"),
+        ):
+            rendered = render("--is-upgrade", two, f"--set={values}", chart=chart)
+            for name, expected in (("raftmq-pre-upgrade", before), ("raftmq-post-upgrade", after)):
+                pod = pods(objects(rendered)).get(name)
+                last = pod and pod["spec"]["containers"][0]["command"][-1].rpartition("raftmq cluster ")[2]
+                require(last == expected, f"with {values}, {name} runs {last} instead of {expected}")
+    (directory / "scaling.yaml").write_text(rendered)
 
 
 def check_security(rendered):
@@ -250,8 +279,8 @@ def selects(selector, labels):
     )
 
 
-def run(*options, release="raftmq", **more):
-    return subprocess.run([*RENDER, release, os.environ["CHART"], *options], capture_output=True, text=True, **more)
+def run(*options, release="raftmq", chart=os.environ["CHART"], **more):
+    return subprocess.run([*RENDER, release, chart, *options], capture_output=True, text=True, **more)
 
 
 def render(*options, **more):

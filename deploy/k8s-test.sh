@@ -19,7 +19,7 @@ lab=${K8S_LAB:-}
 target=$(realpath -m "${CARGO_TARGET_DIR:-$here/../target}")
 binary=$(realpath -m "${BINARY:-$target/release/raftmq}")
 # The longest parts start first.
-parts=${PARTS:-scale upgrade groups kill backup addresses balancer install volume drain disks}
+parts=${PARTS:-scale upgrade groups hooks kill backup addresses balancer install volume drain disks}
 domain=mq.example.com
 clients="java go classic-java classic-go"
 servers='app.kubernetes.io/component in (broker, namesrv)'
@@ -100,8 +100,6 @@ YAML
     k delete pod raftmq-restore
     change --no-hooks
     await "broker-a is admitted" raftmq catalog admit broker-a --execute
-    await "node 2 is added" raftmq cluster add-node raftmq-broker-2:8082 --broker-group broker-a
-    await "node 3 is added" raftmq cluster add-node raftmq-broker-3:8082 --broker-group broker-a
     settle
     await "the message is received" raftmq message receive early --group late
     grep "sent before the backup" await.out
@@ -179,19 +177,35 @@ part_scale() {
     install
     start_load
     change --set broker.nodes=5
-    await "node 4 is added" raftmq cluster add-node raftmq-broker-4:8082
-    await "node 5 is added" raftmq cluster add-node raftmq-broker-5:8082
     settle
     same voters "1 2 3 4 5" "$(voters)"
-    raftmq cluster transfer-leader --to 1
-    raftmq cluster remove-node 5 --execute
-    raftmq cluster remove-node 4 --execute
-    pause_for_routes
+    raftmq cluster transfer-leader --to 5
     change --set broker.nodes=3
     k delete pvc data-raftmq-broker-4 data-raftmq-broker-5
     settle
     same voters "1 2 3" "$(voters)"
     end_load
+}
+
+# Runs every scaling hook without load. Node 2 returns with its old volume, and node 3 with a new one.
+part_hooks() {
+    install --set broker.nodes=1,broker.drainSeconds=10,scaling.rebalance=true,scaling.drain=true
+    raftmq topic create early > /dev/null
+    await "a message is stored" raftmq message send early "sent before scaling"
+    local nodes
+    for nodes in 3 1 3; do
+        change --set "broker.nodes=$nodes"
+        if [ "$nodes" = 1 ]; then k delete pvc data-raftmq-broker-3; fi
+        settle
+        await "there are $nodes voters" has_voters "$(seq --separator ' ' "$nodes")"
+    done
+    change --set brokerGroups.broker-b.nodes=1
+    k wait --for condition=Complete job/raftmq-post-upgrade --timeout 1s
+    change --set brokerGroups.broker-a=null --timeout 10m
+    k wait --for delete pods --selector raftmq/broker-group=broker-a --timeout 5m
+    raftmq group create late > /dev/null
+    await "the message is received" raftmq message receive early --group late
+    grep "sent before scaling" await.out
 }
 
 # A node loses its volume. After it recovers and becomes leader, it serves the earlier messages to a
@@ -293,6 +307,7 @@ voters() {
     raftmq cluster status --output json |
         json '*(m["node_id"] for m in it["members"] if "status" in m and m["status"]["membership"] == "VOTER" and not m["status"]["warnings"])'
 }
+has_voters() { [ "$(voters)" = "$1" ]; }
 has_messages() {
     raftmq topic describe "$1" --broker-group "$2" --output json | json 'any(q["max_offset"] for q in it["queues"])' | grep True
 }
@@ -486,7 +501,7 @@ end_part() {
         tail -n 20 load.err 2> /dev/null | cut -c 1-500 || true
         k get pods,pvc || true
         k get events --field-selector type=Warning | tail || true
-        k logs --selector 'app.kubernetes.io/component in (definitions, backup, test)' --prefix || true
+        k logs --selector 'app.kubernetes.io/component in (definitions, backup, scaling, test)' --prefix || true
         if [ -n "${KEEP:-}" ]; then exit $code; fi
     fi
     for ((step = ${#undo[@]} - 1; step >= 0; step--)); do eval "${undo[step]}" &> /dev/null || true; done

@@ -17,7 +17,16 @@ userId: 10001
 brokerGroups:
   broker-a: {}
 
+# Jobs that move data when `helm upgrade` changes `brokerGroups`. Helm waits for them, so pass a
+# sufficient --timeout. They use definitions.resources.
+scaling:
+  # Runs `raftmq cluster rebalance` after a new broker group has joined.
+  rebalance: false
+  # Runs `raftmq cluster drain-broker-group` before a broker group is removed.
+  drain: false
+
 broker:
+  # New nodes join automatically. If `helm upgrade` lowers the number, a Job first removes the nodes.
   nodes: 3
   storage:
     # The storage class. Empty selects the cluster's default class.

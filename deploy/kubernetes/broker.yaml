@@ -52,7 +52,7 @@ spec:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq"}
             matchExpressions:
-              - {key: app.kubernetes.io/component, operator: In, values: [broker, definitions, backup, test]}
+              - {key: app.kubernetes.io/component, operator: In, values: [broker, definitions, backup, scaling, test]}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

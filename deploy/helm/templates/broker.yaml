@@ -140,7 +140,7 @@ spec:
         - podSelector:
             matchLabels: {{ include "raftmq.selector" (dict "root" $) }}
             matchExpressions:
-              - {key: app.kubernetes.io/component, operator: In, values: [broker, definitions, backup, test]}
+              - {key: app.kubernetes.io/component, operator: In, values: [broker, definitions, backup, scaling, test]}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
