@@ -151,7 +151,7 @@ class Cluster:
         """Moves a topic to the target, and returns its stored bytes and the duration in seconds."""
         before = self.describe(topic)
         begin = time.monotonic()
-        self.command("topic", "move", topic, f"--to={TARGET}", "--rate=0", "--yes")
+        self.command("topic", "move", topic, f"--to={TARGET}", "--rate=0", "--execute")
         seconds = time.monotonic() - begin
         after = self.describe(topic)
         if after["broker_groups"] != [TARGET] or after["messages"] != before["messages"]:

@@ -201,7 +201,7 @@ def check_scaling(directory):
             ("broker.nodes=5", "readmit-node 5 4 --broker-group broker-a", None),
             ("broker.nodes=1", "remove-node 3 2 --broker-group broker-a --execute", None),
             (swap, None, None),
-            (f"{swap},scaling.drain=true,scaling.rebalance=true", "drain-broker-group broker-b --yes", "rebalance --yes"),
+            (f"{swap},scaling.drain=true,scaling.rebalance=true", "drain-broker-group broker-b --execute", "rebalance --execute"),
         ):
             rendered = render("--is-upgrade", two, f"--set={values}", chart=chart)
             for name, expected in (("raftmq-pre-upgrade", before), ("raftmq-post-upgrade", after)):

@@ -255,13 +255,16 @@ part_groups() {
     change --set brokerGroups.broker-b.nodes=3,brokerGroups.broker-c.nodes=3
     settle
     local group client
+    for client in $clients; do
+        await "$client-normal is spread" raftmq topic move "$client-normal" --to broker-a,broker-b,broker-c --execute
+    done
     for group in broker-b broker-c; do
         for client in $clients; do await "$client sends to $group" has_messages "$client-normal" "$group"; done
     done
-    # The Go gRPC client keeps sending to a draining group, and can hang after the group is removed
+    # The Go gRPC client can hang after a broker group is removed
     # (docs/guides/scaling.md).
     touch stop-go-normal
-    timeout 10m kubectl --namespace "$namespace" exec admin -- raftmq cluster drain-broker-group broker-a
+    timeout 10m kubectl --namespace "$namespace" exec admin -- raftmq cluster drain-broker-group broker-a --execute
     touch stop-go-fifo
     change --set brokerGroups.broker-a=null
     k delete pvc --selector raftmq/broker-group=broker-a
@@ -283,7 +286,7 @@ part_disks() {
             change --set "brokerGroups.$group.nodes=3"
             settle
             placement+=,$group
-            await "the topic is placed in $group" raftmq topic move bench --to "$placement" --yes
+            await "the topic is placed in $group" raftmq topic move bench --to "$placement" --execute
         fi
         for node in 1 2 3; do limit_writes "raftmq-${group%-a}-$node"; done
         await "$group has the topic" raftmq topic describe bench --broker-group "$group"

@@ -19,7 +19,7 @@ use crate::response::ResponseJson;
 pub struct ConfirmArgs {
     /// Do not ask for confirmation. Without this flag and without a terminal, the command only
     /// shows a preview
-    #[arg(long, alias = "yes")]
+    #[arg(long)]
     pub execute: bool,
 }
 

@@ -173,6 +173,9 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     ("client_properties", 32, Code::InvalidClientProperties),
     ("addresses", 256, Code::IllegalAccessPoint),
     ("lite_topic_set", LITE_TOPICS_MAX, Code::BadRequest),
+    ("broker_groups", 1000, Code::BadRequest),
+    ("targets", 1000, Code::BadRequest),
+    ("moves", 1000, Code::BadRequest),
     // The entries of an acknowledgement request.
     ("entries", 1024, Code::BadRequest),
     ("publishing.topics", 4096, Code::BadRequest),

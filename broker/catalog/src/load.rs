@@ -1,4 +1,4 @@
-//! Asks broker groups what they store, for the plan of a rebalance and the end of a drain.
+//! Queries the load of broker groups, for the plan of a rebalance and the end of a drain.
 
 use std::time::Duration;
 
@@ -24,12 +24,14 @@ pub struct TopicLoad {
     pub stored_bytes: u64,
     /// The bytes that were sent and received per second in the last minute.
     pub bytes_per_second: u64,
+    /// The consumer groups that read the topic there.
+    pub consumers: Vec<String>,
 }
 
 /// The `member_id` of a broker group, and the loads of its topics unless it has not responded.
 pub type LoadReport = (u64, Result<Vec<TopicLoad>, Status>);
 
-/// Asks every broker group for the load of `topic`, or of all its topics.
+/// Queries every broker group for the load of `topic`, or of all its topics.
 pub fn measure_loads<'a>(node: &'a Node, topic: Option<&str>) -> BoxFuture<'a, Vec<LoadReport>> {
     let request = MeasureLoad { topic: topic.map(str::to_owned) };
     Box::pin(async move {
@@ -74,10 +76,14 @@ impl BrokerRequest for MeasureLoad {
                 Some(name) => Vec::from_iter(node.state.read().topic(&name).and_then(size)),
                 None => node.state.filter_map_topics(size),
             };
-            let loads = topics.into_iter().map(|(topic, stored_bytes)| TopicLoad {
-                name: topic.name.clone(),
-                stored_bytes,
-                bytes_per_second: node.byte_rates(topic.id()).iter().sum(),
+            let loads = topics.into_iter().map(|(topic, stored_bytes)| {
+                let consumers = node.state.read().consumers(topic.id());
+                TopicLoad {
+                    consumers,
+                    name: topic.name.clone(),
+                    stored_bytes,
+                    bytes_per_second: node.byte_rates(topic.id()).iter().sum(),
+                }
             });
             loads.collect()
         });

@@ -10,7 +10,7 @@ pub const BROKER_GROUPS_DEFAULT: usize = 4;
 /// The size of a broker group's log that counts as much as one more topic.
 const BYTES_PER_TOPIC: u64 = 1 << 30;
 
-/// Returns the sorted `member_id` of the least loaded broker groups. Those that are down come last.
+/// Returns the sorted `member_id` of the least loaded broker groups. Running ones come first.
 /// With `includes_local`, this broker group is among them, unless it is draining.
 pub(crate) fn choose(node: &Node, topic: &wire::TopicSettings, includes_local: bool) -> Vec<u64> {
     let listed = shared(node).listed.lock().clone();

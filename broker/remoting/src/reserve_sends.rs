@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use raftmq_core::node::Node;
 use raftmq_core::request::{
-    BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources,
+    BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources, TopicAccess,
 };
 
 /// The maximum time for which a send waits. Remoting clients time out after 3 s.
@@ -39,8 +39,8 @@ impl BrokerRequest for ReserveSends {
         Resources::topic(&self.topic)
     }
 
-    fn target_topic(&self) -> Option<&str> {
-        Some(&self.topic)
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Send)
     }
 
     async fn handle(

@@ -207,7 +207,7 @@ pub struct Topic {
     pub queues: Vec<Queue>,
     /// The lite topics of this topic. Each is backed by one queue.
     pub lite: LiteTopics,
-    /// The queues that a move is filling, whose IDs follow those of `queues`.
+    /// The queues that a move is filling, whose IDs follow the IDs of `queues`.
     pub incoming: Vec<Queue>,
     /// The part that the topic plays in a move.
     pub move_role: MoveRole,

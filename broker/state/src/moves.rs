@@ -13,7 +13,7 @@ use std::ops::Range;
 use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use raftmq_proto::raftmq::moved_consumer_row::Value;
 use raftmq_proto::raftmq::{self as wire, MovePhase};
-use raftmq_raft_store::{LogIndex, StateStore};
+use raftmq_raft_store::state::StateStore;
 
 use crate::keys::{self, table};
 use crate::{IndexEntry, Queue, State, decode};
@@ -88,17 +88,16 @@ impl Moves {
         self.imports.get(topic)
     }
 
-    /// Returns the log index that retention must not pass, or `None` if it must trim nothing, because
-    /// a trim would change a consumer state that is being copied.
-    pub fn retention_limit(&self) -> Option<LogIndex> {
-        if self.fenced.iter().any(|topic| self.exports[topic].phase() < MovePhase::Readable) {
-            return None;
-        }
-        self.imports.values().try_fold(LogIndex(u64::MAX), |limit, import| match import.phase() {
-            MovePhase::Copying => Some(limit.min(LogIndex(import.first_index))),
-            MovePhase::Writable => None,
-            _ => Some(limit),
-        })
+    /// Iterates over the imports whose queues are not open yet. A trim that passes the `first_index` of
+    /// one discards it.
+    pub fn copies(&self) -> impl Iterator<Item = &wire::ImportRecord> {
+        self.imports.values().filter(|import| import.phase() == MovePhase::Copying)
+    }
+
+    /// Returns whether a trim could change a consumer state that is being copied.
+    pub fn suspends_retention(&self) -> bool {
+        self.fenced.iter().any(|topic| self.exports[topic].phase() < MovePhase::Readable)
+            || self.imports.values().any(|import| import.phase() == MovePhase::Writable)
     }
 }
 

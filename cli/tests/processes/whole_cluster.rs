@@ -263,7 +263,7 @@ fn console_data_covers_all_broker_groups_and_their_outage() {
     });
     wait_for(["HEALTHY", "HEALTHY"], 3, 3);
     b.nodes[0].kill();
-    b.nodes[added].kill();
+    b.nodes[1].kill();
     let overview = get(a, "overview");
     let problem = &overview["problems"][0];
     assert_eq!(

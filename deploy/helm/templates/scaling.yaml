@@ -32,7 +32,7 @@ with the StatefulSets in the cluster, so other upgrades work even while a broker
 {{- $before = append $before (printf "raftmq cluster readmit-node %s --broker-group %s" (untilStep $new $old -1 | join " ") $group) }}
 {{- end }}
 {{- else if $.Values.scaling.drain }}
-{{- $before = append $before (printf "raftmq cluster drain-broker-group %s --yes" $group) }}
+{{- $before = append $before (printf "raftmq cluster drain-broker-group %s --execute" $group) }}
 {{- end }}
 {{- end }}
 
@@ -52,7 +52,7 @@ esac
 {{- end }}
 {{- end }}
 {{- if $after }}
-{{- $after = append $after "raftmq cluster rebalance --yes" }}
+{{- $after = append $after "raftmq cluster rebalance --execute" }}
 {{- end }}
 
 {{- $scope := dict "root" $ "component" "scaling" }}

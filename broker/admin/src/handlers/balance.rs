@@ -3,7 +3,7 @@
 //! A plan minimizes the sum of the squares of each broker group's shares of the bytes and of the
 //! traffic. It takes the largest queues first, and moves them at most once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raftmq_catalog::{BROKER_GROUPS_DEFAULT, LoadReport, TopicLoad};
@@ -32,12 +32,15 @@ pub(super) struct Step {
     pub(super) target: u64,
     bytes: u64,
     may_reorder: bool,
+    /// The consumer groups that must read new queues from their first message.
+    pub(super) consumers: Vec<String>,
 }
 
 struct PlacedTopic {
     entry: Arc<CatalogEntry>,
     /// The load in each broker group after the planned steps, by `member_id`.
     parts: BTreeMap<u64, Load>,
+    consumers: BTreeSet<String>,
 }
 
 /// A model of the cluster, and the steps that have been planned in it.
@@ -59,7 +62,7 @@ fn add(sum: &mut Load, load: Load, factor: f64) {
 }
 
 impl Cluster {
-    /// Asks every broker group for the load of `topic`, or of all its topics.
+    /// Queries every broker group for the load of `topic`, or of all its topics.
     pub(super) async fn measure(node: &Node, topic: Option<&str>) -> Result<Self, Status> {
         let reports = raftmq_catalog::measure_loads(node, topic).await;
         let entries = match topic {
@@ -78,7 +81,10 @@ impl Cluster {
         for entry in entries {
             let parts =
                 entry.placement.iter().map(|member_id| (*member_id, Load::default())).collect();
-            cluster.topics.insert(entry.name.clone(), PlacedTopic { entry, parts });
+            cluster.topics.insert(
+                entry.name.clone(),
+                PlacedTopic { entry, parts, consumers: BTreeSet::new() },
+            );
         }
         for (member_id, report) in reports {
             match report {
@@ -90,7 +96,7 @@ impl Cluster {
             }
         }
         cluster.planned = cluster.measured.clone();
-        // The moves that are under way count as complete.
+        // The moves that are in progress count as complete.
         let entries: Vec<_> = cluster.topics.values().map(|topic| topic.entry.clone()).collect();
         for entry in entries {
             for planned in entry.moves().iter().filter(|planned| !planned.is_cancelled) {
@@ -107,9 +113,10 @@ impl Cluster {
 
     fn add_report(&mut self, member_id: u64, loads: Vec<TopicLoad>) {
         let sum = self.measured.entry(member_id).or_default();
-        for TopicLoad { name, stored_bytes, bytes_per_second } in loads {
-            let topic = self.topics.get_mut(&name);
-            let Some(part) = topic.and_then(|topic| topic.parts.get_mut(&member_id)) else {
+        for TopicLoad { name, stored_bytes, bytes_per_second, consumers } in loads {
+            let Some(topic) = self.topics.get_mut(&name) else { continue };
+            topic.consumers.extend(consumers);
+            let Some(part) = topic.parts.get_mut(&member_id) else {
                 continue;
             };
             *part = [stored_bytes as f64, bytes_per_second as f64];
@@ -191,7 +198,15 @@ impl Cluster {
         let may_reorder = parts.len() != before.len()
             || position(&before, source) != position(parts, Some(target));
         let bytes = moved.unwrap_or_default()[0] as u64;
-        self.steps.push(Step { topic: name.to_owned(), source, target, bytes, may_reorder });
+        let consumers = self.topics[name].consumers.iter().cloned().collect();
+        self.steps.push(Step {
+            consumers,
+            topic: name.to_owned(),
+            source,
+            target,
+            bytes,
+            may_reorder,
+        });
     }
 
     /// Returns the scalar product of two loads, each as shares of the cluster's total.
@@ -323,6 +338,7 @@ mod tests {
                     name: number.to_string(),
                     stored_bytes: size << 20,
                     bytes_per_second: rate << 20,
+                    consumers: Vec::new(),
                 };
                 reports.get_mut(member_id).unwrap().push(load);
             }

@@ -123,7 +123,11 @@ async fn forget(
         )));
     }
     let mut topics = raftmq_catalog::topics(node).await?;
-    topics.retain(|entry| entry.placement == [member_id]);
+    topics.retain(|entry| {
+        // The target of a running move may already be the only one with the topic's data.
+        entry.placement == [member_id]
+            || entry.moves().first().is_some_and(|running| running.target_member_id == member_id)
+    });
     let lost_topics: Vec<_> =
         topics.iter().take(LISTED_MAX).map(|entry| entry.name.clone()).collect();
     if !execute && !lost_topics.is_empty() {

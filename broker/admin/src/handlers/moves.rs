@@ -95,7 +95,7 @@ pub(crate) async fn move_topic(
             cluster
                 .steps()
                 .iter()
-                .try_for_each(|step| add_step(node, entry, step, request.bytes_per_second))
+                .try_for_each(|step| add_step(entry, step, request.bytes_per_second))
         })
         .await?;
     }
@@ -131,7 +131,6 @@ fn requested_steps(
 }
 
 fn add_step(
-    node: &Node,
     entry: &mut CatalogEntry,
     step: &Step,
     bytes_per_second: Option<u64>,
@@ -144,9 +143,7 @@ fn add_step(
             return Err(CatalogError::Conflict.into());
         }
         entry.place_in(step.target);
-        let state = node.state.read();
-        entry.topic_mut().consumers =
-            state.topic(&step.topic).map_or_else(Vec::new, |topic| state.consumers(topic.id()));
+        entry.topic_mut().consumers.clone_from(&step.consumers);
         return Ok(());
     };
     if !entry.is_placed_in(source)
@@ -204,7 +201,7 @@ pub(super) async fn start(
         check_not_moving(entry)?;
         by_topic[entry.name.as_str()]
             .iter()
-            .try_for_each(|step| add_step(node, entry, step, bytes_per_second))
+            .try_for_each(|step| add_step(entry, step, bytes_per_second))
     })
     .await
 }
@@ -244,7 +241,7 @@ pub(crate) async fn rebalance(
     Ok(cluster.to_plan(request.execute))
 }
 
-/// Lists the moves in this copy of the catalog, with the progress of those that this leader runs.
+/// Lists the moves in this copy of the catalog, with the progress of the moves that this leader runs.
 pub(crate) async fn list(
     node: &Node,
     request: wire::ListMovesRequest,

@@ -286,8 +286,27 @@ mod tests {
             ..Default::default()
         };
         reset(&node, request.clone()).await.unwrap();
-        let moved = wire::Drain { topic_id: 1, to_broker_group_id: 7, ..Default::default() };
-        propose(&node, &Command::Drain(moved)).await.unwrap();
+        let definition =
+            wire::TopicDefinition { moves: vec![Default::default()], ..Default::default() };
+        let entry = raftmq_catalog::new_entry(
+            &node,
+            "t",
+            wire::catalog_entry::Definition::Topic(definition),
+        );
+        let plan = wire::UpdateCatalog {
+            replaces: node.catalog().version,
+            entries: vec![entry],
+            ..Default::default()
+        };
+        propose(&node, &Command::UpdateCatalog(plan.into())).await.unwrap();
+        for phase in [wire::MovePhase::Fenced, wire::MovePhase::Readable] {
+            let export = wire::ExportTopic {
+                topic: "t".to_owned(),
+                phase: phase.into(),
+                ..Default::default()
+            };
+            propose(&node, &Command::ExportTopic(export)).await.unwrap();
+        }
         let error = reset(&node, request).await.unwrap_err();
         assert_eq!(error.code(), tonic::Code::NotFound);
         raft.shutdown().await;

@@ -320,7 +320,7 @@ impl AdminService {
         let is_shared_topic = || {
             let state = node.state.read();
             call.message.resources().topic.is_some_and(|name| {
-                state.catalog.get(Kind::Topic, name).is_some_and(|entry| entry.placement == 0)
+                state.catalog.get(Kind::Topic, name).is_some_and(|entry| entry.placement.len() > 1)
             })
         };
         match scope {

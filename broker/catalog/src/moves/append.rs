@@ -9,11 +9,11 @@ use prost::Message as _;
 use prost::bytes::Bytes;
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
-use raftmq_proto::ids::{QueueId, QueueOffset};
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::{names, raftmq as wire};
+use raftmq_state::QueueCursor;
 use raftmq_state::command::{CHANGES_MAX, Command};
 use raftmq_state::moves::Page;
-use raftmq_state::{QueueCursor, State};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -136,7 +136,7 @@ struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Transfers the delayed messages first, because they can enter a queue meanwhile.
+    /// Transfers the delayed messages first, because they can enter a queue during the transfer.
     async fn run(&self) -> Result<(), Status> {
         let topic_id = self.topic.id();
         let has_pending = self
@@ -167,7 +167,7 @@ impl Transfer<'_> {
         }
     }
 
-    /// Returns an ID that is unique to a place in this topic. No client's ID has a control character.
+    /// Returns an ID that is unique to a position in this topic. No client's ID has a control character.
     fn source_id(&self, major: u64, minor: u64) -> String {
         format!("\0{:x}-{:x}-{major:x}-{minor:x}", self.node.raft.broker_group_id(), self.topic.id)
     }
@@ -208,7 +208,7 @@ impl Transfer<'_> {
                 discard
                     .messages
                     .push(wire::QueueOffset::new(queue_id, QueueOffset(message.offset)));
-                self.exclude_finished_groups(&self.node.state.read(), queue_id, &mut message);
+                queue.consumers = self.exclude_finished_groups(queue_id, &mut message).await;
                 if is_retry_topic && message.recipients == Some(Default::default()) {
                     continue;
                 }
@@ -225,31 +225,53 @@ impl Transfer<'_> {
         self.send_and_remove(outgoing, Vec::from_iter(removal)).await
     }
 
-    /// Restricts the recipients of a message, if any consumer group has consumed it.
-    fn exclude_finished_groups(
+    /// Restricts the recipients of a message, if any consumer group has consumed it. Returns the
+    /// consumer groups that have a cursor in its queue.
+    async fn exclude_finished_groups(
         &self,
-        state: &State,
         queue_id: QueueId,
         message: &mut wire::MovedMessage,
-    ) {
+    ) -> Vec<String> {
         let offset = QueueOffset(message.offset);
+        let mut readers = Vec::new();
+        let mut passed = Vec::new();
+        let all = {
+            let state = self.node.state.read();
+            for (ids, consumer) in state.consumer_states.for_topic(self.topic.id()) {
+                let Some(cursor) = consumer.cursor(queue_id) else { continue };
+                let name = &state.groups[&ids.group].name;
+                readers.push(name.clone());
+                if has_passed(cursor, offset) {
+                    passed.push((
+                        ids,
+                        name.clone(),
+                        cursor.first_retry().is_some_and(|first| first <= offset),
+                    ));
+                }
+            }
+            state.consumers(self.topic.id())
+        };
         let mut finished = Vec::new();
-        let mut all = Vec::new();
-        for (ids, consumer) in state.consumer_states.for_topic(self.topic.id()) {
-            let name = &state.groups[&ids.group].name;
-            all.push(name.clone());
-            finished.extend(
-                consumer
-                    .cursor(queue_id)
-                    .is_some_and(|cursor| has_consumed(cursor, offset))
-                    .then_some(name),
-            );
+        for (ids, name, may_wait) in passed {
+            if !may_wait
+                || self
+                    .node
+                    .spawn_blocking(move |node| is_unconsumed(node, ids, queue_id, offset))
+                    .await
+                    == Some(false)
+            {
+                finished.push(name);
+            }
         }
         if !finished.is_empty() {
+            if message.recipients.is_none() {
+                message.finished_groups.clone_from(&finished);
+            }
             let recipients =
                 message.recipients.get_or_insert(wire::Recipients { consumer_groups: all });
-            recipients.consumer_groups.retain(|name| !finished.contains(&name));
+            recipients.consumer_groups.retain(|name| !finished.contains(name));
         }
+        readers
     }
 
     async fn send_and_remove(
@@ -288,11 +310,25 @@ impl Transfer<'_> {
     }
 }
 
-/// Returns whether a message is consumed for certain, without reading the state store.
-fn has_consumed(cursor: &QueueCursor, offset: QueueOffset) -> bool {
-    let is_all_in_memory = cursor.unconsumed_count() == cursor.inflight.len() as u64;
-    offset < cursor.commit_offset()
-        || is_all_in_memory && offset < cursor.next_offset && !cursor.inflight.contains_key(&offset)
+/// Returns whether a message is consumed, unless it is a waiting retry.
+fn has_passed(cursor: &QueueCursor, offset: QueueOffset) -> bool {
+    let end = if cursor.blocked_count == 0 { cursor.next_offset } else { cursor.commit_offset() };
+    offset < end && !cursor.inflight.contains_key(&offset)
+}
+
+/// Returns whether a message is a waiting retry, or has just been loaded. Blocks on the state store.
+fn is_unconsumed(node: &Node, ids: GroupTopic, queue_id: QueueId, offset: QueueOffset) -> bool {
+    let mut is_waiting = false;
+    raftmq_state::waiting_retries(node.raft.store(), ids, queue_id, offset..offset + 1, |_, _| {
+        is_waiting = true;
+        false
+    });
+    is_waiting
+        || node
+            .state
+            .read()
+            .cursor(ids, queue_id)
+            .is_some_and(|cursor| cursor.inflight.contains_key(&offset))
 }
 
 fn decode(records: &Bytes, message: &wire::MovedMessage) -> wire::Message {

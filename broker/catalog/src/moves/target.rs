@@ -48,7 +48,7 @@ fn check_catalog(node: &Node, needed: &Protobuf<wire::CatalogVersion>) -> Result
         return Ok(());
     }
     shared(node).request_round();
-    Err(unavailable("its copy of the catalog is behind that of the source".to_owned()))
+    Err(unavailable("its copy of the catalog is older than the copy of the source".to_owned()))
 }
 
 /// Checks that no consumer group of a request is unknown only because this catalog lags.

@@ -48,7 +48,7 @@ impl Progress {
     }
 
     /// Returns the progress of a forwarded pull under the ID that its topic has had here. That epoch
-    /// ends if other queues of the topic take the place of those that have moved.
+    /// ends if other queues of the topic replace the moved queues.
     pub(crate) fn in_topic(self, topic_id: TopicId) -> Self {
         Self { epoch: Epoch { topic_id, ..self.epoch }, ..self }
     }

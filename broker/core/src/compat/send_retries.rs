@@ -327,7 +327,7 @@ mod tests {
             let message = wire::Message { responder_node_id: 9, ..message("one", "tick", send_id) };
             let send =
                 SendMessages::new("t".to_owned(), vec![Record::new(message)], Some(QueueId(0)));
-            let forwarded = send.for_other_broker_group().unwrap();
+            let forwarded = send.for_other_broker_group(&Default::default()).unwrap();
             let stored = forwarded.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
             assert_eq!(stored[0].offset.get(), offset, "send {send_id}");
         }

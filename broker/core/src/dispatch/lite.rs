@@ -492,7 +492,8 @@ mod tests {
             record,
             queues,
             lite: LiteTopics::default(),
-            moved_to: 0,
+            incoming: Vec::new(),
+            move_role: Default::default(),
             queued_bytes: 0,
             pending_bytes: 0,
         };

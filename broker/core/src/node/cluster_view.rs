@@ -1,7 +1,6 @@
 //! This node's view of the other broker groups in the cluster, as reported by name servers, and
 //! connections to their leaders.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -11,14 +10,12 @@ use futures::future::BoxFuture;
 use futures::future::{join_all, try_join};
 use futures::stream::FuturesUnordered;
 use raftmq_env::sync::Mutex;
-use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::discovery_client::DiscoveryClient;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::{names, v2};
 use raftmq_raft_store::{ProbeError, status_text};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Node;

@@ -64,7 +64,7 @@ impl Forwarding {
     }
 }
 
-/// The place where a request is executed.
+/// The broker group that executes a request.
 pub(crate) enum Location {
     Local,
     Remote(Forwarding),
@@ -102,7 +102,9 @@ impl Node {
         }
         if access != TopicAccess::Send {
             let phase = state.moves.import(topic).map(wire::ImportRecord::phase);
-            return (phase != Some(MovePhase::Writable)).then_some(Location::Local);
+            let must_wait = phase == Some(MovePhase::Writable)
+                || phase == Some(MovePhase::Readable) && access == TopicAccess::Recall;
+            return (!must_wait).then_some(Location::Local);
         }
         // Retries and traces would otherwise keep a drain from ending.
         if catalog.is_vacated()

@@ -94,7 +94,7 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
         None
     }
 
-    /// Translates the IDs in the response of another broker group to those that the client knows.
+    /// Translates the IDs in the response of another broker group to the IDs that the client knows.
     fn translate_response(_response: &mut Self::Response, _forwarding: &Forwarding) {}
 
     /// Performs all validation that needs no state. Runs once, on the node that received the

@@ -120,7 +120,7 @@ async fn run_round(node: &Node) -> bool {
     let expired_ms = age_limit_ms.unwrap_or(0);
     let computed = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms));
     let Some(cutoffs) = computed.await else { return false };
-    let Some(limit) = node.state.read().moves.retention_limit() else { return false };
+    let Some(limit) = move_limit(node) else { return false };
     let expired = cutoffs.by_age.min(limit);
     let before = cutoffs.overall.min(limit);
     // When deleting for space, abandoned messages are unpinned early. Otherwise a consumer group
@@ -180,6 +180,15 @@ async fn run_round(node: &Node) -> bool {
         }
     }
     has_more
+}
+
+/// Returns the log index up to which moves allow a trim, if they allow one. An unfinished copy holds
+/// the log only while the disks have free space, because its source still has the messages.
+fn move_limit(node: &Node) -> Option<LogIndex> {
+    let state = node.state.read();
+    let copies = state.moves.copies().filter(|_| node.disk_budget.shortfall_bytes() == 0);
+    let limit = copies.map(|import| import.first_index).min().unwrap_or(u64::MAX);
+    (!state.moves.suspends_retention()).then_some(LogIndex(limit))
 }
 
 /// Applies `command` to all queues that it affects, a few at a time. This leaves little for

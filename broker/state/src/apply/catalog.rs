@@ -4,7 +4,7 @@ use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 
-use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys};
 use crate::catalog::Kind;
 use crate::command::{CHANGES_MAX, Command};
 

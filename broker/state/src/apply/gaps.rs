@@ -62,11 +62,8 @@ impl ApplyContext<'_> {
     ) -> Option<Command> {
         match &mut command {
 Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
-            Command::ImportTopic(step) => {
-step.previous_step_id = self.state.moves.import(&step.topic).map_or(0, |import| import.step_id);
-// Without all its rows, a cursor would skip messages.
-step.consumer_rows.clear();
-}Command::Send(send) => {
+            Command::ImportTopic(step) => self.adapt_import(step),
+            Command::Send(send) => {
                 self.resolve_topic(gaps, send);
                 self.resolve_lite_topics(send);
             }
@@ -179,6 +176,22 @@ step.consumer_rows.clear();
             placement: vec![catalog.local_member_id],
             definition: Some(Definition::Topic(definition)),
         });
+    }
+
+    /// Makes a step of a move apply although its predecessor may have been skipped. Without all its
+    /// rows, a cursor would skip messages, so it is rewound.
+    fn adapt_import(&mut self, step: &mut wire::ImportTopic) {
+        if !(step.consumer_rows.is_empty() && step.pending.is_empty())
+            && let Some(mut import) = self.state.moves.import(&step.topic).cloned()
+        {
+            self.advance_import(&mut import, wire::MovePhase::Writable);
+            self.state.insert_import(import);
+        }
+        step.previous_step_id =
+            self.state.moves.import(&step.topic).map_or(0, |import| import.step_id);
+        step.consumer_rows
+            .retain(|row| matches!(row.value, Some(wire::moved_consumer_row::Value::Cursor(_))));
+        step.consumer_rows.iter_mut().for_each(|row| row.offset = 0);
     }
 
     /// Makes an update apply although its predecessor may have been skipped.

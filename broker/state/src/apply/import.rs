@@ -1,5 +1,7 @@
 //! Stores the messages and the consumer state that a move carries from another broker group.
 
+use std::collections::BTreeSet;
+
 use prost::Message as _;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
@@ -52,9 +54,14 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the `recipient` of each index entry that a message needs. There is at least one.
-    fn recipients(&self, message: &wire::MovedMessage) -> Vec<Option<GroupId>> {
+    fn recipients(&self, topic_id: TopicId, message: &wire::MovedMessage) -> Vec<Option<GroupId>> {
         let Some(recipients) = &message.recipients else { return vec![None] };
-        let groups = recipients.consumer_groups.iter().filter_map(|name| self.state.group(name));
+        let mut names = BTreeSet::from_iter(recipients.consumer_groups.clone());
+        if !message.finished_groups.is_empty() {
+            names.extend(self.state.consumers(topic_id));
+        }
+        names.retain(|name| !message.finished_groups.contains(name));
+        let groups = names.iter().filter_map(|name| self.state.group(name));
         let found: Vec<_> = groups.map(|group| Some(group.id())).collect();
         if found.is_empty() { vec![Some(NOBODY)] } else { found }
     }
@@ -88,13 +95,16 @@ impl ApplyContext<'_> {
         {
             topic.lite.insert(queue_id, &moved.lite_topic, self.time_ms);
             self.put_lite(topic_id, queue_id);
+            self.state.last_lite_id = self.state.last_lite_id.max(queue_id);
+            self.batch
+                .put(&[keys::table::COUNTERS, 2], &self.state.last_lite_id.get().to_be_bytes());
         }
         for message in &moved.messages {
             let offset = QueueOffset(message.offset);
             if !self.skip_to(TopicQueue::new(topic_id, queue_id), offset) {
                 continue;
             }
-            let recipient = self.recipients(message)[0];
+            let recipient = self.recipients(step.topic_id, message)[0];
             let entry = IndexEntry { recipient, ..self.moved_entry(step, message) };
             let position = match message.compacted_key_hash {
                 Some(hash) => {
@@ -244,7 +254,19 @@ impl ApplyContext<'_> {
         if !name.is_empty() && self.state.topics[&topic_id].lite.id(name).is_none() {
             self.add_lite(topic_id, &[name].into());
         }
-        self.state.topics[&topic_id].lite.id(name).unwrap_or(QueueId(moved.queue_id))
+        let queue_id =
+            self.state.topics[&topic_id].lite.id(name).unwrap_or(QueueId(moved.queue_id));
+        for group in &moved.consumers {
+            // The start position of the consumer group could skip the appended messages.
+            if let Some(ids) =
+                self.state.group(group).map(|group| GroupTopic::new(group.id(), topic_id))
+                && let Some(queue) = self.state.queue(topic_id, queue_id)
+                && self.state.cursor(ids, queue_id).is_none()
+            {
+                self.move_cursor(ids, queue_id, queue.min);
+            }
+        }
+        queue_id
     }
 
     /// Returns whether the topic has received the `source_id` of a message within the deduplication window.
@@ -268,7 +290,7 @@ impl ApplyContext<'_> {
         let entry = IndexEntry { stored_ms: self.time_ms, ..self.moved_entry(step, message) };
         let mut hashes = message.key_hashes.clone();
         hashes.push(key_index::relocated_id_hash(&message.message_id));
-        for recipient in self.recipients(message) {
+        for recipient in self.recipients(step.topic_id, message) {
             // Only the first entry is indexed, so that a search finds the message once.
             let hashes = std::mem::take(&mut hashes);
             self.enqueue(step.topic_id, queue_id, IndexEntry { recipient, ..entry }, &hashes);

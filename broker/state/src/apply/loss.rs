@@ -79,6 +79,7 @@ impl ApplyContext<'_> {
             command.ranges.iter().map(entries).filter(|range| !range.is_empty()).collect();
         let mut removed = LostMessages::default();
         for entries in &ranges {
+            self.discard_copies_before(entries.end);
             self.remove_lost_timers(entries, limit, &mut removed);
             for (topic_id, queue_id, offset) in
                 self.find_lost_messages(entries, limit - removed.count)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use raftmq_proto::ids::{QueueId, TopicId, TopicQueue};
 use raftmq_proto::raftmq::{self as wire, MovePhase};
+use raftmq_raft_store::LogIndex;
 
 use super::import::Step;
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply};
@@ -113,7 +114,7 @@ impl ApplyContext<'_> {
             || record.newest.is_some() && self.state.is_moving_away(record.topic_id())
     }
 
-    /// Makes the next scan of the timers revisit those that were suspended.
+    /// Makes the next scan of the timers revisit the suspended timers.
     pub(super) fn resume_timers(&mut self) {
         for scale in TimeScale::ALL {
             let first = wire::Timer { due_ms: scale.due_at(0), ..Default::default() };
@@ -161,8 +162,38 @@ impl ApplyContext<'_> {
                 self.purge_topic(topic_id);
             }
             MovePhase::Copying => self.discard_incoming(topic_id),
-            MovePhase::Writable => self.admit_consumers(&import),
+            MovePhase::Writable => {
+                self.rewind_imported(&import);
+                self.admit_consumers(&import);
+            }
             _ => (),
+        }
+    }
+
+    /// Discards the copies that started before `log_index`, because they are about to lose messages.
+    /// Their sources start again.
+    pub(super) fn discard_copies_before(&mut self, log_index: LogIndex) {
+        let affected =
+            self.state.moves.copies().filter(|import| import.first_index < log_index.get());
+        for name in affected.map(|import| import.topic.clone()).collect::<Vec<_>>() {
+            self.end_import(&name);
+        }
+    }
+
+    /// Rewinds the imported cursors, which would skip the deliveries that a lost source has not sent.
+    fn rewind_imported(&mut self, import: &wire::ImportRecord) {
+        let topic_id = TopicId(import.topic_id);
+        let mut cursors = Vec::new();
+        for (ids, consumer) in self.state.consumer_states.for_topic(topic_id) {
+            cursors.extend(
+                consumer
+                    .cursors_from(QueueId(import.first_queue))
+                    .map(|(queue_id, _)| (ids, queue_id)),
+            );
+        }
+        for (ids, queue_id) in cursors {
+            let queue = self.state.queue(topic_id, queue_id).copied().unwrap_or_default();
+            self.move_cursor(ids, queue_id, queue.min);
         }
     }
 
@@ -271,18 +302,26 @@ impl ApplyContext<'_> {
             }
         }
         import.position = command.position.to_vec().into();
-        match (import.phase(), command.phase()) {
-            (MovePhase::Copying, MovePhase::Writable) => self.open_incoming(&import),
-            (MovePhase::Writable, MovePhase::Readable) => self.admit_consumers(&import),
-            (MovePhase::Readable, MovePhase::Complete) => (),
-            _ => return Ok(import),
-        }
-        import.phase = command.phase;
-        self.change_route(&import.topic);
+        self.advance_import(&mut import, command.phase());
         Ok(import)
     }
 
-    /// Adds the incoming queues to those that clients see.
+    /// Takes an import through all phases up to `phase`.
+    pub(super) fn advance_import(&mut self, import: &mut wire::ImportRecord, phase: MovePhase) {
+        if phase <= import.phase().max(MovePhase::Fenced) {
+            return;
+        }
+        if import.phase() == MovePhase::Copying {
+            self.open_incoming(import);
+        }
+        if import.phase() < MovePhase::Readable && phase >= MovePhase::Readable {
+            self.admit_consumers(import);
+        }
+        import.set_phase(phase);
+        self.change_route(&import.topic);
+    }
+
+    /// Adds the incoming queues to the queues that clients see.
     fn open_incoming(&mut self, import: &wire::ImportRecord) {
         let topic = self.state.topics.get_mut(&TopicId(import.topic_id));
         let topic = topic.expect("the caller has checked the topic");

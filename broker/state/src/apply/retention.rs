@@ -54,9 +54,10 @@ impl TrimBudget {
 impl ApplyContext<'_> {
     pub(super) fn trim(&mut self, command: &wire::Trim) -> ApplyResult {
         let before = LogIndex(command.before_log_index);
-        if self.state.moves.retention_limit() < Some(before) {
+        if self.state.moves.suspends_retention() {
             return Ok(CommandReply::Done);
         }
+        self.discard_copies_before(before);
         self.trim_expired();
         let mut cuts = self.plan_cuts(before);
         let removes_kept = |(ids, min): (&TopicQueue, &QueueOffset)| {
@@ -93,9 +94,10 @@ impl ApplyContext<'_> {
     /// many queues for one command.
     pub(super) fn trim_queues(&mut self, command: &wire::TrimQueues) -> CommandReply {
         let before = LogIndex(command.before_log_index);
-        if self.state.moves.retention_limit() < Some(before) {
+        if self.state.moves.suspends_retention() {
             return CommandReply::Done;
         }
+        self.discard_copies_before(before);
         let mut cuts = BTreeMap::new();
         let mut is_shortened = false;
         for candidate in trim_candidates(self.state, &command.queues) {

@@ -6,7 +6,7 @@ use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, CommandReply};
 
 use crate::replica::{Replica, commands};
-use crate::setup;
+use crate::{move_steps, setup};
 
 #[test]
 fn update_of_another_version_changes_nothing() {
@@ -53,29 +53,22 @@ fn send_that_follows_a_permission_change_in_the_log_obeys_it() {
 }
 
 #[test]
-fn draining_topic_moves_only_when_fully_consumed() {
+fn fenced_topic_rejects_clients_until_the_catalog_drops_its_move() {
     let mut replica = setup::replica_with_group(commands::group("g", 3));
-    let drain = |to_broker_group_id| {
-        Command::Drain(wire::Drain { draining: true, topic_id: 1, to_broker_group_id })
-    };
-    let is_send_rejected = |replica: &mut Replica, time_ms| {
-        let reply = setup::apply_one(replica, time_ms, commands::send_many(1));
-        reply == CommandReply::Rejected(ApplyError::TopicMoved)
-    };
-    setup::send(&mut replica, 10, &["a"]);
+    setup::apply_one(&mut replica, 9, move_steps::plan("t", move_steps::OUTBOUND));
+    setup::send(&mut replica, 10, &["a", "b"]);
     let first = setup::pop(&mut replica, 11, commands::new_messages(0, 1, &[0]));
-    setup::apply_one(&mut replica, 12, drain(7));
-    assert!(!is_send_rejected(&mut replica, 13));
-    let rest = setup::pop(&mut replica, 14, commands::new_messages(1, 2, &[1]));
-    for popped in first.iter().chain(&rest) {
-        setup::apply_one(&mut replica, 15, commands::ack(popped));
-    }
-    setup::apply_one(&mut replica, 16, drain(7));
-    assert!(is_send_rejected(&mut replica, 17));
+    let pop = commands::pop(1000, vec![commands::new_messages(1, 2, &[1])]);
+    let requests = [commands::send_many(1), Command::Pop(pop), commands::ack(&first[0])];
+    let rejections = vec![CommandReply::Rejected(ApplyError::TopicMoved); requests.len()];
+    setup::apply_one(&mut replica, 12, move_steps::export("t", wire::MovePhase::Fenced));
+    assert_eq!(replica.apply(13, &requests), rejections);
     replica.reload();
-    assert!(is_send_rejected(&mut replica, 18));
-    setup::apply_one(&mut replica, 19, drain(0));
-    assert!(!is_send_rejected(&mut replica, 20));
+    assert_eq!(replica.apply(14, &requests), rejections);
+    setup::apply_one(&mut replica, 15, move_steps::end("t", move_steps::LOCAL));
+    for reply in replica.apply(16, &requests) {
+        assert!(!matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
+    }
 }
 
 #[test]

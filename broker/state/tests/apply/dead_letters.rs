@@ -7,7 +7,7 @@ use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, CommandReply};
 
 use crate::replica::{Replica, commands};
-use crate::setup;
+use crate::{move_steps, setup};
 
 /// The ID of the consumer group's dead-letter topic.
 const DLQ_TOPIC_ID: u32 = 2;
@@ -212,14 +212,16 @@ fn redrive_to_unknown_topic_keeps_dead_letter() {
     assert_eq!(records(&replica, DLQ_TOPIC_ID), ["a"]);
 }
 
-/// The redrive is applied just after its target topic has moved to another broker group.
+/// The redrive is applied just after a move has fenced or removed its target topic.
 #[test]
 fn redrive_to_topic_moved_to_other_broker_group_keeps_dead_letter() {
-    let mut replica = replica_with_dead_letters(&["a"]);
-    let drain = Command::Drain(wire::Drain { draining: true, topic_id: 1, to_broker_group_id: 7 });
-    let replies = replica.apply(10, &[drain, commands::redrive(DLQ_TOPIC_ID, &[0])]);
-    assert_eq!(processed_count(replies[1].clone()), 0);
-    assert_eq!(records(&replica, DLQ_TOPIC_ID), ["a"]);
+    for steps in [move_steps::fence("t"), move_steps::outbound("t")] {
+        let mut replica = replica_with_dead_letters(&["a"]);
+        replica.apply(10, &steps);
+        let reply = setup::apply_one(&mut replica, 10, commands::redrive(DLQ_TOPIC_ID, &[0]));
+        assert_eq!(processed_count(reply), 0);
+        assert_eq!(records(&replica, DLQ_TOPIC_ID), ["a"]);
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use raftmq_proto::v2::TransactionResolution;
 use raftmq_state::command::{Command, NewMessage, Send, Visibility};
 use raftmq_state::{CommandReply, FIRST_LITE_QUEUE_ID, command};
 
+use crate::move_steps;
 use crate::replica::{Replica, commands as simple};
 
 /// Returns a configuration with few cases, because each case opens two databases.
@@ -155,9 +156,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
             3 => (0..3u64, 0..4u64, name(), any::<bool>()).prop_map(|(revision, confirmed, name, is_deleted)| {
                 simple::catalog_update(revision, confirmed, &name, is_deleted)
             }),
-            1 => (1..4u32, 0..2u64).prop_map(|(topic_id, to_broker_group_id)| {
-                Command::Drain(wire::Drain { draining: true, topic_id, to_broker_group_id })
-            }),
+            1 => (1..4u32, 0..6u32).prop_map(|(topic_id, number)| move_steps::append(topic_id, number)),
             1 => (1..4u32, 1..6u32).prop_map(|(topic_id, queue_count)| {
                 Command::SplitQueues(wire::SplitQueues { topic_id, queue_count })
             }),
@@ -171,15 +170,56 @@ pub fn commands() -> impl Strategy<Value = Command> {
         ]
 }
 
+/// Generates the commands of consecutive moves of the topic `t`, some of which end early.
+fn moves() -> impl Strategy<Value = Vec<Command>> {
+    let one_move = (any::<bool>(), 1..10usize).prop_map(|(is_inbound, count)| {
+        let mut steps =
+            if is_inbound { move_steps::inbound("t") } else { move_steps::outbound("t") };
+        if count < steps.len() {
+            steps.truncate(count);
+            steps.push(move_steps::end("t", move_steps::LOCAL));
+        }
+        steps
+    });
+    prop::collection::vec(one_move, 2..6).prop_map(|moves| moves.concat())
+}
+
+/// Generates commands that neither replace the catalog nor change a queue count, which the leader
+/// refuses during a move.
+fn commands_during_move() -> impl Strategy<Value = Command> {
+    commands().prop_filter("the command conflicts with a move", |command| {
+        !matches!(command, Command::UpdateCatalog(_) | Command::SplitQueues(_))
+    })
+}
+
+/// Returns a replica that has all topics and queues that random commands address. Like clients,
+/// these commands then never address a queue that a move is still filling.
+fn replica_before_moves() -> Replica {
+    let mut replica = Replica::new();
+    let commands = [
+        move_steps::topic("t", 2),
+        simple::topic("name-0", 2),
+        simple::lite_parent("name-1", 3),
+        simple::group("g", 2),
+    ];
+    replica.apply(1, &commands);
+    replica
+}
+
 /// Returns the in-memory state that a restart must reload from the state store.
-fn observe(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
+pub fn observe(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     let state = replica.state.read();
     let view = state.view(&replica.store);
     let queues: Vec<_> = view.topics().iter().map(|topic| view.queues(topic.id())).collect();
     let lite: Vec<_> = view.topics().iter().map(|topic| view.lite_topics(topic.id())).collect();
     let totals = state.totals(view.time_ms());
     let metadata = (view.topics(), view.groups(), view.users());
-    (view.time_ms(), totals, metadata, view.consumer_states(), queues, lite)
+    let roles = state.topics.values().map(|topic| {
+        let incoming: Vec<_> = topic.incoming.iter().map(|queue| queue.min..queue.max).collect();
+        (topic.move_role, incoming, state.topic(&topic.record.name).is_some())
+    });
+    let moves = (format!("{:?}", state.moves), roles.collect::<Vec<_>>());
+    (view.time_ms(), totals, metadata, view.consumer_states(), queues, lite, moves)
 }
 
 /// Returns a replica whose memory still holds in-flight records from before an offset reset. Each
@@ -246,6 +286,32 @@ proptest! {
         let before = observe(&steady);
         steady.reload();
         prop_assert_eq!(before, observe(&steady));
+    }
+
+    /// Replicas also agree when random commands and restarts occur between the steps of moves.
+    #[test]
+    fn replicas_agree_during_moves(
+        steps in moves(),
+        entries in prop::collection::vec(
+            (prop::collection::vec(commands_during_move(), 0..8), any::<bool>(), 0..30u64), 35),
+    ) {
+        let mut steady = replica_before_moves();
+        let mut restarting = replica_before_moves();
+        let mut time_ms = 1_000_000;
+        for (step, (mut commands, restart, passed_ms)) in steps.into_iter().zip(entries) {
+            time_ms += passed_ms;
+            let step = move_steps::rebased(&steady.state.read(), step);
+            commands.insert(commands.len() / 2, step);
+            let steady_replies = steady.apply(time_ms, &commands);
+            let restarting_replies = restarting.apply(time_ms, &commands);
+            prop_assert_eq!(steady_replies, restarting_replies);
+            prop_assert_eq!(steady.applied, restarting.applied);
+            if restart {
+                restarting.reload();
+            }
+        }
+        restarting.reload();
+        prop_assert_eq!(observe(&steady), observe(&restarting));
     }
 
     /// Each message ID is stored once, at a unique offset, in send order.

@@ -15,7 +15,7 @@ use raftmq_state::command::{
 use raftmq_state::{CommandReply, IndexEntry, SharedState, command};
 
 use crate::replica::commands as simple;
-use crate::setup;
+use crate::{move_steps, setup};
 
 /// The byte offset of the first command's kind in a log entry (see `docs/internals/formats.md`).
 const KIND_OFFSET: usize = 24;
@@ -97,6 +97,18 @@ impl Writer {
         self.write_lite_topics(group_id, state).await;
         self.write_relocation(state).await;
         self.write_metadata().await;
+        self.write_moves(state).await;
+    }
+
+    /// Appends a moved message to a topic, moves the topic away, and moves it back.
+    async fn write_moves(&mut self, state: &SharedState) {
+        self.create(simple::group("g", 3)).await;
+        let topic_id = self.create(move_steps::topic("moved", 1)).await;
+        self.write_one(move_steps::append(topic_id, 0)).await;
+        for step in [move_steps::outbound("moved"), move_steps::inbound("moved")].concat() {
+            let step = move_steps::rebased(&state.read(), step);
+            self.write_one(step).await;
+        }
     }
 
     async fn write_deliveries(&mut self, group_id: u32, topic_id: u32) {
@@ -348,7 +360,6 @@ impl Writer {
         for command in [
             Command::DeleteTopic(wire::DeleteTopic { name: name(), ..Default::default() }),
             undelete,
-            Command::ReopenTopic(wire::ReopenTopic { name: name(), consumers: Vec::new() }),
             Command::DeleteTopic(wire::DeleteTopic { name: name(), ..Default::default() }),
             Command::PurgeTopic(wire::PurgeTopic { topic_id }),
         ] {

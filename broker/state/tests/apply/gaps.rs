@@ -9,7 +9,7 @@ use raftmq_proto::v2::TransactionResolution;
 use raftmq_state::command::{Command, NewMessage, Send, Visibility};
 
 use crate::replica::{Replica, commands};
-use crate::setup;
+use crate::{move_steps, setup};
 
 /// Builds a send to `topic`, which had the ID `topic_id` when the log entry was written.
 fn send(topic_id: u32, topic: &str, id: &str, visibility: Visibility) -> Command {
@@ -83,12 +83,10 @@ fn transaction_commits_although_its_topic_id_has_changed() {
 fn send_reopens_a_topic_only_if_it_was_closed_before_the_gap() {
     let delete =
         Command::DeleteTopic(wire::DeleteTopic { name: "orders".to_owned(), ..Default::default() });
-    let move_away =
-        Command::Drain(wire::Drain { draining: true, topic_id: 1, to_broker_group_id: 9 });
-    for close in [delete, move_away] {
+    for close in [vec![delete], move_steps::fence("orders")] {
         let mut replica = Replica::new();
         replica.apply(1, &[commands::restorable_topic("orders", 7)]);
-        replica.apply(2, std::slice::from_ref(&close));
+        replica.apply(2, &close);
         replica.skip_entries();
         setup::expect_sent(setup::apply_one(
             &mut replica,

@@ -5,7 +5,7 @@
 //! - `determinism` checks that replicas stay identical, whether or not they restart.
 //! - `released` checks this version against data directories written by released versions.
 //!   `every_kind` helps to generate that data.
-//! - `setup` and `replica` provide fixtures. Each remaining module covers one feature.
+//! - `setup`, `move_steps` and `replica` provide fixtures. Each remaining module covers one feature.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(missing_docs)]
@@ -25,6 +25,8 @@ mod kept;
 mod lite;
 mod locks;
 mod model;
+mod move_steps;
+mod moves;
 mod released;
 #[path = "../replica/mod.rs"]
 mod replica;

@@ -4,15 +4,15 @@
 use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::{Command, Reference, Relocate, RelocatedRecord};
-use raftmq_state::{ApplyError, CommandReply, MOVING};
+use raftmq_state::{ApplyError, CommandReply};
 
 use crate::replica::{Replica, commands};
-use crate::setup;
+use crate::{move_steps, setup};
 
 const TOPIC_TABLE: u8 = 1;
 const INDEX_TABLE: u8 = 3;
 const CURSOR_TABLE: u8 = 5;
-const MOVED_TOPIC_TABLE: u8 = 24;
+const EXPORT_TABLE: u8 = 24;
 
 fn delete(name: &str) -> Command {
     Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned(), ..Default::default() })
@@ -101,19 +101,19 @@ fn purged_topic_leaves_no_keys_and_cannot_be_restored() {
 }
 
 #[test]
-fn moved_topic_row_is_removed_with_its_topic() {
-    // Deleting a topic that has moved to another broker group purges it at once. A topic that is
-    // still moving keeps its row until it is purged, because it can be restored.
-    for (to_broker_group_id, rows_after_delete) in [(9, 0), (MOVING, 1)] {
+fn export_row_is_removed_with_its_topic() {
+    // A topic that has moved away has nothing left to restore here, but a fenced topic has.
+    for (steps, restorable_count) in [(move_steps::outbound("t"), 0), (move_steps::fence("t"), 1)] {
         let mut replica = new_replica();
-        let drain = wire::Drain { draining: true, topic_id: 1, to_broker_group_id };
-        setup::apply_one(&mut replica, 10, Command::Drain(drain));
-        assert_eq!(replica.keys(MOVED_TOPIC_TABLE).len(), 1);
-        setup::apply_one(&mut replica, 11, delete("t"));
-        assert_eq!(replica.keys(MOVED_TOPIC_TABLE).len(), rows_after_delete);
+        replica.apply(10, &steps);
+        assert_eq!(replica.keys(EXPORT_TABLE).len(), 1);
+        let deleted = move_steps::entry("t", move_steps::REMOTE, &[]).deleted();
+        replica.apply(11, &[move_steps::put_entry(deleted), delete("t")]);
+        assert!(replica.keys(EXPORT_TABLE).is_empty());
+        assert_eq!(replica.keys(TOPIC_TABLE).len(), restorable_count);
         replica.reload();
         setup::apply_one(&mut replica, 12, Command::PurgeTopic(wire::PurgeTopic { topic_id: 1 }));
-        assert!(replica.keys(MOVED_TOPIC_TABLE).is_empty());
+        assert!(replica.keys(TOPIC_TABLE).is_empty());
     }
 }
 

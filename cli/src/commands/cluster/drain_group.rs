@@ -139,8 +139,9 @@ async fn run_forget(
     let name = &args.name;
     let mut forgotten = forget(admin, name, false).await?;
     if !forgotten.lost_topics.is_empty() {
-        let heading =
-            format!("only broker group {name} stores these topics, which would be deleted:");
+        let heading = format!(
+            "these topics are only in {name} and would be deleted, or are moving there and may lose data:"
+        );
         let topics = forgotten.lost_topics.iter().map(|topic| format!("  {topic}"));
         let text = output::lines(std::iter::once(heading).chain(topics));
         let question = format!("Forget broker group {name}?");

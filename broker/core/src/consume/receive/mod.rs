@@ -487,7 +487,7 @@ pub(crate) fn confirm_deliveries(node: &Node, receipt_handles: &[String]) {
     }
 }
 
-/// Decodes receipt handles, except those that another broker group has issued for a moved topic.
+/// Decodes receipt handles, except the handles of another broker group for a moved topic.
 fn own_receipts(node: &Node, receipt_handles: &[String]) -> impl Iterator<Item = wire::Receipt> {
     let receipts = receipt_handles.iter().filter_map(|text| handle::decode_with_issuer(text));
     receipts

@@ -18,7 +18,7 @@ use crate::dispatch::{
 use crate::log::proposer::ProposeResult;
 use crate::node::Node;
 use crate::request::HandleError;
-use raftmq_state::{IndexEntry, Popped, Topic};
+use raftmq_state::{IndexEntry, Popped};
 
 impl PopAttempt<'_> {
     /// Pops up to `count` messages that are available now, without waiting for new ones.

@@ -295,6 +295,7 @@ impl MappedReplica {
             CommandReply::InvisibleTimeChanged { nonce } => {
                 ModelReply::InvisibleTimeChanged(delivery(&nonce))
             }
+            CommandReply::Imported(_) => unreachable!("the model has only one broker group"),
             CommandReply::Done => ModelReply::Done,
             CommandReply::Rejected(rejection) => ModelReply::Rejected(match rejection {
                 ApplyError::TopicNotFound => "no topic",
@@ -315,7 +316,9 @@ impl MappedReplica {
                 | ApplyError::CatalogChanged
                 | ApplyError::TooManyUsers(_) => unreachable!("the model has no users"),
                 ApplyError::TopicNotWritable => unreachable!("the model restricts no topic"),
-                ApplyError::TopicMoved => unreachable!("the model has only one broker group"),
+                ApplyError::TopicMoved | ApplyError::MoveRejected(_) => {
+                    unreachable!("the model has only one broker group")
+                }
             }),
         }
     }

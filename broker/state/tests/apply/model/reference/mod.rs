@@ -279,7 +279,10 @@ impl Model {
             | Command::UpdateManifest(_)
             | Command::SplitQueues(_) => unreachable!("these commands do not affect messages"),
             Command::AcceptLoss(_) => unreachable!("the model never loses log entries"),
-            Command::Drain(_) | Command::UpdateCatalog(_) | Command::ReopenTopic(_) => {
+            Command::UpdateCatalog(_)
+            | Command::ExportTopic(_)
+            | Command::ImportTopic(_)
+            | Command::AppendMoved(_) => {
                 unreachable!("the model has only one broker group")
             }
             Command::Relocate(relocate) => {

@@ -1,0 +1,240 @@
+//! Topic moves, in the state machines of the source and of the target.
+
+use raftmq_proto::ids::TopicId;
+use raftmq_proto::raftmq::{self as wire, MovePhase};
+use raftmq_state::command::{Command, NewMessage, Send, Visibility};
+use raftmq_state::{ApplyError, CommandReply};
+
+use crate::determinism::observe;
+use crate::move_steps::{self, INBOUND, LOCAL, OUTBOUND};
+use crate::replica::{Replica, commands};
+use crate::setup;
+
+const TOPIC_TABLE: u8 = 1;
+const QUEUE_TABLE: u8 = 2;
+const INDEX_TABLE: u8 = 3;
+const EXPORT_TABLE: u8 = 24;
+const IMPORT_TABLE: u8 = 33;
+
+/// The timestamp of the log entries that [`apply`] writes.
+const NOW_MS: u64 = 10;
+
+/// Returns a replica with the consumer group `g`, and topic 1, named `t`, with the message `a`.
+fn new_replica() -> Replica {
+    let mut replica = Replica::new();
+    replica.apply(1, &[move_steps::topic("t", 1), commands::group("g", 3)]);
+    setup::send(&mut replica, 2, &["a"]);
+    replica
+}
+
+/// Applies each command as a separate log entry, and asserts that none is rejected.
+fn apply(replica: &mut Replica, commands: impl IntoIterator<Item = Command>) {
+    for command in commands {
+        let command = move_steps::rebased(&replica.state.read(), command);
+        let reply = setup::apply_one(replica, NOW_MS, command.clone());
+        assert!(!matches!(reply, CommandReply::Rejected(_)), "{command:?}: {reply:?}");
+    }
+}
+
+#[track_caller]
+fn assert_step_is_rejected(replica: &mut Replica, step: Command, expected: &str) {
+    let reply = setup::apply_one(replica, NOW_MS, step);
+    let CommandReply::Rejected(ApplyError::MoveRejected(reason)) = &reply else {
+        panic!("{reply:?}");
+    };
+    assert!(reason.contains(expected), "{reason}");
+}
+
+fn cancel() -> Command {
+    move_steps::plan("t", wire::PlannedMove { is_cancelled: true, ..OUTBOUND })
+}
+
+/// Returns the offset and record of each message that clients see in a topic, queue by queue.
+fn messages(replica: &Replica, topic: &str) -> Vec<String> {
+    let state = replica.state.read();
+    let queues = state.view(&replica.store).queues(state.topic(topic).unwrap().id());
+    let messages = queues.iter().flat_map(|queue| &queue.messages);
+    messages.map(|(offset, entry)| format!("{}:{}", offset.get(), replica.read(entry))).collect()
+}
+
+/// Proposes to trim the log before `log_index`, first for queue 0 of topic 1 and then for all queues.
+fn trim(replica: &mut Replica, log_index: u64) {
+    let queues = vec![wire::QueueId { topic_id: 1, queue_id: 0 }];
+    let part = wire::TrimQueues { before_log_index: log_index, queues, ..Default::default() };
+    apply(replica, [Command::TrimQueues(part), commands::trim(log_index)]);
+}
+
+#[test]
+fn fence_loses_against_earlier_cancellation() {
+    let mut replica = new_replica();
+    apply(&mut replica, [move_steps::plan("t", OUTBOUND), cancel()]);
+    assert_step_is_rejected(&mut replica, move_steps::export("t", MovePhase::Fenced), "cancelled");
+    assert!(replica.keys(EXPORT_TABLE).is_empty());
+    setup::send(&mut replica, NOW_MS, &["b"]);
+    assert_eq!(messages(&replica, "t"), ["0:a", "1:b"]);
+}
+
+#[test]
+fn cancellation_loses_against_earlier_fence() {
+    let mut replica = new_replica();
+    apply(&mut replica, move_steps::fence("t"));
+    apply(&mut replica, [cancel()]);
+    apply(&mut replica, move_steps::EXPORT_PHASES.map(|phase| move_steps::export("t", phase)));
+    assert!(replica.state.read().topic("t").is_none());
+}
+
+#[test]
+fn stale_step_is_rejected() {
+    let mut replica = new_replica();
+    let [begin, copy, open, ..] = move_steps::import_steps("t");
+    apply(&mut replica, [move_steps::plan("t", INBOUND), begin.clone()]);
+
+    let stale = move_steps::rebased(&replica.state.read(), open.clone());
+    apply(&mut replica, [copy]);
+    assert_step_is_rejected(&mut replica, stale, "another attempt");
+
+    // A new leader of the source begins again, and keeps what was copied.
+    let stale = move_steps::rebased(&replica.state.read(), open.clone());
+    apply(&mut replica, [begin.clone()]);
+    assert_step_is_rejected(&mut replica, stale, "another attempt");
+    assert_eq!(messages(&replica, "t"), ["0:a"]);
+
+    apply(&mut replica, [open, move_steps::end("t", LOCAL)]);
+    assert_step_is_rejected(&mut replica, begin, "does not list the move");
+    assert_eq!(messages(&replica, "t"), ["0:a", "1:v", "2:w", "3:x"]);
+}
+
+/// The import of `t` is a merge, and the import of `new` creates a topic. The rows of the lookup
+/// tables are not compared, because only retention removes them.
+#[test]
+fn cancelled_import_leaves_no_rows() {
+    let rows = |replica: &Replica| {
+        [TOPIC_TABLE, QUEUE_TABLE, INDEX_TABLE, IMPORT_TABLE].map(|table| replica.keys(table))
+    };
+    for (name, restarts) in [("t", false), ("t", true), ("new", false), ("new", true)] {
+        let mut replica = new_replica();
+        let before = rows(&replica);
+        let index_before = replica.keys(INDEX_TABLE);
+        let [begin, copy, ..] = move_steps::import_steps(name);
+        apply(&mut replica, [move_steps::plan(name, INBOUND), begin, copy]);
+        assert_ne!(replica.keys(INDEX_TABLE), index_before);
+        if restarts {
+            replica.reload();
+        }
+        apply(&mut replica, [move_steps::end(name, move_steps::REMOTE)]);
+        assert_eq!(rows(&replica), before, "topic {name}, restarts: {restarts}");
+        assert_eq!(messages(&replica, "t"), ["0:a"]);
+        assert_eq!(replica.state.read().topic("t").unwrap().queued_bytes, 1);
+    }
+}
+
+/// Applies `commands` to two replicas, of which one reloads after each, and returns that one.
+fn apply_with_reloads(commands: Vec<Command>) -> Replica {
+    let mut steady = new_replica();
+    let mut restarting = new_replica();
+    for command in commands {
+        apply(&mut steady, [command.clone()]);
+        apply(&mut restarting, [command.clone()]);
+        restarting.reload();
+        assert_eq!(steady.applied, restarting.applied, "{command:?}");
+        assert_eq!(observe(&steady), observe(&restarting), "{command:?}");
+    }
+    restarting
+}
+
+#[test]
+fn source_reloads_the_same_state_in_every_phase() {
+    let replica = apply_with_reloads(move_steps::outbound("t"));
+    assert!(replica.keys(TOPIC_TABLE).is_empty());
+    assert!(replica.keys(INDEX_TABLE).is_empty());
+    assert_eq!(replica.state.read().moves.export("t").unwrap().phase(), MovePhase::Complete);
+}
+
+#[test]
+fn target_reloads_the_same_state_in_every_phase() {
+    let merged = ["0:a", "1:v", "2:w", "3:x"];
+    for (name, expected) in [("t", &merged[..]), ("new", &merged[1..])] {
+        let replica = apply_with_reloads(move_steps::inbound(name));
+        assert_eq!(messages(&replica, name), expected);
+        let (_, mut consumer_state) = setup::consumer_states(&replica).remove(0);
+        let (_, cursor) = consumer_state.queues.pop().unwrap();
+        assert_eq!((cursor.commit_offset.get(), cursor.next_offset.get()), (2, 3));
+        let timers = replica.state.read().view(&replica.store).timers();
+        let pending: Vec<_> = timers.iter().map(|(_, _, entry)| replica.read(entry)).collect();
+        assert_eq!(pending, ["y", "z"]);
+    }
+}
+
+#[test]
+fn fence_suspends_only_the_timers_of_its_topic() {
+    let [steady, restarted] = [false, true].map(|restarts| {
+        let mut replica = new_replica();
+        let later = NewMessage { visibility: Visibility::Delayed(30), ..commands::message("c") };
+        let send_later = Command::Send(Send { topic_id: TopicId(2), messages: vec![later] });
+        apply(&mut replica, [commands::topic("other", 1), commands::send_at("b", 20), send_later]);
+        apply(&mut replica, move_steps::fence("t"));
+        for time_ms in [40, 50] {
+            if restarts {
+                replica.reload();
+            }
+            setup::apply_one(&mut replica, time_ms, commands::fire_timers(time_ms));
+            assert_eq!(messages(&replica, "t"), ["0:a"]);
+            assert_eq!(messages(&replica, "other"), ["0:c"]);
+            let next_due_ms = replica.state.read().next_due_ms();
+            assert!(next_due_ms > time_ms, "a suspended timer must not keep the leader busy");
+        }
+        replica.apply(60, &[move_steps::end("t", LOCAL), commands::fire_timers(60)]);
+        assert_eq!(messages(&replica, "t"), ["0:a", "1:b"]);
+        replica.applied
+    });
+    assert_eq!(steady, restarted);
+}
+
+#[test]
+fn source_holds_retention_until_the_consumer_state_is_copied() {
+    let mut replica = new_replica();
+    let log_index = replica.next_index();
+    apply(&mut replica, [move_steps::plan("t", OUTBOUND)]);
+    for (phase, min) in [(MovePhase::Fenced, 0), (MovePhase::Writable, 0), (MovePhase::Readable, 1)]
+    {
+        apply(&mut replica, [move_steps::export("t", phase)]);
+        trim(&mut replica, log_index);
+        assert_eq!(setup::bounds(&replica, 1), (min, 1), "{phase:?}");
+    }
+}
+
+#[test]
+fn target_holds_retention_until_the_consumer_state_is_copied() {
+    let mut replica = new_replica();
+    let before_import = replica.next_index();
+    let [begin, copy, open, admit, _] = move_steps::import_steps("new");
+    apply(&mut replica, [move_steps::plan("new", INBOUND), begin]);
+    setup::send(&mut replica, NOW_MS, &["b"]);
+    let during_import = replica.next_index();
+    trim(&mut replica, before_import);
+    assert_eq!(setup::bounds(&replica, 1), (1, 2));
+    apply(&mut replica, [copy]);
+    for (step, min) in [(open, 1), (admit, 2)] {
+        apply(&mut replica, [step.clone()]);
+        trim(&mut replica, during_import);
+        assert_eq!(setup::bounds(&replica, 1), (min, 2), "{step:?}");
+    }
+}
+
+#[test]
+fn trim_discards_the_copy_whose_messages_it_would_delete() {
+    let mut replica = new_replica();
+    let [begin, copy, ..] = move_steps::import_steps("new");
+    apply(&mut replica, [move_steps::plan("new", INBOUND), begin, copy]);
+    assert_eq!(replica.keys(IMPORT_TABLE).len(), 1);
+    let during_import = replica.next_index();
+    trim(&mut replica, during_import);
+    assert!(replica.keys(IMPORT_TABLE).is_empty());
+}
+
+#[test]
+fn repeated_append_stores_the_message_once() {
+    let mut replica = new_replica();
+    apply(&mut replica, [0, 1, 0].map(|number| move_steps::append(1, number)));
+    assert_eq!(messages(&replica, "t"), ["0:a", "1:u", "2:v"]);
+}
