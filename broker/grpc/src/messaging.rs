@@ -416,7 +416,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 let broker = queue.broker.as_ref().map_or("", |broker| &broker.name);
                 lists_own_group |= route::broker_group_of(broker) == group.broker_group;
             }
-            if !lists_own_group {
+            let has_moved = !assignments.is_empty() && self.service.has_moved(&names[0]);
+            if !lists_own_group && !has_moved {
                 assignments.extend(route::assignments(&group, &found, &topic, shape));
             }
             Ok(v2::QueryAssignmentResponse { status: Some(codes::ok()), assignments })

@@ -83,6 +83,9 @@ async fn broker_names(service: &Service, topic: &str, consumer_group: &str) -> B
         let query = Box::pin(query_broker_groups(service, name_server, topic, consumer_group));
         match tokio::time::timeout(ROUTE_TIMEOUT, query).await {
             Ok(Ok(others)) => {
+                if service.has_moved(topic) {
+                    broker_groups.clear();
+                }
                 broker_groups.extend(others);
                 break;
             }

@@ -953,7 +953,7 @@ mod tests {
                 levels[level as usize - 1].push(kind);
             }
         }
-        assert_eq!(levels, [(1..=43).collect::<Vec<_>>()]);
+        assert_eq!(levels, [(1..=44).collect::<Vec<_>>()]);
     }
 
     #[test]

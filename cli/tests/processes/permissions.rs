@@ -182,6 +182,9 @@ async fn victim_state(node: &Node) -> Vec<Value> {
         queue["lag_ms"].take();
     }
     state[2]["total"]["lag_ms"].take();
+    // The rates decay over time.
+    state[1]["sent_bytes_per_second"].take();
+    state[1]["received_bytes_per_second"].take();
     state
 }
 

@@ -106,7 +106,14 @@ pub async fn redrive(
     };
     let messages: Vec<_> = page.matches.iter().filter_map(to_redriven).collect();
     let command = |messages| wire::Redrive { topic_id, messages, group_id };
-    page.execute(node, &messages, &request, command).await
+    let response = page.execute(node, &messages, &request, command).await?;
+    let is_stray = |found: &MatchedDeadLetter| {
+        node.state.read().catalog.remote_placement(&found.origin).is_some()
+    };
+    if request.execute && page.matches.iter().any(is_stray) {
+        raftmq_catalog::return_dead_letters(node, page.topic_id).await?;
+    }
+    Ok(response)
 }
 
 pub(crate) async fn purge(

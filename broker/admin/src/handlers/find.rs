@@ -173,6 +173,13 @@ impl Search<'_> {
         state::index_entry(self.node.raft.store(), self.topic.id(), queue_id, offset)
     }
 
+    /// Returns whether the record of `entry` shows that a row of `message_id` is stale.
+    fn has_other_id(&self, entry: &IndexEntry, message_id: &str) -> bool {
+        // Only an added queue can have the ID of a discarded one. A replacement ID extends the original.
+        self.topic.message_group_queue_count > 0
+            && self.node.read(entry).is_ok_and(|record| !message_id.starts_with(&record.message_id))
+    }
+
     fn by_id(&self, message_id: &str) -> Result<Vec<Found>, Status> {
         let store = self.node.raft.store();
         let id = message_id.as_bytes();
@@ -182,6 +189,13 @@ impl Search<'_> {
                 Some((queue_id, _)) if !self.includes_queue(queue_id) => continue,
                 Some((queue_id, offset)) => {
                     let entry = self.index_entry(queue_id, offset);
+                    // The row belongs to a move that has not opened its queues, or was cancelled.
+                    let is_open =
+                        state::is_lite(queue_id) || queue_id.get() < self.topic.queue_count;
+                    if !is_open || entry.is_some_and(|entry| self.has_other_id(&entry, message_id))
+                    {
+                        continue;
+                    }
                     let found = entry.map(|entry| self.describe_queued(queue_id, offset, &entry));
                     let found = found.transpose()?.flatten();
                     let since_ms = dedup_entry.time_ms;

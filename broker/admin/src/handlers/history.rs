@@ -148,12 +148,19 @@ struct SendInfo {
 fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<SendInfo, Status> {
     let mut location = (position.entry.log_index, position.entry.offset);
     let mut event = wire::HistoryEvent { kind: Kind::Stored.into(), ..Default::default() };
+    let from_index_entry = || {
+        let event = wire::HistoryEvent {
+            kind: Kind::Stored.into(),
+            log_index: position.entry.enqueued_index().get(),
+            time_ms: position.entry.stored_ms,
+            place: Some(names.position(position)),
+            ..Default::default()
+        };
+        Ok(SendInfo { event, position: Some(*position), sent_back_from: None })
+    };
     if position.entry.is_relocated() {
         // Retention has deleted the send, or is about to.
-        event.log_index = position.entry.enqueued_index().get();
-        event.time_ms = position.entry.stored_ms;
-        event.place = Some(names.position(position));
-        return Ok(SendInfo { event, position: Some(*position), sent_back_from: None });
+        return from_index_entry();
     }
     loop {
         event.log_index = location.0.get();
@@ -161,6 +168,7 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
             return Ok(SendInfo { event, position: None, sent_back_from: None });
         };
         let mut relocated_from = None;
+        let mut is_moved = false;
         for command in commands {
             match command {
                 Command::Send(send) => {
@@ -189,6 +197,7 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
                     let sent_back_from = from.and_then(|from| position_at(node, from));
                     return Ok(SendInfo { event, position, sent_back_from });
                 }
+                Command::ImportTopic(_) | Command::AppendMoved(_) => is_moved = true,
                 Command::Relocate(relocate) => {
                     let relocated =
                         relocate.records.iter().find(|record| record.record_offset == location.1);
@@ -199,6 +208,10 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
             }
         }
         let Some(source) = relocated_from.filter(|source| source.0 < location.0) else {
+            if is_moved {
+                // The send is in the log of another broker group.
+                return from_index_entry();
+            }
             return Err(Status::internal(format!("message not found in log entry {}", location.0)));
         };
         location = source;
@@ -433,8 +446,16 @@ impl Scan<'_> {
     /// Returns whether a subscription can create the group's cursor after existing messages. Such a
     /// command does not contain the offset.
     fn may_start_later(&self, group_id: GroupId, position: &QueuePosition) -> bool {
-        let start =
-            self.node.state.read().groups.get(&group_id).and_then(|group| group.settings().start);
+        let state = self.node.state.read();
+        // A cursor that a move has imported may have passed the message for any reason.
+        if state
+            .topics
+            .get(&position.topic_id)
+            .is_some_and(|topic| !topic.record.origins.is_empty())
+        {
+            return false;
+        }
+        let start = state.groups.get(&group_id).and_then(|group| group.settings().start);
         state::is_lite(position.queue_id)
             || start.is_some_and(|start| start.kind() != wire::start::Kind::Earliest)
     }

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use prost::Message as _;
 use prost::bytes::Bytes;
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::QueueCursor;
 use raftmq_state::command::{CHANGES_MAX, Command};
@@ -98,6 +99,25 @@ async fn empty_local_topics(node: &Node) -> Result<(), Status> {
         Transfer { node, topic, destination: &destination, bytes_per_second: 0 }.run().await?;
     }
     Ok(())
+}
+
+/// Transfers the dead letters in `topic_id` whose original topic is only in other broker groups, where
+/// they can be redriven. A remoting consumer can send its own copy of a message to any broker group.
+///
+/// # Errors
+/// Fails if one of those broker groups is unavailable.
+pub fn return_dead_letters(node: &Node, topic_id: TopicId) -> BoxFuture<'_, Result<(), Status>> {
+    Box::pin(async move {
+        let topic = node.state.read().topics.get(&topic_id).map(|topic| topic.record.clone());
+        let Some(topic) = topic else { return Ok(()) };
+        let destination = |origin: &str| {
+            let state = node.state.read();
+            let member =
+                state.catalog.remote_placement(origin).filter(|_| state.topic(origin).is_none());
+            member.map(|member| member.member_id)
+        };
+        Transfer { node, topic, destination: &destination, bytes_per_second: 0 }.run().await
+    })
 }
 
 /// Returns the size of the topics that are not in the catalog, which is 0 only if they have no

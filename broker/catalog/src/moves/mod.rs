@@ -20,8 +20,8 @@ use raftmq_core::service::RequestRegistry;
 use raftmq_state::State;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use self::append::local_bytes;
 pub(crate) use self::append::run_drain;
+pub use self::append::{local_bytes, return_dead_letters};
 pub use self::progress::{MoveProgress, move_progress};
 
 /// The number of topics that a source copies at the same time.

@@ -170,7 +170,7 @@ impl<'a> Attempt<'a> {
         tracing::info!(
             topic = self.topic.name,
             to = self.target.name,
-            ?phase,
+            phase = phase.as_str_name(),
             "a move entered its next phase"
         );
         Ok(())

@@ -244,7 +244,8 @@ async fn read(node: &Node, (row, entry): Row, new_id: String) -> Option<StoredSe
         outcome: (row.to_duplicate(), new_id),
         content_hash: command::content_hash(&record),
         send_id: record.send_id,
-        responder_node_id: record.responder_node_id,
+        // A row is newer than its message after a move, and the responder is then a foreign node.
+        responder_node_id: if entry.stored_ms < row.time_ms { 0 } else { record.responder_node_id },
         applied_ms: row.time_ms,
     })
 }

@@ -76,6 +76,13 @@ impl Service {
         self.node.topic_id(name)
     }
 
+    /// Returns whether a topic has moved away, so that this broker group only forwards its requests.
+    pub fn has_moved(&self, topic: &str) -> bool {
+        let state = self.node.state.read();
+        state.moves.export(topic).is_some()
+            && state.topic(topic).is_none_or(|topic| !topic.is_local())
+    }
+
     /// Returns the name of the topic in a receipt handle, if this broker group has issued it.
     pub fn topic_of_receipt(&self, receipt_handle: &str) -> Option<String> {
         let (receipt, issuer) = handle::decode_with_issuer(receipt_handle)?;

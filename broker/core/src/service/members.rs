@@ -675,8 +675,12 @@ mod tests {
         let receipt = deliver(&node, 0..1, "lives", 1).await;
         let service = Service::new(node.clone());
         let progress = || node.dispatchers.get_or_create(term, receipt.ids()).progress(&receipt);
-        let forward =
-            || consume::record_forwarded_deliveries(&node, &[handle::encode(&receipt, 0)]);
+        let forward = || {
+            consume::record_forwarded_deliveries(
+                &node,
+                &[handle::encode(&receipt, node.raft.broker_group_id())],
+            )
+        };
         forward();
         // The client does not read a response that is sent after its deadline.
         consume::confirm_response(

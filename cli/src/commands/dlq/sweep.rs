@@ -341,7 +341,7 @@ fn text(action: SweepAction, group: &str, swept: &DeadLettersResponse) -> String
         (count, SweepAction::Redrive) => {
             format!(
                 ", {count} skipped (filtered out, already removed, or their topic is deleted, \
-                 compacted or in another broker group)"
+                 compacted or in another broker group, where a second redrive finds them)"
             )
         }
         (count, SweepAction::Purge) => format!(", {count} skipped"),
