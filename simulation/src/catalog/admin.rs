@@ -14,7 +14,11 @@ macro_rules! admin {
     ($world:expr, $broker_group:expr, $method:ident, $request:expr) => {{
         let request = $request;
         raftmq_env::trace::record(format_args!("broker group {}: {request:?}", $broker_group));
-        let request = tonic::Request::new(request);
+        let mut request = tonic::Request::new(request);
+        if stringify!($method) == "drain_broker_group" {
+            let name = $world.broker_group($broker_group).name.parse().expect("the name is ASCII");
+            request.metadata_mut().insert(raftmq_proto::route::BROKER_GROUP_HEADER, name);
+        }
         let result =
             $world.call($broker_group, async |node| node.admin().$method(request).await).await;
         let error = result.as_ref().err().map(tonic::Status::message);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -53,6 +54,8 @@ pub struct Counts {
 pub struct World {
     /// Whether the run follows the plan `moves`.
     pub has_moves: bool,
+    /// Whether a node has had a wrong clock or lost its disk. A quorum tolerates only one such node.
+    pub has_faulty_replica: AtomicBool,
     /// The [`MEMBERS`], followed by the copies that faults have started.
     pub broker_groups: Mutex<Vec<BrokerGroup>>,
     hosts: Mutex<BTreeMap<u64, Host>>,
@@ -87,6 +90,7 @@ impl World {
         });
         Arc::new(Self {
             has_moves,
+            has_faulty_replica: AtomicBool::new(false),
             broker_groups: Mutex::new(broker_groups.collect()),
             hosts: Mutex::default(),
             model: Mutex::default(),

@@ -190,6 +190,7 @@ impl<'a> Attempt<'a> {
             }),
             version: Protobuf(node.catalog().version()),
             topic_bytes: self.stored_bytes(),
+            wall_ms: node.wall_ms(),
             is_urgent: matches!(self.phase(), MovePhase::Fenced | MovePhase::Writable),
         };
         Box::pin(async move {

@@ -17,6 +17,10 @@ use crate::{effects, peer};
 /// The maximum wait for the name servers to list the topic here, before the source withdraws its route.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The largest difference between the clocks of the source and the target. Messages would expire early
+/// in a target whose clock is ahead.
+const CLOCK_DIFFERENCE_MAX_MS: u64 = 60_000;
+
 /// Returns the timeout of a request with this many bytes of messages, which allows for 1 MB per second.
 pub(super) fn timeout(bytes: usize) -> Duration {
     peer::TIMEOUT + Duration::from_micros(bytes as u64)
@@ -73,6 +77,8 @@ pub(super) struct Import {
     pub(super) version: Protobuf<wire::CatalogVersion>,
     /// The size of the topic in the source.
     pub(super) topic_bytes: u64,
+    /// The source's wall time, as Unix time in milliseconds.
+    pub(super) wall_ms: u64,
     /// Whether sends wait for this step, which may then use the reserve of the disks.
     pub(super) is_urgent: bool,
 }
@@ -147,6 +153,13 @@ impl Import {
         }
         if effects::next_queues(&node.state.read(), &step.topic).is_some() {
             return Err(unavailable("it is still adding queues to the topic".to_owned()));
+        }
+        let difference_ms = self.wall_ms.abs_diff(node.wall_ms());
+        if difference_ms > CLOCK_DIFFERENCE_MAX_MS {
+            return Err(unavailable(format!(
+                "its clock differs from the source's by {difference_ms} ms, and the limit is \
+                 {CLOCK_DIFFERENCE_MAX_MS} ms; correct the clocks"
+            )));
         }
         let available = node.disk_budget.available_bytes();
         if self.topic_bytes > available && node.config.tiered_storage_url.is_none() {

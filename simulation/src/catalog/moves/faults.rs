@@ -1,5 +1,6 @@
 //! The faults that hit a move.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_env::disk::Faults;
@@ -24,6 +25,13 @@ enum Fault {
     TransferLeadership,
     HungDisk,
     SlowDisk,
+    SlowReads,
+    StutteringDisk,
+    HungStateStore,
+    /// The leader of a replicated broker group gets a wrong clock.
+    Clock,
+    /// The leader of a replicated broker group loses its disk.
+    EmptyDisk,
     SeparateSourceAndTarget,
     IsolateBrokerGroup,
     BadLinks,
@@ -32,7 +40,7 @@ enum Fault {
 }
 
 /// The faults to choose from. Crashes are listed twice, because half of them are power cuts.
-const FAULTS: [Fault; 13] = [
+const FAULTS: [Fault; 18] = [
     Fault::CrashLeader,
     Fault::CrashLeader,
     Fault::CrashBrokerGroup,
@@ -41,6 +49,11 @@ const FAULTS: [Fault; 13] = [
     Fault::TransferLeadership,
     Fault::HungDisk,
     Fault::SlowDisk,
+    Fault::SlowReads,
+    Fault::StutteringDisk,
+    Fault::HungStateStore,
+    Fault::Clock,
+    Fault::EmptyDisk,
     Fault::SeparateSourceAndTarget,
     Fault::IsolateBrokerGroup,
     Fault::BadLinks,
@@ -140,6 +153,21 @@ async fn inject(world: &World, victim: usize, source: usize, target: usize) {
         }
         Fault::HungDisk => process.disk().set_faults(|faults| faults.hangs = true),
         Fault::SlowDisk => process.disk().set_faults(|faults| faults.flush_us = (10_000, 100_000)),
+        Fault::SlowReads => process.disk().set_faults(|faults| faults.read_us = 20_000),
+        Fault::StutteringDisk => process.disk().set_faults(|faults| faults.stutters = true),
+        Fault::HungStateStore => {
+            process.disk().set_faults(|faults| faults.state_store_hangs = true)
+        }
+        Fault::Clock | Fault::EmptyDisk
+            if hosts.len() == 1 || world.has_faulty_replica.swap(true, Ordering::Relaxed) =>
+        {
+            world.crash(process.node_id(), power_lost)
+        }
+        Fault::Clock => process.set_clock_skew_ms(draw().between(0, 4000) as i64 - 2000),
+        Fault::EmptyDisk => {
+            world.kill(process.node_id());
+            process.disk().wipe();
+        }
         Fault::SeparateSourceAndTarget => {
             set_cut(&world.broker_group(source).hosts, &world.broker_group(target).hosts, true);
         }
