@@ -60,7 +60,7 @@ pub fn plan_text(plan: &MovePlan) -> String {
         })
         .column("TO", |planned| &planned.target)
         .column(">SIZE", |planned| output::bytes(planned.bytes))
-        .text_or("no further topic needs to move\n");
+        .text_or("no move is planned (a rebalance skips pinned topics)\n");
     text += &output::lines(omitted_text(plan.move_count, plan.moves.len()));
     if !plan.loads.is_empty() {
         let rate = |bytes: u64| format!("{}/s", output::bytes(bytes));

@@ -88,7 +88,8 @@ impl ConsoleHandler {
         let service = self.service();
         let is_other = |name: &String| !name.is_empty() && *name != service.config().broker_group;
         let mut other = self.broker_group.clone().filter(is_other);
-        let is_unknown = other.is_none() && service.topic_id(topic).is_err();
+        let is_unknown =
+            other.is_none() && service.topic_id(topic).is_err() && !service.has_moved(topic);
         if is_unknown && service.is_authorized(&self.access, Resources::topic(topic)) {
             other = Replica::new(service).remote_owner(topic);
         }

@@ -78,7 +78,8 @@ const END_TRANSACTION: u8 = 18;
 const REDRIVE: u8 = 19;
 const LOCK_QUEUES: u8 = 27;
 const COMMIT_OFFSETS: u8 = 32;
-const ENTRY_HEADER_BYTES: usize = 24;
+/// The size of the header of an entry body.
+pub const ENTRY_HEADER_BYTES: usize = 24;
 const COMMAND_HEADER_BYTES: usize = 8;
 const MESSAGE_HEADER_BYTES: usize = 36;
 /// The bits of a message's visibility byte that encode its [`IdRule`].

@@ -81,7 +81,7 @@ fn restart(cluster: &mut Cluster) {
 }
 
 /// Replaces the data of a broker group with a copy of the data directory of `source`.
-fn copy_data(source: &Cluster, target: &mut Cluster) {
+pub fn copy_data(source: &Cluster, target: &mut Cluster) {
     wipe(target);
     copy(&source.nodes[0].dir, &target.nodes[0].dir);
 }

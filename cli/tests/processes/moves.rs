@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::binary::remoting_request;
+use crate::catalog::copy_data;
 use crate::cluster::{Cluster, OutputExt, client, eventually};
 use crate::groups::{BrokerGroups, field_values, topics, wait_for_membership};
 use crate::json::{listed_lag, stored_parts};
@@ -392,6 +393,30 @@ fn move_resumes_after_crashes_of_the_owner_the_target_and_the_source() {
     owner.run(0);
     wait_for_placement(owner, "t", &["c"]);
     assert_delivers(&target, &ids);
+}
+
+#[test]
+fn source_on_older_disks_copies_the_topic_again() {
+    let BrokerGroups { a: target, b: source, name_servers: _name_servers } = &mut start();
+    target.ok("topic create t --type fifo --broker-groups b");
+    let mut ids = fill(source, "t", 2);
+    source.nodes[0].stop();
+    let mut older = Cluster::new(1);
+    copy_data(source, &mut older);
+    source.run(0);
+    fill(source, "t", BACKLOG_COUNT);
+    target.ok("topic move t --to a --rate 2MiB --no-wait --execute");
+    wait_for_move(source, |running| running.copied_bytes > 1_000_000);
+
+    // The new messages get offsets at which the target has already stored other messages.
+    source.nodes[0].kill();
+    target.nodes[0].kill();
+    copy_data(&older, source);
+    source.run(0);
+    ids.extend(fill(source, "t", 20));
+    target.run(0);
+    wait_for_placement(target, "t", &["a"]);
+    assert_delivers(target, &ids);
 }
 
 #[test]

@@ -135,11 +135,11 @@ async fn connect_test_copy(world: &World) {
 
 /// Deletes a topic and creates a user in a broker group that must have no say in the cluster.
 async fn vandalize(world: &World, index: usize) {
-    // A member's producer would create its deleted FIFO topic again, as a normal one.
+    // A member's producer would create the deleted topic again, unless another member that stores it
+    // must confirm the deletion. The admission of a deposed owner then deletes that new topic.
+    let is_shared = |placement: Vec<usize>| placement.len() > 1 && placement.contains(&index);
     let mut topics = world.model.lock().topics.clone();
-    topics.retain(|_, topic| topic.fifo_in != Some(index));
-    // It would also create a topic of other broker groups again, in its own broker group.
-    topics.retain(|name, _| !MEMBERS.contains(&index) || world.placement(name).contains(&index));
+    topics.retain(|name, _| !MEMBERS.contains(&index) || is_shared(world.placement(name)));
     let topic = pick(topics.into_keys());
     admin::delete_topic(world, index, &topic.unwrap_or_default()).await;
     let name = world.model.lock().new_name("intruder");

@@ -123,11 +123,7 @@ async fn forget(
         )));
     }
     let mut topics = raftmq_catalog::topics(node).await?;
-    topics.retain(|entry| {
-        // The target of a running move may already be the only one with the topic's data.
-        entry.placement == [member_id]
-            || entry.moves().first().is_some_and(|running| running.target_member_id == member_id)
-    });
+    topics.retain(|entry| entry.may_be_in(member_id));
     let lost_topics: Vec<_> =
         topics.iter().take(LISTED_MAX).map(|entry| entry.name.clone()).collect();
     if !execute && !lost_topics.is_empty() {

@@ -9,6 +9,7 @@ mod batch;
 mod progress;
 mod source;
 mod target;
+mod witness;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -7,6 +7,9 @@ use raftmq_core::node::Node;
 use raftmq_env::sync::Mutex;
 use tokio::time::Instant;
 
+/// The number of failures that are not reported. A target usually learns of a move after its source.
+const QUIET_FAILURES: u32 = 3;
+
 /// The progress of a move that has started.
 #[derive(Clone, Debug, Default)]
 pub struct MoveProgress {
@@ -47,7 +50,9 @@ pub(super) fn record_step(node: &Node, move_id: u64, bytes: u64) {
 /// Returns the number of failures since the last successful step.
 pub(super) fn record_failure(node: &Node, move_id: u64, error: &str) -> u32 {
     update(node, move_id, |progress| {
-        error.clone_into(&mut progress.error);
+        if progress.failures >= QUIET_FAILURES {
+            error.clone_into(&mut progress.error);
+        }
         progress.failures = progress.failures.saturating_add(1);
         progress.failures
     })

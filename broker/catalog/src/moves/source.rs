@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::batch::{Batch, Limits, QueueReader};
 use super::target::{self, Import, Imported};
-use super::{append, progress};
+use super::{append, progress, witness};
 use crate::{CatalogError, change, effects, peer, publish, sync};
 
 /// The limits of a step, which bound the time for which it delays the target's other commands.
@@ -26,6 +26,14 @@ const BATCH_MAX: Limits = Limits { messages: 4096, bytes: 4 << 20 };
 const STEPS_PER_SECOND: u64 = 4;
 /// The longest wait for the rate limit after which the source still counts as caught up.
 const CAUGHT_UP_WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// The broker groups that store the queues after a move.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Source,
+    Target,
+    Both,
+}
 
 /// Completes or abandons a move, and records that in the catalog.
 pub(super) async fn run(
@@ -41,17 +49,20 @@ pub(super) async fn run(
         export.map_or(MovePhase::Copying, wire::ExportTopic::phase)
     };
     // Neither outcome can change later, because the fence is rejected after a cancellation.
-    let is_complete = node.wait_for_applied(|state| {
+    let decided = node.wait_for_applied(|state| {
         let running = state.catalog.running_move(topic).filter(|running| running.id == planned.id);
         let is_abandoned = state.catalog.header.member(planned.target_member_id).is_none()
             || running
                 .is_none_or(|running| running.is_cancelled && phase(state) == MovePhase::Copying);
-        (is_abandoned || phase(state) == MovePhase::Complete).then_some(!is_abandoned)
+        if is_abandoned {
+            return Some(Outcome::Source);
+        }
+        (phase(state) == MovePhase::Complete).then_some(Outcome::Target)
     });
-    let is_complete = tokio::select! {
+    let outcome = tokio::select! {
         biased;
-        is_complete = is_complete => is_complete,
-        moved = Box::pin(transfer(node, topic, planned)) => moved.map(|()| true)?,
+        outcome = decided => outcome,
+        moved = Box::pin(transfer(node, topic, planned)) => moved?,
     };
     sync(node).await?;
     if node.state.read().catalog.running_move(topic).is_none_or(|running| running.id != planned.id)
@@ -64,24 +75,28 @@ pub(super) async fn run(
         };
         let mut entry = current.filter(is_running).ok_or(CatalogError::Conflict)?.clone();
         entry.topic_mut().moves.remove(0);
-        if is_complete {
+        if outcome == Outcome::Target {
             entry.placement.retain(|member_id| *member_id != planned.source_member_id);
+        }
+        if outcome != Outcome::Source {
             entry.place_in(planned.target_member_id);
         }
         Ok(entry)
     })
     .await?;
-    tracing::info!(topic, is_complete, "ended the move of a topic");
+    tracing::info!(topic, is_complete = outcome != Outcome::Source, "ended the move of a topic");
     publish(node).await;
     Ok(())
 }
 
-async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result<(), Status> {
+async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result<Outcome, Status> {
     let (mut attempt, ends) = Attempt::begin(node, name, planned).await?;
     if attempt.import.phase() == MovePhase::Copying {
         attempt.copy_queues(ends).await?;
     } else if attempt.import.appends {
         attempt.enter(MovePhase::Fenced).await?;
+    } else if attempt.phase() == MovePhase::Copying {
+        return attempt.resolve_lost_fence().await;
     }
     attempt.enter(MovePhase::Writable).await?;
     attempt.copy_rows(MovePhase::Writable, MovePhase::Readable).await?;
@@ -91,7 +106,8 @@ async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result
     node.wait_for_registration(peer::TIMEOUT).await;
     node.clients.mark_changed(node.consumer_groups(name));
     Box::pin(append::finish_move(node, &attempt.topic, planned, attempt.import.appends)).await?;
-    attempt.enter(MovePhase::Complete).await
+    attempt.enter(MovePhase::Complete).await?;
+    Ok(Outcome::Target)
 }
 
 struct Attempt<'a> {
@@ -133,11 +149,50 @@ impl<'a> Attempt<'a> {
         };
         let mut attempt =
             Self { node, planned, topic, target, leader_address: None, import: Default::default() };
-        let begun =
-            attempt.call(wire::ImportTopic { begin: Some(begin), ..Default::default() }).await?;
+        let step = wire::ImportTopic { begin: Some(begin), ..Default::default() };
+        let mut begun = attempt.call(step.clone()).await?;
+        if attempt.import.phase() == MovePhase::Copying
+            && !witness::is_in_log(node, &attempt.import.position).await
+        {
+            // A deposed leader also lacks entries.
+            node.raft
+                .confirm_leadership()
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?;
+            tracing::warn!(
+                topic = name,
+                "the target of a move has messages that this log lacks; copying again"
+            );
+            begun = attempt.call(wire::ImportTopic { restarts: true, ..step }).await?;
+        }
         attempt.leader_address = Some(begun.leader_address);
         progress::record_start(node, planned.id, begun.copied_bytes);
         Ok((attempt, begun.ends))
+    }
+
+    /// Ends a move whose target is open although this broker group has no fence, because it runs on
+    /// restored or older data. Both copies stay, unless the topic is ordered.
+    async fn resolve_lost_fence(&self) -> Result<Outcome, Status> {
+        // A deposed leader also lacks the fence.
+        self.node
+            .raft
+            .confirm_leadership()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        let (outcome, next) = if self.topic.settings().is_ordered() {
+            (
+                Outcome::Target,
+                "its copy is deleted; to read it, run `raftmq topic undelete` with `--as`",
+            )
+        } else {
+            (Outcome::Both, "both copies stay, so consumers receive duplicates")
+        };
+        tracing::warn!(
+            topic = self.topic.name,
+            next,
+            "the source of a move runs on data from before the fence"
+        );
+        Ok(outcome)
     }
 
     fn phase(&self) -> MovePhase {
@@ -209,7 +264,11 @@ impl<'a> Attempt<'a> {
     }
 
     /// Sends the messages of `batch` together with the other parts of `step`.
-    async fn send(&mut self, batch: Batch, step: wire::ImportTopic) -> Result<(), Status> {
+    async fn send(&mut self, batch: Batch, mut step: wire::ImportTopic) -> Result<(), Status> {
+        if step.phase() == MovePhase::Copying {
+            step.position =
+                witness::advance(self.node, &self.import.position, batch.newest_index).await?;
+        }
         let Batch { queues, pending, records, .. } = batch;
         let bytes = records.len() as u64;
         self.call(wire::ImportTopic { queues, pending, records: records.into(), ..step }).await?;

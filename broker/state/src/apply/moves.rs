@@ -66,10 +66,7 @@ impl ApplyContext<'_> {
             Some(_) => (),
             None if running.is_cancelled => return Err(rejection("the move was cancelled")),
             None if command.phase() != MovePhase::Fenced => {
-                return Err(rejection(
-                    "the target has taken over a topic that the source has not fenced, as if the \
-                     source ran on older data; cancel the move to keep the source's data",
-                ));
+                return Err(rejection("the source has not fenced the topic"));
             }
             None => (),
         }
@@ -236,7 +233,8 @@ impl ApplyContext<'_> {
         let name = &command.topic;
         // A source that was restored has another ID, and may have other messages at the same offsets.
         if let Some(import) = self.state.moves.import(name)
-            && (import.source.as_ref() == Some(source) || import.phase() != MovePhase::Copying)
+            && (import.source.as_ref() == Some(source) && !command.restarts
+                || import.phase() != MovePhase::Copying)
         {
             return Ok(import.clone());
         }

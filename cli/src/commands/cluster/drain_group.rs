@@ -140,7 +140,7 @@ async fn run_forget(
     let mut forgotten = forget(admin, name, false).await?;
     if !forgotten.lost_topics.is_empty() {
         let heading = format!(
-            "these topics are only in {name} and would be deleted, or are moving there and may lose data:"
+            "these topics lose their messages in {name}, and are deleted if they are nowhere else:"
         );
         let topics = forgotten.lost_topics.iter().map(|topic| format!("  {topic}"));
         let text = output::lines(std::iter::once(heading).chain(topics));

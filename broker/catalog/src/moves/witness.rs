@@ -1,0 +1,48 @@
+//! Detects that the source of a move runs on older disks. It then reuses offsets that the target
+//! has already copied, so the copy must start again.
+//!
+//! A *witness* consists of the index and the header of the newest log entry whose messages the target
+//! has. The header contains the leader's timestamp, which differs in another history of the log.
+
+use prost::bytes::Bytes;
+use raftmq_core::node::Node;
+use raftmq_raft_store::{LogIndex, RecordLocation};
+use raftmq_state::command::ENTRY_HEADER_BYTES;
+use tonic::Status;
+
+fn index_of(witness: &[u8]) -> LogIndex {
+    LogIndex(witness.first_chunk().copied().map_or(0, u64::from_be_bytes))
+}
+
+/// Returns the witness for the entry at `index`, or `None` if retention may have deleted it.
+async fn read(node: &Node, index: LogIndex) -> Result<Option<Bytes>, Status> {
+    if index <= node.state.read().trimmed_before {
+        return Ok(None);
+    }
+    let location = RecordLocation { index, offset: 0, length: ENTRY_HEADER_BYTES as u32 };
+    let header = node.raft.read_records(vec![location]).await.remove(0);
+    let header = header.map_err(|error| {
+        Status::unavailable(format!(
+            "a log entry is unreadable ({error}); see `raftmq cluster losses`"
+        ))
+    })?;
+    Ok(Some([&index.get().to_be_bytes()[..], &header].concat().into()))
+}
+
+/// Returns the successor of `witness` after a batch whose newest entry has `index`.
+pub(super) async fn advance(
+    node: &Node,
+    witness: &Bytes,
+    index: LogIndex,
+) -> Result<Bytes, Status> {
+    let newer = if index > index_of(witness) { read(node, index).await? } else { None };
+    Ok(newer.unwrap_or_else(|| witness.clone()))
+}
+
+/// Returns whether this log has the entry that `witness` describes.
+pub(super) async fn is_in_log(node: &Node, witness: &Bytes) -> bool {
+    let index = index_of(witness);
+    let applied = node.raft.applied().position.map_or(0, |position| position.index);
+    index.get() <= applied
+        && read(node, index).await.is_ok_and(|own| own.is_none_or(|own| own == witness))
+}
