@@ -404,6 +404,7 @@ fn source_on_older_disks_copies_the_topic_again() {
     let mut older = Cluster::new(1);
     copy_data(source, &mut older);
     source.run(0);
+    wait_for_membership(source);
     fill(source, "t", BACKLOG_COUNT);
     target.ok("topic move t --to a --rate 2MiB --no-wait --execute");
     wait_for_move(source, |running| running.copied_bytes > 1_000_000);
@@ -413,6 +414,7 @@ fn source_on_older_disks_copies_the_topic_again() {
     target.nodes[0].kill();
     copy_data(&older, source);
     source.run(0);
+    source.leader();
     ids.extend(fill(source, "t", 20));
     target.run(0);
     wait_for_placement(target, "t", &["a"]);

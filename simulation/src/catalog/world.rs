@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_broker::{Config, Member, Tls};
+use raftmq_env::disk::FAILED_FLUSH;
 use raftmq_env::{Disk, Process, draw, net, task, trace};
 use raftmq_namesrv::simulation::SimulatedNameServer;
 use raftmq_state::catalog::Kind;
@@ -139,8 +140,12 @@ impl World {
         for (node_id, host) in (1..).zip(&broker_group.hosts) {
             let Some(process) = self.start_process(*host) else { continue };
             let config = config(&broker_group, node_id, &process);
-            let on_fatal = Arc::new(|error: &std::io::Error| {
-                trace::violation(format_args!("fatal error: {error}"))
+            let dying = process.clone();
+            let on_fatal = Arc::new(move |error: &std::io::Error| {
+                if !error.to_string().contains(FAILED_FLUSH) {
+                    trace::violation(format_args!("fatal error: {error}"));
+                }
+                dying.kill("fatal error");
             });
             match process.run(SimulatedBroker::start(config, on_fatal, |machine| machine)).await {
                 Ok(broker) => {

@@ -17,6 +17,7 @@ use raftmq_state::command::{CHANGES_MAX, Command};
 use raftmq_state::moves::Page;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::batch::{Batch, Limits, QueueReader};
 use super::progress;
@@ -187,9 +188,12 @@ impl Transfer<'_> {
         }
     }
 
-    /// Returns an ID that is unique to a position in this topic. No client's ID has a control character.
-    fn source_id(&self, major: u64, minor: u64) -> String {
-        format!("\0{:x}-{:x}-{major:x}-{minor:x}", self.node.raft.broker_group_id(), self.topic.id)
+    /// Returns an ID that is unique to a record at a position in this topic. It includes the record's
+    /// hash, because older disks reuse positions. No client's ID has a control character.
+    fn source_id(&self, major: u64, minor: u64, record: &[u8]) -> String {
+        let broker_group_id = self.node.raft.broker_group_id();
+        let hash = xxh3_64(record);
+        format!("\0{broker_group_id:x}-{:x}-{major:x}-{minor:x}-{hash:x}", self.topic.id)
     }
 
     async fn transfer_delayed(&self, page: Page) -> Result<(), Status> {
@@ -199,9 +203,11 @@ impl Transfer<'_> {
         let mut outgoing = BTreeMap::<u64, Batch>::new();
         let mut removals = Vec::new();
         for (mut message, timer) in batch.pending.into_iter().zip(timers) {
-            let record = decode(&records, &message);
+            let bytes = record_bytes(&records, &message);
+            let record = decode(&bytes);
             let Some(member_id) = (self.destination)(&record.topic) else { continue };
-            message.source_id = self.source_id(timer.log_index, timer.offset.into()) + "-delayed";
+            message.source_id =
+                self.source_id(timer.log_index, timer.offset.into(), &bytes) + "-delayed";
             // The ID of a retry is a position, which means another message in the target.
             message.message_id = message.source_id.clone().into();
             let batch = outgoing.entry(member_id).or_default();
@@ -223,7 +229,8 @@ impl Transfer<'_> {
         for mut queue in batch.queues {
             let queue_id = QueueId(queue.queue_id);
             for mut message in std::mem::take(&mut queue.messages) {
-                let mut record = decode(&records, &message);
+                let bytes = record_bytes(&records, &message);
+                let mut record = decode(&bytes);
                 let Some(member_id) = (self.destination)(&record.topic) else { continue };
                 discard
                     .messages
@@ -235,7 +242,7 @@ impl Transfer<'_> {
                 if record.first_stored_ms == 0 {
                     record.first_stored_ms = message.stored_ms;
                 }
-                message.source_id = self.source_id(queue.queue_id.into(), message.offset);
+                message.source_id = self.source_id(queue.queue_id.into(), message.offset, &bytes);
                 let batch = outgoing.entry(member_id).or_default();
                 encode(&mut batch.records, &mut message, &record);
                 batch.queues.push(wire::MovedQueue { messages: vec![message], ..queue.clone() });
@@ -351,10 +358,13 @@ fn is_unconsumed(node: &Node, ids: GroupTopic, queue_id: QueueId, offset: QueueO
             .is_some_and(|cursor| cursor.inflight.contains_key(&offset))
 }
 
-fn decode(records: &Bytes, message: &wire::MovedMessage) -> wire::Message {
+fn record_bytes(records: &Bytes, message: &wire::MovedMessage) -> Bytes {
     let start = message.record_start as usize;
-    let record = records.slice(start..start + message.record_length as usize);
-    wire::Message::decode(record).expect("the record was decoded when it was read")
+    records.slice(start..start + message.record_length as usize)
+}
+
+fn decode(record: &Bytes) -> wire::Message {
+    wire::Message::decode(record.clone()).expect("the record was decoded when it was read")
 }
 
 fn encode(records: &mut Vec<u8>, message: &mut wire::MovedMessage, record: &wire::Message) {

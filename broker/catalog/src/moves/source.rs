@@ -106,6 +106,8 @@ async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result
     node.wait_for_registration(peer::TIMEOUT).await;
     node.clients.mark_changed(node.consumer_groups(name));
     Box::pin(append::finish_move(node, &attempt.topic, planned, attempt.import.appends)).await?;
+    // The next phase deletes the queues here. A target that has lost its copy rejects this empty step.
+    attempt.call(wire::ImportTopic::default()).await?;
     attempt.enter(MovePhase::Complete).await?;
     Ok(Outcome::Target)
 }

@@ -13,6 +13,7 @@ use super::{Scenario, clients};
 use crate::catalog::admin;
 use crate::catalog::faults::{hosts_except, owner};
 use crate::catalog::world::{MEMBERS, NAME_SERVERS, World, any_member, pick, set_cut};
+use crate::log_file;
 
 /// The time for which a fault waits for its phase, which a cancelled move never reaches.
 const PHASE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -21,6 +22,8 @@ const PHASE_TIMEOUT: Duration = Duration::from_millis(1_500);
 enum Fault {
     CrashLeader,
     CrashBrokerGroup,
+    PowerCutAll,
+    FailedFlush,
     PauseLeader,
     TransferLeadership,
     HungDisk,
@@ -32,6 +35,10 @@ enum Fault {
     Clock,
     /// The leader of a replicated broker group loses its disk.
     EmptyDisk,
+    /// The leader of a replicated broker group restarts with a corrupt log entry.
+    BitFlip,
+    /// The leader either cannot send or cannot receive.
+    OneWayPartition,
     SeparateSourceAndTarget,
     IsolateBrokerGroup,
     BadLinks,
@@ -40,11 +47,13 @@ enum Fault {
 }
 
 /// The faults to choose from. Crashes are listed twice, because half of them are power cuts.
-const FAULTS: [Fault; 18] = [
+const FAULTS: [Fault; 22] = [
     Fault::CrashLeader,
     Fault::CrashLeader,
     Fault::CrashBrokerGroup,
     Fault::CrashBrokerGroup,
+    Fault::PowerCutAll,
+    Fault::FailedFlush,
     Fault::PauseLeader,
     Fault::TransferLeadership,
     Fault::HungDisk,
@@ -54,6 +63,8 @@ const FAULTS: [Fault; 18] = [
     Fault::HungStateStore,
     Fault::Clock,
     Fault::EmptyDisk,
+    Fault::BitFlip,
+    Fault::OneWayPartition,
     Fault::SeparateSourceAndTarget,
     Fault::IsolateBrokerGroup,
     Fault::BadLinks,
@@ -144,6 +155,18 @@ async fn inject(world: &World, victim: usize, source: usize, target: usize) {
     match fault {
         Fault::CrashLeader => world.crash(process.node_id(), power_lost),
         Fault::CrashBrokerGroup => hosts.iter().for_each(|host| world.crash(*host, power_lost)),
+        Fault::PowerCutAll => {
+            for host in MEMBERS.flat_map(|index| world.broker_group(index).hosts) {
+                world.crash(host, true);
+            }
+        }
+        Fault::FailedFlush => {
+            process.disk().set_faults(|faults| faults.fail_flush = Some(draw().between(1, 3)));
+            if timeout(Duration::from_millis(500), process.wait_for_exit()).await.is_ok() {
+                process.disk().crash(power_lost);
+            }
+            world.crash(process.node_id(), power_lost);
+        }
         Fault::PauseLeader => process.pause(),
         Fault::TransferLeadership => {
             let raft = leader.raft();
@@ -158,7 +181,7 @@ async fn inject(world: &World, victim: usize, source: usize, target: usize) {
         Fault::HungStateStore => {
             process.disk().set_faults(|faults| faults.state_store_hangs = true)
         }
-        Fault::Clock | Fault::EmptyDisk
+        Fault::Clock | Fault::EmptyDisk | Fault::BitFlip
             if hosts.len() == 1 || world.has_faulty_replica.swap(true, Ordering::Relaxed) =>
         {
             world.crash(process.node_id(), power_lost)
@@ -167,6 +190,19 @@ async fn inject(world: &World, victim: usize, source: usize, target: usize) {
         Fault::EmptyDisk => {
             world.kill(process.node_id());
             process.disk().wipe();
+        }
+        Fault::BitFlip => {
+            world.kill(process.node_id());
+            log_file::corrupt_newest(process.disk());
+        }
+        Fault::OneWayPartition => {
+            let host = process.node_id();
+            let is_outbound = draw().one_in(2);
+            let others = MEMBERS.flat_map(|index| world.broker_group(index).hosts);
+            for other in others.filter(|other| *other != host) {
+                net::set_cut(host, other, is_outbound);
+                net::set_cut(other, host, !is_outbound);
+            }
         }
         Fault::SeparateSourceAndTarget => {
             set_cut(&world.broker_group(source).hosts, &world.broker_group(target).hosts, true);
