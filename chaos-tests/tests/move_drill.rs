@@ -300,7 +300,6 @@ async fn fifo_topic_moves_under_traffic_while_every_leader_is_killed() -> Result
     let operate = async {
         check_all_delivered(&senders, drivers).await?;
         let fence = Box::pin(move_with_failures(&mut cluster)).await?;
-        check_backlog(cluster.broker_group(TARGET)).await?;
         eventually("the new route of the remoting producer", TIMEOUT, async || {
             let has_new_route = senders.iter().any(|sender| sender.has_new_route.get());
             ensure!(has_new_route, "the producer still sends to the source");
@@ -336,6 +335,8 @@ async fn fifo_topic_moves_under_traffic_while_every_leader_is_killed() -> Result
     })
     .await?;
     check_no_redelivery(&grpc)?;
+    // The reader also receives the live messages, so it starts after the senders have stopped.
+    check_backlog(cluster.broker_group(TARGET)).await?;
     let pause = senders.iter().filter_map(|sender| sender.longest_send(&fence)).max();
     let pause = pause.context("no message was sent around the fence")?;
     report_measurement("move_send_pause_ms", pause.as_millis());
