@@ -112,6 +112,11 @@ async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result
     Ok(Outcome::Target)
 }
 
+async fn confirm_leadership(node: &Node) -> Result<(), Status> {
+    node.raft.confirm_leadership().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    Ok(())
+}
+
 struct Attempt<'a> {
     node: &'a Node,
     planned: wire::PlannedMove,
@@ -157,10 +162,7 @@ impl<'a> Attempt<'a> {
             && !witness::is_in_log(node, &attempt.import.position).await
         {
             // A deposed leader also lacks entries.
-            node.raft
-                .confirm_leadership()
-                .await
-                .map_err(|error| Status::unavailable(error.to_string()))?;
+            confirm_leadership(node).await?;
             tracing::warn!(
                 topic = name,
                 "the target of a move has messages that this log lacks; copying again"
@@ -176,11 +178,7 @@ impl<'a> Attempt<'a> {
     /// restored or older data. Both copies stay, unless the topic is ordered.
     async fn resolve_lost_fence(&self) -> Result<Outcome, Status> {
         // A deposed leader also lacks the fence.
-        self.node
-            .raft
-            .confirm_leadership()
-            .await
-            .map_err(|error| Status::unavailable(error.to_string()))?;
+        confirm_leadership(self.node).await?;
         let (outcome, next) = if self.topic.settings().is_ordered() {
             (
                 Outcome::Target,

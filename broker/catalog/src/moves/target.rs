@@ -41,6 +41,16 @@ pub(super) fn flatten<T>(
     }))
 }
 
+/// Turns a rejection into a response, so that the failures of the followers do not hide it.
+fn into_response<T>(
+    outcome: Result<T, HandleError>,
+) -> Result<Result<T, RequestError>, HandleError> {
+    match outcome {
+        Err(HandleError::Rejected(error)) => Ok(Err(error)),
+        outcome => outcome.map(Ok),
+    }
+}
+
 fn unavailable(text: String) -> HandleError {
     RequestError::Unavailable(text).into()
 }
@@ -96,7 +106,6 @@ pub(super) struct Imported {
 #[tonic::async_trait]
 impl BrokerRequest for Import {
     const NAME: &'static str = "import-topic";
-    /// A rejection is a response, so that the failures of the followers do not hide it.
     type Response = Result<Imported, RequestError>;
 
     fn resources(&self) -> Resources<'_> {
@@ -108,10 +117,7 @@ impl BrokerRequest for Import {
     }
 
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
-        match self.execute(node).await {
-            Err(HandleError::Rejected(error)) => Ok(Err(error)),
-            outcome => outcome.map(Ok),
-        }
+        into_response(self.execute(node).await)
     }
 }
 
@@ -203,7 +209,6 @@ pub(super) struct Append {
 #[tonic::async_trait]
 impl BrokerRequest for Append {
     const NAME: &'static str = "append-moved";
-    /// See [`Import`].
     type Response = Result<(), RequestError>;
 
     fn resources(&self) -> Resources<'_> {
@@ -211,10 +216,7 @@ impl BrokerRequest for Append {
     }
 
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
-        match self.execute(node).await {
-            Err(HandleError::Rejected(error)) => Ok(Err(error)),
-            outcome => outcome.map(Ok),
-        }
+        into_response(self.execute(node).await)
     }
 }
 
