@@ -9,6 +9,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 export CARGO_TARGET_DIR=$PWD/target
 # Panics still print a backtrace. The harness creates thousands of errors while brokers are down.
 export RUST_LIB_BACKTRACE=0
+# Huge pages save the compiler most of its page faults. RaftMQ's own allocator does not read this variable.
+[ ! -d /sys/kernel/mm/transparent_hugepage ] || export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
 # Tools that no system package provides. scripts/setup.sh installs them here.
 TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/tools
 export PATH=$TOOLS/bin:$PATH
