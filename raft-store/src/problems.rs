@@ -21,6 +21,8 @@ pub enum Problem {
     LeaderUnreachable,
     /// The broker group cannot join its cluster or follow the catalog.
     Catalog,
+    /// The broker group has set aside messages of a topic that the catalog places elsewhere.
+    Quarantine,
     /// A write is blocked because the disk is full.
     DiskFull,
     /// The log of this node conflicts with the log of a peer.
@@ -53,6 +55,7 @@ impl fmt::Display for Problem {
             Self::Demoted => formatter.write_str("leadership"),
             Self::LeaderUnreachable => formatter.write_str("network"),
             Self::Catalog => formatter.write_str("catalog"),
+            Self::Quarantine => formatter.write_str("quarantine"),
             Self::DiskFull => formatter.write_str("disk"),
             Self::SpaceHolders => formatter.write_str("space"),
             Self::ConflictingHistory => formatter.write_str("history"),

@@ -42,7 +42,7 @@ pub(crate) fn plan(
         Some(Definition::Topic(topic)) if entry.is_placed_in(member_id) => {
             return plan_topic(state, entry, topic, [consumers, &topic.consumers].concat());
         }
-        // The local topic comes from a backup, and would be a second copy of queues that have moved.
+        // The local topic comes from older or restored data. Deleting it quarantines its messages.
         Some(Definition::Topic(_)) => delete_topic(state, entry),
     };
     Vec::from_iter(effect)

@@ -26,6 +26,7 @@ pub(crate) async fn run(node: &Node) {
             report_overridden_settings(node);
         }
         report_applicants(node);
+        report_quarantined(node);
         let listing = refresh_listing(node).await.unwrap_or_default();
         report_outages(node, &listing.broker_groups, &mut outages);
         let probed = probe_unlisted(node, &listing.broker_groups).await;
@@ -39,6 +40,7 @@ pub(crate) fn clear(node: &Node) {
     shared(node).probed.lock().clear();
 
     node.raft.problems.clear(Problem::Catalog);
+    node.raft.problems.clear(Problem::Quarantine);
     node.raft.problems.clear(Problem::OtherBrokerGroups);
 }
 
@@ -95,6 +97,19 @@ pub(crate) fn report_applicants(node: &Node) {
     node.raft
         .problems
         .update(Problem::OtherBrokerGroups, (!reasons.is_empty()).then(|| reasons.join("; ")));
+}
+
+/// Shows a quarantined topic in the node's status and log.
+fn report_quarantined(node: &Node) {
+    let state = node.state.read();
+    let first = state.deleted_topics.values().find(|topic| state.is_quarantined(topic));
+    let description = first.map(|topic| format!(
+"a copy of topic {name} with {} bytes is quarantined, because a broker group has run on older or \
+             restored data; it may hold the only copy of some messages, so run `raftmq topic undelete {name} \
+             --as NEW_NAME`, and then consume or delete that topic",
+topic.stored_bytes(), name = raftmq_proto::names::shell_quote(&topic.record.name)));
+    drop(state);
+    node.raft.problems.update(Problem::Quarantine, description);
 }
 
 fn report_outages(node: &Node, listed: &[BrokerGroup], outages: &mut OutageLog) {

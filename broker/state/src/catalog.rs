@@ -68,7 +68,7 @@ impl Catalog {
             && !self.header.settings.as_ref().is_some_and(|settings| settings.require_auth())
     }
 
-    /// Returns a broker group that stores a topic, unless this one does.
+    /// Returns a broker group that stores a topic, unless the local broker group does.
     pub fn remote_placement(&self, topic: &str) -> Option<&wire::CatalogMember> {
         let entry = self
             .get(Kind::Topic, topic)

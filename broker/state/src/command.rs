@@ -43,16 +43,19 @@
 //!
 //! A queue's index locates a record by log index, offset in the entry body and length.
 
+mod records;
+
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{decode_varint, encode_varint};
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
 pub use raftmq_raft_store::clock::Time;
+
+use self::records::{decode_relocate, decode_send, encode_relocate, encode_send};
 
 const VERSION: u8 = 5;
 /// The highest command kind of each feature level (format version), starting with level 1. A
@@ -81,12 +84,6 @@ const COMMIT_OFFSETS: u8 = 32;
 /// The size of the header of an entry body.
 pub const ENTRY_HEADER_BYTES: usize = 24;
 const COMMAND_HEADER_BYTES: usize = 8;
-const MESSAGE_HEADER_BYTES: usize = 36;
-/// The bits of a message's visibility byte that encode its [`IdRule`].
-const MUST_BE_NEW: u8 = 0x10;
-const REUSED: u8 = 0x20;
-/// The bit of a message's visibility byte that is set if the message has expansion bytes.
-const EXPANDS: u8 = 0x40;
 /// The bytes that a relocate command needs for each record, in addition to the record itself.
 pub const RELOCATED_HEADER_BYTES: usize = 32;
 
@@ -550,70 +547,6 @@ pub fn effect_changes(effect: &wire::CatalogEffect) -> usize {
     Command::from_effect(effect.clone()).map_or(0, |command| estimate_changes(&command))
 }
 
-fn encode_send(send: &Send) -> Bytes {
-    let length: usize = send
-        .messages
-        .iter()
-        .map(|message| {
-            let has_send_id = matches!(message.id_rule, IdRule::Reused(_));
-            let keys = (message.key_hashes.len() + usize::from(has_send_id)) * 8;
-            let header = MESSAGE_HEADER_BYTES + 4 * usize::from(message.expansion_bytes != 0);
-            header + keys + message.message_id.len() + message.record.len()
-        })
-        .sum();
-    let mut bytes = BytesMut::with_capacity(8 + length);
-    bytes.put_u32_le(send.topic_id.get());
-    bytes.put_u32_le(send.messages.len() as u32);
-    for message in &send.messages {
-        bytes.put_u32_le(message.queue_id.get());
-        bytes.put_u32_le(message.record.len() as u32);
-        bytes.put_u64_le(message.tag_hash);
-        bytes.put_u64_le(message.message_group_hash);
-        let (visibility, time_ms) = match message.visibility {
-            Visibility::Immediate => (0, 0),
-            Visibility::Delayed(due_ms) => (1, due_ms),
-            Visibility::OnCommit(check_ms) => (2, check_ms),
-            Visibility::Compacted { key_hash, is_tombstone } => {
-                (3 + u8::from(is_tombstone), key_hash)
-            }
-        };
-        bytes.put_u64_le(time_ms);
-        bytes.put_u16_le(message.message_id.len() as u16);
-        let visibility = visibility | if message.expansion_bytes == 0 { 0 } else { EXPANDS };
-        bytes.put_u8(match message.id_rule {
-            IdRule::Unique => visibility,
-            IdRule::MustBeNew => visibility | MUST_BE_NEW,
-            IdRule::Reused(_) => visibility | REUSED,
-        });
-        let key_hashes = &message.key_hashes;
-        encode_varint(key_hashes.len() as u64, &mut bytes);
-        if let IdRule::Reused(send_id) = message.id_rule {
-            bytes.put_u64_le(send_id);
-        }
-        if message.expansion_bytes != 0 {
-            bytes.put_u32_le(message.expansion_bytes);
-        }
-        key_hashes.iter().for_each(|hash| bytes.put_u64_le(*hash));
-        bytes.put_slice(&message.message_id);
-        bytes.put_slice(&message.record);
-    }
-    bytes.freeze()
-}
-
-fn encode_relocate(relocate: &Relocate) -> Bytes {
-    let records = relocate.records.iter();
-    let length: usize =
-        records.map(|relocated| RELOCATED_HEADER_BYTES + relocated.record.len()).sum();
-    let mut bytes = BytesMut::with_capacity(4 + length);
-    bytes.put_u32_le(relocate.records.len() as u32);
-    for relocated in &relocate.records {
-        relocated.reference.encode(&mut bytes);
-        bytes.put_u32_le(relocated.record.len() as u32);
-        bytes.put_slice(&relocated.record);
-    }
-    bytes.freeze()
-}
-
 /// Builds an entry body from the leader's timestamp and encoded commands.
 ///
 /// # Panics
@@ -790,216 +723,5 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
     })
 }
 
-fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, DecodeError> {
-    let truncated = || DecodeError("truncated send command".to_owned());
-    let total = rest.len();
-    if rest.len() < 8 {
-        return Err(truncated());
-    }
-    let topic_id = TopicId(rest.get_u32_le());
-    let count = rest.get_u32_le() as usize;
-    let mut messages = Vec::with_capacity(count.min(COMMANDS_MAX));
-    for _ in 0..count {
-        if rest.len() < MESSAGE_HEADER_BYTES {
-            return Err(truncated());
-        }
-        let queue_id = QueueId(rest.get_u32_le());
-        let record_length = rest.get_u32_le() as usize;
-        let tag_hash = rest.get_u64_le();
-        let message_group_hash = rest.get_u64_le();
-        let time_ms = rest.get_u64_le();
-        let id_length = rest.get_u16_le() as usize;
-        let mode = rest.get_u8();
-        let visibility = match mode & !(MUST_BE_NEW | REUSED | EXPANDS) {
-            0 => Visibility::Immediate,
-            1 => Visibility::Delayed(time_ms),
-            2 => Visibility::OnCommit(time_ms),
-            mode @ 3..=4 => Visibility::Compacted { key_hash: time_ms, is_tombstone: mode == 4 },
-            other => {
-                return Err(DecodeError(format!(
-                    "visibility mode {other} is not known to {THIS_VERSION}; \
-                     upgrade to the release that wrote the entry"
-                )));
-            }
-        };
-        let key_count =
-            decode_varint(&mut rest).map_err(|_| truncated())?.min(u32::MAX.into()) as usize;
-        let id_rule = match mode & (MUST_BE_NEW | REUSED) {
-            0 => IdRule::Unique,
-            MUST_BE_NEW => IdRule::MustBeNew,
-            _ if rest.len() < 8 => return Err(truncated()),
-            _ => IdRule::Reused(rest.get_u64_le()),
-        };
-        let expansion_bytes =
-            if mode & EXPANDS == 0 { 0 } else { rest.try_get_u32_le().map_err(|_| truncated())? };
-        if rest.len() < key_count * 8 + id_length + record_length {
-            return Err(truncated());
-        }
-        let key_hashes = (0..key_count).map(|_| rest.get_u64_le()).collect();
-        let message_id = rest.split_to(id_length);
-        let record_offset = (offset + total - rest.len()) as u32;
-        let record = rest.split_to(record_length);
-        messages.push(NewMessage {
-            queue_id,
-            tag_hash,
-            message_group_hash,
-            key_hashes,
-            visibility,
-            message_id,
-            id_rule,
-            expansion_bytes,
-            record,
-            record_offset,
-        });
-    }
-    Ok(Send { topic_id, messages })
-}
-
-fn decode_relocate(mut rest: Bytes, offset: usize) -> Result<Relocate, DecodeError> {
-    let truncated = || DecodeError("truncated relocate command".to_owned());
-    let total = rest.len();
-    if rest.len() < 4 {
-        return Err(truncated());
-    }
-    let count = rest.get_u32_le() as usize;
-    let mut records = Vec::with_capacity(count.min(COMMANDS_MAX));
-    for _ in 0..count {
-        if rest.len() < RELOCATED_HEADER_BYTES {
-            return Err(truncated());
-        }
-        let reference = Reference::decode(&mut rest);
-        let length = rest.get_u32_le() as usize;
-        if rest.len() < length {
-            return Err(truncated());
-        }
-        let record_offset = (offset + total - rest.len()) as u32;
-        records.push(RelocatedRecord { reference, record: rest.split_to(length), record_offset });
-    }
-    Ok(Relocate { records })
-}
-
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn message(queue_id: QueueId, id: &str, record: &[u8]) -> NewMessage {
-        NewMessage {
-            queue_id,
-            tag_hash: 5,
-            message_group_hash: 6,
-            key_hashes: vec![8; queue_id.index()],
-            visibility: Visibility::Delayed(7),
-            message_id: Bytes::copy_from_slice(id.as_bytes()),
-            id_rule: [IdRule::Unique, IdRule::MustBeNew, IdRule::Reused(9)][queue_id.index() % 3],
-            expansion_bytes: queue_id.get() << 20,
-            record: Bytes::copy_from_slice(record),
-            record_offset: 0,
-        }
-    }
-
-    #[test]
-    fn content_hash_distinguishes_delays() {
-        let hash = |deliver_at_ms, deliver_after_ms| {
-            content_hash(&wire::Message { deliver_at_ms, deliver_after_ms, ..Default::default() })
-        };
-        assert_eq!(hash(Some(5), 3), hash(Some(6), 3), "a later retry must have the same hash");
-        let others = [hash(None, 0), hash(Some(5), 0), hash(Some(6), 0), hash(Some(5), 3)];
-        assert!((0..4).all(|index| !others[index + 1..].contains(&others[index])));
-    }
-
-    #[test]
-    fn decoded_send_offsets_point_to_the_records() {
-        let send = Send {
-            topic_id: TopicId(3),
-            messages: vec![message(QueueId(0), "a", b"one"), message(QueueId(1), "bc", b"two!")],
-        };
-        let ack = Command::Ack(wire::Ack { receipt: None, filtered: false });
-        let entry =
-            encode_entry(Time::unstepped(77), &[encode(&ack), encode(&Command::Send(send))]);
-        let (time_ms, commands) = decode_entry(&entry).unwrap();
-        assert_eq!((time_ms, entry_time(&entry).map(Time::wall_ms)), (77, Some(77)));
-        assert_eq!(commands[0], ack);
-        let Command::Send(send) = &commands[1] else { panic!("expected a send command") };
-        for (message, record) in send.messages.iter().zip([&b"one"[..], b"two!"]) {
-            let start = message.record_offset as usize;
-            assert_eq!(&entry[start..start + message.record.len()], record);
-            assert_eq!(message.key_hashes, vec![8; message.queue_id.index()]);
-        }
-    }
-
-    #[test]
-    fn small_but_expensive_commands_are_charged_the_maximum() {
-        let update = wire::UpdateTopic { queue_count: Some(9), ..Default::default() };
-        let effects = vec![wire::CatalogEffect {
-            command: Some(wire::catalog_effect::Command::UpdateTopic(update)),
-        }];
-        let update =
-            Command::UpdateCatalog(Box::new(wire::UpdateCatalog { effects, ..Default::default() }));
-        for command in [update, Command::Trim(wire::Trim::default())] {
-            assert_eq!(encode(&command).changes, CHANGES_MAX);
-        }
-    }
-
-    /// A kind added to an existing level could be written while older nodes, which exit on unknown
-    /// kinds, are still running. Add a new level instead, and list it here.
-    #[test]
-    fn command_kinds_of_each_feature_level_are_unchanged() {
-        let mut levels = vec![Vec::new(); LAST_KINDS.len()];
-        for kind in 0..=u8::MAX {
-            let decoded = decode(kind, Bytes::new(), 0);
-            if !decoded.is_err_and(|error| error.0.starts_with("command kind")) {
-                let level = EncodedCommand { kind, body: Bytes::new(), changes: 0 }.feature_level();
-                levels[level as usize - 1].push(kind);
-            }
-        }
-        assert_eq!(levels, [(1..=44).collect::<Vec<_>>()]);
-    }
-
-    #[test]
-    fn every_distinct_key_is_hashed() {
-        let keys = ["a", "", "b", "a"].map(str::to_owned);
-        assert_eq!(key_hashes(&keys), [key_hash("b"), key_hash("a")]);
-        let many: Vec<String> = (0..300).map(|number| number.to_string()).collect();
-        assert_eq!(key_hashes(&many).len(), 300);
-    }
-
-    #[test]
-    fn filtered_decoding_skips_other_command_kinds() {
-        let send = Send { topic_id: TopicId(3), messages: vec![message(QueueId(0), "a", b"one")] };
-        let ack = Command::Ack(wire::Ack { receipt: None, filtered: false });
-        let entry =
-            encode_entry(Time::unstepped(77), &[encode(&Command::Send(send)), encode(&ack)]);
-        let (_, commands) = decode_entry_filtered(&entry, |kind| kind != SEND).unwrap();
-        assert_eq!(commands, [(1, ack)]);
-    }
-
-    #[test]
-    fn decoded_relocate_offsets_point_to_the_records() {
-        let timer = wire::Timer { due_ms: 1 << 41, log_index: 9, offset: 8 };
-        let relocated = |record: &'static [u8]| RelocatedRecord {
-            reference: Reference::Timer(timer),
-            record: Bytes::from_static(record),
-            record_offset: 0,
-        };
-        let relocate = Relocate { records: vec![relocated(b"one"), relocated(b"two!")] };
-        let entry = encode_entry(Time::unstepped(77), &[encode(&Command::Relocate(relocate))]);
-        let (_, commands) = decode_entry(&entry).unwrap();
-        let Command::Relocate(relocate) = &commands[0] else {
-            panic!("expected a relocate command")
-        };
-        for (relocated, record) in relocate.records.iter().zip([&b"one"[..], b"two!"]) {
-            let start = relocated.record_offset as usize;
-            assert_eq!(relocated.reference, Reference::Timer(timer));
-            assert_eq!(&entry[start..start + relocated.record.len()], record);
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode_entry(&Bytes::from(bytes));
-        }
-    }
-}
+mod tests;

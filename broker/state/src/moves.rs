@@ -49,7 +49,7 @@ pub enum MoveRole {
     /// No move restricts the topic.
     #[default]
     None,
-    /// The topic is fenced.
+    /// The topic is fenced or, in the copying phase, is appending its lite topics to the target.
     Source(MovePhase),
     /// The topic is receiving queues.
     Target(MovePhase),
@@ -58,7 +58,7 @@ pub enum MoveRole {
 impl MoveRole {
     /// Returns whether the topic is leaving this broker group, and accepts no sends.
     pub fn is_fenced(self) -> bool {
-        matches!(self, Self::Source(_))
+        matches!(self, Self::Source(phase) if phase >= MovePhase::Fenced)
     }
 
     /// Returns whether consumers must not change their state in the topic.
@@ -71,6 +71,12 @@ impl Moves {
     /// Returns the record of a topic that is fenced or has moved away.
     pub fn export(&self, topic: &str) -> Option<&wire::ExportTopic> {
         self.exports.get(topic)
+    }
+
+    /// Returns the phase of a move out of this broker group, or `None` while it can be cancelled.
+    pub fn committed_phase(&self, topic: &str, move_id: u64) -> Option<MovePhase> {
+        let export = self.export(topic).filter(|export| export.move_id == move_id);
+        export.map(wire::ExportTopic::phase)
     }
 
     /// Returns the name of the topic that has had this ID, if it is fenced or has moved away.
@@ -96,7 +102,8 @@ impl Moves {
 
     /// Returns whether a trim could change a consumer state that is being copied.
     pub fn suspends_retention(&self) -> bool {
-        self.fenced.iter().any(|topic| self.exports[topic].phase() < MovePhase::Readable)
+        let mut exports = self.fenced.iter().map(|topic| &self.exports[topic]);
+        exports.any(|export| !export.appends && export.phase() < MovePhase::Readable)
             || self.imports.values().any(|import| import.phase() == MovePhase::Writable)
     }
 }
@@ -105,6 +112,19 @@ impl State {
     /// Returns the part that a topic plays in a move.
     pub fn move_role(&self, topic_id: TopicId) -> MoveRole {
         self.topics.get(&topic_id).map_or(MoveRole::None, |topic| topic.move_role)
+    }
+
+    /// Returns whether consumers settle the deliveries of a moving topic here, since they do not move.
+    pub fn keeps_deliveries(&self, topic_id: TopicId) -> bool {
+        let export = self.moves.exported_name(topic_id).and_then(|name| self.moves.export(name));
+        export.is_some_and(|export| export.appends)
+    }
+
+    /// Returns whether a deleted topic has messages although the catalog still defines the topic. A broker
+    /// group on older or restored data sets such a copy aside, and it may be the only copy of some messages.
+    pub fn is_quarantined(&self, deleted: &crate::Topic) -> bool {
+        let entry = self.catalog.get(crate::catalog::Kind::Topic, &deleted.record.name);
+        deleted.stored_bytes() > 0 && entry.is_some_and(|entry| entry.id == deleted.record.uid)
     }
 
     /// Returns whether the catalog lists this broker group as the source of the topic's running move.

@@ -422,6 +422,54 @@ fn source_on_older_disks_copies_the_topic_again() {
 }
 
 #[test]
+fn former_source_on_older_disks_quarantines_the_sends_that_it_has_accepted() {
+    let BrokerGroups { a: target, b: source, name_servers: _name_servers } = &mut start();
+    target.ok("topic create t --broker-groups b");
+    source.nodes[0].stop();
+    let mut older = Cluster::new(1);
+    copy_data(source, &mut older);
+    source.run(0);
+    wait_for_membership(source);
+    move_topic(target, "t", "a");
+
+    source.nodes[0].kill();
+    target.nodes[0].kill();
+    copy_data(&older, source);
+    source.run(0);
+    source.leader();
+    message(source, "send t misplaced");
+    target.run(0);
+    let is_reported =
+        || String::from_utf8_lossy(&source.cli("cluster status").stdout).contains("is quarantined");
+    eventually("the status reports the copy", || is_reported().then_some(()));
+    source.ok("topic undelete t --as found");
+    assert_eq!(consume(source, "found", 1), ["misplaced"]);
+    eventually("the report ends", || (!is_reported()).then_some(()));
+}
+
+#[test]
+fn merge_keeps_the_order_of_a_lite_topic_while_it_gets_messages() {
+    let BrokerGroups { a: target, b: source, name_servers: _name_servers } = &start();
+    target.ok("topic create t --type lite");
+    let send = |body: &str, count: usize| {
+        column(
+            &message(source, &format!("send t {body} --lite-topic s --count {count}")),
+            "message_id",
+        )
+    };
+    let mut ids = send(&"x".repeat(100_000), 40);
+    target.ok("topic move t --to a --rate 512KiB --no-wait --execute");
+    eventually("the target has the first batch", || {
+        let described = target.ok("topic describe t --broker-group a");
+        (described["topic"]["stored_bytes"] != 0).then_some(())
+    });
+    ids.extend(send("during", 3));
+    wait_for_placement(target, "t", &["a"]);
+    let received = message(target, "receive t --lite-topic s -g g --wait 60s --count 43");
+    assert_eq!(column(&received, "message_id"), ids);
+}
+
+#[test]
 fn rebalance_fills_a_new_broker_group_and_skips_pinned_topics() {
     let mut broker_groups = BrokerGroups::start();
     // Moving only the pinned topic would balance the cluster too.

@@ -1,6 +1,6 @@
 //! The leader's side of membership changes (Raft thesis §4). The joining side is in `bootstrap`.
 //!
-//! A new node asks to join, is added as a learner, and is promoted once it has caught up. An
+//! A new node requests to join, is added as a learner, and is promoted once it has caught up. An
 //! operator's intent to remove a node (`leaving`) is part of the logged membership. The leader works
 //! towards it step by step, so a change survives a leader change. The membership also keeps the ids
 //! of removed nodes, so that they cannot join again, even with an empty disk.

@@ -161,7 +161,7 @@ fn add_step(
     Ok(())
 }
 
-/// Marks the selected moves as cancelled. Only its source can tell whether a move has passed the fence.
+/// Marks the selected moves as cancelled. Only the source knows whether a move has passed the fence.
 pub(super) fn cancel(entry: &mut CatalogEntry, is_selected: impl Fn(&wire::PlannedMove) -> bool) {
     for planned in &mut entry.topic_mut().moves {
         planned.is_cancelled |= is_selected(planned);
@@ -286,12 +286,8 @@ fn describe(node: &Node, state: &State, topic: &str) -> Vec<wire::TopicMove> {
             ..Default::default()
         };
         if let Some(progress) = raftmq_catalog::move_progress(node, planned.id) {
-            listed.phase = Some(
-                state
-                    .moves
-                    .export(topic)
-                    .map_or(wire::MovePhase::Copying.into(), |export| export.phase),
-            );
+            let phase = state.moves.committed_phase(topic, planned.id);
+            listed.phase = Some(phase.unwrap_or(wire::MovePhase::Copying).into());
             listed.copied_bytes = progress.copied_bytes;
             listed.error = progress.error;
         }

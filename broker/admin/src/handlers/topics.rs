@@ -327,7 +327,7 @@ pub(crate) async fn undelete(
     };
     let member_id = node.state.read().catalog.local_member_id;
     if !restored.is_placed_in(member_id) {
-        // This is a copy of queues that have moved away, so it becomes a topic of its own.
+        // This is a copy of queues that have moved away, so it becomes a separate topic.
         restored.placement = vec![member_id];
     }
     let entry = raftmq_catalog::change(node, Kind::Topic, &name, &|current| match current {

@@ -15,7 +15,7 @@ use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::QueueCursor;
 use raftmq_state::command::{CHANGES_MAX, Command};
 use raftmq_state::moves::Page;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -25,16 +25,13 @@ use super::target::{self, Append};
 use crate::{CatalogError, peer};
 
 const BATCH_MAX: Limits = Limits { messages: CHANGES_MAX, bytes: 1 << 20 };
-/// The time for which a merge of lite topics waits for consumers to acknowledge what they hold.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Transfers the retries and dead letters of a topic that has moved and, if `appends`, its own messages.
+/// Transfers the retries and dead letters of a topic that has moved.
 pub(super) async fn finish_move(
     node: &Node,
     topic: &Arc<wire::TopicRecord>,
     planned: wire::PlannedMove,
-    appends: bool,
 ) -> Result<(), Status> {
     let destination = |origin: &str| (origin == topic.name).then_some(planned.target_member_id);
     let transfer = |topic| Transfer {
@@ -43,14 +40,7 @@ pub(super) async fn finish_move(
         destination: &destination,
         bytes_per_second: planned.bytes_per_second,
     };
-    if appends {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
-        while has_held_deliveries(node, topic) && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
-        }
-        let everything = |_: &str| Some(planned.target_member_id);
-        Transfer { destination: &everything, ..transfer(topic.clone()) }.run().await?;
-    }
+
     for group in node.consumer_groups(&topic.name) {
         for name in [names::retry_topic(&group), names::dead_letter_topic(&group)] {
             let local = node.state.read().topic(&name).map(|local| local.record.clone());
@@ -62,14 +52,51 @@ pub(super) async fn finish_move(
     Ok(())
 }
 
-fn has_held_deliveries(node: &Node, topic: &wire::TopicRecord) -> bool {
+/// Appends the backlog of all lite topics to the target, and returns the reader for later messages. A lite
+/// topic waits until its deliveries are acknowledged or visible again.
+pub(super) async fn merge_backlog(
+    node: &Node,
+    topic: &Arc<wire::TopicRecord>,
+    planned: wire::PlannedMove,
+) -> Result<QueueReader, Status> {
+    loop {
+        let held = queues_with_held_deliveries(node, topic);
+        let skipped = held.iter().map(|queue_id| (*queue_id, QueueOffset::MAX)).collect();
+        let mut reader = QueueReader::new(topic.clone(), skipped);
+        merge_queues(node, topic, planned, &mut reader).await?;
+        if held.is_empty() {
+            return Ok(reader);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Appends the messages that `reader` has not read yet to the target.
+pub(super) async fn merge_queues(
+    node: &Node,
+    topic: &Arc<wire::TopicRecord>,
+    planned: wire::PlannedMove,
+    reader: &mut QueueReader,
+) -> Result<(), Status> {
+    let transfer = Transfer {
+        node,
+        topic: topic.clone(),
+        destination: &|_| Some(planned.target_member_id),
+        bytes_per_second: planned.bytes_per_second,
+    };
+    transfer.transfer_queues(reader).await
+}
+
+fn queues_with_held_deliveries(node: &Node, topic: &wire::TopicRecord) -> Vec<QueueId> {
     let at = |time_ms| (time_ms, QueueId(0), QueueOffset(0));
     let now = at(node.now_ms());
     let state = node.state.read();
-    state.consumer_states.for_topic(topic.id()).any(|(_, consumer)| {
-        consumer.owned.range(now..).next().is_some()
-            || consumer.unowned(.., now..at(u64::MAX)).next().is_some()
-    })
+    let mut held = Vec::new();
+    for (_, consumer) in state.consumer_states.for_topic(topic.id()) {
+        held.extend(consumer.owned.iter().map(|deadline| deadline.1));
+        held.extend(consumer.unowned(.., now..at(u64::MAX)).map(|deadline| deadline.1));
+    }
+    held
 }
 
 /// Empties the topics that are not in the catalog whenever a drain has moved all others. Never returns.
@@ -177,7 +204,10 @@ impl Transfer<'_> {
             next = page.next.take();
             Box::pin(self.transfer_delayed(page)).await?;
         }
-        let mut reader = QueueReader::new(self.topic.clone(), Vec::new());
+        self.transfer_queues(&mut QueueReader::new(self.topic.clone(), Vec::new())).await
+    }
+
+    async fn transfer_queues(&self, reader: &mut QueueReader) -> Result<(), Status> {
         loop {
             let batch = reader.read(self.node, BATCH_MAX).await?;
             let is_last = batch.is_last;

@@ -1,4 +1,4 @@
-//! Takes one move through its phases. An attempt keeps no state of its own: it starts by asking the
+//! Takes one move through its phases. An attempt is stateless: it starts by asking the
 //! target how far the move has come, and ends at the first error.
 
 use std::collections::BTreeMap;
@@ -11,8 +11,8 @@ use raftmq_core::remote::{Destination, Protobuf};
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{self as wire, MovePhase};
+use raftmq_state::Topic;
 use raftmq_state::moves::Page;
-use raftmq_state::{State, Topic};
 use tonic::Status;
 
 use super::batch::{Batch, Limits, QueueReader};
@@ -44,20 +44,17 @@ pub(super) async fn run(
     if !node.is_in_cluster() {
         return Err(Status::unavailable("the source is not a member of the cluster"));
     }
-    let phase = |state: &State| {
-        let export = state.moves.export(topic).filter(|export| export.move_id == planned.id);
-        export.map_or(MovePhase::Copying, wire::ExportTopic::phase)
-    };
+
     // Neither outcome can change later, because the fence is rejected after a cancellation.
     let decided = node.wait_for_applied(|state| {
+        let phase = state.moves.committed_phase(topic, planned.id);
         let running = state.catalog.running_move(topic).filter(|running| running.id == planned.id);
         let is_abandoned = state.catalog.header.member(planned.target_member_id).is_none()
-            || running
-                .is_none_or(|running| running.is_cancelled && phase(state) == MovePhase::Copying);
+            || running.is_none_or(|running| running.is_cancelled && phase.is_none());
         if is_abandoned {
             return Some(Outcome::Source);
         }
-        (phase(state) == MovePhase::Complete).then_some(Outcome::Target)
+        (phase == Some(MovePhase::Complete)).then_some(Outcome::Target)
     });
     let outcome = tokio::select! {
         biased;
@@ -94,8 +91,8 @@ async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result
     if attempt.import.phase() == MovePhase::Copying {
         attempt.copy_queues(ends).await?;
     } else if attempt.import.appends {
-        attempt.enter(MovePhase::Fenced).await?;
-    } else if attempt.phase() == MovePhase::Copying {
+        Box::pin(attempt.merge_lite_topics()).await?;
+    } else if attempt.phase().is_none() {
         return attempt.resolve_lost_fence().await;
     }
     attempt.enter(MovePhase::Writable).await?;
@@ -105,7 +102,7 @@ async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result
     // A remoting consumer fetches the new route when it rebalances.
     node.wait_for_registration(peer::TIMEOUT).await;
     node.clients.mark_changed(node.consumer_groups(name));
-    Box::pin(append::finish_move(node, &attempt.topic, planned, attempt.import.appends)).await?;
+    Box::pin(append::finish_move(node, &attempt.topic, planned)).await?;
     // The next phase deletes the queues here. A target that has lost its copy rejects this empty step.
     attempt.call(wire::ImportTopic::default()).await?;
     attempt.enter(MovePhase::Complete).await?;
@@ -180,10 +177,7 @@ impl<'a> Attempt<'a> {
         // A deposed leader also lacks the fence.
         confirm_leadership(self.node).await?;
         let (outcome, next) = if self.topic.settings().is_ordered() {
-            (
-                Outcome::Target,
-                "its copy is deleted; to read it, run `raftmq topic undelete` with `--as`",
-            )
+            (Outcome::Target, "its copy is quarantined; see `raftmq cluster status`")
         } else {
             (Outcome::Both, "both copies stay, so consumers receive duplicates")
         };
@@ -195,9 +189,18 @@ impl<'a> Attempt<'a> {
         Ok(outcome)
     }
 
-    fn phase(&self) -> MovePhase {
-        let state = self.node.state.read();
-        state.moves.export(&self.topic.name).map_or(MovePhase::Copying, wire::ExportTopic::phase)
+    fn phase(&self) -> Option<MovePhase> {
+        self.node.state.read().moves.committed_phase(&self.topic.name, self.planned.id)
+    }
+
+    /// Appends the lite topics to their namesakes in the target. Consumers switch to the target first and
+    /// producers last, so that no message overtakes another.
+    async fn merge_lite_topics(&self) -> Result<(), Status> {
+        self.enter(MovePhase::Copying).await?;
+        let mut reader = append::merge_backlog(self.node, &self.topic, self.planned).await?;
+        self.enter(MovePhase::Fenced).await?;
+        let unlimited = wire::PlannedMove { bytes_per_second: 0, ..self.planned };
+        append::merge_queues(self.node, &self.topic, unlimited, &mut reader).await
     }
 
     fn stored_bytes(&self) -> u64 {
@@ -206,7 +209,7 @@ impl<'a> Attempt<'a> {
 
     /// Makes this broker group enter `phase`, unless it has done so.
     async fn enter(&self, phase: MovePhase) -> Result<(), Status> {
-        if self.phase() >= phase {
+        if self.phase() >= Some(phase) {
             return Ok(());
         }
         let command = wire::ExportTopic {
@@ -246,7 +249,7 @@ impl<'a> Attempt<'a> {
             version: Protobuf(node.catalog().version()),
             topic_bytes: self.stored_bytes(),
             wall_ms: node.wall_ms(),
-            is_urgent: matches!(self.phase(), MovePhase::Fenced | MovePhase::Writable),
+            is_urgent: matches!(self.phase(), Some(MovePhase::Fenced | MovePhase::Writable)),
         };
         Box::pin(async move {
             let response = match &self.leader_address {
@@ -279,7 +282,7 @@ impl<'a> Attempt<'a> {
     /// Copies the queues, fences them, and has the target open them.
     async fn copy_queues(&mut self, ends: Vec<(QueueId, QueueOffset)>) -> Result<(), Status> {
         let mut reader = QueueReader::new(self.topic.clone(), ends);
-        if self.phase() == MovePhase::Copying {
+        if self.phase().is_none() {
             self.catch_up(&mut reader).await?;
             self.enter(MovePhase::Fenced).await?;
         }

@@ -93,7 +93,13 @@ impl Node {
                 {
                     return Some(Location::Local);
                 }
+                TopicAccess::Send if export.phase() == MovePhase::Copying => {
+                    return Some(Location::Local);
+                }
                 TopicAccess::Send => MovePhase::Writable,
+                TopicAccess::Consume | TopicAccess::Settle(_) if export.appends => {
+                    MovePhase::Copying
+                }
                 TopicAccess::Consume | TopicAccess::Settle(_) => MovePhase::Readable,
                 TopicAccess::Recall => MovePhase::Complete,
             };

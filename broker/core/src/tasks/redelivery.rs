@@ -225,7 +225,13 @@ async fn sweep(node: &Node) {
 async fn purge_topics(node: &Node, now_ms: u64) {
     let until_ms = now_ms.saturating_sub(DELETED_TOPIC_TTL_MS);
     loop {
-        let expired = node.state.read().last_deleted(|topic| topic.deleted_ms <= until_ms);
+        let expired = {
+            let state = node.state.read();
+            state.last_deleted(|topic| {
+                topic.deleted_ms <= until_ms
+                    && !state.is_quarantined(&state.deleted_topics[&topic.id()])
+            })
+        };
         let Some(topic) = expired else { return };
         let purge = Command::PurgeTopic(wire::PurgeTopic { topic_id: topic.id().get() });
         if node.proposer.propose(&purge).await.is_err() {
@@ -354,7 +360,8 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     let mut seen = HashSet::new();
     ids.retain(|ids| seen.insert(*ids));
     let ids = node.state.flat_map_in_steps(&ids, |state, ids| {
-        (!state.move_role(ids.topic).holds_consumers()).then_some(*ids)
+        let is_held = state.move_role(ids.topic).holds_consumers();
+        (!is_held || state.keeps_deliveries(ids.topic)).then_some(*ids)
     });
     let started = Instant::now();
     for batch in ids.chunks(SCAN_BATCH_SIZE) {

@@ -168,7 +168,9 @@ async fn purge_for_space(node: &Node, batch: &[Message]) -> bool {
         return false;
     }
     let deleted = |message: &Message| {
-        Some(node.state.read().deleted_topics.get(&message.ids.topic)?.record.clone())
+        let state = node.state.read();
+        let topic = state.deleted_topics.get(&message.ids.topic)?;
+        (!state.is_quarantined(topic)).then(|| topic.record.clone())
     };
     let Some(topic) = batch.iter().find_map(deleted) else { return false };
     tracing::warn!(

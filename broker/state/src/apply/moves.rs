@@ -31,7 +31,7 @@ impl ApplyContext<'_> {
             | Command::ChangeInvisible(wire::ChangeInvisible { receipt, .. })
             | Command::DeadLetter(wire::DeadLetter { receipt, .. }) => {
                 let topic_id = receipt.unwrap_or_default().topic_id;
-                is_held(topic_id) && !self.keeps_deliveries(TopicId(topic_id))
+                is_held(topic_id) && !self.state.keeps_deliveries(TopicId(topic_id))
             }
             Command::Pop(wire::Pop { topic_id, .. })
             | Command::LoadRetries(wire::LoadRetries { topic_id, .. })
@@ -50,22 +50,14 @@ impl ApplyContext<'_> {
         if is_rejected { Err(ApplyError::TopicMoved) } else { Ok(()) }
     }
 
-    /// Returns whether consumers settle the deliveries of a fenced topic here, since they do not move.
-    fn keeps_deliveries(&self, topic_id: TopicId) -> bool {
-        let moves = &self.state.moves;
-        let export = moves.exported_name(topic_id).and_then(|name| moves.export(name));
-        export.is_some_and(|export| export.appends)
-    }
-
     pub(super) fn export_topic(&mut self, command: wire::ExportTopic) -> ApplyResult {
         let name = &command.topic;
         let running = self.running_move(name, command.move_id)?;
-        let previous = self.state.moves.export(name).filter(|export| export.move_id == running.id);
-        match previous {
-            Some(previous) if previous.phase >= command.phase => return Ok(CommandReply::Done),
+        match self.state.moves.committed_phase(name, running.id) {
+            Some(phase) if phase >= command.phase() => return Ok(CommandReply::Done),
             Some(_) => (),
             None if running.is_cancelled => return Err(rejection("the move was cancelled")),
-            None if command.phase() != MovePhase::Fenced => {
+            None if command.phase() > MovePhase::Fenced => {
                 return Err(rejection("the source has not fenced the topic"));
             }
             None => (),

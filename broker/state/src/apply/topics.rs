@@ -177,7 +177,7 @@ impl ApplyContext<'_> {
             let retention_priority = |topic: &&Topic| {
                 let was_used = !topic.lite.is_empty()
                     || topic.queues.iter().any(|queue| queue.max > QueueOffset(0));
-                (was_used, topic.record.deleted_ms)
+                (self.state.is_quarantined(topic), was_used, topic.record.deleted_ms)
             };
             let victim = self.state.deleted_topics.values().min_by_key(retention_priority);
             self.purge_topic(victim.map_or(id, Topic::id));

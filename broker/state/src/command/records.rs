@@ -1,0 +1,169 @@
+//! Encodes and decodes the commands that contain message records. The parent module has the layouts.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::encoding::{decode_varint, encode_varint};
+use raftmq_proto::ids::{QueueId, TopicId};
+
+use super::{
+    COMMANDS_MAX, DecodeError, IdRule, NewMessage, RELOCATED_HEADER_BYTES, Reference, Relocate,
+    RelocatedRecord, Send, THIS_VERSION, Visibility,
+};
+
+const MESSAGE_HEADER_BYTES: usize = 36;
+/// The bits of a message's visibility byte that encode its [`IdRule`].
+const MUST_BE_NEW: u8 = 0x10;
+const REUSED: u8 = 0x20;
+/// The bit of a message's visibility byte that is set if the message has expansion bytes.
+const EXPANDS: u8 = 0x40;
+
+pub(super) fn encode_send(send: &Send) -> Bytes {
+    let length: usize = send
+        .messages
+        .iter()
+        .map(|message| {
+            let has_send_id = matches!(message.id_rule, IdRule::Reused(_));
+            let keys = (message.key_hashes.len() + usize::from(has_send_id)) * 8;
+            let header = MESSAGE_HEADER_BYTES + 4 * usize::from(message.expansion_bytes != 0);
+            header + keys + message.message_id.len() + message.record.len()
+        })
+        .sum();
+    let mut bytes = BytesMut::with_capacity(8 + length);
+    bytes.put_u32_le(send.topic_id.get());
+    bytes.put_u32_le(send.messages.len() as u32);
+    for message in &send.messages {
+        bytes.put_u32_le(message.queue_id.get());
+        bytes.put_u32_le(message.record.len() as u32);
+        bytes.put_u64_le(message.tag_hash);
+        bytes.put_u64_le(message.message_group_hash);
+        let (visibility, time_ms) = match message.visibility {
+            Visibility::Immediate => (0, 0),
+            Visibility::Delayed(due_ms) => (1, due_ms),
+            Visibility::OnCommit(check_ms) => (2, check_ms),
+            Visibility::Compacted { key_hash, is_tombstone } => {
+                (3 + u8::from(is_tombstone), key_hash)
+            }
+        };
+        bytes.put_u64_le(time_ms);
+        bytes.put_u16_le(message.message_id.len() as u16);
+        let visibility = visibility | if message.expansion_bytes == 0 { 0 } else { EXPANDS };
+        bytes.put_u8(match message.id_rule {
+            IdRule::Unique => visibility,
+            IdRule::MustBeNew => visibility | MUST_BE_NEW,
+            IdRule::Reused(_) => visibility | REUSED,
+        });
+        let key_hashes = &message.key_hashes;
+        encode_varint(key_hashes.len() as u64, &mut bytes);
+        if let IdRule::Reused(send_id) = message.id_rule {
+            bytes.put_u64_le(send_id);
+        }
+        if message.expansion_bytes != 0 {
+            bytes.put_u32_le(message.expansion_bytes);
+        }
+        key_hashes.iter().for_each(|hash| bytes.put_u64_le(*hash));
+        bytes.put_slice(&message.message_id);
+        bytes.put_slice(&message.record);
+    }
+    bytes.freeze()
+}
+
+pub(super) fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, DecodeError> {
+    let truncated = || DecodeError("truncated send command".to_owned());
+    let total = rest.len();
+    if rest.len() < 8 {
+        return Err(truncated());
+    }
+    let topic_id = TopicId(rest.get_u32_le());
+    let count = rest.get_u32_le() as usize;
+    let mut messages = Vec::with_capacity(count.min(COMMANDS_MAX));
+    for _ in 0..count {
+        if rest.len() < MESSAGE_HEADER_BYTES {
+            return Err(truncated());
+        }
+        let queue_id = QueueId(rest.get_u32_le());
+        let record_length = rest.get_u32_le() as usize;
+        let tag_hash = rest.get_u64_le();
+        let message_group_hash = rest.get_u64_le();
+        let time_ms = rest.get_u64_le();
+        let id_length = rest.get_u16_le() as usize;
+        let mode = rest.get_u8();
+        let visibility = match mode & !(MUST_BE_NEW | REUSED | EXPANDS) {
+            0 => Visibility::Immediate,
+            1 => Visibility::Delayed(time_ms),
+            2 => Visibility::OnCommit(time_ms),
+            mode @ 3..=4 => Visibility::Compacted { key_hash: time_ms, is_tombstone: mode == 4 },
+            other => {
+                return Err(DecodeError(format!(
+                    "visibility mode {other} is not known to {THIS_VERSION}; \
+                     upgrade to the release that wrote the entry"
+                )));
+            }
+        };
+        let key_count =
+            decode_varint(&mut rest).map_err(|_| truncated())?.min(u32::MAX.into()) as usize;
+        let id_rule = match mode & (MUST_BE_NEW | REUSED) {
+            0 => IdRule::Unique,
+            MUST_BE_NEW => IdRule::MustBeNew,
+            _ if rest.len() < 8 => return Err(truncated()),
+            _ => IdRule::Reused(rest.get_u64_le()),
+        };
+        let expansion_bytes =
+            if mode & EXPANDS == 0 { 0 } else { rest.try_get_u32_le().map_err(|_| truncated())? };
+        if rest.len() < key_count * 8 + id_length + record_length {
+            return Err(truncated());
+        }
+        let key_hashes = (0..key_count).map(|_| rest.get_u64_le()).collect();
+        let message_id = rest.split_to(id_length);
+        let record_offset = (offset + total - rest.len()) as u32;
+        let record = rest.split_to(record_length);
+        messages.push(NewMessage {
+            queue_id,
+            tag_hash,
+            message_group_hash,
+            key_hashes,
+            visibility,
+            message_id,
+            id_rule,
+            expansion_bytes,
+            record,
+            record_offset,
+        });
+    }
+    Ok(Send { topic_id, messages })
+}
+
+pub(super) fn encode_relocate(relocate: &Relocate) -> Bytes {
+    let records = relocate.records.iter();
+    let length: usize =
+        records.map(|relocated| RELOCATED_HEADER_BYTES + relocated.record.len()).sum();
+    let mut bytes = BytesMut::with_capacity(4 + length);
+    bytes.put_u32_le(relocate.records.len() as u32);
+    for relocated in &relocate.records {
+        relocated.reference.encode(&mut bytes);
+        bytes.put_u32_le(relocated.record.len() as u32);
+        bytes.put_slice(&relocated.record);
+    }
+    bytes.freeze()
+}
+
+pub(super) fn decode_relocate(mut rest: Bytes, offset: usize) -> Result<Relocate, DecodeError> {
+    let truncated = || DecodeError("truncated relocate command".to_owned());
+    let total = rest.len();
+    if rest.len() < 4 {
+        return Err(truncated());
+    }
+    let count = rest.get_u32_le() as usize;
+    let mut records = Vec::with_capacity(count.min(COMMANDS_MAX));
+    for _ in 0..count {
+        if rest.len() < RELOCATED_HEADER_BYTES {
+            return Err(truncated());
+        }
+        let reference = Reference::decode(&mut rest);
+        let length = rest.get_u32_le() as usize;
+        if rest.len() < length {
+            return Err(truncated());
+        }
+        let record_offset = (offset + total - rest.len()) as u32;
+        records.push(RelocatedRecord { reference, record: rest.split_to(length), record_offset });
+    }
+    Ok(Relocate { records })
+}

@@ -1,0 +1,120 @@
+//! Tests of the encoding of commands.
+
+use proptest::prelude::*;
+
+use super::*;
+
+fn message(queue_id: QueueId, id: &str, record: &[u8]) -> NewMessage {
+    NewMessage {
+        queue_id,
+        tag_hash: 5,
+        message_group_hash: 6,
+        key_hashes: vec![8; queue_id.index()],
+        visibility: Visibility::Delayed(7),
+        message_id: Bytes::copy_from_slice(id.as_bytes()),
+        id_rule: [IdRule::Unique, IdRule::MustBeNew, IdRule::Reused(9)][queue_id.index() % 3],
+        expansion_bytes: queue_id.get() << 20,
+        record: Bytes::copy_from_slice(record),
+        record_offset: 0,
+    }
+}
+
+#[test]
+fn content_hash_distinguishes_delays() {
+    let hash = |deliver_at_ms, deliver_after_ms| {
+        content_hash(&wire::Message { deliver_at_ms, deliver_after_ms, ..Default::default() })
+    };
+    assert_eq!(hash(Some(5), 3), hash(Some(6), 3), "a later retry must have the same hash");
+    let others = [hash(None, 0), hash(Some(5), 0), hash(Some(6), 0), hash(Some(5), 3)];
+    assert!((0..4).all(|index| !others[index + 1..].contains(&others[index])));
+}
+
+#[test]
+fn decoded_send_offsets_point_to_the_records() {
+    let send = Send {
+        topic_id: TopicId(3),
+        messages: vec![message(QueueId(0), "a", b"one"), message(QueueId(1), "bc", b"two!")],
+    };
+    let ack = Command::Ack(wire::Ack { receipt: None, filtered: false });
+    let entry = encode_entry(Time::unstepped(77), &[encode(&ack), encode(&Command::Send(send))]);
+    let (time_ms, commands) = decode_entry(&entry).unwrap();
+    assert_eq!((time_ms, entry_time(&entry).map(Time::wall_ms)), (77, Some(77)));
+    assert_eq!(commands[0], ack);
+    let Command::Send(send) = &commands[1] else { panic!("expected a send command") };
+    for (message, record) in send.messages.iter().zip([&b"one"[..], b"two!"]) {
+        let start = message.record_offset as usize;
+        assert_eq!(&entry[start..start + message.record.len()], record);
+        assert_eq!(message.key_hashes, vec![8; message.queue_id.index()]);
+    }
+}
+
+#[test]
+fn small_but_expensive_commands_are_charged_the_maximum() {
+    let update = wire::UpdateTopic { queue_count: Some(9), ..Default::default() };
+    let effects = vec![wire::CatalogEffect {
+        command: Some(wire::catalog_effect::Command::UpdateTopic(update)),
+    }];
+    let update =
+        Command::UpdateCatalog(Box::new(wire::UpdateCatalog { effects, ..Default::default() }));
+    for command in [update, Command::Trim(wire::Trim::default())] {
+        assert_eq!(encode(&command).changes, CHANGES_MAX);
+    }
+}
+
+/// A kind added to an existing level could be written while older nodes, which exit on unknown
+/// kinds, are still running. Add a new level instead, and list it here.
+#[test]
+fn command_kinds_of_each_feature_level_are_unchanged() {
+    let mut levels = vec![Vec::new(); LAST_KINDS.len()];
+    for kind in 0..=u8::MAX {
+        let decoded = decode(kind, Bytes::new(), 0);
+        if !decoded.is_err_and(|error| error.0.starts_with("command kind")) {
+            let level = EncodedCommand { kind, body: Bytes::new(), changes: 0 }.feature_level();
+            levels[level as usize - 1].push(kind);
+        }
+    }
+    assert_eq!(levels, [(1..=44).collect::<Vec<_>>()]);
+}
+
+#[test]
+fn every_distinct_key_is_hashed() {
+    let keys = ["a", "", "b", "a"].map(str::to_owned);
+    assert_eq!(key_hashes(&keys), [key_hash("b"), key_hash("a")]);
+    let many: Vec<String> = (0..300).map(|number| number.to_string()).collect();
+    assert_eq!(key_hashes(&many).len(), 300);
+}
+
+#[test]
+fn filtered_decoding_skips_other_command_kinds() {
+    let send = Send { topic_id: TopicId(3), messages: vec![message(QueueId(0), "a", b"one")] };
+    let ack = Command::Ack(wire::Ack { receipt: None, filtered: false });
+    let entry = encode_entry(Time::unstepped(77), &[encode(&Command::Send(send)), encode(&ack)]);
+    let (_, commands) = decode_entry_filtered(&entry, |kind| kind != SEND).unwrap();
+    assert_eq!(commands, [(1, ack)]);
+}
+
+#[test]
+fn decoded_relocate_offsets_point_to_the_records() {
+    let timer = wire::Timer { due_ms: 1 << 41, log_index: 9, offset: 8 };
+    let relocated = |record: &'static [u8]| RelocatedRecord {
+        reference: Reference::Timer(timer),
+        record: Bytes::from_static(record),
+        record_offset: 0,
+    };
+    let relocate = Relocate { records: vec![relocated(b"one"), relocated(b"two!")] };
+    let entry = encode_entry(Time::unstepped(77), &[encode(&Command::Relocate(relocate))]);
+    let (_, commands) = decode_entry(&entry).unwrap();
+    let Command::Relocate(relocate) = &commands[0] else { panic!("expected a relocate command") };
+    for (relocated, record) in relocate.records.iter().zip([&b"one"[..], b"two!"]) {
+        let start = relocated.record_offset as usize;
+        assert_eq!(relocated.reference, Reference::Timer(timer));
+        assert_eq!(&entry[start..start + relocated.record.len()], record);
+    }
+}
+
+proptest! {
+    #[test]
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        let _ = decode_entry(&Bytes::from(bytes));
+    }
+}
