@@ -105,8 +105,7 @@ impl Cluster {
         let nodes = nodes.collect();
         let checks = Checks::new(disks, &plan);
         let members = Mutex::new((1..=plan.node_count).collect());
-        let storage = Process::start(STORAGE_HOST, 0, Disk::default());
-        storage.disk().set_faults(|faults| faults.flush_us = (1_000, 20_000));
+        let storage = start_storage();
         Arc::new(Self { plan, checks, storage, nodes, members, is_stopped: AtomicBool::new(false) })
     }
 
@@ -485,6 +484,13 @@ async fn monitor(cluster: Arc<Cluster>, process: Process, broker: Arc<SimulatedB
     }
 }
 
+/// Starts the process whose disk holds the object store.
+pub fn start_storage() -> Process {
+    let storage = Process::start(STORAGE_HOST, 0, Disk::default());
+    storage.disk().set_faults(|faults| faults.flush_us = (1_000, 20_000));
+    storage
+}
+
 /// Restores every link to the plan's normal latency and removes all partitions.
 pub fn heal_links(cluster: &Cluster) {
     each_link(cluster, |from, to| {
@@ -507,11 +513,16 @@ pub fn each_link(cluster: &Cluster, change: impl Fn(u64, u64)) {
 /// Requests a leadership transfer from node `from`, which has no effect unless it is the leader.
 pub async fn transfer(cluster: &Cluster, from: u64, to: Option<u64>) {
     if let Some((process, broker)) = cluster.node(from) {
-        let group = broker.raft();
-        let request = process.run(async move { group.transfer_leader(to).await });
-        // A rejection is a valid outcome.
-        let _ = tokio::time::timeout(Duration::from_secs(6), request).await;
+        request_transfer(&process, &broker, to).await;
     }
+}
+
+/// Asks a running node to transfer its leadership.
+pub async fn request_transfer(process: &Process, broker: &SimulatedBroker, to: Option<u64>) {
+    let group = broker.raft();
+    let request = process.run(async move { group.transfer_leader(to).await });
+    // A rejection is a valid outcome.
+    let _ = tokio::time::timeout(Duration::from_secs(6), request).await;
 }
 
 /// Waits until every node is a voter again, and reports a violation after `REJOIN_TIMEOUT`.

@@ -18,7 +18,12 @@ use crate::load::Load;
 use crate::loss::Loss;
 use crate::operator::Operator;
 use crate::plan::Fault;
+use crate::replicas::{
+    hang_source, interrupt_install, isolate, kill_install, pause, random_duration, slow_links_to,
+};
 
+/// The number of times that one fault disrupts the installation of a snapshot.
+const INSTALL_ROUNDS: u32 = 4;
 /// The time within which every node must start to purge its Raft log.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// The simulated host of the second process in `Fault::DuplicateNodeId`.
@@ -54,24 +59,8 @@ pub async fn run_fault_phase(operator: &Operator, load: &Load) -> u64 {
     count
 }
 
-/// Throttles the links to a node to 10 ms per KiB.
-fn slow_links_to(cluster: &Cluster, node_id: u64) {
-    let quality = LinkQuality { delay_us: cluster.plan.delay_us, kib_us: 10_000, lost_permille: 0 };
-    let others = cluster.ids().filter(|other| *other != node_id);
-    others.for_each(|other| net::set_quality(other, node_id, quality));
-}
-
 fn mark_all_impaired(cluster: &Cluster) {
     cluster.ids().for_each(|node_id| cluster.set_impaired(node_id, true));
-}
-
-/// Isolates a node by cutting its outbound links, its inbound links, or both.
-fn isolate(cluster: &Cluster, node_id: u64, outbound: bool, inbound: bool) {
-    cluster.set_impaired(node_id, true);
-    for other in cluster.ids().filter(|other| *other != node_id) {
-        net::set_cut(node_id, other, outbound);
-        net::set_cut(other, node_id, inbound);
-    }
 }
 
 /// Picks the leader half of the time, and otherwise a random node.
@@ -84,10 +73,6 @@ fn pick_node(cluster: &Cluster) -> u64 {
 async fn wait_fault_duration(cluster: &Cluster) {
     let (low, high) = cluster.plan.fault_ms;
     tokio::time::sleep(Duration::from_millis(draw().between(low, high))).await;
-}
-
-fn random_duration(low_ms: u64, high_ms: u64) -> Duration {
-    Duration::from_millis(draw().between(low_ms, high_ms))
 }
 
 async fn inject(operator: &Operator, load: &Load, fault: Fault) {
@@ -200,12 +185,18 @@ async fn inject(operator: &Operator, load: &Load, fault: Fault) {
         Fault::DataLoss(loss) => lose_disk(cluster, node_id, loss, wait_for_rejoin(cluster)).await,
         Fault::InterruptedInstall => {
             wait_for_trim(cluster).await;
-            let interrupt = interrupt_install(cluster, node_id);
+            let interrupt = async {
+                interrupt_install(cluster, node_id, INSTALL_ROUNDS).await;
+                wait_for_rejoin(cluster).await;
+            };
             lose_disk(cluster, node_id, Loss::Everything, interrupt).await;
         }
         Fault::KilledInstall => {
             wait_for_trim(cluster).await;
-            let kill = kill_install(cluster, node_id);
+            let kill = async {
+                kill_install(cluster, node_id, INSTALL_ROUNDS).await;
+                wait_for_rejoin(cluster).await;
+            };
             lose_disk(cluster, node_id, Loss::Everything, kill).await;
         }
         Fault::SmallDisk => {
@@ -230,7 +221,11 @@ async fn inject(operator: &Operator, load: &Load, fault: Fault) {
         }
         Fault::HungSource => {
             wait_for_trim(cluster).await;
-            lose_disk(cluster, node_id, Loss::Everything, hang_source(cluster, node_id)).await;
+            let hang = async {
+                hang_source(cluster, node_id).await;
+                wait_for_rejoin(cluster).await;
+            };
+            lose_disk(cluster, node_id, Loss::Everything, hang).await;
         }
         Fault::CorruptSource => corrupt_source(cluster, node_id).await,
         Fault::CorruptPair => corrupt_pair(cluster).await,
@@ -291,19 +286,6 @@ async fn diverge(cluster: &Cluster, node_id: u64) {
     cluster.checks.diverge(None);
 }
 
-async fn pause(
-    cluster: &Cluster,
-    node_id: u64,
-    process: &Process,
-    duration: impl Future<Output = ()>,
-) {
-    cluster.set_impaired(node_id, true);
-    process.pause();
-    duration.await;
-    process.resume();
-    cluster.set_impaired(node_id, false);
-}
-
 /// Kills a node and destroys the data that `loss` names on its disk, then runs `during_restart` as
 /// the node restarts.
 ///
@@ -346,77 +328,6 @@ async fn wait_for_purge(cluster: &Cluster, index: u64, timeout: Duration) {
         "retention did not purge entry {index} within {} s",
         timeout.as_secs()
     ));
-}
-
-/// Repeatedly pauses or isolates a wiped node while it receives a snapshot onto a slow disk.
-async fn interrupt_install(cluster: &Cluster, node_id: u64) {
-    let disk = cluster.disk(node_id);
-    disk.set_faults(|faults| (faults.directory_op_us, faults.read_us) = ((50_000, 400_000), 50));
-    for _ in 0..4 {
-        if wait_for_incoming_snapshot(&disk, Duration::from_secs(15)).await {
-            tokio::time::sleep(random_duration(0, 4000)).await;
-        }
-        // The outage lasts long enough for the peers to detect it.
-        let outage = tokio::time::sleep(random_duration(5_500, 9_000));
-        match cluster.process(node_id) {
-            Some(process) if draw().one_in(2) => pause(cluster, node_id, &process, outage).await,
-            _ => {
-                isolate(cluster, node_id, true, true);
-                outage.await;
-                heal_links(cluster);
-            }
-        }
-    }
-    disk.set_faults(|faults| (faults.directory_op_us, faults.read_us) = ((0, 0), 0));
-    wait_for_rejoin(cluster).await;
-}
-
-/// Repeatedly crashes a wiped node at a random disk operation after it has started to receive a
-/// snapshot.
-async fn kill_install(cluster: &Cluster, node_id: u64) {
-    let disk = cluster.disk(node_id);
-    for _ in 0..4 {
-        if wait_for_incoming_snapshot(&disk, Duration::from_secs(15)).await {
-            disk.set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 250)));
-        }
-        tokio::time::sleep(random_duration(500, 2_000)).await;
-    }
-    disk.set_faults(|faults| faults.crash_at_change = None);
-    wait_for_rejoin(cluster).await;
-}
-
-/// Makes the leader's disk reads hang while the wiped node `node_id` fetches a snapshot from it,
-/// and transfers leadership to a third node.
-async fn hang_source(cluster: &Cluster, node_id: u64) {
-    slow_links_to(cluster, node_id);
-    let is_receiving =
-        wait_for_incoming_snapshot(&cluster.disk(node_id), Duration::from_secs(15)).await;
-    if let Some(source) = cluster.leader().filter(|_| is_receiving) {
-        cluster.disk(source).set_faults(|faults| faults.read_us = 1_000_000_000);
-        let successor = cluster.ids().find(|other| ![source, node_id].contains(other));
-        for _ in 0..10 {
-            transfer(cluster, source, successor).await;
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-        heal_links(cluster);
-        // The wiped node waits a minute before it fetches the snapshot from another node.
-        wait_for_healthy(cluster, REJOIN_TIMEOUT).await;
-        cluster.disk(source).set_faults(|faults| faults.read_us = 0);
-    }
-    heal_links(cluster);
-    wait_for_rejoin(cluster).await;
-}
-
-/// Waits until a disk starts to receive a snapshot. Returns `false` on timeout.
-async fn wait_for_incoming_snapshot(disk: &Disk, timeout: Duration) -> bool {
-    let deadline = Instant::now() + timeout;
-    while Instant::now() < deadline {
-        if disk.files().iter().any(|path| path.starts_with("incoming")) {
-            return true;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    false
 }
 
 /// Corrupts an old entry on a node, makes that node the leader, and wipes another node, which then

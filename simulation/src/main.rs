@@ -27,10 +27,12 @@ mod log_file;
 mod loss;
 mod operator;
 mod plan;
+mod replicas;
 mod run;
 mod suite;
 mod votes;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -271,6 +273,14 @@ impl Summary {
         self.reports.iter().map(field).sum()
     }
 
+    fn coverage(&self) -> BTreeMap<&str, u64> {
+        let mut totals = BTreeMap::new();
+        for (kind, count) in self.reports.iter().flat_map(|report| &report.coverage) {
+            *totals.entry(kind.as_str()).or_insert(0) += *count;
+        }
+        totals
+    }
+
     fn print(mut self, suite: &Suite) -> anyhow::Result<ExitCode> {
         self.failed.sort();
         let elapsed = self.started.elapsed();
@@ -299,6 +309,7 @@ impl Summary {
                 "took_s": elapsed.as_secs_f64(),
                 "times_real_time": ratio,
                 "trace": trace,
+                "coverage": self.coverage(),
                 "runs": self.reports,
             });
             println!("{text}");
@@ -328,6 +339,9 @@ impl Summary {
                 self.total(|r| r.entries),
                 self.total(|r| r.disk_changes)
             );
+            for (kind, count) in self.coverage() {
+                println!("{count:7} {kind}");
+            }
             if let (Some((seed, violation)), Some(trace)) = (first, trace) {
                 println!("first failing seed: {seed}: {violation}");
                 let plan = suite.plan.iter().map(|plan| format!(" --plan {plan}"));

@@ -309,22 +309,7 @@ impl Operator {
         let tool = tools[0].clone();
         let machine = self.cluster.checks.watch_recovery();
         let tiered_storage_url = self.cluster.tiered_storage_url();
-        let merge = async move {
-            let read = tools.iter().map(|tool| Survivor::read(&tool.directory(), |_| ()));
-            let survivors = read.collect::<io::Result<Vec<_>>>()?;
-            let mut recovery = Recovery::default();
-            survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
-            if let Some(location) = tiered_storage_url {
-                recovery
-                    .add_object_store(ObjectStore::open(&location)?.into(), survivors[0].group_id);
-            }
-            let target = Target::replacing(&survivors[0])?;
-            let report = recovery.run(&target, machine).await?;
-            if commits {
-                target.commit(&report, "recovered")?;
-            }
-            Ok(report)
-        };
+        let merge = recover_survivors(tools, tiered_storage_url, machine, commits);
         tokio::select! {
             biased;
             reason = tool.wait_for_exit() => Err(io::Error::other(reason)),
@@ -477,6 +462,29 @@ impl Operator {
             ));
         }
     }
+}
+
+/// Merges the disks of `tools` and the object store into a new group on the first disk. The result
+/// is permanent only if `commits` is set.
+pub async fn recover_survivors(
+    tools: Vec<Process>,
+    tiered_storage_url: Option<String>,
+    machine: Box<dyn Recover>,
+    commits: bool,
+) -> io::Result<Report> {
+    let read = tools.iter().map(|tool| Survivor::read(&tool.directory(), |_| ()));
+    let survivors = read.collect::<io::Result<Vec<_>>>()?;
+    let mut recovery = Recovery::default();
+    survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
+    if let Some(location) = tiered_storage_url {
+        recovery.add_object_store(ObjectStore::open(&location)?.into(), survivors[0].group_id);
+    }
+    let target = Target::replacing(&survivors[0])?;
+    let report = recovery.run(&target, machine).await?;
+    if commits {
+        target.commit(&report, "recovered")?;
+    }
+    Ok(report)
 }
 
 /// Reads a backup from a node, as `raftmq backup create` does.

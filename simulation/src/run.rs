@@ -51,6 +51,8 @@ pub struct Report {
     pub node_count: u64,
     /// The number of injected faults.
     pub faults: u64,
+    /// How often each kind of fault took effect. Only the plan `moves` reports this.
+    pub coverage: BTreeMap<String, u64>,
     /// The number of client requests.
     pub calls: u64,
     /// The number of client requests with an unknown outcome.
@@ -135,6 +137,7 @@ async fn simulate(seed: u64, plan: Plan) -> Report {
         simulated_ms: time::elapsed().as_millis() as u64,
         node_count: cluster.plan.node_count,
         faults: scenario.faults,
+        coverage: BTreeMap::new(),
         calls: history.requests,
         unknown: history.unknown,
         acknowledged: history.acknowledged.len() as u64,
@@ -156,7 +159,7 @@ async fn simulate_broker_groups(seed: u64, has_moves: bool) -> Report {
         () = Box::pin(catalog::run(&world)) => (),
     }
     let (hash, events) = trace::finish();
-    let counts = *world.counts.lock();
+    let counts = world.counts.lock().clone();
     Report {
         seed,
         violation: trace::first_violation(),
@@ -164,6 +167,7 @@ async fn simulate_broker_groups(seed: u64, has_moves: bool) -> Report {
         events,
         simulated_ms: time::elapsed().as_millis() as u64,
         faults: counts.faults,
+        coverage: counts.coverage,
         calls: counts.calls,
         unknown: counts.unknown,
         acknowledged: counts.acknowledged,

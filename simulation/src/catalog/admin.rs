@@ -11,14 +11,14 @@ use super::world::{MEMBERS, NAME_SERVERS, World, any_member, pick};
 
 /// Calls an admin method in a broker group, and records the outcome in the trace.
 macro_rules! admin {
-    ($world:expr, $broker_group:expr, $method:ident, $request:expr) => {{
+    ($world:expr, $broker_group:expr, $method:ident, $request:expr) => {
+        admin!($world, $broker_group, $method, $request, tonic::metadata::MetadataMap::new())
+    };
+    ($world:expr, $broker_group:expr, $method:ident, $request:expr, $metadata:expr) => {{
         let request = $request;
         raftmq_env::trace::record(format_args!("broker group {}: {request:?}", $broker_group));
         let mut request = tonic::Request::new(request);
-        if stringify!($method) == "drain_broker_group" {
-            let name = $world.broker_group($broker_group).name.parse().expect("the name is ASCII");
-            request.metadata_mut().insert(raftmq_proto::route::BROKER_GROUP_HEADER, name);
-        }
+        *request.metadata_mut() = $metadata;
         let result =
             $world.call($broker_group, async |node| node.admin().$method(request).await).await;
         let error = result.as_ref().err().map(tonic::Status::message);

@@ -85,13 +85,14 @@ async fn disrupt(world: &World) {
     }
 }
 
-async fn back_up(world: &World, index: usize) -> Option<Backup> {
+/// Reads a backup from the leader of a broker group.
+pub async fn back_up(world: &World, index: usize) -> Option<Backup> {
     let (process, leader) = world.leader(index)?;
     process.run(read_backup(leader.raft())).await.ok()
 }
 
-/// Restores a backup on the only host of a broker group, and starts it.
-async fn restore(world: &World, index: usize, backup: Backup) {
+/// Restores a backup on the first host of a broker group, and starts all its nodes.
+pub async fn restore(world: &World, index: usize, backup: Backup) {
     let host = world.broker_group(index).hosts[0];
     let tool = world.start_process(host).expect("the host is stopped");
     tool.disk().wipe();
@@ -155,7 +156,7 @@ pub fn owner(world: &World) -> Option<usize> {
 }
 
 /// Promotes the first of `survivors` that has the newest copy.
-async fn promote_one(world: &World, survivors: &[usize]) {
+pub async fn promote_one(world: &World, survivors: &[usize]) {
     for survivor in survivors {
         if admin::promote(world, *survivor).await {
             return;

@@ -10,17 +10,21 @@ use parking_lot::Mutex;
 use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_broker::{Config, Member, Tls};
 use raftmq_env::disk::FAILED_FLUSH;
+use raftmq_env::net::LinkQuality;
 use raftmq_env::{Disk, Process, draw, net, task, trace};
 use raftmq_namesrv::simulation::SimulatedNameServer;
 use raftmq_state::catalog::Kind;
 use tonic::Status;
 
 use super::model::Model;
+use crate::cluster::start_storage;
 
 /// The indexes of the broker groups that belong to the cluster.
 pub const MEMBERS: Range<usize> = 0..3;
 /// The hosts of the name servers.
 pub const NAME_SERVERS: [u64; 2] = [1, 2];
+/// The minimum and maximum latency of a healthy link in the plan `moves`.
+pub const LINK_DELAY_US: (u64, u64) = (100, 2_000);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The configuration of a broker group.
@@ -41,9 +45,10 @@ struct Host {
 }
 
 /// The statistics of a run, which `Report` documents.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 pub struct Counts {
     pub faults: u64,
+    pub coverage: BTreeMap<String, u64>,
     pub calls: u64,
     pub unknown: u64,
     pub acknowledged: u64,
@@ -57,6 +62,10 @@ pub struct World {
     pub has_moves: bool,
     /// Whether a node has had a wrong clock or lost its disk. A quorum tolerates only one such node.
     pub has_faulty_replica: AtomicBool,
+    /// The process whose disk holds the object store, if the run uses tiered storage.
+    pub storage: Option<Process>,
+    /// The broker group that neither clients nor the operator can reach, if any.
+    pub unreachable: Mutex<Option<usize>>,
     /// The [`MEMBERS`], followed by the copies that faults have started.
     pub broker_groups: Mutex<Vec<BrokerGroup>>,
     hosts: Mutex<BTreeMap<u64, Host>>,
@@ -89,9 +98,14 @@ impl World {
                 has_name_servers: true,
             }
         });
+        // Snapshot faults need a replicated broker group with a log that tiering has purged.
+        let untiered_one_in = if replicated.is_some() { 4 } else { 2 };
+        let has_tiering = has_moves && !draw().one_in(untiered_one_in);
         Arc::new(Self {
             has_moves,
             has_faulty_replica: AtomicBool::new(false),
+            storage: has_tiering.then(start_storage),
+            unreachable: Mutex::default(),
             broker_groups: Mutex::new(broker_groups.collect()),
             hosts: Mutex::default(),
             model: Mutex::default(),
@@ -101,6 +115,22 @@ impl World {
 
     pub fn broker_group(&self, index: usize) -> BrokerGroup {
         self.broker_groups.lock()[index].clone()
+    }
+
+    pub fn disk(&self, host: u64) -> Disk {
+        self.hosts.lock().entry(host).or_default().disk.clone()
+    }
+
+    /// Returns the location of a broker group's objects, if the run uses tiered storage.
+    pub fn tiered_storage_url(&self, index: usize) -> Option<String> {
+        let location = self.storage.as_ref()?.directory().join(format!("tier-{index}"));
+        Some(location.display().to_string())
+    }
+
+    /// Records in the trace and in the report that a fault has taken effect.
+    pub fn record_coverage(&self, kind: &str) {
+        trace::record(format_args!("covered: {kind}"));
+        *self.counts.lock().coverage.entry(kind.to_owned()).or_default() += 1;
     }
 
     /// Starts a process on `host`, unless one is running.
@@ -139,7 +169,10 @@ impl World {
         let broker_group = self.broker_group(index);
         for (node_id, host) in (1..).zip(&broker_group.hosts) {
             let Some(process) = self.start_process(*host) else { continue };
-            let config = config(&broker_group, node_id, &process);
+            let mut config = config(&broker_group, node_id, &process);
+            if let Some(url) = self.tiered_storage_url(index) {
+                enable_tiering(&mut config, url);
+            }
             let dying = process.clone();
             let on_fatal = Arc::new(move |error: &std::io::Error| {
                 if !error.to_string().contains(FAILED_FLUSH) {
@@ -235,6 +268,9 @@ impl World {
         F: Future<Output = Result<T, Status>> + Send + 'static,
         T: Send + 'static,
     {
+        if *self.unreachable.lock() == Some(index) {
+            return Err(Status::unavailable("the broker group is unreachable"));
+        }
         let (process, broker) =
             pick(self.nodes(index)).ok_or_else(|| Status::unavailable("no node is running"))?;
         self.counts.lock().calls += 1;
@@ -262,8 +298,26 @@ pub fn set_cut(hosts: &[u64], others: &[u64], is_cut: bool) {
     }
 }
 
+/// Sets the quality of all links between two sets of hosts.
+pub fn set_quality(hosts: &[u64], others: &[u64], quality: LinkQuality) {
+    for host in hosts {
+        for other in others {
+            net::set_quality(*host, *other, quality);
+            net::set_quality(*other, *host, quality);
+        }
+    }
+}
+
 fn address(host: u64, port: u16) -> String {
     format!("node-{host}:{port}")
+}
+
+/// Makes a node upload its segments so early that moves read from the object store.
+fn enable_tiering(config: &mut Config, url: String) {
+    config.tiered_storage_url = Some(url);
+    config.segment_bytes = 8 << 10;
+    config.local_retention = Duration::ZERO;
+    config.retention_interval = Duration::from_millis(300);
 }
 
 fn config(broker_group: &BrokerGroup, node_id: u64, process: &Process) -> Config {

@@ -169,7 +169,9 @@ pub async fn monitor_replicas(scenario: Scenario) {
             for (process, broker) in scenario.world.nodes(index) {
                 let applied = broker.raft().applied();
                 let log_index = applied.position.map_or(0, |position| position.index);
-                let first = *hashes.entry((index, log_index)).or_insert(applied.state_hash);
+                // A recovery or a restore starts a new log under a new broker group ID.
+                let key = (index, broker.raft().broker_group_id(), log_index);
+                let first = *hashes.entry(key).or_insert(applied.state_hash);
                 if first != applied.state_hash {
                     trace::violation(format_args!(
                         "{process:?} has a different state hash at entry {log_index}"

@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// The shortest invisible duration that the broker accepts, in seconds.
 const INVISIBLE_S: i64 = 10;
 /// The age up to which a receipt handle has certainly not expired.
-const RECEIPT_VALID_MS: u64 = 9_000;
+pub const RECEIPT_VALID_MS: u64 = 9_000;
 /// The longest time for which a client keeps a delivery or a transaction open.
 const HOLD_MAX: Duration = Duration::from_secs(4);
 /// The number of large messages that each producer sends before the consumers start.

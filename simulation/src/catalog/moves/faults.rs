@@ -9,14 +9,20 @@ use raftmq_env::{draw, trace};
 use raftmq_proto::raftmq::MovePhase;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Scenario, clients};
+use super::snapshots::{self, Nodes};
+use super::{Scenario, clients, rebuild};
 use crate::catalog::admin;
 use crate::catalog::faults::{hosts_except, owner};
-use crate::catalog::world::{MEMBERS, NAME_SERVERS, World, any_member, pick, set_cut};
+use crate::catalog::world::{
+    LINK_DELAY_US, MEMBERS, NAME_SERVERS, World, any_member, pick, set_cut, set_quality,
+};
+use crate::cluster::eventually;
 use crate::log_file;
 
 /// The time for which a fault waits for its phase, which a cancelled move never reaches.
 const PHASE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The time for which a hung object store waits for an upload.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -31,6 +37,9 @@ enum Fault {
     SlowReads,
     StutteringDisk,
     HungStateStore,
+    /// The leader starts a snapshot that takes seconds.
+    SlowSnapshot,
+    HungObjectStore,
     /// The leader of a replicated broker group gets a wrong clock.
     Clock,
     /// The leader of a replicated broker group loses its disk.
@@ -47,7 +56,7 @@ enum Fault {
 }
 
 /// The faults to choose from. Crashes are listed twice, because half of them are power cuts.
-const FAULTS: [Fault; 22] = [
+const FAULTS: [Fault; 24] = [
     Fault::CrashLeader,
     Fault::CrashLeader,
     Fault::CrashBrokerGroup,
@@ -61,6 +70,8 @@ const FAULTS: [Fault; 22] = [
     Fault::SlowReads,
     Fault::StutteringDisk,
     Fault::HungStateStore,
+    Fault::SlowSnapshot,
+    Fault::HungObjectStore,
     Fault::Clock,
     Fault::EmptyDisk,
     Fault::BitFlip,
@@ -75,20 +86,11 @@ const FAULTS: [Fault; 22] = [
 /// Gives all links and disks their normal latency, without which a phase would take no time.
 pub fn reset_latencies(world: &World) {
     let hosts: Vec<_> = MEMBERS.flat_map(|index| world.broker_group(index).hosts).collect();
-    set_quality(&hosts, &hosts, LinkQuality { delay_us: (100, 2_000), ..LinkQuality::default() });
+    set_quality(&hosts, &hosts, LinkQuality { delay_us: LINK_DELAY_US, ..LinkQuality::default() });
     for (process, _) in MEMBERS.flat_map(|index| world.nodes(index)) {
         process
             .disk()
             .set_faults(|faults| *faults = Faults { flush_us: (100, 2_000), ..Faults::default() });
-    }
-}
-
-fn set_quality(hosts: &[u64], others: &[u64], quality: LinkQuality) {
-    for host in hosts {
-        for other in others {
-            net::set_quality(*host, *other, quality);
-            net::set_quality(*other, *host, quality);
-        }
     }
 }
 
@@ -104,6 +106,9 @@ pub async fn disrupt(scenario: &Scenario, topic: &'static str, source: usize, ta
     let world = &scenario.world;
     let catalog_owner = owner(world).unwrap_or(source);
     let previous_id = export(world, topic, source).map(|(move_id, _)| move_id);
+    if world.leader(source).is_some_and(|(_, leader)| leader.raft().log().log_start_index() > 1) {
+        world.record_coverage("TieredSource");
+    }
     let deadline = Instant::now() + PHASE_TIMEOUT;
     let wait_for = async |awaited: MovePhase| {
         while Instant::now() < deadline {
@@ -130,9 +135,12 @@ pub async fn disrupt(scenario: &Scenario, topic: &'static str, source: usize, ta
         }
         sleep(draw().micros(0, 5_000)).await;
     }
-    for _ in 0..draw().between(1, 2) {
+    for round in 0..draw().between(1, 2) {
         let victim = pick([source, source, target, target, catalog_owner]).unwrap_or(source);
-        Box::pin(inject(world, victim, source, target)).await;
+        let is_injected = round == 0 && inject_while_healthy(world, victim, source, target).await;
+        if !is_injected {
+            Box::pin(inject(world, victim, source, target)).await;
+        }
         // Only a few faults outlast the request timeouts, which keeps most runs short.
         let duration_max_us = if draw().one_in(12) { 6_000_000 } else { 500_000 };
         sleep(draw().micros(0, duration_max_us)).await;
@@ -140,16 +148,58 @@ pub async fn disrupt(scenario: &Scenario, topic: &'static str, source: usize, ta
     for (process, _) in MEMBERS.flat_map(|index| world.nodes(index)) {
         process.resume();
     }
+    if let Some(storage) = &world.storage {
+        storage.disk().set_faults(|faults| faults.hangs = false);
+    }
     Box::pin(world.heal()).await;
     reset_latencies(world);
     trace::record(format_args!("all faults are healed"));
+}
+
+/// Sometimes injects a fault that needs a healthy cluster, and waits until it is repaired. Returns
+/// whether it has done so.
+async fn inject_while_healthy(world: &World, victim: usize, source: usize, target: usize) -> bool {
+    if !MEMBERS.into_iter().all(|index| Nodes { world, index }.is_healthy()) {
+        return false;
+    }
+    let parties = [source, target].map(|index| Nodes { world, index });
+    if let Some(nodes) = parties.into_iter().find(Nodes::allows_snapshot_fault)
+        && draw().one_in(2)
+    {
+        Box::pin(snapshots::inject(&nodes)).await;
+    } else if draw().one_in(8) {
+        Box::pin(rebuild::inject(world, victim)).await;
+    } else {
+        return false;
+    }
+    world.counts.lock().faults += 1;
+    true
+}
+
+/// Makes the flushes of the object store hang, and returns whether a node then tried to write.
+async fn hang_object_store(world: &World) -> bool {
+    let Some(storage) = &world.storage else { return false };
+    let disk = storage.disk();
+    let changes = disk.changes();
+    disk.set_faults(|faults| faults.hangs = true);
+    eventually(UPLOAD_TIMEOUT, || disk.changes() > changes).await
 }
 
 async fn inject(world: &World, victim: usize, source: usize, target: usize) {
     let Some(fault) = pick(FAULTS) else { return };
     let Some((process, leader)) = world.leader(victim) else { return };
     let hosts = world.broker_group(victim).hosts;
+    let fault = match fault {
+        Fault::Clock | Fault::EmptyDisk | Fault::BitFlip
+            if hosts.len() == 1 || world.has_faulty_replica.swap(true, Ordering::Relaxed) =>
+        {
+            Fault::CrashLeader
+        }
+        Fault::HungObjectStore if world.storage.is_none() => Fault::CrashLeader,
+        fault => fault,
+    };
     let power_lost = draw().one_in(2);
+    let mut has_effect = true;
     world.counts.lock().faults += 1;
     trace::record(format_args!("fault {fault:?} hits broker group {victim}"));
     match fault {
@@ -162,7 +212,8 @@ async fn inject(world: &World, victim: usize, source: usize, target: usize) {
         }
         Fault::FailedFlush => {
             process.disk().set_faults(|faults| faults.fail_flush = Some(draw().between(1, 3)));
-            if timeout(Duration::from_millis(500), process.wait_for_exit()).await.is_ok() {
+            has_effect = timeout(Duration::from_millis(500), process.wait_for_exit()).await.is_ok();
+            if has_effect {
                 process.disk().crash(power_lost);
             }
             world.crash(process.node_id(), power_lost);
@@ -172,7 +223,7 @@ async fn inject(world: &World, victim: usize, source: usize, target: usize) {
             let raft = leader.raft();
             let transfer = process.run(async move { raft.transfer_leader(None).await });
             // A rejection is a valid outcome.
-            let _ = timeout(Duration::from_secs(1), transfer).await;
+            has_effect = matches!(timeout(Duration::from_secs(1), transfer).await, Ok(Ok(_)));
         }
         Fault::HungDisk => process.disk().set_faults(|faults| faults.hangs = true),
         Fault::SlowDisk => process.disk().set_faults(|faults| faults.flush_us = (10_000, 100_000)),
@@ -181,11 +232,11 @@ async fn inject(world: &World, victim: usize, source: usize, target: usize) {
         Fault::HungStateStore => {
             process.disk().set_faults(|faults| faults.state_store_hangs = true)
         }
-        Fault::Clock | Fault::EmptyDisk | Fault::BitFlip
-            if hosts.len() == 1 || world.has_faulty_replica.swap(true, Ordering::Relaxed) =>
-        {
-            world.crash(process.node_id(), power_lost)
+        Fault::SlowSnapshot => {
+            process.disk().set_faults(|faults| faults.checkpoint_us = 3_000_000);
+            snapshots::start_snapshot(&process, &leader);
         }
+        Fault::HungObjectStore => has_effect = hang_object_store(world).await,
         Fault::Clock => process.set_clock_skew_ms(draw().between(0, 4000) as i64 - 2000),
         Fault::EmptyDisk => {
             world.kill(process.node_id());
@@ -193,7 +244,7 @@ async fn inject(world: &World, victim: usize, source: usize, target: usize) {
         }
         Fault::BitFlip => {
             world.kill(process.node_id());
-            log_file::corrupt_newest(process.disk());
+            has_effect = log_file::corrupt_newest(process.disk());
         }
         Fault::OneWayPartition => {
             let host = process.node_id();
@@ -219,5 +270,8 @@ async fn inject(world: &World, victim: usize, source: usize, target: usize) {
             NAME_SERVERS[victim % 2..].iter().for_each(|host| world.kill(*host))
         }
         Fault::TransferCatalog => admin::transfer(world, victim, any_member()).await,
+    }
+    if has_effect {
+        world.record_coverage(&format!("{fault:?}"));
     }
 }

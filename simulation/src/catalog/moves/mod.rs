@@ -1,6 +1,7 @@
 //! Moves topics between broker groups while clients use them.
 //!
 //! In each episode, the `operator` starts a move or a drain, and one of the `faults` hits it.
+//! `snapshots` disrupts snapshot installations, and `rebuild` recovers or restores a broker group.
 //! `history` checks each delivery to the `clients`, and `checks` verifies the final state.
 
 mod checks;
@@ -8,6 +9,8 @@ mod clients;
 mod faults;
 mod history;
 mod operator;
+mod rebuild;
+mod snapshots;
 
 use std::sync::Arc;
 

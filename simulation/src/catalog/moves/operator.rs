@@ -5,7 +5,9 @@ use std::time::Duration;
 use futures::future::join;
 use raftmq_env::{draw, trace};
 use raftmq_proto::raftmq::{self as wire, MessageType};
+use raftmq_proto::route::BROKER_GROUP_HEADER;
 use tokio::time::{Instant, sleep};
+use tonic::metadata::MetadataMap;
 
 use super::{
     FIFO_TOPIC, GROUP, QUEUE_COUNT, Scenario, TOPICS, checks, faults, initial_broker_group_count,
@@ -153,6 +155,14 @@ async fn finish_move(
     is_complete
 }
 
+/// Sends a drain request that selects the broker group `source`, and returns whether it succeeded.
+async fn request_drain(world: &World, source: usize, drain: wire::DrainBrokerGroupRequest) -> bool {
+    let name = world.broker_group(source).name.parse().expect("the name is ASCII");
+    let mut metadata = MetadataMap::new();
+    metadata.insert(BROKER_GROUP_HEADER, name);
+    admin!(world, source, drain_broker_group, drain, metadata).is_ok()
+}
+
 /// Drains a broker group for a random time, which may or may not suffice to empty it.
 async fn drain(scenario: &Scenario, source: usize) {
     let bytes_per_second = Some(choose_rate());
@@ -164,7 +174,7 @@ async fn drain(scenario: &Scenario, source: usize) {
             execute: true,
             ..Default::default()
         };
-        let has_failed = admin!(scenario.world, source, drain_broker_group, drain).is_err();
+        let has_failed = !request_drain(&scenario.world, source, drain).await;
         scenario.history.lock().has_unknown_change |= has_failed;
         has_begun |= !has_failed;
         sleep(RETRY_INTERVAL).await;
@@ -176,7 +186,7 @@ async fn cancel_drain(scenario: &Scenario, source: usize) {
     while Instant::now() < deadline {
         let cancel =
             wire::DrainBrokerGroupRequest { cancel: true, execute: true, ..Default::default() };
-        if admin!(scenario.world, source, drain_broker_group, cancel).is_ok() {
+        if request_drain(&scenario.world, source, cancel).await {
             return;
         }
         scenario.history.lock().has_unknown_change = true;
