@@ -52,6 +52,13 @@ move) ## the rate of a topic move against that of the disk; DISKS="plain limited
     read -r -a disks <<< "${DISKS:-plain limited}"
     python3 benchmarks/move.py "$SERVER_BINARY" "${disks[@]}"
     ;;
+jms) ## JMS sends and latency against Artemis, and the memory of idle connections and temporary queues; OPTIONS=--quick shortens it
+    [[ -n ${SERVER_BINARY:-} ]] || prepare
+    scripts/setup.sh java
+    raise_descriptor_limit
+    read -r -a options <<< "${OPTIONS:-}"
+    python3 benchmarks/jms.py "$SERVER_BINARY" "${options[@]}"
+    ;;
 faults) ## the same process faults in RaftMQ and in Apache RocketMQ
     prepare
     build_client_drivers

@@ -19,4 +19,5 @@ ENV PATH=/usr/bin
 # The user is numeric because Kubernetes can verify runAsNonRoot only for numeric users.
 USER 10001:10001
 WORKDIR /data
+EXPOSE 8081 5672
 ENTRYPOINT ["/usr/bin/raftmq"]

@@ -41,6 +41,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     // A `Message` takes 600 bytes. Boxing it makes the items of the `ReceiveMessage` response
     // stream cheap to move.
     config.boxed(".apache.rocketmq.v2.ReceiveMessageResponse.content.message");
+    config.boxed(".raftmq.v1.Message.extension");
+    config.boxed(".raftmq.v1.GroupSettings.binding");
+    config.type_attribute(".raftmq.v1.ClaimId", "#[derive(PartialOrd, Ord)]");
     tonic_prost_build::configure()
         .bytes(".")
         .codec_path("crate::codec::Codec")

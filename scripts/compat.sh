@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make compat`: runs the official RocketMQ clients of every language, and the examples, against real brokers.
+# `make compat`: runs the official RocketMQ clients of every language, the AMQP clients and the examples against real brokers.
 
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"
@@ -13,6 +13,7 @@ step "building the client drivers" "5 min the first time, then seconds" build_cl
 step "building the broker" "10 min the first time, then under 2 min" build_debug
 # The client scenarios share one cluster, so nextest's process per test does not suit them.
 # The run stops at the first test binary that fails, so that the errors are at the end of the output.
-step "running the client tests" "5 min" cargo_workspace test --test clients --test sign_in --test examples
+step "running the client tests" "5 min" cargo_workspace test --test clients --test sign_in --test examples -- --skip jms::
+step "running the AMQP clients" "2 min" cargo_workspace test --test clients -- --test-threads 2 jms::
 step "running the remoting clients against two broker groups" "2 min" two_broker_groups
 echo "make compat passed in $SECONDS s"

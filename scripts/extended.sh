@@ -29,7 +29,7 @@ client_wait_scenarios() {
     case $1 in
     1) cargo_workspace test --test clients -- --ignored --nocapture leader ;;
     2) cargo_workspace test --test clients -- --ignored --nocapture --skip leader follower ;;
-    3) cargo_workspace test --test clients -- --ignored --nocapture --skip leader --skip follower ;;
+    3) cargo_workspace test --test clients -- --ignored --nocapture --skip leader --skip follower --skip jms:: ;;
     esac
 }
 
@@ -85,6 +85,11 @@ run_shard() {
         scripts/setup.sh java
         build_release
         cargo_workspace test --test move_drill -- --nocapture
+        ;;
+    jms) ## the JORAM conformance tests; transacted JMS consumers move messages between queues while nodes are killed
+        scripts/setup.sh java
+        build_debug
+        cargo_workspace test --test clients -- --ignored --test-threads 1 jms::
         ;;
     large) ## large variants of Rust tests, with new random seeds; a 10 GiB backup needs 40 GiB of space
         PROPTEST_CASES=100 cargo_workspace test --test apply model::

@@ -184,7 +184,11 @@ require() {
             || fail "$(javac -version 2>&1) is older than Java 17; put a newer JDK first in PATH"
         ;;
     node) has node npm || add "nodejs npm" "nodejs npm" ;;
-    python) python3 -c 'import ensurepip' 2> /dev/null || add "python3 python3-venv" python3 ;;
+    python)
+        # pip compiles the AMQP client, which needs the headers.
+        { python3 -c 'import ensurepip' 2> /dev/null && has python3-config; } \
+            || add "python3 python3-venv python3-dev" "python3 python3-devel"
+        ;;
     go)
         has_go || from_conda go go-nocgo || add golang-go golang
         install_packages

@@ -27,6 +27,7 @@ quick)
     "${sim[@]}" run --seeds 1..8
     "${sim[@]}" run --seeds 1..4 --plan catalog
     "${sim[@]}" run --seeds 1..2 --plan moves
+    "${sim[@]}" run --seeds 1..2 --plan transactions
     "${sim[@]}" run --seeds 1..4 --plan gray
     ;;
 plans)

@@ -25,6 +25,7 @@ use tokio_util::task::TaskTracker;
 use tonic::transport::Server;
 use tonic::transport::server::Router;
 
+use crate::amqp;
 use crate::fatal::fatal_exit;
 use crate::http;
 use crate::peers::peer_routes;
@@ -36,7 +37,7 @@ use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::{Service, members};
 use raftmq_core::tasks::{disk, revocation};
 use raftmq_grpc as grpc;
-use raftmq_grpc::{AdmissionLayer, MessagingService};
+use raftmq_grpc::{AdmissionLayer, MessagingService, TransactionLayer};
 use raftmq_remoting as remoting;
 
 /// The maximum number of concurrent HTTP/2 streams (requests) per connection.
@@ -172,6 +173,9 @@ impl Broker {
         // The client port requests a client certificate but does not require one. Name servers
         // present one when they forward a client's request.
         let client = client.role(Role::Anonymous).route_remoting_to(remoting_sender);
+        let (amqp_sender, amqp_connections) = amqp::channel();
+        let client = client.route_amqp_to(amqp_sender);
+        let amqp_port = amqp_listener(&config, tls.clone(), &client).await?;
         let remoting = remoting_listeners(&config, tls, &client).await?;
         let addresses = (client.local_addr(), admin.local_addr(), http_listener.local_addr());
 
@@ -198,6 +202,8 @@ impl Broker {
             remoting_connections,
             stop.clone(),
         ));
+        let amqp_connections = amqp::incoming(amqp_connections, amqp_port);
+        tasks.spawn(amqp::serve(service.clone(), amqp_connections, tasks.clone(), stop.clone()));
         tasks.spawn(serve_clients(service.clone(), client, stop.clone()));
         let admin_router = server().add_routes(grpc::admin::routes(&service));
         tasks.spawn(serve_grpc(admin_router, admin, "admin", stop));
@@ -209,6 +215,7 @@ impl Broker {
             broker = %config.broker_name(),
             %client_address,
             remoting_address = config.remoting_listen.as_deref().map(tracing::field::display),
+            amqp_address = config.amqp_listen.as_deref().map(tracing::field::display),
             peer_address = %config.peer_listen,
             %admin_address,
             %http_address,
@@ -345,6 +352,18 @@ async fn remoting_listeners(
     Ok(listeners)
 }
 
+/// Binds the AMQP port, if one is configured. It shares the connection limit of `clients`.
+async fn amqp_listener(
+    config: &Config,
+    tls: Option<Certificates>,
+    clients: &Listener,
+) -> Result<Option<Listener>, StartError> {
+    let Some(address) = &config.amqp_listen else { return Ok(None) };
+    let listener = Listener::bind(address, tls).await;
+    let listener = listener.map_err(|source| listen_error(address, source))?;
+    Ok(Some(listener.name("amqp").share_slots_with(clients)))
+}
+
 fn listen_error(address: &str, source: io::Error) -> StartError {
     StartError::Listen { address: address.to_owned(), source }
 }
@@ -370,6 +389,7 @@ async fn serve_clients(service: Service, listener: Listener, stop: CancellationT
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(16 << 20)
         .add_service(messaging)
+        .add_service(TransactionLayer::new(MessagingService::new(service.clone())))
         .add_service(grpc::admin::budgeted(discovery, &service, grpc::STREAM_BYTES))
         .add_service(grpc::admin::budgeted(health_service, &service, grpc::STREAM_BYTES));
     if let Ok(reflection) = tonic_reflection::server::Builder::configure()

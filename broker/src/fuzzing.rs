@@ -14,7 +14,7 @@ use raftmq_state::acl;
 pub fn filter(expression: &str, properties: &str) {
     let properties = properties::parse(properties).into_iter().collect();
     let message = Message { properties, ..Default::default() };
-    for filter_type in [FilterType::Tag, FilterType::Sql] {
+    for filter_type in [FilterType::Tag, FilterType::Sql, FilterType::Selector] {
         if let Ok(filter) = Filter::parse(filter_type, expression) {
             filter.matches_message(&message, false);
             // The filter must round-trip through the text form that nodes exchange.
@@ -50,6 +50,11 @@ pub fn body(body: &[u8]) {
 /// a consumer group, a user and a list of policies.
 pub fn json_body(body: &[u8]) {
     raftmq_remoting::fuzz(body);
+}
+
+/// Decodes `bytes` as the input of an AMQP connection.
+pub fn amqp(bytes: &[u8]) {
+    raftmq_amqp::fuzz(bytes);
 }
 
 /// Decodes a console API request for every route. The first line is the query string, and the rest
@@ -88,6 +93,7 @@ mod tests {
             let bytes = fs::read(file.unwrap().path()).unwrap();
             body(&bytes);
             json_body(&bytes);
+            amqp(&bytes);
             forwarded(&bytes);
             policies(&bytes);
             let text = String::from_utf8_lossy(&bytes);

@@ -16,6 +16,7 @@
 //! All tasks run on the Tokio runtime that starts the broker. `docs/internals/message-path.md`
 //! follows one message through the code.
 
+mod amqp;
 mod broker;
 mod fatal;
 #[cfg(feature = "fuzzing")]

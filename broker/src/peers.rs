@@ -9,6 +9,7 @@ use raftmq_raft_store::PeerRoutes;
 pub(crate) fn requests() -> RequestRegistry {
     let mut registry = service::core_requests();
     raftmq_admin::shared_ids::register_requests(&mut registry);
+    raftmq_amqp::register_requests(&mut registry);
     raftmq_catalog::register_requests(&mut registry);
     raftmq_remoting::register_requests(&mut registry);
     raftmq_admin::statistics::register_requests(&mut registry);

@@ -40,7 +40,8 @@ pub type Client = MessagingService;
 /// A running simulated node. It belongs to the simulated process that started it.
 pub struct SimulatedBroker {
     node: Node,
-    service: MessagingService,
+    service: Service,
+    client: Client,
     raft: RaftGroup,
 }
 
@@ -98,12 +99,18 @@ impl SimulatedBroker {
         for background in background_tasks(&node) {
             task::spawn(background);
         }
-        let service = MessagingService::new(Service::new(node.clone()));
-        Ok(Self { node, service, raft })
+        let service = Service::new(node.clone());
+        let client = MessagingService::new(service.clone());
+        Ok(Self { node, service, client, raft })
     }
 
     /// Returns a client whose requests run in the simulated process of this node.
     pub fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    /// Returns the service that the front ends of this node call.
+    pub fn service(&self) -> Service {
         self.service.clone()
     }
 
@@ -147,13 +154,23 @@ impl SimulatedBroker {
     /// Creates a consumer group. Succeeds only on the leader. With `fifo`, the messages of each
     /// message group are delivered in order.
     pub async fn create_group(&self, name: &str, max_attempts: u32, fifo: bool) -> ProposeResult {
+        let settings = wire::GroupSettings {
+            max_attempts: Some(max_attempts),
+            fifo: Some(fifo),
+            ..Default::default()
+        };
+        self.create_group_with(name, settings).await
+    }
+
+    /// Creates a consumer group with any settings. Succeeds only on the leader.
+    pub async fn create_group_with(
+        &self,
+        name: &str,
+        settings: wire::GroupSettings,
+    ) -> ProposeResult {
         let command = Command::CreateGroup(wire::CreateGroup {
             name: name.to_owned(),
-            settings: Some(wire::GroupSettings {
-                max_attempts: Some(max_attempts),
-                fifo: Some(fifo),
-                ..Default::default()
-            }),
+            settings: Some(settings),
         });
         self.node.proposer.propose(&command).await
     }

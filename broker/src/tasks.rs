@@ -2,12 +2,18 @@
 
 use futures::future::BoxFuture;
 use raftmq_core::node::Node;
-use raftmq_core::tasks::{redelivery, registrar, retention, tiering, timers};
+use raftmq_core::tasks::{leases, redelivery, registrar, retention, tiering, timers};
 
 /// Returns the tasks, which end when the node stops.
 pub(crate) fn background_tasks(node: &Node) -> Vec<BoxFuture<'static, ()>> {
-    let mut tasks =
-        vec![redelivery::run, retention::run, timers::run, raftmq_catalog::run, registrar::run];
+    let mut tasks = vec![
+        redelivery::run,
+        retention::run,
+        timers::run,
+        raftmq_catalog::run,
+        registrar::run,
+        leases::run,
+    ];
     if node.config.tiered_storage_url.is_some() {
         tasks.push(tiering::run);
     }

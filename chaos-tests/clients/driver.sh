@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# driver.sh build CLIENT, driver.sh run CLIENT [VERSION]: builds the driver in the folder CLIENT into $DRIVER_OUT, or
-# executes it, replacing this shell.
+# driver.sh build CLIENT, driver.sh run CLIENT [VERSION | SCENARIO...]: builds the driver in the folder CLIENT into
+# $DRIVER_OUT, or executes it, replacing this shell.
 #
 # The build is skipped if nothing has changed. A client writes its logs to its working directory.
 set -euo pipefail
@@ -21,19 +21,19 @@ maven() {
 }
 
 case $verb-$client in
-build-java)
-    maven "$out/raftmq-java-driver.jar"
+build-java | build-jms | build-joram)
+    maven "$out/raftmq-$client-driver.jar"
     ;;
 build-classic-java)
     for version in 5.3.3 4.9.8; do
         maven "$out/$version/raftmq-classic-java-driver.jar" -Drocketmq.client.version=$version
     done
     ;;
-build-go | build-classic-go)
+build-go | build-classic-go | build-amqp-go)
     cd "$here"
     nice go build -trimpath -o "$out/raftmq-$client-driver" .
     ;;
-build-python)
+build-python | build-amqp-python)
     if ! cmp -s "$here/requirements.txt" "$out/venv/installed-requirements.txt"; then
         rm -rf "$out/venv"
         python3 -m venv "$out/venv"
@@ -73,7 +73,15 @@ run-classic-java)
     exec java $java -Duser.home="$PWD" \
         -cp "$out/$version/raftmq-classic-java-driver.jar:$out/$version/lib/*" raftmq.classic.Main
     ;;
-run-go | run-classic-go)
+run-jms | run-joram)
+    # shellcheck disable=SC2086
+    exec java $java -Xmx512m -Duser.home="$PWD" -Drocketmq.log.level=warn \
+        -cp "$out/raftmq-$client-driver.jar:$out/lib/*" "raftmq.$client.Main" "${@:3}"
+    ;;
+run-amqp-python)
+    exec "$out/venv/bin/python" "$here/main.py"
+    ;;
+run-go | run-classic-go | run-amqp-go)
     HOME=$PWD exec env rocketmq.client.logLevel=warn "$out/raftmq-$client-driver"
     ;;
 run-python)

@@ -104,9 +104,8 @@ impl Client {
 
     /// Returns the `driver.sh` command that builds or runs the driver.
     fn script(self, action: &str) -> anyhow::Result<Command> {
-        let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/driver.sh"));
-        command.args([action, self.folder()]).args(self.version());
-        command.env("DRIVER_OUT", paths::client_output(self.folder())?);
+        let mut command = program_command(action, self.folder())?;
+        command.args(self.version());
         Ok(command)
     }
 
@@ -122,20 +121,7 @@ impl Client {
 
     /// Builds the driver in the target directory. This is fast if the driver is up to date.
     pub fn build(self) -> anyhow::Result<()> {
-        let out = paths::client_output(self.folder())?;
-        std::fs::create_dir_all(&out)?;
-        // Several test processes may build the same driver concurrently.
-        let lock = File::create(out.with_extension("lock"))?;
-        lock.lock()?;
-        let built = self.script("build")?.output()?;
-        ensure!(
-            built.status.success(),
-            "failed to build the {} driver\n{}{}",
-            self.name(),
-            String::from_utf8_lossy(&built.stdout),
-            String::from_utf8_lossy(&built.stderr),
-        );
-        Ok(())
+        build_program(self.folder())
     }
 
     /// Checks that the tools to build and run the driver are installed. The error names a missing
@@ -167,6 +153,31 @@ impl Client {
         };
         paths::client_output(self.folder()).is_ok_and(|out| out.join(built).exists())
     }
+}
+
+/// Returns the `driver.sh` command that builds or runs the program in `clients/<folder>`.
+pub fn program_command(action: &str, folder: &str) -> anyhow::Result<Command> {
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/driver.sh"));
+    command.args([action, folder]);
+    command.env("DRIVER_OUT", paths::client_output(folder)?);
+    Ok(command)
+}
+
+/// Builds the program in `clients/<folder>`. The error contains the output of a failed build.
+pub fn build_program(folder: &str) -> anyhow::Result<()> {
+    let out = paths::client_output(folder)?;
+    std::fs::create_dir_all(&out)?;
+    // Several test processes may build the same driver concurrently.
+    let lock = File::create(out.with_extension("lock"))?;
+    lock.lock()?;
+    let built = program_command("build", folder)?.output()?;
+    ensure!(
+        built.status.success(),
+        "failed to build the {folder} driver\n{}{}",
+        String::from_utf8_lossy(&built.stdout),
+        String::from_utf8_lossy(&built.stderr),
+    );
+    Ok(())
 }
 
 fn is_in_path(tool: &str) -> bool {

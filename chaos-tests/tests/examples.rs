@@ -72,6 +72,7 @@ async fn run_example(name: &str) -> anyhow::Result<()> {
     .await?;
     let mut environment = build_environment(name)?;
     environment.push(("RAFTMQ_ENDPOINT", cluster.endpoint().into()));
+    environment.push(("AMQP_URL", format!("amqp://{}", cluster.client_addresses()[0]).into()));
     let shell = Shell { working_directory: directory.join(name), logs: directory, environment };
 
     for command in setup {
@@ -120,7 +121,7 @@ fn build_environment(name: &str) -> anyhow::Result<Vec<(&'static str, OsString)>
     })
 }
 
-/// Returns the sorted lines that start with `prefix`, without it. Each holds an ID and a body.
+/// Returns the sorted lines that start with `prefix`, without it. Each identifies a message.
 fn messages<'a>(output: &'a str, prefix: &str) -> Vec<&'a str> {
     let mut messages: Vec<_> =
         output.lines().filter_map(|line| line.strip_prefix(prefix)).collect();

@@ -47,7 +47,9 @@ async fn read_topics_and_groups(
     let missing = listed.missing_broker_groups;
     let listed = admin.call(ListGroupsRequest::default(), rpc::LIST_GROUPS).await?;
     for group in listed.groups.into_iter().filter(|group| group.name != names::TOOLS_GROUP) {
-        definitions.groups.insert(group.name.clone(), group.into());
+        if !names::is_derived_group(&group.name) {
+            definitions.groups.insert(group.name.clone(), group.into());
+        }
     }
     Ok((definitions, if missing.is_empty() { listed.missing_broker_groups } else { missing }))
 }

@@ -34,6 +34,7 @@ mod memory;
 mod moves;
 mod output;
 mod parse;
+mod polling;
 mod progress;
 mod recorder;
 #[cfg(test)]

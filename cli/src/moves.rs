@@ -13,10 +13,10 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
-use crate::commands::cluster::tolerate_transient;
 use crate::confirm::{self, ConfirmArgs};
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
+use crate::polling::tolerate_transient;
 use crate::progress::Progress;
 use crate::{logging, output, parse, status};
 

@@ -6,7 +6,7 @@
 #
 #   RocketMQ 5 clients  127.0.0.1:8081        console     http://127.0.0.1:8184
 #   RocketMQ 4 clients  127.0.0.1:9876        Grafana     http://127.0.0.1:3000
-#                                             Prometheus  http://127.0.0.1:9090
+#   JMS, AMQP 1.0       127.0.0.1:5672        Prometheus  http://127.0.0.1:9090
 name: raftmq
 
 x-raftmq: &raftmq
@@ -49,6 +49,7 @@ services:
       - 127.0.0.1:9876:9876 # remoting clients
       - 127.0.0.1:8181:8181 # broker-1: gRPC clients
       - 127.0.0.1:8183-8184:8183-8184 # admin commands, console
+      - 127.0.0.1:5672:5672 # JMS and AMQP clients, which can also use any gRPC port of a broker
       - 127.0.0.1:10911:10911 # remoting clients
       - 127.0.0.1:10914:10914
       - 127.0.0.1:10917:10917
@@ -83,6 +84,7 @@ services:
       RAFTMQ_ADMIN_LISTEN: 0.0.0.0:8183
       RAFTMQ_HTTP_LISTEN: 0.0.0.0:8184
       RAFTMQ_REMOTING_LISTEN: 0.0.0.0:10911
+      RAFTMQ_AMQP_LISTEN: 0.0.0.0:5672
     volumes: ["broker-1:/data"]
 
   broker-2:

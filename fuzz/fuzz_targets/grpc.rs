@@ -32,6 +32,7 @@ fuzz_target!(|data: &[u8]| {
     raftmq_broker::fuzzing::policies(data);
     decode::<v2::SendMessageRequest>(data);
     decode::<v2::TelemetryCommand>(data);
+    decode::<raftmq::CommitTransactionRequest>(data);
     decode::<raftmq::UpdatePoliciesRequest>(data);
     if let Ok(authorization) = HeaderValue::from_bytes(data) {
         let mut headers = HeaderMap::new();

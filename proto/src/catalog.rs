@@ -30,6 +30,15 @@ impl CatalogHeader {
         self.member(self.owner_member_id)
     }
 
+    /// Returns the oldest member that is not draining. It gets the topics and the client IDs of clients
+    /// without routes, so that their transactions stay within one broker group.
+    pub fn home(&self) -> Option<&CatalogMember> {
+        self.members
+            .iter()
+            .filter(|member| !member.is_draining)
+            .min_by_key(|member| member.member_id)
+    }
+
     /// Returns the sorted names of the members in a topic's placement.
     pub fn names(&self, placement: &[u64]) -> Vec<String> {
         let placed = self.members.iter().filter(|member| placement.contains(&member.member_id));

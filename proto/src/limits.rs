@@ -17,11 +17,12 @@ use crate::names::{RESERVED_TOPIC_LEN_MAX, USER_LEN_MAX};
 use crate::v2::Code;
 
 /// The gRPC services whose requests are checked.
-const SERVICES: [&str; 4] = [
+const SERVICES: [&str; 5] = [
     "apache.rocketmq.v2.MessagingService",
     "raftmq.v1.Admin",
     "raftmq.v1.Console",
     "raftmq.v1.NameServer",
+    "raftmq.v1.TransactionService",
 ];
 
 /// The default of the setting `message_size_max`. For a compressed body, the compressed size counts.
@@ -131,6 +132,8 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("source_ips", 64, Code::BadRequest),
     ("name", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     ("lite_bind_topic", RESERVED_TOPIC_LEN_MAX, Code::IllegalTopic),
+    ("binding.selector", EXPRESSION_BYTES_MAX, Code::IllegalFilterExpression),
+    ("binding.client_id", LABEL_BYTES_MAX, Code::BadRequest),
     ("forget", LABEL_BYTES_MAX, Code::BadRequest),
     ("broker_groups", LABEL_BYTES_MAX, Code::BadRequest),
     ("targets", LABEL_BYTES_MAX, Code::BadRequest),
@@ -195,6 +198,7 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     ("actions", 16, Code::BadRequest),
     ("source_ips", 64, Code::BadRequest),
     ("receipt_handles", 1024, Code::BadRequest),
+    ("acknowledgements", 64, Code::BadRequest),
     ("ranges", 1024, Code::BadRequest),
     ("offsets", 1000, Code::BadRequest),
     ("properties", USER_PROPERTIES_MAX, Code::MessagePropertiesTooLarge),

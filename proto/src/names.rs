@@ -3,6 +3,8 @@
 //! The rules are RocketMQ's (`TopicValidator` and `GrpcValidator`), so RaftMQ and the official
 //! clients accept the same names. This module does not check whether a topic or group exists.
 
+use sha1::{Digest, Sha1};
+
 use std::borrow::Cow;
 
 use crate::v2::Resource;
@@ -25,6 +27,12 @@ pub const DEAD_LETTER_PREFIX: &str = "%DLQ%";
 
 /// The name prefix of a consumer group's retry topic, which only remoting clients fill.
 pub const RETRY_PREFIX: &str = "%RETRY%";
+/// The name prefix of the topics and consumer groups that exist only while a client claims them.
+pub const EPHEMERAL_PREFIX: &str = "%TMP%";
+/// The name prefix of the consumer group that reads a topic as a queue.
+pub const QUEUE_PREFIX: &str = "%QUEUE%";
+/// The name prefix of the consumer group of a durable subscription.
+pub const SUBSCRIPTION_PREFIX: &str = "%SUB%";
 
 /// The topic to which remoting clients write message traces when tracing is enabled.
 pub const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
@@ -71,7 +79,14 @@ pub const NAMESPACE_HEADER: &str = "x-mq-namespace";
 const NAMESPACE_SEPARATOR: &str = "%";
 
 /// The name prefixes of topics that only the broker may create.
-const RESERVED_PREFIXES: [&str; 3] = [RETRY_PREFIX, DEAD_LETTER_PREFIX, "%LMQ%"];
+const RESERVED_PREFIXES: [&str; 6] = [
+    RETRY_PREFIX,
+    DEAD_LETTER_PREFIX,
+    "%LMQ%",
+    EPHEMERAL_PREFIX,
+    QUEUE_PREFIX,
+    SUBSCRIPTION_PREFIX,
+];
 
 const SYSTEM_TOPIC_PREFIX: &str = "rmq_sys_";
 const SYSTEM_GROUP_PREFIX: &str = "CID_RMQ_SYS_";
@@ -273,6 +288,57 @@ pub fn group_of_topic(name: &str) -> Option<&str> {
     name.strip_prefix(RETRY_PREFIX).or_else(|| name.strip_prefix(DEAD_LETTER_PREFIX))
 }
 
+/// Returns whether a topic or consumer group exists only while a client claims it.
+pub fn is_ephemeral(name: &str) -> bool {
+    name.starts_with(EPHEMERAL_PREFIX)
+}
+
+/// Returns whether the broker has derived a consumer group from a queue, a subscription or a client.
+pub fn is_derived_group(name: &str) -> bool {
+    [EPHEMERAL_PREFIX, QUEUE_PREFIX, SUBSCRIPTION_PREFIX]
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
+}
+
+/// Returns the name of the consumer group that reads `topic` as a queue.
+pub fn queue_group(topic: &str) -> String {
+    if is_ephemeral(topic) {
+        return topic.to_owned();
+    }
+    // Only a hashed name has the maximum length, so the two forms cannot collide.
+    if QUEUE_PREFIX.len() + topic.len() < CONSUMER_GROUP_LEN_MAX {
+        return format!("{QUEUE_PREFIX}{topic}");
+    }
+    derived_group(QUEUE_PREFIX, topic, &[])
+}
+
+/// Returns a valid consumer group name that shows `label`, and is unique to `label` and `scope`. The hash
+/// is cryptographic, so that no user can derive the name of another user's subscription.
+pub fn derived_group(prefix: &str, label: &str, scope: &[&str]) -> String {
+    let mut hasher = Sha1::new();
+    for part in scope.iter().chain([&label]) {
+        hasher.update((part.len() as u64).to_le_bytes());
+        hasher.update(part);
+    }
+    let hash = hex::encode(&hasher.finalize()[..10]);
+    let readable =
+        label.chars().map(|found| if is_allowed(found) || found == '.' { found } else { '_' });
+    let readable: String =
+        readable.take(CONSUMER_GROUP_LEN_MAX - prefix.len() - hash.len() - 1).collect();
+    format!("{prefix}{readable}-{hash}")
+}
+
+/// Returns the name of an ephemeral topic. It includes the broker group, since no catalog lists the topic.
+pub fn ephemeral_topic(broker_group_id: u64, secret: u128) -> String {
+    format!("{EPHEMERAL_PREFIX}{broker_group_id:x}-{secret:032x}")
+}
+
+/// Returns the ID of the broker group in the name of an ephemeral topic.
+pub fn broker_group_of_ephemeral(topic: &str) -> Option<u64> {
+    let (id, _) = topic.strip_prefix(EPHEMERAL_PREFIX)?.split_once('-')?;
+    u64::from_str_radix(id, 16).ok()
+}
+
 /// Returns the error message for a missing topic, including the command that fixes it.
 pub fn topic_not_found_message(name: &str) -> String {
     match group_of_topic(name) {
@@ -307,8 +373,15 @@ fn check(kind: &'static str, name: &str, len_max: usize) -> Result<(), NameError
     if len > len_max {
         return Err(NameError::TooLong { kind, len, len_max });
     }
-    match name.chars().find(|&found| !is_allowed(found)) {
-        Some(found) => Err(NameError::Character { kind, found }),
+    // JMS names commonly have dots. RocketMQ's clients reject such names themselves.
+    let is_inner_dot =
+        |index, found| found == '.' && kind != "user" && (1..len - 1).contains(&index);
+    match name
+        .chars()
+        .enumerate()
+        .find(|&(index, found)| !is_allowed(found) && !is_inner_dot(index, found))
+    {
+        Some((_, found)) => Err(NameError::Character { kind, found }),
         None => Ok(()),
     }
 }
@@ -430,7 +503,7 @@ mod tests {
 
     #[test]
     fn error_reports_the_invalid_character() {
-        for (name, found) in [("a b", ' '), ("a.b", '.'), ("ä", 'ä'), ("a\0", '\0'), ("a/b", '/')]
+        for (name, found) in [("a b", ' '), (".ab", '.'), ("ä", 'ä'), ("a\0", '\0'), ("a/b", '/')]
         {
             assert_eq!(validate_topic(name), Err(NameError::Character { kind: "topic", found }));
         }

@@ -155,6 +155,8 @@ impl GroupSettings {
                 update.consume_timeout_minutes,
             ),
             lite_bind_topic: merge(self.lite_bind_topic.clone(), update.lite_bind_topic.clone()),
+            broadcasts: merge(self.broadcasts, update.broadcasts),
+            binding: self.binding.clone(),
             start: self.start,
             lite_exclusive: Some(self.lite_exclusive()),
             max_attempts: merge(self.max_attempts, update.max_attempts).max(Some(1)),

@@ -180,7 +180,7 @@ const TIME_BEHIND_MAX_MS: u64 = 3_600_000;
 const INSTALL_MARKER: &str = "incoming/COMPLETE";
 
 /// A state store key that the broker never uses, written to make one node's state diverge.
-const DIVERGENCE_KEY: &[u8] = &[200];
+pub const DIVERGENCE_KEY: &[u8] = &[200];
 
 impl Checks {
     /// Creates the checks for a group that runs `plan` on `disks`.

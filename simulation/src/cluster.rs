@@ -20,7 +20,7 @@ use crate::plan::{Feature, Plan};
 use crate::{log_file, votes};
 
 /// Part of the error message for a full disk. Raft stopping with this error is not a violation.
-const FULL_DISK: &str = "no storage space";
+pub const FULL_DISK: &str = "no storage space";
 
 /// The time within which a node that lost its disk must become a voter again, absent other faults.
 pub const REJOIN_TIMEOUT: Duration = Duration::from_secs(90);

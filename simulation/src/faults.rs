@@ -1,33 +1,29 @@
 //! Injects random faults one after another. Some, such as clock skew or the downtime of a killed
 //! node, last while later faults are injected.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_env::disk::Faults;
 use raftmq_env::net::LinkQuality;
-use raftmq_env::{Disk, Process, draw, net, trace};
+use raftmq_env::{draw, net, trace};
 use tokio::time::Instant;
 
 use crate::cluster::{
-    Cluster, Crash, REJOIN_TIMEOUT, config, each_link, eventually, heal_links, transfer,
-    wait_for_healthy, wait_for_rejoin,
+    Cluster, Crash, config, each_link, heal_links, transfer, wait_for_healthy, wait_for_rejoin,
 };
 use crate::load::Load;
 use crate::loss::Loss;
 use crate::operator::Operator;
 use crate::plan::Fault;
 use crate::replicas::{
-    hang_source, interrupt_install, isolate, kill_install, pause, random_duration, slow_links_to,
+    corrupt_source, hang_source, interrupt_install, isolate, kill_install, lose_disk, pause,
+    random_duration, run_duplicate, slow_links_to, wait_for_corrupt_pair, wait_for_repair,
 };
 
 /// The number of times that one fault disrupts the installation of a snapshot.
 const INSTALL_ROUNDS: u32 = 4;
 /// The time within which every node must start to purge its Raft log.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(60);
-/// The simulated host of the second process in `Fault::DuplicateNodeId`.
-const DUPLICATE_NODE_HOST: u64 = 99;
 
 /// Injects faults until the plan's fault phase ends, then clears the faults of the nodes' disks,
 /// processes and links. Returns the number of injected faults.
@@ -112,6 +108,12 @@ async fn inject(operator: &Operator, load: &Load, fault: Fault) {
         Fault::Pause => {
             if let Some(process) = cluster.process(node_id) {
                 pause(cluster, node_id, &process, wait_fault_duration(cluster)).await;
+            }
+        }
+        Fault::LongPause => {
+            if let Some(process) = cluster.process(node_id) {
+                let stall = tokio::time::sleep(random_duration(11_000, 15_000));
+                pause(cluster, node_id, &process, stall).await;
             }
         }
         Fault::Isolate => {
@@ -227,7 +229,9 @@ async fn inject(operator: &Operator, load: &Load, fault: Fault) {
             };
             lose_disk(cluster, node_id, Loss::Everything, hang).await;
         }
-        Fault::CorruptSource => corrupt_source(cluster, node_id).await,
+        Fault::CorruptSource => {
+            corrupt_source(cluster, node_id, node_id % cluster.plan.node_count + 1).await
+        }
         Fault::CorruptPair => corrupt_pair(cluster).await,
         Fault::SlowDisks => {
             for node_id in cluster.ids() {
@@ -265,45 +269,10 @@ async fn diverge(cluster: &Cluster, node_id: u64) {
         return;
     }
     cluster.checks.diverge(Some(node_id));
-    let is_rebuilt = || {
-        let raft = |id| Some(cluster.node(id)?.1.raft());
-        let others = cluster
-            .ids()
-            .filter(|id| *id != node_id)
-            .filter_map(raft)
-            .map(|handle| handle.applied());
-        let own =
-            raft(node_id).filter(|handle| !handle.is_quarantined()).map(|handle| handle.applied());
-        cluster.checks.has_diverged()
-            && own.is_some_and(|own| {
-                own.position.map_or(0, |position| position.index) >= cluster.checks.diverged_until()
-                    && Vec::from_iter(others).iter().all(|other| other.state_hash == own.state_hash)
-            })
-    };
-    if !eventually(REJOIN_TIMEOUT, is_rebuilt).await {
-        trace::violation(format_args!("node {node_id} did not repair its diverged state"));
-    }
+    let checks = &cluster.checks;
+    wait_for_repair(cluster, node_id, || checks.has_diverged().then(|| checks.diverged_until()))
+        .await;
     cluster.checks.diverge(None);
-}
-
-/// Kills a node and destroys the data that `loss` names on its disk, then runs `during_restart` as
-/// the node restarts.
-///
-/// Does nothing unless all nodes are healthy, because the group cannot survive two concurrent
-/// losses.
-async fn lose_disk(
-    cluster: &Cluster,
-    node_id: u64,
-    loss: Loss,
-    during_restart: impl Future<Output = ()>,
-) {
-    if !wait_for_healthy(cluster, Duration::from_secs(10)).await {
-        return;
-    }
-    let crash = Crash { loss, downtime: random_duration(10, 500), ..Crash::default() };
-    cluster.kill(node_id, crash, "disk data loss");
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    during_restart.await;
 }
 
 /// Waits until every node has purged old Raft entries, so that a wiped node needs a snapshot.
@@ -330,20 +299,6 @@ async fn wait_for_purge(cluster: &Cluster, index: u64, timeout: Duration) {
     ));
 }
 
-/// Corrupts an old entry on a node, makes that node the leader, and wipes another node, which then
-/// needs that entry.
-async fn corrupt_source(cluster: &Cluster, node_id: u64) {
-    lose_disk(cluster, node_id, Loss::OldEntry, wait_for_rejoin(cluster)).await;
-    if let Some(leader) = cluster.leader().filter(|leader| *leader != node_id) {
-        transfer(cluster, leader, Some(node_id)).await;
-    }
-    let other = node_id % cluster.plan.node_count + 1;
-    let catch_up = async { tokio::time::sleep(Duration::from_secs(20)).await };
-    lose_disk(cluster, other, Loss::Everything, catch_up).await;
-    // Wipe the node with the corrupt log, as an operator would.
-    lose_disk(cluster, node_id, Loss::Everything, wait_for_rejoin(cluster)).await;
-}
-
 /// Kills all nodes. Nodes 1 and 2 each lose their state store and a different log entry. The other
 /// nodes stay down for a minute, so the two must repair their logs from each other.
 async fn corrupt_pair(cluster: &Cluster) {
@@ -361,16 +316,7 @@ async fn corrupt_pair(cluster: &Cluster) {
         cluster.kill(node_id, crash, "whole group stopped");
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let deadline = Instant::now() + Duration::from_secs(40);
-    while cluster.leader().is_none() {
-        if Instant::now() >= deadline {
-            trace::violation(format_args!(
-                "two nodes that need entries from each other did not start"
-            ));
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait_for_corrupt_pair(cluster).await;
     wait_for_rejoin(cluster).await;
 }
 
@@ -438,15 +384,6 @@ async fn start_duplicate_node(cluster: &Cluster, node_id: u64) {
     if !wait_for_healthy(cluster, Duration::from_secs(10)).await {
         return;
     }
-    let process = Process::start(DUPLICATE_NODE_HOST, draw().between(0, u64::MAX), Disk::default());
-    let config = config(cluster, &process, node_id);
-    tokio::spawn(process.run(async move {
-        let on_fatal = Arc::new(|_: &std::io::Error| ());
-        let broker = SimulatedBroker::start(config, on_fatal, |machine| machine).await;
-        std::future::pending::<()>().await;
-        drop(broker);
-    }));
-    tokio::time::sleep(Duration::from_secs(15)).await;
-    process.kill("duplicate node stopped");
+    run_duplicate(|process| config(cluster, process, node_id)).await;
     wait_for_rejoin(cluster).await;
 }

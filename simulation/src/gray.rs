@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use futures::future::join;
 use raftmq_broker::Timing;
+use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_env::net::{self, LinkQuality};
-use raftmq_env::{draw, time, trace};
+use raftmq_env::{Process, draw, time, trace};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Crash, eventually, heal_links, transfer, wait_for_healthy};
@@ -18,7 +19,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const STABLE_TIME: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);
 /// The duration of a clock error. It exceeds the time after which a leader believes the clocks.
-const CLOCK_ERROR_TIME: Duration = Duration::from_secs(25);
+pub const CLOCK_ERROR_TIME: Duration = Duration::from_secs(25);
 const DAY_MS: u64 = 86_400_000;
 
 /// Injects `fault` into a healthy group, and heals it afterwards.
@@ -28,26 +29,13 @@ pub async fn inject(load: &Load, fault: GrayFault) {
     let Some(leader) = cluster.leader().filter(|_| is_healthy) else { return };
     let followers: Vec<_> = cluster.ids().filter(|node_id| *node_id != leader).collect();
     let is_outbound = draw().one_in(2);
-    let links =
-        followers.iter().map(|other| if is_outbound { (leader, *other) } else { (*other, leader) });
     let disk = cluster.disk(leader);
     trace::record(format_args!("{fault:?} hits the leader {leader} (outbound: {is_outbound})"));
     match fault {
-        GrayFault::LargePacketLoss => {
-            links.for_each(|(from, to)| net::set_packet_bytes_max(from, to, 1500))
-        }
-        GrayFault::OneWayPartition => links.for_each(|(from, to)| net::set_cut(from, to, true)),
-        // The leader keeps one follower less than it needs.
-        GrayFault::PartialPartition => {
-            for (from, to) in links.skip(followers.len() / 2 - 1) {
-                net::set_cut(from, to, true);
-                net::set_cut(to, from, true);
-            }
-        }
-        GrayFault::DistantLeader => {
-            let quality = LinkQuality { delay_us: (500_000, 600_000), ..LinkQuality::default() };
-            links.for_each(|(from, to)| net::set_quality(from, to, quality));
-        }
+        GrayFault::LargePacketLoss
+        | GrayFault::OneWayPartition
+        | GrayFault::PartialPartition
+        | GrayFault::DistantLeader => degrade_links(fault, leader, &followers, is_outbound),
         GrayFault::HungLog => disk.set_faults(|faults| faults.hangs = true),
         GrayFault::StutteringDisk => disk.set_faults(|faults| faults.stutters = true),
         GrayFault::HungStateStore => {
@@ -77,6 +65,30 @@ pub async fn inject(load: &Load, fault: GrayFault) {
     sleep(PAUSE_MAX).await;
 }
 
+/// Injects a network fault into the links from or to `leader`.
+pub fn degrade_links(fault: GrayFault, leader: u64, peers: &[u64], is_outbound: bool) {
+    let links =
+        peers.iter().map(|other| if is_outbound { (leader, *other) } else { (*other, leader) });
+    match fault {
+        GrayFault::LargePacketLoss => {
+            links.for_each(|(from, to)| net::set_packet_bytes_max(from, to, 1500))
+        }
+        GrayFault::OneWayPartition => links.for_each(|(from, to)| net::set_cut(from, to, true)),
+        // The leader keeps one follower less than it needs.
+        GrayFault::PartialPartition => {
+            for (from, to) in links.skip(peers.len() / 2 - 1) {
+                net::set_cut(from, to, true);
+                net::set_cut(to, from, true);
+            }
+        }
+        GrayFault::DistantLeader => {
+            let quality = LinkQuality { delay_us: (500_000, 600_000), ..LinkQuality::default() };
+            links.for_each(|(from, to)| net::set_quality(from, to, quality));
+        }
+        _ => unreachable!("{fault:?} is not a network fault"),
+    }
+}
+
 /// Sends through the `healthy` nodes, and checks that all slow or failed sends start within one
 /// pause. A leader that stays, returns or flaps causes later ones.
 async fn check_availability(load: &Load, fault: GrayFault, healthy: &[u64]) {
@@ -103,6 +115,13 @@ async fn check_availability(load: &Load, fault: GrayFault, healthy: &[u64]) {
 
 async fn stutter(load: &Load, leader: u64, followers: &[u64]) {
     let Some((process, _)) = load.cluster.node(leader) else { return };
+    stutter_during(&process, check_availability(load, GrayFault::StutteringProcess, followers))
+        .await;
+    sleep(PAUSE_MAX).await;
+}
+
+/// Freezes a process repeatedly until `duration` completes.
+pub async fn stutter_during(process: &Process, duration: impl Future<Output = ()>) {
     let freeze = async {
         loop {
             process.pause();
@@ -114,10 +133,9 @@ async fn stutter(load: &Load, leader: u64, followers: &[u64]) {
     tokio::select! {
         biased;
         () = freeze => (),
-        () = check_availability(load, GrayFault::StutteringProcess, followers) => (),
+        () = duration => (),
     }
     process.resume();
-    sleep(PAUSE_MAX).await;
 }
 
 async fn slow_all_disks(cluster: &Cluster) {
@@ -141,7 +159,8 @@ async fn slow_all_disks(cluster: &Cluster) {
     sleep(PAUSE_MAX + STABLE_TIME).await;
 }
 
-fn random_error_ms() -> i64 {
+/// Returns a clock error of 8 hours to 400 days in either direction.
+pub fn random_error_ms() -> i64 {
     let error_ms = draw().between(DAY_MS / 3, 400 * DAY_MS) as i64;
     if draw().one_in(3) { -error_ms } else { error_ms }
 }
@@ -171,17 +190,28 @@ async fn skew_one_clock(cluster: &Cluster, leader: u64, followers: &[u64]) {
 /// Steps all clocks and then corrects them. The wall time must follow, but not the log time.
 async fn step_all_clocks(cluster: &Cluster) {
     cluster.checks.set_wall_time_wrong(true);
+    let set_error =
+        |error_ms| cluster.ids().for_each(|node_id| cluster.set_clock_error_ms(node_id, error_ms));
+    let has_followed = |error_ms| {
+        cluster.leader_node().is_some_and(|(_, leader)| has_wall_time_error(&leader, error_ms))
+    };
+    step_clocks(set_error, has_followed).await;
+    cluster.checks.set_wall_time_wrong(false);
+}
+
+/// Returns whether the wall time of a leader differs from the true time by `error_ms`.
+pub fn has_wall_time_error(leader: &SimulatedBroker, error_ms: i64) -> bool {
+    let expected_ms = time::true_wall_ms().saturating_add_signed(error_ms);
+    let offset_ms = leader.state().clock_history().offset_ms();
+    let wall_ms = leader.raft().clock().now().log_ms.saturating_add_signed(offset_ms);
+    wall_ms.abs_diff(expected_ms) < 1000
+}
+
+/// Sets a random clock error in milliseconds and then clears it. The wall time must follow both steps.
+pub async fn step_clocks(set_error: impl Fn(i64), has_followed: impl Fn(i64) -> bool) {
     for error_ms in [random_error_ms(), 0] {
-        cluster.ids().for_each(|node_id| cluster.set_clock_error_ms(node_id, error_ms));
-        let has_followed = || {
-            let expected_ms = time::true_wall_ms().saturating_add_signed(error_ms);
-            cluster.leader_node().is_some_and(|(_, leader)| {
-                let offset_ms = leader.state().clock_history().offset_ms();
-                let wall_ms = leader.raft().clock().now().log_ms.saturating_add_signed(offset_ms);
-                wall_ms.abs_diff(expected_ms) < 1000
-            })
-        };
-        if !eventually(Duration::from_secs(60), has_followed).await {
+        set_error(error_ms);
+        if !eventually(Duration::from_secs(60), || has_followed(error_ms)).await {
             trace::violation(format_args!(
                 "the wall time did not follow the clocks within a minute"
             ));
@@ -189,5 +219,4 @@ async fn step_all_clocks(cluster: &Cluster) {
     }
     // Delayed messages that the wrong time has released are due by then.
     sleep(STABLE_TIME).await;
-    cluster.checks.set_wall_time_wrong(false);
 }

@@ -166,7 +166,7 @@ impl Load {
     }
 
     /// Returns a new id for a message that [`GROUP`] does not read.
-    fn unread_id(&self) -> String {
+    pub fn unread_id(&self) -> String {
         let mut history = self.history.lock();
         let id = format!("unread-{}", history.unread.len());
         history.unread.insert(id.clone(), None);
@@ -293,7 +293,8 @@ impl Load {
         }
     }
 
-    async fn send(&self, client: &str, messages: &[v2::Message]) {
+    /// Sends messages, and retries while the outcome is unknown.
+    pub async fn send(&self, client: &str, messages: &[v2::Message]) {
         let ids: Vec<String> = messages.iter().map(id_of).collect();
         for attempt in 1..=SEND_ATTEMPTS {
             {

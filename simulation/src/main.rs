@@ -30,6 +30,7 @@ mod plan;
 mod replicas;
 mod run;
 mod suite;
+mod transactions;
 mod votes;
 
 use std::collections::BTreeMap;
@@ -177,6 +178,10 @@ const CATALOG_BUGS: &[&str] = &[
 
 /// Injected bugs that the `moves` plan must detect.
 const MOVE_BUGS: &[&str] = &["move-without-fence", "move-drops-deliveries", "move-skips-cursors"];
+
+/// Injected bugs that the `transactions` plan must detect.
+const TRANSACTION_BUGS: &[&str] =
+    &["commit-accepts-stale-receipt", "commit-not-deduplicated", "lease-never-expires"];
 
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
@@ -386,6 +391,7 @@ fn selftest(
     let plans = [
         (CATALOG_BUGS, Some(catalog::PLAN)),
         (MOVE_BUGS, Some(catalog::moves::PLAN)),
+        (TRANSACTION_BUGS, Some("transactions")),
         (GRAY_BUGS, Some("gray")),
         (KEPT_TOPICS_BUGS, Some("kept-topics")),
         (SWARM_BUGS, Some("swarm")),

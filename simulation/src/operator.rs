@@ -139,13 +139,7 @@ impl Operator {
     /// Removes a node and waits until it is no longer a member.
     async fn remove_node(&self, node_id: u64) {
         self.retry("remove a node", async || {
-            self.request(self.cluster.leader(), move |broker| async move {
-                let result = broker.raft().remove_node(node_id).await;
-                let has_left = result == Err(ChangeError::Unknown(node_id));
-                anyhow::ensure!(has_left, "node {node_id} has not left: {result:?}");
-                Ok(())
-            })
-            .await
+            self.request(self.cluster.leader(), move |broker| remove_member(broker, node_id)).await
         })
         .await;
     }
@@ -462,6 +456,14 @@ impl Operator {
             ));
         }
     }
+}
+
+/// Asks the leader to remove a node, and succeeds if the node is no longer a member.
+pub async fn remove_member(leader: Arc<SimulatedBroker>, node_id: u64) -> anyhow::Result<()> {
+    let result = leader.raft().remove_node(node_id).await;
+    let has_left = result == Err(ChangeError::Unknown(node_id));
+    anyhow::ensure!(has_left, "node {node_id} has not left: {result:?}");
+    Ok(())
 }
 
 /// Merges the disks of `tools` and the object store into a new group on the first disk. The result

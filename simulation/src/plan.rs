@@ -24,6 +24,8 @@ pub enum Fault {
     PowerCutAll,
     /// A process stalls for a while.
     Pause,
+    /// A process stalls for longer than the lease of its claims lasts.
+    LongPause,
     /// A node is isolated from the others, in one or both directions.
     Isolate,
     /// The network is partitioned into two sets of nodes.
@@ -151,6 +153,8 @@ pub enum Feature {
     PushConsumers,
     /// Topics keep their messages beyond the retention. Only the plan `kept-topics` enables this.
     KeptTopics,
+    /// Transacted consumers run on the nodes. Only the plan `transactions` enables this.
+    Transactions,
 }
 
 impl Feature {
@@ -461,6 +465,21 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a second process with the node id of a live member has no effect",
         is_known_failure: false,
         apply: |plan| plan.restrict_faults(&[Fault::DuplicateNodeId]),
+    },
+    DirectedPlan {
+        name: "transactions",
+        property: "each input of a transacted consumer has one output, and claims end with nodes",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.swarm();
+            plan.features.push(Feature::Transactions);
+            plan.retention = plan.retention.max(Duration::from_secs(10));
+            // These faults lose committed transactions by design.
+            plan.faults.retain(|fault| {
+                !matches!(fault, Fault::LostEntry | Fault::Recover | Fault::Restore)
+            });
+            plan.faults.extend([Fault::Kill, Fault::LongPause]);
+        },
     },
 ];
 

@@ -1,19 +1,27 @@
 //! Faults within one replicated broker group, which the plan `moves` shares with the plans that
 //! simulate a single broker group.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use raftmq_broker::Config;
+use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_env::net::LinkQuality;
-use raftmq_env::{Disk, Process, draw, net};
+use raftmq_env::{Disk, Process, draw, net, trace};
 use tokio::time::Instant;
 
-use crate::cluster::{self, Cluster, REJOIN_TIMEOUT};
+use crate::cluster::{self, Cluster, Crash, REJOIN_TIMEOUT, eventually};
+use crate::loss::Loss;
+
+/// The simulated host of the second process in `Fault::DuplicateNodeId`.
+const DUPLICATE_NODE_HOST: u64 = 99;
 
 /// The nodes of a broker group. Each is identified by the `node_id` of its simulated process.
 pub trait Replicas {
     fn ids(&self) -> std::vec::IntoIter<u64>;
     fn disk(&self, node_id: u64) -> Disk;
     fn process(&self, node_id: u64) -> Option<Process>;
+    fn broker(&self, node_id: u64) -> Option<Arc<SimulatedBroker>>;
     fn leader(&self) -> Option<u64>;
     /// Returns the minimum and maximum latency of a healthy link.
     fn delay_us(&self) -> (u64, u64);
@@ -25,6 +33,10 @@ pub trait Replicas {
     async fn transfer(&self, from: u64, to: Option<u64>);
     /// Waits until every node is a caught-up voter. Returns `false` on timeout.
     async fn wait_for_healthy(&self, timeout: Duration) -> bool;
+    /// Waits until every node is a caught-up voter, and otherwise reports a violation.
+    async fn wait_for_rejoin(&self);
+    /// Kills a node, destroys the data that `loss` names on its disk, and restarts it.
+    async fn lose(&self, node_id: u64, loss: Loss);
 }
 
 impl Replicas for Cluster {
@@ -38,6 +50,10 @@ impl Replicas for Cluster {
 
     fn process(&self, node_id: u64) -> Option<Process> {
         Cluster::process(self, node_id)
+    }
+
+    fn broker(&self, node_id: u64) -> Option<Arc<SimulatedBroker>> {
+        self.node(node_id).map(|(_, broker)| broker)
     }
 
     fn leader(&self) -> Option<u64> {
@@ -62,6 +78,16 @@ impl Replicas for Cluster {
 
     async fn wait_for_healthy(&self, timeout: Duration) -> bool {
         cluster::wait_for_healthy(self, timeout).await
+    }
+
+    async fn wait_for_rejoin(&self) {
+        cluster::wait_for_rejoin(self).await;
+    }
+
+    async fn lose(&self, node_id: u64, loss: Loss) {
+        let crash = Crash { loss, downtime: random_duration(10, 500), ..Crash::default() };
+        self.kill(node_id, crash, "disk data loss");
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
@@ -172,4 +198,79 @@ pub async fn wait_for_incoming_snapshot(disk: &Disk, timeout: Duration) -> bool 
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     false
+}
+
+/// Kills a node and destroys the data that `loss` names on its disk, then runs `during_restart` as
+/// the node restarts.
+///
+/// Does nothing unless all nodes are healthy, because the group cannot survive two concurrent
+/// losses.
+pub async fn lose_disk(
+    group: &impl Replicas,
+    node_id: u64,
+    loss: Loss,
+    during_restart: impl Future<Output = ()>,
+) {
+    if group.wait_for_healthy(Duration::from_secs(10)).await {
+        group.lose(node_id, loss).await;
+        during_restart.await;
+    }
+}
+
+/// Corrupts an old entry on a node, makes that node the leader, and wipes the node `other`, which
+/// then needs that entry.
+pub async fn corrupt_source(group: &impl Replicas, node_id: u64, other: u64) {
+    lose_disk(group, node_id, Loss::OldEntry, group.wait_for_rejoin()).await;
+    if let Some(leader) = group.leader().filter(|leader| *leader != node_id) {
+        group.transfer(leader, Some(node_id)).await;
+    }
+    let catch_up = async { tokio::time::sleep(Duration::from_secs(20)).await };
+    lose_disk(group, other, Loss::Everything, catch_up).await;
+    // Wipe the node with the corrupt log, as an operator would.
+    lose_disk(group, node_id, Loss::Everything, group.wait_for_rejoin()).await;
+}
+
+/// Waits until two nodes have repaired their logs from each other and elected a leader.
+pub async fn wait_for_corrupt_pair(group: &impl Replicas) {
+    if !eventually(Duration::from_secs(40), || group.leader().is_some()).await {
+        trace::violation(format_args!("two nodes that need entries from each other did not start"));
+    }
+}
+
+/// Waits until a node has diverged and rebuilt its state. Once it has diverged, `diverged_index`
+/// returns a log index that the rebuilt state must reach.
+pub async fn wait_for_repair(
+    group: &impl Replicas,
+    node_id: u64,
+    diverged_index: impl Fn() -> Option<u64>,
+) {
+    let raft = |id| group.broker(id).map(|broker| broker.raft());
+    let is_rebuilt = || {
+        let own =
+            raft(node_id).filter(|handle| !handle.is_quarantined()).map(|handle| handle.applied());
+        own.zip(diverged_index()).is_some_and(|(own, index)| {
+            own.position.map_or(0, |position| position.index) >= index
+                && group
+                    .ids()
+                    .filter_map(raft)
+                    .all(|other| other.applied().state_hash == own.state_hash)
+        })
+    };
+    if !eventually(REJOIN_TIMEOUT, is_rebuilt).await {
+        trace::violation(format_args!("node {node_id} did not repair its diverged state"));
+    }
+}
+
+/// Runs a process with an empty disk on another host for a while. `config` gives it a member's ID.
+pub async fn run_duplicate(config: impl FnOnce(&Process) -> Config) {
+    let process = Process::start(DUPLICATE_NODE_HOST, draw().between(0, u64::MAX), Disk::default());
+    let config = config(&process);
+    tokio::spawn(process.run(async move {
+        let on_fatal = Arc::new(|_: &std::io::Error| ());
+        let broker = SimulatedBroker::start(config, on_fatal, |machine| machine).await;
+        std::future::pending::<()>().await;
+        drop(broker);
+    }));
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    process.kill("duplicate node stopped");
 }

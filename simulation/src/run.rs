@@ -20,6 +20,7 @@ use crate::cluster::Cluster;
 use crate::load::Load;
 use crate::operator::Operator;
 use crate::plan::{Feature, Plan};
+use crate::transactions::Transactions;
 use crate::{catalog, faults};
 
 /// The time for the group to converge after all faults are healed.
@@ -227,12 +228,21 @@ impl Scenario {
             tokio::spawn(self.load.clone().consume(number, healed.clone()));
         }
         tokio::spawn(self.load.clone().serve_transaction_checks());
+        let transactions = Transactions::new(self.load.clone(), stopped.clone());
+        let transacted_clients = self
+            .cluster
+            .plan
+            .has(Feature::Transactions)
+            .then(|| tokio::spawn(transactions.clone().run()));
         let operator = Operator::start(self.cluster.clone(), self.load.history.clone());
         self.faults = faults::run_fault_phase(&operator, &self.load).await;
         trace::record(format_args!("all faults are healed"));
         heal.send_replace(true);
         operator.check_group_works().await;
         stop.send_replace(true);
+        if let Some(clients) = transacted_clients {
+            transactions.finish(clients).await;
+        }
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         for producer in producers {
             // A producer that does not stop is abandoned at the deadline.

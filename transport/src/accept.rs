@@ -35,6 +35,7 @@ pub struct Listener {
     slots: Arc<ConnectionSlots>,
     name: &'static str,
     remoting: Option<mpsc::Sender<Connection>>,
+    amqp: Option<mpsc::Sender<Connection>>,
     framed: Option<mpsc::Sender<Connection>>,
 }
 
@@ -61,7 +62,17 @@ impl Listener {
     fn new(tcp: TcpListener, tls: Option<Certificates>) -> Self {
         let limits = Limits::default();
         let slots = ConnectionSlots::new(limits.connections_max);
-        Self { tcp, tls, role: None, limits, slots, name: "clients", remoting: None, framed: None }
+        Self {
+            tcp,
+            tls,
+            role: None,
+            limits,
+            slots,
+            name: "clients",
+            remoting: None,
+            amqp: None,
+            framed: None,
+        }
     }
 
     /// Replaces the default limits and creates new connection slots, so call it before sharing
@@ -100,6 +111,12 @@ impl Listener {
         self
     }
 
+    /// Sends connections that use AMQP to `connections`. By default, they are rejected.
+    pub fn route_amqp_to(mut self, connections: mpsc::Sender<Connection>) -> Self {
+        self.amqp = Some(connections);
+        self
+    }
+
     /// Sends connections that use the framed protocol between nodes to `connections`. By default,
     /// they are rejected.
     pub fn route_framed_to(mut self, connections: mpsc::Sender<Connection>) -> Self {
@@ -127,6 +144,11 @@ impl Listener {
         self.accept(Protocol::Remoting)
     }
 
+    /// Starts accepting AMQP connections only. Otherwise behaves like [`Self::into_incoming`].
+    pub fn into_amqp_incoming(self) -> Incoming {
+        self.accept(Protocol::Amqp)
+    }
+
     pub(crate) fn handshake_timeout(&self) -> Duration {
         self.limits.handshake_timeout
     }
@@ -143,6 +165,7 @@ impl Listener {
             limits: self.limits,
             metrics: PortMetrics::new(self.name),
             remoting: self.remoting,
+            amqp: self.amqp,
             framed: self.framed,
             ready,
         };
@@ -182,6 +205,7 @@ struct Acceptor {
     limits: Limits,
     metrics: PortMetrics,
     remoting: Option<mpsc::Sender<Connection>>,
+    amqp: Option<mpsc::Sender<Connection>>,
     framed: Option<mpsc::Sender<Connection>>,
     ready: mpsc::Sender<Connection>,
 }
@@ -282,6 +306,7 @@ impl Acceptor {
         let ready = match negotiated.protocol {
             detected if detected == *protocol => Some(ready),
             Protocol::Remoting => self.remoting.as_ref(),
+            Protocol::Amqp => self.amqp.as_ref(),
             Protocol::Framed => self.framed.as_ref(),
             Protocol::Http1 | Protocol::Http2 => None,
         };

@@ -300,6 +300,11 @@ impl Drop for ConnectionSlot {
 }
 
 impl ConnectionInfo {
+    /// Returns whether the connection uses TLS.
+    pub fn is_tls(&self) -> bool {
+        self.is_encrypted
+    }
+
     /// Returns a watch for one response, or `None` unless the connection uses HTTP/2.
     pub fn watch_arrival(&self) -> Option<ArrivalWatch> {
         self.streams().written.get().cloned().map(ArrivalWatch::new)

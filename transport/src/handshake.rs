@@ -22,6 +22,8 @@ use crate::tls::Certificates;
 const TLS_HANDSHAKE: u8 = 0x16;
 /// The first byte of the framed protocol between nodes, which `raftmq_proto::framed` defines.
 pub const FRAMED_FIRST_BYTE: u8 = 0xff;
+/// The first byte of an AMQP protocol header (AMQP 1.0, section 2.2).
+const AMQP_FIRST_BYTE: u8 = b'A';
 /// The HTTP/2 client connection preface (RFC 9113, section 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -34,6 +36,8 @@ pub(crate) enum Protocol {
     Http1,
     /// RocketMQ's remoting protocol, which gRPC ports may also accept.
     Remoting,
+    /// AMQP 1.0, which gRPC ports may also accept.
+    Amqp,
     /// The framed protocol between nodes, which the peer port also accepts.
     Framed,
 }
@@ -105,7 +109,7 @@ pub(crate) enum HandshakeError {
     /// The client disconnected without sending data, or sent a [`probe`]. This is not logged.
     #[error("the connection only probed the port")]
     Probe,
-    #[error("unknown protocol: expected HTTP/2 or the remoting protocol")]
+    #[error("unknown protocol: expected HTTP/2, AMQP or the remoting protocol")]
     UnknownProtocol,
     #[error("the client requested TLS, which is disabled on this port")]
     TlsDisabled,
@@ -249,6 +253,9 @@ async fn detect_protocol(
         }
         if read > 0 && received[0] == FRAMED_FIRST_BYTE {
             return Ok((Protocol::Framed, Bytes::copy_from_slice(&received[..read])));
+        }
+        if read > 0 && received[0] == AMQP_FIRST_BYTE {
+            return Ok((Protocol::Amqp, Bytes::copy_from_slice(&received[..read])));
         }
         // Compare incrementally, so that an unknown protocol is rejected at once instead of timing
         // out.

@@ -9,7 +9,7 @@
 //! [`Listener::route_framed_to`].
 //!
 //! ```text
-//! bind -> accept loop -> handshake task per connection -> Incoming -> tonic, remoting or HTTP/1
+//! bind -> accept loop -> handshake task per connection -> Incoming -> tonic, remoting, AMQP or HTTP/1
 //!              |                      |
 //!       connection limit      handshake timeout
 //! ```

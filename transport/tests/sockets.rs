@@ -184,6 +184,23 @@ async fn fixed_receive_buffer_does_not_grow_while_the_server_reads() {
 }
 
 #[tokio::test]
+async fn amqp_connection_is_routed_with_its_protocol_header() {
+    const HEADER: &[u8; 8] = b"AMQP\x03\x01\x00\x00";
+    let (sender, mut connections) = tokio::sync::mpsc::channel(1);
+    let listener = Listener::bind("127.0.0.1:0", None).await.unwrap().route_amqp_to(sender);
+    let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let _incoming = listener.into_incoming();
+    client.write_all(&HEADER[..1]).await.unwrap();
+    let mut server = tokio::time::timeout(TEST_TIMEOUT, connections.recv()).await.unwrap().unwrap();
+    client.write_all(&HEADER[1..]).await.unwrap();
+    drop(client);
+    let mut received = Vec::new();
+    server.read_to_end(&mut received).await.unwrap();
+    assert_eq!(received, HEADER);
+    assert!(!server.connection_info().is_tls());
+}
+
+#[tokio::test]
 async fn dropping_the_stream_closes_the_port() {
     let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
     let port = listener.local_addr().unwrap();

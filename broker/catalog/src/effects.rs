@@ -4,6 +4,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::catalog_effect::Command as Effect;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_state::State;
+use raftmq_state::moves::QUARANTINE;
 
 /// Returns the commands for the member `member_id`, which are none if `state` already matches. An
 /// earlier item of the same name must have been deleted. `consumers` are the consumer groups that
@@ -23,7 +24,9 @@ pub(crate) fn plan(
             Kind::ConsumerGroup => {
                 state.group(&name).map(|_| Effect::DeleteGroup(wire::DeleteGroup { name }))
             }
-            Kind::Topic => delete_topic(state, entry),
+            // The preview of the deletion has not counted a misplaced copy.
+            Kind::Topic if !entry.is_placed_in(member_id) => delete_topic(state, name, &QUARANTINE),
+            Kind::Topic => delete_topic(state, name, &entry.placement),
         },
         Some(Definition::User(user)) => {
             let user = wire::UserRecord { revision: entry.revision, ..user.clone() };
@@ -42,8 +45,7 @@ pub(crate) fn plan(
         Some(Definition::Topic(topic)) if entry.is_placed_in(member_id) => {
             return plan_topic(state, entry, topic, [consumers, &topic.consumers].concat());
         }
-        // The local topic comes from older or restored data. Deleting it quarantines its messages.
-        Some(Definition::Topic(_)) => delete_topic(state, entry),
+        Some(Definition::Topic(_)) => return quarantine(state, entry),
     };
     Vec::from_iter(effect)
 }
@@ -58,13 +60,24 @@ fn is_in_transit(state: &State, member_id: u64, entry: &wire::CatalogEntry) -> b
     entry.moves().first().is_some_and(|running| Some(running.id) == move_id)
 }
 
-fn delete_topic(state: &State, entry: &wire::CatalogEntry) -> Option<Effect> {
+/// Sets aside any local copy of a topic that is placed elsewhere. It comes from older or restored data.
+fn quarantine(state: &State, entry: &wire::CatalogEntry) -> Vec<Effect> {
     let name = entry.name.clone();
+    // The copy is already deleted if the topic has been restored under another name.
+    let Some(deleted) = state.last_deleted(|deleted| deleted.uid == entry.id) else {
+        return Vec::from_iter(delete_topic(state, name, &QUARANTINE));
+    };
+    vec![
+        Effect::UndeleteTopic(wire::UndeleteTopic { topic_id: deleted.id, name: name.clone() }),
+        Effect::DeleteTopic(wire::DeleteTopic { name, placement: QUARANTINE.to_vec() }),
+    ]
+}
+
+fn delete_topic(state: &State, name: String, placement: &[u64]) -> Option<Effect> {
     // An import may give the topic its name before the command is applied.
     let may_exist = state.topic(&name).is_some() || state.moves.import(&name).is_some();
-    may_exist.then(|| {
-        Effect::DeleteTopic(wire::DeleteTopic { name, placement: entry.placement.clone() })
-    })
+    may_exist
+        .then(|| Effect::DeleteTopic(wire::DeleteTopic { name, placement: placement.to_vec() }))
 }
 
 fn plan_group(state: &State, name: String, mut settings: wire::GroupSettings) -> Option<Effect> {

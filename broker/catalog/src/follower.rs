@@ -407,9 +407,16 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
     if writer.header.version() != own.version() {
         return Err(CatalogError::Conflict);
     }
-    let deletions = deletions(node, &changes).await?;
+    let member = own.member_in(&changes.header.0).ok_or(CatalogError::Conflict)?;
+    writer.local_member_id = member.member_id;
+    // A member has confirmed every complete deletion, so it has such a topic only after a rollback, and
+    // quarantines it. The deletions of an admission were previewed instead.
+    let is_admitted =
+        member.admitted_version == Some(own.version()) || !own.is_in_catalog || own.is_partial;
+    let placement = Vec::from_iter(is_admitted.then_some(member.member_id));
+    let deletions = deletions(node, &changes, &placement).await?;
     writer.header = changes.header.0;
-    writer.local_member_id = own.member_in(&writer.header).ok_or(CatalogError::Conflict)?.member_id;
+
     writer.is_partial = true;
     // The deletions are committed first, because they free names and make topics restorable.
     let mut has_deletions = !deletions.is_empty();
@@ -443,9 +450,17 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
 }
 
 /// Returns the deletions in `changes`, and those that it implies because they are already complete.
-async fn deletions(node: &Node, changes: &Changes) -> Result<Vec<wire::CatalogEntry>> {
-    let complete =
-        |local: &wire::CatalogEntry| wire::CatalogEntry { revision: 0, ..local.deleted() };
+/// The latter get `placement`.
+async fn deletions(
+    node: &Node,
+    changes: &Changes,
+    placement: &[u64],
+) -> Result<Vec<wire::CatalogEntry>> {
+    let complete = |local: &wire::CatalogEntry| wire::CatalogEntry {
+        revision: 0,
+        placement: placement.to_vec(),
+        ..local.deleted()
+    };
     let mut deletions =
         node.state.flat_map_in_steps(&changes.entries, |state, (Protobuf(entry), _)| {
             if entry.is_deleted() {

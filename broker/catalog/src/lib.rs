@@ -53,6 +53,7 @@ pub use self::error::CatalogError;
 pub use self::follower::sync;
 pub use self::founding::new_id;
 pub use self::load::{LoadReport, TopicLoad, is_drained, measure_loads};
+pub use self::monitor::describe_quarantine;
 pub use self::moves::{MoveProgress, local_bytes, move_progress, return_dead_letters};
 pub use self::ownership::{admit, forget, promote, set_draining, status, topics, transfer};
 pub use self::placement::BROKER_GROUPS_DEFAULT;

@@ -26,7 +26,7 @@ pub(crate) async fn run(node: &Node) {
             report_overridden_settings(node);
         }
         report_applicants(node);
-        report_quarantined(node);
+        node.raft.problems.update(Problem::Quarantine, describe_quarantine(node));
         let listing = refresh_listing(node).await.unwrap_or_default();
         report_outages(node, &listing.broker_groups, &mut outages);
         let probed = probe_unlisted(node, &listing.broker_groups).await;
@@ -99,17 +99,17 @@ pub(crate) fn report_applicants(node: &Node) {
         .update(Problem::OtherBrokerGroups, (!reasons.is_empty()).then(|| reasons.join("; ")));
 }
 
-/// Shows a quarantined topic in the node's status and log.
-fn report_quarantined(node: &Node) {
+/// Describes a quarantined topic of this broker group and the remedy, if there is one.
+pub fn describe_quarantine(node: &Node) -> Option<String> {
     let state = node.state.read();
-    let first = state.deleted_topics.values().find(|topic| state.is_quarantined(topic));
-    let description = first.map(|topic| format!(
-"a copy of topic {name} with {} bytes is quarantined, because a broker group has run on older or \
-             restored data; it may hold the only copy of some messages, so run `raftmq topic undelete {name} \
-             --as NEW_NAME`, and then consume or delete that topic",
-topic.stored_bytes(), name = raftmq_proto::names::shell_quote(&topic.record.name)));
-    drop(state);
-    node.raft.problems.update(Problem::Quarantine, description);
+    let topic = state.quarantined()?;
+    Some(format!(
+        "a copy of a topic with {} bytes is quarantined, because a broker group has run on older or \
+         restored data; it may hold the only copy of some messages, so run `raftmq topic undelete {}`, \
+         and then consume or delete that topic",
+        topic.stored_bytes(),
+        raftmq_proto::names::shell_quote(&topic.record.name)
+    ))
 }
 
 fn report_outages(node: &Node, listed: &[BrokerGroup], outages: &mut OutageLog) {

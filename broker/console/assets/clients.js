@@ -1,4 +1,4 @@
-// The Clients page: the producers and consumers of both protocols, and their connections to each node.
+// The Clients page: the producers and consumers of all protocols, and their connections to each node.
 
 import { get } from './api.js';
 import { drawer } from './dialog.js';
@@ -11,7 +11,7 @@ import { badge, card, field, keyValues, live, notice, pageHeader, segmented, til
 const PAGE_SIZE = 50;
 const SEARCH_LENGTH_MAX = 80;
 
-const PROTOCOLS = { grpc: 'gRPC', remoting: 'Remoting' };
+const PROTOCOLS = { grpc: 'gRPC', remoting: 'Remoting', amqp: 'AMQP' };
 const LANGUAGES = { JAVA: 'Java', CPP: 'C++', DOTNET: '.NET', GO: 'Go', GOLANG: 'Go', PYTHON: 'Python', RUST: 'Rust', NODE_JS: 'Node.js', OTHER: '', unknown: '' };
 const CONSUMER_TYPES = {
   PUSH_CONSUMER: t('Push consumer'),

@@ -18,17 +18,26 @@ const attemptsField = (value) => ({
   label: t('Maximum delivery attempts'), type: 'number', value, min: 1, max: 1000, hint: t('A message becomes a dead letter after its last attempt fails.'),
 });
 
+const MODES = { clustering: t('Clustering'), broadcasting: t('Broadcasting') };
+const modeOf = ({ broadcasts }) => (broadcasts ? 'broadcasting' : 'clustering');
+const modeField = (value) => ({ label: t('Mode'), options: MODES, value, hint: t('With broadcasting, each gRPC consumer receives every message.') });
+
+/** Returns whether the group exists only while its clients are connected. Such a group cannot be changed. */
+const isTemporary = (name) => name.startsWith('%TMP%');
+
 const createGroup = () => formDialog({
   title: t('Create consumer group'),
   fields: {
     name: { label: t('Name'), hint: t('Letters, digits and % | - _') },
     attempts: attemptsField(17),
+    mode: modeField('clustering'),
     fifo: { label: t('Deliver each message group in order'), type: 'checkbox' },
   },
-  command: ({ name, attempts, fifo }) => command('group create', [name || 'NAME'], '--max-attempts', attempts, fifo && '--fifo'),
+  command: ({ name, attempts, mode, fifo }) => command('group create', [name || 'NAME'], '--max-attempts', attempts, fifo && '--fifo',
+    ...option('--mode', ifChanged(mode, 'clustering'))),
   success: t('Consumer group created'),
-  run: async ({ name, attempts, fifo }) => {
-    await send('POST', 'v1/groups', { name, settings: { max_attempts: Number(attempts), fifo: Boolean(fifo) } });
+  run: async ({ name, attempts, mode, fifo }) => {
+    await send('POST', 'v1/groups', { name, settings: { max_attempts: Number(attempts), fifo: Boolean(fifo), broadcasts: mode === 'broadcasting' } });
     return href(['groups', name]);
   },
 });
@@ -36,6 +45,7 @@ const createGroup = () => formDialog({
 const groupChanges = (group, values) => ({
   receive_rate_max: ifChanged(Number(values.rate), group.settings.receive_rate_max),
   max_attempts: ifChanged(Number(values.attempts), group.settings.max_attempts),
+  broadcasts: ifChanged(values.mode === 'broadcasting', Boolean(group.settings.broadcasts)),
 });
 
 const editGroup = (group) => formDialog({
@@ -47,11 +57,13 @@ const editGroup = (group) => formDialog({
       hint: t('Applies to each broker group.'),
     },
     attempts: attemptsField(group.settings.max_attempts),
+    ...(!group.settings.binding && { mode: modeField(modeOf(group.settings)) }),
   },
   changes: (values) => groupChanges(group, values),
   command: (values) => {
     const { receive_rate_max, max_attempts } = groupChanges(group, values);
-    return command('group update', [group.name], ...option('--max-receive-rate', receive_rate_max), ...option('--max-attempts', max_attempts));
+    return command('group update', [group.name], ...option('--max-receive-rate', receive_rate_max), ...option('--max-attempts', max_attempts),
+      ...option('--mode', ifChanged(values.mode, modeOf(group.settings))));
   },
   success: t('Consumer group updated'),
   run: async (values) => void await send('PATCH', path`v1/groups/${group.name}`, { settings: groupChanges(group, values) }),
@@ -158,7 +170,7 @@ function summary({ group, progress, clients, filters, block_reason, expired, unr
     group.settings.paused && notice(t('Delivery to this group is paused.'), 'warning'),
     unreadable_topics.map((topic) => notice(t('The permission of {0} does not allow receiving.', topic), 'warning')),
     lag.lag_count > 0 && connected === 0 && notice(t('Messages are waiting, but no consumer is connected.'), 'warning'),
-    filters.filter((it) => it.expressions.length > 1).map(({ topic, expressions }) => notice(
+    filters.filter((it) => !group.settings.binding && it.expressions.length > 1).map(({ topic, expressions }) => notice(
       t('Members subscribe to {0} with different filters: {1}', topic, expressions.join(', ')), 'warning')),
     tiles([
       { label: t('Lag'), value: number(lag.lag_count), hint: t('Unconsumed messages'), tone: lagTone(lag) },
@@ -170,8 +182,17 @@ function summary({ group, progress, clients, filters, block_reason, expired, unr
   ];
 }
 
+const bindingRows = ({ topic, keeps_unmatched, name, selector, user, client_id }) => [
+  [keeps_unmatched ? t('Queue') : t('Subscribed topic'), link(topic, 'topics', topic)],
+  name && [t('Subscription'), name],
+  selector && [t('Selector'), h('code', {}, selector)],
+  user && [t('User'), user],
+  client_id && [t('Client ID'), client_id],
+];
+
 const configuration = ({ group, progress }) => card({ title: t('Configuration') }, keyValues([
   [t('Topics'), progress.length ? h('span', { class: 'row' }, [...new Set(progress.map((it) => it.topic))].slice(0, 20).map((it) => link(it, 'topics', it))) : NONE],
+  ...(group.settings.binding ? bindingRows(group.settings.binding) : [[t('Mode'), MODES[modeOf(group.settings)]]]),
   [t('Delivery order'), group.settings.fifo ? t('In order within a message group') : group.settings.concurrent ? t('Unordered') : t('In order in FIFO topics')],
   [t('Maximum attempts'), group.settings.max_attempts],
   [t('Receive rate limit'), group.settings.receive_rate_max ? t('{0} per broker group', rate(group.settings.receive_rate_max)) : t('Unlimited')],
@@ -222,7 +243,7 @@ function groupPage(name, query) {
     title: name,
     breadcrumbs: [link(t('Consumer groups'), 'groups')],
     badges: group && [groupStatus({ ...group.settings, ...lagOf(progress), topic_count: progress.length }), group.settings.fifo && badge(t('FIFO'), 'accent')],
-    actions: group && [
+    actions: group && !isTemporary(name) && [
       linkButton(t('Dead letters'), href(['dead-letters', name]), { icon: 'dead-letter' }),
       action(group.settings.paused ? t('Resume') : t('Pause'), () => setPaused(name, !group.settings.paused), { icon: group.settings.paused ? 'play' : 'pause' }),
       progress.length > 0 && action(t('Reset offsets'), () => resetOffsets(name, progress), { kind: 'danger', icon: 'redo' }),

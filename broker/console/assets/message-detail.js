@@ -35,8 +35,8 @@ export function linkedMessage(topic, query) {
 
 /** Reads the message of a row, which keeps no body. */
 async function read({ topic, broker_group, queue_id, offset, lite_topic }) {
-  const { messages: [message] } = await get(path`v1/topics/${topic}/messages`, { broker_group, lite_topic, queue_id, offset, count: 1 });
-  return message?.system_properties.queue_offset === offset ? message : undefined;
+  const { messages: [message], attributes } = await get(path`v1/topics/${topic}/messages`, { broker_group, lite_topic, queue_id, offset, count: 1 });
+  return message?.system_properties.queue_offset === offset ? { ...message, attributes: attributes?.[0] } : undefined;
 }
 
 /** Loads the history of a message. Returns its `element`, and the `summary` of its outcomes. */
@@ -59,8 +59,15 @@ function historySection({ topic, broker_group, queue_id, offset }) {
   return { summary, element: h('section', { class: 'message-section message-history' }, content, h('div', {}, button(t('Refresh'), load, { icon: 'refresh', small: true }))) };
 }
 
+/** Renders the properties of a message, with the type of each one that is not a string. */
+function propertyList(properties, attributes) {
+  const types = new Map(Object.entries(attributes?.property_types ?? {}));
+  const type = (name) => types.has(name) && [' ', badge(String(types.get(name)).replace('PROPERTY_TYPE_', '').toLowerCase())];
+  return keyValues(properties.map(([name, value]) => [mono(name), [mono(value), type(name)]]));
+}
+
 async function details(row, message) {
-  const { system_properties: system, user_properties } = message;
+  const { system_properties: system, user_properties, attributes } = message;
   const [origin, properties] = [system.dead_letter_queue?.topic, Object.entries(user_properties).sort()];
   const [body, trace] = [await bodySection(message), row.message_state === 'IN_QUEUE' && historySection(row)];
   return [
@@ -69,6 +76,7 @@ async function details(row, message) {
       [t('Message ID'), h('span', { class: 'message-id' }, mono(system.message_id), copyButton(system.message_id))],
       [origin ? t('Dead-lettered at') : t('Stored at'), time(system.store_timestamp, { millis: true })],
       row.message_state === 'DELAYED' && [t('Due'), time(row.next_ms)],
+      attributes?.expires_at_ms > 0 && [t('Expires at'), time(attributes.expires_at_ms)],
       origin && [t('Original topic'), link(origin, 'topics', origin)],
       system.tag && [t('Tag'), badge(system.tag)],
       system.keys.length > 0 && [t('Keys'), mono(system.keys.join(', '))],
@@ -81,7 +89,7 @@ async function details(row, message) {
     // The first question about a dead letter is why it became one.
     tabs(t('Message'), [
       { id: 'body', label: t('Body'), render: () => body },
-      properties.length > 0 && { id: 'properties', label: t('Properties'), count: properties.length, render: () => keyValues(properties.map((pair) => pair.map(mono))) },
+      properties.length > 0 && { id: 'properties', label: t('Properties'), count: properties.length, render: () => propertyList(properties, attributes) },
       trace && { id: 'history', label: t('History'), render: () => trace.element },
     ], { selected: origin ? 'history' : selectedTab, onSelect: (id) => { selectedTab = id; } }),
     commandBox(commandIn(row.broker_group, 'message find', [origin ?? row.topic], ...option('--id', system.message_id), '--history')),

@@ -22,6 +22,8 @@ const EVENTS = {
   INVISIBLE_CHANGED: [t('Invisible time changed'), 'warning'],
   RENEWED: [t('Invisible time renewed'), 'info'],
   RELEASED: [t('Released after the client disconnected'), 'warning'],
+  RETURNED: [t('Returned to the queue'), 'warning'],
+  EXPIRED: [t('Expired'), 'warning'],
   TOO_LATE: [t('Response arrived too late'), 'warning'],
   DEAD_LETTERED: [t('Dead-lettered'), 'warning'],
   BECAME_DEAD_LETTER: [t('Stored as a dead letter'), 'warning'],
@@ -41,6 +43,7 @@ const OUTCOMES = {
   PASSED: [t('Passed'), undefined, t('The group is past the message. The part of the log that was read does not show how.')],
   ACKNOWLEDGED: [t('Acknowledged'), 'ok'],
   FILTERED: [t('Filtered out'), undefined, t('The message matched no filter of the group, and was not delivered.')],
+  EXPIRED: [t('Expired'), 'warning'],
   SKIPPED_BY_RESET: [t('Skipped by a reset'), 'warning', t('An operator moved the offset past the message before it was acknowledged.')],
   STARTED_AFTER: [t('Before the start position'), undefined, t('The group started to consume the queue at a later message.')],
   OFFSET_COMMITTED: [t('Offset committed'), 'ok', t('A pull consumer committed a later offset. It acknowledges no single message, so the broker cannot know whether it processed or filtered this one.')],
@@ -56,6 +59,7 @@ const OUTCOMES = {
 const CAUSES = {
   INVISIBLE_CHANGED: t('The consumer requested a retry or an extension, but no attempts were left.'),
   RELEASED: t('The consumer disconnected without responding.'),
+  RETURNED: t('The consumer rejected it.'),
   TOO_LATE: t('The consumer responded too late.'),
 };
 

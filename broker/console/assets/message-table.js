@@ -34,13 +34,13 @@ const SEARCHES = {
 export const rowKey = (row) => `${row.broker_group ?? ''}:${row.queue_id}:${row.offset ?? row.since_ms}`;
 
 /** Converts a search result to a row. Only a message outside the queues keeps its body, because it cannot be read by offset. */
-async function toRow(topic, { message, message_state, broker_group, queue_id, offset, since_ms, next_ms, recall_handle }) {
+async function toRow(topic, { message, attributes, message_state, broker_group, queue_id, offset, since_ms, next_ms, recall_handle }) {
   const system = message?.system_properties;
   return {
     topic, message_state, broker_group, queue_id, offset, since_ms, next_ms, recall_handle, system,
     lite_topic: topic.startsWith('%') ? '' : system?.lite_topic,
     excerpt: message ? await excerpt(message) : '',
-    message: message_state === 'IN_QUEUE' ? undefined : message,
+    message: message_state === 'IN_QUEUE' ? undefined : message && { ...message, attributes },
   };
 }
 

@@ -48,7 +48,7 @@ const permissionBadge = ({ permission }) => permission !== 'READ_WRITE' && badge
 export const createTopic = () => formDialog({
   title: t('Create topic'),
   fields: {
-    name: { label: t('Name'), hint: t('Letters, digits and % | - _') },
+    name: { label: t('Name'), hint: t('Letters, digits, inner dots and % | - _') },
     type: { label: t('Type'), options: labels(TYPES) },
     queues: { label: t('Queues'), type: 'number', value: 8, min: 1, max: 1024, hint: t('The number of queues in each broker group. It can only be increased later.') },
   },

@@ -52,7 +52,8 @@ const MESSAGE_RESPONSES: [&str; 3] =
     ["PeekMessagesResponse", "FindMessagesResponse", "ReceiveResponse"];
 /// The methods of producers and consumers, which count in the request metrics. The permission of
 /// their routes is the name of the equivalent gRPC request.
-const CLIENT_METHODS: [&str; 4] = ["Send", "Receive", "Acknowledge", "RecallDelayed"];
+const CLIENT_METHODS: [&str; 5] =
+    ["Send", "Receive", "Acknowledge", "CommitTransaction", "RecallDelayed"];
 /// The size up to which a protobuf-encoded response is converted to JSON without a worker.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 

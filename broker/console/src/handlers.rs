@@ -13,6 +13,7 @@ use raftmq_admin::replica::Replica;
 use raftmq_admin::service as admin_api;
 use raftmq_admin::service::AdminResult;
 use raftmq_admin::statistics::Statistics;
+use raftmq_core::admission::memory::request_budget_exceeded;
 use raftmq_core::consume::Ack;
 use raftmq_core::request::{AuthContext, RequestContext, RequestName, Resources};
 use raftmq_core::service::Service;
@@ -241,6 +242,26 @@ impl wire::console_server::Console for ConsoleHandler {
         let context = self.request_context(REQUEST_TIMEOUT);
         let received = grpc::json_api::receive(service, &context, request.into_inner()).await;
         received.map(Response::new).map_err(|error| to_status(&error))
+    }
+
+    async fn commit_transaction(
+        &self,
+        request: Request<wire::CommitTransactionRequest>,
+    ) -> AdminResult<wire::CommitTransactionResponse> {
+        let request = request.into_inner();
+        let context = self.request_context(REQUEST_TIMEOUT);
+        let permit = self.service().request_permit_for(&context.response_permit);
+        if !permit.add(grpc::json_api::commit_overhead_bytes(&request)) {
+            return Err(to_status(&request_budget_exceeded()));
+        }
+        let id = format!("{:.127}", request.transaction_id);
+        let committed = grpc::json_api::commit(self.service(), &context, request).await;
+        let committed = committed.map_err(|error| to_status(&error));
+        if self.is_from_browser {
+            let fields = serde_json::json!({ "transaction_id": id });
+            self.audit(&admin_api::RequestJson::from_fields(&fields), &committed);
+        }
+        committed.map(Response::new)
     }
 
     async fn acknowledge(

@@ -102,6 +102,7 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("POST", "/v1/groups/{group}/offsets", "Admin/ResetOffset", "reset_offset"),
     ("POST", "/v1/groups/{group}/topics/{topic}/receive", "Console/Receive", "receive_message"),
     ("POST", "/v1/groups/{group}/topics/{topic}/ack", "Console/Acknowledge", "ack_message"),
+    ("POST", "/v1/transactions/commit", "Console/CommitTransaction", "commit_transaction"),
     ("GET", "/v1/dead-letters", "Admin/ListDeadLetters", "list_dead_letters"),
     (
         "POST",

@@ -98,6 +98,17 @@ macro_rules! broker_settings {
              that they find new broker addresses within seconds instead of 30 s"
             => detect_consumers: bool = true;
 
+        amqp_listen("HOST:PORT"): String,
+            "Additional listen address for JMS and other AMQP 1.0 clients, usually with port 5672; \
+             they can also use client_listen"
+            => amqp_listen: Option<String> = None;
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        amqp_plaintext_passwords("BOOL"): bool,
+            "Let AMQP clients on other hosts authenticate without TLS, which reveals their secret \
+             keys to the network"
+            => amqp_plaintext_passwords: bool = false;
+
         peer_listen("HOST:PORT"): String,
             "Listen address for the other nodes of the broker group"
             => peer_listen: String = "127.0.0.1:8082".to_owned();
@@ -470,7 +481,10 @@ impl Config {
         ];
         let remoting = self.remoting_listen.iter();
         let remoting = remoting.map(|port| ("remoting_listen", port, has_user_auth, client_risk));
-        let ports = ports.into_iter().chain(remoting);
+        let amqp_risk = "can send and receive messages";
+        let amqp = self.amqp_listen.iter();
+        let amqp = amqp.map(|port| ("amqp_listen", port, has_user_auth, amqp_risk));
+        let ports = ports.into_iter().chain(remoting).chain(amqp);
         let open = ports.filter(|(_, port, is_protected, _)| !is_protected && !is_loopback(port));
         open.map(|(key, port, _, risk)| format!("any host that can reach {port} ({key}) {risk}"))
             .collect()

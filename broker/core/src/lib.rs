@@ -14,7 +14,7 @@
 //! | layer | modules | responsibility |
 //! |---|---|---|
 //! | service | `service` | authorizes requests and routes them to the leader |
-//! | handlers | `api_types`, `tasks`, `produce`, `consume` | messaging logic |
+//! | handlers | `api_types`, `tasks`, `commit`, `produce`, `consume` | messaging logic |
 //! | compatibility | `compat` | rules for remoting clients, which the handlers apply |
 //! | context | `remote`, `request`, `gauges`, `node` | what a handler receives, and requests to other nodes |
 //! | components | `clients`, `peers`, `dispatch`, `admission`, `metrics` | node-local state |
@@ -23,6 +23,7 @@
 pub mod admission;
 pub mod api_types;
 pub mod clients;
+pub mod commit;
 pub mod compat;
 pub mod config;
 pub mod consume;

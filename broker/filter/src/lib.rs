@@ -1,4 +1,4 @@
-//! Message filters for consumer subscriptions, compatible with RocketMQ's tag and SQL92 filters.
+//! Message filters for consumer subscriptions: RocketMQ's tag and SQL92 filters, and JMS selectors.
 //!
 //! [`Filter::parse`] turns a subscription expression into one of three kinds of [`Filter`]:
 //!
@@ -6,6 +6,7 @@
 //! - A tag expression such as `a || b` matches messages that have one of the tags.
 //! - A SQL92 condition such as `price > 10 AND region = 'eu'` matches messages whose properties
 //!   make it true. `docs/concepts/filters.md` specifies the grammar and the evaluation rules.
+//!   A selector is a condition in another dialect.
 //!
 //! Matching has two stages. [`Filter::may_match`] tests only the tag hash from the queue index, so
 //! most messages that fail a tag filter are skipped without being read. [`Filter::matches_message`]
@@ -19,6 +20,7 @@
 //! conditions on a blocking thread. The only process-wide state is a bounded cache of the syntax
 //! trees of long conditions.
 
+pub mod jms;
 mod sql;
 
 use std::collections::BTreeSet;
@@ -30,6 +32,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::sql::MessageProperties;
+pub use self::sql::excluding_origin;
 
 /// The maximum length in bytes of a short filter. Short filters are cheap, so they are exempt from
 /// the limits on concurrent parsing and on filter memory.
@@ -48,7 +51,7 @@ pub enum Filter {
     All,
     /// Matches messages that have one of these tags.
     Tags(Arc<Tags>),
-    /// Matches messages whose properties satisfy a SQL92 condition.
+    /// Matches messages whose properties satisfy a SQL92 condition or a selector.
     Sql(Arc<sql::Expression>),
 }
 
@@ -100,19 +103,26 @@ impl Tags {
 
 impl Filter {
     /// Parses a filter expression. An unspecified type is treated as a tag filter. An empty tag
-    /// expression and `*` match every message.
+    /// expression, the tag expression `*` and a blank selector match every message.
     ///
     /// # Errors
     /// Returns a [`FilterError`] if a tag expression contains only separators or a SQL92 condition
-    /// is invalid.
+    /// or selector is invalid.
     pub fn parse(filter_type: FilterType, text: &str) -> Result<Self, FilterError> {
-        if filter_type == FilterType::Sql {
-            // Parse the untrimmed text, so that error columns refer to the text that the client
-            // sent.
-            let parsed = sql::Expression::parse(text);
-            let compiled = parsed.map_err(|error| FilterError(error.to_string()))?;
-            return Ok(Self::Sql(Arc::new(compiled)));
-        }
+        // Parse the untrimmed text, so that error columns refer to the text that the client sent.
+        let parsed = match filter_type {
+            FilterType::Unspecified | FilterType::Tag => return Self::parse_tags(text),
+            FilterType::Sql => sql::Expression::parse(text),
+            FilterType::Selector if text.trim_matches(sql::WHITESPACE).is_empty() => {
+                return Ok(Self::All);
+            }
+            FilterType::Selector => sql::Expression::parse_selector(text),
+        };
+        let compiled = parsed.map_err(|error| FilterError(error.to_string()))?;
+        Ok(Self::Sql(Arc::new(compiled)))
+    }
+
+    fn parse_tags(text: &str) -> Result<Self, FilterError> {
         let text = text.trim();
         if text.is_empty() || text == "*" {
             return Ok(Self::All);
@@ -138,7 +148,7 @@ impl Filter {
         wire::Subscription { filter_type: filter_type.into(), expression }
     }
 
-    /// Returns the length of the SQL92 condition in bytes, or 0 for other filters.
+    /// Returns the length of the SQL92 condition or selector in bytes, or 0 for other filters.
     pub fn condition_bytes(&self) -> usize {
         if let Self::Sql(condition) = self { condition.source().len() } else { 0 }
     }
@@ -192,7 +202,7 @@ impl Filter {
         match self {
             Self::All => (FilterType::Tag, "*".to_owned()),
             Self::Tags(tags) => (FilterType::Tag, tags.text.clone()),
-            Self::Sql(condition) => (FilterType::Sql, condition.source().to_owned()),
+            Self::Sql(condition) => (condition.filter_type(), condition.source().to_owned()),
         }
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use raftmq_proto::limits::RejectedRequest;
+use raftmq_proto::raftmq::transaction_service_server::TransactionServiceServer;
 use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
@@ -40,6 +41,7 @@ const REQUEST_BYTES_MAX: usize = 1 << 20;
 pub const STREAM_BYTES: usize = 16 << 10;
 
 type Server = MessagingServiceServer<MessagingService>;
+type CommitServer = TransactionServiceServer<MessagingService>;
 
 /// The client API service, wrapped with authentication and per-method size limits.
 #[derive(Clone)]
@@ -49,20 +51,25 @@ pub struct AdmissionLayer {
     sends: Server,
     lite: Server,
     others: Server,
+    commits: CommitServer,
 }
 
 impl AdmissionLayer {
     /// Wraps `service` with authentication, size limits and the node's request memory budget.
     pub fn new(service: MessagingService) -> BudgetedService<Self> {
-        let broker = Arc::new(service.service.clone());
-        let server = Server::new(service);
-        let layer = Self {
-            broker: broker.clone(),
+        let broker = service.service.clone();
+        broker.with_budgets(Self::without_budgets(service), admission_error_status, STREAM_BYTES)
+    }
+
+    fn without_budgets(service: MessagingService) -> Self {
+        let server = Server::new(service.clone());
+        Self {
+            broker: Arc::new(service.service.clone()),
+            commits: CommitServer::new(service).max_decoding_message_size(SEND_BYTES_MAX),
             sends: server.clone().max_decoding_message_size(SEND_BYTES_MAX),
             lite: server.clone().max_decoding_message_size(LITE_BYTES_MAX),
             others: server.max_decoding_message_size(REQUEST_BYTES_MAX),
-        };
-        broker.with_budgets(layer, admission_error_status, STREAM_BYTES)
+        }
     }
 }
 
@@ -87,6 +94,7 @@ impl Service<http::Request<Body>> for AdmissionLayer {
             Some("SyncLiteSubscription") => self.lite.clone(),
             _ => self.others.clone(),
         };
+        let commits = (method == Some("CommitTransaction")).then(|| self.commits.clone());
         let broker = self.broker.clone();
         Box::pin(async move {
             let (mut head, mut body) = request.into_parts();
@@ -126,7 +134,12 @@ impl Service<http::Request<Body>> for AdmissionLayer {
                 }
                 head.extensions.insert(access);
             }
-            server.call(http::Request::from_parts(head, body)).await.map(|response| {
+            let request = http::Request::from_parts(head, body);
+            let response = match commits {
+                Some(mut commits) => commits.call(request),
+                None => server.call(request),
+            };
+            response.await.map(|response| {
                 let response = raftmq_proto::move_error_to_body(response);
                 // Only responses that may be large carry a permit that charges them to the memory
                 // budget. The others take less memory than their requests.
@@ -140,6 +153,37 @@ impl Service<http::Request<Body>> for AdmissionLayer {
                 if is_streaming || is_counted { track_response(response, call) } else { response }
             })
         })
+    }
+}
+
+/// An [`AdmissionLayer`] to which the router sends the requests of `raftmq.v1.TransactionService`.
+#[derive(Clone)]
+pub struct TransactionLayer(AdmissionLayer);
+
+impl TransactionLayer {
+    /// Wraps `service` as [`AdmissionLayer::new`] does.
+    pub fn new(service: MessagingService) -> BudgetedService<Self> {
+        let broker = service.service.clone();
+        let layer = Self(AdmissionLayer::without_budgets(service));
+        broker.with_budgets(layer, admission_error_status, STREAM_BYTES)
+    }
+}
+
+impl NamedService for TransactionLayer {
+    const NAME: &'static str = CommitServer::NAME;
+}
+
+impl Service<http::Request<Body>> for TransactionLayer {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = <AdmissionLayer as Service<http::Request<Body>>>::Future;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        self.0.call(request)
     }
 }
 

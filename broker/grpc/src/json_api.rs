@@ -8,6 +8,7 @@ use raftmq_proto::{ClientKey, raftmq as wire, v2};
 
 use crate::MessagingService;
 use crate::client_kind::ClientKind;
+pub use crate::commit::{commit, commit_overhead_bytes};
 use crate::receive::{convert, parse_receive};
 use crate::telemetry::profile;
 use raftmq_core::api_types::resource;
@@ -84,7 +85,7 @@ fn register_consumer(service: &Service, caller: &RequestContext, group: &str) {
 }
 
 /// Builds the message that a gRPC client would send at the Unix time `now_ms`.
-fn message(sent: wire::SendRequest, now_ms: u64) -> v2::Message {
+pub(crate) fn message(sent: wire::SendRequest, now_ms: u64) -> v2::Message {
     // Do not cap the time as `api_types::timestamp` does, so that a due time beyond the year 9999
     // fails validation.
     let timestamp = |time_ms: u64| Timestamp {

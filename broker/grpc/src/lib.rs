@@ -10,6 +10,7 @@
 //!   arrival time and memory before the body is decoded.
 //! - [`MessagingService`] implements the client API, with helpers in `receive`, `telemetry` and
 //!   `subscribe_lite`. `message` converts messages to and from log records.
+//! - `commit` implements RaftMQ's own `TransactionService`, which [`TransactionLayer`] serves.
 //! - [`admin`] builds the routes of the admin port. `raftmq-core` implements the `Admin` service.
 //! - [`json_api`] translates the console's JSON sends and receives into client API requests.
 //!
@@ -29,6 +30,7 @@ pub mod admin;
 mod admission;
 mod client_kind;
 mod codes;
+mod commit;
 pub mod json_api;
 mod message;
 mod messaging;
@@ -36,5 +38,5 @@ mod receive;
 mod subscribe_lite;
 mod telemetry;
 
-pub use self::admission::{AdmissionLayer, STREAM_BYTES};
+pub use self::admission::{AdmissionLayer, STREAM_BYTES, TransactionLayer};
 pub use self::messaging::MessagingService;

@@ -9,8 +9,20 @@ use raftmq_core::api_types;
 use raftmq_core::api_types::RESERVED_PROPERTIES;
 use raftmq_core::consume::Delivered;
 use raftmq_core::log::Record;
+use raftmq_core::produce::SendOptions;
 use raftmq_core::produce::message::message_type;
 use raftmq_core::request::{InvalidMessage, RequestError};
+
+/// Returns the checks that apply to the sends of gRPC clients.
+pub(super) fn send_options() -> SendOptions {
+    SendOptions {
+        checks_message_type: true,
+        charges_rate_limit: true,
+        checks_labels: true,
+        requires_same_topic: true,
+        has_independent_fields: false,
+    }
+}
 
 /// Converts a producer's message for `topic` to a log record. `client_address` becomes the born
 /// host if the message names none, and `node_address` becomes the store host.

@@ -27,7 +27,7 @@ use raftmq_core::consume::{
     Position, QueryOffset,
 };
 use raftmq_core::log::Record;
-use raftmq_core::produce::{EndTransaction, Recall, Resolution, SendMessages, SendOptions, Stored};
+use raftmq_core::produce::{EndTransaction, Recall, Resolution, SendMessages, Stored};
 use raftmq_core::request::{
     AuthContext, BrokerRequest, InvalidMessage, RequestContext, RequestError, RequestName,
     Resources,
@@ -50,7 +50,7 @@ pub struct MessagingService {
 }
 
 /// A response type with a status field, which can report an error instead of a result.
-trait StatusResponse: prost::Message + Default {
+pub(super) trait StatusResponse: prost::Message + Default {
     fn with_status(self, status: v2::Status) -> Self;
 }
 
@@ -134,7 +134,7 @@ impl MessagingService {
 
     /// Runs the handler of a unary method and records its metrics under the name `method`. An error
     /// becomes a status in the response body.
-    async fn handle_unary<Q, A, F>(
+    pub(super) async fn handle_unary<Q, A, F>(
         &self,
         method: &'static str,
         request: Request<Q>,
@@ -182,12 +182,7 @@ impl MessagingService {
             self.service.record_published_topics(&caller.client_key, vec![topic.clone()]);
         }
         self.service.measure_compressed(caller, &topic, &mut messages).await?;
-        let options = SendOptions {
-            checks_message_type: true,
-            charges_rate_limit: true,
-            checks_labels: true,
-            requires_same_topic: true,
-        };
+        let options = message::send_options();
         let send = SendMessages { options, ..SendMessages::new(topic, messages, None) };
         let stored = self.service.call(caller, &send).await?;
         let entry = |(message, stored): (&Record, Stored)| v2::SendResultEntry {

@@ -73,6 +73,7 @@ pub(super) async fn parse_receive(
         prefetches: request.auto_renew,
         attempt_hash: message_group_hash(request.attempt_id.as_deref()),
         one_per_message_group,
+        owner: None,
         message_bytes_max: LIMITED_LANGUAGES
             .contains(&caller.language.as_str())
             .then_some(LIMITED_MESSAGE_BYTES_MAX),

@@ -142,6 +142,7 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
             .is_member(&request.caller.client_key, request.field("consumerGroup")),
         attempt_hash: 0,
         one_per_message_group: true,
+        owner: None,
         message_bytes_max: None,
     };
     let service = request.service();

@@ -52,6 +52,7 @@ const SEND_OPTIONS: SendOptions = SendOptions {
     charges_rate_limit: false,
     checks_labels: false,
     requires_same_topic: false,
+    has_independent_fields: false,
 };
 
 /// A view of a send request's header: `SendMessageRequestHeader`, or `SendMessageRequestHeaderV2`

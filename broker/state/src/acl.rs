@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use prost::Message;
+use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
 
 /// The maximum number of users in a broker group.
@@ -157,11 +158,23 @@ pub fn may_consume(
     topic: Option<&str>,
     source_ip: Option<IpAddr>,
 ) -> bool {
-    let topic = topic.map(|name| {
-        raftmq_proto::names::group_of_topic(name).map_or(Resource::Topic(name), Resource::Group)
-    });
+    let topic = topic
+        .filter(|name| !names::is_ephemeral(name))
+        .map(|name| names::group_of_topic(name).map_or(Resource::Topic(name), Resource::Group));
     let allows = |resource| policies_allow(&user.policies, &[Action::Sub], resource, source_ip);
-    !user.disabled && (user.is_super || allows(Resource::Group(group)) && topic.is_none_or(allows))
+    let allows_group = names::is_derived_group(group) || allows(Resource::Group(group));
+    !user.disabled && (user.is_super || allows_group && topic.is_none_or(allows))
+}
+
+/// Returns whether any policy lets a user send messages, and thus use disk space.
+pub fn may_publish(user: &wire::UserRecord) -> bool {
+    let allowing = user.policies.iter().filter(|policy| {
+        !policy.deny && (policy.resource == "*" || policy.resource.starts_with("Topic:"))
+    });
+    user.is_super
+        || allowing
+            .flat_map(|policy| &policy.actions)
+            .any(|name| name == ALL_ACTIONS || name == Action::Pub.name())
 }
 
 /// Evaluates policies. If the source address is unknown, policies for certain networks are resolved

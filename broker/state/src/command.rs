@@ -41,6 +41,8 @@
 //! offset (8), previous log index (8), previous offset (4), record length (4) and the record. For a
 //! timer, both IDs are 0, and its three fields follow them.
 //!
+//! A commit body is a `CommitHeader` followed by send bodies. Its length (4) precedes each of these parts.
+//!
 //! A queue's index locates a record by log index, offset in the entry body and length.
 
 mod records;
@@ -55,13 +57,15 @@ use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
 pub use raftmq_raft_store::clock::Time;
 
-use self::records::{decode_relocate, decode_send, encode_relocate, encode_send};
+use self::records::{
+    decode_commit, decode_relocate, decode_send, encode_commit, encode_relocate, encode_send,
+};
 
 const VERSION: u8 = 5;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
 /// group has reached the command's level (docs/internals/formats.md).
-const LAST_KINDS: [u8; 1] = [44];
+const LAST_KINDS: [u8; 1] = [48];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// A level without features, which tests use to simulate the next release. Only builds with debug
@@ -81,6 +85,9 @@ const END_TRANSACTION: u8 = 18;
 const REDRIVE: u8 = 19;
 const LOCK_QUEUES: u8 = 27;
 const COMMIT_OFFSETS: u8 = 32;
+/// The command kind of a [`Commit`].
+pub const COMMIT: u8 = 45;
+const RELEASE: u8 = 46;
 /// The size of the header of an entry body.
 pub const ENTRY_HEADER_BYTES: usize = 24;
 const COMMAND_HEADER_BYTES: usize = 8;
@@ -149,6 +156,10 @@ pub enum Command {
     CountChecks(wire::CountChecks),
     /// Loads due retries into memory.
     LoadRetries(wire::LoadRetries),
+    Commit(Commit),
+    Release(wire::Release),
+    AcquireClaim(Box<wire::AcquireClaim>),
+    ReleaseClaim(wire::ReleaseClaim),
 }
 
 impl Command {
@@ -172,7 +183,12 @@ impl Command {
     /// Returns the total size of the message records in this command.
     pub fn record_bytes(&self) -> usize {
         match self {
-            Self::Send(send) => send.messages.iter().map(|message| message.record.len()).sum(),
+            Self::Send(_) | Self::Commit(_) => self
+                .sends()
+                .iter()
+                .flat_map(|send| &send.messages)
+                .map(|message| message.record.len())
+                .sum(),
             Self::ImportTopic(import) => import.records.len(),
             Self::AppendMoved(append) => append.records.len(),
             Self::Relocate(relocate) => {
@@ -182,10 +198,22 @@ impl Command {
         }
     }
 
-    /// Returns the messages of a send. Other commands have none.
+    /// Returns the sends that the command contains.
+    pub fn sends(&self) -> &[Send] {
+        match self {
+            Self::Send(send) => std::slice::from_ref(send),
+            Self::Commit(commit) => &commit.sends,
+            _ => &[],
+        }
+    }
+
+    /// Returns the messages of [`Self::sends`].
     pub fn into_messages(self) -> Vec<NewMessage> {
         match self {
             Self::Send(send) => send.messages,
+            Self::Commit(commit) => {
+                commit.sends.into_iter().flat_map(|send| send.messages).collect()
+            }
             _ => Vec::new(),
         }
     }
@@ -199,6 +227,15 @@ pub struct Send {
     pub topic_id: TopicId,
     /// The messages to store. Never empty.
     pub messages: Vec<NewMessage>,
+}
+
+/// A transaction, whose acknowledgements and sends take effect together or not at all.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Commit {
+    /// The ID of the transaction, and its acknowledgements.
+    pub header: wire::CommitHeader,
+    /// The messages to store, all with [`IdRule::Unique`].
+    pub sends: Vec<Send>,
 }
 
 /// A message to be stored.
@@ -423,9 +460,9 @@ impl EncodedCommand {
         matches!(self.kind, ACK | RENEW | COMMIT_OFFSETS)
     }
 
-    /// Returns whether the command may append messages that were stored earlier to a queue.
+    /// Returns whether the command may append messages to a queue, although it is not a send.
     pub fn may_requeue(&self) -> bool {
-        matches!(self.kind, DEAD_LETTER | FIRE_TIMERS | END_TRANSACTION | REDRIVE)
+        matches!(self.kind, DEAD_LETTER | FIRE_TIMERS | END_TRANSACTION | REDRIVE | COMMIT)
     }
 
     /// Decodes the command if it is a send whose topic satisfies `filter`. The record offsets are
@@ -452,6 +489,10 @@ impl EncodedCommand {
 pub fn encode(command: &Command) -> EncodedCommand {
     let (kind, body) = match command {
         Command::Send(send) => (SEND, encode_send(send)),
+        Command::Commit(commit) => (COMMIT, encode_commit(commit)),
+        Command::Release(message) => (RELEASE, message.encode_to_vec().into()),
+        Command::AcquireClaim(message) => (47, message.encode_to_vec().into()),
+        Command::ReleaseClaim(message) => (48, message.encode_to_vec().into()),
         Command::CreateTopic(message) => (2, message.encode_to_vec().into()),
         Command::DeleteTopic(message) => (3, message.encode_to_vec().into()),
         Command::CreateGroup(message) => (4, message.encode_to_vec().into()),
@@ -504,6 +545,11 @@ pub fn encode(command: &Command) -> EncodedCommand {
 fn estimate_changes(command: &Command) -> usize {
     match command {
         Command::Send(send) => send.messages.len(),
+        Command::Commit(commit) => {
+            commit.header.receipts.len()
+                + commit.sends.iter().map(|send| send.messages.len()).sum::<usize>()
+        }
+        Command::Release(release) => release.unprocessed.len() + release.failed.len(),
         Command::Pop(pop) => {
             let counts = pop.queues.iter().map(|queue| {
                 let new = queue.taken.len() + queue.held.len();
@@ -518,9 +564,10 @@ fn estimate_changes(command: &Command) -> usize {
         Command::UpdateTopic(update) if update.queue_count.is_some() => CHANGES_MAX,
         Command::ExportTopic(_) | Command::ImportTopic(_) | Command::AppendMoved(_) => CHANGES_MAX,
         Command::SplitQueues(_) | Command::UndeleteTopic(_) => CHANGES_MAX,
-        Command::DeleteTopic(_) | Command::PurgeTopic(_) | Command::DeleteGroup(_) => {
-            DELETION_CHANGES
-        }
+        Command::ReleaseClaim(_)
+        | Command::DeleteTopic(_)
+        | Command::PurgeTopic(_)
+        | Command::DeleteGroup(_) => DELETION_CHANGES,
         // This command takes effect only as the first of its entry. A charge above the limit of an
         // entry keeps it from being batched with others.
         Command::AcceptLoss(_) => COMMANDS_MAX,
@@ -593,6 +640,8 @@ pub(crate) fn has_only_message_commands(body: &[u8]) -> bool {
                 | END_TRANSACTION
                 | CHANGE_INVISIBLE
                 | LOCK_QUEUES
+                | COMMIT
+                | RELEASE
         ) {
             return false;
         }
@@ -662,6 +711,10 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
     let end = offset + body.len();
     Ok(match kind {
         SEND => Command::Send(decode_send(body, offset)?),
+        COMMIT => Command::Commit(decode_commit(body, offset)?),
+        RELEASE => Command::Release(message(body)?),
+        47 => Command::AcquireClaim(message(body)?),
+        48 => Command::ReleaseClaim(message(body)?),
         2 => Command::CreateTopic(message(body)?),
         3 => Command::DeleteTopic(message(body)?),
         4 => Command::CreateGroup(message(body)?),

@@ -330,6 +330,26 @@ impl QueueCursor {
         message_group.into_iter().flat_map(move |offsets| offsets.range(..offset).copied())
     }
 
+    /// Returns whether the message at `offset` is in flight and is renewed for `owner`.
+    pub fn is_held_by(&self, offset: QueueOffset, owner: &str) -> bool {
+        let inflight = self.inflight.get(&offset).and_then(Delivery::inflight);
+        inflight
+            .filter(|inflight| inflight.is_owned())
+            .and_then(Inflight::client_id)
+            .is_some_and(|own| **own == *owner)
+    }
+
+    /// Returns whether a message still waits for a consumer at `now_ms`: it is new, deferred, blocked or
+    /// visible again.
+    pub fn is_waiting(&self, offset: QueueOffset, message_group_hash: u64, now_ms: u64) -> bool {
+        if let Some(delivery) = self.inflight.get(&offset) {
+            return delivery.inflight().is_none_or(|inflight| !inflight.is_held(now_ms));
+        }
+        let previous = self.before_in_message_group(message_group_hash, offset).next_back();
+        offset >= self.next_offset
+            || previous.is_some_and(|previous| self.inflight[&previous].is_deferred())
+    }
+
     /// Adds a delivery and indexes it. There must be no delivery at `offset` yet.
     fn put(&mut self, offset: QueueOffset, delivery: Delivery) {
         self.deferred_count += usize::from(delivery.is_deferred());

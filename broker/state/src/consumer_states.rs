@@ -156,8 +156,14 @@ impl ConsumerStates {
     /// Returns the number of owned and abandoned deliveries that a client has in a group. After a
     /// reset, this includes discarded deliveries until they are swept.
     pub fn owned_count(&self, group_id: GroupId, client_id: &str) -> usize {
-        let topics = self.ids_for_client(client_id).filter(|ids| ids.group == group_id);
-        topics.filter_map(|ids| Some(self.get(&ids)?.by_owner.get(client_id)?.len())).sum()
+        let prefix = format!("{client_id}{}", crate::claims::OWNER_SEPARATOR);
+        let later =
+            self.by_client.range(Arc::<str>::from(prefix.as_str())..).map(|(owner, _)| &**owner);
+        let count = |owner| -> usize {
+            let topics = self.ids_for_client(owner).filter(|ids| ids.group == group_id);
+            topics.filter_map(|ids| Some(self.get(&ids)?.by_owner.get(owner)?.len())).sum()
+        };
+        later.take_while(|owner| owner.starts_with(&prefix)).chain([client_id]).map(count).sum()
     }
 
     /// Returns the number of owned deliveries, abandoned deliveries and lite subscriptions that a

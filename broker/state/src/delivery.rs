@@ -127,6 +127,11 @@ impl<'a> PopContext<'a> {
         self.command.ids()
     }
 
+    /// Returns the owner for which the deliveries are renewed, or an empty string.
+    pub(crate) fn owner(&self) -> &str {
+        &self.command.renew_client_id
+    }
+
     /// Returns the record for the first delivery of a message, or for an imported retry.
     pub fn first_delivery(&self, message_group_hash: u64) -> Inflight {
         Inflight {
@@ -242,7 +247,7 @@ impl Delivery {
     }
 
     /// Returns the client for which the delivery is or was auto-renewed.
-    pub(super) fn client_id(&self) -> Option<&Arc<str>> {
+    pub fn client_id(&self) -> Option<&Arc<str>> {
         self.inflight()?.client_id()
     }
 
@@ -340,6 +345,13 @@ impl Delivery {
             InflightState::Timed
         };
         is_covered.then_some(Inflight { state, visible_at_ms, ..*inflight })
+    }
+
+    /// Makes the message visible at once. All returned messages get the same visible time, so that they are
+    /// redelivered in the order of their offsets. Only a failed delivery costs an attempt.
+    pub fn return_to_queue(&self, has_failed: bool) -> Option<Inflight> {
+        let state = if has_failed { InflightState::Timed } else { InflightState::Suspended };
+        Some(Inflight { state, visible_at_ms: 0, attempt_hash: 0, ..*self.inflight()? })
     }
 
     /// Converts the delivery to its state store record.

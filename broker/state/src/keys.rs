@@ -19,7 +19,7 @@
 //! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero or after a reset; log index (8), offset (8) and pending flag (1) of the last reset, if any |
 //! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
 //! | 7 message ID | hour stored (4), generation (4), shard (4), spill (4) | rows; see `lookup_table` |
-//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, lost messages, `CatalogRecord`, `ClockRecord` |
+//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, lost messages, `CatalogRecord`, `ClockRecord`, last ephemeral ID |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
 //! | 11 half message | topic ID (4), transaction ID | `HalfMessageRecord` |
@@ -45,12 +45,13 @@
 //! | 31 retry summary | as in table 5 | `WaitingRetriesRecord` |
 //! | 32 pending bytes | topic ID (4) | size of the delayed and half messages (8), if nonzero |
 //! | 33 import | topic name | `ImportRecord` |
+//! | 34 claim | lease ID (8), claim number (8) | `Claim` |
 //!
 //! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed or relocated.
 //!
 //! In table 8, the key without a selector holds the next IDs, the revision (the log index of the
 //! last change to a topic or consumer group) and the trim index (below which retention has deleted
-//! all messages). Selector 1 holds the timestamp and the message totals. Selectors 2, 3 and 5 to 7 hold the
+//! all messages). Selector 1 holds the timestamp and the message totals. Selectors 2, 3 and 5 to 8 hold the
 //! remaining values in the order listed, where the backup is the last complete one.
 //!
 //! Tables 5, 6, 14, 18 to 20 and 29 to 31 may temporarily contain keys of deleted topics and consumer groups;
@@ -104,6 +105,7 @@ pub(super) mod table {
     pub(crate) const RETRY_SUMMARY: u8 = 31;
     pub(crate) const PENDING_BYTES: u8 = 32;
     pub(crate) const IMPORT: u8 = 33;
+    pub(crate) const CLAIM: u8 = 34;
 }
 
 /// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key

@@ -18,7 +18,7 @@
 //! - The same commands produce the same state on every replica. The only clock is the leader's
 //!   timestamp in each log entry. A few in-memory indexes and caches may differ between replicas,
 //!   but never affect the result of a command.
-//! - Topic IDs and consumer group IDs are never reused.
+//! - Topic IDs and consumer group IDs are never reused, except for ephemeral ones.
 //!
 //! # Locking
 //!
@@ -29,6 +29,7 @@
 pub mod acl;
 mod apply;
 pub mod catalog;
+pub mod claims;
 pub mod command;
 mod consumer_state;
 mod consumer_states;
@@ -156,6 +157,8 @@ pub struct State {
     pub route_changes: RouteChanges,
     /// The moves of topics from and to this broker group.
     pub moves: Moves,
+    /// The leases of the nodes, and the claims of their clients.
+    pub claims: claims::Claims,
     /// The progress of every consumer group in every topic.
     pub consumer_states: ConsumerStates,
     /// All queues that retention may trim, ordered by a lower bound on the log index that enqueued
@@ -668,6 +671,7 @@ impl State {
         scan(store, table::USER, |_, value| {
             Arc::make_mut(&mut state.acl).put(decode(value));
         });
+        scan(store, table::CLAIM, |_, value| state.claims.insert(decode(value)));
         state.catalog = Catalog::load(store);
         state.sync_fence();
         state.route_changes = RouteChanges::new(state.revision);
@@ -758,6 +762,8 @@ impl State {
         if let Some(value) = store.get(&[table::COUNTERS, 3]) {
             self.backup = decode(&value);
         }
+        self.claims.last_ephemeral_id =
+            store.get(&[table::COUNTERS, 8]).map_or(0, |value| keys::u32_at(&value, 0));
         self.lost_messages =
             store.get(&[table::COUNTERS, 5]).map_or(0, |value| keys::u64_at(&value, 0));
     }

@@ -15,11 +15,16 @@ use raftmq_proto::raftmq::moved_consumer_row::Value;
 use raftmq_proto::raftmq::{self as wire, MovePhase};
 use raftmq_raft_store::state::StateStore;
 
+use crate::Topic;
 use crate::keys::{self, table};
 use crate::{IndexEntry, Queue, State, decode};
 
 /// The maximum number of queues that a topic has in one broker group, which routes can represent.
 pub const QUEUES_MAX: u32 = 1024;
+/// The placement with which a misplaced copy of a topic is deleted. No member has this ID.
+pub const QUARANTINE: [u64; 1] = [u64::MAX];
+/// The suffix that such a copy adds to the name of its topic.
+pub const QUARANTINE_SUFFIX: &str = "-quarantined";
 
 /// The tables of a consumer group's state from which the others are derived, in key order.
 const CONSUMER_TABLES: [u8; 7] = [
@@ -108,6 +113,14 @@ impl Moves {
     }
 }
 
+impl Topic {
+    /// Returns whether this deleted topic is a misplaced copy that has messages. A broker group on older or
+    /// restored data sets such a copy aside, and it may be the only copy of some messages.
+    pub fn is_quarantined(&self) -> bool {
+        self.record.placement == QUARANTINE && self.stored_bytes() > 0
+    }
+}
+
 impl State {
     /// Returns the part that a topic plays in a move.
     pub fn move_role(&self, topic_id: TopicId) -> MoveRole {
@@ -120,11 +133,9 @@ impl State {
         export.is_some_and(|export| export.appends)
     }
 
-    /// Returns whether a deleted topic has messages although the catalog still defines the topic. A broker
-    /// group on older or restored data sets such a copy aside, and it may be the only copy of some messages.
-    pub fn is_quarantined(&self, deleted: &crate::Topic) -> bool {
-        let entry = self.catalog.get(crate::catalog::Kind::Topic, &deleted.record.name);
-        deleted.stored_bytes() > 0 && entry.is_some_and(|entry| entry.id == deleted.record.uid)
+    /// Returns the first quarantined topic.
+    pub fn quarantined(&self) -> Option<&Topic> {
+        self.deleted_topics.values().find(|topic| topic.is_quarantined())
     }
 
     /// Returns whether the catalog lists this broker group as the source of the topic's running move.

@@ -50,6 +50,8 @@ pub struct CursorSnapshot {
     pub subscriptions_revision: u64,
     /// Whether retries are due that the leader has not loaded yet.
     pub has_retry_backlog: bool,
+    /// Whether a message that matches no filter stays for later consumers.
+    pub keeps_unmatched: bool,
 }
 
 /// The offsets `next_offset..max` of the new messages in a queue that the group can receive now.
@@ -128,8 +130,10 @@ impl PopReader<'_> {
             let max = if waits { next_offset } else { queue.max };
             AvailableRange { next_offset, max, is_contiguous: queue.is_contiguous() }
         });
+        let binding = state.groups.get(&self.ids.group)?.settings().binding.as_ref();
         Some(CursorSnapshot {
             queues: queues.collect(),
+            keeps_unmatched: binding.is_some_and(|binding| binding.keeps_unmatched),
             has_retry_backlog: consumer_state.has_due_retry(self.now_ms),
             last_reset_index: consumer_state.last_reset_index,
             subscription_count: consumer_state.subscriptions.len(),
@@ -221,6 +225,28 @@ impl PopReader<'_> {
             let after = cursor.message_groups.get(&message_group_hash)?.range(offset + 1..);
             Some((after.take(self.count).copied().collect(), cursor.blocked_count > 0))
         })?
+    }
+
+    /// Returns the position and the message group hash of each delivery of `owner` for which a deferred
+    /// message waits.
+    pub fn continuations(self, owner: &str) -> Vec<((QueueId, QueueOffset), u64)> {
+        self.read(|state| {
+            if state
+                .queues
+                .values()
+                .all(|cursor| cursor.deferred_count == 0 || cursor.message_groups.is_empty())
+            {
+                return Vec::new();
+            }
+            let continued = state.owned_by(owner).filter_map(|(queue_id, offset)| {
+                let cursor =
+                    state.cursor(queue_id).filter(|cursor| cursor.is_held_by(offset, owner))?;
+                let hash = cursor.inflight[&offset].message_group_hash();
+                let next = cursor.message_groups.get(&hash)?.range(offset + 1..).next()?;
+                cursor.inflight[next].is_deferred().then_some(((queue_id, offset), hash))
+            });
+            continued.collect()
+        })
     }
 
     /// Returns a candidate for each position. Candidates are copied lazily in growing batches,

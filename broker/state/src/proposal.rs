@@ -112,6 +112,12 @@ proposals! {
     wire::PutUser -> () { CommandReply::Done => () }
     wire::DeleteUser -> () { CommandReply::Done => () }
 
+    command::Commit -> bool { CommandReply::Done => true, CommandReply::Aborted => false }
+    wire::AcquireClaim -> () { CommandReply::Done => () }
+    wire::ReleaseClaim -> Completion {
+        CommandReply::Done => Completion::Complete,
+        CommandReply::Processed { .. } => Completion::Partial,
+    }
     wire::Trim -> Completion {
         CommandReply::Done => Completion::Complete,
         CommandReply::Processed { .. } => Completion::Partial,

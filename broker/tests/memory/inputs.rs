@@ -33,7 +33,7 @@ use crate::handles;
 
 /// The first topics that `setup.txt` creates. Each holds the messages that are the most expensive
 /// to read in one respect.
-const TOPICS: [&str; 4] = ["zstd", "gzip", "large", "dense"];
+pub const TOPICS: [&str; 4] = ["zstd", "gzip", "large", "dense"];
 /// A size just below the limit of most requests.
 const HUGE_BYTES: usize = 1_000_000;
 

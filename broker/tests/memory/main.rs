@@ -13,6 +13,9 @@
 
 #![allow(clippy::unwrap_used, reason = "this is a test")]
 
+mod amqp;
+#[path = "../amqp_client/mod.rs"]
+mod amqp_client;
 #[path = "../cluster/mod.rs"]
 mod cluster;
 mod handles;
@@ -44,6 +47,7 @@ const ALLOWANCE_BYTES: usize = 4 << 20;
 const REMOTING_TIMEOUT: &str = "14 timed out";
 
 const CLIENT_SERVICE: &str = "apache.rocketmq.v2.MessagingService";
+const TRANSACTION_SERVICE: &str = "raftmq.v1.TransactionService";
 const ADMIN_SERVICE: &str = "raftmq.v1.Admin";
 
 #[global_allocator]
@@ -243,7 +247,7 @@ fn grpc_frame(message: &[u8]) -> Bytes {
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_requests_allocate_no_more_than_they_account_for() {
     let mut bench = Bench::start().await;
-    let methods = inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]);
+    let methods = inputs::methods(&[CLIENT_SERVICE, TRANSACTION_SERVICE, ADMIN_SERVICE]);
     let rows = inputs::rows("rpcs.txt");
     for row in &rows {
         if let Some(method) = methods.iter().find(|method| method.name() == row.name) {

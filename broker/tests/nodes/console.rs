@@ -347,3 +347,19 @@ async fn session_cookies_and_basic_auth_both_authenticate() {
     http(&cluster, 0, "DELETE /v1/session", &cookie, "").await;
     assert_eq!(http(&cluster, 0, "GET /v1/topics", &cookie, "").await.0, 401);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transaction_stores_all_of_its_messages_once_or_none() {
+    const COMMIT: &str = "POST /v1/transactions/commit";
+    let cluster = Cluster::start(1).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let message = json!({ "topic": "t", "body": "eA==" });
+    let invalid = json!({ "transaction_id": "a", "messages": [message, { "topic": "t" }] });
+    let HttpResponse(status, _, error) = http(&cluster, 0, COMMIT, "", &invalid.to_string()).await;
+    assert_eq!(status, 400, "{error}");
+    let valid = json!({ "transaction_id": "b", "messages": [message, message] });
+    for _ in 0..2 {
+        http_ok(&cluster, 0, COMMIT, &valid).await;
+        assert_eq!(cluster.retained_messages(0, "t").await, 2);
+    }
+}

@@ -9,8 +9,13 @@
 
 mod access;
 mod admin;
+#[path = "../amqp_client/mod.rs"]
+mod amqp_client;
+mod amqp_port;
+mod broadcasting;
 #[path = "../cluster/mod.rs"]
 mod cluster;
+mod commit_api;
 mod compressed;
 mod console;
 mod corruption;

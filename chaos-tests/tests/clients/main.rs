@@ -10,10 +10,13 @@
 //!
 //! If `SECOND_BROKER_GROUP` is set, the shared cluster has a second broker group. The remoting
 //! scenarios must pass with both kinds of cluster (`make compat` runs both).
+//!
+//! The tests of AMQP clients, in `jms`, have their own clusters.
 
 mod cross;
 mod deliver;
 mod failover;
+mod jms;
 mod lite;
 mod members;
 mod order;
@@ -251,6 +254,7 @@ fn main() -> anyhow::Result<()> {
     trials.push(Trial::test("compatibility_page_has_a_row_for_each_scenario", move || {
         Ok(ensure_documented(&documented)?)
     }));
+    trials.extend(jms::trials());
     let conclusion = libtest_mimic::run(&arguments, trials);
     // The scenario threads have finished, so this is the last reference, and dropping it stops the
     // cluster.

@@ -4,16 +4,45 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftmq_client::Delivery;
-use raftmq_proto::raftmq::PeekMessagesResponse;
+use raftmq_proto::raftmq::{MessageAttributes, PeekMessagesResponse, PropertyType};
 use raftmq_proto::v2::Message;
 use serde::Serialize;
+
+use crate::output;
 
 /// Formats each message of `peeked` with `text`, which also gets the message's broker group. That
 /// is empty if the request covered only one.
 pub fn peeked_text(peeked: &PeekMessagesResponse, text: fn(&str, &Message) -> String) -> String {
     let broker_groups =
         peeked.broker_groups.iter().map(String::as_str).chain(std::iter::repeat(""));
-    broker_groups.zip(&peeked.messages).map(|(name, message)| text(name, message)).collect()
+    let mut shown = String::new();
+    for (index, (name, message)) in broker_groups.zip(&peeked.messages).enumerate() {
+        shown += &text(name, message);
+        shown += &attributes_text(peeked.attributes.get(index));
+    }
+    shown
+}
+
+/// Returns a line each for the property types and the expiry time of a message, if it has them.
+pub fn attributes_text(attributes: Option<&MessageAttributes>) -> String {
+    let Some(attributes) = attributes else { return String::new() };
+    let mut text = String::new();
+    let types = attributes.property_types.iter();
+    let mut types: Vec<_> =
+        types.map(|(name, kind)| format!("{name} ({})", type_name(*kind))).collect();
+    types.sort();
+    if !types.is_empty() {
+        text += &output::lines([format!("  typed properties: {}", types.join(", "))]);
+    }
+    if attributes.expires_at_ms > 0 {
+        text += &format!("  expires {}\n", output::time_ms(attributes.expires_at_ms));
+    }
+    text
+}
+
+fn type_name(number: i32) -> String {
+    let name = PropertyType::try_from(number).map_or("unknown", |kind| kind.as_str_name());
+    name.trim_start_matches("PROPERTY_TYPE_").to_lowercase()
 }
 
 /// The body of a message, with its tag, keys and properties.
@@ -93,6 +122,15 @@ mod tests {
         };
         assert_eq!(json(b"hello"), r#"{"body":"hello"}"#);
         assert_eq!(json(b"\xff\x00"), r#"{"body_hex":"ff00"}"#);
+    }
+
+    #[test]
+    fn property_types_and_expiry_are_shown_only_if_present() {
+        assert_eq!(attributes_text(Some(&MessageAttributes::default())), "");
+        let property_types = [("size".to_owned(), i32::from(PropertyType::Int))].into();
+        let attributes = MessageAttributes { expires_at_ms: 1_609_459_200_000, property_types };
+        let expected = "  typed properties: size (int)\n  expires 2021-01-01T00:00:00Z\n";
+        assert_eq!(attributes_text(Some(&attributes)), expected);
     }
 
     #[test]

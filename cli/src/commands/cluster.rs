@@ -24,6 +24,7 @@ use crate::exit::{Exit, Failure};
 use crate::moves::MoveOptions;
 use crate::output::OutputArgs;
 use crate::parse;
+use crate::polling::{UNAVAILABLE_TIMEOUT, is_transient, tolerate_transient};
 use crate::progress::Progress;
 use crate::response::ResponseJson;
 use crate::status::{leader, statuses};
@@ -50,9 +51,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which `drain-node` asks the leader again for permission to stop the node. A
 /// permission lasts 15 s, during which client routes omit the node and no other node may stop.
 const RENEW_INTERVAL: Duration = Duration::from_secs(4);
-/// The longest time that a membership change or a drain tolerates an unavailable leader, for
-/// example during an election or a restart.
-const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Subcommand)]
 pub enum ClusterCommand {
@@ -484,39 +482,6 @@ async fn remove(
         progress.show(0, &format!("waiting for node {node_id} to leave"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Returns whether a retry of the failed request may succeed.
-fn is_transient(error: &AdminError) -> bool {
-    match error {
-        AdminError::Unreachable(_) | AdminError::Unavailable(_) | AdminError::Unknown { .. } => {
-            true
-        }
-        AdminError::Rejected { code, .. } => *code == tonic::Code::ResourceExhausted,
-        AdminError::InvalidAddress(_)
-        | AdminError::Ambiguous(_)
-        | AdminError::InvalidBrokerGroup(_) => false,
-    }
-}
-
-/// Returns `Ok` if the caller should retry after `error`.
-///
-/// A leader can fail in the middle of a change, which its successor then completes. Once the change
-/// may have started, transient errors are therefore tolerated for `UNAVAILABLE_TIMEOUT`.
-pub fn tolerate_transient(
-    error: AdminError,
-    last_response_at: &mut Option<Instant>,
-) -> Result<(), Failure> {
-    if matches!(error, AdminError::Unknown { .. }) {
-        // The outcome is unknown, so the change may have started.
-        last_response_at.get_or_insert_with(Instant::now);
-    }
-    if is_transient(&error)
-        && last_response_at.is_some_and(|time| time.elapsed() < UNAVAILABLE_TIMEOUT)
-    {
-        return Ok(());
-    }
-    Err(error.into())
 }
 
 #[cfg(test)]

@@ -21,6 +21,8 @@ const HOST: &str = "127.0.0.1";
 const PORT_DEFAULT: u16 = 8081;
 const REMOTING_NAME_SERVER_PORT: u16 = 9876;
 const REMOTING_BROKER_PORT: u16 = 10_911;
+/// The standard AMQP port, which the first node opens if the name server has its default port.
+const AMQP_PORT: u16 = 5672;
 
 const AFTER_HELP: &str = "\
 Ports, with --port 8081:
@@ -29,6 +31,7 @@ Ports, with --port 8081:
   8181, 8281, 8381   client ports of nodes 1, 2 and 3; each is followed by the node's
                      peer port, admin port (--admin) and HTTP port (console and metrics)
   9876               RocketMQ 4 clients; with a different --port, they use that port instead
+  5672               JMS and AMQP 1.0 clients; with a different --port, they use a client port
 
 Ctrl-C shuts down gracefully; a restart with the same --data-dir keeps all data.";
 
@@ -176,6 +179,7 @@ fn node_config(args: &DevArgs, node_id: u64) -> Config {
         client_listen: address(client),
         client_advertise: address(client),
         remoting_listen: Some(address(remoting)),
+        amqp_listen: (args.port == PORT_DEFAULT && node_id == 1).then(|| address(AMQP_PORT)),
         peer_listen: address(client + 1),
         admin_listen: address(client + 2),
         http_listen: address(client + 3),
@@ -205,6 +209,7 @@ fn banner(args: &DevArgs) -> String {
 RaftMQ is ready: {nodes}, data in {data_dir}
   endpoint for RocketMQ 5 clients   {HOST}:{port} (plaintext and TLS)
   name server for RocketMQ 4        {HOST}:{remoting}
+  URI for JMS and AMQP 1.0 clients  amqp://{HOST}:{amqp}
   console, in a browser             http://{HOST}:{http}
   metrics                           http://{HOST}:{http}/metrics
 
@@ -217,6 +222,7 @@ Press Ctrl-C to stop; all data is kept.
         data_dir = args.data_dir.display(),
         port = args.port,
         remoting = if args.port == PORT_DEFAULT { REMOTING_NAME_SERVER_PORT } else { args.port },
+        amqp = if args.port == PORT_DEFAULT { AMQP_PORT } else { args.port + 100 },
         http = args.port + 103,
     )
 }
@@ -252,6 +258,15 @@ mod tests {
             Some("127.0.0.1:10911")
         );
         assert!(banner(&args(3, 8081)).contains("127.0.0.1:9876"));
+    }
+
+    #[test]
+    fn only_the_first_node_of_the_default_cluster_opens_the_amqp_port() {
+        assert_eq!(node_config(&args(3, 8081), 1).amqp_listen.as_deref(), Some("127.0.0.1:5672"));
+        assert_eq!(node_config(&args(3, 8081), 2).amqp_listen, None);
+        assert_eq!(node_config(&args(3, 9081), 1).amqp_listen, None);
+        assert!(banner(&args(3, 8081)).contains("amqp://127.0.0.1:5672\n"));
+        assert!(banner(&args(3, 9081)).contains("amqp://127.0.0.1:9181\n"));
     }
 
     #[test]

@@ -15,6 +15,7 @@ use raftmq_proto::raftmq::{
     UpdateGroupRequest,
 };
 use raftmq_proto::rpc;
+use serde::{Deserialize, Serialize};
 
 pub use self::create::{ATTEMPTS_DEFAULT, parse_backoff_update};
 use self::settings::{backoff_text, order_text, start_text};
@@ -47,6 +48,26 @@ pub enum FifoMode {
     Auto,
 }
 
+/// How a consumer group distributes messages among its gRPC consumers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GroupMode {
+    /// Deliver each message to one consumer
+    Clustering,
+    /// Deliver each message to every consumer
+    Broadcasting,
+}
+
+impl GroupMode {
+    pub fn of(settings: &GroupSettings) -> Self {
+        if settings.broadcasts() { Self::Broadcasting } else { Self::Clustering }
+    }
+
+    pub fn broadcasts(self) -> bool {
+        self == Self::Broadcasting
+    }
+}
+
 #[derive(Subcommand)]
 pub enum GroupCommand {
     /// Create a consumer group
@@ -55,7 +76,7 @@ pub enum GroupCommand {
     #[command(group(
         ArgGroup::new("change")
             .args(["max_receive_rate", "max_attempts", "backoff", "max_lite_subscriptions", "paused"])
-            .args(["keep_locks", "broadcasting", "fifo", "prefetch", "max_processing_time"])
+            .args(["keep_locks", "broadcasting", "fifo", "prefetch", "max_processing_time", "mode"])
             .required(true)
             .multiple(true)
     ))]
@@ -96,6 +117,9 @@ pub enum GroupCommand {
         /// Time after which a message is taken from a push consumer that has not finished it, 30s to 7d
         #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
         max_processing_time: Option<Duration>,
+        /// Whether gRPC consumers share the messages, or each receives all of them
+        #[arg(long)]
+        mode: Option<GroupMode>,
     },
     /// List all consumer groups
     List {
@@ -137,6 +161,7 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
             fifo,
             prefetch,
             max_processing_time,
+            mode,
         } => {
             let request = UpdateGroupRequest {
                 name,
@@ -147,6 +172,7 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
                     lite_subscriptions_max: max_lite_subscriptions,
                     keep_locks,
                     broadcasting_disabled: broadcasting.map(|is_allowed| !is_allowed),
+                    broadcasts: mode.map(GroupMode::broadcasts),
                     paused,
                     fifo: fifo.map(|mode| mode == FifoMode::True),
                     concurrent: fifo.map(|mode| mode == FifoMode::False),
@@ -163,12 +189,13 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
                 let state = if settings.paused() { "is paused; once resumed, it" } else { "now" };
                 format!(
                     "consumer group {name} {state} receives {}, with at most {} \
-                     per message, backoff {}\n  {}, {}",
+                     per message, backoff {}\n  {}, {}, mode {}",
                     messages_per_second(settings.receive_rate_max()),
                     crate::output::plural(attempts, "attempt"),
                     backoff_text(settings.backoff.as_ref()),
                     order_text(settings),
-                    settings::prefetch_text(settings)
+                    settings::prefetch_text(settings),
+                    settings::mode_text(settings)
                 )
             })
         }
@@ -206,6 +233,7 @@ fn list_text(listed: &ListGroupsResponse) -> String {
         .column("ORDER", |group| order_text(group.settings()))
         .column("START", |group| start_text(group.settings()))
         .column("PAUSED", |group| if group.settings().paused() { "yes" } else { "no" })
+        .column("MODE", |group| settings::mode_text(group.settings()))
         .column("CREATED", |group| output::time_ms(group.created_ms))
         .text_or("no consumer groups yet; create one with `raftmq group create NAME`")
 }

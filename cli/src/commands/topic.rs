@@ -87,7 +87,7 @@ pub enum TopicCommand {
 
 #[derive(Args)]
 pub struct CreateArgs {
-    /// Topic name: up to 127 letters, digits and % | - _
+    /// Topic name: up to 127 letters, digits, inner dots and % | - _
     name: String,
     /// Number of queues in each broker group, 1 to 1024
     #[arg(long, default_value_t = 8, value_name = "COUNT",

@@ -57,6 +57,7 @@ impl BrokerSettings {
         let mut config = self.to_fields();
         config.client_listen = bind_address(&config.client_listen);
         config.remoting_listen = config.remoting_listen.as_deref().map(bind_address);
+        config.amqp_listen = config.amqp_listen.as_deref().map(bind_address);
         config.peer_listen = bind_address(&config.peer_listen);
         config.admin_listen = bind_address(&config.admin_listen);
         config.http_listen = bind_address(&config.http_listen);
@@ -198,6 +199,9 @@ fn validate(config: &Config) -> Result<(), Failure> {
     }
     for address in &config.name_servers {
         host("name_servers", address)?;
+    }
+    if let Some(address) = &config.amqp_listen {
+        host("amqp_listen", address)?;
     }
     if let Some(address) = &config.remoting_listen {
         host("remoting_listen", address)?;

@@ -111,6 +111,7 @@ pub async fn topics(cluster: &Cluster) -> Result<Vec<String>, RemotingError> {
         !SYSTEM_TOPICS.contains(&topic.as_str())
             && !SYSTEM_TOPIC_PREFIXES.iter().any(|prefix| topic.starts_with(prefix))
             && !system_topics.contains(topic)
+            && !names::is_ephemeral(topic)
             // A dead-letter topic outlives its group, so skip it if the group was deleted.
             && group.is_none_or(|group| groups.contains_key(group))
     });
@@ -484,7 +485,8 @@ pub async fn application_groups(cluster: &Cluster) -> Result<GroupSettings, Remo
 
 /// Returns whether a consumer group belongs to a server or a tool rather than an application.
 pub fn is_system_group(name: &str) -> bool {
-    SYSTEM_GROUP_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    names::is_derived_group(name)
+        || SYSTEM_GROUP_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 async fn groups_at(cluster: &Cluster, broker: &str) -> Result<GroupSettings, RemotingError> {

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::value::{Millis, Size, Text, Types};
-use crate::commands::group::ATTEMPTS_DEFAULT;
+use crate::commands::group::{ATTEMPTS_DEFAULT, GroupMode};
 use crate::commands::policy::Decision;
 use crate::commands::topic::Retention;
 use crate::commands::topic::TopicType;
@@ -71,6 +71,7 @@ pub struct GroupDefinition {
     pub lite_exclusive: bool,
     pub keep_locks: bool,
     pub broadcasting: bool,
+    pub mode: GroupMode,
     pub paused: bool,
 }
 
@@ -286,6 +287,7 @@ impl From<ConsumerGroup> for GroupDefinition {
             lite_exclusive: group.settings().lite_exclusive(),
             keep_locks: group.settings().keep_locks(),
             broadcasting: !group.settings().broadcasting_disabled(),
+            mode: GroupMode::of(group.settings()),
             paused: group.settings().paused(),
         }
     }
@@ -321,6 +323,7 @@ impl GroupDefinition {
                 lite_exclusive: Some(self.lite_exclusive),
                 paused: Some(self.paused),
                 keep_locks: Some(self.keep_locks),
+                broadcasts: Some(self.mode.broadcasts()),
                 broadcasting_disabled: Some(!self.broadcasting),
                 ..Default::default()
             }),

@@ -279,6 +279,7 @@ async fn plan_group(
                 ),
                 paused: changed(from.paused, to.paused),
                 keep_locks: changed(from.keep_locks, to.keep_locks),
+                broadcasts: changed(from.mode.broadcasts(), to.mode.broadcasts()),
                 broadcasting_disabled: changed(!from.broadcasting, !to.broadcasting),
                 ..Default::default()
             }),

@@ -591,6 +591,8 @@ fn check_missing_topics(observations: &Observations) -> Vec<Finding> {
     for topic in observations.topology.routes().flat_map(|route| &route.topics) {
         topics.remove(topic.name.as_str());
     }
+    // A reply to a temporary queue whose client has left is no configuration error.
+    topics.retain(|name, _| !names::is_ephemeral(name));
     let mut topics = Vec::from_iter(topics);
     topics.sort_by_key(|(_, (requests, _))| Reverse(*requests));
     let findings = topics.into_iter().take(MISSING_TOPICS_MAX).map(|(name, (requests, servers))| {
@@ -618,6 +620,8 @@ fn check_missing_consumer_groups(observations: &Observations) -> Vec<Finding> {
         *requests += group.requests;
         brokers.push(broker);
     }
+    // An operator cannot create the groups of queues and subscriptions.
+    groups.retain(|name, _| !names::is_derived_group(name));
     let mut groups = Vec::from_iter(groups);
     groups.sort_by_key(|(_, (requests, _))| Reverse(*requests));
     let findings = groups.into_iter().take(MISSING_TOPICS_MAX).map(|(name, (requests, brokers))| {

@@ -442,7 +442,17 @@ fn former_source_on_older_disks_quarantines_the_sends_that_it_has_accepted() {
     let is_reported =
         || String::from_utf8_lossy(&source.cli("cluster status").stdout).contains("is quarantined");
     eventually("the status reports the copy", || is_reported().then_some(()));
-    source.ok("topic undelete t --as found");
+    let drain = source.cli("cluster drain-broker-group b --execute");
+    assert!(
+        !drain.status.success()
+            && String::from_utf8_lossy(&drain.stderr).contains("is quarantined"),
+        "{drain:?}"
+    );
+    // Restoring the original must not restore the copy.
+    target.ok("topic delete t --execute");
+    source.ok("topic undelete t");
+    assert_eq!(placement(target, "t"), json!(["a"]));
+    source.ok("topic undelete t-quarantined --as found");
     assert_eq!(consume(source, "found", 1), ["misplaced"]);
     eventually("the report ends", || (!is_reported()).then_some(()));
 }

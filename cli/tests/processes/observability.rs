@@ -42,10 +42,10 @@ fn wait_for_line(node: &Node, texts: &[&str]) {
 }
 
 /// Asserts that the logs have no debug output, and no warning about anything but the limits of the
-/// machine or an outage that a slow machine has prolonged.
+/// machine, an outage that a slow machine has prolonged, or log time that it has lost in an election.
 fn assert_logs_are_clean(clusters: [&Cluster; 2], expected: &[&str]) {
     let is_excused = |line: &str| {
-        ["open file limit", "duration_s=", "route expired"]
+        ["open file limit", "duration_s=", "route expired", "step_ms="]
             .iter()
             .chain(expected)
             .any(|text| line.contains(text))

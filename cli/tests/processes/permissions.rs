@@ -1,6 +1,9 @@
 //! Tests the permission matrix: every request of every protocol, by users who may not make it, at
 //! every kind of node. Also tests what the audit log records about such users.
 
+mod amqp;
+#[path = "../../../broker/tests/amqp_client/mod.rs"]
+mod amqp_client;
 mod requests;
 mod transport;
 
@@ -192,6 +195,7 @@ async fn victim_state(node: &Node) -> Vec<Value> {
 fn needs_no_permission(request: &Request) -> bool {
     match request {
         Request::Messaging { method, .. } => method.name() == "NotifyClientTermination",
+        Request::Amqp { .. } => false,
         Request::Admin { method, .. } => method.name() == "ListBrokerGroups",
         Request::Http { line, .. } => line.starts_with("GET /v1/cluster/broker-groups"),
         Request::Remoting(frame) => matches!(
@@ -214,7 +218,7 @@ fn is_served_while_lagging(request: &Request) -> bool {
                 codes::GET_ROUTEINFO_BY_TOPIC | codes::QUERY_ASSIGNMENT | codes::HEART_BEAT
             )
         }
-        Request::Admin { .. } | Request::Http { .. } => false,
+        Request::Admin { .. } | Request::Http { .. } | Request::Amqp { .. } => false,
     }
 }
 
@@ -338,7 +342,7 @@ impl Matrix<'_> {
 
 fn is_deletion(request: &Request) -> bool {
     match request {
-        Request::Messaging { .. } => false,
+        Request::Messaging { .. } | Request::Amqp { .. } => false,
         Request::Admin { method, .. } => method.name().starts_with("Delete"),
         Request::Http { line, .. } => line.starts_with("DELETE"),
         Request::Remoting(frame) => matches!(

@@ -68,6 +68,7 @@ spec:
     - {name: client, port: 8081, targetPort: client}
     - {name: peer, port: 8082, targetPort: peer}
     - {name: admin, port: 8083, targetPort: admin}
+    - {name: amqp, port: 5672, targetPort: amqp}
     - {name: remoting-0, port: 10911, targetPort: remoting-0}
     - {name: remoting-1, port: 10914, targetPort: remoting-1}
     - {name: remoting-2, port: 10917, targetPort: remoting-2}
@@ -76,7 +77,7 @@ spec:
     - {name: vip-2, port: 10915, targetPort: vip-2}
 {{- end }}
 {{- $external := $.Values.external }}
-{{- $ports := dict "client" 8081 "remoting-0" 10911 "remoting-1" 10914 "remoting-2" 10917 "vip-0" 10909 "vip-1" 10912 "vip-2" 10915 }}
+{{- $ports := dict "client" 8081 "amqp" 5672 "remoting-0" 10911 "remoting-1" 10914 "remoting-2" 10917 "vip-0" 10909 "vip-1" 10912 "vip-2" 10915 }}
 {{- if eq $external.access "oneLoadBalancer" }}
 {{- include "raftmq.external" (dict "root" $ "name" $name "labels" $labels "selector" $selector "ports" $ports) }}
 {{- else if ne $external.access "none" }}
@@ -114,6 +115,7 @@ spec:
   ingress:
     - ports:
         - {port: client}
+        - {port: amqp}
         # The broker ports and the "VIP channel" ports that remoting (RocketMQ 4) clients expect.
         - {port: remoting-0}
         - {port: remoting-1}
@@ -198,6 +200,7 @@ spec:
             - {name: RAFTMQ_NAME_SERVERS, value: {{ join "," $name_servers | quote }}}
             - {name: RAFTMQ_CLIENT_LISTEN, value: "[::]:8081"}
             - {name: RAFTMQ_REMOTING_LISTEN, value: "[::]:10911"}
+            - {name: RAFTMQ_AMQP_LISTEN, value: "[::]:5672"}
             - {name: RAFTMQ_PEER_LISTEN, value: "[::]:8082"}
             - {name: RAFTMQ_ADMIN_LISTEN, value: "[::]:8083"}
             - {name: RAFTMQ_HTTP_LISTEN, value: "[::]:8084"}
@@ -211,6 +214,7 @@ spec:
             - {name: peer, containerPort: 8082}
             - {name: admin, containerPort: 8083}
             - {name: http, containerPort: 8084}
+            - {name: amqp, containerPort: 5672}
             - {name: remoting-0, containerPort: 10911}
             - {name: remoting-1, containerPort: 10914}
             - {name: remoting-2, containerPort: 10917}

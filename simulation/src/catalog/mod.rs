@@ -8,6 +8,7 @@
 mod admin;
 mod checks;
 mod clients;
+mod divergence;
 mod faults;
 mod model;
 pub mod moves;

@@ -8,16 +8,18 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftmq_broker::simulation::SimulatedBroker;
-use raftmq_broker::{Config, Member, Tls};
+use raftmq_broker::{Config, Member, StartError, Tls};
 use raftmq_env::disk::FAILED_FLUSH;
 use raftmq_env::net::LinkQuality;
 use raftmq_env::{Disk, Process, draw, net, task, trace};
 use raftmq_namesrv::simulation::SimulatedNameServer;
+use raftmq_raft_store::state_machine::Apply;
 use raftmq_state::catalog::Kind;
 use tonic::Status;
 
+use super::divergence::{Divergence, DivergingMachine};
 use super::model::Model;
-use crate::cluster::start_storage;
+use crate::cluster::{FULL_DISK, start_storage};
 
 /// The indexes of the broker groups that belong to the cluster.
 pub const MEMBERS: Range<usize> = 0..3;
@@ -31,7 +33,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct BrokerGroup {
     pub name: String,
-    /// The host of each node, in the order of the node IDs.
+    /// The host of each node, from which [`node_id`] derives its ID.
     pub hosts: Vec<u64>,
     pub has_name_servers: bool,
 }
@@ -62,6 +64,7 @@ pub struct World {
     pub has_moves: bool,
     /// Whether a node has had a wrong clock or lost its disk. A quorum tolerates only one such node.
     pub has_faulty_replica: AtomicBool,
+    pub divergence: Arc<Mutex<Divergence>>,
     /// The process whose disk holds the object store, if the run uses tiered storage.
     pub storage: Option<Process>,
     /// The broker group that neither clients nor the operator can reach, if any.
@@ -85,11 +88,16 @@ pub fn any_member() -> usize {
     draw().between(0, MEMBERS.end as u64 - 1) as usize
 }
 
+/// Returns the ID of the node on `host`. Each host from 100 on runs the only node of a test copy.
+pub fn node_id(host: u64) -> u64 {
+    if host < 100 { host % 10 } else { 1 }
+}
+
 impl World {
     /// Creates the cluster without starting it. One broker group has three nodes, and the others
     /// have one, which keeps a run short. With `has_moves`, all have one node in most runs.
     pub fn new(has_moves: bool) -> Arc<Self> {
-        let replicated = (!has_moves || draw().one_in(4)).then(any_member);
+        let replicated = (!has_moves || draw().one_in(3)).then(any_member);
         let broker_groups = MEMBERS.map(|index| {
             let node_count = if Some(index) == replicated { 3 } else { 1 };
             BrokerGroup {
@@ -104,6 +112,7 @@ impl World {
         Arc::new(Self {
             has_moves,
             has_faulty_replica: AtomicBool::new(false),
+            divergence: Arc::default(),
             storage: has_tiering.then(start_storage),
             unreachable: Mutex::default(),
             broker_groups: Mutex::new(broker_groups.collect()),
@@ -166,29 +175,45 @@ impl World {
 
     /// Starts the nodes of a broker group that are not running.
     pub async fn start(&self, index: usize) {
-        let broker_group = self.broker_group(index);
-        for (node_id, host) in (1..).zip(&broker_group.hosts) {
-            let Some(process) = self.start_process(*host) else { continue };
-            let mut config = config(&broker_group, node_id, &process);
-            if let Some(url) = self.tiered_storage_url(index) {
-                enable_tiering(&mut config, url);
-            }
-            let dying = process.clone();
-            let on_fatal = Arc::new(move |error: &std::io::Error| {
-                if !error.to_string().contains(FAILED_FLUSH) {
-                    trace::violation(format_args!("fatal error: {error}"));
-                }
-                dying.kill("fatal error");
-            });
-            match process.run(SimulatedBroker::start(config, on_fatal, |machine| machine)).await {
-                Ok(broker) => {
-                    self.hosts.lock().entry(*host).or_default().broker = Some(Arc::new(broker))
-                }
-                Err(error) => {
-                    trace::violation(format_args!("{process:?} failed to start: {error}"))
-                }
+        for host in self.broker_group(index).hosts {
+            if let Err(error) = self.start_node(index, host).await {
+                trace::violation(format_args!("host {host} failed to start: {error}"));
             }
         }
+    }
+
+    /// Starts one node of a broker group, unless it is running.
+    pub async fn start_node(&self, index: usize, host: u64) -> Result<(), StartError> {
+        let Some(process) = self.start_process(host) else { return Ok(()) };
+        let config = self.config(index, host, &process);
+        let dying = process.clone();
+        let on_fatal = Arc::new(move |error: &std::io::Error| {
+            let reason = error.to_string();
+            if !reason.contains(FAILED_FLUSH) && !reason.contains(FULL_DISK) {
+                trace::violation(format_args!("fatal error: {error}"));
+            }
+            dying.kill("fatal error");
+        });
+        let divergence = self.divergence.clone();
+        let wrap = move |machine| -> Box<dyn Apply> {
+            Box::new(DivergingMachine { machine, host, divergence })
+        };
+        let broker = process.run(SimulatedBroker::start(config, on_fatal, wrap)).await?;
+        self.hosts.lock().entry(host).or_default().broker = Some(Arc::new(broker));
+        Ok(())
+    }
+
+    /// Returns the configuration with which `process` acts as the node of `host`.
+    pub fn config(&self, index: usize, host: u64, process: &Process) -> Config {
+        let mut config = config(&self.broker_group(index), node_id(host), process);
+        if self.has_moves {
+            // Tiering and several faults need closed segments.
+            config.segment_bytes = 8 << 10;
+        }
+        if let Some(url) = self.tiered_storage_url(index) {
+            enable_tiering(&mut config, url);
+        }
+        config
     }
 
     pub fn kill(&self, host: u64) {
@@ -315,21 +340,22 @@ fn address(host: u64, port: u16) -> String {
 /// Makes a node upload its segments so early that moves read from the object store.
 fn enable_tiering(config: &mut Config, url: String) {
     config.tiered_storage_url = Some(url);
-    config.segment_bytes = 8 << 10;
     config.local_retention = Duration::ZERO;
     config.retention_interval = Duration::from_millis(300);
 }
 
-fn config(broker_group: &BrokerGroup, node_id: u64, process: &Process) -> Config {
+fn config(broker_group: &BrokerGroup, own_id: u64, process: &Process) -> Config {
     let host = process.node_id();
-    let members = (1..).zip(&broker_group.hosts);
+    let members = broker_group.hosts.iter().map(|member| {
+        let node_id = node_id(*member);
+        let peer_host = if node_id == own_id { host } else { *member };
+        Member { node_id, peer_address: address(peer_host, 8082) }
+    });
     let name_servers = NAME_SERVERS.into_iter().filter(|_| broker_group.has_name_servers);
     Config {
         broker_group: broker_group.name.clone(),
-        node_id,
-        members: members
-            .map(|(node_id, host)| Member { node_id, peer_address: address(*host, 8082) })
-            .collect(),
+        node_id: own_id,
+        members: members.collect(),
         name_servers: name_servers.map(|host| address(host, 9876)).collect(),
         client_advertise: address(host, 8081),
         peer_listen: address(host, 8082),

@@ -25,6 +25,10 @@ pub async fn drain(
     let mut plan = wire::MovePlan::default();
     if request.cancel {
         cancel(node, member_id).await?;
+    } else if let Some(quarantine) = raftmq_catalog::describe_quarantine(node) {
+        return Err(Status::failed_precondition(format!(
+            "the drain would lose messages, so cancel it if it has begun: {quarantine}"
+        )));
     } else if needs_plan(node, member_id, request.has_begun)? {
         plan = start(node, member_id, &request).await?;
     }

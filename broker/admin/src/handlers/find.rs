@@ -138,11 +138,12 @@ impl Found {
     }
 
     fn into_wire(self, topic: &str) -> wire::FoundMessage {
+        let attributes = self.message.as_ref().and_then(super::messages::attributes_of);
         let message = self.message.map(|queued| match self.details.queue_id {
             Some(_) => api_types::queued(queued, &api_types::resource(topic)),
             None => api_types::pending(queued.message, topic, queued.stored_ms),
         });
-        wire::FoundMessage { message, ..self.details }
+        wire::FoundMessage { message, attributes, ..self.details }
     }
 }
 

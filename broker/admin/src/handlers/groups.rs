@@ -11,8 +11,8 @@ use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
 use super::{
-    create_item, delete_item, group_not_found, impact, invalid_argument, run_blocking,
-    validate_limit,
+    check_not_ephemeral, create_item, delete_item, group_not_found, impact, invalid_argument,
+    run_blocking, validate_limit,
 };
 use crate::shared_ids::shared_client_ids;
 use raftmq_core::gauges::Lag;
@@ -37,6 +37,11 @@ pub async fn create(
     names::validate_new_consumer_group(&request.name).map_err(invalid_argument)?;
     let mut settings = request.settings.unwrap_or_default();
     check_delivery_settings(&settings)?;
+    if settings.binding.is_some() {
+        return Err(Status::invalid_argument(
+            "only the broker sets the binding of a consumer group; omit it",
+        ));
+    }
     check_start(settings.start.as_ref())?;
     check_backoff(settings.backoff.as_ref())?;
     let attempts = settings.max_attempts();
@@ -55,6 +60,7 @@ pub async fn update(
     node: &Node,
     request: wire::UpdateGroupRequest,
 ) -> Result<wire::ConsumerGroup, Status> {
+    check_not_ephemeral(ConsumerGroup, &request.name)?;
     let mut settings = request.settings.unwrap_or_default();
     check_delivery_settings(&settings)?;
     if settings.max_attempts == Some(0) {
@@ -100,6 +106,10 @@ fn check_immutable(
         "start"
     } else if update.lite_exclusive.is_some_and(|exclusive| exclusive != current.lite_exclusive()) {
         "lite_exclusive"
+    } else if update.binding.is_some() && update.binding != current.binding {
+        "binding"
+    } else if update.broadcasts() && current.binding.is_some() {
+        "broadcasts"
     } else {
         return Ok(());
     };
@@ -181,6 +191,7 @@ pub async fn delete(
     request: wire::DeleteGroupRequest,
 ) -> Result<wire::DeleteGroupResponse, Status> {
     let wire::DeleteGroupRequest { name, execute } = request;
+    check_not_ephemeral(ConsumerGroup, &name)?;
     let impact = if execute {
         delete_item(node, ConsumerGroup, &name, group_not_found).await?;
         None
@@ -207,11 +218,13 @@ pub async fn list(
     run_blocking(node, move |node| {
         let mut groups = node.state.map_groups(|group| to_wire(node, group));
         groups.sort_by(|left, right| left.name.cmp(&right.name));
+        let mut filter_conflicts = raftmq_core::compat::filter_conflicts(node);
+        filter_conflicts.retain(|conflict| !names::is_derived_group(&conflict.group));
         Ok(wire::ListGroupsResponse {
             unordered: unordered_consumers(node, &groups),
             groups,
             lags: lags(node),
-            filter_conflicts: raftmq_core::compat::filter_conflicts(node),
+            filter_conflicts,
             shared_client_ids,
             ..Default::default()
         })
@@ -224,7 +237,8 @@ fn unordered_consumers(
     node: &Node,
     groups: &[wire::ConsumerGroup],
 ) -> Vec<wire::UnorderedConsumer> {
-    let unordered = groups.iter().filter_map(|group| {
+    let configured = groups.iter().filter(|group| !names::is_derived_group(&group.name));
+    let unordered = configured.filter_map(|group| {
         let clients = node.clients.clients_in_group(&group.name);
         let members = clients
             .iter()

@@ -169,7 +169,7 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
         };
         let mut relocated_from = None;
         let mut is_moved = false;
-        for command in commands {
+        for command in commands.into_iter().flat_map(split_commit) {
             match command {
                 Command::Send(send) => {
                     let Some(message) =
@@ -215,6 +215,14 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
             return Err(Status::internal(format!("message not found in log entry {}", location.0)));
         };
         location = source;
+    }
+}
+
+/// Returns the sends of a commit as separate commands, and any other command unchanged.
+fn split_commit(command: Command) -> Vec<Command> {
+    match command {
+        Command::Commit(commit) => commit.sends.into_iter().map(Command::Send).collect(),
+        other => vec![other],
     }
 }
 
@@ -433,6 +441,7 @@ impl Scan<'_> {
         outcome.set_state(match end.kind() {
             Kind::Acked => State::Acknowledged,
             Kind::Filtered => State::Filtered,
+            Kind::Expired => State::Expired,
             Kind::OffsetReset => State::SkippedByReset,
             Kind::StartedAfter => State::StartedAfter,
             Kind::OffsetCommitted => State::OffsetCommitted,

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
+use raftmq_proto::limits::TIME_MS_MAX;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
@@ -40,11 +41,22 @@ pub async fn peek(
         read(node, topic_id, &queues, &request)
     };
     let messages = run_blocking(node, read).await?;
+    let attributes =
+        messages.iter().map(|queued| attributes_of(queued).unwrap_or_default()).collect();
     let conversion =
         Conversion::new(api_types::CODECS, messages.iter().map(|queued| &queued.message));
     let convert = move || messages.into_iter().map(|one| api_types::queued(one, &topic)).collect();
     let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;
-    Ok(wire::PeekMessagesResponse { messages, ..Default::default() })
+    Ok(wire::PeekMessagesResponse { messages, attributes, ..Default::default() })
+}
+
+/// Returns the expiry time and the property types of a message, if its sender's protocol has them.
+pub(super) fn attributes_of(queued: &QueuedMessage) -> Option<wire::MessageAttributes> {
+    let extension = queued.message.extension.as_ref()?;
+    Some(wire::MessageAttributes {
+        expires_at_ms: extension.expires_at_ms.min(TIME_MS_MAX),
+        property_types: extension.property_types.clone(),
+    })
 }
 
 fn read(

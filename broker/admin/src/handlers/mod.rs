@@ -29,6 +29,7 @@ pub(crate) mod topics;
 pub(crate) mod transactions;
 pub(crate) mod users;
 
+use raftmq_proto::names;
 use raftmq_proto::raftmq::CatalogEntry;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_raft_store::ProposeError;
@@ -103,6 +104,18 @@ async fn delete_item(
     .map(drop)
 }
 
+/// Rejects a change to an ephemeral topic or consumer group, which is not in the catalog.
+fn check_not_ephemeral(kind: Kind, name: &str) -> Result<(), Status> {
+    if !names::is_ephemeral(name) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "{} {name} is temporary and cannot be changed; the broker deletes it when its clients \
+         disconnect",
+        kind.noun()
+    )))
+}
+
 fn propose_error_status(error: ProposeError) -> Status {
     let text = error.to_string();
     match error {
@@ -125,6 +138,8 @@ fn apply_error_status(error: ApplyError) -> Status {
         ApplyError::Exists(_) => Status::already_exists(text),
         ApplyError::TooManyLiteTopics { .. }
         | ApplyError::TooManyLiteSubscriptions { .. }
+        | ApplyError::InUse { .. }
+        | ApplyError::LeaseExpired
         | ApplyError::TooManyUsers(_) => Status::resource_exhausted(text),
         ApplyError::ReceiptExpired
         | ApplyError::NotPending(_)

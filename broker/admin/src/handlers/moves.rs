@@ -62,6 +62,7 @@ pub(crate) async fn move_topic(
     node: &Node,
     request: wire::MoveTopicRequest,
 ) -> Result<wire::MovePlan, Status> {
+    super::check_not_ephemeral(Kind::Topic, &request.name)?;
     let name = &request.name;
     raftmq_catalog::sync(node).await?;
     let entry = node.state.read().catalog.get(Kind::Topic, name).cloned();
@@ -287,6 +288,8 @@ fn describe(node: &Node, state: &State, topic: &str) -> Vec<wire::TopicMove> {
         };
         if let Some(progress) = raftmq_catalog::move_progress(node, planned.id) {
             let phase = state.moves.committed_phase(topic, planned.id);
+            // A merge of lite topics can no longer be cancelled while it copies.
+            let phase = phase.map(|phase| phase.max(wire::MovePhase::Fenced));
             listed.phase = Some(phase.unwrap_or(wire::MovePhase::Copying).into());
             listed.copied_bytes = progress.copied_bytes;
             listed.error = progress.error;

@@ -8,8 +8,8 @@ use raftmq_state::moves::QUEUES_MAX;
 use tonic::Status;
 
 use super::{
-    create_entry, delete_item, execute, find_topic, impact, invalid_argument, moves, or_not_found,
-    run_blocking, topic_not_found, validate_limit,
+    check_not_ephemeral, create_entry, delete_item, execute, find_topic, impact, invalid_argument,
+    moves, or_not_found, run_blocking, topic_not_found, validate_limit,
 };
 use raftmq_core::node::Node;
 use raftmq_state as state;
@@ -76,6 +76,7 @@ pub async fn update(
     node: &Node,
     request: wire::UpdateTopicRequest,
 ) -> Result<wire::UpdateTopicResponse, Status> {
+    check_not_ephemeral(Kind::Topic, &request.name)?;
     let is_preview = is_update_preview(&request);
     let update = wire::UpdateTopic {
         name: request.name,
@@ -273,6 +274,7 @@ pub async fn delete(
     node: &Node,
     request: wire::DeleteTopicRequest,
 ) -> Result<wire::DeleteTopicResponse, Status> {
+    check_not_ephemeral(Kind::Topic, &request.name)?;
     let name = request.name;
     let mut impact = None;
     if !request.execute {

@@ -153,9 +153,16 @@ impl UnaryService<AnyValue> for UnaryMethod {
     }
 }
 
-/// Restoring a topic under another name requires the same permission for its previous name.
+/// Restoring a topic under another name requires the same permission for its previous name. A
+/// quarantined copy requires a super user, because the policies of its topic do not cover its name.
 fn deleted_topic(request: &wire::UndeleteTopicRequest) -> Option<(&'static str, Resources<'_>)> {
     let name = request.deleted_name.as_str();
+    if [name, &request.name]
+        .iter()
+        .any(|name| name.ends_with(raftmq_state::moves::QUARANTINE_SUFFIX))
+    {
+        return Some(("undelete_quarantined_topic", Resources::default()));
+    }
     (!name.is_empty()).then(|| ("undelete_topic", Resources::topic(name)))
 }
 

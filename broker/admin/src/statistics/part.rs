@@ -215,6 +215,7 @@ impl PartHandler {
         let snapshot = snapshot.ok_or_else(shutting_down)?;
         let traffic = traffic.ok().map(|flows| flows.map(|flow| flow.per_second[0]));
         let lagging = snapshot.groups.iter().map(|row| &row.stats);
+        let lagging = lagging.filter(|group| !raftmq_proto::names::is_ephemeral(&group.name));
         let (oldest_ms, topic_count, group_count) = {
             let state = node.state.read();
             (state.oldest_message_ms(), state.topics.len(), state.groups.len() as u64)

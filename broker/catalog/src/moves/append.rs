@@ -151,12 +151,14 @@ pub fn return_dead_letters(node: &Node, topic_id: TopicId) -> BoxFuture<'_, Resu
 /// Returns the size of the topics that are not in the catalog, which is 0 only if they have no
 /// message. Blocks on the state store.
 pub fn local_bytes(node: &Node) -> u64 {
-    nonempty_local_topics(node).iter().map(|(_, bytes)| bytes).sum()
+    let quarantined = node.state.read().quarantined().map_or(0, raftmq_state::Topic::stored_bytes);
+    quarantined + nonempty_local_topics(node).iter().map(|(_, bytes)| bytes).sum::<u64>()
 }
 
 fn nonempty_local_topics(node: &Node) -> Vec<(Arc<wire::TopicRecord>, u64)> {
     let mut topics = node.state.filter_map_topics(|topic| {
-        (topic.record.uid == 0 && topic.stored_bytes() > 0).then(|| topic.clone())
+        let is_movable = topic.record.uid == 0 && !names::is_ephemeral(&topic.record.name);
+        (is_movable && topic.stored_bytes() > 0).then(|| topic.clone())
     });
     // The size of a queue with holes is only an upper bound.
     topics.retain(|topic| {
@@ -185,7 +187,7 @@ struct Transfer<'a> {
 
 impl Transfer<'_> {
     /// Transfers the delayed messages first, because they can enter a queue during the transfer.
-    async fn run(&self) -> Result<(), Status> {
+    async fn run(self) -> Result<(), Status> {
         let topic_id = self.topic.id();
         let has_pending = self
             .node
@@ -204,13 +206,26 @@ impl Transfer<'_> {
             next = page.next.take();
             Box::pin(self.transfer_delayed(page)).await?;
         }
-        self.transfer_queues(&mut QueueReader::new(self.topic.clone(), Vec::new())).await
+        let mut reader = QueueReader::new(self.topic.clone(), Vec::new());
+        self.transfer_queues(&mut reader).await
     }
 
-    async fn transfer_queues(&self, reader: &mut QueueReader) -> Result<(), Status> {
+    /// Transfers the queued messages. New messages have no rate limit, or producers could outrun the transfer.
+    async fn transfer_queues(mut self, reader: &mut QueueReader) -> Result<(), Status> {
+        let mut backlog_bytes = self
+            .node
+            .state
+            .read()
+            .topics
+            .get(&self.topic.id())
+            .map_or(0, |topic| topic.queued_bytes);
         loop {
             let batch = reader.read(self.node, BATCH_MAX).await?;
             let is_last = batch.is_last;
+            backlog_bytes = backlog_bytes.saturating_sub(batch.records.len() as u64);
+            if backlog_bytes == 0 {
+                self.bytes_per_second = 0;
+            }
             Box::pin(self.transfer_queued(batch)).await?;
             if is_last {
                 return Ok(());

@@ -34,6 +34,8 @@ pub(crate) const CLIENT_RECORD_BYTES: usize = 1024;
 const FILTER_BYTES: usize = 1024;
 /// The estimated memory of an empty consumer state and its dispatcher.
 const CONSUMER_BYTES: usize = 3072;
+/// The memory of one claim with the longest names.
+pub(crate) const CLAIM_BYTES: usize = 2048;
 
 /// Returns whether `added` fits into a pool of `capacity`, of which `total` is used, and into the
 /// share of `user` according to `by_user`. The user 0 is anonymous, and may use the whole pool.
@@ -79,7 +81,11 @@ impl Item {
     /// Returns the estimated memory of the item. A missing consumer state counts as an empty one.
     fn bytes(self, state: &State) -> usize {
         match self {
-            Self::Metadata => state.topics.len() * TOPIC_BYTES + state.groups.len() * GROUP_BYTES,
+            Self::Metadata => {
+                state.topics.len() * TOPIC_BYTES
+                    + state.groups.len() * GROUP_BYTES
+                    + state.claims.count() * CLAIM_BYTES
+            }
             Self::LiteTopics(topic_id) => {
                 state.topics.get(&topic_id).map_or(0, |topic| topic.lite.len() * LITE_TOPIC_BYTES)
             }

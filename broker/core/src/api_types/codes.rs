@@ -92,8 +92,10 @@ fn apply_error_code(error: &ApplyError) -> Code {
         ApplyError::TooManyLiteTopics { .. } => Code::LiteTopicQuotaExceeded,
         ApplyError::TooManyLiteSubscriptions { .. } => Code::LiteSubscriptionQuotaExceeded,
         // Only admin requests modify users, so clients never see these errors.
-        ApplyError::UserNotFound(_) | ApplyError::CatalogChanged | ApplyError::TooManyUsers(_) => {
-            Code::BadRequest
-        }
+        ApplyError::UserNotFound(_)
+        | ApplyError::InUse { .. }
+        | ApplyError::LeaseExpired
+        | ApplyError::CatalogChanged
+        | ApplyError::TooManyUsers(_) => Code::BadRequest,
     }
 }

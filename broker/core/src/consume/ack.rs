@@ -56,13 +56,16 @@ impl BrokerRequest for Ack {
         node: &Node,
         caller: &RequestContext,
     ) -> Result<Self::Response, HandleError> {
-        let ids = resolve_ids(node, &self.group, &self.topic)?;
+        let ids = resolve_ids(node, caller, &self.group, &self.topic)?;
         let mut submitted = Vec::with_capacity(self.receipt_handles.len());
         for receipt_handle in &self.receipt_handles {
             submitted.push(match decode_receipt(node, ids, receipt_handle) {
                 Ok(receipt) => {
-                    let command =
-                        Command::Ack(wire::Ack { receipt: Some(receipt), filtered: false });
+                    let command = Command::Ack(wire::Ack {
+                        receipt: Some(receipt),
+                        filtered: false,
+                        expired: false,
+                    });
                     let slot = node.proposer.slot().await?;
                     let is_urgent = holds_up_consumer(&node.state.read(), &receipt);
                     Ok((
@@ -114,7 +117,7 @@ fn holds_up_consumer(state: &State, receipt: &wire::Receipt) -> bool {
 }
 
 /// Frees the capacity of a delivery in its consumer's prefetch window.
-fn record_processed(
+pub(crate) fn record_processed(
     node: &Node,
     caller: &RequestContext,
     ids: GroupTopic,
@@ -160,7 +163,7 @@ impl BrokerRequest for ChangeInvisible {
     }
 
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<String, HandleError> {
-        let ids = resolve_ids(node, &self.group, &self.topic)?;
+        let ids = resolve_ids(node, caller, &self.group, &self.topic)?;
         let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
         let now_ms = node.now_ms();
         let command = wire::ChangeInvisible {
@@ -199,7 +202,7 @@ impl BrokerRequest for ForwardToDeadLetter {
     }
 
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
-        let ids = resolve_ids(node, &self.group, &self.topic)?;
+        let ids = resolve_ids(node, caller, &self.group, &self.topic)?;
         let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
         let command = wire::DeadLetter { receipt: Some(receipt), exhausted: false };
         node.proposer.execute(command).await??;
@@ -261,15 +264,22 @@ pub fn count_dead_letter(node: &Node, ids: GroupTopic) {
     node.counters.add(SeriesKey::consumed(ids), &[("rocketmq_send_to_dlq_messages_total", 1)]);
 }
 
-fn resolve_ids(node: &Node, group: &str, topic: &str) -> Result<GroupTopic, RequestError> {
+/// Returns the IDs under which the caller receives from a topic as a member of `group`.
+pub(crate) fn resolve_ids(
+    node: &Node,
+    caller: &RequestContext,
+    group: &str,
+    topic: &str,
+) -> Result<GroupTopic, RequestError> {
     let topic_id = node.topic_id(topic)?;
-    Ok(GroupTopic::new(node.group_id(group)?, topic_id))
+    let own = super::broadcast::own_group(node, caller, group);
+    Ok(GroupTopic::new(node.group_id(own.as_deref().unwrap_or(group))?, topic_id))
 }
 
 /// Decodes a receipt handle and checks that it belongs to this consumer group and topic, or to the
 /// group's retry topic, and that this broker group (Raft group) issued it. Another broker group may
 /// use the same consumer group and topic ids.
-fn decode_receipt(
+pub(crate) fn decode_receipt(
     node: &Node,
     ids: GroupTopic,
     receipt_handle: &str,

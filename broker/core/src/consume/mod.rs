@@ -15,11 +15,14 @@
 //! The `dispatch` module decides which messages a receive request gets.
 
 pub(crate) mod ack;
+mod broadcast;
+mod browse;
 mod internal_topic;
 pub mod lite_topics;
 mod offsets;
 mod pull;
 mod receive;
+mod settle;
 #[cfg(test)]
 mod state_budget_test;
 
@@ -32,16 +35,19 @@ use serde::{Deserialize, Serialize};
 pub use self::ack::{
     Ack, ChangeInvisible, ClientTermination, ForwardToDeadLetter, count_dead_letter,
 };
+pub use self::browse::{Browse, Browsed};
 pub use self::internal_topic::ensure_internal_topic;
 pub use self::lite_topics::SubscribeLite;
 pub(crate) use self::offsets::flush_buffered_commits;
 pub use self::offsets::{CommitOffset, GetOffset, Position, QueryOffset};
 pub(crate) use self::pull::ReportPull;
 pub use self::pull::{Pull, Pulled};
+pub use self::receive::interrupt::Interrupt;
 #[cfg(test)]
 pub(crate) use self::receive::tests::{fill, recreate_topic};
 pub use self::receive::{Delivered, Receive, confirm_response};
 pub(crate) use self::receive::{confirm_deliveries, record_forwarded_deliveries};
+pub use self::settle::{Settle, Settlement};
 use crate::log::Record;
 use crate::metrics::SeriesKey;
 use crate::node::Node;
@@ -84,6 +90,12 @@ impl QueuedMessage {
         let is_dead_letter = entry.dead_letter;
         Self { message, queue_id, offset, stored_ms, is_dead_letter }
     }
+}
+
+/// Returns whether a message must no longer be delivered. Dead letters do not expire.
+fn is_expired(node: &Node, message: &Record, entry: &IndexEntry) -> bool {
+    let expires_at_ms = message.extension.as_ref().map_or(0, |extension| extension.expires_at_ms);
+    expires_at_ms != 0 && !entry.dead_letter && expires_at_ms <= node.wall_ms()
 }
 
 /// Checks that the consumer group is not paused and that the topic is readable.

@@ -58,6 +58,7 @@ fn receive(group: u32) -> Receive {
         renew: false,
         attempt_hash: 0,
         one_per_message_group: false,
+        owner: None,
         message_bytes_max: None,
     }
 }
@@ -108,7 +109,11 @@ async fn deliveries_of_one_group_or_user_leave_room_for_the_others() {
     assert_eq!(again.iter().map(|receipt| receipt.offset).collect::<Vec<_>>(), [0]);
 
     for receipt in again.iter().chain(&stuck[1..]) {
-        propose(&node, Command::Ack(wire::Ack { receipt: Some(*receipt), filtered: false })).await;
+        propose(
+            &node,
+            Command::Ack(wire::Ack { receipt: Some(*receipt), filtered: false, expired: false }),
+        )
+        .await;
     }
     assert_eq!(drain(&node, "a", 3).await.len(), 30);
 

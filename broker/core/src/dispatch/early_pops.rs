@@ -305,6 +305,11 @@ impl<'a> Tails<'a> {
         {
             return None;
         }
+        // A new message must not overtake the messages that were returned to the queue.
+        let returned = Default::default()..(1, QueueId(0), QueueOffset(0));
+        if group.settings().binding.is_some() && consumer.unowned(.., returned).next().is_some() {
+            return None;
+        }
         let fifo = state.keeps_order(ids);
         let regular_pops: Vec<_> = regular_pops.iter().filter(|pop| pop.ids() == ids).collect();
         let queues = sent.iter().filter_map(|(&queue_id, messages)| {

@@ -114,6 +114,12 @@ impl FilterResults {
         });
     }
 
+    /// Lets the request pop expired messages whatever its filter is, which removes them.
+    pub(crate) fn take_expired(&mut self, positions: Vec<(QueueId, QueueOffset)>) {
+        self.matches
+            .extend(positions.into_iter().map(|position| (position, FilterMatch::Requester)));
+    }
+
     fn evaluate_until(
         &mut self,
         own_filter: &Filter,

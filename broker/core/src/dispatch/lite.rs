@@ -483,6 +483,8 @@ mod tests {
             one_lite_topic: true,
             one_per_message_group: false,
             may_add_deliveries: true,
+            is_claimed: false,
+            is_exhaustive: false,
             filter_results: &filter_results,
             index_cache: &index_cache,
         };

@@ -41,6 +41,11 @@ pub(crate) struct SelectQuery<'a> {
     pub renew: bool,
     /// Whether the client owns the deliveries even without `renew`.
     pub prefetches: bool,
+    /// Whether `client_id` is the owner of a claim. It then gets returned messages strictly before others,
+    /// and may continue the message groups that it holds.
+    pub(crate) is_claimed: bool,
+    /// Whether the request may be left without messages only if the whole backlog has none for it.
+    pub(crate) is_exhaustive: bool,
     pub max_attempts: u32,
     /// Whether the messages of a message group must be delivered in order.
     pub fifo: bool,
@@ -75,6 +80,8 @@ pub(crate) enum SelectOutcome {
     Submitted(PendingPop),
     /// No message is available.
     Empty,
+    /// The exhaustive request must select again, because a pop is pending or a scan has stopped early.
+    Inconclusive,
     /// The caller must evaluate filters on these messages and select again.
     NeedsFilterResults(Slot, PendingFilter),
     /// The caller must read these index entries and select again.

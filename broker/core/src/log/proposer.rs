@@ -496,7 +496,7 @@ impl Batch {
         self.cost += command.cost();
         self.size += command.size();
         self.changes += command.changes.max(1);
-        self.has_sends |= command.kind == command::SEND;
+        self.has_sends |= matches!(command.kind, command::SEND | command::COMMIT);
         self.has_other_than_progress |= !command.is_progress();
         self.urgent_count += u64::from(proposal.is_urgent);
         self.proposals.push(proposal);

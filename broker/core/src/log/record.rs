@@ -59,9 +59,12 @@ impl Record {
         &self.bytes
     }
 
-    /// Returns the extra memory used by keys and properties beyond the typical number.
+    /// Returns the extra memory used by keys, properties and property types beyond the typical
+    /// number. The envelope of a decoded record needs none, because it is a slice of the encoding.
     pub(crate) fn decoded_bytes(&self) -> usize {
-        (self.keys.len() + self.properties.len()).saturating_sub(TYPICAL_ENTRY_COUNT) * ENTRY_BYTES
+        let types = self.extension.as_ref().map_or(0, |extension| extension.property_types.len());
+        let entries = self.keys.len() + self.properties.len() + types;
+        entries.saturating_sub(TYPICAL_ENTRY_COUNT) * ENTRY_BYTES
     }
 
     /// Returns the memory in bytes that the decoded and decompressed message needs in addition to

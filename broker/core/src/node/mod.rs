@@ -11,6 +11,7 @@ mod assemble;
 pub mod broker_groups;
 pub mod cluster_view;
 mod extensions;
+pub(crate) mod leases;
 pub(crate) mod moves;
 pub(crate) mod name_servers;
 pub(crate) mod remote_consumers;
@@ -296,14 +297,16 @@ impl Node {
         // then produces a higher revision, which causes all topics to be registered again.
         let route = self.route_without_topics();
         // A topic that has moved is listed in the route of its new broker group.
-        let mut topics = self
-            .state
-            .filter_map_topics(|topic| topic.is_local().then(|| route_topic(&topic.record)));
+        let mut topics = self.state.filter_map_topics(|topic| {
+            (topic.is_local() && !names::is_ephemeral(&topic.record.name))
+                .then(|| route_topic(&topic.record))
+        });
         // RocketMQ's tools derive consumer group names from retry topics, so list a placeholder for
         // each group that has no retry topic yet.
         let retries = self.state.map_groups(|group| names::retry_topic(&group.name));
         let mut missing = self.state.flat_map_in_steps(&retries, |state, name| {
-            state.topic(name).is_none().then(|| auto_created_topic(name))
+            let is_ephemeral = names::group_of_topic(name).is_some_and(names::is_ephemeral);
+            (!is_ephemeral && state.topic(name).is_none()).then(|| auto_created_topic(name))
         });
         missing.truncate(RETRY_PLACEHOLDERS_MAX);
         topics.extend(missing);

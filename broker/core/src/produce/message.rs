@@ -12,7 +12,7 @@ pub const PRODUCER_GROUP: &str = "PGROUP";
 
 /// The property that marks a message as a tombstone for its key in a compacted topic. An empty body
 /// has the same effect, but the official Java clients cannot send one.
-const DELETE_KEY: &str = "DELETE_KEY";
+pub const DELETE_KEY: &str = "DELETE_KEY";
 
 /// Returns whether the message is a tombstone that deletes its key from a compacted topic.
 pub fn deletes_key(message: &wire::Message) -> bool {

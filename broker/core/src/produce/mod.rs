@@ -12,7 +12,7 @@
 pub(crate) mod check_queue;
 pub mod message;
 mod recall;
-mod send;
+pub(crate) mod send;
 pub(crate) mod transaction;
 
 pub use self::recall::Recall;

@@ -76,6 +76,10 @@ pub struct SendOptions {
     pub checks_labels: bool,
     /// Whether each message must name the topic of the request.
     pub requires_same_topic: bool,
+    /// Whether a message may have an empty body, and may combine a delay, a message group and a priority.
+    /// The last two then take precedence over the queue of the request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_independent_fields: bool,
 }
 
 impl SendOptions {
@@ -162,6 +166,9 @@ impl BrokerRequest for SendMessages {
         let settings = node.settings();
         for message in &self.messages {
             check_message(message, || *now_ms, &settings)?;
+            if !self.options.has_independent_fields {
+                check_one_kind(message)?;
+            }
             // `Service` has validated the topic of the request.
             if message.topic != self.topic {
                 if self.options.requires_same_topic {
@@ -183,7 +190,7 @@ impl BrokerRequest for SendMessages {
         caller: &RequestContext,
     ) -> Result<Vec<Stored>, HandleError> {
         let started = Instant::now();
-        let sizes: Vec<usize> = self.messages.iter().map(|message| message.bytes().len()).collect();
+        let sizes = self.sizes();
         let _reservation = node.disk_budget.reserve(&sizes)?;
         let topic = check_topic(node, self)?;
         let topic_id = topic.id();
@@ -207,9 +214,7 @@ impl BrokerRequest for SendMessages {
         }
         let mut new_ids = new_ids.into_iter();
         let duplicates = sent.iter().filter(|sent| sent.is_duplicate).count() as u64;
-        node.throughput.record_send(sizes.len() as u64 - duplicates, started.elapsed());
-        node.throughput.record_sent_bytes(topic_id, bytes, started);
-        self.record_metrics(node, topic_id, &sizes, bytes, duplicates);
+        self.record_metrics(node, topic_id, &sizes, duplicates, started);
         let recall_handle = |timer| handle::encode_recall(topic_id, &timer);
         let stored = sent.into_iter().map(|sent| Stored {
             topic_id,
@@ -229,20 +234,28 @@ impl SendMessages {
     }
 
     /// Returns whether the topic's size limit applies. Tombstones are exempt, because they free space.
-    fn is_size_limited(&self, topic: &wire::TopicSettings) -> bool {
+    pub(crate) fn is_size_limited(&self, topic: &wire::TopicSettings) -> bool {
         topic.unconsumed_bytes_max() > 0
             && !(topic.compacted()
                 && self.messages.iter().all(|record| message::deletes_key(record)))
     }
 
-    fn record_metrics(
+    /// Returns the size of each record in bytes.
+    pub(crate) fn sizes(&self) -> Vec<usize> {
+        self.messages.iter().map(|message| message.bytes().len()).collect()
+    }
+
+    pub(crate) fn record_metrics(
         &self,
         node: &Node,
         topic_id: TopicId,
         sizes: &[usize],
-        bytes: u64,
         duplicates: u64,
+        started: Instant,
     ) {
+        let bytes = sizes.iter().sum::<usize>() as u64;
+        node.throughput.record_send(sizes.len() as u64 - duplicates, started.elapsed());
+        node.throughput.record_sent_bytes(topic_id, bytes, started);
         // The messages of one request almost always have the same type.
         let message_type =
             self.messages.first().map_or("", |message| message.message_type().as_str_name());
@@ -259,7 +272,7 @@ impl SendMessages {
 }
 
 /// Assigns each message to a queue and converts it to its form in the log.
-async fn choose_queues(
+pub(crate) async fn choose_queues(
     node: &Node,
     caller: &RequestContext,
     send: &SendMessages,
@@ -281,8 +294,12 @@ async fn choose_queues(
         // in its queue, because consumer offsets are copied per queue.
         let is_copy =
             !topic.settings().compacted() && record.properties.contains_key(names::COPY_OF);
+        let selects_queue = send.options.has_independent_fields
+            && (message_group_hash != 0 || record.priority.is_some());
+        let requested =
+            send.queue_ids.get(index).copied().or(send.queue_id).filter(|_| !selects_queue);
         NewMessage {
-            queue_id: match (lite_id, send.queue_ids.get(index).copied().or(send.queue_id)) {
+            queue_id: match (lite_id, requested) {
                 (Some(queue_id), _) => *queue_id,
                 // Honor the client's queue, except that in a FIFO-only or compacted topic a message
                 // goes to the queue of its message group or key, as for gRPC producers.
@@ -348,7 +365,10 @@ pub fn choose_queue(
 
 /// Checks that the topic accepts the messages, charges them to its rate limit if requested, and
 /// returns the topic.
-fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord>, RequestError> {
+pub(crate) fn check_topic(
+    node: &Node,
+    send: &SendMessages,
+) -> Result<Arc<wire::TopicRecord>, RequestError> {
     let name = send.topic.as_str();
     let state = node.state.read();
     let topic = state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
@@ -367,7 +387,9 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
             taken: type_names(&topic.record.settings().message_types),
         });
     }
-    send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
+    if !send.options.has_independent_fields || topic.record.settings().compacted() {
+        send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
+    }
     let topic_id = topic.id();
     let rate_max = topic.record.settings().send_rate_max();
     if send.options.charges_rate_limit
@@ -428,8 +450,7 @@ fn check_message(
     }
     let validate = |label: &Option<String>| label.as_deref().map_or(Ok(()), validate_label);
     validate(&message.message_group).map_err(InvalidMessage::MessageGroup)?;
-    validate(&message.lite_topic).map_err(InvalidMessage::LiteTopic)?;
-    check_one_kind(message)
+    validate(&message.lite_topic).map_err(InvalidMessage::LiteTopic)
 }
 
 /// Validates the tag, keys and properties for [`SendOptions::checks_labels`].
@@ -522,7 +543,10 @@ mod tests {
             message_bytes_max: Some(1024),
             ..Default::default()
         };
-        check_labels(&message).and_then(|()| check_message(&message, || NOW_MS, &settings)).err()
+        check_labels(&message)
+            .and_then(|()| check_message(&message, || NOW_MS, &settings))
+            .and_then(|()| check_one_kind(&message))
+            .err()
     }
 
     #[test]

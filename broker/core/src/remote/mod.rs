@@ -162,12 +162,7 @@ pub(crate) async fn forward(
         _ => Purpose::ForwardLarge,
     };
     let stream = connection(node, destination, &request, purpose)?;
-    let mut envelope = envelope(context, request);
-    if destination.broker_group_id != node.raft.broker_group_id() {
-        // This leader has checked the revision, and the other broker group may lag behind it.
-        envelope.user_revision = 0;
-    }
-    exchange(&stream, context, envelope, purpose).await
+    exchange(&stream, context, envelope(context, request), purpose).await
 }
 
 /// Returns the connection for `purpose`, unless the request is too large to send.

@@ -251,7 +251,7 @@ pub fn decompressed_len(encoding: Encoding, body: &[u8], bytes_max: u64) -> io::
 ///
 /// # Errors
 /// Fails if the body is invalid for its encoding or expands beyond its recorded size.
-pub(crate) fn decompressed_body(message: &Message) -> io::Result<Bytes> {
+pub fn decompressed_body(message: &Message) -> io::Result<Bytes> {
     let encoding = message.body_encoding();
     if encoding == Encoding::Identity {
         return Ok(message.body.clone());

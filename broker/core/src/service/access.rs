@@ -329,9 +329,14 @@ impl Node {
         if super_user && !user.is_super {
             return Err(RequestError::NotSuper(name.to_owned()));
         }
+        // The name of an ephemeral topic is a secret, and its front end lets only the creator consume it.
+        let is_open = |name: &str| {
+            names::is_ephemeral(name)
+                && (topic == [Action::Pub] || access.request == RequestName::CONSUME_DERIVED)
+        };
         let needed = [
             Some((Resource::Cluster(&self.config.cluster), cluster)),
-            resources.topic.map(|name| topic_resource(name, topic)),
+            resources.topic.filter(|name| !is_open(name)).map(|name| topic_resource(name, topic)),
             resources.group.map(|name| (Resource::Group(name), group)),
         ];
         for (resource, actions) in needed.into_iter().flatten() {

@@ -47,6 +47,26 @@ impl Service {
         self.node.is_authorized(access, resources)
     }
 
+    /// Checks that the user of a connection still exists, is enabled and has the same secret key.
+    ///
+    /// # Errors
+    /// Fails if the user is revoked, or if the cluster has enabled authentication since.
+    pub fn check_user(&self, access: &AuthContext) -> Result<(), RequestError> {
+        self.node.authorize(access, Resources::default())
+    }
+
+    /// Returns whether the user of `access` may send to at least one topic.
+    pub fn may_publish(&self, access: &AuthContext) -> bool {
+        let may_publish = |name| {
+            self.node
+                .acl
+                .borrow()
+                .user(name)
+                .is_some_and(|user| raftmq_state::acl::may_publish(user))
+        };
+        access.user.as_deref().is_none_or(may_publish)
+    }
+
     /// Returns whether a request may create `resources` automatically.
     pub fn may_auto_create(&self, access: &AuthContext, resources: Resources<'_>) -> bool {
         self.node.may_auto_create(access, resources)

@@ -138,7 +138,9 @@ fn is_system_topic(node: &Node, name: &str) -> bool {
     let cluster = name.strip_suffix(names::REPLY_TOPIC_SUFFIX);
     names::is_broker_managed_topic(name)
         && cluster.is_none_or(|cluster| cluster == node.config.cluster)
-        && group.is_none_or(|group| node.state.read().group(group).is_some())
+        && group.is_none_or(|group| {
+            !names::is_ephemeral(group) && node.state.read().group(group).is_some()
+        })
 }
 
 /// Checks that the limit allows one more topic or group to be created automatically.
@@ -155,6 +157,14 @@ fn check_capacity(node: &Node, client_key: &str, bytes: usize) -> Result<(), Req
     let state = node.state.read();
     check_count(state.topics.len(), state.groups.len())?;
     node.memory.state.reserve(&state, client_key, Item::Metadata, bytes)
+}
+
+/// Checks that a client may create one more topic and one more consumer group automatically.
+///
+/// # Errors
+/// Fails if their number or the memory budget for them is exhausted.
+pub fn reserve_definitions(node: &Node, client_key: &str) -> Result<(), RequestError> {
+    check_capacity(node, client_key, TOPIC_BYTES + GROUP_BYTES)
 }
 
 /// Creates a topic unless it exists, with `queue_count` queues or the default number. Must run on

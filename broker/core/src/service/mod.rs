@@ -18,6 +18,7 @@
 pub(crate) mod access;
 mod authorization;
 mod budgets;
+mod claims;
 mod clients;
 pub mod create;
 mod deferred;
@@ -27,6 +28,7 @@ mod lookup;
 pub mod members;
 mod peer_port;
 mod permissions;
+mod placement;
 mod pull;
 mod read_index;
 mod registry;
@@ -40,6 +42,7 @@ use std::time::Duration;
 
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
+use futures::future::Either;
 use raftmq_proto::names;
 use raftmq_raft_store::{Leadership, ProposeError};
 use raftmq_state::ApplyError;
@@ -47,8 +50,10 @@ use raftmq_transport::{Quota, QuotaPermit};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub use self::claims::ClaimGuard;
 use self::members::PendingRegistrations;
 pub use self::peer_port::{core_requests, peer_routes, with_peer_service};
+pub use self::placement::{BrokerGroupId, Placement};
 use self::pull::ReadLeases;
 pub use self::registry::RequestRegistry;
 use self::registry::{AnyRequest, AnyResponse};
@@ -117,15 +122,16 @@ impl Service {
         context: &'a RequestContext,
         request: &'a C,
     ) -> impl Future<Output = Result<C::Response, RequestError>> + Send + use<'a, C> {
-        self.call_any(context, request).map_ok(registry::downcast::<C>)
+        self.call_any(None, context, request).map_ok(registry::downcast::<C>)
     }
 
     fn call_any<'a>(
         &'a self,
+        broker_group: Option<BrokerGroupId>,
         context: &'a RequestContext,
         request: &'a dyn AnyRequest,
     ) -> BoxFuture<'a, Result<AnyResponse, RequestError>> {
-        Box::pin(self.admit_and_execute(context, request).inspect_err(move |error| {
+        Box::pin(self.admit_and_execute(broker_group, context, request).inspect_err(move |error| {
             if let RequestError::TopicNotFound(topic) = error {
                 self.node.record_missing_topic(topic, &context.address);
             } else if let RequestError::GroupNotFound(group) = error {
@@ -136,6 +142,7 @@ impl Service {
 
     async fn admit_and_execute(
         &self,
+        broker_group: Option<BrokerGroupId>,
         context: &RequestContext,
         request: &dyn AnyRequest,
     ) -> Result<AnyResponse, RequestError> {
@@ -145,9 +152,13 @@ impl Service {
         let requester = context.response_permit.requester();
         let _memory_permit =
             self.node.memory.reserve_decoded(requester, request.decoded_bytes())?;
+        let execute = || match broker_group {
+            None => Either::Left(retry_on_leader(&self.node, context, request)),
+            Some(id) => Either::Right(placement::execute_in(&self.node, id, context, request)),
+        };
         let Some(empty_response) = request.empty_response() else {
             let _permit = self.acquire_permit(context, false)?;
-            return retry_on_leader(&self.node, context, request).await;
+            return execute().await;
         };
         if !context.response_permit.has_capacity() {
             return Err(response_budget_exceeded());
@@ -155,7 +166,7 @@ impl Service {
         let _permit = self.acquire_permit(context, true)?;
         tokio::select! {
             biased;
-            result = retry_on_leader(&self.node, context, request) => result,
+            result = execute() => result,
             () = self.wait_for_long_poll_shutdown() => Ok(empty_response),
         }
     }
@@ -192,6 +203,20 @@ async fn execute_with_retry<C: BrokerRequest>(
     Box::pin(retry_on_leader(node, context, request)).await.map(registry::downcast::<C>)
 }
 
+/// Authorizes a request again if its user has changed, because the leader would reject it otherwise.
+fn reauthorize(
+    node: &Node,
+    context: &mut Cow<'_, RequestContext>,
+    request: &dyn AnyRequest,
+) -> Result<(), RequestError> {
+    let revision = node.user_revision(&context.access);
+    if revision != context.access.revision {
+        node.authorize(&context.access, request.resources())?;
+        context.to_mut().access.revision = revision;
+    }
+    Ok(())
+}
+
 async fn retry_on_leader(
     node: &Node,
     context: &RequestContext,
@@ -203,12 +228,7 @@ async fn retry_on_leader(
     let mut backoff = BACKOFF_MIN;
     let mut context = Cow::Borrowed(context);
     loop {
-        // The leader rejects a request whose user has changed, so authorize it again.
-        let revision = node.user_revision(&context.access);
-        if revision != context.access.revision {
-            node.authorize(&context.access, request.resources())?;
-            context.to_mut().access.revision = revision;
-        }
+        reauthorize(node, &mut context, request)?;
         let context = &*context;
         let leader = leadership.borrow_and_update().clone();
         match &leader {
@@ -504,6 +524,7 @@ mod tests {
             renew: false,
             attempt_hash: 0,
             one_per_message_group: false,
+            owner: None,
             message_bytes_max: None,
         };
         let pull = Pull::for_test(7, wait);

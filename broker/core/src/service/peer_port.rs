@@ -33,6 +33,11 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<produce::Recall>();
     registry.register::<consume::Receive>();
     registry.register::<consume::Ack>();
+    registry.register::<consume::Settle>();
+    registry.register::<consume::Browse>();
+    registry.register::<consume::Interrupt>();
+    registry.register::<crate::commit::Commit>();
+    registry.register::<super::claims::ClaimRequest>();
     registry.register::<consume::ChangeInvisible>();
     registry.register::<consume::ForwardToDeadLetter>();
     registry.register::<consume::SubscribeLite>();

@@ -43,6 +43,11 @@ const fn cluster(cluster: &'static [Action]) -> RequiredPermission {
 }
 
 impl RequestName {
+    /// Consuming through a consumer group whose name the front end has derived, which needs no policy.
+    pub const CONSUME_DERIVED: Self = Method("consume_derived");
+    /// Committing a transaction whose deliveries stem from [`Self::CONSUME_DERIVED`].
+    pub const COMMIT_DERIVED: Self = Method("commit_derived");
+
     /// Returns the required permission, or `None` if the method is not in the table. A test in
     /// `broker/remoting/src/connection.rs` checks that only unsupported requests lack an entry.
     pub fn lookup_permission(self) -> Option<RequiredPermission> {
@@ -55,6 +60,10 @@ impl RequestName {
             "check_filter" => ANY_USER,
             // A client can terminate only itself.
             "notify_client_termination" => ANY_USER,
+            "open_connection" => ANY_USER,
+            // `Service::commit` authorizes each part of the transaction.
+            "commit_transaction" | "commit_derived" => ANY_USER,
+            "consume_derived" => topic(&[Sub]),
 
             "send_message" | "end_transaction" | "recall_message" => topic(&[Pub]),
 
@@ -114,6 +123,7 @@ impl RequestName {
             "update_cluster_settings" | "promote_catalog" | "admit_broker_group" => SUPER_USER,
             // Gives up on log entries that no replica has, which deletes messages of any topic.
             "accept_loss" | "accept_clock_jump" => SUPER_USER,
+            "undelete_quarantined_topic" => SUPER_USER,
             // Backups expose all data, including the secret keys of all users.
             "begin_backup" | "read_backup_file" | "read_backup_log" | "record_backup" => SUPER_USER,
 

@@ -17,6 +17,7 @@
 
 mod clock;
 pub mod disk;
+pub mod leases;
 pub mod redelivery;
 pub mod registrar;
 mod relocation;

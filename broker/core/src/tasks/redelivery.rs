@@ -228,8 +228,7 @@ async fn purge_topics(node: &Node, now_ms: u64) {
         let expired = {
             let state = node.state.read();
             state.last_deleted(|topic| {
-                topic.deleted_ms <= until_ms
-                    && !state.is_quarantined(&state.deleted_topics[&topic.id()])
+                topic.deleted_ms <= until_ms && !state.deleted_topics[&topic.id()].is_quarantined()
             })
         };
         let Some(topic) = expired else { return };
@@ -538,13 +537,17 @@ fn for_each_owned(
             // Skip stale index entries. An offset reset may leave very many of them.
             if let Some((record, receipt)) = delivery(consumer_state, ids, queue_id, offset) {
                 let owner = record.client_id().map_or("", |client_id| client_id);
-                let is_alive = *alive.entry(owner).or_insert_with(|| node.clients.is_alive(owner));
+                // The owner of a claim repeats a receive until it has the response.
+                let is_claimed = state.claims.has_owner(owner);
+                let is_alive = is_claimed
+                    || *alive.entry(owner).or_insert_with(|| node.clients.is_alive(owner));
                 let age_ms = now_ms.saturating_sub(record.delivered_ms);
                 let is_inherited = record.delivered_ms <= term.inherited_until_ms;
                 let progress = dispatcher.progress(&receipt);
                 // An earlier renewal proves that a previous leader confirmed the delivery.
-                let is_confirmed =
-                    record.is_renewed() || progress == Some(DeliveryProgress::Confirmed);
+                let is_confirmed = is_claimed
+                    || record.is_renewed()
+                    || progress == Some(DeliveryProgress::Confirmed);
                 let is_time_used_up = visible_at_ms >= record.delivered_ms + processing_ms_max;
                 let action = if !is_alive || is_confirmed && is_time_used_up {
                     OwnedAction::Abandon

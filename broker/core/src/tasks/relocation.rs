@@ -170,7 +170,7 @@ async fn purge_for_space(node: &Node, batch: &[Message]) -> bool {
     let deleted = |message: &Message| {
         let state = node.state.read();
         let topic = state.deleted_topics.get(&message.ids.topic)?;
-        (!state.is_quarantined(topic)).then(|| topic.record.clone())
+        (!topic.is_quarantined()).then(|| topic.record.clone())
     };
     let Some(topic) = batch.iter().find_map(deleted) else { return false };
     tracing::warn!(

@@ -165,7 +165,7 @@ fn number_order(left: &Value<'_>, right: &Value<'_>) -> Option<Ordering> {
 }
 
 /// Coerces a string to a boolean. Anything but a case-insensitive "true" is false.
-fn parse_bool(text: &str) -> bool {
+pub(super) fn parse_bool(text: &str) -> bool {
     text.eq_ignore_ascii_case("true")
 }
 
@@ -175,7 +175,7 @@ fn parse_integer(text: &str) -> Option<i64> {
 }
 
 /// Coerces a decimal string to a float. Rejects "inf" and "nan".
-fn parse_float(text: &str) -> Option<f64> {
+pub(super) fn parse_float(text: &str) -> Option<f64> {
     let decimal = |byte: u8| byte.is_ascii_digit() || b"+-.eE".contains(&byte);
     if text.bytes().all(decimal) { text.parse().ok() } else { None }
 }
@@ -185,7 +185,7 @@ impl Comparison {
         !matches!(self, Self::Equal | Self::NotEqual)
     }
 
-    fn holds(self, order: Ordering) -> bool {
+    pub(super) fn holds(self, order: Ordering) -> bool {
         match self {
             Self::Equal => order.is_eq(),
             Self::NotEqual => order.is_ne(),

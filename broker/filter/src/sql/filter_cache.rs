@@ -1,6 +1,6 @@
-//! A process-wide LRU cache of the syntax trees of long SQL92 filter conditions.
+//! A process-wide LRU cache of the syntax trees of long SQL92 conditions and selectors.
 //!
-//! A tree takes up to 25 times the memory of its source text, and every pull or receive request
+//! A tree takes dozens of times the memory of its source text, and every pull or receive request
 //! contains the text again. Requests and subscriptions therefore keep only the text of a long
 //! condition. An evicted tree is parsed again when a message has to be filtered.
 
@@ -9,22 +9,22 @@ use std::sync::{Arc, LazyLock};
 use lru::LruCache;
 use raftmq_env::sync::Mutex;
 
-use super::ast::Node;
+use super::{Source, Tree};
 
 /// The cache capacity in bytes of source text, enough for 128 conditions of maximum length.
 const TEXT_BYTES_MAX: usize = 2 << 20;
 
 /// The trees by source text, and the total length of these texts in bytes.
-type TreeCache = (LruCache<Box<str>, Arc<Node>>, usize);
+type TreeCache = (LruCache<Source, Arc<Tree>>, usize);
 
 static TREE_CACHE: LazyLock<Mutex<TreeCache>> =
     LazyLock::new(|| Mutex::new((LruCache::unbounded(), 0)));
 
 /// Returns the cached tree of `source`, calling `parse` on a cache miss.
 pub(super) fn get_or_parse<E>(
-    source: &str,
-    parse: impl FnOnce() -> Result<Arc<Node>, E>,
-) -> Result<Arc<Node>, E> {
+    source: &Source,
+    parse: impl FnOnce() -> Result<Arc<Tree>, E>,
+) -> Result<Arc<Tree>, E> {
     if let Some(tree) = TREE_CACHE.lock().0.get(source) {
         return Ok(tree.clone());
     }
@@ -32,13 +32,13 @@ pub(super) fn get_or_parse<E>(
     let tree = parse()?;
     let mut evicted = Vec::new();
     let (trees, bytes) = &mut *TREE_CACHE.lock();
-    if trees.put(source.into(), tree.clone()).is_none() {
-        *bytes += source.len();
+    if trees.put(source.clone(), tree.clone()).is_none() {
+        *bytes += source.text.len();
     }
     while *bytes > TEXT_BYTES_MAX
-        && let Some((text, tree)) = trees.pop_lru()
+        && let Some((oldest, tree)) = trees.pop_lru()
     {
-        *bytes -= text.len();
+        *bytes -= oldest.text.len();
         evicted.push(tree);
     }
     Ok(tree)
@@ -58,7 +58,7 @@ mod tests {
             (0..200).map(|number| Expression::parse(&text(number)).unwrap()).collect();
         assert!(all.iter().all(|expression| expression.root.is_none()));
         assert!(TREE_CACHE.lock().1 <= TEXT_BYTES_MAX);
-        assert!(!TREE_CACHE.lock().0.contains(all[0].source()));
+        assert!(!TREE_CACHE.lock().0.contains(&all[0].source));
         let properties = [("a".to_owned(), "0".to_owned())].into();
         let message = wire::Message { properties, ..Default::default() };
         let message_properties = MessageProperties { message: &message, is_dead_letter: false };

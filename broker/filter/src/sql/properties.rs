@@ -11,6 +11,11 @@ use raftmq_proto::raftmq::Message;
 pub trait Properties {
     /// Returns the value of the property, or `None` if it is not set.
     fn property(&self, name: &str) -> Option<Cow<'_, str>>;
+
+    /// Returns the message that has these properties. Selectors match nothing without it.
+    fn message(&self) -> Option<&Message> {
+        None
+    }
 }
 
 /// Exposes the system and user properties of a message to a condition.
@@ -28,6 +33,10 @@ impl Properties for MessageProperties<'_> {
         let user_property =
             || self.message.properties.get(name).map(|text| Cow::Borrowed(text.as_str()));
         self.system_property(name).or_else(user_property)
+    }
+
+    fn message(&self) -> Option<&Message> {
+        Some(self.message)
     }
 }
 

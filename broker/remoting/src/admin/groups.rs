@@ -194,7 +194,11 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
             .consume_timeout_minute
             .map(|minutes| if minutes == CONSUME_TIMEOUT_MINUTES { 0 } else { minutes }),
         max_attempts: Some(max_attempts),
-        fifo: Some(config.consume_message_orderly),
+        // The tools send `false` by default, which would reorder the message groups of a JMS queue.
+        fifo: Some(
+            config.consume_message_orderly
+                || raftmq_proto::names::is_derived_group(&config.group_name),
+        ),
         backoff: config.group_retry_policy.and_then(RetryPolicy::backoff),
         paused: config.consume_enable.map(|is_enabled| !is_enabled),
         broadcasting_disabled: config.consume_broadcast_enable.map(|is_enabled| !is_enabled),

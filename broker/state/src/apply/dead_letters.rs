@@ -27,6 +27,10 @@ impl ApplyContext<'_> {
         let entry = self.index_entry(ids.topic, queue_id, offset);
         self.remove_delivery(ids, queue_id, offset);
         let Some(entry) = entry else { return Ok(CommandReply::Done) };
+        // A dead-letter topic would outlive an ephemeral consumer group.
+        if names::is_ephemeral(&group.name) {
+            return Ok(CommandReply::Done);
+        }
         let name = names::dead_letter_topic(&group.name);
         let topic_id = match self.state.topic_ids.get(&name) {
             Some(id) => *id,

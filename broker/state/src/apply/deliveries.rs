@@ -85,4 +85,24 @@ impl ApplyContext<'_> {
         }
         Ok(CommandReply::Processed { count: count as u64 })
     }
+
+    pub(super) fn release(&mut self, command: &wire::Release) -> ApplyResult {
+        for (receipts, has_failed) in [(&command.unprocessed, false), (&command.failed, true)] {
+            for receipt in receipts {
+                if self.check_receipt(receipt) == Ok(true) {
+                    self.return_to_queue(receipt, has_failed);
+                }
+            }
+        }
+        Ok(CommandReply::Done)
+    }
+
+    /// Makes the message at the position in `receipt` visible, and wakes its consumers.
+    pub(super) fn return_to_queue(&mut self, receipt: &wire::Receipt, has_failed: bool) {
+        let record =
+            self.state.delivery(receipt).and_then(|delivery| delivery.return_to_queue(has_failed));
+        let Some(record) = record else { return };
+        self.put_delivery(receipt.ids(), receipt.queue_id(), receipt.offset(), record.into());
+        self.queues_to_wake.push(TopicQueue::new(receipt.topic_id(), receipt.queue_id()));
+    }
 }

@@ -13,6 +13,7 @@ use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, State};
+use crate::claims::FIRST_EPHEMERAL_ID;
 use crate::command::{self, Command, NewMessage, Visibility};
 
 /// What recovery knows about the topics after it has skipped entries.
@@ -63,6 +64,16 @@ impl ApplyContext<'_> {
         match &mut command {
 Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             Command::ImportTopic(step) => self.adapt_import(step),
+            // Ephemeral topics do not survive a recovery.
+            Command::Send(send) if send.topic_id.get() >= FIRST_EPHEMERAL_ID => return None,
+            Command::Commit(commit) => {
+            commit.header.receipts.clear();
+            commit.sends.retain(|send| send.topic_id.get() < FIRST_EPHEMERAL_ID);
+            for send in &mut commit.sends {
+                self.resolve_topic(gaps, send);
+                self.resolve_lite_topics(send);
+            }
+            }
             Command::Send(send) => {
                 self.resolve_topic(gaps, send);
                 self.resolve_lite_topics(send);
@@ -92,6 +103,7 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             // redeliveries but never skips a message.
             Command::Pop(_)
             | Command::Ack(_)
+            | Command::Release(_)
             | Command::ChangeInvisible(_)
             | Command::DeadLetter(_)
             | Command::Renew(_)

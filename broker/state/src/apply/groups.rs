@@ -16,14 +16,21 @@ impl ApplyContext<'_> {
         if self.state.group_ids.contains_key(&command.name) {
             return Err(ApplyError::Exists(format!("consumer group {}", command.name)));
         }
+        let id = if names::is_ephemeral(&command.name) {
+            self.next_ephemeral_id()
+        } else {
+            let id = self.state.next_group_id.get();
+            self.state.next_group_id = GroupId(id + 1);
+            id
+        };
         let record = wire::GroupRecord {
             became_fifo: false,
-            id: self.state.next_group_id.get(),
+            id,
             settings: Some(command.settings().completed()),
             name: command.name,
             created_ms: self.time_ms,
         };
-        self.state.next_group_id = GroupId(record.id + 1);
+
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
         self.state.group_ids.insert(record.name.clone(), record.id());
         let previous = self.state.groups.insert(record.id(), record.clone());

@@ -290,10 +290,38 @@ impl ApplyContext<'_> {
         let entry = IndexEntry { stored_ms: self.time_ms, ..self.moved_entry(step, message) };
         let mut hashes = message.key_hashes.clone();
         hashes.push(key_index::relocated_id_hash(&message.message_id));
+        if let Some(finished) = self.finished_at_end(step.topic_id, queue_id, message) {
+            // Unlike a list of recipients, this leaves the message to consumer groups that subscribe later.
+            self.enqueue(step.topic_id, queue_id, entry, &hashes);
+            for ids in finished {
+                self.state.consumer_state(ids).cursor_or_insert(queue_id).next_offset += 1;
+                self.put_cursor(ids, queue_id);
+            }
+            return;
+        }
         for recipient in self.recipients(step.topic_id, message) {
             // Only the first entry is indexed, so that a search finds the message once.
             let hashes = std::mem::take(&mut hashes);
             self.enqueue(step.topic_id, queue_id, IndexEntry { recipient, ..entry }, &hashes);
         }
+    }
+
+    /// Returns the consumer groups that have consumed a message of a lite topic, if all of them are at the
+    /// end of the local queue and can therefore skip it.
+    fn finished_at_end(
+        &self,
+        topic_id: TopicId,
+        queue_id: QueueId,
+        message: &wire::MovedMessage,
+    ) -> Option<Vec<GroupTopic>> {
+        if !crate::is_lite(queue_id) || message.finished_groups.is_empty() {
+            return None;
+        }
+        let end = self.state.queue(topic_id, queue_id)?.max;
+        let groups = message.finished_groups.iter().filter_map(|name| self.state.group(name));
+        let pairs = groups.map(|group| GroupTopic::new(group.id(), topic_id));
+        pairs
+            .map(|ids| (self.state.cursor(ids, queue_id)?.next_offset == end).then_some(ids))
+            .collect()
     }
 }

@@ -14,6 +14,8 @@
 //! records, like RocketMQ's ConsumeQueue.
 
 mod catalog;
+mod claims;
+mod commit;
 mod compacted;
 mod dead_letters;
 mod deferred;
@@ -46,6 +48,7 @@ use bytes::Bytes;
 use prost::Message;
 use raftmq_env::task;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state::{Batch, StateStore};
@@ -168,10 +171,10 @@ impl Apply for Applier {
             } else if let Command::TrimQueues(command) = command {
                 let candidates = trim_candidates(&self.state.read(), &command.queues);
                 prefetch_candidates(store, LogIndex(command.before_log_index), &candidates);
-            } else if let Command::Send(send) = command
-                && self.is_filling_filters
-            {
-                key_index::fill_filters(&self.state, store, send, time_ms);
+            } else if self.is_filling_filters {
+                for send in command.sends() {
+                    key_index::fill_filters(&self.state, store, send, time_ms);
+                }
             }
         }
         let mut state = self.state.write();
@@ -319,6 +322,10 @@ impl ApplyContext<'_> {
         self.check_not_moving(&command)?;
         match command {
             Command::Send(send) => self.send(send),
+            Command::Commit(command) => self.commit(command),
+            Command::Release(command) => self.release(&command),
+            Command::AcquireClaim(command) => self.acquire_claim(*command),
+            Command::ReleaseClaim(command) => self.release_claim(&command),
             Command::CreateTopic(command) => self.create_topic(command),
             Command::DeleteTopic(command) => self.delete_topic(&command),
             Command::CreateGroup(command) => self.create_group(command),
@@ -374,9 +381,8 @@ impl ApplyContext<'_> {
         self.batch.put(&[table::COUNTERS, 1], self.state.encode_time_and_totals().as_flattened());
     }
 
-    /// Stores each message that is not a duplicate: enqueues it, delays it, or keeps it as a half
-    /// message.
-    fn send(&mut self, send: command::Send) -> ApplyResult {
+    /// Rejects a send whose topic cannot store it.
+    fn check_send(&self, send: &command::Send) -> Result<(), ApplyError> {
         let topic = self.state.topics.get(&send.topic_id).ok_or(ApplyError::TopicNotFound)?;
         if topic.move_role.is_fenced() {
             return Err(ApplyError::TopicMoved);
@@ -388,6 +394,13 @@ impl ApplyContext<'_> {
         if queue_ids.any(|id| crate::is_lite(id) && topic.queue(id).is_none()) {
             return Err(ApplyError::LiteTopicGone);
         }
+        Ok(())
+    }
+
+    /// Stores each message that is not a duplicate: enqueues it, delays it, or keeps it as a half
+    /// message.
+    fn send(&mut self, send: command::Send) -> ApplyResult {
+        self.check_send(&send)?;
         let mut sent = Vec::with_capacity(send.messages.len());
         for message in send.messages {
             let Some(outcome) = self.send_message(send.topic_id, message)? else { break };
@@ -658,6 +671,9 @@ impl ApplyContext<'_> {
 
     /// Records that the route of a topic has changed.
     fn change_route(&mut self, topic: &str) {
+        if names::is_ephemeral(names::group_of_topic(topic).unwrap_or(topic)) {
+            return;
+        }
         self.bump_revision();
         self.state.route_changes.add(self.state.revision, topic);
     }

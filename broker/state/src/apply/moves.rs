@@ -33,6 +33,11 @@ impl ApplyContext<'_> {
                 let topic_id = receipt.unwrap_or_default().topic_id;
                 is_held(topic_id) && !self.state.keeps_deliveries(TopicId(topic_id))
             }
+            Command::Release(release) => release
+                .unprocessed
+                .iter()
+                .chain(&release.failed)
+                .any(|receipt| is_held(receipt.topic_id)),
             Command::Pop(wire::Pop { topic_id, .. })
             | Command::LoadRetries(wire::LoadRetries { topic_id, .. })
             | Command::SetOffsets(wire::SetOffsets { topic_id, .. })

@@ -110,9 +110,18 @@ impl ApplyContext<'_> {
                 context.next_delivery(&delivery)
             };
             let Some(record) = record else { continue };
+            // Nothing else would redeliver a lost message that a claim keeps in flight.
+            let is_recovered = is_reread && self.state.claims.has_owner(context.owner());
             // Since the leader selected this message, an earlier one of its message group may have
             // been delivered to another consumer.
-            if self.is_next_in_order(ids, part.queue_id(), offset, record.message_group_hash) {
+            if is_recovered
+                || self.is_next_in_order(
+                    context,
+                    part.queue_id(),
+                    offset,
+                    record.message_group_hash,
+                )
+            {
                 self.take_retry(ids, part.queue_id(), offset);
                 self.record_popped(ids, (part.queue_id(), offset), record, popped);
             }
@@ -172,7 +181,9 @@ impl ApplyContext<'_> {
             if has_holes && self.index_entry(ids.topic, part.queue_id(), offset).is_none() {
                 continue;
             }
-            if is_taken && self.is_next_in_order(ids, part.queue_id(), offset, message_group_hash) {
+            if is_taken
+                && self.is_next_in_order(context, part.queue_id(), offset, message_group_hash)
+            {
                 let record = context.first_delivery(message_group_hash);
                 self.record_popped(ids, (part.queue_id(), offset), record, popped);
             } else {
@@ -187,12 +198,19 @@ impl ApplyContext<'_> {
     /// been applied since.
     fn is_next_in_order(
         &self,
-        ids: GroupTopic,
+        context: &PopContext<'_>,
         queue_id: QueueId,
         offset: QueueOffset,
         message_group_hash: u64,
     ) -> bool {
-        let Some(cursor) = self.state.cursor(ids, queue_id) else { return true };
+        let Some(cursor) = self.state.cursor(context.ids(), queue_id) else { return true };
+        // The owner of a claim processes its deliveries in order, so it may continue a message group.
+        let previous = cursor.before_in_message_group(message_group_hash, offset).next_back();
+        if previous.is_some_and(|previous| cursor.is_held_by(previous, context.owner()))
+            && self.state.claims.has_owner(context.owner())
+        {
+            return true;
+        }
         cursor.before_in_message_group(message_group_hash, offset).all(|before| {
             let record = cursor.inflight.get(&before).and_then(Delivery::inflight);
             record.is_some_and(|record| record.nonce == self.nonce())

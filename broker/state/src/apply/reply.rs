@@ -54,6 +54,8 @@ pub enum CommandReply {
     },
     /// The state of a move in its target after a step.
     Imported(Box<wire::ImportRecord>),
+    /// This command or an earlier one has aborted the transaction of a commit command.
+    Aborted,
     /// The command completed and has no result.
     Done,
     /// The command was rejected and changed nothing.
@@ -194,4 +196,13 @@ pub enum ApplyError {
     /// The limit on the number of users or on the total size of their records is reached.
     #[error("user and policy limit reached ({0} users); delete unused users or policies")]
     TooManyUsers(usize),
+    /// Another claim excludes the requested claim.
+    #[error("another client is using it")]
+    InUse {
+        /// The lease of the other claim.
+        lease_id: u64,
+    },
+    /// The lease of the requested claim has expired.
+    #[error("the node has lost its contact with the leader; reconnect")]
+    LeaseExpired,
 }

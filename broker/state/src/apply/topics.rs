@@ -10,6 +10,7 @@ use raftmq_proto::raftmq as wire;
 use super::retention::POINT_DELETES_MAX;
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
 use crate::command::NewMessage;
+use crate::moves::{QUARANTINE, QUARANTINE_SUFFIX};
 use crate::{Queue, Splits, Topic, queue_index};
 
 /// The maximum number of cursors (the position of one consumer group in one queue) that one command
@@ -137,8 +138,15 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn add_topic(&mut self, record: wire::TopicRecord) -> wire::TopicRecord {
+        let id = if raftmq_proto::names::is_ephemeral(&record.name) {
+            self.next_ephemeral_id()
+        } else {
+            let id = self.state.next_topic_id.get();
+            self.state.next_topic_id = TopicId(id + 1);
+            id
+        };
         let record = wire::TopicRecord {
-            id: self.state.next_topic_id.get(),
+            id,
             created_ms: self.time_ms,
             settings: Some(record.settings().completed()),
             ..record
@@ -153,7 +161,7 @@ impl ApplyContext<'_> {
             "topic names must be unique: {}",
             record.name
         );
-        self.state.next_topic_id = TopicId(record.id + 1);
+
         self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
         self.state.insert_topic(record.clone());
         self.change_route(&record.name);
@@ -161,6 +169,20 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn delete_topic(&mut self, command: &wire::DeleteTopic) -> ApplyResult {
+        let has_retention =
+            |topic: &Topic| !topic.is_lite() && !topic.record.settings().compacted();
+        if command.placement == QUARANTINE
+            && self.state.topic(&command.name).is_some_and(has_retention)
+        {
+            // The copy's retention may be outdated, and no consumer can read the copy before it ends.
+            let settings =
+                Some(wire::TopicSettings { until_consumed: Some(true), ..Default::default() });
+            self.update_topic(&wire::UpdateTopic {
+                name: command.name.clone(),
+                settings,
+                queue_count: None,
+            })?;
+        }
         let id = self.state.topic_ids.remove(&command.name).ok_or(ApplyError::TopicNotFound)?;
         let topic = self.state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
         let is_restorable = topic.record.uid != 0;
@@ -168,6 +190,13 @@ impl ApplyContext<'_> {
             let record = Arc::make_mut(&mut topic.record);
             record.deleted_ms = self.time_ms.max(1);
             record.placement.clone_from(&command.placement);
+            if command.placement == QUARANTINE {
+                // The copy becomes a separate topic, so that no restore confuses it with the original.
+                record.name.push_str(QUARANTINE_SUFFIX);
+                record.uid =
+                    xxhash_rust::xxh3::xxh3_64_with_seed(&record.encode_to_vec(), self.index.get())
+                        | 1;
+            }
             self.batch.put(&keys::key(table::TOPIC, id), &topic.record.encode_to_vec());
         }
         self.state.hide_topic(id);
@@ -177,7 +206,7 @@ impl ApplyContext<'_> {
             let retention_priority = |topic: &&Topic| {
                 let was_used = !topic.lite.is_empty()
                     || topic.queues.iter().any(|queue| queue.max > QueueOffset(0));
-                (self.state.is_quarantined(topic), was_used, topic.record.deleted_ms)
+                (topic.is_quarantined(), was_used, topic.record.deleted_ms)
             };
             let victim = self.state.deleted_topics.values().min_by_key(retention_priority);
             self.purge_topic(victim.map_or(id, Topic::id));

@@ -1,12 +1,13 @@
 //! Encodes and decodes the commands that contain message records. The parent module has the layouts.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 use raftmq_proto::ids::{QueueId, TopicId};
 
 use super::{
-    COMMANDS_MAX, DecodeError, IdRule, NewMessage, RELOCATED_HEADER_BYTES, Reference, Relocate,
-    RelocatedRecord, Send, THIS_VERSION, Visibility,
+    COMMANDS_MAX, Commit, DecodeError, IdRule, NewMessage, RELOCATED_HEADER_BYTES, Reference,
+    Relocate, RelocatedRecord, Send, THIS_VERSION, Visibility,
 };
 
 const MESSAGE_HEADER_BYTES: usize = 36;
@@ -166,4 +167,31 @@ pub(super) fn decode_relocate(mut rest: Bytes, offset: usize) -> Result<Relocate
         records.push(RelocatedRecord { reference, record: rest.split_to(length), record_offset });
     }
     Ok(Relocate { records })
+}
+
+pub(super) fn encode_commit(commit: &Commit) -> Bytes {
+    let mut parts = vec![Bytes::from(commit.header.encode_to_vec())];
+    parts.extend(commit.sends.iter().map(encode_send));
+    let mut bytes = BytesMut::with_capacity(parts.iter().map(|part| 4 + part.len()).sum());
+    for part in parts {
+        bytes.put_u32_le(part.len() as u32);
+        bytes.put(part);
+    }
+    bytes.freeze()
+}
+
+pub(super) fn decode_commit(mut rest: Bytes, offset: usize) -> Result<Commit, DecodeError> {
+    let end = offset + rest.len();
+    let next_part = |rest: &mut Bytes| match rest.try_get_u32_le() {
+        Ok(length) if length as usize <= rest.len() => Ok(rest.split_to(length as usize)),
+        _ => Err(DecodeError("truncated commit command".to_owned())),
+    };
+    let header = super::message(next_part(&mut rest)?)?;
+    let mut sends = Vec::new();
+    while !rest.is_empty() {
+        let part = next_part(&mut rest)?;
+        let start = end - rest.len() - part.len();
+        sends.push(decode_send(part, start)?);
+    }
+    Ok(Commit { header, sends })
 }

@@ -35,7 +35,7 @@ fn decoded_send_offsets_point_to_the_records() {
         topic_id: TopicId(3),
         messages: vec![message(QueueId(0), "a", b"one"), message(QueueId(1), "bc", b"two!")],
     };
-    let ack = Command::Ack(wire::Ack { receipt: None, filtered: false });
+    let ack = Command::Ack(wire::Ack { receipt: None, filtered: false, expired: false });
     let entry = encode_entry(Time::unstepped(77), &[encode(&ack), encode(&Command::Send(send))]);
     let (time_ms, commands) = decode_entry(&entry).unwrap();
     assert_eq!((time_ms, entry_time(&entry).map(Time::wall_ms)), (77, Some(77)));
@@ -73,7 +73,7 @@ fn command_kinds_of_each_feature_level_are_unchanged() {
             levels[level as usize - 1].push(kind);
         }
     }
-    assert_eq!(levels, [(1..=44).collect::<Vec<_>>()]);
+    assert_eq!(levels, [(1..=48).collect::<Vec<_>>()]);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn every_distinct_key_is_hashed() {
 #[test]
 fn filtered_decoding_skips_other_command_kinds() {
     let send = Send { topic_id: TopicId(3), messages: vec![message(QueueId(0), "a", b"one")] };
-    let ack = Command::Ack(wire::Ack { receipt: None, filtered: false });
+    let ack = Command::Ack(wire::Ack { receipt: None, filtered: false, expired: false });
     let entry = encode_entry(Time::unstepped(77), &[encode(&Command::Send(send)), encode(&ack)]);
     let (_, commands) = decode_entry_filtered(&entry, |kind| kind != SEND).unwrap();
     assert_eq!(commands, [(1, ack)]);

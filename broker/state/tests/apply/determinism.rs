@@ -122,7 +122,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
     } else {simple::group(&name, 2)
     }),
             1 => name().prop_map(|name| Command::DeleteGroup(wire::DeleteGroup { name })),
-            4 => receipt().prop_map(|receipt| Command::Ack(wire::Ack { receipt: Some(receipt), filtered: false })),
+            4 => receipt().prop_map(|receipt| Command::Ack(wire::Ack { receipt: Some(receipt), filtered: false, expired: false })),
             2 => (receipt(), 0..50u64).prop_map(|(receipt, time)| {
                 Command::ChangeInvisible(wire::ChangeInvisible {
                     receipt: Some(receipt), visible_at_ms: 1_000_000 + time * 10, suspended: time % 2 == 0,

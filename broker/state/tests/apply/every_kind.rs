@@ -94,6 +94,7 @@ impl Writer {
         self.write_compacted().await;
         self.write_early_pop(group_id).await;
         self.write_loaded_retry(group_id).await;
+        self.write_claims(group_id).await;
         self.write_lite_topics(group_id, state).await;
         self.write_relocation(state).await;
         self.write_metadata().await;
@@ -133,7 +134,11 @@ impl Writer {
         let dead_letter_topic_id = topic_id + 1;
         let messages = vec![wire::RedrivenMessage { to_topic_id: topic_id, ..Default::default() }];
         for command in [
-            Command::Ack(wire::Ack { receipt: Some(receipt_at(0)), filtered: false }),
+            Command::Ack(wire::Ack {
+                receipt: Some(receipt_at(0)),
+                filtered: false,
+                expired: false,
+            }),
             Command::ChangeInvisible(change),
             Command::Renew(renew),
             dead_letter(3, false),
@@ -141,6 +146,40 @@ impl Writer {
             simple::release_client("member", FAR_FUTURE_MS),
             Command::Redrive(wire::Redrive { topic_id: dead_letter_topic_id, messages, group_id }),
             simple::discard(dead_letter_topic_id, &[1]),
+        ] {
+            self.write_one(command).await;
+        }
+    }
+
+    /// Receives three messages under a claim, and ends their deliveries with a commit, a release and
+    /// the end of the claim.
+    async fn write_claims(&mut self, group_id: u32) {
+        let topic_id = self.create(simple::topic("claimed", 1)).await;
+        let claim = wire::Claim {
+            topic: "%TMP%1-rest".to_owned(),
+            owner: "link".to_owned(),
+            ..simple::claim(7, 1)
+        };
+        self.write_one(simple::acquire_claim(&simple::claim(7, 0))).await;
+        self.write_one(simple::acquire_claim(&claim)).await;
+        self.write_one(simple::commit(
+            "inputs",
+            Vec::new(),
+            &["a", "b", "c"].map(|id| (topic_id, id)),
+        ))
+        .await;
+        let pop = simple::pop(FAR_FUTURE_MS, vec![simple::new_messages(0, 3, &[0, 1, 2])]);
+        let pop = wire::Pop { group_id, topic_id, renew_client_id: claim.owner.clone(), ..pop };
+        let popped = setup::expect_popped(self.write_one(Command::Pop(pop)).await);
+        let receipt_at =
+            |index: usize| wire::Receipt { group_id, topic_id, ..simple::receipt(&popped[index]) };
+        for command in [
+            simple::commit("output", vec![receipt_at(0)], &[(topic_id, "d")]),
+            Command::Release(wire::Release {
+                unprocessed: vec![receipt_at(1)],
+                failed: Vec::new(),
+            }),
+            simple::release_claim(&claim, true),
         ] {
             self.write_one(command).await;
         }

@@ -11,6 +11,8 @@
 #![allow(missing_docs)]
 
 mod catalog;
+mod claims;
+mod commits;
 mod compacted;
 mod dead_letters;
 mod deletion;

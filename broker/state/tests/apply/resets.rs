@@ -53,7 +53,7 @@ fn reset_invalidates_receipts_and_restarts_attempt_count() {
     };
     let popped = setup::pop(&mut replica, 6, part);
     assert_eq!((popped[0].offset, popped[0].attempt), (QueueOffset(0), 1));
-    let ack = Command::Ack(wire::Ack { receipt: Some(receipt), filtered: false });
+    let ack = Command::Ack(wire::Ack { receipt: Some(receipt), filtered: false, expired: false });
     let reply = setup::apply_one(&mut replica, 7, ack);
     assert_eq!(reply, CommandReply::Rejected(ApplyError::ReceiptExpired));
 }

@@ -5,7 +5,7 @@ use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::{MessageType, TransactionResolution};
 use raftmq_state::Popped;
-use raftmq_state::command::{Command, NewMessage, Send, Visibility};
+use raftmq_state::command::{Command, Commit, NewMessage, Send, Visibility};
 
 /// Creates a topic that accepts all message types except lite messages.
 pub fn topic(name: &str, queue_count: u32) -> Command {
@@ -149,7 +149,7 @@ pub fn receipt(popped: &Popped) -> wire::Receipt {
 }
 
 pub fn ack(popped: &Popped) -> Command {
-    Command::Ack(wire::Ack { receipt: Some(receipt(popped)), filtered: false })
+    Command::Ack(wire::Ack { receipt: Some(receipt(popped)), filtered: false, expired: false })
 }
 
 pub fn change_invisible(popped: &Popped, visible_at_ms: u64) -> Command {
@@ -290,4 +290,40 @@ pub fn catalog_update(
         entries: vec![entry],
         effects: vec![wire::CatalogEffect { command: Some(effect) }],
     }))
+}
+
+/// Returns a claim on no names. With the number 0, it stands for the lease.
+pub fn claim(lease_id: u64, number: u64) -> wire::Claim {
+    wire::Claim { id: Some(wire::ClaimId { lease_id, number }), ..Default::default() }
+}
+
+pub fn acquire_claim(claim: &wire::Claim) -> Command {
+    let command = wire::AcquireClaim { claim: Some(claim.clone()), ..Default::default() };
+    Command::AcquireClaim(Box::new(command))
+}
+
+pub fn release_claim(claim: &wire::Claim, has_failed: bool) -> Command {
+    Command::ReleaseClaim(wire::ReleaseClaim {
+        id: claim.id,
+        has_failed,
+        owner: claim.owner.clone(),
+    })
+}
+
+/// Returns messages that group 1 popped from topic 1 to their queues.
+pub fn release(unprocessed: &[Popped], failed: &[Popped]) -> Command {
+    Command::Release(wire::Release {
+        unprocessed: unprocessed.iter().map(receipt).collect(),
+        failed: failed.iter().map(receipt).collect(),
+    })
+}
+
+/// Acknowledges `receipts`, and sends one message for each topic ID and message ID in `outputs`.
+pub fn commit(id: &str, receipts: Vec<wire::Receipt>, outputs: &[(u32, &str)]) -> Command {
+    let header = wire::CommitHeader { id: id.to_owned().into(), receipts, aborts: false };
+    let sends = outputs.iter().map(|(topic_id, message_id)| Send {
+        topic_id: TopicId(*topic_id),
+        messages: vec![message(message_id)],
+    });
+    Command::Commit(Commit { header, sends: sends.collect() })
 }

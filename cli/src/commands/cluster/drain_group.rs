@@ -9,10 +9,10 @@ use raftmq_proto::raftmq::{DrainBrokerGroupRequest, DrainBrokerGroupResponse, Li
 use raftmq_proto::rpc;
 use tonic::Code;
 
-use super::{UNAVAILABLE_TIMEOUT, tolerate_transient};
 use crate::exit::Failure;
 use crate::moves::{self, MoveOptions, MoveProgress, POLL_INTERVAL};
 use crate::output::OutputArgs;
+use crate::polling::{UNAVAILABLE_TIMEOUT, tolerate_transient};
 use crate::response::ResponseJson;
 use crate::{output, parse};
 

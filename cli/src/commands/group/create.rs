@@ -8,6 +8,7 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, GroupSettings, Start};
 use raftmq_proto::rpc;
 
+use super::GroupMode;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::parse;
@@ -68,6 +69,10 @@ pub struct CreateArgs {
     /// if a proxy can cut off running consumers for more than 5 s
     #[arg(long)]
     keep_locks: bool,
+
+    /// Whether gRPC consumers share the messages, or each receives all of them
+    #[arg(long, default_value = "clustering")]
+    mode: GroupMode,
 }
 
 pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
@@ -87,6 +92,7 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
             lite_subscriptions_max: Some(args.max_lite_subscriptions),
             lite_exclusive: Some(args.lite_exclusive),
             keep_locks: Some(args.keep_locks),
+            broadcasts: Some(args.mode.broadcasts()),
             ..Default::default()
         }),
     };

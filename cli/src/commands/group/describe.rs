@@ -9,7 +9,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
-use super::settings::{backoff_text, order_text, prefetch_text, start_text};
+use super::settings::{backoff_text, binding_text, order_text, prefetch_text, start_text};
 use crate::commands::{ReadArgs, messages_per_second, queue_name};
 use crate::exit::Failure;
 use crate::output;
@@ -44,6 +44,12 @@ fn text(description: &DescribeGroupResponse) -> String {
         prefetch_text(settings),
         output::time_ms(group.created_ms)
     );
+    if let Some(binding) = &settings.binding {
+        text += &binding_text(binding);
+    }
+    if settings.broadcasts() {
+        text.push_str("  mode broadcasting: each gRPC consumer receives every message\n");
+    }
     if settings.paused() {
         let name = shell_quote(&group.name);
         text += &format!("  paused; resume it with: raftmq group update {name} --paused false\n");

@@ -1,7 +1,7 @@
 //! Formats the settings of a consumer group.
 
 use raftmq_proto::raftmq::start::Kind;
-use raftmq_proto::raftmq::{Backoff, GroupSettings};
+use raftmq_proto::raftmq::{Backoff, Binding, GroupSettings};
 
 use crate::output;
 
@@ -13,6 +13,34 @@ pub fn order_text(settings: &GroupSettings) -> &'static str {
     } else {
         "order by topic"
     }
+}
+
+pub fn mode_text(settings: &GroupSettings) -> &'static str {
+    if settings.broadcasts() { "broadcasting" } else { "clustering" }
+}
+
+/// Returns the lines that describe the queue or subscription of a consumer group.
+pub fn binding_text(binding: &Binding) -> String {
+    let kind = if binding.keeps_unmatched {
+        "queue"
+    } else if binding.is_shared {
+        "shared subscription"
+    } else {
+        "subscription"
+    };
+    let mut lines = vec![format!("  {kind} on topic {}", binding.topic)];
+    let details = [
+        ("name", &binding.name),
+        ("selector", &binding.selector),
+        ("user", &binding.user),
+        ("client id", &binding.client_id),
+    ];
+    let details = details.into_iter().filter(|(_, value)| !value.is_empty());
+    lines.extend(details.map(|(label, value)| format!("    {label}: {value}")));
+    if binding.no_local {
+        lines.push("    excludes the messages of its own client (noLocal)".to_owned());
+    }
+    output::lines(lines)
 }
 
 /// Formats the limits on the deliveries of one push consumer.

@@ -18,6 +18,7 @@ use raftmq_proto::raftmq::{
 use raftmq_proto::rpc;
 
 use super::{history, peek};
+use crate::commands::body::attributes_text;
 use crate::commands::{AdminArgs, ReadArgs};
 use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
@@ -304,7 +305,8 @@ async fn read_history(
 /// Formats a message. With its history, the outcomes replace the states of the consumer groups.
 fn text(found: &FoundMessage, history: Option<&MessageHistoryResponse>) -> String {
     let message = found.message.as_ref().map(|message| peek::text(&found.broker_group, message));
-    let mut text = message.unwrap_or_default() + &message_state_text(found);
+    let mut text = message.unwrap_or_default() + &attributes_text(found.attributes.as_ref());
+    text += &message_state_text(found);
     let groups = history.map_or(&found.groups, |history| &history.outcomes);
     text += &output::lines(groups.iter().map(|group| group_text(group, history.is_some())));
     for copy in &found.copies {
@@ -366,6 +368,7 @@ fn state_name(state: State) -> &'static str {
         State::Passed => "passed",
         State::Acknowledged => "acknowledged",
         State::Filtered => "filtered out",
+        State::Expired => "expired",
         State::SkippedByReset => "skipped by an offset reset",
         State::StartedAfter => "skipped, because the group started after it",
         State::OffsetCommitted => "passed by the committed offset of a pull consumer",

@@ -36,6 +36,8 @@ fn event_name(event: &HistoryEvent) -> &'static str {
         Kind::InvisibleChanged => "invisible time changed",
         Kind::Renewed => "renewed",
         Kind::Released => "released",
+        Kind::Returned => "returned to the queue",
+        Kind::Expired => "expired",
         Kind::TooLate => "receipt came too late",
         Kind::DeadLettered => "dead-lettered",
         Kind::BecameDeadLetter => "stored as a dead letter",

@@ -5,6 +5,7 @@ use raftmq_proto::remoting::record::{BatchMessage, encode_batch};
 use raftmq_proto::remoting::{Frame, codes, properties};
 use serde_json::{Map, Value, json};
 
+use super::amqp::Operation;
 use super::transport::Request;
 
 /// A node ID that no member has, so that authorized requests do not change the membership.
@@ -40,6 +41,15 @@ impl Generator {
         for method in self.methods("apache.rocketmq.v2.MessagingService") {
             let fields = subject.fields(&method.input());
             requests.push(Request::Messaging { message: message(&method, &fields), method });
+        }
+        for method in self.methods("raftmq.v1.TransactionService") {
+            for fields in subject.variants(&method.input()) {
+                let message = message(&method, &fields);
+                requests.push(Request::Messaging { method: method.clone(), message });
+            }
+        }
+        for operation in Operation::ALL {
+            requests.push(Request::Amqp { operation, topic: subject.topic.to_owned() });
         }
         for method in self.methods("raftmq.v1.Admin") {
             for fields in subject.variants(&method.input()) {
@@ -115,12 +125,27 @@ fn http_request(verb: &str, path: &str, mut fields: Map<String, Value>) -> Reque
 
 impl Subject<'_> {
     fn variants(self, input: &MessageDescriptor) -> Vec<Map<String, Value>> {
+        if input.name() == "CommitTransactionRequest" {
+            return self.transactions();
+        }
         let mut variants = vec![self.fields(input)];
         if input.get_field_by_name("local").is_some() {
             variants.push(self.fields(input));
             variants[1].insert("local".to_owned(), true.into());
         }
         variants
+    }
+
+    /// Returns a transaction that only sends, and one that only acknowledges.
+    fn transactions(self) -> Vec<Map<String, Value>> {
+        let Self { topic, group, .. } = self;
+        let send = json!({ "topic": topic, "body": "eA==" });
+        let ack = json!({ "topic": topic, "group": group, "receipt_handles": ["forged"] });
+        let transactions = [
+            json!({ "transaction_id": "sends", "messages": [send] }),
+            json!({ "transaction_id": "acknowledges", "acknowledgements": [ack] }),
+        ];
+        transactions.iter().filter_map(Value::as_object).cloned().collect()
     }
 
     /// Returns the fields of a request in the protobuf JSON mapping. They are chosen by name, and

@@ -24,6 +24,7 @@ use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
+use super::amqp::Operation;
 use crate::cluster::Node;
 
 #[derive(Clone)]
@@ -44,6 +45,10 @@ pub enum Request {
         body: String,
     },
     Remoting(Frame),
+    Amqp {
+        operation: Operation,
+        topic: String,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +73,7 @@ impl fmt::Display for Request {
             Self::Admin { method, message, target } => {
                 write!(f, "{} {message} to {target:?}", method.name())
             }
+            Self::Amqp { operation, topic } => write!(f, "AMQP {operation:?} {topic}"),
             Self::Http { line, body } => write!(f, "{line} {body}"),
             Self::Remoting(frame) => {
                 let body = String::from_utf8_lossy(&frame.body);
@@ -113,6 +119,7 @@ impl Request {
                     };
                     (outcome, body)
                 }
+                Self::Amqp { operation, topic } => operation.send(node, user, topic).await,
                 Self::Remoting(frame) => {
                     let mut stream = TcpStream::connect(node.client()).await.unwrap();
                     let response = remoting(&mut stream, user, frame.clone()).await;

@@ -167,6 +167,9 @@ pub async fn monitor_replicas(scenario: Scenario) {
         sleep(Duration::from_millis(100)).await;
         for index in MEMBERS {
             for (process, broker) in scenario.world.nodes(index) {
+                if scenario.world.divergence.lock().host == Some(process.node_id()) {
+                    continue;
+                }
                 let applied = broker.raft().applied();
                 let log_index = applied.position.map_or(0, |position| position.index);
                 // A recovery or a restore starts a new log under a new broker group ID.

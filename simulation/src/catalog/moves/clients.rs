@@ -77,6 +77,18 @@ pub async fn send_burst(scenario: Scenario, topic: &'static str, broker_group: u
     }
 }
 
+/// Sends many messages at once, some of which are large enough to be pipelined.
+pub fn start_flood(scenario: &Scenario, topic: &'static str, broker_group: usize) {
+    for number in 0..32 {
+        let mut producer = Producer::new(scenario, topic);
+        let body_bytes = if number < 3 { 66 << 10 } else { 0 };
+        tokio::spawn(async move {
+            sleep(draw().micros(0, 5_000)).await;
+            producer.send(broker_group, body_bytes).await
+        });
+    }
+}
+
 /// Waits until the current episode has ended, for at most [`HOLD_MAX`].
 async fn hold(scenario: &Scenario) {
     let episode = scenario.history.lock().ended_episodes;

@@ -10,14 +10,15 @@ use raftmq_proto::raftmq::MovePhase;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::snapshots::{self, Nodes};
-use super::{Scenario, clients, rebuild};
+use super::{Scenario, clients, members, rebuild};
 use crate::catalog::admin;
 use crate::catalog::faults::{hosts_except, owner};
 use crate::catalog::world::{
     LINK_DELAY_US, MEMBERS, NAME_SERVERS, World, any_member, pick, set_cut, set_quality,
 };
 use crate::cluster::eventually;
-use crate::log_file;
+use crate::plan::GrayFault;
+use crate::{gray, log_file};
 
 /// The time for which a fault waits for its phase, which a cancelled move never reaches.
 const PHASE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -53,10 +54,16 @@ enum Fault {
     BadLinks,
     RestartNameServers,
     TransferCatalog,
+    /// A gray fault hits the links between the leader and the nodes of all broker groups.
+    GrayLinks(GrayFault),
+    StutteringProcess,
+    EquallySlowDisks,
+    /// Clients flood the topic that moves.
+    Burst,
 }
 
 /// The faults to choose from. Crashes are listed twice, because half of them are power cuts.
-const FAULTS: [Fault; 24] = [
+const FAULTS: [Fault; 29] = [
     Fault::CrashLeader,
     Fault::CrashLeader,
     Fault::CrashBrokerGroup,
@@ -81,6 +88,11 @@ const FAULTS: [Fault; 24] = [
     Fault::BadLinks,
     Fault::RestartNameServers,
     Fault::TransferCatalog,
+    Fault::GrayLinks(GrayFault::LargePacketLoss),
+    Fault::GrayLinks(GrayFault::DistantLeader),
+    Fault::StutteringProcess,
+    Fault::EquallySlowDisks,
+    Fault::Burst,
 ];
 
 /// Gives all links and disks their normal latency, without which a phase would take no time.
@@ -137,9 +149,10 @@ pub async fn disrupt(scenario: &Scenario, topic: &'static str, source: usize, ta
     }
     for round in 0..draw().between(1, 2) {
         let victim = pick([source, source, target, target, catalog_owner]).unwrap_or(source);
-        let is_injected = round == 0 && inject_while_healthy(world, victim, source, target).await;
+        let is_injected =
+            round == 0 && inject_while_healthy(scenario, victim, source, target).await;
         if !is_injected {
-            Box::pin(inject(world, victim, source, target)).await;
+            Box::pin(inject(scenario, topic, victim, source, target)).await;
         }
         // Only a few faults outlast the request timeouts, which keeps most runs short.
         let duration_max_us = if draw().one_in(12) { 6_000_000 } else { 500_000 };
@@ -158,15 +171,27 @@ pub async fn disrupt(scenario: &Scenario, topic: &'static str, source: usize, ta
 
 /// Sometimes injects a fault that needs a healthy cluster, and waits until it is repaired. Returns
 /// whether it has done so.
-async fn inject_while_healthy(world: &World, victim: usize, source: usize, target: usize) -> bool {
+async fn inject_while_healthy(
+    scenario: &Scenario,
+    victim: usize,
+    source: usize,
+    target: usize,
+) -> bool {
+    let world = &*scenario.world;
     if !MEMBERS.into_iter().all(|index| Nodes { world, index }.is_healthy()) {
         return false;
     }
     let parties = [source, target].map(|index| Nodes { world, index });
-    if let Some(nodes) = parties.into_iter().find(Nodes::allows_snapshot_fault)
-        && draw().one_in(2)
+    if let Some(nodes) = parties.iter().find(|nodes| nodes.allows_snapshot_fault())
+        && draw().one_in(3)
     {
-        Box::pin(snapshots::inject(&nodes)).await;
+        Box::pin(snapshots::inject(nodes)).await;
+    } else if let Some(nodes) = parties.iter().find(|nodes| nodes.allows_faulty_replica())
+        && !draw().one_in(3)
+    {
+        Box::pin(members::inject(nodes)).await;
+    } else if draw().one_in(40) {
+        step_all_clocks(scenario).await;
     } else if draw().one_in(8) {
         Box::pin(rebuild::inject(world, victim)).await;
     } else {
@@ -174,6 +199,26 @@ async fn inject_while_healthy(world: &World, victim: usize, source: usize, targe
     }
     world.counts.lock().faults += 1;
     true
+}
+
+/// Steps the clocks of all broker groups, and then corrects them.
+async fn step_all_clocks(scenario: &Scenario) {
+    let world = &scenario.world;
+    let set_error = |error_ms| {
+        for (process, _) in MEMBERS.flat_map(|index| world.nodes(index)) {
+            process.set_clock_skew_ms(error_ms);
+        }
+    };
+    let has_followed = |error_ms| {
+        let mut leaders = MEMBERS.map(|index| world.leader(index));
+        leaders.all(|node| {
+            node.is_some_and(|(_, leader)| gray::has_wall_time_error(&leader, error_ms))
+        })
+    };
+    scenario.history.lock().is_wall_time_wrong = true;
+    gray::step_clocks(set_error, has_followed).await;
+    scenario.history.lock().is_wall_time_wrong = false;
+    world.record_coverage("ClockStep");
 }
 
 /// Makes the flushes of the object store hang, and returns whether a node then tried to write.
@@ -185,7 +230,14 @@ async fn hang_object_store(world: &World) -> bool {
     eventually(UPLOAD_TIMEOUT, || disk.changes() > changes).await
 }
 
-async fn inject(world: &World, victim: usize, source: usize, target: usize) {
+async fn inject(
+    scenario: &Scenario,
+    topic: &'static str,
+    victim: usize,
+    source: usize,
+    target: usize,
+) {
+    let world = &*scenario.world;
     let Some(fault) = pick(FAULTS) else { return };
     let Some((process, leader)) = world.leader(victim) else { return };
     let hosts = world.broker_group(victim).hosts;
@@ -270,6 +322,23 @@ async fn inject(world: &World, victim: usize, source: usize, target: usize) {
             NAME_SERVERS[victim % 2..].iter().for_each(|host| world.kill(*host))
         }
         Fault::TransferCatalog => admin::transfer(world, victim, any_member()).await,
+        Fault::GrayLinks(fault) => {
+            let mut peers = [hosts, hosts_except(world, victim)].concat();
+            peers.retain(|peer| *peer != process.node_id());
+            gray::degrade_links(fault, process.node_id(), &peers, draw().one_in(2));
+        }
+        Fault::StutteringProcess => {
+            gray::stutter_during(&process, sleep(draw().micros(1_000_000, 4_000_000))).await
+        }
+        Fault::EquallySlowDisks => {
+            let flush_us = draw().between(100_000, 1_000_000);
+            for host in hosts {
+                world
+                    .disk(host)
+                    .set_faults(|faults| faults.flush_us = (flush_us * 3 / 4, flush_us));
+            }
+        }
+        Fault::Burst => clients::start_flood(scenario, topic, source),
     }
     if has_effect {
         world.record_coverage(&format!("{fault:?}"));

@@ -1,6 +1,6 @@
 //! What the clients and the operator have observed, and the checks of each delivery.
 //!
-//! All times are Unix times in milliseconds. No clock is skewed in this plan.
+//! All times are true Unix times in milliseconds.
 
 use std::collections::BTreeMap;
 
@@ -53,6 +53,8 @@ pub struct History {
     pub has_unknown_change: bool,
     /// Whether producers have stopped, and consumers settle every message at once.
     pub is_ending: bool,
+    /// Whether all clocks are wrong, which releases delayed messages early by design.
+    pub is_wall_time_wrong: bool,
 }
 
 impl History {
@@ -69,7 +71,7 @@ impl History {
         if sent.is_uncommitted {
             return Some("although its transaction was not committed".to_owned());
         }
-        if sent.due_ms > now_ms + CLOCK_TOLERANCE_MS {
+        if sent.due_ms > now_ms + CLOCK_TOLERANCE_MS && !self.is_wall_time_wrong {
             return Some(format!("{} ms before its delivery time", sent.due_ms - now_ms));
         }
         if let Some(predecessor) = &sent.predecessor

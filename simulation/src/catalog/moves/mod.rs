@@ -2,12 +2,14 @@
 //!
 //! In each episode, the `operator` starts a move or a drain, and one of the `faults` hits it.
 //! `snapshots` disrupts snapshot installations, and `rebuild` recovers or restores a broker group.
+//! `members` damages or replaces single nodes.
 //! `history` checks each delivery to the `clients`, and `checks` verifies the final state.
 
 mod checks;
 mod clients;
 mod faults;
 mod history;
+mod members;
 mod operator;
 mod rebuild;
 mod snapshots;

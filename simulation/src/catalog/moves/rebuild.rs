@@ -15,8 +15,9 @@ use crate::catalog::admin;
 use crate::catalog::faults::{back_up, hosts_except, promote_one, restore};
 use crate::catalog::world::{MEMBERS, NAME_SERVERS, World, set_cut};
 use crate::cluster::{REJOIN_TIMEOUT, eventually};
-use crate::log_file;
 use crate::operator::{Backup, recover_survivors};
+use crate::replicas::Replicas;
+use crate::{log_file, votes};
 
 /// The minimum downtime. The new broker group rejects the receipt handles of the old one by design,
 /// so it starts only when consumers no longer rely on them.
@@ -52,6 +53,7 @@ async fn rebuild(world: &World, lost: usize, fault: Fault) -> anyhow::Result<()>
         Fault::Restore => Some(back_up_in_isolation(world, lost).await?),
     };
     sleep_until(restart_at).await;
+    hosts.iter().copied().for_each(votes::forget);
     let survivors: Vec<_> = MEMBERS.filter(|index| *index != lost).collect();
     if newest_owner(world, &survivors) == Some(world.broker_group(lost).name) {
         promote_one(world, &survivors).await;

@@ -7,10 +7,13 @@ use std::time::Duration;
 use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_env::net::LinkQuality;
 use raftmq_env::{Disk, Process, trace};
+use tokio::time::timeout;
 
 use crate::catalog::world::{LINK_DELAY_US, World, pick, set_cut, set_quality};
 use crate::cluster::{REJOIN_TIMEOUT, eventually, request_transfer};
+use crate::loss::Loss;
 use crate::replicas::{self, Replicas};
+use crate::votes;
 
 /// The time for which a fault waits for a snapshot to arrive.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -22,10 +25,16 @@ enum Fault {
     KilledInstall,
     SlowJoin,
     HungSource,
+    SmallDisk,
 }
 
-const FAULTS: [Fault; 4] =
-    [Fault::InterruptedInstall, Fault::KilledInstall, Fault::SlowJoin, Fault::HungSource];
+const FAULTS: [Fault; 5] = [
+    Fault::InterruptedInstall,
+    Fault::KilledInstall,
+    Fault::SlowJoin,
+    Fault::HungSource,
+    Fault::SmallDisk,
+];
 
 /// The nodes of the broker group `index`.
 pub struct Nodes<'a> {
@@ -49,23 +58,41 @@ impl Nodes<'_> {
         voter_count == self.ids().len() && self.ids().all(is_ready)
     }
 
+    /// Returns whether the broker group tolerates a node that loses data or has a wrong clock.
+    pub fn allows_faulty_replica(&self) -> bool {
+        self.ids().len() > 1 && !self.world.has_faulty_replica.load(Ordering::Relaxed)
+    }
+
     /// Returns whether the broker group tolerates a wiped node, which then needs a snapshot.
     pub fn allows_snapshot_fault(&self) -> bool {
         let nodes = self.world.nodes(self.index);
-        nodes.len() > 1
-            && !self.world.has_faulty_replica.load(Ordering::Relaxed)
+        self.allows_faulty_replica()
             && nodes.iter().all(|(_, broker)| broker.raft().status().raft_first_index > 1)
     }
 
-    /// Waits until the broker group is healthy, and otherwise reports a violation.
-    pub async fn wait_for_rejoin(&self) {
-        if !self.wait_for_healthy(REJOIN_TIMEOUT).await {
-            let nodes = self.world.nodes(self.index);
-            let reasons: Vec<_> =
-                nodes.iter().map(|(_, broker)| broker.raft().status().not_ready).collect();
-            let index = self.index;
-            trace::violation(format_args!("broker group {index} stays unhealthy: {reasons:?}"));
+    /// Restarts a node after a loss on its disk, and returns whether the disk had such data.
+    pub async fn restart_with(&self, host: u64, loss: Loss) -> bool {
+        let world = self.world;
+        world.kill(host);
+        let has_effect = loss.inject(&world.disk(host));
+        let may_refuse_start = has_effect && loss.affects_durable_state();
+        if may_refuse_start {
+            votes::forget(host);
         }
+        let started = timeout(REJOIN_TIMEOUT, Box::pin(world.start_node(self.index, host))).await;
+        match started {
+            Ok(Ok(())) => (),
+            // An operator would wipe the disk.
+            Ok(Err(_)) if may_refuse_start => {
+                world.kill(host);
+                world.disk(host).wipe();
+                self.restart(host).await;
+            }
+            failed => trace::violation(format_args!(
+                "host {host} lost {loss:?} and did not start: {failed:?}"
+            )),
+        }
+        has_effect
     }
 
     async fn restart(&self, host: u64) {
@@ -85,6 +112,10 @@ impl Replicas for Nodes<'_> {
 
     fn process(&self, host: u64) -> Option<Process> {
         self.node(host).map(|(process, _)| process)
+    }
+
+    fn broker(&self, host: u64) -> Option<Arc<SimulatedBroker>> {
+        self.node(host).map(|(_, broker)| broker)
     }
 
     fn leader(&self) -> Option<u64> {
@@ -109,6 +140,20 @@ impl Replicas for Nodes<'_> {
         request_transfer(&process, &broker, node_id).await;
     }
 
+    async fn wait_for_rejoin(&self) {
+        if !self.wait_for_healthy(REJOIN_TIMEOUT).await {
+            let nodes = self.world.nodes(self.index);
+            let reasons: Vec<_> =
+                nodes.iter().map(|(_, broker)| broker.raft().status().not_ready).collect();
+            let index = self.index;
+            trace::violation(format_args!("broker group {index} stays unhealthy: {reasons:?}"));
+        }
+    }
+
+    async fn lose(&self, host: u64, loss: Loss) {
+        self.restart_with(host, loss).await;
+    }
+
     async fn wait_for_healthy(&self, timeout: Duration) -> bool {
         eventually(timeout, || self.is_healthy()).await
     }
@@ -127,7 +172,9 @@ pub async fn inject(nodes: &Nodes<'_>) {
     let world = nodes.world;
     trace::record(format_args!("fault {fault:?} hits broker group {}", nodes.index));
     world.kill(host);
+    let used_bytes = world.disk(host).used_bytes();
     world.disk(host).wipe();
+    votes::forget(host);
     // The move stalls until the election, so these snapshots can capture its current phase.
     for (process, broker) in world.nodes(nodes.index) {
         start_snapshot(&process, &broker);
@@ -141,6 +188,10 @@ pub async fn inject(nodes: &Nodes<'_>) {
             replicas::wait_for_incoming_snapshot(&world.disk(host), SNAPSHOT_TIMEOUT).await
         }
         Fault::HungSource => hang_source(nodes, host).await,
+        Fault::SmallDisk => {
+            limit_disk(nodes, host, used_bytes * 3 / 2).await;
+            true
+        }
     };
     nodes.wait_for_rejoin().await;
     nodes.heal_links();
@@ -150,6 +201,18 @@ pub async fn inject(nodes: &Nodes<'_>) {
     }
     if has_effect {
         world.record_coverage(&format!("{fault:?}"));
+    }
+}
+
+/// Limits the disk of a node while it rejoins. The move may fill the disk, in which case the node
+/// restarts with a larger one.
+async fn limit_disk(nodes: &Nodes<'_>, host: u64, size_bytes: u64) {
+    let disk = nodes.disk(host);
+    disk.set_faults(|faults| faults.size_bytes = Some(size_bytes));
+    let has_rejoined = nodes.wait_for_healthy(SNAPSHOT_TIMEOUT).await;
+    disk.set_faults(|faults| faults.size_bytes = None);
+    if !has_rejoined || nodes.process(host).is_none_or(|process| process.is_dead()) {
+        nodes.restart(host).await;
     }
 }
 

@@ -12,6 +12,7 @@ use raftmq_proto::raftmq::Encoding;
 use raftmq_raft_store::commit_log::ReadError;
 
 use super::{Delivered, PopAttempt};
+use crate::consume::is_expired;
 use crate::consume::{QueuedMessage, map_read_error, record_delivery_metrics};
 use crate::dispatch::{FilterResults, IndexEntries};
 use crate::log::Record;
@@ -61,6 +62,10 @@ impl PopAttempt<'_> {
             let receipt =
                 wire::Receipt::new(self.target.ids, grant.queue_id, grant.offset, grant.nonce);
             match self.check_message(message, grant, entry, filter_results) {
+                Ok(Some(message)) if is_expired(node, &message, entry) => {
+                    let ack = wire::Ack { receipt: Some(receipt), filtered: false, expired: true };
+                    self.submit(&Command::Ack(ack)).await;
+                }
                 Ok(Some(message)) => messages.push(Delivered {
                     placed: QueuedMessage::new(
                         self.node,
@@ -74,7 +79,7 @@ impl PopAttempt<'_> {
                 }),
                 // The message does not match the filter, so it counts as consumed.
                 Ok(None) => {
-                    let ack = wire::Ack { receipt: Some(receipt), filtered: true };
+                    let ack = wire::Ack { receipt: Some(receipt), filtered: true, expired: false };
                     self.submit(&Command::Ack(ack)).await;
                 }
                 Err(request_error) => {

@@ -3,7 +3,7 @@
 //!
 //! A request passes through three stages:
 //!
-//! 1. [`Receive::handle`] runs the long-polling loop, which makes one `PopAttempt` per poll.
+//! 1. `Receive::long_poll` runs the long-polling loop, which makes one `PopAttempt` per poll.
 //! 2. `pop` selects messages and waits until their pop is committed.
 //! 3. `deliver` reads the message bodies and builds the response.
 //!
@@ -14,14 +14,17 @@
 //! times survive a leader change.
 
 mod deliver;
+pub(super) mod interrupt;
 mod pop;
 mod retries;
 mod wait;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
+use raftmq_proto::ClientKey;
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::ProposeError;
@@ -29,7 +32,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::interrupt::Interruption;
 use self::wait::Wakeup;
+use super::broadcast;
 use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
 use crate::clients::LiteSupport;
 use crate::dispatch::{
@@ -68,7 +73,7 @@ pub struct Receive {
     pub group: String,
     /// The filter that messages must match.
     pub filter: Filter,
-    /// The maximum number of messages, from 1 to 32.
+    /// The maximum number of messages, from 1 to 256.
     pub count: usize,
     /// The maximum time to wait for the first message.
     pub wait: Duration,
@@ -89,6 +94,10 @@ pub struct Receive {
     /// counts as uncompressed unless its codec is gzip. A larger message is never delivered, and is
     /// dead-lettered after its last attempt.
     pub message_bytes_max: Option<usize>,
+    /// The owner of the claim that holds the deliveries, instead of the client. Such a request can be
+    /// interrupted, and without `wait`, it is empty only if the whole backlog has no message for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 /// A message that was delivered to a consumer.
@@ -125,7 +134,7 @@ impl BrokerRequest for Receive {
     }
 
     fn receipt_handles(&self, response: &Vec<Delivered>) -> Vec<String> {
-        let response = response.iter().filter(|_| self.renew);
+        let response = response.iter().filter(|_| self.renew && self.owner.is_none());
         response.map(|delivered| delivered.receipt_handle.clone()).collect()
     }
 
@@ -134,6 +143,30 @@ impl BrokerRequest for Receive {
         node: &Node,
         caller: &RequestContext,
     ) -> Result<Vec<Delivered>, HandleError> {
+        let mut receive = Cow::Borrowed(self);
+        let mut caller = Cow::Borrowed(caller);
+        if let Some(owner) = &self.owner {
+            caller.to_mut().client_key = ClientKey::from_encoded(owner);
+        } else if let Some(group) = broadcast::own_group(node, &caller, &self.group) {
+            Box::pin(broadcast::join(node, &caller, &self.group, &group)).await?;
+            receive.to_mut().group = group;
+        }
+        receive.long_poll(node, &caller).await
+    }
+}
+
+impl Receive {
+    fn is_exhaustive(&self) -> bool {
+        self.owner.is_some() && self.wait.is_zero()
+    }
+
+    async fn long_poll(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+    ) -> Result<Vec<Delivered>, HandleError> {
+        let interruption =
+            self.owner.as_ref().map(|_| Interruption::register(node, self.attempt_hash));
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
         let started = Instant::now();
         let poll_deadline = started + long_poll_timeout(caller, self.wait);
@@ -145,7 +178,9 @@ impl BrokerRequest for Receive {
         let mut is_idle = false;
         let mut window: Option<Arc<Window>> = None;
         loop {
-            if window.is_some_and(|window| window.is_closed()) {
+            if window.is_some_and(|window| window.is_closed())
+                || interruption.as_ref().is_some_and(Interruption::is_requested)
+            {
                 // This request may have been woken for the messages that its client has released.
                 guard
                     .selector
@@ -161,14 +196,18 @@ impl BrokerRequest for Receive {
                 filter_results = FilterResults::default();
             }
             if !target.is_subscribed {
-                subscribe(node, caller, ids, &subscription, target.is_newer_topic).await?;
+                // The consumers of a claim record no filter, so this only creates the cursors.
+                let filter = if self.owner.is_some() { &Filter::All } else { &self.filter };
+                subscribe(node, caller, ids, &filter.subscription(), target.is_newer_topic).await?;
             }
             let dispatcher = &*node.dispatchers.get_or_create(term, ids);
             let selector = &*guard.selector.insert(dispatcher.selector(target.is_lite));
             let notifier = selector.register(&caller.client_key, &subscription);
             let arrived = notifier.notified();
-            let should_poll =
-                !is_idle || target.is_retry || selector.should_poll(&notifier, POLL_DEDUP_WINDOW);
+            let should_poll = !is_idle
+                || target.is_retry
+                || self.owner.is_some()
+                || selector.should_poll(&notifier, POLL_DEDUP_WINDOW);
             window = self
                 .prefetches
                 .then(|| node.dispatchers.windows.get_or_create(&caller.client_key, ids));
@@ -200,12 +239,15 @@ impl BrokerRequest for Receive {
             let next_poll = poll_deadline.min(now + pause.unwrap_or(POLL_INTERVAL));
             // The final poll before the timeout is never skipped.
             let may_skip_poll = pause.is_none() && next_poll < poll_deadline;
+            let interrupted =
+                OptionFuture::from(interruption.as_ref().map(Interruption::requested));
             let event = async {
                 tokio::select! {
                     // A throttled request ignores wakeups, because it cannot take the message.
                     () = arrived, if pause.is_none() => Wakeup::Notified,
                     Some(()) = freed => Wakeup::Timer,
                     Some(()) = closed => Wakeup::Timer,
+                    Some(()) = interrupted => Wakeup::Timer,
                     () = tokio::time::sleep_until(next_poll) => Wakeup::Timer,
                     () = node.wait_for_leadership_loss(term) => Wakeup::LeadershipLost,
                 }
@@ -300,7 +342,9 @@ impl Receive {
             rate_max: group.settings().receive_rate_max(),
             is_lite,
             is_subscribed: is_lite
-                || consumer.is_some_and(|consumer| consumer.subscriptions.contains(subscription)),
+                || consumer.is_some_and(|consumer| {
+                    self.owner.is_some() || consumer.subscriptions.contains(subscription)
+                }),
             is_newer_topic: remote_consumers::is_newer_topic(group, &topic.record),
             is_retry: consumer
                 .is_some_and(|consumer| consumer.by_attempt_id.contains_key(&self.attempt_hash)),

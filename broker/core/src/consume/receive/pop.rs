@@ -5,11 +5,14 @@
 //! them on a blocking thread and selects again. All requests of one consumer group for one topic
 //! share a dispatcher, whose permits let one of them at a time read the index or evaluate filters.
 
+use std::time::Duration;
+
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::StateStore;
 
 use super::{Delivered, PopAttempt};
 use crate::admission::state::may_add_deliveries;
+use crate::consume::is_expired;
 use crate::consume::map_rejection;
 use crate::dispatch::{
     Demand, FilterResults, IndexCache, PendingFilter, PendingPop, SelectOutcome, SelectQuery,
@@ -20,6 +23,9 @@ use crate::node::Node;
 use crate::request::HandleError;
 use raftmq_state::{IndexEntry, Popped};
 
+/// The pause of an exhaustive request after an inconclusive selection.
+const RESELECT_DELAY: Duration = Duration::from_millis(1);
+
 impl PopAttempt<'_> {
     /// Pops up to `count` messages that are available now, without waiting for new ones.
     pub(super) async fn try_pop(
@@ -27,13 +33,27 @@ impl PopAttempt<'_> {
         count: usize,
         filter_results: &mut FilterResults,
     ) -> Result<Vec<Delivered>, HandleError> {
-        let Self { caller, receive, target, selector, .. } = *self;
+        let Self { receive, target, .. } = *self;
         // A lite topic counts as one message group, so a request for at most one message per
         // message group is limited to a single message.
         let count = if target.is_lite && receive.one_per_message_group { 1 } else { count };
-        let Some(pending) = self.select(count, filter_results).await? else {
-            return Ok(Vec::new());
-        };
+        while let Some(pending) = self.select(count, filter_results).await? {
+            let messages = self.complete_pop(pending, count, filter_results).await?;
+            if !messages.is_empty() || !receive.is_exhaustive() {
+                return Ok(messages);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Waits until a pop is applied, and reads its messages.
+    async fn complete_pop(
+        &self,
+        pending: PendingPop,
+        count: usize,
+        filter_results: &FilterResults,
+    ) -> Result<Vec<Delivered>, HandleError> {
+        let Self { caller, selector, .. } = *self;
         let bytes = pending.entries.values().map(IndexEntry::decoded_bytes).sum();
         caller.response_permit.resize(bytes);
         let PendingPop { has_more, fifo, priority_levels, .. } = pending;
@@ -102,6 +122,10 @@ impl PopAttempt<'_> {
                     return Ok(Some(pending));
                 }
                 SelectOutcome::Empty => return Ok(None),
+                SelectOutcome::Inconclusive => {
+                    read_permit = None;
+                    tokio::time::sleep(RESELECT_DELAY).await;
+                }
                 SelectOutcome::NeedsFilterResults(unused_slot, pending_filter) => {
                     // Filter evaluation is slow, so release the slot in the proposal queue and the
                     // index read permit for other requests.
@@ -161,6 +185,8 @@ impl PopAttempt<'_> {
             max_attempts: group.settings().max_attempts(),
             fifo: state.keeps_order(target.ids),
             prefetches: receive.prefetches,
+            is_claimed: state.claims.has_owner(&caller.client_key),
+            is_exhaustive: receive.is_exhaustive(),
             attempt_hash: receive.attempt_hash,
             priority_levels: state
                 .topics
@@ -212,11 +238,21 @@ impl PopAttempt<'_> {
         let is_quick = is_quick(filters, messages.iter().flatten());
         let permits =
             dispatchers.acquire_filter_permits(self.dispatcher, dispatcher_permit, is_quick).await;
+        let is_expired = |entry, message: &Option<_>| {
+            message.as_ref().is_some_and(|message| is_expired(self.node, message, entry))
+        };
+        let read = pending_filter.entries.iter().zip(&messages);
+        let expired: Vec<_> = read
+            .filter_map(|((position, entry), message)| {
+                is_expired(entry, message).then_some(*position)
+            })
+            .collect();
         let filter = self.receive.filter.clone();
         let mut results = std::mem::take(filter_results);
         let task = raftmq_env::task::spawn_blocking(move || {
             let _permits = permits;
             results.evaluate(&filter, pending_filter, &messages);
+            results.take_expired(expired);
             results
         });
         // Joining fails if the node is shutting down.

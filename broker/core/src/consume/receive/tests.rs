@@ -57,6 +57,7 @@ fn receive(count: usize) -> Receive {
         renew: false,
         attempt_hash: 0,
         one_per_message_group: false,
+        owner: None,
         message_bytes_max: None,
     }
 }

@@ -140,6 +140,11 @@ impl QueueSelector {
         }
         reservations.advance(&selection, request);
         if selection.queues.is_empty() {
+            if request.is_exhaustive
+                && (selection.scan_incomplete || reservations.has_pending_pops())
+            {
+                return SelectOutcome::Inconclusive;
+            }
             if selection.scan_incomplete {
                 self.notifier(&request.filter.subscription()).notify_one();
             }
@@ -447,6 +452,8 @@ pub(crate) mod tests {
             one_lite_topic: false,
             one_per_message_group: false,
             may_add_deliveries: true,
+            is_claimed: false,
+            is_exhaustive: false,
             filter_results,
             index_cache,
         };

@@ -39,6 +39,8 @@ pub(crate) const INFLIGHT_MAX: usize = 20_000;
 const UNCONSUMED_MAX: usize = 500_000;
 /// The maximum number of expired deliveries that one selection scans.
 const EXPIRED_SCANNED_MAX: usize = 512;
+/// The number of filters whose position among the deferred messages is cached. A queue can have any number.
+const READY_POSITIONS_MAX: usize = 256;
 /// The minimum pause between two passes over all expired deliveries. Within a pass, a waiting
 /// request selects again immediately; during the pause, it does not. This avoids a busy loop when
 /// most deliveries belong to other filters or wait for an earlier message of their message group.
@@ -106,6 +108,23 @@ pub(super) struct Reservations {
 }
 
 impl SelectContext<'_> {
+    /// Returns whether the consumer group may keep messages that the request's filter does not match.
+    fn keeps_others(&self) -> bool {
+        !self.other_filters.is_empty()
+            || self.cursors.keeps_unmatched && *self.request.filter != Filter::All
+    }
+
+    /// Returns the result for a message that matches no known filter.
+    fn unmatched(&self) -> FilterMatch {
+        if self.cursors.keeps_unmatched { FilterMatch::OtherMember } else { FilterMatch::Unmatched }
+    }
+
+    /// Returns whether the requester holds a message, and may therefore continue its message group.
+    fn continues(&self, queue_id: QueueId, offset: QueueOffset) -> bool {
+        let is_held = |cursor: &QueueCursor| cursor.is_held_by(offset, self.request.client_id);
+        self.request.is_claimed && self.state.with_cursor(queue_id, is_held) == Some(true)
+    }
+
     /// Returns whose filter matches the message. Returns `None` if a SQL92 filter must be evaluated
     /// first, and queues the message for evaluation if the batch is not full.
     fn match_filters(
@@ -130,7 +149,7 @@ impl SelectContext<'_> {
                 return Some(FilterMatch::OtherMember);
             }
             if !other_filters.iter().any(Filter::needs_properties) {
-                return Some(FilterMatch::Unmatched);
+                return Some(self.unmatched());
             }
         }
         let results = self.request.filter_results;
@@ -140,7 +159,7 @@ impl SelectContext<'_> {
             selection.pending_filter_bytes += u64::from(entry.length);
             selection.pending_filter.push((position, *entry));
         }
-        cached.copied()
+        cached.map(|found| if *found == FilterMatch::Unmatched { self.unmatched() } else { *found })
     }
 
     /// Like [`Self::match_filters`], for an expired or deferred message. A requester with a tag
@@ -169,7 +188,9 @@ impl SelectContext<'_> {
         // A delivery keeps its order after the consumer group has been changed to concurrent.
         let previous =
             candidate.previous.filter(|_| self.request.fifo || candidate.message_group_hash != 0);
-        previous.is_none_or(|previous| allows_batch && is_selected(previous))
+        previous.is_none_or(|previous| {
+            allows_batch && is_selected(previous) || self.continues(candidate.queue_id, previous)
+        })
     }
 }
 
@@ -256,6 +277,10 @@ impl Reservations {
         }
         select_reread(view, retried, &mut selection);
         if selection.queues.is_empty() && selection.misses.is_empty() {
+            if request.is_claimed {
+                self.select_in_order(view, &mut selection);
+                return selection;
+            }
             // A backlog of due retries gets only every other response, so that it starves nothing.
             let is_expired_first =
                 request.fifo || !view.cursors.has_retry_backlog || self.is_expired_turn;
@@ -269,6 +294,54 @@ impl Reservations {
             }
         }
         selection
+    }
+
+    /// Selects messages for the owner of a claim. A stage starts only if the previous stages are complete.
+    fn select_in_order(&self, view: &SelectContext<'_>, selection: &mut Selection) {
+        let stages = [
+            Self::select_returned,
+            Self::select_continuations,
+            Self::select_ready,
+            Self::select_new,
+        ];
+        for stage in stages {
+            stage(self, view, selection);
+            if selection.has_more || selection.has_misses() || !selection.pending_filter.is_empty()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Like [`Self::select_expired`], but always starts at the oldest message.
+    fn select_returned(&self, view: &SelectContext<'_>, selection: &mut Selection) {
+        let mut from = Default::default();
+        loop {
+            let mut due = view.state.due(from, EXPIRED_SCANNED_MAX);
+            due.retain(|key| *key >= from);
+            let Some(&(time_ms, queue_id, offset)) = due.last() else { return };
+            for candidate in view.state.candidates(due.iter().map(|key| (key.1, key.2))) {
+                if selection.should_stop(view.request) {
+                    selection.has_more = true;
+                    return;
+                }
+                self.select_expired_candidate(view, &candidate, selection);
+            }
+            from = (time_ms, queue_id, offset + 1);
+        }
+    }
+
+    /// Selects the deferred messages that wait only for the requester's own deliveries.
+    fn select_continuations(&self, view: &SelectContext<'_>, selection: &mut Selection) {
+        for (position, message_group_hash) in view.state.continuations(view.request.client_id) {
+            if !self.is_busy(view.request, position.0) && !selection.should_stop(view.request) {
+                self.select_successors(view, position, message_group_hash, selection);
+            }
+        }
+    }
+
+    pub(super) fn has_pending_pops(&self) -> bool {
+        self.queues.iter().any(|queue| queue.pending_pops > 0)
     }
 
     /// Advances the scan positions, so that the next selection resumes where `selection` stopped.
@@ -302,10 +375,9 @@ impl Reservations {
         }
         let own_filter = request.filter;
         let Some(next) = selection.ready_from else { return };
-        match self.ready_from.iter_mut().find(|(filter, _)| filter == own_filter) {
-            Some((_, sequence)) => *sequence = next,
-            None => self.ready_from.push((own_filter.clone(), next)),
-        }
+        self.ready_from.retain(|(filter, _)| filter != own_filter);
+        self.ready_from.truncate(READY_POSITIONS_MAX - 1);
+        self.ready_from.insert(0, (own_filter.clone(), next));
     }
 
     /// Records the reservation of a submitted pop.
@@ -536,7 +608,7 @@ impl Reservations {
             return true;
         }
         let reserved = self.is_reserved(view.request, candidate);
-        if reserved && view.other_filters.is_empty() {
+        if reserved && !view.keeps_others() {
             // With a single filter, the request that reserved the message will take it.
             return false;
         }
@@ -615,7 +687,7 @@ impl Reservations {
         let queue_pop = QueueScan { pop, counts }.run(view, from..max, cached, scanned, selection);
         selection.has_more |= queue_pop.next_offset() < max;
         // Another member's filter may match the deferred messages.
-        selection.has_more |= !queue_pop.held.is_empty() && !view.other_filters.is_empty();
+        selection.has_more |= !queue_pop.held.is_empty() && view.keeps_others();
         if queue_pop.next_offset() > from {
             let queue = selection.queue(id);
             *queue = wire::QueuePop {
@@ -737,7 +809,7 @@ fn select_reread(
         // group, so that all misses are read in one batch.
         let entry = view.request.index_cache.entry(&mut selection.misses, &candidate);
         if let Some(Some(entry)) = entry
-            && view.is_next_in_order(selection, &candidate)
+            && (view.request.is_claimed || view.is_next_in_order(selection, &candidate))
         {
             selection.add_reread(candidate.position(), entry);
         }

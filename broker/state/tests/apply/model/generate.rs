@@ -317,7 +317,11 @@ fn receipt(applied: &Model, rng: &mut SeededRng) -> Option<wire::Receipt> {
 }
 
 fn ack(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
-    Some(Command::Ack(wire::Ack { receipt: Some(receipt(applied, rng)?), filtered: false }))
+    Some(Command::Ack(wire::Ack {
+        receipt: Some(receipt(applied, rng)?),
+        filtered: false,
+        expired: false,
+    }))
 }
 
 fn change_invisible(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {

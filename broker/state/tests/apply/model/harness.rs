@@ -295,7 +295,9 @@ impl MappedReplica {
             CommandReply::InvisibleTimeChanged { nonce } => {
                 ModelReply::InvisibleTimeChanged(delivery(&nonce))
             }
-            CommandReply::Imported(_) => unreachable!("the model has only one broker group"),
+            CommandReply::Aborted | CommandReply::Imported(_) => {
+                unreachable!("the model has only one broker group")
+            }
             CommandReply::Done => ModelReply::Done,
             CommandReply::Rejected(rejection) => ModelReply::Rejected(match rejection {
                 ApplyError::TopicNotFound => "no topic",
@@ -314,7 +316,9 @@ impl MappedReplica {
                 | ApplyError::TooManyLiteSubscriptions { .. } => "lite",
                 ApplyError::UserNotFound(_)
                 | ApplyError::CatalogChanged
-                | ApplyError::TooManyUsers(_) => unreachable!("the model has no users"),
+                | ApplyError::InUse { .. }
+                | ApplyError::LeaseExpired
+                | ApplyError::TooManyUsers(_) => unreachable!("the model has no users or claims"),
                 ApplyError::TopicNotWritable => unreachable!("the model restricts no topic"),
                 ApplyError::TopicMoved | ApplyError::MoveRejected(_) => {
                     unreachable!("the model has only one broker group")

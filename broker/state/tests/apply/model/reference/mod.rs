@@ -278,6 +278,10 @@ impl Model {
             | Command::DeleteUser(_)
             | Command::UpdateManifest(_)
             | Command::SplitQueues(_) => unreachable!("these commands do not affect messages"),
+            Command::Commit(_)
+            | Command::Release(_)
+            | Command::AcquireClaim(_)
+            | Command::ReleaseClaim(_) => unreachable!("claims and commits are tested separately"),
             Command::AcceptLoss(_) => unreachable!("the model never loses log entries"),
             Command::UpdateCatalog(_)
             | Command::ExportTopic(_)

@@ -1,9 +1,11 @@
-//! The lexer for SQL92 conditions.
+//! The lexer for SQL92 conditions and selectors.
 //!
 //! The longest match wins. Tokens are produced on demand, so the leftmost error is reported first.
 
-use super::WHITESPACE;
+mod java;
+
 use super::ast::Comparison;
+use super::{Dialect, WHITESPACE};
 
 /// The absolute value of `i64::MIN`, which is valid only after a minus sign.
 const MAGNITUDE_MAX: u64 = 1 << 63;
@@ -13,11 +15,17 @@ const MAGNITUDE_MAX: u64 = 1 << 63;
 pub(super) enum Token<'a> {
     /// A property name, or any other word that is not a keyword.
     Identifier(&'a str),
+    /// The unescaped contents of a name in double quotes, in a selector.
+    QuotedIdentifier(String),
     Keyword(Keyword),
     /// An unsigned integer literal, at most [`MAGNITUDE_MAX`].
     Integer(u64),
-    /// An unsigned float literal, finite and non-zero.
+    /// A hexadecimal, octal or binary literal in a selector, in two's complement.
+    Bits(u64),
+    /// An unsigned, finite float literal. Only in a selector can it be zero.
     Float(f64),
+    /// A float literal with the suffix `F`, in a selector.
+    SingleFloat(f32),
     /// The unescaped contents of a string literal.
     Text(String),
     Comparison(Comparison),
@@ -26,6 +34,8 @@ pub(super) enum Token<'a> {
     Comma,
     Plus,
     Minus,
+    Star,
+    Slash,
     /// The end of the input.
     End,
 }
@@ -37,9 +47,11 @@ pub(super) enum Keyword {
     Between,
     Contains,
     EndsWith,
+    Escape,
     False,
     In,
     Is,
+    Like,
     Not,
     Null,
     Or,
@@ -88,18 +100,27 @@ impl ParseError {
 pub(super) struct Lexer<'a> {
     text: &'a str,
     offset: usize,
+    dialect: Dialect,
 }
 
 impl<'a> Lexer<'a> {
     pub(super) fn new(text: &'a str) -> Self {
-        Self { text, offset: 0 }
+        Self { text, offset: 0, dialect: Dialect::Sql92 }
+    }
+
+    /// Returns a lexer for the selector that starts at the byte offset `offset`.
+    pub(super) fn for_selector(text: &'a str, offset: usize) -> Self {
+        Self { text, offset, dialect: Dialect::Selector }
     }
 
     /// Returns the next token. At the end of the input, every call returns [`Token::End`].
     pub(super) fn next(&mut self) -> Result<Lexeme<'a>, Box<ParseError>> {
         self.skip_whitespace_and_comments()?;
         let start = self.offset;
-        let token = self.token()?;
+        let token = match self.dialect {
+            Dialect::Sql92 => self.token()?,
+            Dialect::Selector => self.selector_token()?,
+        };
         Ok(Lexeme { token, start, end: self.offset })
     }
 
@@ -127,6 +148,10 @@ impl<'a> Lexer<'a> {
     fn skip_whitespace_and_comments(&mut self) -> Result<(), Box<ParseError>> {
         loop {
             self.take_while(|byte| WHITESPACE.contains(&char::from(byte)));
+            if self.dialect == Dialect::Selector {
+                // Selectors have no comments, so `a--1` is a subtraction.
+                return Ok(());
+            }
             let start = self.offset;
             if self.take("--") {
                 let rest = self.rest();
@@ -155,7 +180,7 @@ impl<'a> Lexer<'a> {
             return self.number();
         }
         if self.take("'") {
-            return self.string_literal(start);
+            return self.quoted(start, "'").map(Token::Text);
         }
         for (symbol, token) in [
             ("<>", Token::Comparison(Comparison::NotEqual)),
@@ -229,20 +254,20 @@ impl<'a> Lexer<'a> {
         false
     }
 
-    /// Reads the rest of the string literal whose opening quote is at `start`.
-    fn string_literal(&mut self, start: usize) -> Result<Token<'a>, Box<ParseError>> {
+    /// Reads the rest of the string or name whose opening quote is at `start`.
+    fn quoted(&mut self, start: usize, quote: &str) -> Result<String, Box<ParseError>> {
         let mut text = String::new();
         loop {
             let rest = self.rest();
-            let Some(length) = rest.find('\'') else {
-                return Err(ParseError::new(start, "' at the end of the string"));
+            let Some(length) = rest.find(quote) else {
+                return Err(ParseError::new(start, format!("{quote} at the end of the string")));
             };
             text.push_str(rest.get(..length).unwrap_or_default());
             self.offset += length + 1;
-            if !self.take("'") {
-                return Ok(Token::Text(text));
+            if !self.take(quote) {
+                return Ok(text);
             }
-            text.push('\'');
+            text.push_str(quote);
         }
     }
 }

@@ -1,0 +1,352 @@
+//! The task of a connection, which passes the events of the state machines to its sessions and consumers.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, OptionFuture};
+use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, request_budget_exceeded};
+use raftmq_core::request::RequestError;
+use raftmq_core::service::Service;
+use raftmq_env::sync::Mutex;
+use raftmq_state::ApplyError;
+use raftmq_transport::{ConnectionInfo, RequestPermit};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::client::{Client, Endpoint};
+use crate::consumer;
+use crate::fetcher::{Consumer, Ending};
+use crate::handshake::{self, Registration};
+use crate::protocol::{
+    Attach, Condition, Connection, Error, Event, IncomingDelivery, LinkId, Outcome, SessionId,
+    TransactionId,
+};
+use crate::session::{Operation, Session, Transfer};
+use crate::settlement;
+use crate::socket::Socket;
+
+/// The time in which a client must authenticate and open the connection.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The size of the unfinished operations at which the connection stops reading.
+const PENDING_BYTES_MAX: usize = 4 << 20;
+/// The memory of the tasks and channels of a link.
+const LINK_BYTES: usize = 12 << 10;
+/// The step in which a connection's buffers and links are charged. The connection limit covers the first.
+const CHARGE_STEP_BYTES: usize = 64 << 10;
+
+/// Serves an AMQP connection from its protocol header on, until it closes or `stop` is cancelled.
+pub fn serve_connection(
+    service: Service,
+    connection: raftmq_transport::Connection,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    let info = connection.connection_info().clone();
+    let local_port = connection.local_address().port();
+    let endpoint = Arc::new(Endpoint {
+        connection: Mutex::new(Connection::new(handshake::options(&service, &info))),
+        changed: Default::default(),
+    });
+    let mut socket = Socket::new(connection, endpoint.clone());
+    Box::pin(async move {
+        let opened =
+            timeout(HANDSHAKE_TIMEOUT, Box::pin(open(&service, &info, &endpoint, &mut socket)));
+        let Some(Ok(Some(registration))) = stop.run_until_cancelled(opened).await else {
+            return socket.close().await;
+        };
+        let servers = handshake::failover_servers(&registration.client, local_port);
+        endpoint.update(|connection| connection.accept_open(&servers, info.is_tls()));
+        info.protect_connection();
+        socket.keep_alive();
+
+        let mut router = Router::new(registration.client.clone(), info);
+        let served = router.run(&mut socket, &registration, &stop).await;
+        let error = endpoint
+            .connection
+            .lock()
+            .error()
+            .map(Error::to_string)
+            .or(served.err().map(|error| error.to_string()));
+        tracing::debug!(error, address = router.client.address, "AMQP connection closed");
+        let cleanup = Box::pin(async {
+            router.shut_down().await;
+            registration.end().await;
+        });
+        if error.is_some() {
+            futures::future::join(cleanup, socket.close()).await;
+        } else {
+            // The client may reuse its client ID as soon as it has the response to its `close`.
+            cleanup.await;
+            socket.close().await;
+        }
+    })
+}
+
+/// Runs the handshake up to the client's `open`. Returns `None` if the connection is rejected or breaks.
+async fn open(
+    service: &Service,
+    info: &ConnectionInfo,
+    endpoint: &Arc<Endpoint>,
+    socket: &mut Socket,
+) -> Option<Registration> {
+    let mut access = None;
+    let open = loop {
+        match socket.next_event() {
+            Some(Event::Authenticate(plain)) => {
+                let outcome = handshake::authenticate(service, info, plain).await;
+                access = outcome.clone().ok();
+                endpoint.update(|connection| connection.finish_authentication(outcome.map(drop)));
+            }
+            Some(Event::Open(open)) => break open,
+            _ if socket.is_closed() => return None,
+            _ => socket.exchange(true).await.ok()?,
+        }
+    };
+    let client =
+        Client::new(service.clone(), endpoint.clone(), access?, info.address.to_string(), open);
+    match Registration::begin(client).await {
+        Ok(registration) => return Some(registration),
+        Err(Error { condition: Condition::ResourceLocked, description }) => {
+            endpoint.update(|connection| connection.reject_container_id(description))
+        }
+        Err(error) => endpoint.close(error),
+    }
+    None
+}
+
+struct Link {
+    session_id: SessionId,
+    session: Arc<Session>,
+    /// Is `None` if the client sends on the link.
+    consumer: Option<Arc<Consumer>>,
+}
+
+struct Router {
+    client: Arc<Client>,
+    info: ConnectionInfo,
+    links: BTreeMap<LinkId, Link>,
+    sessions: BTreeMap<SessionId, Weak<Session>>,
+    tasks: TaskTracker,
+    buffers: RequestPermit,
+    /// Whether reading waits until the unfinished operations have returned their memory.
+    is_paused: bool,
+}
+
+impl Router {
+    fn new(client: Arc<Client>, info: ConnectionInfo) -> Self {
+        Self {
+            buffers: client.service.request_permit(Some(&info)),
+            client,
+            info,
+            links: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            tasks: TaskTracker::new(),
+            is_paused: false,
+        }
+    }
+
+    async fn run(
+        &mut self,
+        socket: &mut Socket,
+        registration: &Registration,
+        stop: &CancellationToken,
+    ) -> io::Result<()> {
+        let client = &registration.client;
+        let mut eviction = pin!(wait_for_eviction(registration, stop));
+        loop {
+            while let Some(event) = socket.next_event() {
+                self.route(event);
+            }
+            self.remove_detached();
+            self.charge(socket.buffered_bytes());
+            if socket.is_closed() {
+                return Ok(());
+            }
+            self.is_paused |= client.operations.bytes() > PENDING_BYTES_MAX;
+            tokio::select! {
+                biased;
+                error = &mut eviction => client.endpoint.close(error),
+                () = client.operations.wait(), if self.is_paused => self.is_paused = false,
+                exchanged = socket.exchange(!self.is_paused) => exchanged?,
+                () = client.endpoint.changed.notified() => (),
+            }
+        }
+    }
+
+    /// Charges the buffers and the links to the request budget, and closes the connection if they exceed it.
+    fn charge(&self, buffered_bytes: usize) {
+        let bytes = (buffered_bytes + self.links.len() * LINK_BYTES) / CHARGE_STEP_BYTES
+            * CHARGE_STEP_BYTES;
+        let charged = self.buffers.bytes();
+        if bytes < charged {
+            self.buffers.clear();
+            self.buffers.add(bytes);
+        } else if bytes > charged && !self.buffers.add(bytes - charged) {
+            self.client.endpoint.close(request_budget_exceeded().into());
+        }
+    }
+
+    fn route(&mut self, event: Event) {
+        if self.client.is_jms() {
+            self.track_prefetch(&event);
+        }
+        match event {
+            Event::Authenticate(_) | Event::Open(_) => unreachable!("the handshake is complete"),
+            Event::Attach { link, session, name, attach } => {
+                self.attach(link, session, name, attach)
+            }
+            Event::Transfer { link, delivery, transaction, payload } => {
+                self.transfer(link, delivery, transaction, payload)
+            }
+            Event::Declare { link, delivery } => self.submit(link, Operation::Declare(delivery)),
+            Event::Discharge { link, delivery, transaction, fail } => {
+                self.submit(link, Operation::Discharge { delivery, transaction, fail })
+            }
+            Event::Demand { link } => {
+                if let Some(consumer) = self.consumer(link) {
+                    consumer.wake();
+                }
+            }
+            Event::Settle { link, tags, outcome, transaction } => {
+                let Some(consumer) = self.consumer(link) else { return };
+                let settled = consumer.take_settled(&tags, outcome);
+                match transaction {
+                    Some(transaction) => self.submit(link, Operation::Settle(transaction, settled)),
+                    None => settlement::submit(&self.client, &self.tasks, settled),
+                }
+            }
+            Event::Detach { link, is_closed, has_error } => match self.consumer(link) {
+                Some(consumer) if has_error => consumer.end(Ending::Failed),
+                Some(consumer) if is_closed => consumer.end(Ending::Closed),
+                Some(consumer) => consumer.end(Ending::Detached),
+                None => self.submit(link, Operation::Detach),
+            },
+        }
+    }
+
+    /// Passes an event to the `StalePrefetch` of its session.
+    fn track_prefetch(&self, event: &Event) -> Option<()> {
+        let state = |link| Some(self.links.get(&link)?.session.stale_prefetch.lock());
+        match *event {
+            Event::Declare { link, .. } => state(link)?.record_declare(),
+            Event::Transfer { link, transaction: Some(_), .. } => state(link)?.record_send(),
+            Event::Demand { link } => {
+                let demand = self.client.endpoint.connection.lock().demand(link);
+                state(link)?.record_demand(link, demand);
+            }
+            Event::Settle { link, transaction: Some(_), .. } | Event::Detach { link, .. } => {
+                state(link)?.forget(link)
+            }
+            Event::Settle { link, ref tags, outcome: Outcome::Released, .. } => {
+                state(link)?.record_release(link, tags.len())
+            }
+            Event::Discharge { link, transaction, fail, .. } if state(link)?.discharge(fail) => {
+                self.submit(link, Operation::Taint(transaction))
+            }
+            _ => (),
+        }
+        Some(())
+    }
+
+    fn consumer(&self, link: LinkId) -> Option<&Arc<Consumer>> {
+        self.links.get(&link)?.consumer.as_ref()
+    }
+
+    fn submit(&self, link: LinkId, operation: Operation) {
+        if let Some(Link { session, .. }) = self.links.get(&link) {
+            session.submit(link, operation);
+        }
+    }
+
+    fn attach(&mut self, link: LinkId, session_id: SessionId, name: String, attach: Attach) {
+        let known = self.sessions.entry(session_id).or_default();
+        let session = known.upgrade().unwrap_or_else(|| Session::spawn(&self.client, &self.tasks));
+        *known = Arc::downgrade(&session);
+        let consumer = match attach {
+            Attach::Producer(_) | Attach::Temporary(_) | Attach::Coordinator => {
+                session.submit(link, Operation::Attach(Box::new(attach)));
+                None
+            }
+            Attach::Consumer(_) | Attach::DynamicConsumer(_) | Attach::Resume { .. } => {
+                let consumer = Arc::new(Consumer::new(
+                    self.client.clone(),
+                    link,
+                    session.stale_prefetch.clone(),
+                ));
+                self.tasks.spawn(consumer::run(consumer.clone(), name, attach));
+                Some(consumer)
+            }
+        };
+        self.links.insert(link, Link { session_id, session, consumer });
+    }
+
+    fn transfer(
+        &mut self,
+        link: LinkId,
+        delivery: IncomingDelivery,
+        transaction: Option<TransactionId>,
+        payload: Bytes,
+    ) {
+        let permit = self.client.service.request_permit(Some(&self.info));
+        // The message's record is a copy of the payload.
+        if !permit.add(2 * payload.len() + MESSAGE_OVERHEAD_BYTES) {
+            if self.client.operations.bytes() == 0 {
+                return self.submit(
+                    link,
+                    Operation::Reject {
+                        delivery,
+                        transaction,
+                        error: request_budget_exceeded().into(),
+                    },
+                );
+            }
+            self.is_paused = true;
+        }
+        self.submit(link, Operation::Transfer(Transfer { delivery, transaction, payload, permit }));
+    }
+
+    fn remove_detached(&mut self) {
+        let detached = std::mem::take(&mut *self.client.detached.lock());
+        for link in detached.iter().filter_map(|link| self.links.remove(link)) {
+            if Arc::strong_count(&link.session) == 1 {
+                self.sessions.remove(&link.session_id);
+            }
+        }
+    }
+
+    /// Finishes the operations that have arrived, and fails the deliveries of the remaining consumers.
+    async fn shut_down(self) {
+        self.client
+            .endpoint
+            .close(Error::new(Condition::ConnectionForced, "the connection has broken"));
+        for consumer in self.links.into_values().filter_map(|link| link.consumer) {
+            consumer.end(Ending::Failed);
+        }
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+}
+
+/// Waits until the node must close the connection, and returns the reason.
+async fn wait_for_eviction(registration: &Registration, stop: &CancellationToken) -> Error {
+    let Client { service, access, .. } = &*registration.client;
+    let mut changes = service.catalog_changes();
+    // Polling a shared token would take a lock that all connections contend for.
+    let stop = stop.child_token();
+    let lost = registration.client_id.as_ref().map(|claim| claim.lost().child_token());
+    loop {
+        if let Err(error) = service.check_user(access) {
+            return error.into();
+        }
+        let lost = OptionFuture::from(lost.as_ref().map(CancellationToken::cancelled));
+        tokio::select! {
+            () = stop.cancelled() => return Error::new(Condition::ConnectionForced, "the node is stopping"),
+            Some(()) = lost => return RequestError::from(ApplyError::LeaseExpired).into(),
+            Ok(()) = changes.changed() => (),
+        }
+    }
+}

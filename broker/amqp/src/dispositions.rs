@@ -1,0 +1,58 @@
+//! Queues the outcomes of deliveries. A connection has one queue for each broker group, so that the outage
+//! of one does not stall the consumers of the others.
+
+use std::sync::Arc;
+
+use raftmq_core::consume::Settlement;
+use raftmq_core::service::BrokerGroupId;
+use raftmq_env::sync::Mutex;
+
+use crate::barrier::{Barrier, Ticket};
+
+/// The place from which a consumer receives.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Origin {
+    pub(crate) broker_group: BrokerGroupId,
+    pub(crate) topic: String,
+    pub(crate) group: String,
+}
+
+/// A delivery and its outcome.
+pub(crate) struct Settled {
+    pub(crate) origin: Arc<Origin>,
+    pub(crate) receipt_handle: String,
+    pub(crate) settlement: Settlement,
+}
+
+/// Outcomes, and the tickets that mark them as not committed yet.
+pub(crate) type Batch = (Vec<Settled>, Vec<Ticket>);
+
+#[derive(Default)]
+pub(crate) struct Dispositions {
+    /// The next batch, or `None` if no task is committing batches.
+    next: Mutex<Option<Batch>>,
+    pub(crate) all: Barrier,
+    /// The part of `all` that returns messages to their queues.
+    pub(crate) returns: Barrier,
+}
+
+impl Dispositions {
+    /// Adds an outcome, and returns whether the caller must start a task that commits the batches.
+    pub(crate) fn push(&self, settled: Settled) -> bool {
+        let mut next = self.next.lock();
+        let is_idle = next.is_none();
+        let (outcomes, tickets) = next.get_or_insert_default();
+        tickets.extend(outcomes.is_empty().then(|| self.all.begin(0)));
+        tickets.extend((settled.settlement != Settlement::Ack).then(|| self.returns.begin(0)));
+        outcomes.push(settled);
+        is_idle
+    }
+
+    /// Returns the next batch. After `None`, the task must end.
+    pub(crate) fn take(&self) -> Option<Batch> {
+        let mut next = self.next.lock();
+        let batch = next.take().filter(|(outcomes, _)| !outcomes.is_empty())?;
+        *next = Some(Batch::default());
+        Some(batch)
+    }
+}

@@ -1,0 +1,493 @@
+//! Receives or browses messages for the credit of a link.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::OptionFuture;
+use raftmq_core::admission::memory::ResponsePermit;
+use raftmq_core::consume::{Browse, Delivered, Interrupt, Receive, Settlement};
+use raftmq_core::log::Record;
+use raftmq_core::request::compression::Conversion;
+use raftmq_core::request::{RequestContext, RequestError};
+use raftmq_core::service::BrokerGroupId;
+use raftmq_env::sync::Mutex;
+use raftmq_state::RENEWAL_MS;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::client::{CONSUME, Client, REQUEST_TIMEOUT, RETRY_INTERVAL};
+use crate::dispositions::{Origin, Settled};
+use crate::error::is_transient;
+use crate::message;
+use crate::protocol::{Connection, Demand, Error, LinkId, Outcome, Source};
+use crate::settlement;
+use crate::stale_prefetch::StalePrefetch;
+use crate::subscription::Subscription;
+use crate::turns::Turn;
+
+const MESSAGES_MAX: usize = 256;
+/// The lowest prefetch with which Qpid JMS grants more credit while it still has one.
+const SPARE_CREDIT_MIN: u32 = 4;
+/// The duration of a long poll, which is below the timeout of a request.
+const POLL_TIME: Duration = Duration::from_secs(8);
+const INTERRUPT_INTERVAL: Duration = Duration::from_millis(10);
+/// The interval at which a paused or blocked consumer tries again.
+const BLOCKED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The way in which the client has ended a link.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ending {
+    Detached,
+    /// The client also deletes the link's durable subscription.
+    Closed,
+    /// The link or its connection has broken, so its unsettled deliveries count as attempts.
+    Failed,
+}
+
+struct Unsettled {
+    origin: Arc<Origin>,
+    receipt_handle: String,
+    expires_at_ms: u64,
+}
+
+#[derive(Default)]
+struct Deliveries {
+    unsettled: BTreeMap<u64, Unsettled>,
+    next_tag: u64,
+    /// Whether the link has received a message group. It then takes no turns, because no competitor could
+    /// continue that group.
+    has_message_groups: bool,
+    /// The broker groups from which the link has received.
+    origins: BTreeSet<BrokerGroupId>,
+}
+
+/// A link on which the client receives.
+pub(crate) struct Consumer {
+    pub(crate) client: Arc<Client>,
+    pub(crate) link: LinkId,
+    /// Also signals each change of the link's demand.
+    ending: watch::Sender<Option<Ending>>,
+    deliveries: Mutex<Deliveries>,
+    session: Arc<Mutex<StalePrefetch>>,
+    /// The highest credit that the link has had.
+    credit_max: AtomicU32,
+}
+
+impl Consumer {
+    pub(crate) fn new(
+        client: Arc<Client>,
+        link: LinkId,
+        session: Arc<Mutex<StalePrefetch>>,
+    ) -> Self {
+        Self {
+            session,
+            credit_max: AtomicU32::new(0),
+            client,
+            link,
+            ending: watch::Sender::default(),
+            deliveries: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn wake(&self) {
+        self.ending.send_modify(|_| ());
+    }
+
+    /// Returns the demand that the link serves. Qpid JMS drains before a rollback only if it has credit, so a
+    /// session that may be in doubt keeps one credit (see `stale_prefetch`).
+    fn demand(&self, connection: &Connection) -> Demand {
+        let demand = connection.demand(self.link);
+        let credit_max =
+            self.credit_max.fetch_max(demand.credit, Ordering::Relaxed).max(demand.credit);
+        let keeps_credit = demand.drain.is_none()
+            && credit_max >= SPARE_CREDIT_MIN
+            && self.session.lock().may_be_in_doubt();
+        Demand { credit: demand.credit.saturating_sub(keeps_credit.into()), ..demand }
+    }
+
+    pub(crate) fn end(&self, ending: Ending) {
+        self.ending.send_modify(|current| *current = current.or(Some(ending)));
+    }
+
+    pub(crate) fn ending(&self) -> Option<Ending> {
+        *self.ending.borrow()
+    }
+
+    pub(crate) async fn ended(&self) {
+        self.ending
+            .subscribe()
+            .wait_for(Option::is_some)
+            .await
+            .expect("the consumer holds the sender");
+    }
+
+    /// Waits until the link has written its earlier transfers, and its demand satisfies `condition`.
+    pub(crate) async fn wait_for(&self, condition: &(dyn Fn(Demand) -> bool + Sync)) -> Demand {
+        let mut changes = self.ending.subscribe();
+        loop {
+            let demand = {
+                let connection = self.client.endpoint.connection.lock();
+                (!connection.is_backlogged(self.link)).then(|| self.demand(&connection))
+            };
+            if let Some(demand) = demand.filter(|demand| condition(*demand)) {
+                return demand;
+            }
+            changes.changed().await.expect("the consumer holds the sender");
+        }
+    }
+
+    /// Removes the deliveries that the client has settled.
+    pub(crate) fn take_settled(&self, tags: &[u64], outcome: Outcome) -> Vec<Settled> {
+        let mut deliveries = self.deliveries.lock();
+        let taken = tags.iter().filter_map(|tag| deliveries.unsettled.remove(tag));
+        taken
+            .map(|Unsettled { origin, receipt_handle, expires_at_ms }| {
+                let settlement = match outcome {
+                    Outcome::Accepted => Settlement::Ack,
+                    Outcome::Released => Settlement::Release,
+                    Outcome::Failed => Settlement::Fail,
+                    _ if (1..=self.client.service.wall_ms()).contains(&expires_at_ms) => {
+                        Settlement::Ack
+                    }
+                    Outcome::Undeliverable | Outcome::Rejected => Settlement::DeadLetter,
+                };
+                Settled { origin, receipt_handle, settlement }
+            })
+            .collect()
+    }
+
+    /// Waits until the outcomes of the link's deliveries are committed.
+    pub(crate) async fn wait_for_dispositions(&self) {
+        let origins = self.deliveries.lock().origins.clone();
+        for broker_group in origins {
+            self.client.dispositions(broker_group).all.wait().await;
+        }
+    }
+
+    /// Transfers a message if the link has credit, and returns whether it had.
+    fn transfer(&self, payload: Bytes, unsettled: Option<Unsettled>) -> bool {
+        let mut deliveries = self.deliveries.lock();
+        self.client.endpoint.update(|connection| {
+            if self.demand(connection).credit == 0 {
+                return false;
+            }
+            let tag = deliveries.next_tag;
+            deliveries.next_tag += 1;
+            deliveries.unsettled.extend(unsettled.map(|unsettled| (tag, unsettled)));
+            connection.transfer(self.link, tag, payload);
+            true
+        })
+    }
+
+    fn finish_drain(&self, serial: u64) {
+        self.client.endpoint.update(|connection| connection.finish_drain(self.link, serial));
+    }
+}
+
+/// An encoded message that stays charged to the response budget until it is written.
+struct Payload {
+    bytes: Vec<u8>,
+    _permit: Arc<ResponsePermit>,
+}
+
+impl AsRef<[u8]> for Payload {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Serves a link from the broker groups of one placement.
+pub(crate) struct Fetcher<'a> {
+    pub(crate) consumer: &'a Consumer,
+    pub(crate) source: &'a Source,
+    pub(crate) subscription: &'a Subscription,
+    pub(crate) broker_groups: &'a [BrokerGroupId],
+    /// The last drain for which each broker group has had no message.
+    pub(crate) drained: Mutex<BTreeMap<BrokerGroupId, u64>>,
+    pub(crate) stop: CancellationToken,
+}
+
+impl Fetcher<'_> {
+    /// Receives from one broker group until `stop` is cancelled. `attempt_hash` changes only after a response
+    /// with messages, so the next request recovers the messages of a lost response.
+    pub(crate) async fn receive_from(
+        &self,
+        broker_group: BrokerGroupId,
+        attempt_hash: &mut u64,
+    ) -> Result<(), Error> {
+        let client = &self.consumer.client;
+        let origin = Arc::new(Origin {
+            broker_group,
+            topic: self.source.destination.name.clone(),
+            group: self.subscription.group.clone(),
+        });
+        let is_wanted = |demand: Demand| {
+            demand.credit > 0
+                && demand
+                    .drain
+                    .is_none_or(|serial| self.drained.lock().get(&broker_group) != Some(&serial))
+        };
+        let competitors = (broker_group, origin.group.clone(), self.subscription.filter.hash());
+        let mut waiting_since = None;
+        while let Some(demand) =
+            self.stop.run_until_cancelled(self.consumer.wait_for(&is_wanted)).await
+        {
+            let rank = (*waiting_since.get_or_insert_with(Instant::now), self.consumer.link);
+            let takes_turns =
+                demand.drain.is_none() && !self.consumer.deliveries.lock().has_message_groups;
+            let turn = takes_turns.then(|| client.turns.join(&competitors, rank));
+            if let Some(turn) = &turn {
+                tokio::select! {
+                    biased;
+                    () = turn.wait_until(true) => (),
+                    () = self.wait_until_unwanted() => continue,
+                }
+            }
+            self.wait_for_earlier(broker_group, demand).await;
+            let context = client.context(CONSUME);
+            let received =
+                self.receive(&origin, &context, demand, *attempt_hash, turn.as_ref()).await;
+            match received {
+                Ok(messages) if messages.is_empty() => self.record_drained(broker_group, demand),
+                Ok(messages) => {
+                    *attempt_hash = rand::random();
+                    waiting_since = None;
+                    Box::pin(self.deliver(
+                        &origin,
+                        &context,
+                        messages,
+                        turn.is_none_or(|turn| turn.is_first()),
+                    ))
+                    .await?;
+                }
+                Err(RequestError::Restricted(_) | RequestError::DiskFull(_)) => {
+                    self.record_drained(broker_group, demand);
+                    self.stop.run_until_cancelled(sleep(BLOCKED_INTERVAL)).await;
+                }
+                Err(error) if is_transient(&error) => {
+                    if self.broker_groups.len() > 1 {
+                        self.record_drained(broker_group, demand);
+                    }
+                    sleep(RETRY_INTERVAL).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    async fn receive(
+        &self,
+        origin: &Origin,
+        context: &RequestContext,
+        demand: Demand,
+        attempt_hash: u64,
+        turn: Option<&Turn<'_>>,
+    ) -> Result<Vec<Delivered>, RequestError> {
+        let client = &self.consumer.client;
+        let request = Receive {
+            topic: origin.topic.clone(),
+            group: origin.group.clone(),
+            filter: self.subscription.filter.clone(),
+            count: (demand.credit as usize).div_ceil(self.broker_groups.len()).min(MESSAGES_MAX),
+            wait: if demand.drain.is_some() { Duration::ZERO } else { POLL_TIME },
+            invisible: Duration::from_millis(RENEWAL_MS),
+            renew: true,
+            prefetches: false,
+            attempt_hash,
+            one_per_message_group: false,
+            message_bytes_max: None,
+            owner: Some(self.subscription.owner.clone()),
+        };
+        let started = Instant::now();
+        let received = tokio::select! {
+            biased;
+            received = client.service.call_in(origin.broker_group, context, &request) => received,
+            never = self.interrupt(origin, attempt_hash, turn), if demand.drain.is_none() => match never {},
+        };
+        client.record("receive_message", received.as_ref().err(), started);
+        received
+    }
+
+    /// Interrupts a long poll once the link no longer waits for it.
+    async fn interrupt(
+        &self,
+        origin: &Origin,
+        attempt_hash: u64,
+        turn: Option<&Turn<'_>>,
+    ) -> Infallible {
+        let client = &self.consumer.client;
+        tokio::select! {
+            () = self.wait_until_unwanted() => (),
+            Some(()) = OptionFuture::from(turn.map(|turn| turn.wait_until(false))) => (),
+        }
+        let request = Interrupt { topic: origin.topic.clone(), attempt_hash };
+        loop {
+            let _failed = client
+                .service
+                .call_in(origin.broker_group, &client.context(CONSUME), &request)
+                .await;
+            sleep(INTERRUPT_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the link stops, drains or has no credit.
+    async fn wait_until_unwanted(&self) {
+        let is_unwanted = |demand: Demand| demand.credit == 0 || demand.drain.is_some();
+        self.stop.run_until_cancelled(self.consumer.wait_for(&is_unwanted)).await;
+    }
+
+    /// Waits for the operations of the connection whose effects the next receive must see.
+    async fn wait_for_earlier(&self, broker_group: BrokerGroupId, demand: Demand) {
+        let client = &self.consumer.client;
+        let dispositions = client.dispositions(broker_group);
+        if demand.drain.is_none() {
+            return dispositions.returns.wait().await;
+        }
+        client.operations.wait().await;
+        // A broker group that is down must not hold up the drain for longer than a receive would.
+        let _unavailable = timeout(REQUEST_TIMEOUT, dispositions.all.wait()).await;
+    }
+
+    /// Completes the drain in `demand`, if any, once no broker group has a message for it.
+    fn record_drained(&self, broker_group: BrokerGroupId, demand: Demand) {
+        let Some(serial) = demand.drain else { return };
+        let mut drained = self.drained.lock();
+        drained.insert(broker_group, serial);
+        if self.broker_groups.iter().all(|id| drained.get(id) == Some(&serial)) {
+            self.consumer.finish_drain(serial);
+        }
+    }
+
+    /// Transfers as many messages as the link still has credit for, and returns the rest to their queues.
+    async fn deliver(
+        &self,
+        origin: &Arc<Origin>,
+        context: &RequestContext,
+        messages: Vec<Delivered>,
+        has_turn: bool,
+    ) -> Result<(), Error> {
+        self.consumer.deliveries.lock().has_message_groups |=
+            messages.iter().any(|delivered| delivered.placed.message.message_group.is_some());
+        self.consumer.deliveries.lock().origins.insert(origin.broker_group);
+        let mut receipts = Vec::new();
+        let mut records = Vec::new();
+        for Delivered { placed, receipt_handle, attempt } in messages {
+            receipts.push((
+                receipt_handle,
+                placed.message.extension.as_ref().map_or(0, |extension| extension.expires_at_ms),
+            ));
+            records.push((placed.message, attempt - 1));
+        }
+        let mut settled = Vec::new();
+        let mut has_credit = has_turn;
+        for (payload, (receipt_handle, expires_at_ms)) in
+            self.encode(context, records).await?.into_iter().zip(receipts)
+        {
+            let unsettled = Unsettled {
+                origin: origin.clone(),
+                receipt_handle: receipt_handle.clone(),
+                expires_at_ms,
+            };
+            has_credit = has_credit
+                && self
+                    .consumer
+                    .transfer(payload, (!self.source.is_presettled).then_some(unsettled));
+            if !has_credit || self.source.is_presettled {
+                let settlement = if has_credit { Settlement::Ack } else { Settlement::Release };
+                settled.push(Settled { origin: origin.clone(), receipt_handle, settlement });
+            }
+        }
+        settlement::commit(&self.consumer.client, settled).await;
+        Ok(())
+    }
+
+    /// Encodes messages, each with the number of its earlier deliveries.
+    async fn encode(
+        &self,
+        context: &RequestContext,
+        records: Vec<(Record, u32)>,
+    ) -> Result<Vec<Bytes>, RequestError> {
+        let conversion = Conversion::new(&[], records.iter().map(|(record, _)| record));
+        let destination = self.source.destination.clone();
+        let permit = context.response_permit.clone();
+        let encode = move |(record, delivery_count): (Record, u32)| {
+            Bytes::from_owner(Payload {
+                bytes: message::encode(&record, &destination, delivery_count),
+                _permit: permit.clone(),
+            })
+        };
+        let convert = move || records.into_iter().map(encode).collect();
+        self.consumer
+            .client
+            .service
+            .reserve_and_convert(conversion, &context.response_permit, convert)
+            .await
+    }
+
+    /// Transfers a copy of each waiting message, and then completes every drain.
+    pub(crate) async fn browse(&self) -> Result<Infallible, Error> {
+        for broker_group in self.broker_groups {
+            self.browse_in(*broker_group).await?;
+        }
+        loop {
+            let demand =
+                self.consumer.wait_for(&|demand| demand.credit > 0 && demand.drain.is_some()).await;
+            self.consumer.finish_drain(demand.drain.unwrap_or_default());
+        }
+    }
+
+    async fn browse_in(&self, broker_group: BrokerGroupId) -> Result<(), Error> {
+        let client = &self.consumer.client;
+        let mut next = Some(Default::default());
+        while let Some(from) = next {
+            self.consumer.wait_for(&|demand| demand.credit > 0).await;
+            let request = &Browse {
+                topic: self.source.destination.name.clone(),
+                group: self.subscription.group.clone(),
+                filter: self.subscription.filter.clone(),
+                from,
+            };
+            let call = || {
+                async move {
+                    let context = client.context(CONSUME);
+                    let page = client.service.call_in(broker_group, &context, request).await?;
+                    let positions: Vec<_> = page
+                        .messages
+                        .iter()
+                        .map(|queued| (queued.queue_id, queued.offset))
+                        .collect();
+                    let records =
+                        page.messages.into_iter().map(|queued| (queued.message, 0)).collect();
+                    Ok((
+                        positions.into_iter().zip(self.encode(&context, records).await?),
+                        page.next,
+                    ))
+                }
+                .boxed()
+            };
+            let payloads;
+            (payloads, next) = client.retry("browse", &call).await?;
+            // A slow browser must not hold the response budget, so it reads the rest of its page again.
+            let deadline = Instant::now() + BLOCKED_INTERVAL;
+            for (position, payload) in payloads {
+                let _late = tokio::time::timeout_at(
+                    deadline,
+                    self.consumer.wait_for(&|demand| demand.credit > 0),
+                )
+                .await;
+                if !self.consumer.transfer(payload, None) {
+                    next = Some(position);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,229 @@
+//! Maps the source of a link to a consumer group.
+
+use raftmq_core::remote::Protobuf;
+use raftmq_core::request::{RequestError, Resources};
+use raftmq_core::service::{BrokerGroupId, ClaimGuard};
+use raftmq_filter::Filter;
+use raftmq_proto::names;
+use raftmq_proto::raftmq::{self as wire, FilterType};
+use raftmq_state::claims::OWNER_SEPARATOR;
+
+use crate::client::{CONSUME, Client, OPEN};
+use crate::destination::{self, Define};
+use crate::protocol::{Condition, Destination, DestinationKind, Error, Source};
+
+/// The maximum length of the selector of a named subscription, which every node stores.
+const SELECTOR_BYTES_MAX: usize = 4 << 10;
+
+/// The consumer group and the filter with which a link receives.
+pub(crate) struct Subscription {
+    pub(crate) group: String,
+    pub(crate) binding: wire::Binding,
+    pub(crate) filter: Filter,
+    /// The owner of the link's deliveries, which is unique to the link.
+    pub(crate) owner: String,
+    pub(crate) is_durable: bool,
+}
+
+impl Subscription {
+    /// Authorizes a source, and creates its topic and its lasting consumer group.
+    pub(crate) async fn open(
+        client: &Client,
+        link_name: &str,
+        source: &Source,
+    ) -> Result<Self, Error> {
+        let topic = &source.destination.name;
+        if names::is_ephemeral(topic) && !client.temporaries.lock().contains(topic) {
+            let text = "a temporary destination can be consumed only by the connection that has created it";
+            return Err(Error::new(Condition::NotFound, text));
+        }
+        let filter = parse_filter(client, source).await?;
+        let owner = format!("{}{OWNER_SEPARATOR}{:016x}", &*client.key, rand::random::<u64>());
+        let is_queue = source.destination.kind == DestinationKind::Queue;
+        let is_durable = source.is_durable && !is_queue;
+        let (group, binding) = if is_queue {
+            (names::queue_group(topic), destination::queue_binding(topic))
+        } else if is_durable || source.is_shared {
+            named(client, link_name, source)?
+        } else {
+            (
+                names::derived_group(names::EPHEMERAL_PREFIX, topic, &[&owner]),
+                wire::Binding { topic: topic.clone(), ..Default::default() },
+            )
+        };
+
+        destination::resolve(client, CONSUME, &source.destination).await?;
+        if is_durable {
+            remove_if_changed(client, &group, &binding).await?;
+        }
+        if !names::is_ephemeral(&group) && client.service.group_id(&group).is_err() {
+            Define::Group(group.clone(), Protobuf(binding.clone())).execute(client).await?;
+        }
+        Ok(Self { group, binding, filter, owner, is_durable })
+    }
+
+    /// Claims the consumer group and the link's deliveries in one broker group.
+    pub(crate) async fn claim(
+        &self,
+        client: &Client,
+        broker_group: BrokerGroupId,
+    ) -> Result<ClaimGuard, Error> {
+        let is_exclusive = self.is_durable && !self.binding.is_shared;
+        let claim = wire::Claim {
+            group: self.group.clone(),
+            owner: self.owner.clone(),
+            is_exclusive,
+            ..Default::default()
+        };
+        let command = wire::AcquireClaim {
+            claim: Some(claim),
+            group_settings: Some(destination::group_settings(self.binding.clone())),
+            topic_settings: None,
+        };
+        let claimed = client.service.claim(broker_group, &client.context(OPEN), command).await;
+        claimed.map_err(|error| failure("join", &self.group, error))
+    }
+}
+
+fn failure(action: &str, group: &str, error: RequestError) -> Error {
+    let Error { condition, description } = error.into();
+    Error::new(condition, format!("failed to {action} consumer group {group}: {description}"))
+}
+
+async fn parse_filter(client: &Client, source: &Source) -> Result<Filter, RequestError> {
+    let context = client.context(CONSUME);
+    let filter =
+        client.service.parse_filter(&context, FilterType::Selector, &source.selector).await?;
+    if !source.no_local || source.destination.kind == DestinationKind::Queue {
+        return Ok(filter);
+    }
+    let selector = raftmq_filter::excluding_origin(&source.selector, client.origin_hash);
+    client.service.parse_filter(&context, FilterType::Selector, &selector).await
+}
+
+/// Returns the name and the owner of a subscription. Qpid JMS makes link names unique with a suffix after `|`.
+fn identity(client: &Client, link_name: &str, is_global: bool) -> wire::Binding {
+    wire::Binding {
+        name: link_name.split('|').next().unwrap_or_default().to_owned(),
+        user: client.key.user().unwrap_or_default().to_owned(),
+        client_id: if is_global { String::new() } else { client.open.container_id.clone() },
+        ..Default::default()
+    }
+}
+
+fn group_name(prefix: &str, identity: &wire::Binding) -> String {
+    names::derived_group(prefix, &identity.name, &[&identity.user, &identity.client_id])
+}
+
+/// Returns the consumer group and the binding of a durable or shared subscription.
+fn named(
+    client: &Client,
+    link_name: &str,
+    source: &Source,
+) -> Result<(String, wire::Binding), Error> {
+    let bytes = source.selector.len();
+    if bytes > SELECTOR_BYTES_MAX {
+        return Err(Error::new(
+            Condition::ResourceLimit,
+            format!(
+                "the selector has {bytes} bytes, and the limit for a named subscription is {SELECTOR_BYTES_MAX}; shorten it"
+            ),
+        ));
+    }
+    if source.is_durable && names::is_ephemeral(&source.destination.name) {
+        return Err(Error::new(
+            Condition::NotFound,
+            "a temporary topic cannot have a durable subscription",
+        ));
+    }
+    let binding = wire::Binding {
+        topic: source.destination.name.clone(),
+        selector: source.selector.clone(),
+        no_local: source.no_local,
+        is_shared: source.is_shared,
+        ..identity(client, link_name, source.is_global)
+    };
+    let prefix =
+        if source.is_durable { names::SUBSCRIPTION_PREFIX } else { names::EPHEMERAL_PREFIX };
+    Ok((group_name(prefix, &binding), binding))
+}
+
+async fn stored_binding(client: &Client, group: &str) -> Result<Option<Box<wire::Binding>>, Error> {
+    client.service.catch_up(client.context(OPEN).deadline).await?;
+    Ok(client.service.group(group).ok().and_then(|group| group.settings?.binding))
+}
+
+/// Deletes a durable subscription whose topic, selector or `noLocal` differs (Jakarta Messaging 3.1, 8.3.3).
+async fn remove_if_changed(
+    client: &Client,
+    group: &str,
+    binding: &wire::Binding,
+) -> Result<(), Error> {
+    match stored_binding(client, group).await? {
+        Some(stored) if stored.is_shared != binding.is_shared => Err(Error::new(
+            Condition::NotAllowed,
+            format!(
+                "a shared and an unshared durable subscription cannot both have the name {}; unsubscribe first",
+                binding.name
+            ),
+        )),
+        Some(stored) if *stored != *binding => unsubscribe(client, group, &stored.topic).await,
+        _ => Ok(()),
+    }
+}
+
+/// Returns the consumer group and the source of a durable subscription.
+pub(crate) async fn find(
+    client: &Client,
+    link_name: &str,
+    is_global: bool,
+) -> Result<(String, Source), Error> {
+    let identity = identity(client, link_name, is_global);
+    let group = group_name(names::SUBSCRIPTION_PREFIX, &identity);
+    let missing = || {
+        Error::new(
+            Condition::NotFound,
+            format!("this user and client id have no durable subscription {}", identity.name),
+        )
+    };
+    let wire::Binding { topic, selector, no_local, is_shared, .. } =
+        *stored_binding(client, &group).await?.ok_or_else(missing)?;
+    client.service.authorize(&client.access(CONSUME), Resources::topic(&topic))?;
+    let destination = Destination { name: topic, kind: DestinationKind::Topic };
+    Ok((
+        group,
+        Source {
+            destination,
+            selector,
+            no_local,
+            is_durable: true,
+            is_shared,
+            is_global,
+            is_browser: false,
+            is_presettled: false,
+        },
+    ))
+}
+
+/// Deletes a durable subscription, unless it has a consumer.
+pub(crate) async fn unsubscribe(client: &Client, group: &str, topic: &str) -> Result<(), Error> {
+    let service = &client.service;
+    let broker_group = service
+        .placement(topic)
+        .map_or(service.local_broker_group(), |placement| placement.current[0]);
+    let claim = wire::Claim { group: group.to_owned(), is_exclusive: true, ..Default::default() };
+    let claimed = service
+        .claim(
+            broker_group,
+            &client.context(OPEN),
+            wire::AcquireClaim { claim: Some(claim), ..Default::default() },
+        )
+        .await;
+    let claim = claimed.map_err(|error| failure("delete", group, error))?;
+    Define::DeleteGroup(group.to_owned()).execute(client).await?;
+    if service.may_audit(&client.access) {
+        tracing::info!(target: "audit", user = client.key.user(), from = %client.access.from, group, "unsubscribed");
+    }
+    claim.release(false).await;
+    Ok(())
+}

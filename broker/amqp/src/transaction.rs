@@ -1,0 +1,158 @@
+//! Buffers the work of a local transaction until its commit.
+
+use std::collections::BTreeMap;
+
+use futures::FutureExt;
+use raftmq_core::commit::{self, Commit};
+use raftmq_core::consume::{Ack, Settlement};
+use raftmq_core::produce::SendMessages;
+use raftmq_core::request::{RequestError, RequestName};
+use raftmq_transport::RequestPermit;
+use tokio::time::{Instant, sleep};
+
+use crate::client::{Client, REQUEST_TIMEOUT, RETRY_INTERVAL};
+use crate::dispositions::Settled;
+use crate::protocol::{Condition, Error, LinkId};
+use crate::settlement;
+
+pub(crate) struct Transaction {
+    pub(crate) coordinator: LinkId,
+    sends: BTreeMap<String, SendMessages>,
+    settled: Vec<Settled>,
+    /// One permit for each message.
+    permits: Vec<RequestPermit>,
+    bytes: usize,
+    /// The reason why the transaction can only be rolled back.
+    failure: Option<Error>,
+}
+
+impl Transaction {
+    pub(crate) fn new(coordinator: LinkId) -> Self {
+        Self {
+            coordinator,
+            sends: BTreeMap::new(),
+            settled: Vec::new(),
+            permits: Vec::new(),
+            bytes: 0,
+            failure: None,
+        }
+    }
+
+    /// Adds a send with one message.
+    pub(crate) fn add_send(
+        &mut self,
+        send: SendMessages,
+        permit: RequestPermit,
+    ) -> Result<(), Error> {
+        self.bytes += send.messages[0].bytes().len();
+        self.check(1)?;
+        self.permits.push(permit);
+        match self.sends.get_mut(&send.topic) {
+            Some(earlier) => earlier.messages.extend(send.messages),
+            None => drop(self.sends.insert(send.topic.clone(), send)),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn add_settled(&mut self, settled: Vec<Settled>) {
+        self.settled.extend(settled);
+    }
+
+    pub(crate) fn fail(&mut self, error: Error) {
+        self.failure.get_or_insert(error);
+        self.sends.clear();
+        self.permits.clear();
+    }
+
+    /// Fails the transaction if it has sends; see `stale_prefetch`.
+    pub(crate) fn taint(&mut self) {
+        if !self.sends.is_empty() {
+            let text = "the transaction may have consumed a message that the client has released after a failover; \
+                        that message is delivered again";
+            self.fail(Error::new(Condition::NotAllowed, text));
+        }
+    }
+
+    /// Checks that the transaction could be committed with `added` more operations.
+    fn check(&self, added: usize) -> Result<(), Error> {
+        self.failure.clone().map_or(Ok(()), Err)?;
+        Ok(commit::check_size(self.permits.len() + self.settled.len() + added, self.bytes)?)
+    }
+
+    /// Commits the transaction. The inner error means that it was rolled back, and the outer error that its
+    /// outcome is unknown.
+    pub(crate) async fn commit(mut self, client: &Client) -> Result<Result<(), Error>, Error> {
+        let mut outcome = self.check(0);
+        let mut settlement = Settlement::Fail;
+        if outcome.is_ok() {
+            outcome = execute(client, self.take_request()).await?.map_err(Error::from);
+            // Backpressure must not turn the consumed messages into dead letters.
+            if outcome.as_ref().is_err_and(|error| error.condition == Condition::ResourceLimit) {
+                settlement = Settlement::Release;
+            }
+        }
+        if let Err(error) = outcome {
+            self.return_messages(client, settlement).await;
+            // Qpid JMS reports the standard condition as "in doubt", and any other as a rollback.
+            let condition =
+                if client.is_jms() { error.condition } else { Condition::TransactionRollback };
+            return Ok(Err(Error::new(condition, error.description)));
+        }
+        self.settled.retain(|settled| settled.settlement != Settlement::Ack);
+        settlement::commit(client, self.settled).await;
+        Ok(Ok(()))
+    }
+
+    fn take_request(&mut self) -> Commit {
+        let mut by_origin = BTreeMap::<_, Vec<_>>::new();
+        for settled in self.settled.iter().filter(|settled| settled.settlement == Settlement::Ack) {
+            by_origin.entry(&settled.origin).or_default().push(settled.receipt_handle.clone());
+        }
+        let acks = by_origin.into_iter().map(|(origin, receipt_handles)| Ack {
+            topic: origin.topic.clone(),
+            group: origin.group.clone(),
+            receipt_handles,
+        });
+        Commit {
+            id: String::new(),
+            sends: std::mem::take(&mut self.sends).into_values().collect(),
+            acks: acks.collect(),
+        }
+    }
+
+    /// Returns the consumed messages to their queues.
+    pub(crate) async fn roll_back(self, client: &Client) {
+        self.return_messages(client, Settlement::Fail).await;
+    }
+
+    async fn return_messages(mut self, client: &Client, settlement: Settlement) {
+        self.settled.iter_mut().for_each(|settled| settled.settlement = settlement);
+        settlement::commit(client, self.settled).await;
+    }
+}
+
+/// Executes a commit. While a limit rejects it, this repeats it under a new ID, since the old ID is aborted.
+async fn execute(client: &Client, mut commit: Commit) -> Result<Result<(), RequestError>, Error> {
+    if commit.sends.is_empty() && commit.acks.is_empty() {
+        return Ok(Ok(()));
+    }
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    loop {
+        commit.id = format!("{:032x}", rand::random::<u128>());
+        let request = &commit;
+        let call = || {
+            async move {
+                client.service.commit(&client.context(RequestName::COMMIT_DERIVED), request).await
+            }
+            .boxed()
+        };
+        match client.retry("commit", &call).await? {
+            Err(RequestError::OverLimit(_) | RequestError::DiskFull(_))
+                if Instant::now() < deadline =>
+            {
+                sleep(RETRY_INTERVAL).await
+            }
+            outcome => return Ok(outcome),
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Local transactions, which acknowledge and send with one command. Unlike a half message, such a
+//! transaction stores nothing before its commit.
+
+use raftmq_env::time::Instant;
+use raftmq_proto::raftmq as wire;
+use raftmq_state::{ApplyError, command};
+use serde::{Deserialize, Serialize};
+
+use crate::consume::{Ack, ack};
+use crate::node::Node;
+use crate::produce::{SendMessages, send};
+use crate::request::{
+    BrokerRequest, HandleError, RequestContext, RequestError, Resources, TopicAccess,
+};
+
+/// The maximum number of messages and acknowledgements in a transaction.
+pub const OPERATIONS_MAX: usize = 4096;
+/// The maximum size in bytes of the messages in a transaction.
+pub const BYTES_MAX: usize = 16 << 20;
+const ID_BYTES_MAX: usize = 128;
+
+/// A request to acknowledge deliveries and to store messages atomically. Use `Service::commit` to send it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Commit {
+    /// An ID that is unique among the user's transactions. A retry within the deduplication window succeeds
+    /// without an effect.
+    pub id: String,
+    /// The messages to store.
+    pub sends: Vec<SendMessages>,
+    /// The deliveries to acknowledge. The commit fails if any of them is no longer in flight.
+    pub acks: Vec<Ack>,
+}
+
+/// Checks the number of operations of a transaction, and the size of its messages.
+///
+/// # Errors
+/// Returns [`RequestError::TooLarge`] if either exceeds its limit.
+pub fn check_size(operations: usize, bytes: usize) -> Result<(), RequestError> {
+    if operations <= OPERATIONS_MAX && bytes <= BYTES_MAX {
+        return Ok(());
+    }
+    Err(RequestError::TooLarge(format!(
+        "the transaction has {operations} operations and {bytes} bytes, and the limits are \
+         {OPERATIONS_MAX} and {BYTES_MAX}; commit more often"
+    )))
+}
+
+#[tonic::async_trait]
+impl BrokerRequest for Commit {
+    const NAME: &'static str = "commit-transaction";
+    /// An error means that the transaction is aborted, so no attempt with its ID commits it.
+    type Response = Result<(), RequestError>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources { topic: self.topics().next(), group: None }
+    }
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Consume)
+    }
+
+    fn payload_bytes(&self) -> usize {
+        self.sends.iter().map(SendMessages::payload_bytes).sum()
+    }
+
+    fn decoded_bytes(&self) -> usize {
+        self.sends.iter().map(SendMessages::decoded_bytes).sum()
+    }
+
+    fn validate(&self, node: &Node) -> Result<(), RequestError> {
+        if !(1..=ID_BYTES_MAX).contains(&self.id.len()) {
+            return Err(RequestError::Invalid(format!(
+                "the transaction id has {} bytes; use 1 to {ID_BYTES_MAX}",
+                self.id.len()
+            )));
+        }
+        let sizes: Vec<_> = self.sends.iter().flat_map(SendMessages::sizes).collect();
+        let ack_count: usize = self.acks.iter().map(|ack| ack.receipt_handles.len()).sum();
+        check_size(sizes.len() + ack_count, sizes.iter().sum())?;
+        self.sends.iter().try_for_each(|send| send.validate(node))
+    }
+
+    async fn handle(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+    ) -> Result<Self::Response, HandleError> {
+        let header = wire::CommitHeader {
+            id: caller.key_for(&self.id).to_string().into(),
+            ..Default::default()
+        };
+        let error = match self.propose(node, caller, header.clone()).await {
+            Err(HandleError::Rejected(error)) => error,
+            outcome => return outcome.map(Ok),
+        };
+        // An earlier attempt may have committed before the reason for this rejection arose.
+        let abort = command::Commit {
+            header: wire::CommitHeader { aborts: true, ..header },
+            sends: Vec::new(),
+        };
+        if node.proposer.execute(abort).await?? {
+            return Ok(Ok(()));
+        }
+        if self.topics().next().is_some_and(|first| node.state.read().moves.export(first).is_some())
+        {
+            return Err(ApplyError::TopicMoved.into());
+        }
+        Ok(Err(error))
+    }
+}
+
+impl Commit {
+    /// Iterates over the topics of all acknowledgements and sends.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = &str> {
+        let acknowledged = self.acks.iter().map(|ack| ack.topic.as_str());
+        acknowledged.chain(self.sends.iter().map(|send| send.topic.as_str()))
+    }
+
+    /// Rejects a transaction with a topic that only other broker groups store.
+    fn check_placement(&self, node: &Node) -> Result<(), RequestError> {
+        for topic in self.topics().filter(|topic| node.topic_id(topic).is_err()) {
+            let Some(other) = node.state.read().catalog.remote_placement(topic).cloned() else {
+                continue;
+            };
+            return Err(RequestError::Invalid(format!(
+                "a transaction cannot span the broker groups {} and {}, which stores topic {topic}; place \
+                 its topics together with `raftmq topic move`",
+                node.config.broker_group, other.name
+            )));
+        }
+        Ok(())
+    }
+
+    async fn propose(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+        mut header: wire::CommitHeader,
+    ) -> Result<(), HandleError> {
+        let started = Instant::now();
+        self.check_placement(node)?;
+        for part in &self.acks {
+            let ids = ack::resolve_ids(node, caller, &part.group, &part.topic)?;
+            for receipt_handle in &part.receipt_handles {
+                header.receipts.push(ack::decode_receipt(node, ids, receipt_handle)?);
+            }
+        }
+        let mut sends = Vec::new();
+        let mut disk_permits = Vec::new();
+        let mut size_permits = Vec::new();
+        for part in &self.sends {
+            let sizes = part.sizes();
+            disk_permits.push(node.disk_budget.reserve(&sizes)?);
+            let topic = send::check_topic(node, part)?;
+            if part.is_size_limited(topic.settings()) {
+                size_permits.push(
+                    node.acquire_size_permit(&topic, sizes.iter().sum::<usize>() as u64).await?,
+                );
+            }
+            sends.push(command::Send {
+                topic_id: topic.id(),
+                messages: send::choose_queues(node, caller, part, &topic).await?,
+            });
+        }
+
+        let topic_ids: Vec<_> = sends.iter().map(|send| send.topic_id).collect();
+        let receipts = header.receipts.clone();
+        if !node.proposer.execute(command::Commit { header, sends }).await?? {
+            let text =
+                "an earlier attempt has rolled the transaction back; repeat it with a new id";
+            return Err(RequestError::Invalid(text.to_owned()).into());
+        }
+        for receipt in &receipts {
+            ack::record_processed(node, caller, receipt.ids(), receipt);
+        }
+        for (part, topic_id) in self.sends.iter().zip(topic_ids) {
+            part.record_metrics(node, topic_id, &part.sizes(), 0, started);
+        }
+        Ok(())
+    }
+}

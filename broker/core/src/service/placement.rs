@@ -1,0 +1,232 @@
+//! Finds the broker groups of a topic, and executes requests there, for clients that have no routes.
+
+use std::borrow::Cow;
+
+use futures::TryFutureExt;
+use futures::future::BoxFuture;
+use raftmq_proto::{names, raftmq as wire};
+use raftmq_state::catalog::Kind;
+use tokio::sync::watch;
+
+use super::registry::{AnyRequest, AnyResponse, downcast};
+use super::{
+    BACKOFF_MAX, BACKOFF_MIN, Service, forward, reauthorize, retry_on_leader, validate_names,
+};
+use crate::commit::Commit;
+use crate::node::Node;
+use crate::request::{
+    AuthContext, BrokerRequest, Forwarding, HandleError, RequestContext, RequestError, RequestName,
+    handle,
+};
+
+/// The ID of the Raft group of a broker group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BrokerGroupId(pub u64);
+
+impl BrokerGroupId {
+    pub(super) fn of(node: &Node) -> Self {
+        Self(node.raft.broker_group_id())
+    }
+
+    fn of_member(node: &Node, member: &wire::CatalogMember) -> Self {
+        if member.name == node.config.broker_group {
+            Self::of(node)
+        } else {
+            Self(member.broker_group_id)
+        }
+    }
+
+    pub(super) fn unavailable(self, node: &Node) -> RequestError {
+        let catalog = node.catalog();
+        let member = catalog.members.iter().find(|member| member.broker_group_id == self.0);
+        let name = member.map_or_else(|| format!("{:016x}", self.0), |member| member.name.clone());
+        RequestError::Unavailable(format!(
+            "timed out waiting for the leader of broker group {name}; retry"
+        ))
+    }
+}
+
+/// The broker groups of a topic, according to this node's copy of the catalog.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Placement {
+    /// The broker groups that store the topic. There is at least one.
+    pub current: Vec<BrokerGroupId>,
+    /// The targets of the topic's moves.
+    pub planned: Vec<BrokerGroupId>,
+    /// The type of the topic, if it accepts only one type of message.
+    pub message_type: Option<wire::MessageType>,
+}
+
+pub(super) fn is_member(node: &Node, id: BrokerGroupId) -> bool {
+    id == BrokerGroupId::of(node)
+        || node.catalog().members.iter().any(|member| member.broker_group_id == id.0)
+}
+
+/// Executes an authorized request on the leader of any broker group, and retries it until its deadline.
+pub(super) fn execute_in<'a>(
+    node: &'a Node,
+    broker_group: BrokerGroupId,
+    context: &'a RequestContext,
+    request: &'a dyn AnyRequest,
+) -> BoxFuture<'a, Result<AnyResponse, RequestError>> {
+    if broker_group == BrokerGroupId::of(node) {
+        return Box::pin(retry_on_leader(node, context, request));
+    }
+    let attempts = async move {
+        let mut context = Cow::Borrowed(context);
+        let mut backoff = BACKOFF_MIN;
+        loop {
+            reauthorize(node, &mut context, request)?;
+            match forward::forward_to_broker_group(
+                node,
+                Forwarding::to(broker_group.0),
+                &context,
+                request,
+            )
+            .await
+            {
+                Ok(response) => return Ok(response),
+                Err(HandleError::Rejected(error)) => return Err(error),
+                Err(HandleError::RetryOnLeader(_)) => tokio::time::sleep(backoff).await,
+            }
+            backoff = BACKOFF_MAX.min(backoff * 2);
+        }
+    };
+    Box::pin(
+        tokio::time::timeout_at(context.deadline, attempts)
+            .unwrap_or_else(move |_| Err(broker_group.unavailable(node))),
+    )
+}
+
+impl Service {
+    /// Like [`Self::call`], for the leader of any broker group.
+    pub fn call_in<'a, C: BrokerRequest>(
+        &'a self,
+        broker_group: BrokerGroupId,
+        context: &'a RequestContext,
+        request: &'a C,
+    ) -> impl Future<Output = Result<C::Response, RequestError>> + Send + use<'a, C> {
+        self.call_any(Some(broker_group), context, request).map_ok(downcast::<C>)
+    }
+
+    /// Returns the broker group of this node.
+    pub fn local_broker_group(&self) -> BrokerGroupId {
+        BrokerGroupId::of(&self.node)
+    }
+
+    /// Returns the broker group of [`wire::CatalogHeader::home`], or the local one if there is no catalog.
+    pub fn home_broker_group(&self) -> BrokerGroupId {
+        let catalog = self.node.catalog();
+        catalog.home().map_or(self.local_broker_group(), |member| {
+            BrokerGroupId::of_member(&self.node, member)
+        })
+    }
+
+    /// Returns a channel that changes with every change of the catalog, and thus of a placement or a user.
+    pub fn catalog_changes(&self) -> watch::Receiver<()> {
+        self.node.metadata.clone()
+    }
+
+    /// Returns the broker groups of a topic, or `None` if this node knows of none. An ephemeral topic may not
+    /// exist there.
+    pub fn placement(&self, topic: &str) -> Option<Placement> {
+        let node = &self.node;
+        let only = |id| Placement { current: vec![id], ..Default::default() };
+        if let Some(id) = names::broker_group_of_ephemeral(topic).map(BrokerGroupId) {
+            return is_member(node, id).then(|| only(id));
+        }
+        let state = node.state.read();
+        // The dead letters of a queue or subscription are where its topic is.
+        let group = names::group_of_topic(topic).and_then(|group| state.group(group));
+        let origin = group
+            .and_then(|group| group.settings().binding.as_ref())
+            .map_or(topic, |binding| &binding.topic);
+        let Some(entry) = state.catalog.get(Kind::Topic, origin) else {
+            return state.topic(topic).map(|_| only(self.local_broker_group()));
+        };
+        let id_of = |member_id| {
+            Some(BrokerGroupId::of_member(node, state.catalog.header.member(member_id)?))
+        };
+        let placement = Placement {
+            current: entry.placement.iter().copied().filter_map(id_of).collect(),
+            planned: entry
+                .moves()
+                .iter()
+                .filter_map(|planned| id_of(planned.target_member_id))
+                .collect(),
+            message_type: match entry.topic()?.settings().message_types[..] {
+                [only] => only.try_into().ok(),
+                _ => None,
+            },
+        };
+        (!placement.current.is_empty()).then_some(placement)
+    }
+
+    /// Returns the broker group to which a request for a delivery of `issuer` is sent. That is `issuer` for
+    /// as long as it is a member, since it knows where its queues have moved.
+    pub fn successor(&self, issuer: BrokerGroupId, topic: &str) -> BrokerGroupId {
+        if is_member(&self.node, issuer) {
+            return issuer;
+        }
+        self.placement(topic).map_or(self.local_broker_group(), |placement| placement.current[0])
+    }
+
+    /// Authorizes and validates a request without executing it.
+    ///
+    /// # Errors
+    /// Returns the error with which [`Self::call`] would reject the request on this node.
+    pub fn check(
+        &self,
+        access: &AuthContext,
+        request: &impl BrokerRequest,
+    ) -> Result<(), RequestError> {
+        self.node.authorize(access, request.resources())?;
+        validate_names(request.resources())?;
+        request.validate(&self.node)
+    }
+
+    /// Authorizes each part of a transaction, and commits it in a broker group that stores its topics.
+    ///
+    /// # Errors
+    /// After the inner error, the transaction is certainly not committed. After the outer error, this or an
+    /// earlier attempt may have committed it.
+    pub fn commit<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        commit: &'a Commit,
+    ) -> BoxFuture<'a, Result<Result<(), RequestError>, RequestError>> {
+        Box::pin(async move {
+            let access = |method| AuthContext {
+                request: RequestName::Method(method),
+                ..context.access.clone()
+            };
+            for send in &commit.sends {
+                self.check(&access("send_message"), send)?;
+            }
+            for ack in &commit.acks {
+                let is_derived = context.access.request == RequestName::COMMIT_DERIVED;
+                self.check(
+                    &access(if is_derived { "consume_derived" } else { "ack_message" }),
+                    ack,
+                )?;
+            }
+            self.call_in(self.commit_location(commit), context, commit).await
+        })
+    }
+
+    /// Returns the broker group for a transaction, which does not depend on the node that receives it.
+    fn commit_location(&self, commit: &Commit) -> BrokerGroupId {
+        if let Some(ack) = commit.acks.first()
+            && let Some(first) = ack.receipt_handles.first()
+        {
+            return self.successor(BrokerGroupId(handle::issuer(first)), &ack.topic);
+        }
+        let placements: Vec<_> =
+            commit.topics().filter_map(|topic| self.placement(topic)).collect();
+        let candidates =
+            placements.first().into_iter().flat_map(|first| first.current.iter().copied());
+        let stores_all =
+            |id: &BrokerGroupId| placements.iter().all(|placement| placement.current.contains(id));
+        candidates.min_by_key(|id| !stores_all(id)).unwrap_or(self.local_broker_group())
+    }
+}

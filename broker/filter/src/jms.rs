@@ -1,0 +1,95 @@
+//! The places in which a stored message keeps its JMS headers.
+//!
+//! A header is a field of the message if one can hold its value, and otherwise a property with the
+//! header's name. Default values are not stored. Selectors and the AMQP front end both read headers
+//! through this module, so a selector sees the same values as the consumer.
+
+use std::borrow::Cow;
+
+use raftmq_proto::raftmq::Message;
+
+/// The property with the sender's message ID, if that is not the ID of the stored message.
+pub const MESSAGE_ID: &str = "JMSMessageID";
+/// The property with the correlation ID.
+pub const CORRELATION_ID: &str = "JMSCorrelationID";
+/// The property with the destination for replies.
+pub const REPLY_TO: &str = "JMSReplyTo";
+/// The property with the type of the message, if that is not a valid tag.
+pub const TYPE: &str = "JMSType";
+/// The property with the priority, unless that is [`PRIORITY_DEFAULT`].
+pub const PRIORITY: &str = "JMSPriority";
+/// The property with the delivery mode, if that is [`NON_PERSISTENT`].
+pub const DELIVERY_MODE: &str = "JMSDeliveryMode";
+/// The property with the group ID, if that is not a valid message group.
+pub const GROUP_ID: &str = "JMSXGroupID";
+/// The property with the position of the message in its group.
+pub const GROUP_SEQUENCE: &str = "JMSXGroupSeq";
+/// The property with the user name that the sender has stated. The broker does not verify it.
+pub const USER_ID: &str = "JMSXUserID";
+/// The properties that hold headers.
+pub const HEADERS: [&str; 9] = [
+    MESSAGE_ID,
+    CORRELATION_ID,
+    REPLY_TO,
+    TYPE,
+    PRIORITY,
+    DELIVERY_MODE,
+    GROUP_ID,
+    GROUP_SEQUENCE,
+    USER_ID,
+];
+
+/// The property with the media type of the body.
+pub const CONTENT_TYPE: &str = "contentType";
+/// The prefix under which an application property is stored if its name is reserved.
+pub const ESCAPE_PREFIX: &str = "RAFTMQ_APP_";
+/// The prefix of every `JMSMessageID` (Jakarta Messaging 3.1, section 3.4.3).
+pub const ID_PREFIX: &str = "ID:";
+/// The value of [`DELIVERY_MODE`] for a message that is not persistent.
+pub const NON_PERSISTENT: &str = "NON_PERSISTENT";
+/// The priority of a message that states none.
+pub const PRIORITY_DEFAULT: u8 = 4;
+/// The highest priority (Jakarta Messaging 3.1, section 3.4.10).
+pub const PRIORITY_MAX: u8 = 9;
+
+/// Returns the text of the property that is stored under `name`.
+pub fn property<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
+    message.properties.get(name).map(String::as_str)
+}
+
+/// Returns `JMSMessageID`, or `None` if an AMQP sender has omitted it.
+pub fn message_id(message: &Message) -> Option<Cow<'_, str>> {
+    let id = property(message, MESSAGE_ID).unwrap_or(&message.message_id);
+    if id.starts_with(ID_PREFIX) {
+        return Some(Cow::Borrowed(id));
+    }
+    message.extension.is_none().then(|| Cow::Owned(format!("{ID_PREFIX}{id}")))
+}
+
+/// Returns `JMSType`.
+pub fn message_type(message: &Message) -> Option<&str> {
+    message.tag.as_deref().filter(|tag| !tag.is_empty()).or_else(|| property(message, TYPE))
+}
+
+/// Returns `JMSPriority`, from 0 to [`PRIORITY_MAX`].
+pub fn priority(message: &Message) -> u8 {
+    let stated = property(message, PRIORITY).and_then(|text| text.parse::<u32>().ok());
+    // For an AMQP sender, the field depends on the topic, and only selects the queue.
+    let priority = stated.or(message.priority.filter(|_| message.extension.is_none()));
+    priority.map_or(PRIORITY_DEFAULT, |priority| priority.min(PRIORITY_MAX.into()) as u8)
+}
+
+/// Returns whether `JMSDeliveryMode` is `PERSISTENT`.
+pub fn is_persistent(message: &Message) -> bool {
+    property(message, DELIVERY_MODE) != Some(NON_PERSISTENT)
+}
+
+/// Returns `JMSXGroupID`.
+pub fn group_id(message: &Message) -> Option<&str> {
+    property(message, GROUP_ID).or(message.message_group.as_deref())
+}
+
+/// Returns `JMSXGroupSeq`.
+pub fn group_sequence(message: &Message) -> Option<i32> {
+    property(message, GROUP_SEQUENCE)?.parse().ok()
+}

@@ -1,0 +1,122 @@
+//! Commands that acquire and release claims, with their ephemeral topics and consumer groups.
+
+use prost::Message;
+use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
+use raftmq_proto::{names, raftmq as wire};
+
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, RELEASE_BATCH_MAX};
+use crate::claims::{FIRST_EPHEMERAL_ID, Field};
+use crate::keys::table;
+
+fn claim_key(id: wire::ClaimId) -> Vec<u8> {
+    [&[table::CLAIM][..], &id.lease_id.to_be_bytes(), &id.number.to_be_bytes()].concat()
+}
+
+impl ApplyContext<'_> {
+    pub(super) fn acquire_claim(&mut self, command: wire::AcquireClaim) -> ApplyResult {
+        let claim = command.claim.unwrap_or_default();
+        let id = claim.id.unwrap_or_default();
+        if id.number != 0 && self.state.claims.lease(id.lease_id).is_none() {
+            return Err(ApplyError::LeaseExpired);
+        }
+        if self.state.claims.get(id).is_some() {
+            return Ok(CommandReply::Done);
+        }
+        if let Some(other) = self.state.claims.conflict(&claim) {
+            return Err(ApplyError::InUse { lease_id: other.lease_id });
+        }
+        if let Some(settings) = command.group_settings {
+            self.bind_group(&claim.group, settings)?;
+        }
+        if names::is_ephemeral(&claim.topic) {
+            let create = wire::CreateTopic {
+                name: claim.topic.clone(),
+                settings: command.topic_settings,
+                ..Default::default()
+            };
+            let _exists = self.create_topic(create);
+        }
+        // The subscriber must receive every message that is sent after this command.
+        if let Some(group) = self.state.group(&claim.group)
+            && let Some(binding) = &group.settings().binding
+            && let Some(topic) = self.state.topic(&binding.topic)
+            && !topic.move_role.holds_consumers()
+        {
+            self.init_cursors(GroupTopic::new(group.id(), topic.id()), false);
+        }
+        self.batch.put(&claim_key(id), &claim.encode_to_vec());
+        self.state.claims.insert(claim);
+        Ok(CommandReply::Done)
+    }
+
+    /// Checks that a consumer group has the binding in `settings`, or creates it if it is ephemeral.
+    fn bind_group(&mut self, name: &str, settings: wire::GroupSettings) -> ApplyResult {
+        match self.state.group(name) {
+            Some(group) if group.settings().binding == settings.binding => Ok(CommandReply::Done),
+            Some(_) => Err(ApplyError::Exists(
+                "a subscription of this name with another topic or selector".to_owned(),
+            )),
+            None if names::is_ephemeral(name) => self.create_group(wire::CreateGroup {
+                name: name.to_owned(),
+                settings: Some(settings),
+            }),
+            None => Err(ApplyError::GroupNotFound),
+        }
+    }
+
+    pub(super) fn release_claim(&mut self, command: &wire::ReleaseClaim) -> ApplyResult {
+        let id = command.id.unwrap_or_default();
+        if self.state.claims.get(id).is_none() {
+            return Ok(CommandReply::Done);
+        }
+        let all = &self.state.consumer_states;
+        let owned = all.ids_for_client(&command.owner).flat_map(|ids| {
+            let positions =
+                all.get(&ids).into_iter().flat_map(|consumer| consumer.owned_by(&command.owner));
+            positions.map(move |(queue_id, offset)| wire::Receipt::new(ids, queue_id, offset, 0))
+        });
+        let is_owned = |receipt: &wire::Receipt| {
+            let owner = self.state.delivery(receipt).and_then(|delivery| delivery.client_id());
+            owner.is_some_and(|owner| **owner == command.owner)
+        };
+        let owned: Vec<_> = owned.filter(is_owned).take(RELEASE_BATCH_MAX + 1).collect();
+        for receipt in &owned {
+            self.return_to_queue(receipt, command.has_failed);
+        }
+        if owned.len() > RELEASE_BATCH_MAX {
+            return Ok(CommandReply::Processed { count: owned.len() as u64 });
+        }
+
+        let claim = self.state.claims.remove(id).expect("the claim was found above");
+        self.batch.delete(&claim_key(id));
+        if self.is_abandoned(Field::Group, &claim.group) {
+            let _missing = self.delete_group(&wire::DeleteGroup { name: claim.group });
+        }
+        if self.is_abandoned(Field::Topic, &claim.topic) {
+            let _missing =
+                self.delete_topic(&wire::DeleteTopic { name: claim.topic, placement: Vec::new() });
+        }
+        Ok(CommandReply::Done)
+    }
+
+    fn is_abandoned(&self, field: Field, name: &str) -> bool {
+        names::is_ephemeral(name) && self.state.claims.first(field, name).is_none()
+    }
+
+    /// Assigns the next ID that no ephemeral topic or consumer group has.
+    pub(super) fn next_ephemeral_id(&mut self) -> u32 {
+        let mut id = self.state.claims.last_ephemeral_id;
+        loop {
+            // The highest ID serves as the end of key ranges.
+            id = ((id + 1) % u32::MAX).max(FIRST_EPHEMERAL_ID);
+            if !self.state.topics.contains_key(&TopicId(id))
+                && !self.state.groups.contains_key(&GroupId(id))
+            {
+                break;
+            }
+        }
+        self.state.claims.last_ephemeral_id = id;
+        self.batch.put(&[table::COUNTERS, 8], &id.to_be_bytes());
+        id
+    }
+}

@@ -1,0 +1,53 @@
+//! The commit command, which acknowledges deliveries and stores messages atomically.
+
+use raftmq_proto::ids::{QueueId, TopicId};
+
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, Sent};
+use crate::{NO_OFFSET, command, key_index};
+
+/// The topic under which the deduplication window lists the IDs of commits. No topic has this ID.
+const COMMITS: TopicId = TopicId(0);
+/// The outcome of a transaction takes the place of the queue in its row.
+const COMMITTED: QueueId = QueueId(0);
+const ABORTED: QueueId = QueueId(1);
+
+impl ApplyContext<'_> {
+    pub(super) fn commit(&mut self, command: command::Commit) -> ApplyResult {
+        let command::Commit { header, sends } = command;
+        if let Some(ended) = self.find_duplicate(&key_index::message_id_name(COMMITS, &header.id)) {
+            return Ok(if ended.to_duplicate().queue_id == ABORTED {
+                CommandReply::Aborted
+            } else {
+                CommandReply::Done
+            });
+        }
+        if header.aborts {
+            self.record_commit(&header.id, ABORTED);
+            return Ok(CommandReply::Aborted);
+        }
+        sends.iter().try_for_each(|send| self.check_send(send))?;
+        for receipt in &header.receipts {
+            if self.state.move_role(receipt.topic_id()).holds_consumers() {
+                return Err(ApplyError::TopicMoved);
+            }
+            // Another consumer may have committed its own output for a message that is already consumed.
+            if !self.check_receipt(receipt)? {
+                return Err(ApplyError::ReceiptExpired);
+            }
+        }
+
+        for receipt in &header.receipts {
+            self.remove_delivery(receipt.ids(), receipt.queue_id(), receipt.offset());
+        }
+        for send in sends {
+            self.send(send).expect("a checked send must succeed");
+        }
+        self.record_commit(&header.id, COMMITTED);
+        Ok(CommandReply::Done)
+    }
+
+    fn record_commit(&mut self, id: &[u8], outcome: QueueId) {
+        let row = Sent { queue_id: outcome, offset: NO_OFFSET, is_duplicate: false, timer: None };
+        self.record_message_id(COMMITS, id, &row);
+    }
+}

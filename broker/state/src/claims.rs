@@ -1,0 +1,122 @@
+//! The claims of clients on names and deliveries (`docs/decisions/0034-claims.md`).
+//!
+//! Each claim belongs to a *lease*, which a node renews at the leader. The claim with the number 0
+//! stands for the lease itself.
+//!
+//! # Invariants
+//!
+//! - A name with an exclusive claim has no other claim.
+//! - An ephemeral topic or consumer group exists only while it has a claim.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raftmq_proto::raftmq::{Claim, ClaimId};
+
+/// The lowest ID of an ephemeral topic or consumer group. These IDs wrap around.
+pub const FIRST_EPHEMERAL_ID: u32 = 1 << 31;
+/// The owner in a claim is the key of its client, this separator and a unique suffix.
+pub const OWNER_SEPARATOR: &str = "#claim-";
+
+/// The field of a claim that holds a name.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Field {
+    Client,
+    Topic,
+    Group,
+    Owner,
+}
+
+impl Field {
+    const ALL: [Self; 4] = [Self::Client, Self::Topic, Self::Group, Self::Owner];
+
+    fn of(self, claim: &Claim) -> &str {
+        match self {
+            Self::Client => &claim.client_key,
+            Self::Topic => &claim.topic,
+            Self::Group => &claim.group,
+            Self::Owner => &claim.owner,
+        }
+    }
+}
+
+/// All claims of a broker group.
+#[derive(Debug, Default)]
+pub struct Claims {
+    by_id: BTreeMap<ClaimId, Claim>,
+    /// The claims on each name, indexed by [`Field`].
+    by_name: [BTreeMap<String, BTreeSet<ClaimId>>; 4],
+    /// The ID that was last assigned to an ephemeral topic or consumer group.
+    pub(crate) last_ephemeral_id: u32,
+}
+
+impl Claims {
+    /// Returns the number of claims, including the leases.
+    pub fn count(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// Returns the claim with this ID.
+    pub fn get(&self, id: ClaimId) -> Option<&Claim> {
+        self.by_id.get(&id)
+    }
+
+    /// Returns the claim that stands for a lease, unless the lease has expired.
+    pub fn lease(&self, lease_id: u64) -> Option<&Claim> {
+        self.get(ClaimId { lease_id, number: 0 })
+    }
+
+    /// Iterates over the claims of a lease, starting with the lease itself.
+    pub fn of_lease(&self, lease_id: u64) -> impl Iterator<Item = &Claim> {
+        let id = |number| ClaimId { lease_id, number };
+        self.by_id.range(id(0)..=id(u64::MAX)).map(|(_, claim)| claim)
+    }
+
+    /// Iterates over the leases that have a claim, even if they have expired.
+    pub fn lease_ids(&self) -> impl Iterator<Item = u64> {
+        let first_from =
+            |lease_id| Some(self.by_id.range(ClaimId { lease_id, number: 0 }..).next()?.0.lease_id);
+        std::iter::successors(first_from(0), move |last| first_from(last.checked_add(1)?))
+    }
+
+    /// Returns whether a claim keeps the deliveries of `owner` in flight.
+    pub fn has_owner(&self, owner: &str) -> bool {
+        self.first(Field::Owner, owner).is_some()
+    }
+
+    pub(crate) fn first(&self, field: Field, name: &str) -> Option<ClaimId> {
+        self.by_name[field as usize].get(name)?.first().copied()
+    }
+
+    /// Returns a stored claim that excludes `claim`.
+    pub(crate) fn conflict(&self, claim: &Claim) -> Option<ClaimId> {
+        let mut others =
+            Field::ALL.into_iter().filter_map(|field| self.first(field, field.of(claim)));
+        others.find(|other| claim.is_exclusive || self.by_id[other].is_exclusive)
+    }
+
+    pub(crate) fn insert(&mut self, claim: Claim) {
+        assert_eq!(
+            self.conflict(&claim),
+            None,
+            "an exclusive claim must be the only claim on its names"
+        );
+        let id = claim.id.unwrap_or_default();
+        for field in Field::ALL.into_iter().filter(|field| !field.of(&claim).is_empty()) {
+            self.by_name[field as usize].entry(field.of(&claim).to_owned()).or_default().insert(id);
+        }
+        self.by_id.insert(id, claim);
+    }
+
+    pub(crate) fn remove(&mut self, id: ClaimId) -> Option<Claim> {
+        let claim = self.by_id.remove(&id)?;
+        for field in Field::ALL {
+            let index = &mut self.by_name[field as usize];
+            let Some(ids) = index.get_mut(field.of(&claim)) else { continue };
+            ids.remove(&id);
+            if ids.is_empty() {
+                index.remove(field.of(&claim));
+            }
+        }
+        Some(claim)
+    }
+}

@@ -1,0 +1,90 @@
+//! Tests of consumer groups in which each gRPC client receives every message.
+
+use std::time::Duration;
+
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_proto::v2::receive_message_response::Content;
+use raftmq_proto::{raftmq as wire, v2};
+use tonic::transport::Channel;
+
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource, send, wait_for};
+
+struct Consumer {
+    id: &'static str,
+    client: MessagingServiceClient<Channel>,
+}
+
+impl Consumer {
+    fn request<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = request(message, TEST_TIMEOUT);
+        request.metadata_mut().insert("x-mq-client-id", self.id.parse().unwrap());
+        request
+    }
+
+    /// Receives and acknowledges the available messages, and returns their ids.
+    async fn consume(&mut self) -> Vec<String> {
+        let queue = v2::MessageQueue { topic: Some(resource("t")), id: -1, ..Default::default() };
+        let request = self.request(v2::ReceiveMessageRequest {
+            group: Some(resource("all")),
+            message_queue: Some(queue),
+            batch_size: 32,
+            invisible_duration: TEST_TIMEOUT.try_into().ok(),
+            long_polling_timeout: Duration::ZERO.try_into().ok(),
+            ..Default::default()
+        });
+        let mut parts = self.client.receive_message(request).await.unwrap().into_inner();
+        let mut ids = Vec::new();
+        while let Some(part) = parts.message().await.unwrap() {
+            if let Some(Content::Message(message)) = part.content {
+                let system = message.system_properties.unwrap();
+                self.acknowledge(system.receipt_handle.unwrap()).await;
+                ids.push(system.message_id);
+            }
+        }
+        ids
+    }
+
+    async fn acknowledge(&mut self, receipt_handle: String) {
+        let request = self.request(v2::AckMessageRequest {
+            group: Some(resource("all")),
+            topic: Some(resource("t")),
+            entries: vec![v2::AckMessageEntry { receipt_handle, ..Default::default() }],
+        });
+        let acked = self.client.ack_message(request).await.unwrap().into_inner();
+        assert_eq!(code(&acked.status), v2::Code::Ok, "{acked:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_client_of_a_broadcasting_group_receives_every_message() {
+    let cluster = Cluster::start(3).await;
+    cluster.create_topic_and_group("t", "all").await;
+    let leader = cluster.leader().await;
+    let mut update = wire::UpdateGroupRequest { name: "all".into(), settings: None };
+    update.settings_mut().broadcasts = Some(true);
+    cluster.admin(leader).await.update_group(update).await.unwrap();
+    cluster.wait_for_convergence().await;
+    let mut consumers = [
+        Consumer { id: "at-leader", client: cluster.client(leader).await },
+        Consumer { id: "at-follower", client: cluster.client((leader + 1) % 3).await },
+    ];
+    for consumer in &mut consumers {
+        assert!(consumer.consume().await.is_empty());
+    }
+
+    let ids = ["a", "b", "c"];
+    let messages = ids.map(|id| message("t", id, "body")).into();
+    let sent = send(&mut cluster.client(leader).await, messages).await;
+    assert_eq!(code(&sent.status), v2::Code::Ok);
+    for consumer in &mut consumers {
+        let mut received = Vec::new();
+        wait_for("the consumer has all messages", async || {
+            received.extend(consumer.consume().await);
+            received.len() >= ids.len()
+        })
+        .await;
+        received.extend(consumer.consume().await);
+        received.sort();
+        assert_eq!(received, ids, "{}", consumer.id);
+    }
+}

@@ -1,0 +1,90 @@
+//! Checks that a claim lasts exactly as long as its client and its node.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use raftmq_core::request::RequestError;
+use raftmq_core::service::{ClaimGuard, Service};
+use raftmq_env::draw;
+use raftmq_proto::{names, raftmq as wire};
+use raftmq_state::ApplyError;
+use tokio::time::{Instant, sleep};
+
+use super::{RETRY_INTERVAL, context, queue_settings, topic_settings};
+use crate::cluster::{Cluster, Crash, wait_for_rejoin};
+
+/// The time within which the claim of a dead node must be available. It includes an election.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Claims a client ID exclusively, together with a new ephemeral topic and its consumer group.
+pub async fn claim_client_id(
+    service: &Service,
+    client_id: &str,
+) -> Result<ClaimGuard, RequestError> {
+    let broker_group = service.local_broker_group();
+    let topic = names::ephemeral_topic(broker_group.0, draw().between(0, u64::MAX).into());
+    let claim = wire::Claim {
+        client_key: client_id.to_owned(),
+        topic: topic.clone(),
+        group: names::queue_group(&topic),
+        is_exclusive: true,
+        ..Default::default()
+    };
+    let command = wire::AcquireClaim {
+        claim: Some(claim),
+        topic_settings: Some(topic_settings()),
+        group_settings: Some(queue_settings(&topic)),
+    };
+    service.claim(broker_group, &context(service, client_id), command).await
+}
+
+async fn claim_on(cluster: &Cluster, node_id: u64) -> Result<ClaimGuard, RequestError> {
+    let node = cluster.node(node_id);
+    let (process, broker) =
+        node.ok_or_else(|| RequestError::Unavailable("the node is down".to_owned()))?;
+    process.run(async move { claim_client_id(&broker.service(), "contested").await }).await
+}
+
+/// Checks that a second node gets an exclusive claim after the first node has died, and not before.
+pub async fn check_takeover(cluster: &Cluster) -> anyhow::Result<()> {
+    let first = cluster.any_id();
+    let second = cluster.ids().find(|id| *id != first).context("the group has only one node")?;
+    let claim = claim_on(cluster, first).await.context("a healthy group rejected a claim")?;
+    // A killed process runs no destructors.
+    std::mem::forget(claim);
+    let outcome = claim_on(cluster, second).await.map(drop);
+    let is_in_use = matches!(outcome, Err(RequestError::Rejected(ApplyError::InUse { .. })));
+    ensure!(is_in_use, "contesting the claim of the running node {first} returned {outcome:?}");
+
+    let crash = Crash { power_lost: draw().one_in(2), ..Crash::default() };
+    cluster.kill(first, crash, "killed with an exclusive claim");
+    let deadline = Instant::now() + TAKEOVER_TIMEOUT;
+    while let Err(error) = claim_on(cluster, second).await {
+        if Instant::now() >= deadline {
+            bail!(
+                "the claim of the dead node {first} was not taken over within {TAKEOVER_TIMEOUT:?}: {error}"
+            );
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    wait_for_rejoin(cluster).await;
+    Ok(())
+}
+
+/// Describes a node that is down, or that has a claim or an ephemeral topic or consumer group.
+pub fn leftover(cluster: &Cluster) -> Option<String> {
+    cluster.ids().find_map(|node_id| {
+        let Some((_, broker)) = cluster.node(node_id) else {
+            return Some(format!("node {node_id} is down"));
+        };
+        let state = broker.state().read();
+        let topics = state.topics.values().map(|topic| &topic.record.name);
+        let groups = state.groups.values().map(|group| &group.name);
+        let ephemeral: Vec<_> =
+            topics.chain(groups).filter(|name| names::is_ephemeral(name)).collect();
+        let count = state.claims.count();
+        (count > 0 || !ephemeral.is_empty()).then(|| {
+            format!("node {node_id} has {count} claims and the ephemeral objects {ephemeral:?}")
+        })
+    })
+}
