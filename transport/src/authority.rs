@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -40,7 +40,7 @@ impl Authority {
     /// # Errors
     /// Returns [`TlsError::Generate`] if the system's random number generator fails.
     pub fn new() -> Result<Self, TlsError> {
-        Ok(Self::with_key(KeyPair::generate()?))
+        Ok(Self::with_key(generate_key()?))
     }
 
     /// Loads an existing CA from its PEM-encoded private key.
@@ -123,10 +123,15 @@ impl Authority {
     fn issue(&self, mut params: CertificateParams) -> Result<IssuedCertificate, TlsError> {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = params.signed_by(&key, &self.0)?.pem();
         Ok(IssuedCertificate { certificate, key: key.serialize_pem() })
     }
+}
+
+/// Generates a P-256 key. The default of rcgen is P-384, which makes handshakes much slower in ring.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
 /// Fails if `names` contains `reserved`, which marks the certificates of `role`.
