@@ -23,7 +23,8 @@ pub const CLIENT_VARIABLES: [&str; 8] = [
 pub fn warn_about_unknown(command: impl FnOnce() -> Command) {
     let set = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
     let set: BTreeSet<_> = set.filter(|name| name.starts_with(PREFIX)).collect();
-    if set.is_empty() {
+    // Building the definition takes as long as parsing the command line.
+    if set.iter().all(|name| CLIENT_VARIABLES.contains(&&name[PREFIX.len()..])) {
         return;
     }
     let mut known = BTreeSet::from(CLIENT_VARIABLES.map(str::to_owned));

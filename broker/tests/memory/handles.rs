@@ -31,6 +31,10 @@ static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
 
 /// Replaces each placeholder in `text` with a handle that no request has used yet.
 pub async fn fill(cluster: &Cluster, mut text: String) -> String {
+    // The text can have many megabytes, and a character is much faster to find than a string.
+    if !text.contains('$') {
+        return text;
+    }
     for placeholder in ["$receipt", "$recall", "$remoting_recall", "$transaction"] {
         let count = text.matches(placeholder).count();
         if count > 0 {

@@ -117,11 +117,14 @@ fn expand(template: &str) -> String {
         let separator = if count.ends_with(',') { "," } else { "" };
         let count: usize = count.trim_end_matches(',').parse().unwrap();
         let repeated = if item.contains('#') {
-            (0..count).map(|number| item.replace('#', &number.to_string()) + separator).collect()
+            let parts: Vec<_> = item.split('#').collect();
+            (0..count).map(|number| parts.join(number.to_string().as_str()) + separator).collect()
         } else {
             format!("{item}{separator}").repeat(count)
         };
-        text.replace_range(start..=end, &repeated[..repeated.len() - separator.len()]);
+        let repeated = &repeated[..repeated.len() - separator.len()];
+        // Without optimization, `replace_range` would copy one byte at a time.
+        text = [&text[..start], repeated, &text[end + 1..]].concat();
     }
     text
 }
