@@ -6,9 +6,13 @@
 //!   first, the consumer would resume at its old offset after a reset.
 //! - A consumer unlocks a queue and locks it again. If the unlock ran last, the consumer would
 //!   continue without the lock.
+//! - A consumer commits an offset and unlocks the queue or unregisters. If the commit ran last, the
+//!   queue's next consumer would repeat messages.
 //!
 //! Requests that must stay in order share a slot, and each waits for the previous request in its
 //! slot. The slot of an offset request is a hash of its consumer group, topic and queue.
+//!
+//! A pull has no slot even if it carries an offset, so that no request waits for a long poll.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -24,6 +28,8 @@ const SLOT_COUNT: usize = 64;
 const CLIENT_SLOT: usize = 0;
 /// The slot for queue lock and unlock requests.
 const LOCK_SLOT: usize = 1;
+/// The first slot for offset requests, which use all remaining slots.
+const FIRST_QUEUE_SLOT: usize = 2;
 
 /// A signal that is cancelled when a request completes.
 type Completion = CancellationToken;
@@ -61,8 +67,13 @@ impl RequestSequencer {
             _ => return Ticket::default(),
         };
         let completion = Completion::new();
-        let predecessors =
+        let mut predecessors: Vec<_> =
             self.0[slots].iter_mut().filter_map(|slot| slot.replace(completion.clone())).collect();
+        if request.code == codes::UNLOCK_BATCH_MQ {
+            // An unlock lists its queues in its body, so it waits for the offset requests of all
+            // queues. It does not occupy their slots, because later commits need not wait for it.
+            predecessors.extend(self.0[FIRST_QUEUE_SLOT..].iter().flatten().cloned());
+        }
         Ticket { predecessors, done: Some(completion.drop_guard()) }
     }
 }
@@ -73,7 +84,7 @@ fn queue_slot(request: &Frame) -> usize {
         request.field(name).hash(&mut hasher);
     }
     // The remainder is less than `SLOT_COUNT`, so the cast is lossless.
-    (hasher.finish() % SLOT_COUNT as u64) as usize
+    FIRST_QUEUE_SLOT + (hasher.finish() % (SLOT_COUNT - FIRST_QUEUE_SLOT) as u64) as usize
 }
 
 impl Ticket {
@@ -121,6 +132,23 @@ mod tests {
         assert!(unlock.wait().now_or_never().is_some() && lock.wait().now_or_never().is_none());
         unlock.complete();
         assert!(lock.wait().now_or_never().is_some());
+    }
+
+    #[test]
+    fn unlock_and_unregister_wait_for_commits_but_not_for_long_polls() {
+        for code in [codes::UNLOCK_BATCH_MQ, codes::UNREGISTER_CLIENT] {
+            for queue in 0..256 {
+                let mut sequencer = RequestSequencer::default();
+                let _polls = [codes::PULL_MESSAGE, codes::LITE_PULL_MESSAGE, codes::POP_MESSAGE]
+                    .map(|poll| request(poll, queue).with("sysFlag", "3").with("commitOffset", "5"))
+                    .map(|poll| sequencer.enqueue(&poll));
+                let commit = sequencer.enqueue(&request(codes::UPDATE_CONSUMER_OFFSET, queue));
+                let mut release = sequencer.enqueue(&Frame::request(code));
+                assert!(release.wait().now_or_never().is_none());
+                commit.complete();
+                assert!(release.wait().now_or_never().is_some());
+            }
+        }
     }
 
     #[test]
