@@ -69,8 +69,14 @@ pub struct StoredMessage {
     /// The message ID that the producer assigned.
     pub message_id: String,
     /// The message body, or the error that occurred while reading it.
-    pub body: Result<Vec<u8>, String>,
+    pub body: Result<Vec<u8>, UnreadableBody>,
 }
+
+/// A failed read of a stored message. It keeps only the text of the log's error, because the
+/// simulation clones and compares messages, which I/O errors do not support.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[error("{0}")]
+pub struct UnreadableBody(String);
 
 impl SimulatedBroker {
     /// Starts the node. `state_machine` can wrap the state machine to observe the applied entries.
@@ -195,7 +201,7 @@ impl SimulatedBroker {
                 let visit = |offset, entry: state::IndexEntry| {
                     let (message_id, body) = match self.node.read(&entry) {
                         Ok(message) => (message.message_id.clone(), Ok(message.body.to_vec())),
-                        Err(error) => (String::new(), Err(error.to_string())),
+                        Err(error) => (String::new(), Err(UnreadableBody(error.to_string()))),
                     };
                     let topic = topic.record.name.clone();
                     contents.push(StoredMessage { topic, queue_id, offset, message_id, body });

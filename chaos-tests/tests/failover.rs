@@ -39,7 +39,7 @@ const RATE: u32 = 10;
 const DOWNTIME_DEFAULT_S: u64 = 120;
 /// The time for which all clients run before the fault.
 const WARM_UP: Duration = Duration::from_secs(10);
-/// The time between the last send and the node's return, in which consumers can catch up.
+/// The maximum time between the last send and the node's return, in which consumers can catch up.
 const CATCH_UP_TIME: Duration = Duration::from_secs(5);
 /// The time allowed for routes to list all nodes, and for each client to start.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -221,7 +221,12 @@ async fn run_cell(
     tokio::time::sleep(downtime).await;
     let stopped_ns = monotonic_ns();
     let sent = join_all(producers.into_iter().map(Producer::finish)).await;
-    tokio::time::sleep(CATCH_UP_TIME).await;
+    // Some consumers need the node to return. `evaluate` reports them, so a timeout is no error.
+    if let Ok(caught_up) =
+        tokio::time::timeout(CATCH_UP_TIME, wait_for_deliveries(&flows, &sent)).await
+    {
+        caught_up?;
+    }
     let timeline = Timeline { failed_ns, stopped_ns, returned_ns: monotonic_ns() };
     match cell.failure {
         Failure::Killed => cluster.restart(node)?,

@@ -216,7 +216,8 @@ impl Servers {
         let cli_environment = environment("operator", authority.issue_operator("operator")?)?;
         let bootstrap_user = format!("--bootstrap-user=admin:{SECRET}");
         // A stall of the machine must not replace the leader.
-        let [min, max] = ["--election-timeout-min=3s", "--election-timeout-max=4s"];
+        let min = "--election-timeout-min=3s";
+        let max = "--election-timeout-max=4s";
         let options = ["--require-auth=true", &bootstrap_user, min, max];
         let site_for = |name: &str| sites[name].clone();
         let cluster =

@@ -154,13 +154,41 @@ fn random_body(len: u32) -> Bytes {
 }
 
 /// Returns the label under which `error` is counted in a report.
-fn error_label(error: &RpcError) -> &'static str {
+fn error_label(error: &RpcError) -> ErrorLabel {
     match error {
-        RpcError::NoAddress | RpcError::InvalidAddress { .. } => "address",
-        RpcError::Connect { .. } => "connect",
-        RpcError::Timeout { .. } => "timeout",
-        RpcError::Transport { .. } => "broken",
-        RpcError::Malformed { .. } => "malformed",
-        RpcError::Rejected { code, .. } => code.as_str_name(),
+        RpcError::NoAddress | RpcError::InvalidAddress { .. } => ErrorLabel::Address,
+        RpcError::Connect { .. } => ErrorLabel::Connect,
+        RpcError::Timeout { .. } => ErrorLabel::Timeout,
+        RpcError::Transport { .. } => ErrorLabel::Broken,
+        RpcError::Malformed { .. } => ErrorLabel::Malformed,
+        RpcError::Rejected { code, .. } => ErrorLabel::Rejected(*code),
+    }
+}
+
+/// The cause of a failed request, as a report groups it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ErrorLabel {
+    Address,
+    Connect,
+    Timeout,
+    Broken,
+    Malformed,
+    /// The broker rejected a remoting request.
+    Refused,
+    /// The broker rejected a gRPC request with this code.
+    Rejected(raftmq_proto::v2::Code),
+}
+
+impl ErrorLabel {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Address => "address",
+            Self::Connect => "connect",
+            Self::Timeout => "timeout",
+            Self::Broken => "broken",
+            Self::Malformed => "malformed",
+            Self::Refused => "refused",
+            Self::Rejected(code) => code.as_str_name(),
+        }
     }
 }

@@ -236,8 +236,8 @@ fn handle(
     listener: Option<&str>,
     now: Instant,
 ) -> Frame {
-    if let Some(reason) = request.header_error() {
-        return request.response_with_remark(codes::SYSTEM_ERROR, reason);
+    if let Some(error) = request.header_error() {
+        return request.response_with_remark(codes::SYSTEM_ERROR, error.to_string());
     }
     let success = |body: Vec<u8>| request.response(codes::SUCCESS).with_body(body);
     match request.code {

@@ -606,8 +606,8 @@ impl Session {
         caller: &mut RequestContext,
         request: &Frame,
     ) -> Result<(), RemotingError> {
-        if let Some(message) = request.header_error() {
-            return Err(codes::bad_request(message));
+        if let Some(error) = request.header_error() {
+            return Err(codes::bad_request(error.to_string()));
         }
         if request.body.len() > SMALL_REQUEST_BYTES_MAX && !is_send(request.code) {
             return Err(codes::bad_request(format!(

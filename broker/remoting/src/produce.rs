@@ -332,7 +332,8 @@ fn from_client(
 ) -> Record {
     let born_ms = header.int_field("bornTimestamp", "g");
     let node_id = session.service.config().node_id;
-    let [client, node] = &session.address_strings;
+    let client = &session.peer_address_text;
+    let node = &session.local_address_text;
     message::from_client(message::IncomingMessage {
         delay_levels_ms: &session.service.settings().delay_levels_ms,
         topic: header.field("topic", "b"),

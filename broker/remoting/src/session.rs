@@ -62,9 +62,10 @@ pub(super) struct Session {
     pub(super) peer_address: SocketAddr,
     /// This node's address as routes advertise it.
     pub(super) local_address: SocketAddr,
-    /// The client's and this node's address as `host:port`, formatted once because every message
-    /// records them.
-    pub(super) address_strings: [String; 2],
+    /// The client's address as `host:port`, formatted once because every message records it.
+    pub(super) peer_address_text: String,
+    /// This node's address as `host:port`, which every message also records.
+    pub(super) local_address_text: String,
     /// The client's identity, set by its first heartbeat.
     client: Mutex<Option<ClientIdentity>>,
     /// Set from the first half message until the client has an identity. If both locks are needed,
@@ -132,9 +133,9 @@ impl Session {
         notifications: mpsc::Sender<QueuedNotification>,
     ) -> Self {
         let [peer_address, local_address] = addresses;
-        let address_strings = addresses.map(|address| address.to_string());
+        let peer_address_text = peer_address.to_string();
         let outlet =
-            Outlet { address: address_strings[0].clone(), notifications: notifications.clone() };
+            Outlet { address: peer_address_text.clone(), notifications: notifications.clone() };
         let route_requester = Mutex::new(RouteRequester::new(service.config().detect_consumers));
         let connections = service.extension::<ConnectionTable>();
         service.extension::<SharedIdFinder>().install(local_shared_ids);
@@ -149,7 +150,8 @@ impl Session {
             connection_info: None,
             peer_address,
             local_address,
-            address_strings,
+            peer_address_text,
+            local_address_text: local_address.to_string(),
             client: Default::default(),
             unidentified_producer: Mutex::default(),
             joined_groups: Default::default(),
@@ -170,7 +172,7 @@ impl Session {
 
     /// Creates the context for a request on this connection that must complete by `deadline`.
     pub(super) fn context(&self, deadline: Instant) -> RequestContext {
-        let address = self.address_strings[0].clone();
+        let address = self.peer_address_text.clone();
         let (client_key, language) = match &*self.client.lock() {
             Some(identity) => (identity.id.clone(), identity.language.clone()),
             None => (ClientKey::new(None, &address), "unknown".to_owned()),
@@ -370,7 +372,7 @@ impl Session {
     fn detach_client(&self, identity: Option<ClientIdentity>) {
         let Some(ClientIdentity { id, stream, .. }) = identity else { return };
         let service = &self.service;
-        service.record_closed_connection(&id, &self.address_strings[0]);
+        service.record_closed_connection(&id, &self.peer_address_text);
         if stream.is_some_and(|stream| service.detach_stream(&id, stream)) {
             let caller = RequestContext { client_key: id, ..self.context(self.request_deadline()) };
             self.service.disconnected(&caller);

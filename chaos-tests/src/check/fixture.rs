@@ -1,7 +1,7 @@
 //! A builder of handwritten histories for the checker tests. A history is the event log of a chaos
 //! run. As in Jepsen, a process is a client that runs one operation at a time.
 
-use crate::history::{Action, Delivery, Event, FaultStage, MessageKind, Phase};
+use crate::history::{Action, Delivery, Event, FaultStage, MessageKind, Phase, RaftRole};
 
 /// A history under construction. Consecutive events are 1 ms apart, and use topic `t` unless
 /// specified otherwise.
@@ -23,9 +23,9 @@ impl History {
     pub fn valid() -> Self {
         let mut history = Self::new();
         history.mark("warm_up").admin(9, "topic", "t", "create", Some(false));
-        history.status("n1", "leader", 1, 1, 1).sent_at("a", 0).sent_at("b", 1);
+        history.status("n1", RaftRole::Leader, 1, 1, 1).sent_at("a", 0).sent_at("b", 1);
         history.mark("faults").fault_begins("kill", "n1").send_begins(2, "c").send_unknown(2, "c");
-        history.status("n2", "leader", 2, 4, 4).sent_at("d", 3).sent_at("e", 4);
+        history.status("n2", RaftRole::Leader, 2, 4, 4).sent_at("d", 3).sent_at("e", 4);
         history.fault_ends("kill", "n1", true).mark("healed").mark("drain");
         history.received("g", &[("a", 1), ("b", 1), ("c", 1), ("d", 1)], 30_000);
         for value in ["a", "b", "c", "d"] {
@@ -34,7 +34,13 @@ impl History {
         history.received("g", &[("e", 1)], 20).at(5_000).received("g", &[("e", 2)], 20);
         history.acked("g", "e", 2).admin(9, "topic", "t", "read", Some(true)).mark("drained");
         for node in ["n1", "n2", "n3"] {
-            history.status(node, if node == "n2" { "leader" } else { "follower" }, 2, 9, 9);
+            history.status(
+                node,
+                if node == "n2" { RaftRole::Leader } else { RaftRole::Follower },
+                2,
+                9,
+                9,
+            );
             for (offset, value) in (0..).zip(["a", "b", "c", "d", "e"]) {
                 history.stored(node, 0, offset, value);
             }
@@ -59,7 +65,7 @@ impl History {
             (0..4).rev().for_each(|producer| {
                 history.send_ok(10 + producer, &value(first + u64::from(producer)), first / 4);
             });
-            history.status("n2", "leader", 1, first, first);
+            history.status("n2", RaftRole::Leader, 1, first, first);
             let values: Vec<String> = (0..4).map(|producer| value(first + producer)).collect();
             let deliveries: Vec<_> = values.iter().map(|value| (value.as_str(), 1)).collect();
             history.received("g", &deliveries, 30_000);
@@ -67,7 +73,7 @@ impl History {
         }
         history.fault_ends("kill", "n1", true).mark("drain").mark("drained");
         for node in ["n1", "n2", "n3"] {
-            history.status(node, "follower", 1, messages, messages);
+            history.status(node, RaftRole::Follower, 1, messages, messages);
             for number in 0..messages {
                 history.stored(node, (number % 4) as u32, number / 4, &value(number));
             }
@@ -107,7 +113,7 @@ impl History {
     /// dead-lettered messages, and one fault.
     pub fn valid_with_all_features() -> Self {
         let mut history = Self::new();
-        history.mark("warm_up").group("g", 2, true).status("n1", "leader", 1, 1, 1);
+        history.mark("warm_up").group("g", 2, true).status("n1", RaftRole::Leader, 1, 1, 1);
         // FIFO: "x1" is never acknowledged, and "y1" is delivered while message group "x" is
         // blocked.
         history.sent_fifo("x", "x1").sent_fifo("x", "x2").received("g", &[("x1", 1)], 10_000);
@@ -130,7 +136,7 @@ impl History {
         history.received("g", &[("yes", 1)], 10_000).acked("g", "yes", 1);
         history.subscribed(Phase::Ok, "g", &["z"]);
         history.mark("faults").fault_begins("kill", "n1").sent_at("last", 5);
-        history.status("n2", "leader", 2, 4, 4).fault_ends("kill", "n1", true);
+        history.status("n2", RaftRole::Leader, 2, 4, 4).fault_ends("kill", "n1", true);
         history.mark("healed").sent_lite("z", "z1").mark("drain");
         history.received("g", &[("last", 1), ("z1", 1)], 10_000).acked("g", "last", 1);
         history.acked("g", "z1", 1);
@@ -141,7 +147,13 @@ impl History {
         history.query_offset(Some(4)).pulled(4, &all[4..], 7).pulled(7, &[], 7);
         history.mark("drained");
         for node in ["n1", "n2", "n3"] {
-            history.status(node, if node == "n2" { "leader" } else { "follower" }, 2, 9, 9);
+            history.status(
+                node,
+                if node == "n2" { RaftRole::Leader } else { RaftRole::Follower },
+                2,
+                9,
+                9,
+            );
             for (value, offset) in &all {
                 history.stored(node, 0, *offset, value);
             }
@@ -434,13 +446,12 @@ impl History {
     pub fn status(
         &mut self,
         node: &str,
-        role: &str,
+        role: RaftRole,
         term: u64,
         commit_index: u64,
         applied_index: u64,
     ) -> &mut Self {
         let state_hash = applied_index * 31;
-        let role = role.into();
         let action =
             Action::Status { term, role, leader_id: 0, commit_index, applied_index, state_hash };
         self.push(0, Phase::Info, action, Some(node))

@@ -6,6 +6,7 @@ use super::finding_builder::FindingBuilder;
 use super::view::{HistoryView, Status};
 use super::window::{may_have_lost_disk, may_have_restarted};
 use super::{Checker, Finding};
+use crate::history::RaftRole;
 
 /// Checks the following:
 ///
@@ -41,7 +42,7 @@ pub fn check(view: &HistoryView<'_>) -> Finding {
 /// observed.
 fn check_one_leader_per_term(view: &HistoryView<'_>, report: &mut FindingBuilder) -> usize {
     let mut leaders: BTreeMap<u64, BTreeMap<&str, u64>> = BTreeMap::new();
-    for status in view.statuses.iter().filter(|status| status.role == "leader") {
+    for status in view.statuses.iter().filter(|status| status.role == RaftRole::Leader) {
         let term_leaders = leaders.entry(status.term).or_default();
         term_leaders.entry(status.node).or_insert(status.event.index);
     }
@@ -109,12 +110,13 @@ mod tests {
     use super::super::Verdict;
     use super::super::fixture::History;
     use super::Checker::Leaders;
+    use crate::history::RaftRole;
 
     #[test]
     fn two_leaders_in_a_term_are_found_however_far_apart() {
         let mut history = History::new();
-        history.status("n1", "leader", 3, 1, 1).status("n1", "leader", 4, 1, 1);
-        history.status("n2", "candidate", 3, 1, 1).status("n2", "leader", 3, 1, 1);
+        history.status("n1", RaftRole::Leader, 3, 1, 1).status("n1", RaftRole::Leader, 4, 1, 1);
+        history.status("n2", RaftRole::Candidate, 3, 1, 1).status("n2", RaftRole::Leader, 3, 1, 1);
         let finding = history.check(Leaders);
         assert_eq!(history.violation_texts(Leaders), ["term 3 has leaders n1 and n2"]);
         assert_eq!(finding.violations[0].events, [0, 3]);
@@ -123,14 +125,14 @@ mod tests {
     #[test]
     fn stale_leader_of_an_earlier_term_is_not_a_violation() {
         let mut history = History::new();
-        history.status("n2", "leader", 4, 1, 1).status("n1", "leader", 3, 1, 1);
+        history.status("n2", RaftRole::Leader, 4, 1, 1).status("n1", RaftRole::Leader, 3, 1, 1);
         assert_eq!(history.check(Leaders).verdict, Verdict::Pass);
     }
 
     #[test]
     fn nodes_that_follow_different_leaders_in_one_term_are_found() {
         let mut history = History::new();
-        history.status("n1", "leader", 3, 1, 1).status("n3", "follower", 3, 1, 1);
+        history.status("n1", RaftRole::Leader, 3, 1, 1).status("n3", RaftRole::Follower, 3, 1, 1);
         for (event, id) in history.events.iter_mut().zip([1, 2]) {
             if let crate::history::Action::Status { leader_id, .. } = &mut event.action {
                 *leader_id = id;
@@ -142,35 +144,35 @@ mod tests {
     #[test]
     fn term_may_decrease_only_after_disk_loss() {
         let mut history = History::new();
-        history.status("n1", "leader", 3, 1, 1).fault_begins("kill", "n1");
-        history.status("n1", "follower", 2, 1, 1);
+        history.status("n1", RaftRole::Leader, 3, 1, 1).fault_begins("kill", "n1");
+        history.status("n1", RaftRole::Follower, 2, 1, 1);
         assert_eq!(history.violation_texts(Leaders), ["the term of n1 went back from 3 to 2"]);
         let mut history = History::new();
-        history.status("n1", "leader", 3, 1, 1).fault_begins("emptied-disk", "n1");
-        history.status("n1", "follower", 0, 0, 0);
+        history.status("n1", RaftRole::Leader, 3, 1, 1).fault_begins("emptied-disk", "n1");
+        history.status("n1", RaftRole::Follower, 0, 0, 0);
         assert_eq!(history.violation_texts(Leaders), [""; 0]);
     }
 
     #[test]
     fn commit_index_may_decrease_only_after_restart() {
         let mut history = History::new();
-        history.status("n1", "leader", 3, 9, 9).status("n1", "leader", 3, 8, 8);
+        history.status("n1", RaftRole::Leader, 3, 9, 9).status("n1", RaftRole::Leader, 3, 8, 8);
         assert_eq!(
             history.violation_texts(Leaders)[0],
             "the commit index of n1 went back from 9 to 8"
         );
         let mut history = History::new();
-        history.status("n1", "leader", 3, 9, 9).fault_begins("pause", "n1");
-        history.status("n1", "leader", 3, 8, 8);
+        history.status("n1", RaftRole::Leader, 3, 9, 9).fault_begins("pause", "n1");
+        history.status("n1", RaftRole::Leader, 3, 8, 8);
         assert_eq!(history.violation_texts(Leaders), [""; 0]);
     }
 
     #[test]
     fn nothing_is_applied_before_it_is_committed() {
         let mut history = History::new();
-        history.status("n1", "leader", 3, 4, 6).status("n1", "leader", 3, 6, 6);
+        history.status("n1", RaftRole::Leader, 3, 4, 6).status("n1", RaftRole::Leader, 3, 6, 6);
         assert_eq!(history.violation_texts(Leaders), [""; 0]);
-        history.status("n1", "leader", 3, 6, 9).status("n1", "leader", 3, 8, 8);
+        history.status("n1", RaftRole::Leader, 3, 6, 9).status("n1", RaftRole::Leader, 3, 8, 8);
         assert_eq!(
             history.violation_texts(Leaders),
             ["n1 has applied 9 but its commit index is only 8"]

@@ -186,7 +186,7 @@ mod tests {
     use super::super::fixture::History;
     use super::super::{Verdict, Violation};
     use super::Checker::Lost;
-    use crate::history::Phase;
+    use crate::history::{Phase, RaftRole};
 
     #[test]
     fn message_missing_on_one_replica_is_lost() {
@@ -283,7 +283,7 @@ mod tests {
         history.sent("a").mark("drained").stored("n1", 0, 0, "a");
         assert_eq!(history.check(Lost).verdict, Verdict::Unknown);
         let mut history = History::new();
-        history.sent("a").status("n2", "follower", 1, 1, 1).mark("drained");
+        history.sent("a").status("n2", RaftRole::Follower, 1, 1, 1).mark("drained");
         history.stored("n1", 0, 0, "a").mark("end");
         let finding = history.check(Lost);
         assert_eq!(finding.verdict, Verdict::Unknown);
@@ -302,7 +302,7 @@ mod tests {
     fn messages_of_a_deleted_topic_may_be_gone() {
         let mut history = History::new();
         history.sent("a").admin(2, "topic", "t", "delete", Some(true)).mark("drained");
-        history.status("n1", "leader", 1, 1, 1).mark("end");
+        history.status("n1", RaftRole::Leader, 1, 1, 1).mark("end");
         assert_eq!(history.check(Lost).violation_count, 0);
     }
 }

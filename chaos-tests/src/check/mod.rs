@@ -161,7 +161,7 @@ mod tests {
 
     use super::fixture::History;
     use super::*;
-    use crate::history::{Action, Delivery, Phase};
+    use crate::history::{Action, Delivery, Phase, RaftRole};
 
     #[test]
     fn good_histories_pass_every_checker() {
@@ -264,7 +264,7 @@ mod tests {
         assert_eq!(failing_checkers(other_state), ["replicas"]);
         let second_leader = |action: &mut Action| match action {
             Action::Status { role, .. } => {
-                *role = "leader".into();
+                *role = RaftRole::Leader;
                 true
             }
             _ => false,

@@ -80,13 +80,13 @@ mod tests {
     use super::super::Verdict;
     use super::super::fixture::History;
     use super::Checker::Replicas;
-    use crate::history::Action;
+    use crate::history::{Action, RaftRole};
 
     fn drained_at(indexes: [u64; 2]) -> History {
         let mut history = History::new();
-        history.status("n1", "leader", 2, 3, 3).mark("drained");
+        history.status("n1", RaftRole::Leader, 2, 3, 3).mark("drained");
         for (node, index) in ["n1", "n2"].into_iter().zip(indexes) {
-            history.status(node, "follower", 2, index, index);
+            history.status(node, RaftRole::Follower, 2, index, index);
         }
         history
     }
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn different_states_at_any_time_are_found() {
         let mut history = drained_at([9, 9]);
-        history.status("n3", "follower", 2, 3, 3);
+        history.status("n3", RaftRole::Follower, 2, 3, 3);
         falsify_last_hash(&mut history);
         assert_eq!(history.check(Replicas).verdict, Verdict::Fail);
     }
@@ -127,9 +127,9 @@ mod tests {
     #[test]
     fn replica_without_status_after_drain_is_unknown() {
         let mut history = History::new();
-        history.status("n1", "leader", 2, 3, 3).status("n2", "follower", 2, 3, 3);
+        history.status("n1", RaftRole::Leader, 2, 3, 3).status("n2", RaftRole::Follower, 2, 3, 3);
         assert_eq!(history.check(Replicas).verdict, Verdict::Unknown);
-        history.mark("drained").status("n1", "leader", 2, 3, 3);
+        history.mark("drained").status("n1", RaftRole::Leader, 2, 3, 3);
         let finding = history.check(Replicas);
         assert!(
             finding.note.ends_with("n2 reported no status after the drain"),

@@ -10,7 +10,7 @@ use super::chain::{ChainKey, DeliveryChain, chains};
 use super::operation::{Operation, Outcome, pair_events};
 use super::window::{RECOVERY_GRACE_NS, Window, windows};
 use crate::driver::Client;
-use crate::history::{Action, Delivery, Event, MessageKind};
+use crate::history::{Action, Delivery, Event, MessageKind, RaftRole};
 
 /// The duration of a send from which one of its attempts may have timed out on a healthy node.
 const SLOW_SEND_NS: u64 = 2_000_000_000;
@@ -99,7 +99,7 @@ pub(super) struct Stored<'a> {
 pub(super) struct Status<'a> {
     pub node: &'a str,
     pub term: u64,
-    pub role: &'a str,
+    pub role: RaftRole,
     pub leader_id: u64,
     pub commit_index: u64,
     pub applied_index: u64,
@@ -210,7 +210,7 @@ impl<'a> HistoryView<'a> {
                 self.statuses.push(Status {
                     node,
                     term: *term,
-                    role,
+                    role: *role,
                     leader_id: *leader_id,
                     commit_index: *commit_index,
                     applied_index: *applied_index,

@@ -19,6 +19,7 @@ mod request;
 use std::path::Path;
 
 use anyhow::Context;
+pub use raftmq_proto::raftmq::RaftRole;
 use raftmq_proto::v2::Message;
 use serde::{Deserialize, Serialize};
 
@@ -208,8 +209,8 @@ pub enum Action {
     /// The Raft status that `node` reports.
     Status {
         term: u64,
-        /// `leader`, `candidate`, `follower`, `learner` or `stopped`.
-        role: String,
+        #[serde(with = "RoleName")]
+        role: RaftRole,
         /// The ID of the leader known to the node, or 0 if none is known.
         leader_id: u64,
         /// The highest log index that the node knows to be committed.
@@ -251,6 +252,19 @@ impl Action {
     ) -> Self {
         Self::Send { topic: topic.to_owned(), value: value.to_owned(), message_id, offset, kind }
     }
+}
+
+/// The serialized form of a [`RaftRole`].
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "RaftRole", rename_all = "snake_case")]
+enum RoleName {
+    #[serde(rename = "unknown")]
+    Unspecified,
+    Leader,
+    Follower,
+    Candidate,
+    Learner,
+    Stopped,
 }
 
 /// The boundary of a fault that an event records.

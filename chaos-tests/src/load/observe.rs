@@ -45,7 +45,7 @@ pub(crate) async fn status(peer_address: &str) -> anyhow::Result<Action> {
     let status = response.into_inner();
     Ok(Action::Status {
         term: status.term,
-        role: status.role().to_string(),
+        role: status.role(),
         leader_id: status.leader_id,
         commit_index: status.commit_index,
         applied_index: status.applied_index,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::Run;
 use super::summary::{cited_events, escape, format_seconds};
 use crate::check::{HistoryView, Outcome};
-use crate::history::{Action, Event};
+use crate::history::{Action, Event, RaftRole};
 
 /// The width of the time axis in SVG units. The browser scales the chart to the page.
 const WIDTH: f64 = 1000.0;
@@ -151,7 +151,7 @@ fn leader_intervals(events: &[Event]) -> BTreeMap<&str, Vec<LeaderInterval>> {
         let intervals = nodes.entry(node).or_default();
         let to_ns = event.time_ns + LEADER_STATUS_TTL_NS;
         match intervals.last_mut() {
-            _ if role != "leader" => (),
+            _ if *role != RaftRole::Leader => (),
             Some(last) if last.term == *term && event.time_ns <= last.to_ns => last.to_ns = to_ns,
             _ => intervals.push(LeaderInterval { term: *term, from_ns: event.time_ns, to_ns }),
         }

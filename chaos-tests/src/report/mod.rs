@@ -116,12 +116,13 @@ mod tests {
     use super::*;
     use crate::check::Violation;
     use crate::check::fixture::History;
+    use crate::history::RaftRole;
 
     #[test]
     fn report_lists_failures_first_and_escapes_markup() {
         let mut history = History::new();
-        history.status("n1", "leader", 3, 1, 1).sent("a").at(100).sent("b");
-        history.fault_begins("kill", "n1").at(2_000).status("n2", "leader", 4, 4, 4);
+        history.status("n1", RaftRole::Leader, 3, 1, 1).sent("a").at(100).sent("b");
+        history.fault_begins("kill", "n1").at(2_000).status("n2", RaftRole::Leader, 4, 4, 4);
         history.fault_ends("kill", "n1", false).at(3_000).sent("c");
         let finding = |checker: &str, verdict, violations: Vec<Violation>| Finding {
             checker: checker.to_owned(),

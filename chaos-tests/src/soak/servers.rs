@@ -16,7 +16,7 @@ use super::traffic::{BULK_TOPIC, BURST_SHARE, TOPICS, Topic};
 use super::usage::{MIB, Sampler, directory_bytes};
 use super::{is_timeout, say};
 use crate::cluster::{Cluster, ClusterSize, channel, has_topic, http_get, read_queue};
-use crate::history::{Action, Delivery, Recorder};
+use crate::history::{Action, Delivery, RaftRole, Recorder};
 use crate::process::Process;
 use crate::site::ServerPlacement;
 use crate::{ClusterFailure, eventually, must, paths};
@@ -511,7 +511,7 @@ impl Servers {
             eventually("the restored node to apply its log", TIMEOUT, async || {
                 let status = crate::load::status(&peer_address).await?;
                 let is_ready = matches!(&status, Action::Status { role, commit_index, applied_index, .. }
-                    if role == "leader" && applied_index >= commit_index);
+                    if *role == RaftRole::Leader && applied_index >= commit_index);
                 ensure!(is_ready, "{status:?}");
                 Ok(())
             })

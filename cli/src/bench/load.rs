@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use rustix::time::ClockId;
 use tokio::sync::Semaphore;
 
+use super::ErrorLabel;
 use crate::exit::Failure;
 
 /// The largest recordable latency: five minutes, in microseconds.
@@ -54,7 +55,7 @@ pub struct LoadStats {
     /// The number of messages in successful requests.
     pub messages: u64,
     /// The number of failed requests, by cause.
-    pub errors: BTreeMap<&'static str, u64>,
+    pub errors: BTreeMap<ErrorLabel, u64>,
     /// The number of scheduled requests that never started because all workers were busy. Unlike
     /// the other fields, it also covers the warm-up.
     pub not_started: u64,
@@ -104,7 +105,7 @@ impl LoadPlan {
     pub async fn run<F, Fut>(&self, operation: F) -> LoadStats
     where
         F: Fn(RequestSlot) -> Fut + Clone + Send + 'static,
-        Fut: Future<Output = Result<u64, &'static str>> + Send + 'static,
+        Fut: Future<Output = Result<u64, ErrorLabel>> + Send + 'static,
     {
         let start = Instant::now();
         let measure_from = start + self.warmup;
@@ -214,7 +215,7 @@ struct Recorder {
 }
 
 impl Recorder {
-    fn record(&self, worker: usize, intended: Instant, result: Result<u64, &'static str>) {
+    fn record(&self, worker: usize, intended: Instant, result: Result<u64, ErrorLabel>) {
         if intended < self.measure_from {
             return;
         }
@@ -238,7 +239,7 @@ impl Recorder {
             sum.requests += shard.requests;
             sum.messages += shard.messages;
             for (cause, count) in &shard.errors {
-                *sum.errors.entry(cause).or_default() += count;
+                *sum.errors.entry(*cause).or_default() += count;
             }
             // This cannot fail, because all histograms have the same bounds.
             let _in_range = sum.latencies.add(&shard.latencies);
@@ -320,9 +321,9 @@ mod tests {
 
     #[tokio::test]
     async fn failures_are_counted_by_cause() {
-        let measured = plan(1, 100.0).run(|_| async { Err("timeout") }).await;
+        let measured = plan(1, 100.0).run(|_| async { Err(ErrorLabel::Timeout) }).await;
         assert_eq!(measured.requests, 0);
-        assert_eq!(measured.errors.keys().collect::<Vec<_>>(), [&"timeout"]);
+        assert_eq!(measured.errors.keys().collect::<Vec<_>>(), [&ErrorLabel::Timeout]);
         assert_eq!(measured.latencies.len(), 0);
     }
 

@@ -76,7 +76,11 @@ impl Throughput {
             messages: measured.messages,
             requests: measured.requests,
             errors: measured.errors.values().sum(),
-            errors_by_cause: measured.errors.clone(),
+            errors_by_cause: measured
+                .errors
+                .iter()
+                .map(|(cause, count)| (cause.as_str(), *count))
+                .collect(),
             not_started: measured.not_started,
             elapsed_s,
             messages_per_s: per_s(measured.messages),

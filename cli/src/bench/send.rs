@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::load::{LoadStats, duration_from_seconds};
 use super::report::{Percentiles, Throughput};
-use super::{EndpointArgs, LoadArgs, close, error_label, random_body};
+use super::{EndpointArgs, ErrorLabel, LoadArgs, close, error_label, random_body};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::parse::now_ms;
@@ -167,8 +167,8 @@ async fn remoting_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<LoadS
             let sent = clients[slot.worker % clients.len()].call_broker(&queue.broker, request);
             match sent.await {
                 Ok(_) => Ok(u64::from(count)),
-                Err(RemotingError::Rejected { .. }) => Err("refused"),
-                Err(_) => Err("broken"),
+                Err(RemotingError::Rejected { .. }) => Err(ErrorLabel::Refused),
+                Err(_) => Err(ErrorLabel::Broken),
             }
         }
     };

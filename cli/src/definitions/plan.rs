@@ -4,6 +4,7 @@
 mod prune;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
@@ -37,10 +38,36 @@ pub enum Unlisted {
     Delete,
 }
 
+/// The kind of resource that a change affects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ResourceKind {
+    Cluster,
+    Topic,
+    Group,
+    User,
+}
+
+impl fmt::Display for ResourceKind {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            Self::Cluster => "cluster",
+            Self::Topic => "topic",
+            Self::Group => "consumer group",
+            Self::User => "user",
+        })
+    }
+}
+
+impl Serialize for ResourceKind {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
 /// The creation, update or deletion of one topic, consumer group or user.
 #[derive(Serialize)]
 pub struct Change {
-    kind: &'static str,
+    kind: ResourceKind,
     name: String,
     action: Action,
     differences: Vec<Difference>,
@@ -151,7 +178,9 @@ pub async fn plan(
     if unlisted == Unlisted::Delete {
         // The deletions precede a change of the caller, which can invalidate its credentials.
         let own_change = changes.pop_if(|change| {
-            change.kind == "user" && change.action == Action::Update && is_caller(&change.name)
+            change.kind == ResourceKind::User
+                && change.action == Action::Update
+                && is_caller(&change.name)
         });
         changes.extend(prune::plan(admin, &cluster, file).await?);
         changes.extend(own_change);
@@ -203,7 +232,7 @@ async fn plan_settings(
         return Ok(None);
     }
     let mut change = Change::new(
-        "cluster",
+        ResourceKind::Cluster,
         "settings",
         Some(&cluster::to_table(current)),
         &cluster::to_table(&update),
@@ -222,7 +251,7 @@ async fn plan_topic(
     from: Option<&TopicDefinition>,
     to: &TopicDefinition,
 ) -> Result<Change, Failure> {
-    let mut change = Change::new("topic", name, from, to);
+    let mut change = Change::new(ResourceKind::Topic, name, from, to);
     let mut validation = to.create_request(name, true);
     if from.is_some() {
         // The preview of the move validates a new placement.
@@ -286,7 +315,7 @@ async fn plan_group(
     from: Option<&GroupDefinition>,
     to: &GroupDefinition,
 ) -> Result<Change, Failure> {
-    let mut change = Change::new("consumer group", name, from, to);
+    let mut change = Change::new(ResourceKind::Group, name, from, to);
     change.check(admin.call(to.create_request(name, true), rpc::CREATE_GROUP).await)?;
     change.requests.push(match from {
         None => Request::CreateGroup(to.create_request(name, false)),
@@ -359,7 +388,7 @@ async fn plan_user(
     };
     let bare_from = from.map(without_policies);
     let bare_to = without_policies(to);
-    let mut change = Change::new("user", name, bare_from.as_ref(), &bare_to);
+    let mut change = Change::new(ResourceKind::User, name, bare_from.as_ref(), &bare_to);
     let Some(from) = from else {
         if to.secret.is_none() {
             change.errors.push("a new user needs secret_key_file or secret_key_env".to_owned());
@@ -429,7 +458,7 @@ async fn plan_keys(
 impl Change {
     /// Compares two definitions. A new resource differs in the keys that do not have their default.
     fn new<T: Serialize + Default>(
-        kind: &'static str,
+        kind: ResourceKind,
         name: &str,
         from: Option<&T>,
         to: &T,

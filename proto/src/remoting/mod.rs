@@ -106,6 +106,25 @@ enum SerializeType {
 #[error("invalid remoting frame: {0}")]
 pub struct FrameError(String);
 
+/// The reason why a server rejects the header of a well-formed request.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HeaderError {
+    /// The name or the value of a field exceeds the size limit.
+    #[error("the header field {name:.64} has {bytes} bytes; at most {FIELD_BYTES_MAX} are allowed")]
+    FieldTooLong {
+        /// The name of the field.
+        name: String,
+        /// The size of the name or the value in bytes, whichever is larger.
+        bytes: usize,
+    },
+    /// The request names this namespace in a separate field.
+    #[error(
+        "setNamespaceV2(\"{0}\") is not supported: use setNamespace, which adds the namespace to \
+         each name"
+    )]
+    UnsupportedNamespace(String),
+}
+
 impl Frame {
     /// Creates a request with a JSON header and the server's version.
     pub fn request(code: i32) -> Self {
@@ -184,14 +203,14 @@ impl Frame {
         self.field(name) == "true"
     }
 
-    /// Returns an error message if the header of a request has an oversized field or an unsupported
+    /// Returns an error if the header of a request has an oversized field or an unsupported
     /// namespace. A server must call this before it uses any field. Unlike an error of
     /// [`Self::decode`], this one can be reported in a response.
-    pub fn header_error(&self) -> Option<String> {
+    pub fn header_error(&self) -> Option<HeaderError> {
         self.field_length_error().or_else(|| self.unsupported_namespace_error())
     }
 
-    fn field_length_error(&self) -> Option<String> {
+    fn field_length_error(&self) -> Option<HeaderError> {
         if self.fields.bytes().max(self.language.len()) <= FIELD_BYTES_MAX {
             return None;
         }
@@ -200,22 +219,17 @@ impl Frame {
             .chain([("language", self.language.as_str())])
             .map(|(name, value)| (name, name.len().max(value.len())))
             .find(|(_, bytes)| *bytes > FIELD_BYTES_MAX)?;
-        Some(format!(
-            "the header field {name:.64} has {bytes} bytes; at most {FIELD_BYTES_MAX} are allowed"
-        ))
+        Some(HeaderError::FieldTooLong { name: name.to_owned(), bytes })
     }
 
-    /// Returns an error message if the request has a separate namespace field
+    /// Returns an error if the request has a separate namespace field
     /// (`RpcRequestHeader.ns` in RocketMQ), which newer Java clients can send.
     ///
     /// The field is unsupported, and ignoring it would address the topics and groups of another
     /// namespace.
-    fn unsupported_namespace_error(&self) -> Option<String> {
+    fn unsupported_namespace_error(&self) -> Option<HeaderError> {
         let namespace = Some(self.field("ns")).filter(|namespace| !namespace.is_empty())?;
-        Some(format!(
-            "setNamespaceV2(\"{namespace}\") is not supported: use setNamespace, which adds the \
-             namespace to each name"
-        ))
+        Some(HeaderError::UnsupportedNamespace(namespace.to_owned()))
     }
 
     /// Returns whether the sender accepts standard JSON. Older clients expect the unquoted integer
@@ -363,7 +377,7 @@ mod tests {
         let request = Frame::request(105).with("topic", "staging%orders");
         assert_eq!(request.unsupported_namespace_error(), None);
         let error = request.with("nsd", true).with("ns", "staging").unsupported_namespace_error();
-        assert!(error.is_some_and(|text| text.contains("use setNamespace")));
+        assert!(error.is_some_and(|error| error.to_string().contains("use setNamespace")));
     }
 
     proptest! {

@@ -7,7 +7,7 @@ use raftmq_proto::raftmq::{
 use raftmq_proto::{names, rpc};
 use tonic::Code;
 
-use super::{Action, Change, Request, is_caller};
+use super::{Action, Change, Request, ResourceKind, is_caller};
 use crate::definitions::Definitions;
 use crate::exit::Failure;
 
@@ -33,7 +33,7 @@ pub(super) async fn plan(
         if let Some(preview) = if_allowed(admin.call(request(false), rpc::DELETE_GROUP).await)? {
             Failure::check_complete(&preview.missing_broker_groups)?;
             let request = Request::DeleteGroup(request(true));
-            changes.push(deletion("consumer group", name, request, preview.impact));
+            changes.push(deletion(ResourceKind::Group, name, request, preview.impact));
         }
     }
     for name in cluster.topics.keys().filter(|name| !file.topics.contains_key(*name)) {
@@ -41,7 +41,7 @@ pub(super) async fn plan(
         if let Some(preview) = if_allowed(admin.call(request(false), rpc::DELETE_TOPIC).await)? {
             Failure::check_complete(&preview.missing_broker_groups)?;
             let request = Request::DeleteTopic(request(true));
-            changes.push(deletion("topic", name, request, preview.impact));
+            changes.push(deletion(ResourceKind::Topic, name, request, preview.impact));
         }
     }
     Ok(changes)
@@ -75,7 +75,7 @@ async fn plan_users(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Fa
     }
     let delete = |user: &User| {
         let request = Request::DeleteUser(DeleteUserRequest { name: user.name.clone() });
-        deletion("user", &user.name, request, None)
+        deletion(ResourceKind::User, &user.name, request, None)
     };
     Ok(unlisted.iter().map(delete).collect())
 }
@@ -88,7 +88,7 @@ fn if_allowed<T>(result: Result<T, AdminError>) -> Result<Option<T>, AdminError>
     }
 }
 
-fn deletion(kind: &'static str, name: &str, request: Request, loss: Option<Impact>) -> Change {
+fn deletion(kind: ResourceKind, name: &str, request: Request, loss: Option<Impact>) -> Change {
     Change {
         kind,
         name: name.to_owned(),
