@@ -68,20 +68,16 @@ impl LeaderHealth {
     /// Estimates the round trip to the nearest followers that satisfy `is_quorum`. Each follower counts with its
     /// shortest recent round trip, which excludes most of the time that a busy node takes to respond.
     pub(crate) fn update_round_trip(&self, is_quorum: impl Fn(&[NodeId]) -> bool) {
-        let mut by_distance = Vec::new();
+        let mut shortest_us = BTreeMap::new();
         for (node_id, samples) in self.round_trips_us.lock().iter() {
-            by_distance.extend(samples.iter().min().map(|min_us| (*min_us, *node_id)));
+            shortest_us.extend(samples.iter().min().map(|min_us| (*node_id, *min_us)));
         }
-        by_distance.sort_unstable();
-        let mut nearest = Vec::new();
-        let mut quorum_us = 0;
-        for (round_trip_us, node_id) in by_distance {
-            if is_quorum(&nearest) {
-                break;
-            }
-            nearest.push(node_id);
-            quorum_us = round_trip_us;
-        }
+        let quorum_us = quorum_latency(shortest_us.values().copied(), |limit_us| {
+            let nearest = shortest_us.iter().filter(|(_, min_us)| **min_us <= limit_us);
+            is_quorum(&nearest.map(|(node_id, _)| *node_id).collect::<Vec<_>>())
+        });
+        // Without a quorum, the farthest follower determines the estimate.
+        let quorum_us = quorum_us.or_else(|| shortest_us.values().copied().max()).unwrap_or(0);
         self.quorum_round_trip_us.store(quorum_us, Ordering::Relaxed);
     }
 
@@ -89,6 +85,14 @@ impl LeaderHealth {
     pub(crate) fn round_trip(&self) -> Duration {
         Duration::from_micros(self.quorum_round_trip_us.load(Ordering::Relaxed))
     }
+}
+
+/// Returns the lowest limit, among 0 and `latencies`, within which a quorum responds.
+pub(crate) fn quorum_latency<T: Copy + Default + Ord>(
+    latencies: impl Iterator<Item = T>,
+    has_quorum_within: impl Fn(T) -> bool,
+) -> Option<T> {
+    latencies.chain([T::default()]).filter(|limit| has_quorum_within(*limit)).min()
 }
 
 #[cfg(test)]
@@ -101,7 +105,7 @@ mod tests {
         for (node_id, sample_us) in [(2, 9_000), (3, 100), (4, 2_000), (4, 50_000), (5, 3_000)] {
             health.record_round_trip(node_id, sample_us);
         }
-        for (followers_needed, expected_us) in [(1, 100), (2, 2_000), (0, 0)] {
+        for (followers_needed, expected_us) in [(1, 100), (2, 2_000), (0, 0), (5, 9_000)] {
             health.update_round_trip(|followers| followers.len() >= followers_needed);
             assert_eq!(health.round_trip(), Duration::from_micros(expected_us));
         }

@@ -47,7 +47,7 @@ pub(crate) use self::address_book::AddressBook;
 use self::appends::Pipeline;
 pub(crate) use self::framed::HELLO_TIMEOUT;
 pub use self::framed::{broken_connection, connect_for_forwarding};
-pub(crate) use self::health::LeaderHealth;
+pub(crate) use self::health::{LeaderHealth, quorum_latency};
 use self::heartbeats::Heartbeats;
 pub(crate) use self::target_identity::TargetIdentity;
 use crate::clock::Clock;

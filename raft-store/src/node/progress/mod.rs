@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Leadership, Member, leadership, match_index};
 use crate::latency::SLOW;
+use crate::network::quorum_latency;
 use crate::types::NodeId;
 
 /// The total time of recent slow commits from which the leader requests trials.
@@ -118,9 +119,9 @@ fn write_latency(member: &Member, total: Duration) -> Option<Duration> {
 fn ping_latency(member: &Member) -> Option<Duration> {
     let reports = recent_reports(member);
     let latency_ms = |node_id| reports.get(&node_id).map_or(0, |report| report.leader_latency_ms);
-    let limits_ms = reports.values().map(|report| report.leader_latency_ms).chain([0]);
+    let limits_ms = reports.values().map(|report| report.leader_latency_ms);
     let quorum_ms =
-        limits_ms.filter(|limit_ms| member.is_quorum(|id| latency_ms(id) <= *limit_ms)).min()?;
+        quorum_latency(limits_ms, |limit_ms| member.is_quorum(|id| latency_ms(id) <= limit_ms))?;
     (quorum_ms > 0).then(|| Duration::from_millis(quorum_ms.into()))
 }
 
