@@ -56,7 +56,7 @@ CONTROLLER = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name
 # Used together with prod.yaml.
 ALL_OPTIONS = {
     "image": {"repository": "registry.example.com:5000/raftmq", "tag": "1.2.3", "pullPolicy": "Always"},
-    "brokerGroups": {"broker-b": {"storage": {"size": "1Ti"}, "env": {"RAFTMQ_RETENTION_SIZE": "800Gi"}}},
+    "brokerGroups": {"broker-b": {"storage": {"size": "1Ti"}, "env": {"RAFTMQ_SEGMENT_SIZE": "256Mi"}}},
     "broker": EXTRAS,
     "namesrv": {"replicas": 3, **EXTRAS},
     "security": {"existingSecret": "certificates"},
@@ -182,7 +182,7 @@ def check_options(rendered):
         if component == "broker":
             hosts = [address.partition(":")[0] for address in env["RAFTMQ_NAME_SERVERS"].split(",")]
             require(len(hosts) == 3 and all(("Service", host) in rendered for host in hosts), f"{name} ignores namesrv.replicas")
-            require(("RAFTMQ_RETENTION_SIZE" in env) == (name == "raftmq-broker-b"), f"{name} has the settings of another broker group")
+            require(("RAFTMQ_SEGMENT_SIZE" in env) == (name == "raftmq-broker-b"), f"{name} has the settings of another broker group")
 
     for rules in rendered["PrometheusRule", "raftmq"]["spec"]["groups"]:
         for rule in filter(lambda rule: "alert" in rule, rules["rules"]):

@@ -35,7 +35,7 @@ broker:
     # The storage class. Empty selects the cluster's default class.
     class: ""
     # When a volume is nearly full, brokers reject sends. They delete messages by size, including
-    # unconsumed ones, only if you set RAFTMQ_RETENTION_SIZE in `env`.
+    # unconsumed ones, only if you set the cluster-wide setting `retention_size`.
     size: 10Gi
   resources:
     requests: {cpu: 250m, memory: 512Mi}

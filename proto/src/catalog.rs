@@ -6,13 +6,20 @@ use std::time::Duration;
 use crate::raftmq::catalog_entry::{Definition, Kind};
 use crate::raftmq::{
     BrokerGroup, CatalogEntry, CatalogHeader, CatalogMember, CatalogVersion, ClusterSettings,
-    GroupRoute, GroupSettings, PlannedMove, TopicDefinition, UserRecord,
+    GroupRoute, GroupSettings, PlannedMove, RetentionLimits, TopicDefinition, UserRecord,
 };
 
 impl CatalogHeader {
     /// Returns the version, which is all zeros if there is no catalog.
     pub fn version(&self) -> CatalogVersion {
         self.version.unwrap_or_default()
+    }
+
+    /// Stores the settings, which supersede the recorded ones.
+    pub fn set_settings(&mut self, settings: ClusterSettings) {
+        self.settings = Some(settings);
+        self.recorded_retention = None;
+        self.recorded_require_auth = false;
     }
 
     /// Returns the member with this `member_id`.
@@ -86,6 +93,7 @@ impl CatalogEntry {
     pub fn deleted(&self) -> Self {
         Self {
             definition: None,
+            final_settings: self.topic().map(|topic| topic.settings().completed()),
             name: self.name.clone(),
             placement: self.placement.clone(),
             ..*self
@@ -94,7 +102,7 @@ impl CatalogEntry {
 
     /// Returns this entry with another definition.
     pub fn redefined(&self, definition: Definition) -> Self {
-        Self { definition: Some(definition), ..self.deleted() }
+        Self { definition: Some(definition), final_settings: None, ..self.deleted() }
     }
 
     /// Returns whether the member with this `member_id` stores the item.
@@ -200,6 +208,10 @@ impl ClusterSettings {
                 update.delay_levels_ms.clone()
             },
             message_bytes_max: update.message_bytes_max.or(self.message_bytes_max),
+            retention_bytes: update.retention_bytes.or(self.retention_bytes),
+            amqp_plaintext_passwords: update
+                .amqp_plaintext_passwords
+                .or(self.amqp_plaintext_passwords),
         }
     }
 
@@ -210,8 +222,32 @@ impl ClusterSettings {
 
     /// Returns whether these settings delete messages earlier than `previous` do.
     pub fn shortens_retention(&self, previous: &Self) -> bool {
-        self.retention_ms() > 0
-            && (previous.retention_ms() == 0 || self.retention_ms() < previous.retention_ms())
+        self.retention_limits().stricter_than(previous.retention_limits())
+            != RetentionLimits::default()
+    }
+
+    /// Returns the retention time and size. An absent one counts as unlimited.
+    pub fn retention_limits(&self) -> RetentionLimits {
+        RetentionLimits { time_ms: self.retention_ms(), size_bytes: self.retention_bytes() }
+    }
+}
+
+impl RetentionLimits {
+    /// Returns the limits that delete messages earlier than those of `previous`. The others are 0.
+    pub fn stricter_than(self, previous: Self) -> Self {
+        self.combine(previous, |own, other| if other == 0 || own < other { own } else { 0 })
+    }
+
+    /// Returns the longer time and the larger size.
+    pub fn relaxed_to(self, other: Self) -> Self {
+        self.combine(other, |own, other| if own.min(other) == 0 { 0 } else { own.max(other) })
+    }
+
+    fn combine(self, other: Self, select: fn(u64, u64) -> u64) -> Self {
+        Self {
+            time_ms: select(self.time_ms, other.time_ms),
+            size_bytes: select(self.size_bytes, other.size_bytes),
+        }
     }
 }
 

@@ -42,6 +42,7 @@ pub(crate) async fn join(node: &Node, report: &Report) -> Result<()> {
         return Ok(());
     }
     report.check_security(node)?;
+    report.check_durability(node)?;
     let name = shell_quote(&report.name);
     if !report.is_empty || report.version().cluster_id == writer.header.version().cluster_id {
         return Err(report.rejection(&format!(
@@ -82,7 +83,7 @@ async fn add_member(
         writer.revise(entry).await?;
     }
     writer.put_member(report.to_member(member_id));
-    writer.header.settings = Some(node.settings().as_ref().clone());
+    writer.header.set_settings(node.settings().as_ref().clone());
     writer.commit().await?;
     tracing::info!(target: "audit", broker_group = report.name, revision, "added a broker group to the cluster");
     Ok(())
@@ -144,6 +145,7 @@ impl Admit {
             ))
         })??;
         report.check_security(node)?;
+        report.check_durability(node)?;
         // The request also reaches the original of a copied broker group, if that has just started.
         if report.peer_addresses != applicant.peer_addresses {
             return Err(CatalogError::Conflict);
@@ -157,11 +159,9 @@ impl Admit {
             member.map_or(NEW_MEMBER_ID, |member| member.member_id),
         );
         preview.replaces_member = replaced.is_some();
-        let previous =
-            wire::ClusterSettings { retention_ms: Some(report.retention_ms), ..Default::default() };
-        if node.settings().shortens_retention(&previous) {
-            preview.shorter_retention_ms = node.settings().retention_ms();
-        }
+        let stricter = node.settings().retention_limits().stricter_than(report.retention.0);
+        preview.shorter_retention_ms = stricter.time_ms;
+        preview.smaller_retention_bytes = stricter.size_bytes;
         if request.execute {
             let writer = Writer::acquire_as_owner(node).await?;
             if ![0, preview.fingerprint].contains(&request.fingerprint)
@@ -249,51 +249,16 @@ fn compare(
         });
     };
     for item in items {
-        let Item {
-            kind,
-            name,
-            id,
-            is_stored,
-            definition_hash,
-            topic_settings,
-            max_attempts,
-            message_count,
-        } = item;
-        let entry = if is_stored { placed.remove(&(kind, name.clone())) } else { None };
-        let action = match entry {
-            None if kind == i32::from(Kind::Topic) && group_of_topic(&name).is_some() => {
-                if !inherits_shorter(&groups, &name, &topic_settings.0, report.retention_ms) {
-                    continue;
-                }
-                Action::Shorten
-            }
-            // The admission lets retention and purges resume in the broker groups that store the topic.
-            None => match topics.get(&id) {
-                Some(entry) if is_shorter(entry, &topic_settings.0, report.retention_ms) => {
-                    if is_stored {
-                        record(Action::Shorten, kind, name.clone(), id, 0);
-                        Action::Delete
-                    } else {
-                        Action::Shorten
-                    }
-                }
-                Some(_) if !is_stored => continue,
-                _ => Action::Delete,
-            },
-            Some(entry) if entry.id != id => Action::Replace,
-            Some(entry) if is_shorter(entry, &topic_settings.0, report.retention_ms) => {
-                Action::Shorten
-            }
-            Some(entry) if max_attempts_of(entry) < max_attempts => Action::Shorten,
-            Some(entry) => {
-                preview.kept_message_count += message_count;
-                if hash_definition(entry) == definition_hash {
-                    continue;
-                }
-                Action::Update
-            }
-        };
-        record(action, kind, name, id, message_count);
+        let key = (item.kind, item.name.clone());
+        let entry = if item.is_stored { placed.remove(&key).map(Arc::as_ref) } else { None };
+        let actions = classify(&item, entry, &groups, &topics, report.retention.0.time_ms);
+        if entry.is_some() && matches!(actions, [] | [Action::Update]) {
+            preview.kept_message_count += item.message_count;
+        }
+        for (index, action) in actions.iter().enumerate() {
+            let message_count = if index + 1 == actions.len() { item.message_count } else { 0 };
+            record(*action, item.kind, item.name.clone(), item.id, message_count);
+        }
     }
     for ((kind, name), entry) in placed {
         record(Action::Create, kind, name, entry.id, 0);
@@ -305,6 +270,36 @@ fn compare(
     preview.differences.truncate(DIFFERENCES_MAX);
     preview.fingerprint = (fingerprint as u32).max(1);
     preview
+}
+
+/// Returns what an admission does to `item`. Only the last action applies to the item's messages.
+/// `placed` is the entry of the same name that the admitted broker group will store.
+fn classify(
+    item: &Item,
+    placed: Option<&wire::CatalogEntry>,
+    groups: &BTreeMap<&str, &wire::GroupSettings>,
+    topics: &BTreeMap<u64, &Arc<wire::CatalogEntry>>,
+    default_ms: u64,
+) -> &'static [Action] {
+    let Protobuf(previous) = &item.topic_settings;
+    match placed {
+        Some(entry) if entry.id != item.id => &[Action::Replace],
+        Some(entry) if is_shorter(entry, previous, default_ms) => &[Action::Shorten],
+        Some(entry) if max_attempts_of(entry) < item.max_attempts => &[Action::Shorten],
+        Some(entry) if hash_definition(entry) != item.definition_hash => &[Action::Update],
+        Some(_) => &[],
+        None if item.kind == i32::from(Kind::Topic) && group_of_topic(&item.name).is_some() => {
+            let shortens = inherits_shorter(groups, &item.name, previous, default_ms);
+            if shortens { &[Action::Shorten] } else { &[] }
+        }
+        // The admission lets retention and purges resume in the broker groups that store the topic.
+        None => match topics.get(&item.id).map(|entry| is_shorter(entry, previous, default_ms)) {
+            Some(true) if item.is_stored => &[Action::Shorten, Action::Delete],
+            Some(true) => &[Action::Shorten],
+            Some(false) if !item.is_stored => &[],
+            _ => &[Action::Delete],
+        },
+    }
 }
 
 /// Returns whether a topic's entry deletes messages earlier than the settings `previous` do.
@@ -423,7 +418,7 @@ fn list_items(node: &Node) -> Vec<Item> {
     items.chain(of_groups).collect()
 }
 
-/// Returns the settings of the retry and dead-letter topics, including those that only other broker
+/// Returns the settings of the retry and dead-letter topics, including topics that only other broker
 /// groups may have created.
 fn group_topics(
     node: &Node,

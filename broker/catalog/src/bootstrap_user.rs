@@ -9,6 +9,7 @@ use tonic::Status;
 
 use crate::changes::{change, new_entry, publish};
 use crate::follower::sync;
+use crate::writer::is_owner;
 
 /// The pause after each attempt to create the user.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,6 +51,11 @@ async fn create(node: &Node) -> Result<(), Status> {
         return Ok(());
     };
     let name = &first.access_key;
+    // Otherwise, the configuration of a joining broker group could add a super user to the cluster.
+    if !is_owner(node) {
+        tracing::info!(user = name, next = REMEDY, "only the catalog owner creates the first user");
+        return Ok(());
+    }
     if users.user(name).is_some() {
         let error = "a user of that name is disabled or not a super user";
         tracing::error!(user = name, error, next = REMEDY, "failed to create the first user");

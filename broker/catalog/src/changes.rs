@@ -63,6 +63,7 @@ fn placed_entry(
         revision: 0,
         placement,
         definition: Some(definition),
+        final_settings: None,
     }
 }
 
@@ -96,16 +97,21 @@ pub fn change<'a>(
                 "an edit must keep its item"
             );
             let replaces = current.map_or(0, |current| current.revision);
-            match submit(node, Change::Entry { replaces, entry: Box::new(Protobuf(entry.clone())) })
-                .await
-            {
-                Ok(()) => return Ok(entry),
-                Err(CatalogError::Conflict) => sync(node).await?,
-                Err(error) => return Err(error.into()),
+            if try_replace(node, replaces, entry.clone()).await? {
+                return Ok(entry);
             }
         }
         Err(CatalogError::Conflict.into())
     })
+}
+
+/// Replaces the revision `replaces` of an item. After a conflict, it updates this broker group's copy
+/// of the catalog and returns `false`.
+async fn try_replace(node: &Node, replaces: u64, entry: wire::CatalogEntry) -> Result<bool> {
+    match submit(node, Change::Entry { replaces, entry: Box::new(Protobuf(entry)) }).await {
+        Err(CatalogError::Conflict) => sync(node).await.map(|()| false),
+        outcome => outcome.map(|()| true),
+    }
 }
 
 /// Stores the retention of a retry or dead-letter topic in the entry of its consumer group, and waits
@@ -125,22 +131,21 @@ pub fn set_group_retention<'a>(
         if !Arc::ptr_eq(&users, &node.state.read().acl) {
             return Err(CatalogError::Conflict.into());
         }
-        let changed = change(node, Kind::ConsumerGroup, group, &|current| {
-            let entry = current.ok_or_else(|| Status::not_found(""))?;
+        for _ in 0..ATTEMPTS_MAX {
+            let current = node.state.read().catalog.get(Kind::ConsumerGroup, group).cloned();
+            let Some(entry) = current else { return Ok(false) };
             let mut settings = entry.consumer_group().cloned().unwrap_or_default();
             // Every broker group gets the request, and the first one stores it.
             if settings.retention_of(topic) == Some(retention) {
-                return Err(Status::already_exists(""));
+                return Ok(true);
             }
             settings.set_retention_of(topic, retention);
-            Ok(entry.redefined(Definition::ConsumerGroup(settings)))
-        })
-        .await;
-        match changed {
-            Err(status) if status.code() == Code::NotFound => Ok(false),
-            Err(status) if status.code() != Code::AlreadyExists => Err(status),
-            _ => Ok(true),
+            let changed = entry.redefined(Definition::ConsumerGroup(settings));
+            if try_replace(node, entry.revision, changed).await? {
+                return Ok(true);
+            }
         }
+        Err(CatalogError::Conflict.into())
     })
 }
 

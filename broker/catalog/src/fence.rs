@@ -1,6 +1,6 @@
 //! Decides after each round of `follower` whether this broker group is fenced.
 //!
-//! The response to the round's fetch decides. Without one, a successor or the newest reachable copy does.
+//! The response to the round's fetch decides. Without one, the newest reachable copy does.
 
 use futures::future::{BoxFuture, join_all, select_ok};
 use raftmq_core::node::Node;
@@ -18,7 +18,7 @@ pub(crate) async fn update(
     version: wire::CatalogVersion,
     outcome: &Result<()>,
 ) -> Result<()> {
-    // A failure says nothing about a copy that a promotion has changed since.
+    // A failure does not apply to a copy that a promotion has changed since.
     let version = if outcome.is_ok() { node.catalog().version() } else { version };
     let previous = node.fence();
     let fenced = match decide(node, outcome).await {
@@ -45,93 +45,35 @@ async fn decide(node: &Node, outcome: &Result<()>) -> Option<wire::Fence> {
             (is_owner(node) || may_lack_revocations).then_some(wire::Fence::RolledBack)
         }
         Err(CatalogError::OwnerUnavailable { .. }) if node.fence() != wire::Fence::Rejected => {
-            if is_follower && node.is_in_catalog() && has_successor(node).await {
-                return Some(wire::Fence::Rejected);
-            }
-            let newest = newest_copy(node, &witnesses(node)).await?;
+            let newest = newest_copy(node).await?;
             supersedes(&newest, &Report::of(node)).then_some(wire::Fence::Rejected)
         }
         Err(_) => None,
     }
 }
 
-/// Returns whether the name servers list a related cluster in place of the local one, as they do after
-/// the owner was restored and promoted. An empty cluster does not count, because it gives way.
-pub(crate) async fn has_successor(node: &Node) -> bool {
-    let original_id = node.catalog().original_cluster_id;
-    foreign_copies(node).await.iter().any(|copy| copy.original_cluster_id == original_id)
-}
-
-/// Checks that no other cluster has admitted this broker group, which would show that it runs on older data.
-/// A test copy never has such a member, because its founding clears the IDs of all other members.
-pub(crate) async fn check_not_admitted_elsewhere(node: &Node) -> Result<()> {
-    for copy in foreign_copies(node).await {
-        let own = Report::of(node);
-        let Some(member) = own.member_in(&copy) else { continue };
-        let cluster_id = own.version().cluster_id;
-        let is_successor = copy.original_cluster_id == node.catalog().original_cluster_id
-            && copy.version().cluster_id > cluster_id;
-        let has_left = member.admitted_version.is_some_and(|left| left.cluster_id == cluster_id);
-        if is_successor || has_left {
-            return Err(CatalogError::NotMember(format!(
-                "broker group {0} runs on data from before its admission to the cluster; start it on \
-                 its newest disks, or run `raftmq catalog admit {0}`",
-                own.name
-            )));
-        }
-    }
-    Ok(())
-}
-
-/// Returns the copies of the listed broker groups that belong to another cluster with data.
-async fn foreign_copies(node: &Node) -> Vec<wire::CatalogHeader> {
-    let cluster_id = node.catalog().version().cluster_id;
-    let listed = shared(node).listed.lock().clone();
-    let others: Vec<_> = listed
-        .iter()
-        .filter(|other| other.catalog().cluster_id != cluster_id && !other.is_catalog_empty)
-        .map(peer::listed_member)
-        .collect();
-    let requests: Vec<_> = others.iter().map(|other| peer::describe(node, other)).collect();
-    let copies = join_all(requests).await;
-    copies.into_iter().flatten().filter(|copy| copy.version().cluster_id != cluster_id).collect()
-}
-
-/// Returns the broker groups whose copies may supersede the local one while the owner is unavailable.
-fn witnesses(node: &Node) -> Vec<wire::CatalogMember> {
+/// Returns the newest reachable copy of this cluster's catalog, other than that of the current owner. An owner
+/// may run on older data, which only its response to a fetch shows.
+async fn newest_copy(node: &Node) -> Option<wire::CatalogHeader> {
     let catalog = node.catalog();
     let version = catalog.version();
     let mut known = shared(node).known_broker_groups();
     known.retain(|other| other.catalog().cluster_id == version.cluster_id);
-    let newest_epoch = known
-        .iter()
-        .map(|other| other.catalog().epoch)
-        .filter(|epoch| *epoch > version.epoch)
-        .max();
+    let newest_epoch = known.iter().map(|other| other.catalog().epoch).max()?;
     known.retain(|other| {
-        // An owner may run on older data, which only its response to a fetch shows.
-        let may_be_owner = other.is_catalog_owner && Some(other.catalog().epoch) == newest_epoch
-            || catalog.owner().is_some_and(|owner| peer::is_same(other, owner));
+        let is_current_owner = other.is_catalog_owner && other.catalog().epoch == newest_epoch;
         other.catalog() > version
-            && !may_be_owner
+            && !is_current_owner
             && !peer::is_local(node, other)
             && node.trusts_broker_groups()
     });
-    known.iter().map(|other| peer::known_member(&catalog, other)).collect()
-}
-
-/// Returns the newest copy of this cluster's catalog among the reachable `witnesses`.
-async fn newest_copy(
-    node: &Node,
-    witnesses: &[wire::CatalogMember],
-) -> Option<wire::CatalogHeader> {
-    let requests: Vec<_> = witnesses.iter().map(|other| describe_related(node, other)).collect();
+    let members: Vec<_> = known.iter().map(|other| peer::known_member(&catalog, other)).collect();
+    let requests: Vec<_> = members.iter().map(|member| peer::describe(node, member)).collect();
     let copies = join_all(requests).await;
-    let cluster_id = node.catalog().version().cluster_id;
     copies
         .into_iter()
         .flatten()
-        .filter(|copy| copy.version().cluster_id == cluster_id)
+        .filter(|copy| copy.version().cluster_id == version.cluster_id)
         .max_by_key(|copy| copy.version())
 }
 
@@ -189,8 +131,11 @@ pub(crate) fn requires_auth(copy: &wire::CatalogHeader) -> bool {
     copy.settings.as_ref().is_some_and(|settings| settings.require_auth())
 }
 
-/// Returns the header of the copy that `other` has, if it stems from the same cluster as the local one.
+/// Returns the header of the copy that `other` has, if it stems from the same cluster as the local one
+/// or lists this broker group.
 async fn describe_related(node: &Node, other: &wire::CatalogMember) -> Option<wire::CatalogHeader> {
     let header = peer::describe(node, other).await?;
-    (header.original_cluster_id == node.catalog().original_cluster_id).then_some(header)
+    let is_related = header.original_cluster_id == node.catalog().original_cluster_id
+        || Report::of(node).member_in(&header).is_some();
+    is_related.then_some(header)
 }

@@ -17,6 +17,7 @@ use crate::error::{CatalogError, Result};
 use crate::report::Report;
 use crate::shared::{POLL_INTERVAL, shared};
 use crate::source::{Changes, Fetch};
+use crate::successor::{self, Evidence};
 use crate::writer::{Writer, is_owner, read_all};
 use crate::{effects, fence, founding, monitor, owner, peer, source};
 
@@ -143,7 +144,15 @@ async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
     let owners = listed.iter().filter(|other| other.is_catalog_owner);
     let listed_owner = owners.max_by_key(|other| other.catalog());
     if !own.is_in_catalog {
-        return (attach(node, listing, listed_owner).await, None);
+        let outcome = attach(node, listing, listed_owner).await;
+        let lacks_owner = matches!(
+            outcome,
+            Err(CatalogError::OwnerUnavailable { .. } | CatalogError::Rejected(_))
+        );
+        if lacks_owner && successor::find(node).await != Evidence::None {
+            return (Err(successor::rejection(node)), None);
+        }
+        return (outcome, None);
     }
     let cluster_id = own.version().cluster_id;
     // If both clusters are empty, the newer one joins the older. Name servers apply the same rule.
@@ -159,16 +168,25 @@ async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
             .err()
             .filter(|error| !error.is_transient());
     }
-    if let Err(error) = fence::check_not_admitted_elsewhere(node).await {
-        return (Err(error), rejection);
+    (follow_unless_replaced(node, listing.is_some()).await, rejection)
+}
+
+/// Runs [`follow`], unless another cluster or another owner has taken over.
+async fn follow_unless_replaced(node: &Node, has_listing: bool) -> Result<()> {
+    let evidence = successor::find(node).await;
+    if evidence == Evidence::Conclusive {
+        return Err(successor::rejection(node));
     }
-    if listing.is_none()
-        && is_owner(node)
-        && let Err(error) = confirm_ownership(node).await
-    {
-        return (Err(error), rejection);
+    if !has_listing && is_owner(node) {
+        confirm_ownership(node).await?;
     }
-    (follow(node).await, rejection)
+    let outcome = follow(node).await;
+    let lacks_owner =
+        matches!(outcome, Err(CatalogError::OwnerUnavailable { .. })) && !is_owner(node);
+    if lacks_owner && evidence == Evidence::Weak {
+        return Err(successor::rejection(node));
+    }
+    outcome
 }
 
 /// Checks with a member or a slow name server that no other broker group has a newer copy. An
@@ -229,10 +247,19 @@ async fn attach(
         listing.broker_groups.iter().filter(|other| is_member(other) || !other.is_catalog_empty);
     let mut known = running.map(|other| &other.name).chain(&listing.unreachable_broker_groups);
     let has_grown = known.any(|name| catalog.member_named(name).is_none());
+    let has_members =
+        !catalog.members.is_empty() && (has_grown || listing.broker_groups.iter().any(is_member));
     match (catalog.members.len(), listed_owner) {
         // The only broker group needs no promotion, unless others have joined since its backup.
         (1, _) if !has_grown && node.fence() == wire::Fence::None => (),
-        (_, Some(owner)) => return fetch_from_owner(node, &peer::listed_member(owner)).await,
+        (_, Some(owner)) => {
+            return match fetch_from_owner(node, &peer::listed_member(owner)).await {
+                Err(error @ CatalogError::OwnerUnavailable { .. }) if has_members => {
+                    Err(Report::of(node).rejection(&format!("it is not admitted yet, and {error}")))
+                }
+                outcome => outcome,
+            };
+        }
         (0, None) => founding::acquire_lease(node).await?,
         (_, None) => {
             let name = &node.config.broker_group;
@@ -241,8 +268,7 @@ async fn attach(
                  run `raftmq catalog promote` for a surviving broker group, or for a restored one \
                  if there is none, and then `raftmq catalog admit` for the others"
             );
-            let has_members = has_grown || listing.broker_groups.iter().any(is_member);
-            if has_members || fence::has_successor(node).await {
+            if has_members {
                 return Err(CatalogError::NotMember(text));
             }
             // Nothing shows that the cluster still exists, so this may be its newest copy.
@@ -277,6 +303,12 @@ async fn follow(node: &Node) -> Result<()> {
     let source = match newest {
         Some(newest) if is_own(owner) || newest.catalog().epoch > version.epoch => {
             peer::known_member(&catalog, newest)
+        }
+        _ if is_own(owner) && node.fence() == wire::Fence::Rejected => {
+            return Err(own.rejection(
+                "it has been replaced as the owner; admit it to the newer catalog, or if that is \
+                 lost, stop the other members and run `raftmq catalog promote`",
+            ));
         }
         _ if is_own(owner) => {
             source::update_addresses(node, &own).await?;
@@ -379,7 +411,6 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
     writer.local_member_id = member.member_id;
     let deletions = classify(own, &changes, deletions(node, &changes).await?);
     writer.header = changes.header.0;
-
     writer.is_partial = true;
     // The deletions are committed first, because they free names and make topics restorable.
     let mut has_deletions = !deletions.is_empty();
@@ -413,6 +444,15 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether `header` continues the history of the copy that `own` describes.
+fn continues_copy(header: &wire::CatalogHeader, own: &Report) -> bool {
+    let version = own.version();
+    own.is_in_catalog
+        && own.member_in(header).is_some_and(|member| member.member_id == own.local_member_id)
+        && header.descends_from(version)
+        && version.revision >= header.confirmed_revision
+}
+
 /// Pairs each deletion with its meaning for the copy that `own` describes.
 fn classify(
     own: &Report,
@@ -421,10 +461,7 @@ fn classify(
 ) -> Vec<(wire::CatalogEntry, effects::Deletion)> {
     let header = &changes.header.0;
     let version = own.version();
-    let is_continuous = own.is_in_catalog
-        && own.member_in(header).is_some_and(|member| member.member_id == own.local_member_id)
-        && header.descends_from(version)
-        && version.revision >= header.confirmed_revision;
+    let is_continuous = continues_copy(header, own);
     let topic_ids: BTreeSet<_> = changes
         .entries
         .iter()
@@ -469,6 +506,8 @@ async fn deletions(node: &Node, changes: &Changes) -> Result<Vec<wire::CatalogEn
             }
         }
     }
+    // A topic that was deleted under several names must end with the settings of its last deletion.
+    deletions.sort_by_key(|entry| (entry.kind, entry.revision));
     Ok(deletions)
 }
 

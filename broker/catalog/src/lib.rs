@@ -19,7 +19,7 @@
 //! |---|---|
 //! | `changes`, `ownership`, `bootstrap_user` | the operations of admin requests and clients |
 //! | `placement`, `load`, `moves` | the broker groups of each topic, and the transfer of its data |
-//! | `follower`, `fence`, `founding`, `monitor` | the background work of every leader |
+//! | `follower`, `fence`, `successor`, `founding`, `monitor` | the background work of every leader |
 //! | `owner`, `admission`, `source` | the requests of other broker groups |
 //! | `writer`, `effects` | the commands that update the local copy |
 //! | `peer`, `shared`, `report`, `error` | calls to other leaders, and common types |
@@ -42,6 +42,7 @@ mod placement;
 mod report;
 mod shared;
 mod source;
+mod successor;
 mod writer;
 
 use futures::future::BoxFuture;

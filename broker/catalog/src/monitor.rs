@@ -63,12 +63,16 @@ pub(crate) async fn refresh_listing(node: &Node) -> Option<ListClusterResponse> 
 /// Requests the catalog versions of the members that `listed` lacks, so that a leader finds a newer copy
 /// even if its name servers are down or wrong. A member that follows the owner needs no other source.
 async fn probe_unlisted(node: &Node, listed: &[BrokerGroup]) -> Vec<BrokerGroup> {
-    if !crate::writer::is_owner(node) && shared(node).completed_round.borrow().1.is_none() {
+    let follows_owner =
+        !crate::writer::is_owner(node) && shared(node).completed_round.borrow().1.is_none();
+    // A restored broker group ignores the members in its copy, because it may be a test copy.
+    if follows_owner || !node.is_in_catalog() {
         return Vec::new();
     }
-    let mut members = node.other_members();
+    let mut members = node.catalog().members.clone();
     members.retain(|member| {
-        listed.iter().all(|other| other.broker_group_id != member.broker_group_id)
+        member.name != node.config.broker_group
+            && listed.iter().all(|other| other.broker_group_id != member.broker_group_id)
     });
     let requests: Vec<_> = members.iter().map(|member| peer::describe(node, member)).collect();
     let copies = join_all(requests).await;
@@ -100,6 +104,11 @@ pub(crate) fn report_applicants(node: &Node) {
     {
         let weaker = if other.tls() < own.tls() { &other.name } else { &own.name };
         reasons.push(format!("broker group {weaker} accepts plaintext connections that other members do not; check its allow_plaintext"));
+    }
+    for other in shared(node).followers.borrow().values().filter(|_| is_owner) {
+        if let Some(problem) = other.durability_problem(node) {
+            reasons.push(format!("broker group {} may lose messages: {problem}", other.name));
+        }
     }
     reasons.dedup();
     node.raft

@@ -239,7 +239,7 @@ async fn update_settings(node: &Node, update: wire::ClusterSettings) -> Result<(
     if settings.require_auth() != previous.require_auth() {
         check_auth_change(node, &writer.header, settings.require_auth())?;
     }
-    writer.header.settings = Some(settings);
+    writer.header.set_settings(settings);
     writer.next_revision();
     writer.commit().await
 }
@@ -353,15 +353,24 @@ async fn forget(node: &Node, name: &str) -> Result<()> {
     writer.commit().await
 }
 
-/// Removes the entries of complete deletions, and extends a configured `require_auth` to the cluster.
+/// Removes the entries of complete deletions, extends a configured `require_auth` to the cluster,
+/// and records the configured settings that a restored copy keeps.
 pub(crate) async fn maintain(node: &Node) -> Result<()> {
     let mut writer = Writer::acquire_as_owner(node).await?;
     writer.collect_confirmations();
     let oldest_deletion = node.state.read().catalog.deletions().next().map(|position| position.0);
+    let retention = writer.header.settings.is_none().then(|| node.settings().retention_limits());
+    let requires_auth = writer.header.settings.is_none() && node.config.require_auth;
     if writer.header.settings.as_ref().is_some_and(|settings| *settings != *node.settings()) {
         check_auth_change(node, &writer.header, true)?;
-        writer.header.settings = Some(node.settings().as_ref().clone());
+        writer.header.set_settings(node.settings().as_ref().clone());
         writer.next_revision();
+    } else if writer.header.recorded_retention != retention
+        || writer.header.recorded_require_auth != requires_auth
+    {
+        // A catalog without settings has no other member, so this needs no revision.
+        writer.header.recorded_retention = retention;
+        writer.header.recorded_require_auth = requires_auth;
     } else if oldest_deletion.is_none_or(|revision| revision > writer.header.confirmed_revision) {
         return Ok(());
     }

@@ -49,8 +49,10 @@ pub(crate) async fn call_any<C: BrokerRequest>(
 fn addresses(node: &Node, member: &wire::CatalogMember) -> Result<Vec<String>, Status> {
     let mut addresses = member.peer_addresses.clone();
     // The leader may be a node that this copy of the catalog does not list yet.
+    let cluster_id = node.catalog().version().cluster_id;
     for listed in shared(node).listed.lock().iter() {
         if listed.broker_group_id == member.broker_group_id
+            && listed.catalog().cluster_id == cluster_id
             && !addresses.contains(&listed.leader_peer_address)
         {
             addresses.push(listed.leader_peer_address.clone());
@@ -80,7 +82,7 @@ pub(crate) fn is_same(known: &wire::BrokerGroup, member: &wire::CatalogMember) -
         && (address.is_empty() || member.peer_addresses.contains(address))
 }
 
-/// Returns whether a listed or probed broker group is that of `node`.
+/// Returns whether `node` belongs to a listed or probed broker group.
 pub(crate) fn is_local(node: &Node, known: &wire::BrokerGroup) -> bool {
     known.broker_group_id == node.raft.broker_group_id()
         && node.peer_addresses().contains(&known.leader_peer_address)
@@ -93,7 +95,8 @@ pub(crate) fn known_member(
 ) -> wire::CatalogMember {
     let is_same_cluster = known.catalog().cluster_id == catalog.version().cluster_id;
     let member = catalog.members.iter().find(|member| is_same(known, member));
-    member.filter(|_| is_same_cluster).cloned().unwrap_or_else(|| listed_member(known))
+    let is_probed = known.leader_peer_address.is_empty();
+    member.filter(|_| is_same_cluster || is_probed).cloned().unwrap_or_else(|| listed_member(known))
 }
 
 /// Returns the header of the copy that `member` has, or `None` if it has no reachable leader.

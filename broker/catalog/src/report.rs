@@ -1,6 +1,6 @@
 //! The description of itself that a broker group sends with each request.
 
-use raftmq_core::config::Plaintext;
+use raftmq_core::config::{FlushMode, Plaintext};
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
 use raftmq_proto::raftmq as wire;
@@ -9,12 +9,44 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{CatalogError, Result};
 
+/// The part of a [`Report`] by which a catalog recognizes a member.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Identity {
+    name: String,
+    broker_group_id: u64,
+    peer_addresses: Vec<String>,
+}
+
+impl Identity {
+    pub(crate) fn of(node: &Node) -> Self {
+        Self {
+            name: node.config.broker_group.clone(),
+            broker_group_id: node.raft.broker_group_id(),
+            peer_addresses: node.peer_addresses(),
+        }
+    }
+
+    pub(crate) fn is_member_of(&self, catalog: &wire::CatalogHeader) -> bool {
+        find_member(catalog, &self.name, self.broker_group_id, &self.peer_addresses).is_some()
+    }
+}
+
+fn find_member<'a>(
+    catalog: &'a wire::CatalogHeader,
+    name: &str,
+    broker_group_id: u64,
+    peer_addresses: &[String],
+) -> Option<&'a wire::CatalogMember> {
+    catalog.member_named(name).filter(|member| member.is(broker_group_id, peer_addresses))
+}
+
 /// The identity, the catalog version and the security settings of a broker group's leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) name: String,
     pub(crate) broker_group_id: u64,
     pub(crate) peer_addresses: Vec<String>,
+    leader_peer_address: String,
     version: Protobuf<wire::CatalogVersion>,
     /// The member for which the entries of the copy were applied.
     pub(crate) local_member_id: u64,
@@ -29,8 +61,11 @@ pub(crate) struct Report {
     /// Whether the configuration requires authentication, whatever the catalog says.
     pub(crate) is_auth_configured: bool,
     tls: i32,
-    /// The retention that is in effect, or 0 for no limit.
-    pub(crate) retention_ms: u64,
+    /// The retention that is in effect, or the recorded one where that keeps more messages.
+    pub(crate) retention: Protobuf<wire::RetentionLimits>,
+    /// Whether messages are acknowledged only once they are on disk.
+    has_sync_flush: bool,
+    has_tiered_storage: bool,
 }
 
 impl Report {
@@ -47,10 +82,15 @@ impl Report {
         let is_partial = state.catalog.is_partial;
         drop(state);
         let is_empty = node.is_catalog_empty();
+        let retention = node.settings().retention_limits();
+        let recorded = node.catalog().recorded_retention.unwrap_or(retention);
+        let leader =
+            node.raft.members().into_iter().find(|member| member.node_id == config.node_id);
         Self {
             name: config.broker_group.clone(),
             broker_group_id: node.raft.broker_group_id(),
             peer_addresses: node.peer_addresses(),
+            leader_peer_address: leader.map(|leader| leader.peer_address).unwrap_or_default(),
             version,
             local_member_id,
             is_partial,
@@ -59,7 +99,9 @@ impl Report {
             requires_auth: node.settings().require_auth(),
             is_auth_configured: config.require_auth,
             tls: tls.into(),
-            retention_ms: node.settings().retention_ms(),
+            retention: Protobuf(retention.relaxed_to(recorded)),
+            has_sync_flush: matches!(config.flush, FlushMode::Sync),
+            has_tiered_storage: config.tiered_storage_url.is_some(),
         }
     }
 
@@ -76,9 +118,7 @@ impl Report {
         &self,
         catalog: &'a wire::CatalogHeader,
     ) -> Option<&'a wire::CatalogMember> {
-        catalog
-            .member_named(&self.name)
-            .filter(|member| member.is(self.broker_group_id, &self.peer_addresses))
+        find_member(catalog, &self.name, self.broker_group_id, &self.peer_addresses)
     }
 
     pub(crate) fn to_member(&self, member_id: u64) -> wire::CatalogMember {
@@ -90,6 +130,17 @@ impl Report {
             admitted_version: Some(self.version()),
             tls_level: self.tls,
             is_draining: false,
+        }
+    }
+
+    /// Returns this broker group as a name server would list it, if it is not the owner.
+    pub(crate) fn to_broker_group(&self) -> wire::BrokerGroup {
+        wire::BrokerGroup {
+            name: self.name.clone(),
+            broker_group_id: self.broker_group_id,
+            leader_peer_address: self.leader_peer_address.clone(),
+            catalog: Some(self.version()),
+            ..Default::default()
         }
     }
 
@@ -134,6 +185,32 @@ impl Report {
         }
         self.check_plaintext(owner.tls(), &owner.name)?;
         self.check_certificates(&owner)
+    }
+
+    /// Returns whether `retention_size` would delete messages here that the owner `node` would upload.
+    pub(crate) fn lacks_tiered_storage(&self, node: &Node) -> bool {
+        node.settings().retention_bytes() > 0
+            && node.config.tiered_storage_url.is_some()
+            && !self.has_tiered_storage
+    }
+
+    /// Checks that this broker group would keep the messages that the owner `node` keeps.
+    pub(crate) fn check_durability(&self, node: &Node) -> Result<()> {
+        self.durability_problem(node).map_or(Ok(()), |reason| Err(self.rejection(reason)))
+    }
+
+    /// Returns why this broker group would lose messages that the owner `node` keeps, and the remedy.
+    pub(crate) fn durability_problem(&self, node: &Node) -> Option<&'static str> {
+        if self.lacks_tiered_storage(node) {
+            return Some(
+                "it lacks the owner's tiered storage, so retention_size would delete its messages; \
+                 set its tiered_storage_url, or run `raftmq config set retention_size 0`",
+            );
+        }
+        (matches!(node.config.flush, FlushMode::Sync) && !self.has_sync_flush).then_some(
+            "its setting flush is async, but the owner's is sync; correct the setting and \
+             restart it",
+        )
     }
 
     /// Checks that this broker group uses TLS as `required`. `model` names a broker group that does.

@@ -15,8 +15,8 @@ use crate::report::Report;
 
 /// The interval at which a leader fetches changes without a notification.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The time after its last request for which a rejected broker group counts as running.
-const APPLICANT_TTL: Duration = Duration::from_secs(5);
+/// The time after its last request for which another broker group counts as running.
+const CALLER_TTL: Duration = Duration::from_secs(5);
 const APPLICANTS_MAX: usize = 100;
 
 /// A change to one item that waits for the owner's next command.
@@ -53,6 +53,8 @@ pub(crate) struct Shared {
     pub(crate) last_listing: Mutex<Option<wire::ListClusterResponse>>,
     /// The running members that no name server lists, without their addresses.
     pub(crate) probed: Mutex<Vec<wire::BrokerGroup>>,
+    /// The last broker group whose fetch has shown a newer copy, and the time of that fetch.
+    pub(crate) newer_caller: Mutex<Option<(wire::BrokerGroup, Instant)>>,
     /// The last report of each member that has fetched from this node, by name.
     pub(crate) followers: watch::Sender<BTreeMap<String, Report>>,
     applicants: Mutex<Vec<Applicant>>,
@@ -88,14 +90,12 @@ impl Shared {
     }
 
     /// Returns a member that may have a newer copy, because it has not fetched from this process in the
-    /// current epoch. A member without addresses has not been admitted to a restored cluster, and has no copy.
+    /// current epoch. That includes a member that a restored cluster has not admitted yet.
     pub(crate) fn silent_member(&self, catalog: &wire::CatalogHeader) -> Option<String> {
         let followers = self.followers.borrow();
         let silent = catalog.members.iter().find(|member| {
             let epoch = followers.get(&member.name).map(|report| report.version().epoch);
-            member.member_id != catalog.owner_member_id
-                && !member.peer_addresses.is_empty()
-                && epoch != Some(catalog.version().epoch)
+            member.member_id != catalog.owner_member_id && epoch != Some(catalog.version().epoch)
         });
         silent.map(|member| member.name.clone())
     }
@@ -111,10 +111,16 @@ impl Shared {
         names.find(|name| catalog.member_named(name).is_none()).cloned()
     }
 
-    /// Returns the listed and the probed broker groups.
+    /// Returns the listed and the probed broker groups, and a recent caller that is neither.
     pub(crate) fn known_broker_groups(&self) -> Vec<wire::BrokerGroup> {
         let mut known = self.listed.lock().clone();
         known.extend_from_slice(&self.probed.lock());
+        if let Some((caller, called_at)) = self.newer_caller.lock().clone()
+            && called_at.elapsed() < CALLER_TTL
+            && known.iter().all(|other| other.broker_group_id != caller.broker_group_id)
+        {
+            known.push(caller);
+        }
         known
     }
 
@@ -124,7 +130,7 @@ impl Shared {
         let member = report.to_member(0);
         // A node that was restored or emptied keeps its address, but has a new ID.
         applicants.retain(|other| {
-            other.seen_at.elapsed() < APPLICANT_TTL
+            other.seen_at.elapsed() < CALLER_TTL
                 && !member.is(report.broker_group_id, &other.report.peer_addresses)
         });
         if let Some(rejection) = rejection
@@ -141,7 +147,7 @@ impl Shared {
     /// Returns the running broker groups that the owner rejects, in the order of their IDs.
     pub(crate) fn applicants(&self) -> Vec<Applicant> {
         let mut applicants = self.applicants.lock().clone();
-        applicants.retain(|applicant| applicant.seen_at.elapsed() < APPLICANT_TTL);
+        applicants.retain(|applicant| applicant.seen_at.elapsed() < CALLER_TTL);
         applicants.sort_by_key(|applicant| applicant.report.broker_group_id);
         applicants
     }

@@ -12,6 +12,7 @@ use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::error::{CatalogError, Result};
 use crate::report::Report;
@@ -31,6 +32,7 @@ pub(crate) struct Changes {
     /// Whether `entries` is the whole catalog, so that any other item is deleted.
     pub(crate) is_whole: bool,
     /// Whether the source knows that no member has a newer copy; see [`is_confirmed_owner`].
+    /// The owner withholds this from a member that lacks its tiered storage, to suspend retention there.
     pub(crate) is_confirmed: bool,
 }
 
@@ -92,6 +94,10 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
     let own = Report::of(node);
     let is_same_cluster = report.version().cluster_id == own.version().cluster_id;
     let is_behind = is_same_cluster && report.is_in_catalog && report.version() > own.version();
+    if is_behind {
+        // Neither an older copy nor the name servers need to know the caller.
+        *shared(node).newer_caller.lock() = Some((report.to_broker_group(), Instant::now()));
+    }
     if is_behind || !node.is_in_cluster() {
         return Err(CatalogError::Unavailable(format!(
             "broker group {} has revision {} of the catalog, which is not the newest",
@@ -200,7 +206,7 @@ pub(crate) async fn update_addresses(node: &Node, report: &Report) -> Result<()>
 }
 
 fn read_changes(node: &Node, report: &Report) -> Result<Changes> {
-    let is_confirmed = is_confirmed_owner(node);
+    let is_confirmed = is_confirmed_owner(node) && !report.lacks_tiered_storage(node);
     let before = node.state.read().catalog.record();
     let start = before.header.unwrap_or_default();
     let version = report.version();

@@ -188,8 +188,8 @@ macro_rules! broker_settings {
             => retention: Duration = Duration::from_secs(72 * 3600);
 
         retention_size("SIZE"): SizeSetting,
-            "Maximum size of the commit log, above which the oldest messages are deleted; 0 means \
-             unlimited"
+            "Maximum size of each broker group's commit log, above which the oldest messages are \
+             deleted; 0 means unlimited"
             => retention_bytes: u64 = 0;
 
         retention_check_interval("DURATION"): DurationSetting,
@@ -278,7 +278,7 @@ macro_rules! broker_settings {
         #[arg(hide_env_values = true)]
         #[serde(skip_serializing)]
         bootstrap_user("NAME:SECRET_KEY"): SecretString,
-            "Super user to create if none exists; @FILE reads the value from a file";
+            "Super user that the catalog owner creates if none exists; @FILE reads the value from a file";
 
         // The binary applies it to its logger, which also reports the current value.
         #[serde(skip_serializing)]
@@ -474,9 +474,11 @@ impl Config {
         wire::ClusterSettings {
             require_auth: Some(self.require_auth),
             signature_age_max_ms: ms(self.signature_age_max),
+            amqp_plaintext_passwords: Some(self.amqp_plaintext_passwords),
             auto_create_topics: Some(self.auto_create_topics),
             auto_create_groups: Some(self.auto_create_groups),
             retention_ms: ms(self.retention),
+            retention_bytes: Some(self.retention_bytes),
             transaction_timeout_ms: ms(self.transaction_timeout),
             transaction_check_interval_ms: ms(self.transaction_check_interval),
             transaction_check_max: Some(self.transaction_check_max),
@@ -571,9 +573,11 @@ pub fn cluster_setting_texts(settings: &wire::ClusterSettings) -> Vec<(&'static 
     let texts = [
         ("require_auth", flag(settings.require_auth)),
         ("signature_age_max", time(settings.signature_age_max_ms)),
+        ("amqp_plaintext_passwords", flag(settings.amqp_plaintext_passwords)),
         ("auto_create_topics", flag(settings.auto_create_topics)),
         ("auto_create_groups", flag(settings.auto_create_groups)),
         ("retention", time(settings.retention_ms)),
+        ("retention_size", settings.retention_bytes.map(size_text)),
         ("transaction_timeout", time(settings.transaction_timeout_ms)),
         ("transaction_check_interval", time(settings.transaction_check_interval_ms)),
         ("transaction_check_max", settings.transaction_check_max.map(|count| count.to_string())),

@@ -232,10 +232,9 @@ async fn nodes_that_do_not_share_a_store_keep_their_local_segments() {
     receive_all(&cluster, "t", "g", 20).await;
 }
 
-/// The orphan stands for an object that a leader uploaded but did not record in the Raft log before
-/// it was deposed.
+/// The unknown object stands for one that a newer copy of the disks has uploaded.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_leader_deletes_only_expired_orphans() {
+async fn a_new_leader_keeps_objects_that_its_manifest_lacks() {
     let directory = tempfile::tempdir().unwrap();
     let store = directory.path().join("store");
     let mut cluster = Cluster::start_with(1, |config| enable_tiering(config, &store)).await;
@@ -251,15 +250,20 @@ async fn a_new_leader_deletes_only_expired_orphans() {
     let next_index = first_index.parse::<u64>().unwrap() + 1;
     let unexpired = first.with_file_name(format!("{first_index}-{next_index:020}"));
     std::fs::write(&unexpired, "entry").unwrap();
-    let orphan = first.with_file_name(format!("{:020}-{:020}", 0, 0));
-    std::fs::write(&orphan, "entry").unwrap();
+    let expired = first.with_file_name(format!("{:020}-{:020}", 0, 0));
+    std::fs::write(&expired, "entry").unwrap();
 
     cluster.stop_node(0).await;
     cluster.start_node(0).await;
-    wait_for("the orphan is deleted", async || !orphan.exists()).await;
     assert!(objects(&store).is_superset(&used));
     receive_all(&cluster, "t", "g", 20).await;
     assert!(unexpired.exists(), "a newer copy of the disks may need this object");
+    // The second upload shows that the new leader has completed a round.
+    for _ in 0..2 {
+        send(&cluster, "t", 10).await;
+        wait_for("the new segments are offloaded", async || has_offloaded_all(&cluster, 0)).await;
+    }
+    assert!(expired.exists(), "the log indexes of another history say nothing about expiry");
 }
 
 /// An object can go missing if a broker group is restored from a backup and the original group has

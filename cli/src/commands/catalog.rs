@@ -174,6 +174,12 @@ fn admission_text(name: &str, preview: &AdmitBrokerGroupResponse) -> String {
     if preview.differences.iter().any(|difference| difference.action() == Action::Shorten) {
         text += "A shortened topic gets a shorter retention, which deletes its older messages permanently. To keep them, first run `raftmq topic update`. A shortened consumer group gets fewer delivery attempts.\n";
     }
+    if preview.smaller_retention_bytes > 0 {
+        let size = raftmq_broker::size_text(preview.smaller_retention_bytes);
+        text += &format!(
+            "The cluster's retention_size is smaller: the oldest messages of a commit log above {size} are deleted permanently.\n"
+        );
+    }
     if preview.shorter_retention_ms > 0 {
         let retention = raftmq_broker::duration_text(std::time::Duration::from_millis(
             preview.shorter_retention_ms,

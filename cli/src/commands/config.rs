@@ -45,8 +45,9 @@ pub enum ConfigCommand {
     },
     /// Change a cluster-wide setting permanently, or a node's setting until it restarts
     Set {
-        /// Setting to change. Cluster-wide: require_auth, signature_age_max, auto_create_topics,
-        /// auto_create_groups, retention, transaction_timeout, transaction_check_interval,
+        /// Setting to change. Cluster-wide: require_auth, signature_age_max,
+        /// amqp_plaintext_passwords, auto_create_topics, auto_create_groups, retention,
+        /// retention_size, transaction_timeout, transaction_check_interval,
         /// transaction_check_max, delay_max, delay_levels or message_size_max.
         /// Per node: log_level or recovery_bytes_per_second
         key: String,
@@ -146,8 +147,11 @@ async fn set_cluster_wide(
         |execute| UpdateClusterSettingsRequest { settings: Some(update.clone()), execute };
     let preview = admin.call(request(false), rpc::UPDATE_CLUSTER_SETTINGS).await?;
     if update.shortens_retention(&preview.previous.clone().unwrap_or_default()) {
-        let text =
-            format!("all messages that are older than {value} would be deleted, in every topic");
+        let text = if update.retention_bytes.is_some() {
+            format!("the oldest messages would be deleted wherever a commit log exceeds {value}")
+        } else {
+            format!("all messages that are older than {value} would be deleted, in every topic")
+        };
         confirm.confirm_response(output, &preview, text, "Shorten the retention?")?;
     }
     let updated = admin.call(request(true), rpc::UPDATE_CLUSTER_SETTINGS).await?;

@@ -135,7 +135,7 @@ pub enum GroupCommand {
     },
     /// Reset the offsets of a consumer group to replay or skip messages; asks for confirmation
     ResetOffset(reset::ResetArgs),
-    /// Delete a consumer group and its offsets; asks for confirmation
+    /// Delete a consumer group and its offsets after confirmation
     ///
     /// Its dead letters stay until they are redriven, purged or deleted.
     Delete {

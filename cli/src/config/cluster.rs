@@ -29,9 +29,11 @@ pub fn set(settings: &mut ClusterSettings, key: &str, text: &str) -> Result<(), 
     match key {
         "require_auth" => settings.require_auth = flag()?,
         "signature_age_max" => settings.signature_age_max_ms = time_ms()?,
+        "amqp_plaintext_passwords" => settings.amqp_plaintext_passwords = flag()?,
         "auto_create_topics" => settings.auto_create_topics = flag()?,
         "auto_create_groups" => settings.auto_create_groups = flag()?,
         "retention" => settings.retention_ms = time_ms()?,
+        "retention_size" => settings.retention_bytes = Some(parse::size(text)?),
         "transaction_timeout" => settings.transaction_timeout_ms = time_ms()?,
         "transaction_check_interval" => settings.transaction_check_interval_ms = time_ms()?,
         "transaction_check_max" => {

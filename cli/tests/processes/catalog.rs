@@ -188,6 +188,22 @@ fn restored_copy_changes_nothing_in_the_cluster() {
 }
 
 #[test]
+fn restored_broker_group_keeps_the_retention_of_its_backup() {
+    let mut a = standalone("a");
+    a.options.push("--retention=30d".to_owned());
+    restart(&mut a);
+    a.ok("topic create t");
+    let location = back_up(&a);
+
+    *a.options.last_mut().unwrap() = "--retention-size=1MiB".to_owned();
+    restore(&location, "a", &mut a);
+    eventually("the cluster is founded", || is_member(&a).then_some(()));
+    let settings = &a.ok("export")["settings"];
+    assert_eq!(settings["retention"], "720h");
+    assert_eq!(settings["retention_size"], 0);
+}
+
+#[test]
 fn copied_data_directory_is_not_a_member() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     b.nodes[0].stop();
@@ -327,11 +343,17 @@ fn forgotten_broker_group_is_rejected_when_it_returns() {
 fn settings_apply_to_all_broker_groups_and_survive_restarts() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     b.ok("config set auto_create_topics true");
-    b.options.push("--flush=async".to_owned());
+    let options = ["--flush=async", "--retention-size=1MiB", "--amqp-plaintext-passwords"];
+    b.options.extend(options.map(str::to_owned));
     restart(b);
     send("fresh", "x", &b.nodes[0].client());
     wait_for_topic(a, "fresh");
-    assert!(printed(b, "config show").contains("auto_create_topics 1 true catalog"));
+    let shown = printed(b, "config show");
+    for setting in
+        ["auto_create_topics 1 true", "retention_size 1 0", "amqp_plaintext_passwords 1 false"]
+    {
+        assert!(shown.contains(&format!("{setting} catalog")), "{shown}");
+    }
     let doctor = printed(a, &format!("doctor --endpoint {}", a.name_server));
     assert!(
         doctor.contains("flush differs between broker groups: async in b; sync in a"),
@@ -339,6 +361,7 @@ fn settings_apply_to_all_broker_groups_and_survive_restarts() {
     );
 
     assert_fails(a, "config set retention 1h", 6, "--execute");
+    assert_fails(a, "config set retention_size 1GiB", 6, "--execute");
     assert_fails(a, "config set delay_max 0", 1, "must be between 1ms and");
     let file = a.dir.path().join("definitions.toml");
     fs::write(&file, "settings.retention = '30d'\ntopics.long.retention = '20d'").unwrap();
@@ -517,12 +540,14 @@ fn forgotten_member_requires_authentication_while_the_owner_is_down() {
         output.unwrap().err().contains("authentication required")
     };
     let secured = Secured::start();
-    let [mut a, mut b, c] = secured.run_three("--require-auth=false");
+    let [a, mut b, mut c] = secured.run_three("--require-auth=false");
     b.nodes[0].kill();
     forget_b(&a);
     change_until(&a, "config set require_auth true", |_| rejects_anonymous(&c));
+    // The only witness is the broker group that `b` still takes for the owner.
+    change_until(&a, "catalog transfer c", |_| owner(&c) == "c");
 
-    a.nodes[0].kill();
+    c.nodes[0].kill();
     b.run(0);
     eventually("authentication is required", || rejects_anonymous(&b).then_some(()));
 }
@@ -562,6 +587,24 @@ fn replaced_owner_is_fenced_by_a_successor_of_the_same_name() {
     b.nodes[0].kill();
     restart(a);
     eventually("the replaced owner is fenced", || (!is_member(a)).then_some(()));
+}
+
+#[test]
+fn owner_on_disks_from_before_a_member_learns_from_its_fetch() {
+    let mut secured = Secured::start();
+    let mut a = secured.run("a", &[]);
+    change_until(&a, "topic create early", |output| output.status.success());
+    a.nodes[0].stop();
+    let mut older = standalone("a");
+    copy_data(&a, &mut older);
+    restart(&mut a);
+    let b = secured.run("b", &[]);
+    change_until(&b, "topic create late", |output| output.status.success());
+
+    secured.name_servers.nodes[0].kill();
+    copy_data(&older, &mut a);
+    restart(&mut a);
+    wait_for_topic(&a, "late");
 }
 
 #[test]
@@ -609,12 +652,18 @@ fn admission_previews_a_shorter_retention_as_a_loss() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     b.nodes[0].kill();
     a.ok("cluster drain-broker-group b --forget --execute");
+    a.ok("config set retention_size 1GiB --execute");
     a.ok("topic update t --retention 1h --execute");
     b.run(0);
     wait_for_warning(a, "raftmq catalog admit b");
     let preview = a.cli("catalog admit b").preview();
     assert_eq!(preview["differences"][0]["action"], "SHORTEN");
     assert_eq!(preview["kept_message_count"], 0);
+    assert_eq!(preview["smaller_retention_bytes"], 1 << 30);
+
+    b.options.push("--flush=async".to_owned());
+    restart(b);
+    change_until(a, "catalog admit b", |output| output.err().contains("flush is async"));
 }
 
 #[test]
@@ -671,6 +720,23 @@ fn size_limit_and_retention_apply_to_each_broker_group() {
     assert!(doctor.contains("has reached its limit of 10 B"), "{doctor}");
     a.ok("topic update t --max-size 0");
     send("t", "later", &b.nodes[0].client());
+}
+
+#[test]
+fn new_leader_keeps_messages_for_the_consumers_of_other_broker_groups() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    a.ok("topic update t --retention until-consumed --execute");
+    a.ok("group create g");
+    a.ok("group create h");
+    client("message receive t --group g --count 1", &b.nodes[0].client());
+    client("message receive t --group h --count 1", &a.nodes[0].client());
+    b.options.push("--retention-check-interval=1s".to_owned());
+    restart(b);
+    wait_for_membership(b);
+    eventually("the message that h has not read counts as unconsumed", || {
+        let topic = b.ok("topic describe t --broker-group b");
+        topic["unconsumed_bytes"].as_u64().filter(|bytes| *bytes > 0)
+    });
 }
 
 #[test]

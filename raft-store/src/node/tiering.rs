@@ -154,19 +154,4 @@ impl Member {
         }
         Ok(())
     }
-
-    /// Lists all objects of this group, and deletes those whose entries have expired. Until then, an
-    /// object that the manifest lacks is kept, because a newer copy of the disks may need it.
-    pub async fn delete_orphans(&self) -> io::Result<()> {
-        let objects = &self.segments.objects;
-        let listed = objects.list(self.broker_group_id()).await?;
-        let expired_end = self.query_state(|store| store.manifest().first_index()).await;
-        for orphan in listed.into_iter().filter(|object| object.next_index <= expired_end) {
-            let StoredObject { first_index, next_index, .. } = orphan;
-            let broker_group_id = format!("{:016x}", orphan.group_id);
-            tracing::info!(broker_group_id, first_index, next_index, "deleting an orphaned object");
-            objects.delete(orphan).await?;
-        }
-        Ok(())
-    }
 }

@@ -262,7 +262,7 @@ impl PartHandler {
             (state.oldest_message_ms(), cluster_topic_count(&state), state.groups.len() as u64)
         };
         let log_age_ms = if oldest_ms == 0 { 0 } else { node.now_ms().saturating_sub(oldest_ms) };
-        let retention = (node.settings().retention_ms(), node.config.retention_bytes);
+        let retention = (node.settings().retention_ms(), node.settings().retention_bytes());
         let time_to_full = |member: &wire::MemberStatus| {
             let full_after_ms = disk_full_after_ms(member, log_age_ms, retention)?;
             Some((full_after_ms, member.node_id))
@@ -326,7 +326,7 @@ impl PartHandler {
             retention_bytes: if topic.settings().compacted() {
                 0
             } else {
-                node.config.retention_bytes
+                node.settings().retention_bytes()
             },
             groups,
             ..Default::default()

@@ -131,6 +131,16 @@ fn queues_with_held_deliveries(node: &Node, topic: &wire::TopicRecord) -> BTreeS
     held
 }
 
+/// Returns the ID by which the target recognizes a repeated transfer of a record.
+///
+/// A recovery or a restore must not change the ID, so it names the member instead of the Raft group.
+/// Older data reuses positions, even for a record that returns from the target, so the ID includes
+/// the record's hash and the time in its index entry or timer. No client's ID has a control character.
+fn source_id(prefix: &str, (major, minor): (u64, u64), time_ms: u64, record: &[u8]) -> String {
+    let hash = xxh3_64_with_seed(record, time_ms);
+    format!("{prefix}-{major:x}-{minor:x}-{hash:x}")
+}
+
 /// Empties the topics that are not in the catalog whenever a drain has moved all others. Never returns.
 pub(crate) async fn run_drain(node: &Node) {
     let mut last_error = None;
@@ -270,15 +280,10 @@ impl Transfer<'_> {
         }
     }
 
-    /// Returns the ID by which the target recognizes a repeated transfer of a record.
-    ///
-    /// A recovery or a restore must not change the ID, so it names the member instead of the Raft group.
-    /// Older data reuses positions, even for a record that returns from the target, so the ID includes
-    /// the record's hash and the time in its index entry or timer. No client's ID has a control character.
-    fn source_id(&self, (major, minor): (u64, u64), time_ms: u64, record: &[u8]) -> String {
+    /// Returns the start of each [`source_id`] of this topic.
+    fn source_prefix(&self) -> String {
         let member_id = self.node.state.read().catalog.local_member_id;
-        let hash = xxh3_64_with_seed(record, time_ms);
-        format!("\0{member_id:x}-{:x}-{major:x}-{minor:x}-{hash:x}", self.topic.id)
+        format!("\0{member_id:x}-{:x}", self.topic.id)
     }
 
     async fn transfer_delayed(&self, page: Page) -> Result<(), Status> {
@@ -287,12 +292,13 @@ impl Transfer<'_> {
         let records = Bytes::from(batch.records);
         let mut outgoing = BTreeMap::<u64, Batch>::new();
         let mut removals = Vec::new();
+        let prefix = self.source_prefix();
         for (mut message, timer) in batch.pending.into_iter().zip(timers) {
             let bytes = record_bytes(&records, &message);
             let record = decode(&bytes);
             let Some(member_id) = (self.destination)(&record.topic) else { continue };
             let position = (timer.log_index, timer.offset.into());
-            message.source_id = self.source_id(position, timer.due_ms, &bytes) + "-delayed";
+            message.source_id = source_id(&prefix, position, timer.due_ms, &bytes) + "-delayed";
             // The ID of a retry is a position, which means another message in the target.
             message.message_id = message.source_id.clone().into();
             let batch = outgoing.entry(member_id).or_default();
@@ -324,12 +330,13 @@ impl Transfer<'_> {
         entries: &[IndexEntry],
         records: &Bytes,
     ) {
+        let prefix = self.source_prefix();
         let mut entries = entries.iter();
         for queue in queues {
             for (message, entry) in queue.messages.iter_mut().zip(&mut entries) {
                 let position = (queue.queue_id.into(), message.offset);
                 let record = record_bytes(records, message);
-                message.source_id = self.source_id(position, entry.stored_ms, &record);
+                message.source_id = source_id(&prefix, position, entry.stored_ms, &record);
             }
         }
     }

@@ -20,7 +20,7 @@ use tonic::Status;
 use super::batch::{Batch, Limits, QueueReader};
 use super::target::{self, Import, Imported};
 use super::{append, progress, witness};
-use crate::report::Report;
+use crate::report::Identity;
 use crate::{CatalogError, change, effects, peer, publish, sync};
 
 /// The limits of a step, which bound the time for which it delays the target's other commands.
@@ -174,20 +174,35 @@ impl<'a> Attempt<'a> {
         };
         let step = wire::ImportTopic { begin: Some(begin), ..Default::default() };
         let mut begun = attempt.call(step.clone()).await?;
-        if attempt.import.phase() == MovePhase::Copying
-            && !witness::is_in_log(node, &attempt.import.position).await
-        {
+        if let Some(restart) = attempt.restart_step(step).await {
             // A deposed leader also lacks entries.
             confirm_leadership(node).await?;
             tracing::warn!(
                 topic = name,
-                "the target of a move has messages that this log lacks; copying again"
+                keeps_copy = restart.keeps_copy,
+                "the target of a move may have messages that this log lacks; copying again"
             );
-            begun = attempt.call(wire::ImportTopic { restarts: true, ..step }).await?;
+            begun = attempt.call(restart).await?;
         }
         attempt.leader_address = Some(begun.leader_address);
         progress::record_start(node, planned.id, begun.copied_bytes);
         Ok((attempt, begun.ends))
+    }
+
+    /// Turns the first step into a restart, unless the target's copy stems from this log.
+    async fn restart_step(&self, step: wire::ImportTopic) -> Option<wire::ImportTopic> {
+        if self.import.phase() != MovePhase::Copying {
+            return None;
+        }
+        // A source that was restored or recovered has another ID.
+        let is_same_source = self.import.source == step.begin;
+        let keeps_copy = match witness::is_in_log(self.node, &self.import.position).await {
+            Ok(true) if is_same_source => return None,
+            Ok(is_in_log) => !is_in_log,
+            // A read error alone must not cause duplicates.
+            Err(_) => !is_same_source,
+        };
+        Some(wire::ImportTopic { restarts: true, keeps_copy, ..step })
     }
 
     /// Ends a move whose target is open although this broker group has no fence, because it runs on
@@ -273,7 +288,7 @@ impl<'a> Attempt<'a> {
         let leader_address = self.leader_address.clone();
         let timeout = target::timeout(step.records.len() + self.inflight.len() * BATCH_MAX.bytes);
         let request = Import {
-            sender: Report::of(&node),
+            sender: Identity::of(&node),
             records: std::mem::take(&mut step.records),
             is_pipelined: !self.inflight.is_empty(),
             step: Protobuf(wire::ImportTopic {

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::report::Report;
+use crate::report::Identity;
 use crate::shared::shared;
 use crate::{effects, peer};
 
@@ -113,7 +113,7 @@ impl ProposedSteps {
 /// Applies one step of a move.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Import {
-    pub(super) sender: Report,
+    pub(super) sender: Identity,
     pub(super) step: Protobuf<wire::ImportTopic>,
     /// The records of the step, which would be copied once more as a part of it.
     pub(super) records: Bytes,
@@ -206,7 +206,7 @@ impl Import {
     /// Rejects a source that has been replaced. It could open its own copy here, after which its
     /// successor would delete messages that the copy lacks.
     fn check_sender(&self, node: &Node) -> Result<(), HandleError> {
-        if self.sender.member_in(&node.catalog()).is_some() {
+        if self.sender.is_member_of(&node.catalog()) {
             return Ok(());
         }
         check_catalog(node, &self.version)?;

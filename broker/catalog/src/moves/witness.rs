@@ -39,10 +39,9 @@ pub(super) async fn advance(
     Ok(newer.unwrap_or_else(|| witness.clone()))
 }
 
-/// Returns whether this log has the entry that `witness` describes.
-pub(super) async fn is_in_log(node: &Node, witness: &Bytes) -> bool {
+/// Returns whether this log has the entry that `witness` describes. Fails if it is unreadable.
+pub(super) async fn is_in_log(node: &Node, witness: &Bytes) -> Result<bool, Status> {
     let index = index_of(witness);
     let applied = node.raft.applied().position.map_or(0, |position| position.index);
-    index.get() <= applied
-        && read(node, index).await.is_ok_and(|own| own.is_none_or(|own| own == witness))
+    Ok(index.get() <= applied && read(node, index).await?.is_none_or(|own| own == witness))
 }

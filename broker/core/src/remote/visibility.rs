@@ -46,10 +46,10 @@ impl Visibility {
     }
 
     /// Returns whether `node` has the same revision of the caller's user, or needs no authentication.
+    /// Unlike [`Node::has_stale_revision`], this check also rejects a caller without a user.
     pub fn is_current(&self, node: &Node) -> bool {
         let Protobuf(user) = &self.user;
-        let revision = node.acl.borrow().user(&user.name).map(|local| local.revision);
-        revision == Some(user.revision) || !node.settings().require_auth()
+        node.revision_of_user(&user.name) == Some(user.revision) || !node.settings().require_auth()
     }
 
     /// Returns whether the caller sees nodes, cluster-wide metrics and the clients of all users.

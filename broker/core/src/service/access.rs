@@ -138,8 +138,12 @@ impl Node {
     /// Returns the revision of the request's user on this node. It is 0 if the request has no user
     /// or the user does not exist.
     pub fn user_revision(&self, access: &AuthContext) -> u64 {
-        let revision = |name: &str| Some(self.acl.borrow().user(name)?.revision);
-        access.user.as_deref().and_then(revision).unwrap_or(0)
+        access.user.as_deref().and_then(|name| self.revision_of_user(name)).unwrap_or(0)
+    }
+
+    /// Returns the revision of the user `name` on this node, if the user exists.
+    pub(crate) fn revision_of_user(&self, name: &str) -> Option<u64> {
+        self.acl.borrow().user(name).map(|user| user.revision)
     }
 
     /// Returns whether the request was authorized against another revision of its user than this
@@ -170,7 +174,7 @@ impl Node {
                     || !may_consume(user, group, resources.topic, from()))
         };
         // An error means that Raft has stopped, which also ends the poll.
-        let _ = acl.wait_for(|acl| acl.user(name).is_none_or(is_revoked)).await;
+        let _ = acl.wait_for(|acl| acl.is_fenced || acl.user(name).is_none_or(is_revoked)).await;
     }
 
     /// Waits until this node has applied every acknowledged change to users, and updates the

@@ -1,5 +1,5 @@
 //! Fetches the topics that consumer groups consume in other broker groups, for
-//! `node::remote_consumers`.
+//! `node::remote_consumers` and for retention.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +8,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use raftmq_proto::ids::GroupTopic;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::ProposeError;
 use raftmq_state::State;
+use raftmq_state::command::{self, Command, EncodedCommand};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -77,6 +80,68 @@ impl Node {
         let topics = self.call_peer(leader, &ListConsumers, TIMEOUT).await.ok()?;
         Some(self.state.flat_map_in_steps(&topics, unstarted_pairs).into_iter().collect())
     }
+}
+
+/// Starts the consumer groups that read an `until-consumed` topic only in other broker groups, because
+/// older disks or a backup may lack their cursors. A leader needs one listing per member and term.
+#[derive(Default)]
+pub(super) struct Adoption {
+    term: Option<u64>,
+    /// The IDs of the broker groups that need no further listing in `term`.
+    done: BTreeSet<u64>,
+}
+
+impl Adoption {
+    /// Queries the remaining members. One that does not respond is left for the next call, so that its
+    /// outage does not stop retention. Fails if a command cannot be proposed.
+    pub(super) async fn run(&mut self, node: &Node) -> Result<(), ProposeError> {
+        let term = node.leading_term();
+        if self.term != term {
+            *self = Self { term, done: BTreeSet::new() };
+        }
+        let members = node.other_members();
+        if members.iter().all(|member| self.done.contains(&member.broker_group_id)) {
+            return Ok(());
+        }
+        if node.spawn_blocking(has_until_consumed_topic).await == Some(false) {
+            self.done.extend(members.iter().map(|member| member.broker_group_id));
+            return Ok(());
+        }
+        let mut others = node.other_broker_groups().await;
+        others.retain(|other| !self.done.contains(&other.route.broker_group_id));
+        for other in others {
+            let Some(pairs) = node.list_consumers(&other).await else { continue };
+            for ids in pairs {
+                let Some(command) = start_command(node, ids) else { continue };
+                // The applier rejects the command if a deletion or a move has intervened.
+                let _rejected = node.proposer.propose_encoded(command).await?;
+            }
+            self.done.insert(other.route.broker_group_id);
+        }
+        Ok(())
+    }
+}
+
+fn has_until_consumed_topic(node: &Node) -> bool {
+    let found = node
+        .state
+        .filter_map_topics(|topic| topic.record.settings().until_consumed().then_some(()));
+    !found.is_empty()
+}
+
+/// Returns the command that starts a consumer group at the oldest messages, if the topic is `until-consumed`.
+fn start_command(node: &Node, ids: GroupTopic) -> Option<EncodedCommand> {
+    let state = node.state.read();
+    state.groups.get(&ids.group)?;
+    let topic =
+        state.topics.get(&ids.topic).filter(|topic| topic.record.settings().until_consumed())?;
+    let subscribe = Command::Subscribe(wire::Subscribe {
+        group_id: ids.group.get(),
+        topic_id: ids.topic.get(),
+        subscription: None,
+        from_first: true,
+    });
+    Some(command::encode(&subscribe).with_changes(topic.queues.len()))
 }
 
 /// A topic of the catalog, and the consumer groups that have started to read it.

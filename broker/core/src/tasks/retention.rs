@@ -42,6 +42,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::disk;
 use super::relocation::{self, Progress, RELOCATE_BYTES_MAX, RELOCATE_MAX};
+use super::remote_consumers::Adoption;
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::{CHANGES_MAX, Command, Reference, RelocatedRecord};
@@ -73,6 +74,7 @@ const QUEUE_SCAN_MAX: usize = 500;
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut has_more = false;
+        let mut adoption = Adoption::default();
 
         loop {
             tokio::select! {
@@ -81,7 +83,12 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
             }
             node.retention_rounds.fetch_add(1, Ordering::Relaxed);
             let is_leader = node.leading_term().is_some();
-            has_more = is_leader && node.may_expire_messages() && run_round(&node).await;
+            has_more = is_leader
+                && node.may_expire_messages()
+                && adoption.run(&node).await.is_ok()
+                // The confirmation may have expired during the queries.
+                && node.may_expire_messages()
+                && run_round(&node).await;
             if is_leader {
                 expire_segments(&node).await;
             }
@@ -366,9 +373,9 @@ fn compute_cutoffs(node: &Node, expired_ms: Option<u64>) -> Cutoffs {
     }
     // Deleting a local segment also deletes all remote segments, which are older, even if they are
     // unconsumed. So the size limit does not apply.
-    let is_tiered = node.config.tiered_storage_url.is_some() || manifest.has_remote();
-    let exceeds_size_limit =
-        |total| !is_tiered && config.retention_bytes > 0 && total > config.retention_bytes;
+    let is_tiered = config.tiered_storage_url.is_some() || manifest.has_remote();
+    let retention_bytes = node.settings().retention_bytes();
+    let exceeds_size_limit = |total| !is_tiered && retention_bytes > 0 && total > retention_bytes;
     let mut usage = Usage::from_manifest(node, node.raft.log_start_index());
     if usage.shortfall == 0 && !exceeds_size_limit(usage.total) {
         return cutoffs;

@@ -12,8 +12,8 @@
 //! of the log, so that their delivery does not depend on the object store. Messages of compacted
 //! topics are not relocated here; retention does that before it deletes their segment.
 //!
-//! The leader also deletes the objects of expired segments, and orphans: objects that the manifest
-//! will never reference, such as the remains of an interrupted upload.
+//! The leader also deletes the objects of expired segments. It never deletes an object that it
+//! does not know, because a newer copy of the disks may have written it.
 //!
 //! The `raft-store` crate implements the uploads, reads and deletions.
 
@@ -21,7 +21,6 @@ use std::io;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::manifest::{SegmentRecord, State};
 use raftmq_raft_store::{LogIndex, Problem};
@@ -37,8 +36,6 @@ const DELETED_MAX: usize = 1000;
 /// Limits relocation before an upload to this fraction (1/n) of the segment; the rest stays in the
 /// object store. Otherwise pending messages could fill the log and be rewritten continuously.
 const RELOCATE_DIVISOR: u64 = 4;
-/// The interval between scans for orphaned objects. It is long because listing objects costs money.
-const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Runs tiering rounds until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
@@ -51,7 +48,6 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
 }
 
 async fn run_rounds(node: &Node) {
-    let mut last_orphan_scan: Option<Instant> = None;
     // No segment before this log index needs an upload, so rounds skip that part of the manifest.
     let mut cursor = 0;
     // Every node reports before it waits, because an operator deletes the old folder once no
@@ -64,7 +60,6 @@ async fn run_rounds(node: &Node) {
             || node.config.tiered_storage_url.is_none()
             || node.is_detached()
         {
-            last_orphan_scan = None;
             continue;
         }
         let uploaded = upload_due_segments(node, cursor, inherited).await;
@@ -73,12 +68,6 @@ async fn run_rounds(node: &Node) {
                 tracing::warn!(
                 %error, "failed to update tiered storage; retrying in the next round"
                                 );
-            }
-        }
-        if last_orphan_scan.is_none_or(|last_scan| last_scan.elapsed() >= ORPHAN_SCAN_INTERVAL) {
-            last_orphan_scan = Some(Instant::now());
-            if let Err(error) = node.raft.delete_orphans().await {
-                tracing::warn!(%error, "failed to delete orphaned objects; retrying in 24 hours");
             }
         }
     }
@@ -115,7 +104,13 @@ async fn upload_due_segments(
             retention::relocate(node, entries, segment.bytes / RELOCATE_DIVISOR, false).await;
         }
         let uploaded = node.raft.upload(&segment).await?;
+        let written = SegmentRecord { objects: uploaded.clone(), ..segment };
         update(node, wire::UpdateManifest { uploaded, ..Default::default() }).await?;
+        // The manifest ignores the objects of a segment that has expired during its upload.
+        let expired_end = node.raft.query_state(|store| store.manifest().first_index()).await;
+        if segment.next_index <= expired_end {
+            node.raft.delete_objects(&[written]).await?;
+        }
         if segment.state() == State::Remote {
             remaining -= 1;
             report_inherited(node, remaining);
@@ -158,6 +153,7 @@ fn inherited_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
 /// log exceeds `retention_size`, or if a node is short of disk space.
 fn due_segments(node: &Node, first: u64, inherited: Vec<SegmentRecord>) -> Vec<SegmentRecord> {
     let config = &node.config;
+    let retention_bytes = node.settings().retention_bytes();
     let mut due = inherited;
     due.retain(|segment| !node.raft.is_damaged(segment));
     let mut usage = Usage::from_manifest(node, LogIndex(first));
@@ -166,7 +162,7 @@ fn due_segments(node: &Node, first: u64, inherited: Vec<SegmentRecord>) -> Vec<S
     for segment in std::mem::take(&mut usage.local) {
         let is_old =
             Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.local_retention;
-        let exceeds_size_limit = config.retention_bytes > 0 && usage.total > config.retention_bytes;
+        let exceeds_size_limit = retention_bytes > 0 && usage.total > retention_bytes;
         if !is_old && !exceeds_size_limit && usage.shortfall == 0 {
             break;
         }

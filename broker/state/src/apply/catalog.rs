@@ -17,12 +17,17 @@ impl ApplyContext<'_> {
         self.batch.put(&keys::CATALOG_RECORD, &record.encode_to_vec());
         self.state.catalog.set_record(record);
         self.state.sync_fence();
+        let mut final_settings = Vec::new();
         for entry in command.entries {
+            final_settings.extend(entry.final_settings.clone().map(|last| (entry.id, last)));
             self.put_catalog_entry(entry);
         }
         for effect in command.effects.into_iter().filter_map(Command::from_effect) {
             // The leader adds alternatives, such as a creation after a restore that may fail.
             let _rejected = self.apply_command(effect);
+        }
+        for (uid, settings) in final_settings {
+            self.update_deleted_topic(uid, &settings);
         }
         self.remove_complete_deletions();
         self.bump_revision();

@@ -181,14 +181,16 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             settings: topic.record.settings.clone(),
             ..Default::default()
         };
-        self.put_catalog_entry(wire::CatalogEntry {
+        let entry = wire::CatalogEntry {
             kind: Kind::Topic.into(),
             name: name.to_owned(),
             id: topic.record.uid,
             revision: catalog.header.version().revision.max(1),
             placement: vec![catalog.local_member_id],
             definition: Some(Definition::Topic(definition)),
-        });
+            final_settings: None,
+        };
+        self.put_catalog_entry(entry);
     }
 
     /// Makes a step of a move apply although its predecessor may have been skipped. Without all its

@@ -36,7 +36,7 @@ impl ApplyContext<'_> {
         let previous = self.state.groups.insert(record.id(), record.clone());
         assert!(previous.is_none(), "consumer group IDs must not be reused: {}", record.id);
         self.change_route(&names::retry_topic(&record.name));
-        self.apply_retentions(&record);
+        self.apply_retentions(&record, &wire::GroupSettings::default());
         Ok(CommandReply::Group(record))
     }
 
@@ -45,18 +45,26 @@ impl ApplyContext<'_> {
         let group =
             id.and_then(|id| self.state.groups.get_mut(&id)).ok_or(ApplyError::GroupNotFound)?;
         group.became_fifo |= command.settings().fifo() && !group.settings().fifo();
-        group.settings = Some(group.settings().merged(command.settings()));
+        let previous = group.settings().clone();
+        // The catalog sends all its retentions, so an absent one has been discarded by a promotion.
+        group.settings = Some(wire::GroupSettings {
+            dead_letter_retention: command.settings().dead_letter_retention,
+            retry_retention: command.settings().retry_retention,
+            ..previous.merged(command.settings())
+        });
         let record = group.clone();
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
-        self.apply_retentions(&record);
+        self.apply_retentions(&record, &previous);
         self.bump_revision();
         Ok(CommandReply::Group(record))
     }
 
     /// Gives the existing retry and dead-letter topics of `group` the retentions in its settings.
-    fn apply_retentions(&mut self, group: &wire::GroupRecord) {
+    /// A retention that only `previous` has reverts to the cluster's.
+    fn apply_retentions(&mut self, group: &wire::GroupRecord, previous: &wire::GroupSettings) {
         for name in [names::retry_topic(&group.name), names::dead_letter_topic(&group.name)] {
-            let Some(retention) = group.settings().retention_of(&name) else { continue };
+            let reset = previous.retention_of(&name).map(|_| wire::Retention::default());
+            let Some(retention) = group.settings().retention_of(&name).or(reset) else { continue };
             let settings = Some(retention.into());
             let update = wire::UpdateTopic { name, settings, queue_count: None };
             let _absent = self.update_topic(&update);
@@ -82,7 +90,7 @@ impl ApplyContext<'_> {
         self.state.topics.get(&ids.topic).ok_or(ApplyError::TopicNotFound)?;
         self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
         self.init_cursors(ids, command.from_first);
-        let subscription = command.subscription.unwrap_or_default();
+        let Some(subscription) = command.subscription else { return Ok(CommandReply::Done) };
         let subscriptions = &mut self.state.consumer_state(ids).subscriptions;
         if !subscriptions.contains(&subscription) {
             if subscriptions.len() >= SUBSCRIPTIONS_MAX {

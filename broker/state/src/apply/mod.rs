@@ -178,6 +178,7 @@ impl Apply for Applier {
             }
         }
         let mut state = self.state.write();
+        let previous_time_ms = state.time_ms;
         let offset_ms = self.entry_time(body).offset_ms;
         if offset_ms != state.clock.offset_ms() {
             // Earlier entries may have the same log time, and must keep their wall time.
@@ -225,6 +226,12 @@ impl Apply for Applier {
         if self.is_filling_filters {
             self.is_filling_filters = state.message_id_index.has_unfiltered_shards();
         }
+        assert!(
+            state.time_ms >= previous_time_ms,
+            "log time must not decrease, but entry {} moved it from {previous_time_ms} to {} ms",
+            position.index,
+            state.time_ms
+        );
         let is_metadata_changed = state.revision != revision;
         // Write before unlocking, so that readers never see a change that the store lacks.
         write(batch);

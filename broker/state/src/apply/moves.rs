@@ -135,7 +135,54 @@ impl ApplyContext<'_> {
         if let Some(import) = self.state.moves.import(name)
             && inbound.is_none_or(|planned| planned.id != import.move_id)
         {
-            self.end_import(name);
+            if self.has_incomplete_copy(name) && !self.stays_in_source(entry) {
+                self.keep_incomplete_copy(name);
+            } else {
+                self.end_import(name);
+            }
+        }
+    }
+
+    /// Returns whether `entry` leaves the topic in the source of the move that was running.
+    fn stays_in_source(&self, entry: &wire::CatalogEntry) -> bool {
+        let catalog = &self.state.catalog;
+        let running = catalog.running_move(&entry.name);
+        !entry.is_deleted()
+            && catalog.get(Kind::Topic, &entry.name).is_some_and(|old| old.id == entry.id)
+            && running.is_some_and(|planned| entry.is_placed_in(planned.source_member_id))
+    }
+
+    /// Returns whether an import has messages in queues that are not open yet.
+    fn has_incomplete_copy(&self, name: &str) -> bool {
+        let Some(import) = self.state.moves.import(name) else { return false };
+        let Some(topic) = self.state.topics.get(&TopicId(import.topic_id)) else { return false };
+        let bytes = match import.first_queue {
+            0 => topic.stored_bytes(),
+            _ => topic.incoming.iter().map(Queue::stored_bytes).sum(),
+        };
+        import.phase() == MovePhase::Copying && bytes > 0
+    }
+
+    /// Ends an import whose source may no longer have the copied messages, and quarantines them. The
+    /// queues of a merge belong to a live topic, so they are opened instead.
+    fn keep_incomplete_copy(&mut self, name: &str) {
+        let Some(import) = self.state.remove_import(name) else { return };
+        self.batch.delete(&keys::name_key(table::IMPORT, name));
+        if import.first_queue > 0 {
+            self.open_incoming(&import);
+            self.admit_consumers(&import);
+            return;
+        }
+        let Some(copy) = self.state.topics.get_mut(&TopicId(import.topic_id)) else { return };
+        // In a merge of lite topics, the hidden copy borrows the name of the live topic.
+        name.clone_into(&mut Arc::make_mut(&mut copy.record).name);
+        let live_id = self.state.topic_ids.remove(name);
+        self.open_incoming(&import);
+        let quarantine =
+            wire::DeleteTopic { name: name.to_owned(), placement: Vec::new(), quarantines: true };
+        self.delete_topic(&quarantine).expect("the copy has its name");
+        if let Some(live_id) = live_id {
+            self.state.topic_ids.insert(quarantine.name, live_id);
         }
     }
 
@@ -230,10 +277,8 @@ impl ApplyContext<'_> {
         source: &wire::BeginImport,
     ) -> Result<wire::ImportRecord, ApplyError> {
         let name = &command.topic;
-        // A source that was restored has another ID, and may have other messages at the same offsets.
         if let Some(import) = self.state.moves.import(name)
-            && (import.source.as_ref() == Some(source) && !command.restarts
-                || import.phase() != MovePhase::Copying)
+            && (!command.restarts || import.phase() != MovePhase::Copying)
         {
             return Ok(import.clone());
         }
@@ -244,7 +289,10 @@ impl ApplyContext<'_> {
         }
         // A merge of lite topics copies into a separate, hidden topic.
         let local = local.filter(|_| !appends);
-        let first_queue = local.map_or(0, |topic| topic.record.queue_count);
+        let keeps_copy = command.keeps_copy && self.has_incomplete_copy(name);
+        let kept_count =
+            local.filter(|_| keeps_copy).map_or(0, |topic| topic.incoming.len() as u32);
+        let first_queue = local.map_or(0, |topic| topic.record.queue_count) + kept_count;
         let queue_count = first_queue.saturating_add(source.queue_count);
         if source.queue_count == 0 || queue_count > QUEUES_MAX {
             return Err(rejection(&format!(
@@ -262,7 +310,11 @@ impl ApplyContext<'_> {
             split_offsets: source.split_offsets.clone(),
             ..Default::default()
         };
-        self.end_import(name);
+        if keeps_copy {
+            self.keep_incomplete_copy(name);
+        } else {
+            self.end_import(name);
+        }
         Ok(wire::ImportRecord {
             topic: name.clone(),
             move_id: command.move_id,

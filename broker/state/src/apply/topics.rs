@@ -210,6 +210,16 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Done)
     }
 
+    /// Updates the settings that a restore of the deleted topic `uid` publishes. A quarantined copy
+    /// has another ID, and keeps its settings.
+    pub(super) fn update_deleted_topic(&mut self, uid: u64, settings: &wire::TopicSettings) {
+        let id = self.state.deleted_with_uid(uid).map(|record| record.id());
+        let Some(topic) = id.and_then(|id| self.state.deleted_topics.get_mut(&id)) else { return };
+        let record = Arc::make_mut(&mut topic.record);
+        record.settings = Some(record.settings().merged(settings));
+        self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
+    }
+
     /// Removes the time limits of a topic, which may be outdated and would apply right after a restore.
     fn disable_expiry(&mut self, name: &str) -> ApplyResult {
         let topic = self.state.topic(name).ok_or(ApplyError::TopicNotFound)?;

@@ -43,7 +43,9 @@ fn retry_and_dead_letter_topics_follow_the_retention_in_their_consumer_group() {
             Command::UpdateGroup(update)
         };
         setup::apply_one(&mut replica, 10, set(1000));
-        for (command, expected_ms) in [(commands::topic(name, 1), 1000), (set(2000), 2000)] {
+        let unset = Command::UpdateGroup(wire::UpdateGroup { name: "g".into(), settings: None });
+        let steps = [(commands::topic(name, 1), 1000), (set(2000), 2000), (unset, 0)];
+        for (command, expected_ms) in steps {
             setup::apply_one(&mut replica, 10, command);
             let state = replica.state.read();
             assert_eq!(state.topic(name).unwrap().record.settings().retention_ms(), expected_ms);
@@ -111,4 +113,27 @@ fn queues_are_added_in_batches() {
     assert_eq!(queues_after(8), Some(6));
     assert_eq!(queues_after(1), Some(6));
     assert_eq!(queues_after(8), Some(8));
+}
+
+#[test]
+fn deleted_topic_gets_the_settings_that_its_broker_group_has_missed() {
+    let mut replica = Replica::new();
+    setup::apply_one(&mut replica, 10, move_steps::topic("t", 1));
+    // In the second round, the broker group has also missed a restore.
+    for retention_ms in [1000, 2000] {
+        let mut entry = move_steps::entry("t", move_steps::LOCAL, &[]);
+        entry.topic_mut().settings_mut().retention_ms = Some(retention_ms);
+        let delete = wire::DeleteTopic { name: "t".to_owned(), ..Default::default() };
+        let command = Some(wire::catalog_effect::Command::DeleteTopic(delete));
+        let update = wire::UpdateCatalog {
+            entries: vec![entry.deleted()],
+            effects: vec![wire::CatalogEffect { command }],
+            ..Default::default()
+        };
+        setup::apply_one(&mut replica, 11, Command::UpdateCatalog(Box::new(update)));
+        replica.reload();
+        let state = replica.state.read();
+        let deleted = state.deleted_with_uid(entry.id).unwrap();
+        assert_eq!(deleted.settings().retention_ms(), retention_ms);
+    }
 }

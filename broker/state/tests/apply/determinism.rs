@@ -172,15 +172,18 @@ pub fn commands() -> impl Strategy<Value = Command> {
 
 /// Generates the commands of consecutive moves of the topic `t`, some of which end early.
 fn moves() -> impl Strategy<Value = Vec<Command>> {
-    let one_move = (any::<bool>(), 1..10usize).prop_map(|(is_inbound, count)| {
-        let mut steps =
-            if is_inbound { move_steps::inbound("t") } else { move_steps::outbound("t") };
-        if count < steps.len() {
-            steps.truncate(count);
-            steps.push(move_steps::end("t", move_steps::LOCAL));
-        }
-        steps
-    });
+    let one_move =
+        (any::<[bool; 2]>(), 1..10usize).prop_map(|([is_inbound, is_cancelled], count)| {
+            let mut steps =
+                if is_inbound { move_steps::inbound("t") } else { move_steps::outbound("t") };
+            if count < steps.len() {
+                steps.truncate(count);
+                let member_id =
+                    if is_inbound && is_cancelled { move_steps::REMOTE } else { move_steps::LOCAL };
+                steps.push(move_steps::end("t", member_id));
+            }
+            steps
+        });
     prop::collection::vec(one_move, 2..6).prop_map(|moves| moves.concat())
 }
 

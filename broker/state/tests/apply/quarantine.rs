@@ -6,7 +6,7 @@ use raftmq_state::FIRST_LITE_QUEUE_ID;
 use raftmq_state::command::{Command, NewMessage, Reference, Relocate, RelocatedRecord};
 
 use crate::replica::{Replica, commands};
-use crate::setup;
+use crate::{move_steps, setup};
 
 fn delete(name: &str, quarantines: bool) -> Command {
     Command::DeleteTopic(wire::DeleteTopic { name: name.into(), quarantines, ..Default::default() })
@@ -86,4 +86,32 @@ fn empty_copy_is_neither_quarantined_nor_restored_with_its_original() {
     let state = replica.state.read();
     assert!(state.quarantined().is_none());
     assert!(state.deleted_with_uid(7).is_none());
+}
+
+#[test]
+fn incomplete_import_keeps_its_messages_if_the_source_lacks_them() {
+    for (is_merge, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut replica = Replica::new();
+        let mut steps = Vec::from_iter(is_merge.then(|| move_steps::topic("t", 1)));
+        steps.extend(move_steps::inbound("t").into_iter().take(3));
+        if restarts {
+            let [Command::ImportTopic(mut begin), ..] = move_steps::import_steps("t") else {
+                unreachable!()
+            };
+            begin.restarts = true;
+            begin.keeps_copy = true;
+            steps.push(Command::ImportTopic(begin));
+        } else {
+            steps.push(move_steps::end("t", move_steps::LOCAL));
+        }
+        for step in steps {
+            let step = move_steps::rebased(&replica.state.read(), step);
+            setup::apply_one(&mut replica, 1, step);
+        }
+        replica.reload();
+        let state = replica.state.read();
+        let kept = if is_merge { state.topic("t") } else { state.quarantined() };
+        let queue = kept.unwrap().queues.last().unwrap();
+        assert_eq!(queue.count_from(queue.min), 2);
+    }
 }
