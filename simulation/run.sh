@@ -23,15 +23,13 @@ build_optimized() {
 case ${1:-} in
 quick)
     step "compiling the simulation" "5 min the first time, then up to 4 min" build
-    # This long seed uses the core that the end of each other run leaves idle.
-    "${sim[@]}" run --seeds 1 --plan latency &
     "${sim[@]}" twice --seeds 1..2
     "${sim[@]}" run --seeds 1..8
     "${sim[@]}" run --seeds 1..4 --plan catalog
     "${sim[@]}" run --seeds 1..2 --plan moves
     "${sim[@]}" run --seeds 1..2 --plan transactions
     "${sim[@]}" run --seeds 1..4 --plan gray
-    wait $!
+    "${sim[@]}" run --seeds 1 --plan latency
     ;;
 plans)
     build_optimized
