@@ -13,6 +13,7 @@ use raftmq_proto::names::{dead_letter_topic, group_of_topic, retry_topic, shell_
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::catalog_difference::Action;
 use raftmq_state::catalog::Kind;
+use raftmq_state::retention::{LimitsChange, keeps_less};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -157,6 +158,7 @@ impl Admit {
             items,
             &entries,
             member.map_or(NEW_MEMBER_ID, |member| member.member_id),
+            LimitsChange { previous: report.retention.0, next: node.settings().retention_limits() },
         );
         preview.replaces_member = replaced.is_some();
         let stricter = node.settings().retention_limits().stricter_than(report.retention.0);
@@ -222,6 +224,7 @@ fn compare(
     items: Vec<Item>,
     entries: &[Arc<wire::CatalogEntry>],
     member_id: u64,
+    limits: LimitsChange,
 ) -> wire::AdmitBrokerGroupResponse {
     let placed = entries.iter().filter(|entry| !entry.is_deleted() && entry.may_be_in(member_id));
     let mut placed: BTreeMap<_, _> =
@@ -251,7 +254,7 @@ fn compare(
     for item in items {
         let key = (item.kind, item.name.clone());
         let entry = if item.is_stored { placed.remove(&key).map(Arc::as_ref) } else { None };
-        let actions = classify(&item, entry, &groups, &topics, report.retention.0.time_ms);
+        let actions = classify(&item, entry, &groups, &topics, limits);
         if entry.is_some() && matches!(actions, [] | [Action::Update]) {
             preview.kept_message_count += item.message_count;
         }
@@ -279,21 +282,21 @@ fn classify(
     placed: Option<&wire::CatalogEntry>,
     groups: &BTreeMap<&str, &wire::GroupSettings>,
     topics: &BTreeMap<u64, &Arc<wire::CatalogEntry>>,
-    default_ms: u64,
+    limits: LimitsChange,
 ) -> &'static [Action] {
     let Protobuf(previous) = &item.topic_settings;
     match placed {
         Some(entry) if entry.id != item.id => &[Action::Replace],
-        Some(entry) if is_shorter(entry, previous, default_ms) => &[Action::Shorten],
+        Some(entry) if is_shorter(entry, previous, limits) => &[Action::Shorten],
         Some(entry) if max_attempts_of(entry) < item.max_attempts => &[Action::Shorten],
         Some(entry) if hash_definition(entry) != item.definition_hash => &[Action::Update],
         Some(_) => &[],
         None if item.kind == i32::from(Kind::Topic) && group_of_topic(&item.name).is_some() => {
-            let shortens = inherits_shorter(groups, &item.name, previous, default_ms);
+            let shortens = inherits_shorter(groups, &item.name, previous, limits);
             if shortens { &[Action::Shorten] } else { &[] }
         }
         // The admission lets retention and purges resume in the broker groups that store the topic.
-        None => match topics.get(&item.id).map(|entry| is_shorter(entry, previous, default_ms)) {
+        None => match topics.get(&item.id).map(|entry| is_shorter(entry, previous, limits)) {
             Some(true) if item.is_stored => &[Action::Shorten, Action::Delete],
             Some(true) => &[Action::Shorten],
             Some(false) if !item.is_stored => &[],
@@ -303,10 +306,13 @@ fn classify(
 }
 
 /// Returns whether a topic's entry deletes messages earlier than the settings `previous` do.
-fn is_shorter(entry: &wire::CatalogEntry, previous: &wire::TopicSettings, default_ms: u64) -> bool {
+fn is_shorter(
+    entry: &wire::CatalogEntry,
+    previous: &wire::TopicSettings,
+    limits: LimitsChange,
+) -> bool {
     entry.topic().map(wire::TopicDefinition::settings).is_some_and(|settings| {
-        settings.shortens_retention(previous, default_ms)
-            || settings.shortens_lite_expiration(previous)
+        keeps_less(settings, previous, limits) || settings.shortens_lite_expiration(previous)
     })
 }
 
@@ -315,12 +321,12 @@ fn inherits_shorter(
     groups: &BTreeMap<&str, &wire::GroupSettings>,
     topic: &str,
     previous: &wire::TopicSettings,
-    default_ms: u64,
+    limits: LimitsChange,
 ) -> bool {
     group_of_topic(topic)
         .and_then(|group| groups.get(group))
         .map(|group| inherited_settings(group, topic))
-        .is_some_and(|settings| settings.shortens_retention(previous, default_ms))
+        .is_some_and(|settings| keeps_less(&settings, previous, limits))
 }
 
 /// Returns the retention that `group` gives to its retry or dead-letter topic `topic`.

@@ -105,7 +105,11 @@ pub(crate) fn check_objects_are_exclusive(node: &Node) -> Result<()> {
 /// delete messages earlier. Otherwise, records the configured retention.
 fn preserve_retention(node: &Node, header: &mut wire::CatalogHeader) {
     let settings = node.settings();
-    let retention = Report::of(node).retention.0;
+    let mut retention = Report::of(node).retention.0;
+    // A longer retention would expose the topics whose own retention it overtakes to the size limit.
+    if header.recorded_retention.is_some_and(|recorded| recorded.time_ms != retention.time_ms) {
+        retention.size_bytes = 0;
+    }
     if retention == settings.retention_limits() {
         header.recorded_retention = header.settings.is_none().then_some(retention);
         return;
@@ -114,7 +118,7 @@ fn preserve_retention(node: &Node, header: &mut wire::CatalogHeader) {
         retention_ms = retention.time_ms,
         retention_bytes = retention.size_bytes,
         next = "change it with `raftmq config set`",
-        "keeping the retention of the restored data, because the configured one is shorter"
+        "overriding the configured retention, which would delete restored messages earlier"
     );
     header.set_settings(wire::ClusterSettings {
         retention_ms: Some(retention.time_ms),

@@ -302,6 +302,13 @@ async fn transfer(node: &Node, name: &str) -> Result<()> {
              see `raftmq cluster status`"
         )));
     }
+    // The owner's settings are the standard for the other members, so a transfer must not lower it.
+    let problem = followers.borrow().get(name).and_then(|report| report.durability_problem(node));
+    if let Some(problem) = problem {
+        return Err(CatalogError::Rejected(format!(
+            "broker group {name} cannot own the catalog, because {problem}"
+        )));
+    }
     let mut writer = Writer::acquire_as_owner(node).await?;
     if find_member(&writer.header, name)? != member {
         return Err(CatalogError::Conflict);

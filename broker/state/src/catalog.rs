@@ -20,6 +20,15 @@ use crate::keys::{self, table};
 /// repeat while another cluster's catalog replaces this one.
 pub type Position = (u64, Kind, Arc<str>);
 
+/// The part of the catalog that determines a node's settings. Readers need no state lock.
+#[derive(Debug, Default)]
+pub struct PublishedSettings {
+    /// The settings in `header`, if it has any.
+    pub stored: Option<Arc<wire::ClusterSettings>>,
+    /// The members and the recorded settings.
+    pub header: Arc<wire::CatalogHeader>,
+}
+
 /// A copy of the catalog. The default is that of a broker group that has not joined a cluster.
 #[derive(Debug, Default)]
 pub struct Catalog {

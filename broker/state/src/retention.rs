@@ -56,6 +56,34 @@ impl Rule {
     }
 }
 
+/// A change of the cluster's retention time or size.
+#[derive(Clone, Copy, Debug)]
+pub struct LimitsChange {
+    /// The limits before the change.
+    pub previous: wire::RetentionLimits,
+    /// The limits after the change.
+    pub next: wire::RetentionLimits,
+}
+
+/// Returns whether a topic may lose messages earlier with `settings` than with `previous`, either by
+/// age or because it gives up a [`Rule`] that protects them from the cluster's size limit.
+pub fn keeps_less(
+    settings: &wire::TopicSettings,
+    previous: &wire::TopicSettings,
+    limits: LimitsChange,
+) -> bool {
+    let protection = |topic: &wire::TopicSettings, default_ms: u64| {
+        let keeps_all = (1..=topic.retention_ms()).contains(&default_ms) && !topic.until_consumed();
+        let keeps_unconsumed =
+            keeps_all || topic.until_consumed() || topic.unconsumed_bytes_max() > 0;
+        (keeps_all, keeps_unconsumed)
+    };
+    let loses_protection =
+        protection(settings, limits.next.time_ms) < protection(previous, limits.previous.time_ms);
+    settings.shortens_retention(previous, limits.previous.time_ms)
+        || limits.next.size_bytes > 0 && loses_protection
+}
+
 /// The messages that a queue's [`Rule`] keeps at one moment. It can be used without the state lock.
 #[derive(Clone, Copy, Debug)]
 pub struct Kept {

@@ -172,7 +172,7 @@ fn admission_text(name: &str, preview: &AdmitBrokerGroupResponse) -> String {
         text += "This broker group's messages of a deleted or replaced topic are quarantined until `raftmq topic undelete NAME-quarantined` restores them.\n";
     }
     if preview.differences.iter().any(|difference| difference.action() == Action::Shorten) {
-        text += "A shortened topic gets a shorter retention, which deletes its older messages permanently. To keep them, first run `raftmq topic update`. A shortened consumer group gets fewer delivery attempts.\n";
+        text += "A shortened topic gets a shorter retention or loses its protection from retention_size, which deletes its older messages permanently. To keep them, first run `raftmq topic update`. A shortened consumer group gets fewer delivery attempts.\n";
     }
     if preview.smaller_retention_bytes > 0 {
         let size = raftmq_broker::size_text(preview.smaller_retention_bytes);

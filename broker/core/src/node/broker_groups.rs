@@ -61,7 +61,11 @@ impl Node {
     /// Returns whether this broker group's own copy of the catalog lists it. That is not the case
     /// before it has joined a cluster, or if it runs on restored or copied data.
     pub fn is_in_catalog(&self) -> bool {
-        let catalog = self.catalog();
+        self.is_listed_in(&self.catalog())
+    }
+
+    /// Returns whether `catalog` lists this broker group. It does not take the state lock.
+    pub(crate) fn is_listed_in(&self, catalog: &wire::CatalogHeader) -> bool {
         let member = catalog.member_named(&self.config.broker_group);
         member.is_some_and(|member| member.is(self.raft.broker_group_id(), &self.peer_addresses()))
     }

@@ -150,7 +150,7 @@ pub struct Node {
     /// The users and ACL policies that this node has applied.
     pub acl: watch::Receiver<Arc<AccessControl>>,
     /// The settings in the catalog, if it has any.
-    pub(crate) catalog_settings: watch::Receiver<Option<Arc<wire::ClusterSettings>>>,
+    pub(crate) catalog_settings: watch::Receiver<raftmq_state::catalog::PublishedSettings>,
     /// The cluster-wide settings in `config`.
     pub(crate) configured_settings: Arc<wire::ClusterSettings>,
     pub(crate) auto_create: AutoCreateFn,
@@ -172,11 +172,16 @@ pub struct Node {
 impl Node {
     /// Returns the cluster-wide settings that are in effect: those of the catalog if it has any, or
     /// else the configured ones. The catalog cannot disable a configured `require_auth`.
+    /// Restored or copied data keeps its recorded `require_auth`.
     pub fn settings(&self) -> Arc<wire::ClusterSettings> {
-        let Some(mut settings) = self.catalog_settings.borrow().clone() else {
-            return self.configured_settings.clone();
-        };
-        if self.config.require_auth && !settings.require_auth() {
+        let published = self.catalog_settings.borrow();
+        let mut settings = published.stored.as_ref().unwrap_or(&self.configured_settings).clone();
+        if settings.require_auth() {
+            return settings;
+        }
+        let secured = published.header.recorded_require_auth.then(|| published.header.clone());
+        drop(published);
+        if self.config.require_auth || secured.is_some_and(|header| !self.is_listed_in(&header)) {
             Arc::make_mut(&mut settings).require_auth = Some(true);
         }
         settings
@@ -185,7 +190,11 @@ impl Node {
     /// Returns whether the catalog requires authentication. A request without a user then comes
     /// from a node that has not applied that setting.
     pub fn catalog_requires_auth(&self) -> bool {
-        self.catalog_settings.borrow().as_ref().is_some_and(|settings| settings.require_auth())
+        self.catalog_settings
+            .borrow()
+            .stored
+            .as_ref()
+            .is_some_and(|settings| settings.require_auth())
     }
 
     /// Returns the number of pulls that are long polling on this node.

@@ -65,6 +65,7 @@ pub use self::retention::{
 };
 pub use self::retries::RETRY_DELAY_MIN_MS;
 use crate::acl::AccessControl;
+use crate::catalog::PublishedSettings;
 use crate::command::{Command, IdRule, NewMessage, Visibility};
 use crate::key_index::DedupEntry;
 use crate::keys::table;
@@ -86,7 +87,7 @@ pub struct Applier {
     metadata: watch::Sender<()>,
     next_due: watch::Sender<u64>,
     acl: watch::Sender<Arc<AccessControl>>,
-    settings: watch::Sender<Option<Arc<wire::ClusterSettings>>>,
+    settings: watch::Sender<PublishedSettings>,
     /// The regular queues and lite topics to pass to the next [`WakeFn`] call.
     queues_to_wake: Vec<TopicQueue>,
     lite_topics_to_wake: Vec<TopicQueue>,
@@ -130,7 +131,7 @@ impl Applier {
     }
 
     /// Subscribes to the settings in the catalog, which can be read without the state lock.
-    pub fn settings(&self) -> watch::Receiver<Option<Arc<wire::ClusterSettings>>> {
+    pub fn settings(&self) -> watch::Receiver<PublishedSettings> {
         self.settings.subscribe()
     }
 
@@ -139,11 +140,12 @@ impl Applier {
     fn publish_access_rules(&self) {
         let state = self.state.read();
         let acl = state.acl.clone();
-        let settings = state.catalog.header.settings.clone().map(Arc::new);
+        let header = state.catalog.header.clone();
         drop(state);
         self.acl
             .send_if_modified(|current| !Arc::ptr_eq(&std::mem::replace(current, acl), current));
-        self.settings.send_if_modified(|current| std::mem::replace(current, settings) != *current);
+        let stored = header.settings.clone().map(Arc::new);
+        self.settings.send_replace(PublishedSettings { stored, header });
     }
 
     /// Subscribes to notifications of changes to topics and consumer groups.

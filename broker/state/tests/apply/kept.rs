@@ -5,6 +5,7 @@ use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::DEDUP_WINDOW_MS;
 use raftmq_state::command::{self, Command, NewMessage, Reference, Relocate, RelocatedRecord};
+use raftmq_state::retention::{LimitsChange, keeps_less};
 
 use crate::index::{offsets_by_id, offsets_by_key};
 use crate::replica::{Replica, commands};
@@ -150,6 +151,20 @@ fn longer_retention_keeps_consumed_messages_until_it_ends() {
     replica.apply(1010, &[relocation(&replica, &[0, 1, 2])]);
     replica.apply(1011, &[commands::trim(0)]);
     assert_eq!(setup::bounds(&replica, 1), (3, 3), "a relocation must not renew the messages");
+}
+
+#[test]
+fn longer_cluster_retention_exposes_a_topic_to_the_size_limit() {
+    let settings = wire::TopicSettings { retention_ms: Some(50), ..Default::default() };
+    for (time_ms, size_bytes, is_loss) in
+        [(51, 1, true), (0, 1, true), (50, 1, false), (51, 0, false)]
+    {
+        let limits = LimitsChange {
+            previous: wire::RetentionLimits { time_ms: 10, size_bytes },
+            next: wire::RetentionLimits { time_ms, size_bytes },
+        };
+        assert_eq!(keeps_less(&settings, &settings, limits), is_loss, "{limits:?}");
+    }
 }
 
 #[test]
