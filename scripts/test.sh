@@ -35,11 +35,11 @@ rust_tests() {
 [ "${1:-}" = check ] || echo "make test usually takes 25 to 40 min on two cores the first time, and 10 to 20 min afterwards."
 step "installing missing build tools" "1 min the first time" scripts/setup.sh test
 step "checking the formatting" "5 s" check_format
-step "running Clippy" "4 min the first time, then under 1 min" clippy
-step "checking the API documentation" "1 min" rustdoc
+step "running Clippy" "7 min the first time, then under 1 min" clippy
+step "checking the API documentation" "2 min" rustdoc
 [ "${1:-}" != check ] || exit 0
-step "compiling the tests" "10 min the first time, then up to 7 min" cargo_workspace build --bins --tests
-step "running the Rust tests" "6 min" rust_tests
+step "compiling the tests" "13 min the first time, then up to 7 min" cargo_workspace build --bins --tests
+step "running the Rust tests" "10 min" rust_tests
 step "running the simulation" "5 min the first time, then 1 to 4 min" simulation/run.sh quick
 step "running three failure drills" "1 min" chaos-tests/run.sh suite smoke --jobs 3 --allow-missing
 echo "make test passed in $SECONDS s"
