@@ -52,7 +52,7 @@ async fn decide(node: &Node, outcome: &Result<()>) -> Option<wire::Fence> {
     }
 }
 
-/// Returns the newest reachable copy of this cluster's catalog, other than that of the current owner. An owner
+/// Returns the newest reachable copy of this cluster's catalog, except for the current owner's copy. An owner
 /// may run on older data, which only its response to a fetch shows.
 async fn newest_copy(node: &Node) -> Option<wire::CatalogHeader> {
     let catalog = node.catalog();

@@ -55,7 +55,7 @@ fn weigh(node: &Node, copy: &wire::CatalogHeader) -> Evidence {
         |id| shared(node).listed.lock().iter().any(|other| other.catalog().cluster_id == id);
     let is_admitted =
         Report::of(node).member_in(&catalog).is_some_and(|own| has_moved(own, &catalog, copy));
-    // Without authentication, the remaining members can miss no revocation. A founder alone proves nothing.
+    // Without authentication, the remaining members can miss no revocation. A founder alone is no evidence.
     let has_taken_member = is_related
         && fence::requires_auth(copy)
         && copy.members.iter().filter(|member| !member.peer_addresses.is_empty()).count() > 1
