@@ -138,6 +138,8 @@ interface RocketMq {
         public BlockingQueue<Fields> consume() throws Exception {
             var received = new LinkedBlockingQueue<Fields>();
             var consumer = new DefaultMQPushConsumer(test.name);
+            // The client drops a heartbeat that overlaps another one, and cannot pull until the next.
+            consumer.setHeartbeatBrokerInterval(1000);
             consumer.setNamesrvAddr(Fixture.variable("RAFTMQ_ENDPOINT"));
             consumer.setMqClientApiTimeout((int) TIMEOUT_MS);
             consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
