@@ -77,6 +77,9 @@ kind: PersistentVolumeClaim
 metadata: {name: raftmq-backups}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 YAML
+    # A pod is ready before its broker group has joined the cluster.
+    await "broker-a has joined" has_joined broker-a
+    await "broker-b has joined" has_joined broker-b
     raftmq topic create early --type fifo --broker-group broker-a > /dev/null
     raftmq group create late > /dev/null
     await "a message is stored" raftmq message send early "sent before the backup" --message-group one
@@ -343,6 +346,7 @@ voters() {
         json '*(m["node_id"] for m in it["members"] if "status" in m and m["status"]["membership"] == "VOTER" and not m["status"]["warnings"])'
 }
 has_voters() { [ "$(voters)" = "$1" ]; }
+has_joined() { raftmq cluster status --broker-group "$1" --output json | json 'it["catalog"]["is_member"]' | grep True; }
 has_messages() {
     raftmq topic describe "$1" --broker-group "$2" --output json | json 'any(q["max_offset"] for q in it["queues"])' | grep True
 }

@@ -82,6 +82,12 @@ pub enum StartError {
          without a certificate; set tls_ca, and remove allow_plaintext=all"
     )]
     OpenPeerPort,
+    /// The data requires authentication, which the described port would bypass.
+    #[error(
+        "the data of this node has require_auth, which can be bypassed: {0}; set tls_ca, or set \
+         allow_plaintext=all if the network is protected by other means"
+    )]
+    AuthBypass(String),
 }
 
 /// A running broker node.
@@ -129,9 +135,9 @@ impl Broker {
         )
         .await?;
 
-        if exposes_cluster(&node) {
+        if let Err(error) = check_peer_port(&node) {
             raft.shutdown().await;
-            return Err(StartError::OpenPeerPort);
+            return Err(error);
         }
 
         // Bind only after the data directory is open. A client that connected earlier would wait
@@ -303,6 +309,17 @@ impl Broker {
         self.raft.shutdown().await;
         tracing::info!(broker = %self.node.config.broker_name(), "broker has stopped");
     }
+}
+
+/// Checks at startup that the peer port does not bypass the authentication that is in effect.
+fn check_peer_port(node: &Node) -> Result<(), StartError> {
+    if exposes_cluster(node) {
+        return Err(StartError::OpenPeerPort);
+    }
+    if !node.settings().require_auth() {
+        return Ok(());
+    }
+    node.config.auth_bypass().map_or(Ok(()), |risk| Err(StartError::AuthBypass(risk)))
 }
 
 /// Returns whether this node's peer port would bypass the access control of other broker groups.

@@ -48,6 +48,7 @@ broker:
   #   RUST_LOG: debug
   #   HTTPS_PROXY: {secretKeyRef: {name: proxy, key: url}}
   # The catalog can override cluster-wide settings, such as the retention (docs/guides/catalog.md).
+  # An upgrade cannot shorten the retention or weaken another safeguard; use `raftmq config set`.
   env: {}
   # Additional volumes of the pods and their mounts, in Kubernetes syntax.
   extraVolumes: []
@@ -82,7 +83,8 @@ security:
   existingSecret: ""
   # Enables TLS between servers, and offers it to clients.
   tls: true
-  # Requires clients and admins to authenticate.
+  # Requires clients and admins to authenticate. To disable it in an existing cluster, also run
+  # `raftmq config set require_auth false` as a super user after the upgrade.
   users: true
   # The callers that may connect without TLS: `clients`, `none`, or `all` (for migrating a running
   # cluster to TLS). The production profiles set `none`.

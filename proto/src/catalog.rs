@@ -1,12 +1,14 @@
 //! Accessors for the messages of `catalog.proto`.
 
+use std::cmp::{max_by_key, min_by_key};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::raftmq::catalog_entry::{Definition, Kind};
 use crate::raftmq::{
     BrokerGroup, CatalogEntry, CatalogHeader, CatalogMember, CatalogVersion, ClusterSettings,
-    GroupRoute, GroupSettings, PlannedMove, RetentionLimits, TopicDefinition, UserRecord,
+    GroupRoute, GroupSettings, PlannedMove, RetentionLimits, Safeguards, TopicDefinition,
+    UserRecord,
 };
 
 impl CatalogHeader {
@@ -15,11 +17,16 @@ impl CatalogHeader {
         self.version.unwrap_or_default()
     }
 
-    /// Stores the settings, which supersede the recorded ones.
+    /// Stores the settings, which supersede the safeguards.
     pub fn set_settings(&mut self, settings: ClusterSettings) {
         self.settings = Some(settings);
-        self.recorded_retention = None;
-        self.recorded_require_auth = false;
+        self.safeguards = None;
+    }
+
+    /// Returns whether the settings or the safeguards require authentication.
+    pub fn requires_auth(&self) -> bool {
+        self.settings.as_ref().is_some_and(ClusterSettings::require_auth)
+            || self.safeguards.is_some_and(|safeguards| safeguards.require_auth)
     }
 
     /// Returns the member with this `member_id`.
@@ -30,6 +37,16 @@ impl CatalogHeader {
     /// Returns the member with this name.
     pub fn member_named(&self, name: &str) -> Option<&CatalogMember> {
         self.members.iter().find(|member| member.name == name)
+    }
+
+    /// Returns the member that the described broker group is, if any; see [`CatalogMember::is`].
+    pub fn find_member(
+        &self,
+        name: &str,
+        broker_group_id: u64,
+        peer_addresses: &[String],
+    ) -> Option<&CatalogMember> {
+        self.member_named(name).filter(|member| member.is(broker_group_id, peer_addresses))
     }
 
     /// Returns the owner, or `None` if there is no catalog.
@@ -232,21 +249,68 @@ impl ClusterSettings {
     }
 }
 
-impl RetentionLimits {
-    /// Returns the limits that delete messages earlier than those of `previous`. The others are 0.
-    pub fn stricter_than(self, previous: Self) -> Self {
-        self.combine(previous, |own, other| if other == 0 || own < other { own } else { 0 })
-    }
-
-    /// Returns the longer time and the larger size.
-    pub fn relaxed_to(self, other: Self) -> Self {
-        self.combine(other, |own, other| if own.min(other) == 0 { 0 } else { own.max(other) })
-    }
-
-    fn combine(self, other: Self, select: fn(u64, u64) -> u64) -> Self {
+impl Safeguards {
+    /// Returns the safeguards in `settings`.
+    pub fn of(settings: &ClusterSettings) -> Self {
         Self {
-            time_ms: select(self.time_ms, other.time_ms),
-            size_bytes: select(self.size_bytes, other.size_bytes),
+            retention_ms: settings.retention_ms(),
+            retention_bytes: settings.retention_bytes(),
+            require_auth: settings.require_auth(),
+            signature_age_max_ms: settings.signature_age_max_ms(),
+            amqp_plaintext_passwords: settings.amqp_plaintext_passwords(),
+            transaction_check_max: settings.transaction_check_max(),
+        }
+    }
+
+    /// Returns the safer value of each setting. A longer retention lifts the size limit, to which it
+    /// would expose the topics whose own retention it overtakes.
+    pub fn strengthened_by(self, configured: Self) -> Self {
+        let retention_ms = max_by_key(self.retention_ms, configured.retention_ms, limit_order);
+        let retention_bytes =
+            max_by_key(self.retention_bytes, configured.retention_bytes, limit_order);
+        Self {
+            retention_ms,
+            retention_bytes: if retention_ms == self.retention_ms { retention_bytes } else { 0 },
+            require_auth: self.require_auth || configured.require_auth,
+            signature_age_max_ms: min_by_key(
+                self.signature_age_max_ms,
+                configured.signature_age_max_ms,
+                limit_order,
+            ),
+            amqp_plaintext_passwords: self.amqp_plaintext_passwords
+                && configured.amqp_plaintext_passwords,
+            transaction_check_max: max_by_key(
+                self.transaction_check_max,
+                configured.transaction_check_max,
+                limit_order,
+            ),
+        }
+    }
+
+    /// Overwrites the safeguards in `settings`.
+    pub fn apply_to(self, settings: &mut ClusterSettings) {
+        settings.retention_ms = Some(self.retention_ms);
+        settings.retention_bytes = Some(self.retention_bytes);
+        settings.require_auth = Some(self.require_auth);
+        settings.signature_age_max_ms = Some(self.signature_age_max_ms);
+        settings.amqp_plaintext_passwords = Some(self.amqp_plaintext_passwords);
+        settings.transaction_check_max = Some(self.transaction_check_max);
+    }
+}
+
+/// Returns the sort key of a limit, for which 0 means unlimited.
+fn limit_order<T: Copy + Into<u64>>(limit: &T) -> u64 {
+    (*limit).into().wrapping_sub(1)
+}
+
+impl RetentionLimits {
+    /// Returns the limits that delete messages earlier than the `previous` limits. Any other limit is 0.
+    pub fn stricter_than(self, previous: Self) -> Self {
+        let stricter =
+            |own: u64, other: u64| if limit_order(&own) < limit_order(&other) { own } else { 0 };
+        Self {
+            time_ms: stricter(self.time_ms, previous.time_ms),
+            size_bytes: stricter(self.size_bytes, previous.size_bytes),
         }
     }
 }
@@ -303,5 +367,35 @@ mod tests {
         assert!(!header.descends_from(version(5, 7)), "the owner was rolled back");
         assert!(!header.descends_from(version(7, 8)));
         assert!(!header.descends_from(CatalogVersion { cluster_id: 2, ..version(4, 7) }));
+    }
+
+    #[test]
+    fn configuration_only_strengthens_safeguards() {
+        let weak = Safeguards {
+            retention_ms: 10,
+            retention_bytes: 10,
+            require_auth: false,
+            signature_age_max_ms: 0,
+            amqp_plaintext_passwords: true,
+            transaction_check_max: 10,
+        };
+        for strong in [
+            Safeguards { retention_bytes: 20, ..weak },
+            Safeguards { retention_bytes: 0, ..weak },
+            Safeguards { require_auth: true, ..weak },
+            Safeguards { signature_age_max_ms: 20, ..weak },
+            Safeguards { amqp_plaintext_passwords: false, ..weak },
+            Safeguards { transaction_check_max: 20, ..weak },
+            Safeguards { transaction_check_max: 0, ..weak },
+        ] {
+            assert_eq!(weak.strengthened_by(strong), strong);
+            assert_eq!(strong.strengthened_by(weak), strong);
+        }
+        for retention_ms in [20, 0] {
+            let longer = Safeguards { retention_ms, ..weak };
+            let without_size_limit = Safeguards { retention_bytes: 0, ..longer };
+            assert_eq!(weak.strengthened_by(longer), without_size_limit);
+            assert_eq!(longer.strengthened_by(weak), longer);
+        }
     }
 }

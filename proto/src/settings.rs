@@ -98,7 +98,9 @@ impl TopicSettings {
 
     /// Returns whether an update with these settings needs a preview, because it may delete messages.
     pub fn needs_preview(&self) -> bool {
-        self.has_retention() || self.lite_expiration_ms() > 0
+        self.has_retention()
+            || self.lite_expiration_ms() > 0
+            || self.unconsumed_bytes_max == Some(0)
     }
 
     /// Returns the time in milliseconds for which even a consumed message is kept, or `u64::MAX` if there

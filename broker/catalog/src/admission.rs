@@ -137,8 +137,7 @@ impl Admit {
                 replaced.peer_addresses.join(",")
             )));
         }
-        let list = ListItems { cluster_id: catalog.version().cluster_id };
-        let listed = peer::call(node, &applicant.to_member(0), &list, LIST_TIMEOUT).await;
+        let listed = peer::call(node, &applicant.to_member(0), &ListItems, LIST_TIMEOUT).await;
         let (report, items) = listed.map_err(|status| {
             CatalogError::Unavailable(format!(
                 "broker group {name} did not list its data: {}",
@@ -360,10 +359,7 @@ pub(crate) struct Item {
 
 /// Lists the items of the receiving broker group, for the preview of its admission.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ListItems {
-    /// The cluster that would admit the broker group.
-    cluster_id: u64,
-}
+pub(crate) struct ListItems;
 
 impl BrokerRequest for ListItems {
     const NAME: &'static str = "list-catalog-items";
@@ -379,11 +375,8 @@ impl BrokerRequest for ListItems {
         _: &'a RequestContext,
     ) -> HandlerFuture<'a, Self::Response> {
         Box::pin(async move {
-            let cluster_id = self.cluster_id;
-            let list = move |node: &Node| -> Result<(Report, Vec<Item>)> {
-                if node.catalog().version().cluster_id != cluster_id {
-                    founding::check_objects_are_exclusive(node)?;
-                }
+            let list = |node: &Node| -> Result<(Report, Vec<Item>)> {
+                founding::check_objects_are_exclusive(node)?;
                 Ok((Report::of(node), list_items(node)))
             };
             Ok(node.spawn_blocking(list).await.unwrap_or_else(|| Err(CatalogError::stopping())))

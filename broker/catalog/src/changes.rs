@@ -131,21 +131,22 @@ pub fn set_group_retention<'a>(
         if !Arc::ptr_eq(&users, &node.state.read().acl) {
             return Err(CatalogError::Conflict.into());
         }
-        for _ in 0..ATTEMPTS_MAX {
-            let current = node.state.read().catalog.get(Kind::ConsumerGroup, group).cloned();
-            let Some(entry) = current else { return Ok(false) };
+        let changed = change(node, Kind::ConsumerGroup, group, &|current| {
+            let entry = current.ok_or_else(|| Status::not_found(""))?;
             let mut settings = entry.consumer_group().cloned().unwrap_or_default();
             // Every broker group gets the request, and the first one stores it.
             if settings.retention_of(topic) == Some(retention) {
-                return Ok(true);
+                return Err(Status::already_exists(""));
             }
             settings.set_retention_of(topic, retention);
-            let changed = entry.redefined(Definition::ConsumerGroup(settings));
-            if try_replace(node, entry.revision, changed).await? {
-                return Ok(true);
-            }
+            Ok(entry.redefined(Definition::ConsumerGroup(settings)))
+        })
+        .await;
+        match changed {
+            Err(status) if status.code() == Code::NotFound => Ok(false),
+            Err(status) if status.code() != Code::AlreadyExists => Err(status),
+            _ => Ok(true),
         }
-        Err(CatalogError::Conflict.into())
     })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The response to the round's fetch decides. Without one, the newest reachable copy does.
 
-use futures::future::{BoxFuture, join_all, select_ok};
+use futures::future::{BoxFuture, select_ok};
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq as wire;
 
@@ -67,12 +67,9 @@ async fn newest_copy(node: &Node) -> Option<wire::CatalogHeader> {
             && !peer::is_local(node, other)
             && node.trusts_broker_groups()
     });
-    let members: Vec<_> = known.iter().map(|other| peer::known_member(&catalog, other)).collect();
-    let requests: Vec<_> = members.iter().map(|member| peer::describe(node, member)).collect();
-    let copies = join_all(requests).await;
+    let copies = peer::describe_all(node, &catalog, &known).await;
     copies
         .into_iter()
-        .flatten()
         .filter(|copy| copy.version().cluster_id == version.cluster_id)
         .max_by_key(|copy| copy.version())
 }
@@ -85,7 +82,7 @@ fn supersedes(copy: &wire::CatalogHeader, own: &Report) -> bool {
         && own.tls() != wire::TlsLevel::None;
     // A diverged owner gets the rollback fence from a fetch. A rejection would prevent its promotion.
     let is_owned = own.member_in(copy) == copy.owner();
-    requires_auth(copy) && copy.version() > version && !can_follow && !is_owned
+    copy.requires_auth() && copy.version() > version && !can_follow && !is_owned
 }
 
 /// Enables authentication if the cluster has, so that a fence keeps out anonymous clients.
@@ -95,7 +92,7 @@ async fn adopt_require_auth(node: &Node, is_new_fence: bool) -> Result<()> {
     }
     let mut writer = Writer::acquire(node).await;
     let update = wire::ClusterSettings { require_auth: Some(true), ..Default::default() };
-    writer.header.settings = Some(node.settings().merged(&update));
+    writer.header.set_settings(node.settings().merged(&update));
     writer.commit().await
 }
 
@@ -121,14 +118,13 @@ async fn any_copy_requires_auth(node: &Node, is_new_fence: bool) -> bool {
     let mut requests: Vec<BoxFuture<'_, Result<wire::CatalogHeader, ()>>> = Vec::new();
     for other in others {
         requests.push(Box::pin(async move {
-            describe_related(node, &other).await.filter(requires_auth).ok_or(())
+            describe_related(node, &other)
+                .await
+                .filter(wire::CatalogHeader::requires_auth)
+                .ok_or(())
         }));
     }
     !requests.is_empty() && select_ok(requests).await.is_ok()
-}
-
-pub(crate) fn requires_auth(copy: &wire::CatalogHeader) -> bool {
-    copy.settings.as_ref().is_some_and(|settings| settings.require_auth())
 }
 
 /// Returns the header of the copy that `other` has, if it stems from the same cluster as the local one

@@ -311,7 +311,7 @@ async fn follow(node: &Node) -> Result<()> {
             ));
         }
         _ if is_own(owner) => {
-            source::update_addresses(node, &own).await?;
+            source::update_member(node, &own).await?;
             return owner::maintain(node).await;
         }
         _ => owner.clone(),
@@ -362,7 +362,7 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
     };
     own.check_certificates(own)?;
     let header = &changes.header.0;
-    if own.insists_on_auth(header) && !fence::requires_auth(header) {
+    if own.insists_on_auth(header) && !header.requires_auth() {
         return Err(CatalogError::Rejected(format!(
             "broker group {} sets require_auth, and does not follow a catalog that anyone may \
              change; run `raftmq config set require_auth true` in broker group {}, or remove the \

@@ -81,8 +81,8 @@ fn is_refused(status: &Status) -> bool {
     errors.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Checks that this broker group may enter another cluster, whose retention must not delete the objects
-/// of an original in tiered storage. It may scan the manifest.
+/// Checks that this broker group may found a cluster or be admitted. A copy and its original would
+/// delete each other's objects in tiered storage. It may scan the manifest.
 pub(crate) fn check_objects_are_exclusive(node: &Node) -> Result<()> {
     // The ID of the Raft group names the folder of the objects, and a copy of the disks keeps it.
     let has_own_id =
@@ -101,44 +101,12 @@ pub(crate) fn check_objects_are_exclusive(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Keeps the retention under which restored or copied data was written, if the configuration would
-/// delete messages earlier. Otherwise, records the configured retention.
-fn preserve_retention(node: &Node, header: &mut wire::CatalogHeader) {
-    let settings = node.settings();
-    let mut retention = Report::of(node).retention.0;
-    // A longer retention would expose the topics whose own retention it overtakes to the size limit.
-    if header.recorded_retention.is_some_and(|recorded| recorded.time_ms != retention.time_ms) {
-        retention.size_bytes = 0;
-    }
-    if retention == settings.retention_limits() {
-        header.recorded_retention = header.settings.is_none().then_some(retention);
-        return;
-    }
-    tracing::warn!(
-        retention_ms = retention.time_ms,
-        retention_bytes = retention.size_bytes,
-        next = "change it with `raftmq config set`",
-        "overriding the configured retention, which would delete restored messages earlier"
-    );
-    header.set_settings(wire::ClusterSettings {
-        retention_ms: Some(retention.time_ms),
-        retention_bytes: Some(retention.size_bytes),
-        ..settings.as_ref().clone()
-    });
-}
-
-/// Keeps `require_auth` if the restored or copied data had it. Otherwise, records the configured value.
-fn preserve_require_auth(node: &Node, header: &mut wire::CatalogHeader, was_required: bool) {
-    if !was_required || node.config.require_auth {
-        header.recorded_require_auth = header.settings.is_none() && node.config.require_auth;
-        return;
-    }
-    tracing::warn!(
-        next = "change it with `raftmq config set`",
-        "keeping require_auth of the restored data, although it is not configured"
-    );
-    let settings = header.settings.take().unwrap_or_else(|| node.settings().as_ref().clone());
-    header.set_settings(wire::ClusterSettings { require_auth: Some(true), ..settings });
+/// Returns the safeguards that `header` must record, unless it has settings of its own.
+pub(crate) fn safeguards_to_record(
+    node: &Node,
+    header: &wire::CatalogHeader,
+) -> Option<wire::Safeguards> {
+    header.settings.is_none().then(|| wire::Safeguards::of(&node.settings()))
 }
 
 /// Makes this broker group the owner of a new cluster, which starts with the local copy.
@@ -170,9 +138,7 @@ pub(crate) async fn found(node: &Node, mut writer: Writer<'_>) -> Result<()> {
     writer.put_member(Report::of(node).to_member(writer.local_member_id));
     writer.next_epoch(writer.local_member_id);
     writer.is_partial = false;
-    let was_auth_required = writer.header.recorded_require_auth;
-    preserve_retention(node, &mut writer.header);
-    preserve_require_auth(node, &mut writer.header, was_auth_required);
+    writer.header.safeguards = safeguards_to_record(node, &writer.header);
 
     writer.commit().await?;
     tracing::info!(cluster_id = format!("{cluster_id:016x}"), "broker group founded a cluster");

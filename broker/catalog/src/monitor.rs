@@ -96,20 +96,20 @@ pub(crate) fn report_applicants(node: &Node) {
     // A member is not rejected for this, because stricter settings reach one broker group at a time.
     let own = crate::report::Report::of(node);
     let is_owner = crate::writer::is_owner(node);
-    for other in shared(node)
-        .followers
-        .borrow()
-        .values()
-        .filter(|other| is_owner && other.tls() != own.tls())
-    {
-        let weaker = if other.tls() < own.tls() { &other.name } else { &own.name };
-        reasons.push(format!("broker group {weaker} accepts plaintext connections that other members do not; check its allow_plaintext"));
-    }
-    for other in shared(node).followers.borrow().values().filter(|_| is_owner) {
+    let followers = shared(node).followers.borrow().clone();
+    for other in followers.values().filter(|_| is_owner) {
+        if other.tls() != own.tls() {
+            let weaker = if other.tls() < own.tls() { &other.name } else { &own.name };
+            reasons.push(format!(
+                "broker group {weaker} accepts plaintext connections that other members do not; \
+                 check its allow_plaintext"
+            ));
+        }
         if let Some(problem) = other.durability_problem(node) {
             reasons.push(format!("broker group {} may lose messages: {problem}", other.name));
         }
     }
+    reasons.sort();
     reasons.dedup();
     node.raft
         .problems
@@ -168,10 +168,11 @@ fn report_outages(node: &Node, listed: &[BrokerGroup], outages: &mut OutageLog) 
 }
 
 fn report_overridden_settings(node: &Node) {
+    let has_safeguards = node.catalog().safeguards.is_some();
     let defaults = cluster_setting_texts(&Config::default().cluster_settings());
     let configured = cluster_setting_texts(&node.config.cluster_settings());
     for (own, (key, value)) in configured.iter().zip(cluster_setting_texts(&node.settings())) {
-        if own.1 != value && !defaults.contains(own) {
+        if own.1 != value && (has_safeguards || !defaults.contains(own)) {
             tracing::warn!(
                 key,
                 configured = own.1,

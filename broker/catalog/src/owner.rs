@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::error::{CatalogError, Result};
+use crate::founding::safeguards_to_record;
 use crate::peer;
 use crate::report::Report;
 use crate::shared::{POLL_INTERVAL, PendingChange, shared};
@@ -239,16 +240,35 @@ async fn update_settings(node: &Node, update: wire::ClusterSettings) -> Result<(
     if settings.require_auth() != previous.require_auth() {
         check_auth_change(node, &writer.header, settings.require_auth())?;
     }
+    // This deletes nothing, and the operator must confirm the next limit.
+    if update.retention_bytes == Some(0) {
+        clear_tiered_flags(node, &mut writer.header);
+    }
     writer.header.set_settings(settings);
     writer.next_revision();
     writer.commit().await
 }
 
-/// Rejects a change of `require_auth` that a member could not follow.
-fn check_auth_change(node: &Node, catalog: &wire::CatalogHeader, is_required: bool) -> Result<()> {
+/// Returns the last report of each member that has reached this leader, and the owner's own.
+fn member_reports(node: &Node, catalog: &wire::CatalogHeader) -> Vec<Report> {
     let mut reports: Vec<_> = shared(node).followers.borrow().values().cloned().collect();
     reports.push(Report::of(node));
-    for report in reports.iter().filter(|report| report.member_in(catalog).is_some()) {
+    reports.retain(|report| report.member_in(catalog).is_some());
+    reports
+}
+
+/// Clears `is_tiered` of the members that are known to run without tiered storage.
+fn clear_tiered_flags(node: &Node, catalog: &mut wire::CatalogHeader) {
+    for report in member_reports(node, catalog) {
+        if let Some(member) = catalog.members.iter_mut().find(|member| member.name == report.name) {
+            member.is_tiered &= report.has_tiered_storage;
+        }
+    }
+}
+
+/// Rejects a change of `require_auth` that a member could not follow.
+fn check_auth_change(node: &Node, catalog: &wire::CatalogHeader, is_required: bool) -> Result<()> {
+    for report in member_reports(node, catalog) {
         let name = &report.name;
         if is_required && catalog.members.len() > 1 && report.tls() == wire::TlsLevel::None {
             return Err(CatalogError::Rejected(format!(
@@ -309,6 +329,13 @@ async fn transfer(node: &Node, name: &str) -> Result<()> {
             "broker group {name} cannot own the catalog, because {problem}"
         )));
     }
+    let own_tls = Report::of(node).tls();
+    if followers.borrow().get(name).is_some_and(|report| report.tls() < own_tls) {
+        return Err(CatalogError::Rejected(format!(
+            "broker group {name} cannot own the catalog, because it accepts plaintext connections \
+             that the owner does not; give it the owner's tls_ca and allow_plaintext"
+        )));
+    }
     let mut writer = Writer::acquire_as_owner(node).await?;
     if find_member(&writer.header, name)? != member {
         return Err(CatalogError::Conflict);
@@ -361,23 +388,19 @@ async fn forget(node: &Node, name: &str) -> Result<()> {
 }
 
 /// Removes the entries of complete deletions, extends a configured `require_auth` to the cluster,
-/// and records the configured settings that a restored copy keeps.
+/// and records the safeguards.
 pub(crate) async fn maintain(node: &Node) -> Result<()> {
     let mut writer = Writer::acquire_as_owner(node).await?;
     writer.collect_confirmations();
     let oldest_deletion = node.state.read().catalog.deletions().next().map(|position| position.0);
-    let retention = writer.header.settings.is_none().then(|| node.settings().retention_limits());
-    let requires_auth = writer.header.settings.is_none() && node.config.require_auth;
+    let recorded = safeguards_to_record(node, &writer.header);
     if writer.header.settings.as_ref().is_some_and(|settings| *settings != *node.settings()) {
         check_auth_change(node, &writer.header, true)?;
         writer.header.set_settings(node.settings().as_ref().clone());
         writer.next_revision();
-    } else if writer.header.recorded_retention != retention
-        || writer.header.recorded_require_auth != requires_auth
-    {
+    } else if writer.header.safeguards != recorded {
         // A catalog without settings has no other member, so this needs no revision.
-        writer.header.recorded_retention = retention;
-        writer.header.recorded_require_auth = requires_auth;
+        writer.header.safeguards = recorded;
     } else if oldest_deletion.is_none_or(|revision| revision > writer.header.confirmed_revision) {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::{BoxFuture, select_ok};
+use futures::future::{BoxFuture, join_all, select_ok};
 use raftmq_core::node::Node;
 use raftmq_core::remote::{Destination, Protobuf};
 use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
@@ -105,6 +105,17 @@ pub(crate) async fn describe(
     member: &wire::CatalogMember,
 ) -> Option<wire::CatalogHeader> {
     call(node, member, &Describe, TIMEOUT).await.ok().map(|Protobuf(header)| header)
+}
+
+/// Returns the headers of the copies of those broker groups in `known` that have a reachable leader.
+pub(crate) async fn describe_all(
+    node: &Node,
+    catalog: &wire::CatalogHeader,
+    known: &[wire::BrokerGroup],
+) -> Vec<wire::CatalogHeader> {
+    let members: Vec<_> = known.iter().map(|other| known_member(catalog, other)).collect();
+    let requests: Vec<_> = members.iter().map(|member| describe(node, member)).collect();
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// Requests the header of the receiver's copy of the catalog.

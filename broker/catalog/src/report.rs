@@ -26,18 +26,12 @@ impl Identity {
         }
     }
 
-    pub(crate) fn is_member_of(&self, catalog: &wire::CatalogHeader) -> bool {
-        find_member(catalog, &self.name, self.broker_group_id, &self.peer_addresses).is_some()
+    pub(crate) fn member_in<'a>(
+        &self,
+        catalog: &'a wire::CatalogHeader,
+    ) -> Option<&'a wire::CatalogMember> {
+        catalog.find_member(&self.name, self.broker_group_id, &self.peer_addresses)
     }
-}
-
-fn find_member<'a>(
-    catalog: &'a wire::CatalogHeader,
-    name: &str,
-    broker_group_id: u64,
-    peer_addresses: &[String],
-) -> Option<&'a wire::CatalogMember> {
-    catalog.member_named(name).filter(|member| member.is(broker_group_id, peer_addresses))
 }
 
 /// The identity, the catalog version and the security settings of a broker group's leader.
@@ -61,11 +55,14 @@ pub(crate) struct Report {
     /// Whether the configuration requires authentication, whatever the catalog says.
     pub(crate) is_auth_configured: bool,
     tls: i32,
-    /// The retention that is in effect, or the recorded one where that keeps more messages.
+    /// The retention that is in effect.
     pub(crate) retention: Protobuf<wire::RetentionLimits>,
     /// Whether messages are acknowledged only once they are on disk.
     has_sync_flush: bool,
-    has_tiered_storage: bool,
+    /// Whether `tiered_storage_url` is set.
+    pub(crate) has_tiered_storage: bool,
+    /// See [`Node::is_tiered`].
+    is_tiered: bool,
 }
 
 impl Report {
@@ -82,8 +79,7 @@ impl Report {
         let is_partial = state.catalog.is_partial;
         drop(state);
         let is_empty = node.is_catalog_empty();
-        let retention = node.settings().retention_limits();
-        let recorded = node.catalog().recorded_retention.unwrap_or(retention);
+
         let leader =
             node.raft.members().into_iter().find(|member| member.node_id == config.node_id);
         Self {
@@ -99,9 +95,10 @@ impl Report {
             requires_auth: node.settings().require_auth(),
             is_auth_configured: config.require_auth,
             tls: tls.into(),
-            retention: Protobuf(retention.relaxed_to(recorded)),
+            retention: Protobuf(node.settings().retention_limits()),
             has_sync_flush: matches!(config.flush, FlushMode::Sync),
             has_tiered_storage: config.tiered_storage_url.is_some(),
+            is_tiered: node.is_tiered(),
         }
     }
 
@@ -118,7 +115,7 @@ impl Report {
         &self,
         catalog: &'a wire::CatalogHeader,
     ) -> Option<&'a wire::CatalogMember> {
-        find_member(catalog, &self.name, self.broker_group_id, &self.peer_addresses)
+        catalog.find_member(&self.name, self.broker_group_id, &self.peer_addresses)
     }
 
     pub(crate) fn to_member(&self, member_id: u64) -> wire::CatalogMember {
@@ -130,6 +127,7 @@ impl Report {
             admitted_version: Some(self.version()),
             tls_level: self.tls,
             is_draining: false,
+            is_tiered: self.is_tiered,
         }
     }
 
@@ -187,13 +185,6 @@ impl Report {
         self.check_certificates(&owner)
     }
 
-    /// Returns whether `retention_size` would delete messages here that the owner `node` would upload.
-    pub(crate) fn lacks_tiered_storage(&self, node: &Node) -> bool {
-        node.settings().retention_bytes() > 0
-            && node.config.tiered_storage_url.is_some()
-            && !self.has_tiered_storage
-    }
-
     /// Checks that this broker group would keep the messages that the owner `node` keeps.
     pub(crate) fn check_durability(&self, node: &Node) -> Result<()> {
         self.durability_problem(node).map_or(Ok(()), |reason| Err(self.rejection(reason)))
@@ -201,9 +192,9 @@ impl Report {
 
     /// Returns why this broker group would lose messages that the owner `node` keeps, and the remedy.
     pub(crate) fn durability_problem(&self, node: &Node) -> Option<&'static str> {
-        if self.lacks_tiered_storage(node) {
+        if node.settings().retention_bytes() > 0 && node.is_tiered() && !self.has_tiered_storage {
             return Some(
-                "it lacks the owner's tiered storage, so retention_size would delete its messages; \
+                "it lacks the owner's tiered storage, so retention_size cannot offload its messages; \
                  set its tiered_storage_url, or run `raftmq config set retention_size 0`",
             );
         }

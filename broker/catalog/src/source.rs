@@ -32,7 +32,6 @@ pub(crate) struct Changes {
     /// Whether `entries` is the whole catalog, so that any other item is deleted.
     pub(crate) is_whole: bool,
     /// Whether the source knows that no member has a newer copy; see [`is_confirmed_owner`].
-    /// The owner withholds this from a member that lacks its tiered storage, to suspend retention there.
     pub(crate) is_confirmed: bool,
 }
 
@@ -134,7 +133,7 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
         followers.insert(report.name.clone(), report.clone());
     });
     if is_owner(node) {
-        update_addresses(node, report).await?;
+        update_member(node, report).await?;
     }
     let report = report.clone();
     node.spawn_blocking(move |node| read_changes(node, &report))
@@ -184,12 +183,15 @@ fn check_history(catalog: &wire::CatalogHeader, report: &Report) -> Result<()> {
     Err(report.rejection(&format!("its catalog has changes that the cluster lacks; review them with `raftmq catalog admit {name}`")))
 }
 
-/// Records the addresses of a member whose nodes have changed.
-pub(crate) async fn update_addresses(node: &Node, report: &Report) -> Result<()> {
+/// Records the addresses of a member whose nodes have changed, and that it has tiered storage.
+pub(crate) async fn update_member(node: &Node, report: &Report) -> Result<()> {
     let outdated = |catalog: &wire::CatalogHeader| {
         report
             .member_in(catalog)
-            .filter(|member| member.peer_addresses != report.peer_addresses)
+            .filter(|member| {
+                member.peer_addresses != report.peer_addresses
+                    || report.has_tiered_storage && !member.is_tiered
+            })
             .cloned()
     };
     if outdated(&node.catalog()).is_none() {
@@ -200,13 +202,14 @@ pub(crate) async fn update_addresses(node: &Node, report: &Report) -> Result<()>
     writer.next_revision();
     writer.put_member(wire::CatalogMember {
         peer_addresses: report.peer_addresses.clone(),
+        is_tiered: report.has_tiered_storage,
         ..member
     });
     writer.commit().await
 }
 
 fn read_changes(node: &Node, report: &Report) -> Result<Changes> {
-    let is_confirmed = is_confirmed_owner(node) && !report.lacks_tiered_storage(node);
+    let is_confirmed = is_confirmed_owner(node);
     let before = node.state.read().catalog.record();
     let start = before.header.unwrap_or_default();
     let version = report.version();

@@ -1,15 +1,14 @@
 //! Finds out whether another cluster has replaced the one in the local copy of the catalog. That happens
 //! when a restored owner is promoted, and when an operator merges two clusters.
 
-use futures::future::join_all;
 use raftmq_core::node::Node;
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 
 use crate::error::CatalogError;
+use crate::peer;
 use crate::report::Report;
 use crate::shared::shared;
-use crate::{fence, peer};
 
 /// The strength of the evidence that the local cluster has a successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,10 +26,8 @@ pub(crate) async fn find(node: &Node) -> Evidence {
     let cluster_id = catalog.version().cluster_id;
     let mut others = shared(node).known_broker_groups();
     others.retain(|other| other.catalog().cluster_id != cluster_id && !other.is_catalog_empty);
-    let members: Vec<_> = others.iter().map(|other| peer::known_member(&catalog, other)).collect();
-    let requests: Vec<_> = members.iter().map(|member| peer::describe(node, member)).collect();
-    let copies = join_all(requests).await;
-    copies.iter().flatten().map(|copy| weigh(node, copy)).max().unwrap_or(Evidence::None)
+    let copies = peer::describe_all(node, &catalog, &others).await;
+    copies.iter().map(|copy| weigh(node, copy)).max().unwrap_or(Evidence::None)
 }
 
 /// Returns the error that fences a broker group whose cluster has a successor.
@@ -55,9 +52,9 @@ fn weigh(node: &Node, copy: &wire::CatalogHeader) -> Evidence {
         |id| shared(node).listed.lock().iter().any(|other| other.catalog().cluster_id == id);
     let is_admitted =
         Report::of(node).member_in(&catalog).is_some_and(|own| has_moved(own, &catalog, copy));
-    // Without authentication, the remaining members can miss no revocation. A founder alone is no evidence.
+    // Without authentication, the remaining members can miss no revocation. A single member is no evidence.
     let has_taken_member = is_related
-        && fence::requires_auth(copy)
+        && copy.requires_auth()
         && copy.members.iter().filter(|member| !member.peer_addresses.is_empty()).count() > 1
         && catalog.members.iter().any(|member| has_moved(member, &catalog, copy));
     if is_admitted || has_taken_member && !is_listed(own_id) {

@@ -147,12 +147,20 @@ impl<'a> Writer<'a> {
     pub(crate) fn next_epoch(&mut self, member_id: u64) {
         self.next_revision();
         self.header.version.get_or_insert_default().epoch += 1;
+        // The owner's flag protects all members from `retention_size`, so it moves with the ownership.
+        let was_tiered = self.header.owner().is_some_and(|owner| owner.is_tiered);
+        if let Some(owner) =
+            self.header.members.iter_mut().find(|member| member.member_id == member_id)
+        {
+            owner.is_tiered |= was_tiered;
+        }
         self.header.owner_member_id = member_id;
         self.fence = wire::Fence::None;
     }
 
-    /// Adds a member, or replaces the one with the same `member_id`.
-    pub(crate) fn put_member(&mut self, member: wire::CatalogMember) {
+    /// Adds a member, or replaces the one with the same `member_id` and inherits its `is_tiered`.
+    pub(crate) fn put_member(&mut self, mut member: wire::CatalogMember) {
+        member.is_tiered |= self.header.member(member.member_id).is_some_and(|old| old.is_tiered);
         let members = &mut self.header.members;
         members.retain(|other| other.member_id != member.member_id);
         assert!(

@@ -14,6 +14,7 @@ export function impactPreview(response, summary) {
     missingFromPreview(response), h('p', {}, summary),
     (delayed_count > 0 || is_truncated) && h('p', {}, t('Delayed messages that will be lost: {0}', count(delayed_count))),
     transaction_count > 0 && h('p', {}, t('Open transactions that will be lost: {0}', count(transaction_count))),
+    response.impact.loses_protection && h('p', {}, t('The topic will lose protection from retention_size, which can then delete messages before they expire.')),
     kept_dead_letter_count > 0 && h('p', {}, t('Dead letters that are kept until you purge them: {0}', number(kept_dead_letter_count))),
     consumers.length > 0 && table({
       label: t('Affected consumer groups'),

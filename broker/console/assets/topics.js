@@ -120,7 +120,8 @@ function editTopic(topic) {
         ...(retention_ms === undefined ? [] : ['--retention', retention]), ...option('--permission', PERMISSIONS[permission]?.[1]), execute);
     },
     changes,
-    needsPreview: ({ retention, unit }) => Object.values(retentionChange(retention, unit)).some((it) => it !== undefined),
+    needsPreview: (values) => changes(values).unconsumed_bytes_max === 0
+      || Object.values(retentionChange(values.retention, values.unit)).some((it) => it !== undefined),
     preview: async (values) => {
       const response = await send('PATCH', url, request(values));
       if (!response.impact) return t('The retention does not become shorter, so no message is lost.');

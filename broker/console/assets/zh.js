@@ -191,6 +191,7 @@ export default {
   'Messages of {0} that expired before this group consumed them: {1}, most recently {2}.': '{0} 有 {1} 条消息在该消费者组消费前已过期，最近一次在 {2}。',
   'Messages skipped: {0}. Messages delivered again: {1}.': '跳过的消息：{0}。重新投递的消息：{1}。',
   'Messages that will be deleted: {0}. The command raftmq topic undelete restores the topic within 24 hours.': '将删除的消息：{0}。24 小时内可用 raftmq topic undelete 命令恢复该主题。',
+  'The topic will lose protection from retention_size, which can then delete messages before they expire.': '该主题将失去保护，retention_size 可能在消息过期前将其删除。',
   'Messages that will expire immediately: {0}': '将立即过期的消息：{0}',
   'Messaging': '消息服务',
   'Minutes': '分钟',

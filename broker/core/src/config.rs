@@ -560,6 +560,12 @@ impl Config {
             .collect()
     }
 
+    /// Describes the ports that would bypass `require_auth`, unless `allow_plaintext` is set.
+    pub fn auth_bypass(&self) -> Option<String> {
+        let risks = Self { require_auth: true, ..self.clone() }.open_port_warnings();
+        (self.plaintext.is_none() && !risks.is_empty()).then(|| risks.join("; "))
+    }
+
     /// Returns the broker name of this node in routes: `<group>-<node id>`.
     pub fn broker_name(&self) -> String {
         format!("{}-{}", self.broker_group, self.node_id)

@@ -25,7 +25,7 @@ pub type Position = (u64, Kind, Arc<str>);
 pub struct PublishedSettings {
     /// The settings in `header`, if it has any.
     pub stored: Option<Arc<wire::ClusterSettings>>,
-    /// The members and the recorded settings.
+    /// The header, which holds the safeguards.
     pub header: Arc<wire::CatalogHeader>,
 }
 

@@ -14,6 +14,7 @@
 use std::ops::Range;
 
 use raftmq_proto::ids::{GroupTopic, QueueOffset, TopicQueue};
+use raftmq_proto::v2::MessageType;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
@@ -38,20 +39,48 @@ impl Rule {
     /// `default_ms` is the cluster's retention, or 0 if that has no limit.
     pub fn of(state: &State, topic: &Topic, queue: &Queue, default_ms: u64) -> Option<Self> {
         let settings = topic.record.settings();
-        let retention_ms = settings.effective_retention_ms(default_ms);
         if settings.compacted() || topic.is_lite() && !topic.record.is_quarantined {
             None
-        } else if topic.record.is_quarantined
-            || settings.until_consumed()
-            || state.has_retries_to_keep(topic)
-        {
+        } else if topic.record.is_quarantined || state.has_retries_to_keep(topic) {
+            Some(Self::Unconsumed)
+        } else {
+            Self::of_settings(settings, default_ms, queue.has_relocated())
+        }
+    }
+
+    /// Returns the rule that the settings of a topic select, unless it is a lite or compacted topic.
+    fn of_settings(
+        settings: &wire::TopicSettings,
+        default_ms: u64,
+        has_relocated: bool,
+    ) -> Option<Self> {
+        let retention_ms = settings.effective_retention_ms(default_ms);
+        if settings.until_consumed() {
             Some(Self::Unconsumed)
         } else if default_ms > 0 && settings.retention_ms() >= default_ms {
             Some(Self::Unexpired(retention_ms))
-        } else if settings.unconsumed_bytes_max() > 0 || queue.has_relocated() {
+        } else if settings.unconsumed_bytes_max() > 0 || has_relocated {
             Some(Self::UnconsumedAndUnexpired(retention_ms))
         } else {
             None
+        }
+    }
+}
+
+/// The unexpired messages that the cluster's size limit cannot delete, in ascending order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Protection {
+    Nothing,
+    Unconsumed,
+    All,
+}
+
+impl Protection {
+    fn of(settings: &wire::TopicSettings, default_ms: u64) -> Self {
+        match Rule::of_settings(settings, default_ms, false) {
+            None => Self::Nothing,
+            Some(Rule::Unconsumed | Rule::UnconsumedAndUnexpired(_)) => Self::Unconsumed,
+            Some(Rule::Unexpired(_)) => Self::All,
         }
     }
 }
@@ -72,16 +101,22 @@ pub fn keeps_less(
     previous: &wire::TopicSettings,
     limits: LimitsChange,
 ) -> bool {
-    let protection = |topic: &wire::TopicSettings, default_ms: u64| {
-        let keeps_all = (1..=topic.retention_ms()).contains(&default_ms) && !topic.until_consumed();
-        let keeps_unconsumed =
-            keeps_all || topic.until_consumed() || topic.unconsumed_bytes_max() > 0;
-        (keeps_all, keeps_unconsumed)
-    };
-    let loses_protection =
-        protection(settings, limits.next.time_ms) < protection(previous, limits.previous.time_ms);
     settings.shortens_retention(previous, limits.previous.time_ms)
-        || limits.next.size_bytes > 0 && loses_protection
+        || loses_protection(settings, previous, limits)
+}
+
+/// Returns whether the cluster's size limit can delete messages that the `previous` settings protect.
+pub fn loses_protection(
+    settings: &wire::TopicSettings,
+    previous: &wire::TopicSettings,
+    limits: LimitsChange,
+) -> bool {
+    let is_lite = previous.message_types().any(|kind| kind == MessageType::Lite);
+    limits.next.size_bytes > 0
+        && !is_lite
+        && !previous.compacted()
+        && Protection::of(settings, limits.next.time_ms)
+            < Protection::of(previous, limits.previous.time_ms)
 }
 
 /// The messages that a queue's [`Rule`] keeps at one moment. It can be used without the state lock.

@@ -523,3 +523,16 @@ async fn a_long_poll_does_not_keep_new_clients_out_of_a_full_port() {
     let response = response.expect("the long poll blocks a new connection").unwrap().unwrap();
     assert_eq!(response.code, codes::NO_PERMISSION);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_require_auth_prevents_a_start_with_an_open_peer_port() {
+    let mut cluster = start_with(1, |_| ()).await;
+    let settings = Some(wire::ClusterSettings { require_auth: Some(true), ..Default::default() });
+    let update = wire::UpdateClusterSettingsRequest { settings, execute: true };
+    cluster.admin(0).await.update_cluster_settings(signed_by("admin", update)).await.unwrap();
+    cluster.stop_node(0).await;
+    cluster.configs[0].require_auth = false;
+    cluster.configs[0].peer_listen = "0.0.0.0:0".to_owned();
+    let error = cluster.try_start_node(0).await.err();
+    assert!(matches!(error, Some(raftmq_broker::StartError::AuthBypass(_))), "{error:?}");
+}

@@ -294,8 +294,13 @@ async fn a_lost_object_that_blocks_retention_is_reported_until_accepted() {
     cluster.stop_node(0).await;
     let old = objects(&store);
     std::fs::remove_file(old.first().unwrap()).unwrap();
-    cluster.configs[0].retention = Duration::from_secs(2);
     cluster.start_node(0).await;
+    let settings = Some(wire::ClusterSettings { retention_ms: Some(2000), ..Default::default() });
+    let update = wire::UpdateClusterSettingsRequest { settings, execute: true };
+    wait_for("the retention is shortened", async || {
+        cluster.admin(0).await.update_cluster_settings(update.clone()).await.is_ok()
+    })
+    .await;
     wait_for("the loss is reported", async || {
         cluster.status(0).await.iter().any(|node| node.warnings.contains("raftmq cluster losses"))
     })
@@ -358,4 +363,34 @@ async fn damaged_segment_stays_local_and_later_ones_are_offloaded() {
     receive_all(&cluster, "t", "g", MESSAGES).await;
     accept_losses(&cluster).await;
     wait_for("the damaged segment is offloaded", async || has_offloaded_all(&cluster, 0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn size_retention_waits_for_the_operator_after_tiering_is_removed() {
+    const LIMIT_BYTES: u64 = 256 << 10;
+    let store = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start_with(1, |config| {
+        enable_tiering(config, store.path());
+        config.local_retention = Duration::from_secs(3600);
+        config.retention_bytes = LIMIT_BYTES;
+    })
+    .await;
+    cluster.create_topic_and_group("t", "g").await;
+    cluster.stop_node(0).await;
+    cluster.configs[0].tiered_storage_url = None;
+    cluster.start_node(0).await;
+    send(&cluster, "t", MESSAGES).await;
+    cluster.wait_for_retention_rounds(2).await;
+    receive_all(&cluster, "t", "g", MESSAGES).await;
+    let is_suspended =
+        async || cluster.status(0).await[0].warnings.contains("retention_size is suspended");
+    assert!(is_suspended().await);
+
+    for retention_bytes in [Some(0), Some(LIMIT_BYTES)] {
+        let settings = Some(wire::ClusterSettings { retention_bytes, ..Default::default() });
+        let update = wire::UpdateClusterSettingsRequest { settings, execute: true };
+        cluster.admin(0).await.update_cluster_settings(update).await.unwrap();
+    }
+    cluster.wait_for_retention_rounds(1).await;
+    assert!(!is_suspended().await);
 }

@@ -32,6 +32,8 @@ use crate::{ClusterFailure, paths};
 
 /// The duration of a cycle, if the machine is fast enough.
 const CYCLE_TIME: Duration = Duration::from_secs(300);
+/// The shortest run with growth checks. They compare quarters, each of which must hold all steps.
+const GROWTH_RUN_MIN: Duration = CYCLE_TIME.saturating_mul(4);
 /// The time between two steps.
 const PAUSE: Duration = Duration::from_secs(2);
 /// The range of durations of a failure, in seconds.
@@ -143,7 +145,10 @@ pub async fn run(directory: &Path, duration: Duration, seed: u64) -> anyhow::Res
 
     let events = recorder.events()?;
     let mut findings = verdict::check_history(&events);
-    findings.extend(usage::check(&samples));
+    let checks_growth = duration >= GROWTH_RUN_MIN;
+    if checks_growth {
+        findings.extend(usage::check(&samples));
+    }
     findings.extend(verdict::check_run(&events, &tally));
     findings.extend(outcome.as_ref().err().map(abort_finding));
     let verdict = Verdict::worst(findings.iter().map(|finding| finding.verdict));
@@ -153,6 +158,10 @@ pub async fn run(directory: &Path, duration: Duration, seed: u64) -> anyhow::Res
         elapsed.as_secs_f64() / 60.0
     );
     summary += &findings_table(&findings)?;
+    if !checks_growth {
+        summary += "\nThe run is shorter than four cycles, so it omits the growth checks of memory, \
+                    descriptors and disk.\n";
+    }
     summary += &verdict::describe_traffic(&events)?;
     summary += &tally.describe()?;
     summary += &usage::describe(&samples)?;

@@ -13,7 +13,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
-use super::AdminCommand;
+use super::{AdminCommand, impact};
 use crate::config::cluster;
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, Failure};
@@ -153,6 +153,12 @@ async fn set_cluster_wide(
             format!("all messages that are older than {value} would be deleted, in every topic")
         };
         confirm.confirm_response(output, &preview, text, "Shorten the retention?")?;
+    } else if preview.exposed_topic_count > 0 {
+        let risk = impact::exposure_text(&output::plural(preview.exposed_topic_count, "topic"));
+        let text = format!(
+            "{risk}; a topic's own retention protects it only if it is at least the cluster's"
+        );
+        confirm.confirm_response(output, &preview, text, "Change the retention?")?;
     }
     let updated = admin.call(request(true), rpc::UPDATE_CLUSTER_SETTINGS).await?;
     output.print_response(&updated, |_| format!("{key} is {value} in the whole cluster"))

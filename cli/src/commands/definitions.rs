@@ -115,7 +115,7 @@ pub async fn apply(args: ApplyArgs) -> Result<(), Failure> {
         let question = if changes.iter().any(Change::is_deletion) {
             "Apply these changes, and delete the resources and messages shown?"
         } else if is_destructive {
-            "Apply these changes, and delete the messages that expire?"
+            "Apply these changes, although they can delete messages?"
         } else {
             "Apply these changes, although they can reorder messages?"
         };

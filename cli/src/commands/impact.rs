@@ -5,9 +5,20 @@ use raftmq_proto::raftmq::{Impact, MissingBrokerGroup};
 use crate::confirm::missing_text;
 use crate::output::{self, Table};
 
+/// Describes the risk for `topics`, which lose protection from the cluster's size limit.
+pub fn exposure_text(topics: &str) -> String {
+    format!(
+        "{topics} would lose protection from retention_size, which could then delete messages \
+         before they expire"
+    )
+}
+
 /// Formats a preview below the line `summary`. `missing` lists the broker groups that it omits.
 pub fn text(summary: &str, impact: &Impact, missing: &[MissingBrokerGroup]) -> String {
     let mut lines = vec![summary.to_owned()];
+    if impact.loses_protection {
+        lines.push(exposure_text("the topic"));
+    }
     let at_least = if impact.is_truncated { "at least " } else { "" };
     if impact.delayed_count > 0 || impact.is_truncated {
         lines.push(format!(

@@ -254,9 +254,8 @@ fn validate(config: &Config) -> Result<(), Failure> {
     if config.remoting_advertise_port.is_some() && config.remoting_listen.is_none() {
         return Err(Failure::usage("remoting_advertise_port requires remoting_listen"));
     }
-    let open_ports = config.open_port_warnings();
-    if config.require_auth && config.plaintext.is_none() && !open_ports.is_empty() {
-        let text = format!("require_auth can be bypassed: {}", open_ports.join("; "));
+    if let Some(risk) = config.auth_bypass().filter(|_| config.require_auth) {
+        let text = format!("require_auth can be bypassed: {risk}");
         return Err(Failure::usage(text).hint(
             "set tls_ca (`raftmq init-security` generates the certificates), or set \
              allow_plaintext = \"all\" if the network is protected by other means",

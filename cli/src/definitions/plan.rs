@@ -80,6 +80,9 @@ pub struct Change {
     /// Whether the change shortens the retention of the whole cluster.
     #[serde(skip)]
     shortens_retention: bool,
+    /// The number of topics that lose protection from `retention_size`.
+    #[serde(skip)]
+    exposed_topic_count: u64,
     #[serde(skip)]
     requests: Vec<Request>,
     /// The reasons why the change cannot be applied.
@@ -239,7 +242,8 @@ async fn plan_settings(
     );
     let request =
         |execute| UpdateClusterSettingsRequest { settings: Some(update.clone()), execute };
-    change.check(admin.call(request(false), rpc::UPDATE_CLUSTER_SETTINGS).await)?;
+    let preview = change.check(admin.call(request(false), rpc::UPDATE_CLUSTER_SETTINGS).await)?;
+    change.exposed_topic_count = preview.map_or(0, |preview| preview.exposed_topic_count);
     change.shortens_retention = update.shortens_retention(current);
     change.requests.push(Request::UpdateSettings(request(true)));
     Ok(Some(change))
@@ -484,6 +488,7 @@ impl Change {
             kind,
             name,
             shortens_retention: false,
+            exposed_topic_count: 0,
             action,
             differences,
             loss: None,
@@ -545,7 +550,10 @@ impl Change {
     }
 
     pub fn is_destructive(&self) -> bool {
-        self.is_deletion() || self.loss.is_some() || self.shortens_retention
+        self.is_deletion()
+            || self.loss.is_some()
+            || self.shortens_retention
+            || self.exposed_topic_count > 0
     }
 
     pub fn may_reorder(&self) -> bool {
@@ -574,6 +582,10 @@ impl Change {
         lines.extend(moves::warnings(&self.moves).iter().map(|line| format!("    ! {line}")));
         if self.shortens_retention {
             lines.push("    ! older messages of all topics would expire immediately".to_owned());
+        }
+        if self.exposed_topic_count > 0 {
+            let topics = output::plural(self.exposed_topic_count, "topic");
+            lines.push(format!("    ! {}", impact::exposure_text(&topics)));
         }
         let loss = self.loss.as_ref().map(|loss| {
             let count = output::plural(loss.message_count, "message");

@@ -335,7 +335,13 @@ fn large_group_is_restored_completely() {
     timed(&format!("backup create {backup_dir}"));
     timed(&format!("backup verify {backup_dir} --scratch {}", cluster.dir.path().display()));
     let restored = restore(&cluster, &backup_dir);
-    assert_eq!(restored.ok("topic describe t"), cluster.ok("topic describe t"));
+    let describe = |cluster: &Cluster| {
+        let mut description = cluster.ok("topic describe t");
+        // The send rate is a measurement of the running node, so a backup does not contain it.
+        description["sent_bytes_per_second"] = 0.into();
+        description
+    };
+    assert_eq!(describe(&restored), describe(&cluster));
     let newest = |cluster: &Cluster| -> Vec<_> {
         let peeked = cluster.ok("message peek t --count 1");
         peeked["messages"].as_array().unwrap().iter().map(stored_parts).collect()

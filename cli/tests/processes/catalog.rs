@@ -201,6 +201,20 @@ fn restored_broker_group_keeps_the_retention_of_its_backup() {
     let settings = &a.ok("export")["settings"];
     assert_eq!(settings["retention"], "720h");
     assert_eq!(settings["retention_size"], 0);
+
+    // The loss of protection needs confirmation only while the cluster has a size limit.
+    a.ok("topic create long --retention 20d");
+    a.ok("topic update long --max-size 1MiB");
+    a.ok("topic update long --max-size 0");
+    a.ok("topic update long --max-size 1MiB");
+    a.ok("config set retention_size 1GiB --execute");
+    assert_eq!(
+        a.cli("topic update long --max-size 0").preview()["impact"]["loses_protection"],
+        true
+    );
+    a.ok("topic update long --retention 40d");
+    a.ok("config set retention 40d");
+    assert_eq!(a.cli("config set retention 41d").preview()["exposed_topic_count"], 1);
 }
 
 #[test]

@@ -46,6 +46,9 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     cluster.options = [options, SMALL_LOG.map(str::to_owned).to_vec()].concat();
     let nodes = 0..cluster.nodes.len();
     nodes.clone().for_each(|node| cluster.run(node));
+    eventually("the size limit is set", || {
+        cluster.cli("config set retention_size 4MiB --execute").status.success().then_some(())
+    });
     eventually("the log shrinks on every node", || {
         fill(cluster, "filler");
         let has_shrunk = |node| {

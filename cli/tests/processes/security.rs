@@ -393,10 +393,37 @@ fn start_with_bootstrap_user() -> Cluster {
 }
 
 #[test]
-fn commands_authenticate_with_the_bootstrap_user_variable() {
+fn restart_weakens_neither_authentication_nor_retention() {
     let mut cluster = start_with_bootstrap_user();
+    cluster.ok("topic create t");
+    cluster.nodes[0].stop();
+    cluster.options = vec!["--retention=1h".to_owned()];
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    eventually("the previous retention is in effect", || {
+        let log = cluster.nodes[0].log();
+        let texts = ["overrides a configured setting", "retention", "72h"];
+        log.lines().any(|line| texts.iter().all(|text| line.contains(text))).then_some(())
+    });
+
     cluster.cli_env.clear();
     assert!(!cluster.cli("cluster status").status.success(), "an unsigned request must fail");
+}
+
+#[test]
+fn recovery_key_creates_one_user() {
+    let mut cluster = start_with_bootstrap_user();
+    let key = "k".repeat(32);
+    std::fs::write(cluster.nodes[0].dir.join("recovery-key"), &key).unwrap();
+    cluster.cli_env = vec![("RAFTMQ_BOOTSTRAP_USER", "recovery:a-wrong-key".to_owned())];
+    assert!(!cluster.cli("user create intruder --super").status.success());
+
+    cluster.cli_env = vec![("RAFTMQ_BOOTSTRAP_USER", format!("recovery:{key}"))];
+    cluster.ok("user create rescue --super --secret-key a-new-secret-key");
+    assert!(!cluster.cli("user create second --super").status.success());
+
+    cluster.cli_env = vec![("RAFTMQ_BOOTSTRAP_USER", "rescue:a-new-secret-key".to_owned())];
+    cluster.ok("user list");
 }
 
 #[test]

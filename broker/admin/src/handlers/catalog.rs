@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use raftmq_core::config::{Config, duration_text};
+use raftmq_core::config::duration_text;
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq as wire;
+use raftmq_state::retention::LimitsChange;
 use tonic::Status;
+
+use super::{impact, run_blocking};
 
 /// The longest duration in a setting, which keeps sums of timestamps from overflowing.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -29,6 +32,14 @@ pub async fn update_settings(
         check_ports(node)?;
     }
     let previous = node.settings();
+    let settings = previous.merged(&update);
+    let limits =
+        LimitsChange { previous: previous.retention_limits(), next: settings.retention_limits() };
+    let exposed_topic_count = if request.execute || limits.previous == limits.next {
+        0
+    } else {
+        run_blocking(node, move |node| Ok(impact::exposed_topic_count(node, limits))).await?
+    };
     if request.execute {
         if update.require_auth() && !node.acl.borrow().has_super_user() {
             let text =
@@ -39,15 +50,15 @@ pub async fn update_settings(
     }
     Ok(wire::UpdateClusterSettingsResponse {
         previous: Some(previous.as_ref().clone()),
-        settings: Some(previous.merged(&update)),
+        settings: Some(settings),
+        exposed_topic_count,
         executed: request.execute,
     })
 }
 
 /// Rejects `require_auth` if it could be bypassed, as a node does for its configuration at startup.
 fn check_ports(node: &Node) -> Result<(), Status> {
-    let config = Config { require_auth: true, ..Config::clone(&node.config) };
-    match config.open_port_warnings().first().filter(|_| config.plaintext.is_none()) {
+    match node.config.auth_bypass() {
         Some(risk) => Err(Status::failed_precondition(format!(
             "require_auth could be bypassed, because {risk}; set tls_ca first"
         ))),

@@ -156,7 +156,12 @@ pub async fn settings(
         let effective = cluster_setting_texts(&node.settings());
         let in_catalog =
             cluster_setting_texts(&node.catalog().settings.clone().unwrap_or_default());
-        for (key, value) in in_catalog.into_iter().filter(|setting| effective.contains(setting)) {
+        let configured = cluster_setting_texts(&node.config.cluster_settings());
+        // A value that is neither stored nor configured comes from the catalog's safeguards.
+        let from_catalog = effective
+            .into_iter()
+            .filter(|setting| in_catalog.contains(setting) || !configured.contains(setting));
+        for (key, value) in from_catalog {
             if let Some(setting) = listed.settings.iter_mut().find(|setting| setting.key == key) {
                 setting.value = value;
                 setting.after_restart = None;

@@ -1,10 +1,11 @@
 //! Computes what a destructive request would delete in this broker group, for its preview.
 //!
-//! All functions block, and release the state lock between steps.
+//! The functions that count block, and release the state lock between steps.
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state as state;
+use raftmq_state::retention::{self, LimitsChange};
 use raftmq_state::{FIRST_LITE_QUEUE_ID, Queue, QueueCursor, State, Topic};
 use tonic::Status;
 
@@ -54,7 +55,7 @@ pub(super) fn of_group_deletion(node: &Node, name: &str) -> Result<wire::Impact,
 }
 
 /// Returns the messages that expire immediately after `update`, or `None` if the update does not
-/// shorten the time for which messages are kept.
+/// shorten the time for which messages are kept or reduce their protection.
 pub(super) fn of_topic_update(
     node: &Node,
     topic: &wire::TopicRecord,
@@ -64,6 +65,7 @@ pub(super) fn of_topic_update(
     let now_ms = node.now_ms();
     let default_ms = node.settings().retention_ms();
     let settings = topic.settings().merged(update.settings());
+    let exposure = of_exposure(node, topic.settings(), update);
     let mut impact = if settings.shortens_retention(topic.settings(), default_ms) {
         let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
         let since_ms = now_ms.saturating_sub(settings.effective_retention_ms(default_ms));
@@ -89,10 +91,46 @@ pub(super) fn of_topic_update(
             if expires { queue.max } else { queue.min }
         })
     } else {
-        return None;
+        return exposure;
     };
+    impact.loses_protection = exposure.is_some();
     impact.consumers.iter_mut().for_each(|consumer| consumer.offset_count = 0);
     Some(impact)
+}
+
+/// Returns an impact if `update` reduces the protection of a topic from `retention_size`.
+fn of_exposure(
+    node: &Node,
+    previous: &wire::TopicSettings,
+    update: &wire::UpdateTopic,
+) -> Option<wire::Impact> {
+    let limits = node.settings().retention_limits();
+    let limits = LimitsChange { previous: limits, next: limits };
+    retention::loses_protection(&previous.merged(update.settings()), previous, limits)
+        .then(|| wire::Impact { loses_protection: true, ..Default::default() })
+}
+
+/// Counts the topics of the cluster that lose protection from `retention_size` if its limits change.
+pub(super) fn exposed_topic_count(node: &Node, limits: LimitsChange) -> u64 {
+    let mut count = 0;
+    let mut last = (0, wire::catalog_entry::Kind::Topic, "".into());
+    loop {
+        let state = node.state.read();
+        let is_done = state.step(state.catalog.after(last.clone()), |(position, entry)| {
+            last.clone_from(position);
+            let own = entry.topic().map(|topic| topic.settings().clone());
+            let inherited = entry
+                .consumer_group()
+                .into_iter()
+                .flat_map(|group| [group.retry_retention, group.dead_letter_retention]);
+            for settings in inherited.flatten().map(wire::TopicSettings::from).chain(own) {
+                count += u64::from(retention::loses_protection(&settings, &settings, limits));
+            }
+        });
+        if is_done {
+            return count;
+        }
+    }
 }
 
 /// Counts the messages of a topic that precede `cutoff`, and those of them that are unconsumed.

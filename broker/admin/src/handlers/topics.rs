@@ -66,7 +66,7 @@ fn to_record(entry: &wire::CatalogEntry) -> wire::TopicRecord {
     wire::TopicRecord { name: entry.name.clone(), queue_count, settings, ..Default::default() }
 }
 
-/// Returns whether `request` gets only a preview: it sets a time after which messages are deleted,
+/// Returns whether `request` gets only a preview: it changes when messages are deleted,
 /// and lacks `execute`. The result depends on no state, so it is the same in every broker group.
 pub(crate) fn is_update_preview(request: &wire::UpdateTopicRequest) -> bool {
     !request.execute && request.settings().needs_preview()

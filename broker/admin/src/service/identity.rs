@@ -83,6 +83,16 @@ pub(super) fn check(node: &Node, method: &str, metadata: &MetadataMap) -> Result
     if node.has_stale_revision(&access) {
         return Err(Status::unavailable("the requesting user has just been changed; retry"));
     }
+    check_anonymous(node, method, metadata)
+}
+
+/// Rejects a client's request without a user if this node knows that authentication is required.
+pub(super) fn check_anonymous(
+    node: &Node,
+    method: &str,
+    metadata: &MetadataMap,
+) -> Result<(), Status> {
+    let access = user(metadata, AuthContext::default());
     let is_anonymous = access.user.is_none() && !metadata.contains_key(INTERNAL_HEADER);
     let creates_first_user = || method == "create_user" && !node.acl.borrow().has_super_user();
     // The nodes of one broker group may differ during a rolling restart that sets `require_auth`.

@@ -116,6 +116,7 @@ fn add_impact(sum: &mut Option<wire::Impact>, part: Option<wire::Impact>) {
     sum.delayed_count += part.delayed_count;
     sum.transaction_count += part.transaction_count;
     sum.is_truncated |= part.is_truncated;
+    sum.loses_protection |= part.loses_protection;
     sum.kept_dead_letter_count += part.kept_dead_letter_count;
     sum.consumers.extend(part.consumers);
     combine_consumers(&mut sum.consumers);

@@ -15,6 +15,7 @@ mod filter;
 mod identity;
 mod merge;
 mod method;
+mod recovery_key;
 mod server;
 mod suggestion;
 mod table;
@@ -109,7 +110,10 @@ impl AdminService {
             if !matches!(self.origin, AdminOrigin::PeerPort) {
                 request.metadata_mut().remove(LAST_HOP_HEADER);
             }
-            let access = self.admit(&call, &request).await?;
+            let is_recovery = matches!(self.origin, AdminOrigin::AdminPort)
+                && call.name == "create_user"
+                && recovery_key::redeem(&self.node, &request).await?;
+            let access = self.admit(&call, &request, is_recovery).await?;
             let is_audited = match self.origin {
                 _ if call.is_preview => false,
                 AdminOrigin::ThisNode => false,
@@ -124,6 +128,10 @@ impl AdminService {
                 AdminOrigin::AdminPort | AdminOrigin::Client(_) => {
                     identity::set_user(request.metadata_mut(), &access)
                 }
+            }
+            if is_recovery {
+                // This node vouches for the request, because the leader cannot see the key.
+                identity::set_internal(request.metadata_mut());
             }
             // A change to a shared resource reaches every broker group, whichever one is selected,
             // so its preview must cover all of them.
@@ -176,16 +184,24 @@ impl AdminService {
     }
 
     /// Authenticates and authorizes a request. Returns the caller's identity.
-    async fn admit(&self, call: &Call, request: &Request<()>) -> Result<AuthContext, Status> {
+    async fn admit(
+        &self,
+        call: &Call,
+        request: &Request<()>,
+        is_recovery: bool,
+    ) -> Result<AuthContext, Status> {
         let name = RequestName::Method(call.name);
         let connection = request.extensions().get::<Connection>();
         let from = connection.map_or(AuthContext::default().from, |peer| peer.address.ip());
         let anonymous = AuthContext { from, request: name, ..AuthContext::default() };
         let access = match &self.origin {
             AdminOrigin::ThisNode => return Ok(anonymous),
+            AdminOrigin::AdminPort if is_recovery => return Ok(anonymous),
             AdminOrigin::PeerPort => {
                 // A member that is addressed by its ID may lag behind the forwarding node.
-                if !request.metadata().contains_key(LAST_HOP_HEADER) {
+                if request.metadata().contains_key(LAST_HOP_HEADER) {
+                    identity::check_anonymous(&self.node, call.name, request.metadata())?;
+                } else {
                     identity::check(&self.node, call.name, request.metadata())?;
                 }
                 return Ok(identity::user(request.metadata(), anonymous));

@@ -22,6 +22,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::batch::{Batch, Limits, QueueReader};
 use super::progress;
 use super::target::{self, Append};
+use crate::report::Identity;
 use crate::{CatalogError, peer};
 
 const BATCH_MAX: Limits = Limits { messages: CHANGES_MAX, bytes: 1 << 20 };
@@ -455,6 +456,7 @@ impl Transfer<'_> {
                 ..Default::default()
             };
             let request = Append {
+                sender: Identity::of(node),
                 topic: Protobuf(wire::TopicRecord::clone(&self.topic)),
                 command: Protobuf(command),
                 version: Protobuf(catalog.version()),

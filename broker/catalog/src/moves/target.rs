@@ -167,7 +167,7 @@ impl Import {
         if known_id != Some(step.move_id) {
             self.check_start(node)?;
         }
-        self.check_sender(node)?;
+        check_sender(node, &self.sender, &self.version)?;
         let reserve = || node.reserve_disk(&[self.records.len()]);
         let _reservation = (!self.is_urgent).then(reserve).transpose()?;
         let record = self.propose(node).await?;
@@ -203,16 +203,6 @@ impl Import {
         Ok(applied??)
     }
 
-    /// Rejects a source that has been replaced. It could open its own copy here, after which its
-    /// successor would delete messages that the copy lacks.
-    fn check_sender(&self, node: &Node) -> Result<(), HandleError> {
-        if self.sender.is_member_of(&node.catalog()) {
-            return Ok(());
-        }
-        check_catalog(node, &self.version)?;
-        Err(unavailable("its catalog lacks the source; see `raftmq cluster status`".to_owned()))
-    }
-
     fn check_start(&self, node: &Node) -> Result<(), HandleError> {
         let Protobuf(step) = &self.step;
         let running = node.state.read().catalog.running_move(&step.topic);
@@ -237,8 +227,22 @@ impl Import {
                 self.topic_bytes
             )));
         }
-        Ok(())
+        check_size_limit(node, self.topic_bytes)
     }
+}
+
+/// Fails if `incoming_bytes` would make `retention_size` delete messages, which may be unconsumed.
+fn check_size_limit(node: &Node, incoming_bytes: u64) -> Result<(), HandleError> {
+    let Some(limit) = node.effective_size_limit() else { return Ok(()) };
+    let log_bytes = node.raft.log().disk_bytes();
+    if incoming_bytes > limit.saturating_sub(log_bytes) {
+        return Err(unavailable(format!(
+            "its log has {log_bytes} bytes, so {incoming_bytes} more would exceed the \
+             retention_size of {limit} bytes and delete its oldest messages; raise the limit with \
+             `raftmq config set retention_size SIZE`"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the queues that an import has added. It releases the state lock between steps.
@@ -260,9 +264,24 @@ fn moved_queues(node: &Node, import: &wire::ImportRecord) -> Vec<(QueueId, Queue
     }
 }
 
+/// Rejects a source that has been replaced. It could write its own copy here, after which its
+/// successor would delete messages that the copy lacks.
+fn check_sender(
+    node: &Node,
+    sender: &Identity,
+    version: &Protobuf<wire::CatalogVersion>,
+) -> Result<(), HandleError> {
+    if sender.member_in(&node.catalog()).is_some() {
+        return Ok(());
+    }
+    check_catalog(node, version)?;
+    Err(unavailable("its catalog lacks the source; see `raftmq cluster status`".to_owned()))
+}
+
 /// Appends messages to a topic. One that is not in the catalog is created if necessary.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Append {
+    pub(super) sender: Identity,
     /// The topic in the source.
     pub(super) topic: Protobuf<wire::TopicRecord>,
     pub(super) command: Protobuf<wire::AppendMoved>,
@@ -291,8 +310,16 @@ impl Append {
         let Protobuf(command) = &self.command;
         let wire::TopicRecord { name, queue_count, settings, uid, .. } = self.topic.0.clone();
         check_groups(node, &command.queues, &[], &self.version)?;
+        check_sender(node, &self.sender, &self.version)?;
         if node.state.read().catalog.is_vacated() {
             return Err(unavailable("it is being drained".to_owned()));
+        }
+        // A merge of lite topics was checked at its start, and sends may be waiting for it.
+        // Outside of a drain, other batches are ordinary traffic, such as returned dead letters.
+        let is_drain =
+            self.sender.member_in(&node.catalog()).is_some_and(|member| member.is_draining);
+        if is_drain && command.move_id == 0 {
+            check_size_limit(node, command.records.len() as u64)?;
         }
         let _reservation = node.reserve_disk(&[command.records.len()])?;
         if uid == 0 && node.topic_id(&name).is_err() {

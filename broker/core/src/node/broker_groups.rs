@@ -61,13 +61,29 @@ impl Node {
     /// Returns whether this broker group's own copy of the catalog lists it. That is not the case
     /// before it has joined a cluster, or if it runs on restored or copied data.
     pub fn is_in_catalog(&self) -> bool {
-        self.is_listed_in(&self.catalog())
+        let catalog = self.catalog();
+        let name = &self.config.broker_group;
+        catalog.find_member(name, self.raft.broker_group_id(), &self.peer_addresses()).is_some()
     }
 
-    /// Returns whether `catalog` lists this broker group. It does not take the state lock.
-    pub(crate) fn is_listed_in(&self, catalog: &wire::CatalogHeader) -> bool {
-        let member = catalog.member_named(&self.config.broker_group);
-        member.is_some_and(|member| member.is(self.raft.broker_group_id(), &self.peer_addresses()))
+    /// Returns whether this node has tiered storage, or the catalog records that its data was written with it.
+    pub fn is_tiered(&self) -> bool {
+        let state = self.state.read();
+        let member = state.catalog.header.member(state.catalog.local_member_id);
+        self.config.tiered_storage_url.is_some() || member.is_some_and(|member| member.is_tiered)
+    }
+
+    /// Returns the size of the log, in bytes, above which `retention_size` deletes messages, if it
+    /// does. It may scan the manifest.
+    pub fn effective_size_limit(&self) -> Option<u64> {
+        let limit = self.settings().retention_bytes();
+        // Deleting a local segment also deletes all remote segments, which are older, even if they are
+        // unconsumed. So the size limit does not apply. Nor does a limit that was chosen to upload segments.
+        let is_unlimited = limit == 0
+            || self.is_tiered()
+            || self.catalog().owner().is_some_and(|owner| owner.is_tiered)
+            || self.raft.store().manifest().has_remote();
+        (!is_unlimited).then_some(limit)
     }
 
     /// Returns whether this broker group is in its catalog, and the owner has not rejected it.

@@ -172,17 +172,17 @@ pub struct Node {
 impl Node {
     /// Returns the cluster-wide settings that are in effect: those of the catalog if it has any, or
     /// else the configured ones. The catalog cannot disable a configured `require_auth`.
-    /// Restored or copied data keeps its recorded `require_auth`.
+    /// The configuration cannot weaken the catalog's safeguards.
     pub fn settings(&self) -> Arc<wire::ClusterSettings> {
         let published = self.catalog_settings.borrow();
         let mut settings = published.stored.as_ref().unwrap_or(&self.configured_settings).clone();
-        if settings.require_auth() {
-            return settings;
-        }
-        let secured = published.header.recorded_require_auth.then(|| published.header.clone());
+        let own = wire::Safeguards::of(&settings);
+        let mut safeguards =
+            published.header.safeguards.map_or(own, |recorded| recorded.strengthened_by(own));
         drop(published);
-        if self.config.require_auth || secured.is_some_and(|header| !self.is_listed_in(&header)) {
-            Arc::make_mut(&mut settings).require_auth = Some(true);
+        safeguards.require_auth |= self.config.require_auth;
+        if safeguards != own {
+            safeguards.apply_to(Arc::make_mut(&mut settings));
         }
         settings
     }
@@ -190,11 +190,7 @@ impl Node {
     /// Returns whether the catalog requires authentication. A request without a user then comes
     /// from a node that has not applied that setting.
     pub fn catalog_requires_auth(&self) -> bool {
-        self.catalog_settings
-            .borrow()
-            .stored
-            .as_ref()
-            .is_some_and(|settings| settings.require_auth())
+        self.catalog_settings.borrow().header.requires_auth()
     }
 
     /// Returns the number of pulls that are long polling on this node.

@@ -95,10 +95,22 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
             if let Err(error) = node.raft.reclaim(disk::is_low_on_space(&node)).await {
                 tracing::warn!(%error, "failed to delete expired segments");
             }
-            node.raft.problems.update(Problem::TieredStorage, node.raft.tier_failure());
+            let problem = node.raft.tier_failure().or_else(|| describe_suspended_limit(&node));
+            node.raft.problems.update(Problem::TieredStorage, problem);
             report_space_holders(&node).await;
         }
     })
+}
+
+/// Describes why `retention_size` has no effect, if this node has lost its tiered storage.
+fn describe_suspended_limit(node: &Node) -> Option<String> {
+    let is_suspended = node.config.tiered_storage_url.is_none()
+        && node.is_tiered()
+        && node.settings().retention_bytes() > 0;
+    let text = "retention_size is suspended, because this broker group has run with tiered storage; \
+                set tiered_storage_url, or to delete the excess messages, run `raftmq config set \
+                retention_size 0` and then set the limit again";
+    is_suspended.then(|| text.to_owned())
 }
 
 /// Waits for the next round. The wait is short while a disk is nearly full, or if `has_more`
@@ -365,17 +377,14 @@ fn compute_cutoffs(node: &Node, expired_ms: Option<u64>) -> Cutoffs {
     let mut cutoffs = Cutoffs { by_age: expired, overall: expired };
     // With tiered storage, excess segments are uploaded instead. Consumed messages are deleted
     // early only if uploads fail and sends are being rejected.
-    if node.config.tiered_storage_url.is_some()
+    if config.tiered_storage_url.is_some()
         && (node.raft.tier_write_failure().is_none()
             || node.disk_budget.send_block_reason().is_none())
     {
         return cutoffs;
     }
-    // Deleting a local segment also deletes all remote segments, which are older, even if they are
-    // unconsumed. So the size limit does not apply.
-    let is_tiered = config.tiered_storage_url.is_some() || manifest.has_remote();
-    let retention_bytes = node.settings().retention_bytes();
-    let exceeds_size_limit = |total| !is_tiered && retention_bytes > 0 && total > retention_bytes;
+    let size_limit = node.effective_size_limit();
+    let exceeds_size_limit = |total: u64| size_limit.is_some_and(|limit| total > limit);
     let mut usage = Usage::from_manifest(node, node.raft.log_start_index());
     if usage.shortfall == 0 && !exceeds_size_limit(usage.total) {
         return cutoffs;

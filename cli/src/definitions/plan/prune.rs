@@ -97,6 +97,7 @@ fn deletion(kind: ResourceKind, name: &str, request: Request, loss: Option<Impac
         loss,
         moves: Vec::new(),
         shortens_retention: false,
+        exposed_topic_count: 0,
         requests: vec![request],
         errors: Vec::new(),
     }
