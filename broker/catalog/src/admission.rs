@@ -160,7 +160,12 @@ impl Admit {
             LimitsChange { previous: report.retention.0, next: node.settings().retention_limits() },
         );
         preview.replaces_member = replaced.is_some();
-        let stricter = node.settings().retention_limits().stricter_than(report.retention.0);
+        let mut enforced = report.retention.0;
+        // A log that exceeds its limit shows that the limit has been suspended.
+        if !report.is_tiered && report.log_bytes > enforced.size_bytes {
+            enforced.size_bytes = 0;
+        }
+        let stricter = node.settings().retention_limits().stricter_than(enforced);
         preview.shorter_retention_ms = stricter.time_ms;
         preview.smaller_retention_bytes = stricter.size_bytes;
         if request.execute {

@@ -90,6 +90,8 @@ pub(crate) async fn run(node: &Node) {
     resume_adding_queues(node).await;
     loop {
         let number = *requested.borrow_and_update();
+        // A failure means that this node has lost its leadership, which the round reports.
+        let _deposed = record_tiered_storage(node).await;
         let version = node.catalog().version();
         let (outcome, rejection) = round(node).await;
         let updated = fence::update(node, version, &outcome).await;
@@ -113,6 +115,19 @@ pub(crate) async fn run(node: &Node) {
             () = sleep_aligned(interval) => (),
         }
     }
+}
+
+/// Sets `is_tiered` in the local copy, so that the flag does not depend on the owner being reachable.
+/// The owner sets its own flag with a new revision.
+async fn record_tiered_storage(node: &Node) -> Result<()> {
+    if node.config.tiered_storage_url.is_none() || is_owner(node) {
+        return Ok(());
+    }
+    let mut writer = Writer::acquire(node).await;
+    let member = writer.header.member(writer.local_member_id);
+    let Some(member) = member.filter(|member| !member.is_tiered).cloned() else { return Ok(()) };
+    writer.put_member(wire::CatalogMember { is_tiered: true, ..member });
+    writer.commit().await
 }
 
 /// Adds the queues that a previous leader was still adding.

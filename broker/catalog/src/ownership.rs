@@ -151,6 +151,14 @@ async fn preview_promotion(
     let mut others = catalog.members.clone();
     others.retain(|member| member.member_id != local_member_id);
     let founds_cluster = !node.is_in_cluster();
+    // The owner's settings are the standard for new members, so a promotion must not lower it.
+    if !founds_cluster && catalog.owner().is_some_and(|owner| own.tls() < owner.tls_level()) {
+        return reject(
+            "it accepts plaintext connections that the owner did not; restart it with the owner's \
+             tls_ca and allow_plaintext"
+                .to_owned(),
+        );
+    }
     // A restored broker group ignores the members in its copy, because it may be a test copy.
     let mut asked = node.other_members();
     for other in &listed {

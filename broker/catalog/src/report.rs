@@ -62,7 +62,9 @@ pub(crate) struct Report {
     /// Whether `tiered_storage_url` is set.
     pub(crate) has_tiered_storage: bool,
     /// See [`Node::is_tiered`].
-    is_tiered: bool,
+    pub(crate) is_tiered: bool,
+    /// The size of the leader's local log.
+    pub(crate) log_bytes: u64,
 }
 
 impl Report {
@@ -99,6 +101,7 @@ impl Report {
             has_sync_flush: matches!(config.flush, FlushMode::Sync),
             has_tiered_storage: config.tiered_storage_url.is_some(),
             is_tiered: node.is_tiered(),
+            log_bytes: node.raft.log().disk_bytes(),
         }
     }
 

@@ -183,29 +183,34 @@ fn check_history(catalog: &wire::CatalogHeader, report: &Report) -> Result<()> {
     Err(report.rejection(&format!("its catalog has changes that the cluster lacks; review them with `raftmq catalog admit {name}`")))
 }
 
-/// Records the addresses of a member whose nodes have changed, and that it has tiered storage.
+/// Records the addresses of a member, that it has tiered storage, and the owner's TLS level.
 pub(crate) async fn update_member(node: &Node, report: &Report) -> Result<()> {
-    let outdated = |catalog: &wire::CatalogHeader| {
-        report
-            .member_in(catalog)
-            .filter(|member| {
-                member.peer_addresses != report.peer_addresses
-                    || report.has_tiered_storage && !member.is_tiered
-            })
-            .cloned()
-    };
-    if outdated(&node.catalog()).is_none() {
+    if updated_member(node, &node.catalog(), report).is_none() {
         return Ok(());
     }
     let mut writer = Writer::acquire_as_owner(node).await?;
-    let Some(member) = outdated(&writer.header) else { return Ok(()) };
+    let Some(member) = updated_member(node, &writer.header, report) else { return Ok(()) };
     writer.next_revision();
-    writer.put_member(wire::CatalogMember {
-        peer_addresses: report.peer_addresses.clone(),
-        is_tiered: report.has_tiered_storage,
-        ..member
-    });
+    writer.put_member(member);
     writer.commit().await
+}
+
+/// Returns the member that `report` describes, if `catalog` lists it with other values.
+fn updated_member(
+    node: &Node,
+    catalog: &wire::CatalogHeader,
+    report: &Report,
+) -> Option<wire::CatalogMember> {
+    let listed = report.member_in(catalog)?;
+    let mut member = listed.clone();
+    member.peer_addresses.clone_from(&report.peer_addresses);
+    // Without a size limit, the member may report a flag that the operator has just cleared.
+    let has_size_limit = node.settings().retention_bytes() > 0;
+    member.is_tiered |= report.has_tiered_storage || report.is_tiered && has_size_limit;
+    if member.member_id == catalog.owner_member_id {
+        member.set_tls_level(report.tls());
+    }
+    (member != *listed).then_some(member)
 }
 
 fn read_changes(node: &Node, report: &Report) -> Result<Changes> {

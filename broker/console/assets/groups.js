@@ -13,7 +13,10 @@ import { queuesCard } from './queues.js';
 import { remoteTable, table } from './table.js';
 import { action, badge, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, status, tiles } from './ui.js';
 
-const CLIENT_TYPES = { PUSH_CONSUMER: t('Push consumer'), SIMPLE_CONSUMER: t('Simple consumer'), PULL_CONSUMER: t('Pull consumer'), REMOTING: t('Remoting client') };
+const CLIENT_TYPES = {
+  PUSH_CONSUMER: t('Push consumer'), SIMPLE_CONSUMER: t('Simple consumer'), PULL_CONSUMER: t('Pull consumer'), REMOTING: t('Remoting client'),
+  JSON_API: 'HTTP API',
+};
 
 const attemptsField = (value) => ({
   label: t('Maximum delivery attempts'), type: 'number', value, min: 1, max: 1000, hint: t('A message becomes a dead letter after its last attempt fails.'),
@@ -282,7 +285,7 @@ export const groupsPage = ([name], query) => (name ? groupPage(name, query) : [
     columns: [
       { title: t('Name'), cell: (it) => link(it.name, 'groups', it.name), sort: 'NAME' },
       { title: t('Status'), cell: groupStatus },
-      { title: t('Members'), numeric: true, class: 'wide-only', cell: (it) => ifKnown(it.member_count, number), sort: 'MEMBERS' },
+      { title: t('Members'), help: t('The highest number in any broker group'), numeric: true, class: 'wide-only', cell: (it) => ifKnown(it.member_count, number), sort: 'MEMBERS' },
       { title: t('Topics'), numeric: true, class: 'wide-only', cell: (it) => number(it.topic_count), sort: 'TOPICS' },
       { title: t('Lag'), numeric: true, cell: (it) => number(it.lag_count), sort: 'COUNT' },
       { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: oldest, sort: 'AGE' },

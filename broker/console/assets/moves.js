@@ -29,7 +29,7 @@ const movesCard = ({ moves, move_count }, draining) => card({
   empty: t('No topic is moving.'),
   columns: [
     { title: t('Topic'), class: 'truncate', cell: ({ topic }) => link(topic, 'topics', topic) },
-    { title: t('Broker groups'), cell: ({ source, target }) => `${source} → ${target}` },
+    { title: t('Broker groups'), class: 'wide-only', cell: ({ source, target }) => `${source} → ${target}` },
     { title: t('Status'), cell: moveStatus },
     { title: t('Progress'), numeric: true, cell: progress },
   ],

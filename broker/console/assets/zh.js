@@ -323,6 +323,7 @@ export default {
   'Sign in': '登录',
   'Sign out': '退出登录',
   'Simple consumer': 'SimpleConsumer',
+  'The highest number in any broker group': '各 Broker 组中的最大值',
   'Size': '大小',
   'Skip to content': '跳到正文',
   'Some messages cannot be sent or received.': '部分消息无法发送或接收。',

@@ -49,13 +49,13 @@ def groups(browser, cluster):
 
 def failed_consumer(browser, cluster):
     """Checks how the pages show a consumer that has failed a message and left."""
-    cluster.fail_delivery("refunder", "refunds")
-    for address in ["#/groups?search=refunder", "#/groups/refunder", "#/topics/refunds"]:
+    cluster.fail_delivery("courier", "waybills")
+    for address in ["#/groups?search=courier", "#/groups/courier", "#/topics/waybills"]:
         browser.open(address)
         browser.sees("No members", within=".badge.warning")
     browser.open("#/groups?search=shipping")
     assert browser.texts("tbody td")[1:3] == ["Active", "1"], browser.texts("tbody td")
-    browser.open("#/messages?topic=refunds&open=0:0")
+    browser.open("#/messages?topic=waybills&open=0:0")
     browser.press("History")
     browser.sees("Failed", "retry at", within=".timeline")
 
