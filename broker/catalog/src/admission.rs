@@ -160,14 +160,7 @@ impl Admit {
             LimitsChange { previous: report.retention.0, next: node.settings().retention_limits() },
         );
         preview.replaces_member = replaced.is_some();
-        let mut enforced = report.retention.0;
-        // A log that exceeds its limit shows that the limit has been suspended.
-        if !report.is_tiered && report.log_bytes > enforced.size_bytes {
-            enforced.size_bytes = 0;
-        }
-        let stricter = node.settings().retention_limits().stricter_than(enforced);
-        preview.shorter_retention_ms = stricter.time_ms;
-        preview.smaller_retention_bytes = stricter.size_bytes;
+
         if request.execute {
             let writer = Writer::acquire_as_owner(node).await?;
             if ![0, preview.fingerprint].contains(&request.fingerprint)
@@ -233,11 +226,22 @@ fn compare(
     let placed = entries.iter().filter(|entry| !entry.is_deleted() && entry.may_be_in(member_id));
     let mut placed: BTreeMap<_, _> =
         placed.map(|entry| ((entry.kind, entry.name.clone()), entry)).collect();
+    let mut enforced = limits.previous;
+    // A log that exceeds its limit shows that the limit has been suspended.
+    if !report.is_tiered && report.log_bytes > enforced.size_bytes {
+        enforced.size_bytes = 0;
+    }
+    let stricter = limits.next.stricter_than(enforced);
     let mut preview = wire::AdmitBrokerGroupResponse {
         peer_addresses: report.peer_addresses.clone(),
+        shorter_retention_ms: stricter.time_ms,
+        smaller_retention_bytes: stricter.size_bytes,
         ..Default::default()
     };
     let mut fingerprint = report.broker_group_id;
+    for limit in [stricter.time_ms, stricter.size_bytes] {
+        fingerprint = xxh3_64_with_seed(&limit.to_le_bytes(), fingerprint);
+    }
     let groups: BTreeMap<_, _> = entries
         .iter()
         .filter_map(|entry| Some((entry.name.as_str(), entry.consumer_group()?)))

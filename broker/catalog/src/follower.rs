@@ -117,17 +117,14 @@ pub(crate) async fn run(node: &Node) {
     }
 }
 
-/// Sets `is_tiered` in the local copy, so that the flag does not depend on the owner being reachable.
-/// The owner sets its own flag with a new revision.
+/// Sets `is_tiered` in the local copy, so that the flag depends on no other server.
+/// It uses no revision, with which an outdated owner would diverge.
 async fn record_tiered_storage(node: &Node) -> Result<()> {
-    if node.config.tiered_storage_url.is_none() || is_owner(node) {
+    if node.config.tiered_storage_url.is_none() {
         return Ok(());
     }
     let mut writer = Writer::acquire(node).await;
-    let member = writer.header.member(writer.local_member_id);
-    let Some(member) = member.filter(|member| !member.is_tiered).cloned() else { return Ok(()) };
-    writer.put_member(wire::CatalogMember { is_tiered: true, ..member });
-    writer.commit().await
+    if writer.mark_tiered(writer.local_member_id) { writer.commit().await } else { Ok(()) }
 }
 
 /// Adds the queues that a previous leader was still adding.
@@ -389,7 +386,14 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
     let has_complete_deletion =
         oldest_deletion.is_some_and(|revision| revision <= header.confirmed_revision);
     let is_confirmed = changes.is_confirmed;
-    if changes.is_whole || header.version() != own.version() || has_complete_deletion {
+    let has_tiered_owner =
+        |catalog: &wire::CatalogHeader| catalog.owner().is_some_and(|owner| owner.is_tiered);
+    let has_new_flag = has_tiered_owner(header) && !has_tiered_owner(&node.catalog());
+    if changes.is_whole
+        || header.version() != own.version()
+        || has_complete_deletion
+        || has_new_flag
+    {
         apply(node, own, changes).await?;
         // The next fetch confirms the new version to the owner.
         shared(node).request_round();
@@ -426,6 +430,12 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
     writer.local_member_id = member.member_id;
     let deletions = classify(own, &changes, deletions(node, &changes).await?);
     writer.header = changes.header.0;
+    // A relay may not know the local flag. Only the removal of the size limit clears it.
+    let has_size_limit =
+        writer.header.settings.as_ref().is_some_and(|settings| settings.retention_bytes() > 0);
+    if own.is_tiered && has_size_limit {
+        writer.mark_tiered(writer.local_member_id);
+    }
     writer.is_partial = true;
     // The deletions are committed first, because they free names and make topics restorable.
     let mut has_deletions = !deletions.is_empty();

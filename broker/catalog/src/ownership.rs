@@ -152,7 +152,7 @@ async fn preview_promotion(
     others.retain(|member| member.member_id != local_member_id);
     let founds_cluster = !node.is_in_cluster();
     // The owner's settings are the standard for new members, so a promotion must not lower it.
-    if !founds_cluster && catalog.owner().is_some_and(|owner| own.tls() < owner.tls_level()) {
+    if own.is_in_catalog && catalog.owner().is_some_and(|owner| own.tls() < owner.tls_level()) {
         return reject(
             "it accepts plaintext connections that the owner did not; restart it with the owner's \
              tls_ca and allow_plaintext"

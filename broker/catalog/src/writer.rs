@@ -148,14 +148,17 @@ impl<'a> Writer<'a> {
         self.next_revision();
         self.header.version.get_or_insert_default().epoch += 1;
         // The owner's flag protects all members from `retention_size`, so it moves with the ownership.
-        let was_tiered = self.header.owner().is_some_and(|owner| owner.is_tiered);
-        if let Some(owner) =
-            self.header.members.iter_mut().find(|member| member.member_id == member_id)
-        {
-            owner.is_tiered |= was_tiered;
+        if self.header.owner().is_some_and(|owner| owner.is_tiered) {
+            self.mark_tiered(member_id);
         }
         self.header.owner_member_id = member_id;
         self.fence = wire::Fence::None;
+    }
+
+    /// Sets `is_tiered` of a member, and returns whether that has changed the header.
+    pub(crate) fn mark_tiered(&mut self, member_id: u64) -> bool {
+        let member = self.header.members.iter_mut().find(|member| member.member_id == member_id);
+        member.is_some_and(|member| !std::mem::replace(&mut member.is_tiered, true))
     }
 
     /// Adds a member, or replaces the one with the same `member_id` and inherits its `is_tiered`.

@@ -150,10 +150,10 @@ async fn a_client_cannot_impersonate_a_peer() {
     }
 
     // The service that trusts the forwarded identity of a caller is available only on the peer
-    // port.
+    // port. Even there, it rejects a request without an identity, which a stale node may forward.
     let config = &cluster.configs[0];
     for (address, expected) in
-        [(&config.client_listen, Grpc::Unimplemented), (&config.peer_listen, Grpc::Ok)]
+        [(&config.client_listen, Grpc::Unimplemented), (&config.peer_listen, Grpc::Unavailable)]
     {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
         let mut admin = AdminClient::new(endpoint.connect().await.unwrap());
