@@ -40,26 +40,34 @@ async fn decide(node: &Node, outcome: &Result<()>) -> Option<wire::Fence> {
         // The owner's own round cannot refute a rollback that a member's fetch has revealed.
         Ok(()) => is_follower.then_some(wire::Fence::None),
         Err(CatalogError::NotMember(_)) => Some(wire::Fence::Rejected),
-        Err(CatalogError::RolledBack { shares_history, .. }) => {
-            let may_lack_revocations = *shares_history && node.settings().require_auth();
-            (is_owner(node) || may_lack_revocations).then_some(wire::Fence::RolledBack)
+        // A copy that shares the owner's history may lack revocations too.
+        Err(CatalogError::RolledBack { shares_history, .. })
+            if is_owner(node) || *shares_history && node.settings().require_auth() =>
+        {
+            Some(wire::Fence::RolledBack)
         }
-        Err(CatalogError::OwnerUnavailable { .. }) if node.fence() != wire::Fence::Rejected => {
-            let newest = newest_copy(node).await?;
+        Err(error) if error.lacks_owner() && node.fence() != wire::Fence::Rejected => {
+            let mut copies = newer_copies(node).await;
+            if matches!(error, CatalogError::RolledBack { .. }) {
+                // The members that have followed the rolled-back owner must not fence this one.
+                let version = node.catalog().version();
+                copies.retain(|copy| copy.descends_from(version));
+            }
+            let newest = copies.into_iter().max_by_key(wire::CatalogHeader::version)?;
             supersedes(&newest, &Report::of(node)).then_some(wire::Fence::Rejected)
         }
         Err(_) => None,
     }
 }
 
-/// Returns the newest reachable copy of this cluster's catalog, except for the current owner's copy. An owner
+/// Returns the reachable newer copies of this cluster's catalog, except for the current owner's copy. An owner
 /// may run on older data, which only its response to a fetch shows.
-async fn newest_copy(node: &Node) -> Option<wire::CatalogHeader> {
+async fn newer_copies(node: &Node) -> Vec<wire::CatalogHeader> {
     let catalog = node.catalog();
     let version = catalog.version();
     let mut known = shared(node).known_broker_groups();
     known.retain(|other| other.catalog().cluster_id == version.cluster_id);
-    let newest_epoch = known.iter().map(|other| other.catalog().epoch).max()?;
+    let newest_epoch = known.iter().map(|other| other.catalog().epoch).max().unwrap_or_default();
     known.retain(|other| {
         let is_current_owner = other.is_catalog_owner && other.catalog().epoch == newest_epoch;
         other.catalog() > version
@@ -67,11 +75,9 @@ async fn newest_copy(node: &Node) -> Option<wire::CatalogHeader> {
             && !peer::is_local(node, other)
             && node.trusts_broker_groups()
     });
-    let copies = peer::describe_all(node, &catalog, &known).await;
+    let mut copies = peer::describe_all(node, &catalog, &known).await;
+    copies.retain(|copy| copy.version().cluster_id == version.cluster_id);
     copies
-        .into_iter()
-        .filter(|copy| copy.version().cluster_id == version.cluster_id)
-        .max_by_key(|copy| copy.version())
 }
 
 /// Returns whether `copy` may have revocations that `own` cannot fetch.

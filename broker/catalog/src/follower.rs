@@ -18,7 +18,7 @@ use crate::report::Report;
 use crate::shared::{POLL_INTERVAL, shared};
 use crate::source::{Changes, Fetch};
 use crate::successor::{self, Evidence};
-use crate::writer::{Writer, is_owner, read_all};
+use crate::writer::{Writer, has_tiered_owner, is_owner, read_all};
 use crate::{effects, fence, founding, monitor, owner, peer, source};
 
 /// The time for which a change waits for the owner. It covers an election in that broker group.
@@ -193,8 +193,7 @@ async fn follow_unless_replaced(node: &Node, has_listing: bool) -> Result<()> {
         confirm_ownership(node).await?;
     }
     let outcome = follow(node).await;
-    let lacks_owner =
-        matches!(outcome, Err(CatalogError::OwnerUnavailable { .. })) && !is_owner(node);
+    let lacks_owner = outcome.as_ref().is_err_and(CatalogError::lacks_owner) && !is_owner(node);
     if lacks_owner && evidence == Evidence::Weak {
         return Err(successor::rejection(node));
     }
@@ -330,7 +329,7 @@ async fn follow(node: &Node) -> Result<()> {
     };
     let relays: Vec<_> = sources.filter(|other| !peer::is_same(other, &source)).collect();
     let outcome = fetch_from_owner(node, &source).await;
-    if matches!(outcome, Err(CatalogError::OwnerUnavailable { .. })) {
+    if outcome.as_ref().is_err_and(CatalogError::lacks_owner) {
         // The round reports the owner's outage even if a relay responds.
         fetch_from_relays(node, relays).await;
     }
@@ -386,8 +385,6 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
     let has_complete_deletion =
         oldest_deletion.is_some_and(|revision| revision <= header.confirmed_revision);
     let is_confirmed = changes.is_confirmed;
-    let has_tiered_owner =
-        |catalog: &wire::CatalogHeader| catalog.owner().is_some_and(|owner| owner.is_tiered);
     let has_new_flag = has_tiered_owner(header) && !has_tiered_owner(&node.catalog());
     if changes.is_whole
         || header.version() != own.version()
@@ -429,11 +426,13 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
     let member = own.member_in(&changes.header.0).ok_or(CatalogError::Conflict)?;
     writer.local_member_id = member.member_id;
     let deletions = classify(own, &changes, deletions(node, &changes).await?);
+    let loses_tiered_owner =
+        has_tiered_owner(&writer.header) && !has_tiered_owner(&changes.header.0);
     writer.header = changes.header.0;
-    // A relay may not know the local flag. Only the removal of the size limit clears it.
+    // The source may lack a flag that suspends the size limit here. Only removing the limit clears it.
     let has_size_limit =
         writer.header.settings.as_ref().is_some_and(|settings| settings.retention_bytes() > 0);
-    if own.is_tiered && has_size_limit {
+    if (own.is_tiered || loses_tiered_owner) && has_size_limit {
         writer.mark_tiered(writer.local_member_id);
     }
     writer.is_partial = true;

@@ -60,6 +60,11 @@ pub(crate) fn is_owner(node: &Node) -> bool {
         && node.is_in_cluster()
 }
 
+/// Returns whether the owner's tiered storage suspends `retention_size` in all members.
+pub(crate) fn has_tiered_owner(catalog: &wire::CatalogHeader) -> bool {
+    catalog.owner().is_some_and(|owner| owner.is_tiered)
+}
+
 /// Sets or clears the fence, unless the local copy no longer has `version`.
 pub(crate) async fn set_fence(
     node: &Node,
@@ -148,7 +153,7 @@ impl<'a> Writer<'a> {
         self.next_revision();
         self.header.version.get_or_insert_default().epoch += 1;
         // The owner's flag protects all members from `retention_size`, so it moves with the ownership.
-        if self.header.owner().is_some_and(|owner| owner.is_tiered) {
+        if has_tiered_owner(&self.header) {
             self.mark_tiered(member_id);
         }
         self.header.owner_member_id = member_id;
