@@ -465,7 +465,10 @@ fn message_count(node: &Node, name: &str, pending: &BTreeMap<TopicId, u64>) -> u
     let mut from = QueueId(0);
     loop {
         let state = node.state.read();
-        let Some(topic) = state.topic(name) else { return count };
+        // The incomplete copy of a move has no name yet.
+        let copy = state.moves.import(name).map(|import| TopicId(import.topic_id));
+        let topic_id = state.topic(name).map(|topic| topic.record.id()).or(copy);
+        let Some(topic) = topic_id.and_then(|id| state.topics.get(&id)) else { return count };
         let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
             from = queue_id.next();
             count += queue.count_from(queue.min);

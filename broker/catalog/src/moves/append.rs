@@ -455,10 +455,12 @@ impl Transfer<'_> {
                 move_id: self.copy.map_or(0, |copy| copy.planned.id),
                 ..Default::default()
             };
+            let is_fenced = node.state.read().move_role(self.topic.id()).is_fenced();
             let request = Append {
                 sender: Identity::of(node),
                 topic: Protobuf(wire::TopicRecord::clone(&self.topic)),
                 command: Protobuf(command),
+                is_urgent: is_fenced && self.copy.is_some(),
                 version: Protobuf(catalog.version()),
             };
             target::flatten(member, peer::call(node, member, &request, timeout).await)?;

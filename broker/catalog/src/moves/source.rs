@@ -73,6 +73,11 @@ pub(super) async fn run(
     {
         return Ok(());
     }
+    if outcome == Outcome::Source {
+        // The end of the move purges the target's copy. The start of an attempt makes the target keep
+        // a copy whose messages this log lacks. A target that is down must not block a cancellation.
+        drop(Box::pin(Attempt::begin(node, topic, planned)).await);
+    }
     change(node, Kind::Topic, topic, &|current| {
         let is_running = |entry: &&wire::CatalogEntry| {
             entry.moves().first().is_some_and(|first| first.id == planned.id)

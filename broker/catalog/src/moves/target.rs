@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::Status;
 
+use super::size_limit;
 use crate::report::Identity;
 use crate::shared::shared;
 use crate::{effects, peer};
@@ -166,8 +167,16 @@ impl Import {
         let known_id = node.state.read().moves.import(&step.topic).map(|import| import.move_id);
         if known_id != Some(step.move_id) {
             self.check_start(node)?;
+            size_limit::admit_move(node, step, self.topic_bytes).await?;
         }
         check_sender(node, &self.sender, &self.version)?;
+        // The retries of a waiting move would otherwise fill the log with their first steps.
+        let running = node.state.read().catalog.running_move(&step.topic);
+        let is_retry = step.begin.is_some()
+            && running.is_some_and(|running| known_id == Some(running.id) && !running.is_cancelled);
+        let needs_room = !self.is_urgent && (is_retry || !self.records.is_empty());
+        let _room =
+            needs_room.then(|| size_limit::reserve(node, self.payload_bytes())).transpose()?;
         let reserve = || node.reserve_disk(&[self.records.len()]);
         let _reservation = (!self.is_urgent).then(reserve).transpose()?;
         let record = self.propose(node).await?;
@@ -227,22 +236,8 @@ impl Import {
                 self.topic_bytes
             )));
         }
-        check_size_limit(node, self.topic_bytes)
+        Ok(())
     }
-}
-
-/// Fails if `incoming_bytes` would make `retention_size` delete messages, which may be unconsumed.
-fn check_size_limit(node: &Node, incoming_bytes: u64) -> Result<(), HandleError> {
-    let Some(limit) = node.effective_size_limit() else { return Ok(()) };
-    let log_bytes = node.raft.log().disk_bytes();
-    if incoming_bytes > limit.saturating_sub(log_bytes) {
-        return Err(unavailable(format!(
-            "its log has {log_bytes} bytes, so {incoming_bytes} more would exceed the \
-             retention_size of {limit} bytes and delete its oldest messages; raise the limit with \
-             `raftmq config set retention_size SIZE`"
-        )));
-    }
-    Ok(())
 }
 
 /// Returns the queues that an import has added. It releases the state lock between steps.
@@ -285,6 +280,8 @@ pub(super) struct Append {
     /// The topic in the source.
     pub(super) topic: Protobuf<wire::TopicRecord>,
     pub(super) command: Protobuf<wire::AppendMoved>,
+    /// Whether sends wait for this batch, which may then exceed `retention_size`.
+    pub(super) is_urgent: bool,
     pub(super) version: Protobuf<wire::CatalogVersion>,
 }
 
@@ -314,13 +311,8 @@ impl Append {
         if node.state.read().catalog.is_vacated() {
             return Err(unavailable("it is being drained".to_owned()));
         }
-        // A merge of lite topics was checked at its start, and sends may be waiting for it.
-        // Outside of a drain, other batches are ordinary traffic, such as returned dead letters.
-        let is_drain =
-            self.sender.member_in(&node.catalog()).is_some_and(|member| member.is_draining);
-        if is_drain && command.move_id == 0 {
-            check_size_limit(node, command.records.len() as u64)?;
-        }
+        let bytes = prost::Message::encoded_len(command);
+        let _room = (!self.is_urgent).then(|| size_limit::reserve(node, bytes)).transpose()?;
         let _reservation = node.reserve_disk(&[command.records.len()])?;
         if uid == 0 && node.topic_id(&name).is_err() {
             let create = wire::CreateTopic {

@@ -1,8 +1,8 @@
 //! The topics that consumer groups consume in other broker groups, but not yet in this one.
 //!
 //! A consumer group gets its cursors in a broker group with its first receive there. Until then,
-//! lag and previews count the messages from its start position. The information is node-local and
-//! never affects delivery. `tasks::remote_consumers` fetches it on demand.
+//! lag, previews and early deletion count the messages from its start position. The information is
+//! node-local. `tasks::remote_consumers` fetches it on demand.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -10,8 +10,9 @@ use futures::future::BoxFuture;
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
-use raftmq_state::State;
 use raftmq_state::command::{self, Command, EncodedCommand};
+use raftmq_state::retention::Rule;
+use raftmq_state::{State, Topic};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -82,59 +83,46 @@ impl Node {
     }
 }
 
-/// Starts the consumer groups that read an `until-consumed` topic only in other broker groups, because
-/// older disks or a backup may lack their cursors. A leader needs one listing per member and term.
-#[derive(Default)]
-pub(super) struct Adoption {
-    term: Option<u64>,
-    /// The IDs of the broker groups that need no further listing in `term`.
-    done: BTreeSet<u64>,
-}
-
-impl Adoption {
-    /// Queries the remaining members. One that does not respond is left for the next call, so that its
-    /// outage does not stop retention. Fails if a command cannot be proposed.
-    pub(super) async fn run(&mut self, node: &Node) -> Result<(), ProposeError> {
-        let term = node.leading_term();
-        if self.term != term {
-            *self = Self { term, done: BTreeSet::new() };
-        }
-        let members = node.other_members();
-        if members.iter().all(|member| self.done.contains(&member.broker_group_id)) {
-            return Ok(());
-        }
-        if node.spawn_blocking(has_until_consumed_topic).await == Some(false) {
-            self.done.extend(members.iter().map(|member| member.broker_group_id));
-            return Ok(());
-        }
-        let mut others = node.other_broker_groups().await;
-        others.retain(|other| !self.done.contains(&other.route.broker_group_id));
-        for other in others {
-            let Some(pairs) = node.list_consumers(&other).await else { continue };
-            for ids in pairs {
-                let Some(command) = start_command(node, ids) else { continue };
-                // The applier rejects the command if a deletion or a move has intervened.
-                let _rejected = node.proposer.propose_encoded(command).await?;
-            }
-            self.done.insert(other.route.broker_group_id);
-        }
-        Ok(())
+/// Refreshes [`Node::unstarted_ids`] before a trim, and starts those consumer groups in the topics that keep
+/// unconsumed messages. A member that does not respond is skipped, so that its outage does not stop
+/// retention. `retention_ms` is the cluster's retention. Fails if a command cannot be proposed.
+pub(super) async fn adopt(node: &Node, retention_ms: u64) -> Result<(), ProposeError> {
+    {
+        // The lock prevents an earlier refresh from overwriting the result.
+        let _refresh = node.cluster_view.remote_consumers.next_refresh_at.lock().await;
+        node.fetch_remote_consumers().await;
     }
+    for ids in node.unstarted_ids(|_| true) {
+        let Some(command) = start_command(node, ids, retention_ms) else { continue };
+        // The applier rejects the command if a deletion or a move has intervened.
+        let _rejected = node.proposer.propose_encoded(command).await?;
+    }
+    Ok(())
 }
 
-fn has_until_consumed_topic(node: &Node) -> bool {
-    let found = node
-        .state
-        .filter_map_topics(|topic| topic.record.settings().until_consumed().then_some(()));
+/// Returns whether the retention rule of any topic depends on consumption.
+pub(super) fn any_topic_keeps_unconsumed(node: &Node, retention_ms: u64) -> bool {
+    let topic_ids = node.state.filter_map_topics(|topic| Some(topic.id()));
+    let found = node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
+        keeps_unconsumed(state, state.topics.get(topic_id)?, retention_ms).then_some(())
+    });
     !found.is_empty()
 }
 
-/// Returns the command that starts a consumer group at the oldest messages, if the topic is `until-consumed`.
-fn start_command(node: &Node, ids: GroupTopic) -> Option<EncodedCommand> {
+fn keeps_unconsumed(state: &State, topic: &Topic, retention_ms: u64) -> bool {
+    let mut rules =
+        topic.queues.iter().filter_map(|queue| Rule::of(state, topic, queue, retention_ms));
+    rules.any(|rule| matches!(rule, Rule::Unconsumed | Rule::UnconsumedAndUnexpired(_)))
+}
+
+/// Returns the command that starts a consumer group at the oldest messages, if the topic keeps unconsumed ones.
+fn start_command(node: &Node, ids: GroupTopic, retention_ms: u64) -> Option<EncodedCommand> {
     let state = node.state.read();
     state.groups.get(&ids.group)?;
-    let topic =
-        state.topics.get(&ids.topic).filter(|topic| topic.record.settings().until_consumed())?;
+    let topic = state
+        .topics
+        .get(&ids.topic)
+        .filter(|topic| keeps_unconsumed(&state, topic, retention_ms))?;
     let subscribe = Command::Subscribe(wire::Subscribe {
         group_id: ids.group.get(),
         topic_id: ids.topic.get(),

@@ -25,6 +25,7 @@
 //! - A message is deleted by age only if it was not in flight during the last retention period.
 //! - A reader that has opened a segment can read it to the end.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -42,7 +43,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::disk;
 use super::relocation::{self, Progress, RELOCATE_BYTES_MAX, RELOCATE_MAX};
-use super::remote_consumers::Adoption;
+use super::remote_consumers;
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::{CHANGES_MAX, Command, Reference, RelocatedRecord};
@@ -74,7 +75,6 @@ const QUEUE_SCAN_MAX: usize = 500;
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut has_more = false;
-        let mut adoption = Adoption::default();
 
         loop {
             tokio::select! {
@@ -83,12 +83,7 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
             }
             node.retention_rounds.fetch_add(1, Ordering::Relaxed);
             let is_leader = node.leading_term().is_some();
-            has_more = is_leader
-                && node.may_expire_messages()
-                && adoption.run(&node).await.is_ok()
-                // The confirmation may have expired during the queries.
-                && node.may_expire_messages()
-                && run_round(&node).await;
+            has_more = is_leader && node.may_expire_messages() && run_round(&node).await;
             if is_leader {
                 expire_segments(&node).await;
             }
@@ -160,6 +155,11 @@ async fn run_round(node: &Node) -> bool {
             node.spawn_blocking(move |node| oldest_in_use(node, before, pinned_since_ms)).await;
         before_log_index = in_use.unwrap_or_default();
     }
+    if before_log_index > node.state.read().trimmed_before && !node.other_members().is_empty() {
+        let confirmed = confirm_cutoff(node, &cutoffs, retention_ms, age_limit_ms);
+        let Some(cutoff) = confirmed.await else { return false };
+        before_log_index = before_log_index.min(cutoff);
+    }
     if before_log_index > node.state.read().trimmed_before {
         tracing::info!(
             before_log_index = before_log_index.get(),
@@ -199,6 +199,26 @@ async fn run_round(node: &Node) -> bool {
         }
     }
     has_more
+}
+
+/// Returns the cutoff that also respects the consumer groups of the other members, which retention
+/// queries only if consumption affects the trim. Returns `None` if the round must end.
+async fn confirm_cutoff(
+    node: &Node,
+    cutoffs: &Cutoffs,
+    retention_ms: u64,
+    age_limit_ms: Option<u64>,
+) -> Option<LogIndex> {
+    let find = move |node: &Node| remote_consumers::any_topic_keeps_unconsumed(node, retention_ms);
+    if !cutoffs.deletes_consumed && !node.spawn_blocking(find).await? {
+        return Some(cutoffs.overall);
+    }
+    remote_consumers::adopt(node, retention_ms).await.ok()?;
+    let current = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms)).await?;
+    // The catalog's confirmation, the settings and the moves may have changed during the queries.
+    let limit = move_limit(node)?;
+    let may_trim = node.may_expire_messages() && node.settings().retention_ms() == retention_ms;
+    may_trim.then_some(current.overall.min(limit))
 }
 
 /// Returns the log index up to which moves allow a trim, if they allow one. An unfinished copy holds
@@ -329,6 +349,8 @@ struct Cutoffs {
     by_age: LogIndex,
     /// The cutoff by age, size limit or low disk space, whichever is highest.
     overall: LogIndex,
+    /// Whether `overall` includes consumed messages because a disk is nearly full.
+    deletes_consumed: bool,
 }
 
 /// The local segments according to the manifest, and the disk space that they use.
@@ -374,7 +396,7 @@ fn compute_cutoffs(node: &Node, expired_ms: Option<u64>) -> Cutoffs {
         expired = if is_too_old { LogIndex(segment.next_index) } else { expired };
         is_too_old || segment.state() == manifest::State::Expired
     });
-    let mut cutoffs = Cutoffs { by_age: expired, overall: expired };
+    let mut cutoffs = Cutoffs { by_age: expired, overall: expired, deletes_consumed: false };
     // With tiered storage, excess segments are uploaded instead. Consumed messages are deleted
     // early only if uploads fail and sends are being rejected.
     if config.tiered_storage_url.is_some()
@@ -404,6 +426,7 @@ fn compute_cutoffs(node: &Node, expired_ms: Option<u64>) -> Cutoffs {
         {
             break;
         }
+        cutoffs.deletes_consumed |= frees_space && next_index > expired;
         cutoffs.overall = next_index.max(expired);
         usage.remove(&segment);
     }
@@ -449,7 +472,25 @@ fn stored_by_ms(store: &StateStore, log_index: LogIndex) -> u64 {
 fn oldest_unconsumed(node: &Node) -> (LogIndex, Option<TopicQueue>) {
     // Read the applied index first, so that the scan below sees every message up to that index.
     let before = LogIndex(node.raft.applied().position.map_or(0, |applied| applied.index + 1));
-    first_enqueued(node, before, |ids| Some(node.state.read().unconsumed_offsets(ids)))
+    let starts = unstarted_offsets(node);
+    first_enqueued(node, before, |ids| {
+        let offsets = node.state.read().unconsumed_offsets(ids);
+        let start = starts.get(&(ids.topic, ids.queue)).copied().unwrap_or(offsets.start);
+        Some(start.min(offsets.start)..offsets.end)
+    })
+}
+
+/// Returns the lowest start position in each queue among the consumer groups that have read its topic
+/// only in other broker groups.
+fn unstarted_offsets(node: &Node) -> BTreeMap<(TopicId, QueueId), QueueOffset> {
+    let mut starts = BTreeMap::new();
+    for ids in node.unstarted_ids(|_| true) {
+        for (queue_id, _, cursor) in node.start_cursors(ids).unwrap_or_default() {
+            let start = starts.entry((ids.topic, queue_id)).or_insert(cursor.next_offset);
+            *start = cursor.next_offset.min(*start);
+        }
+    }
+    starts
 }
 
 /// Names in the leader's status what holds the disk space, for as long as it rejects sends.

@@ -113,7 +113,8 @@ impl ApplyContext<'_> {
     }
 
     /// Ends the export and the import of a topic, unless its new catalog entry still needs them.
-    pub(super) fn reconcile_moves(&mut self, entry: &wire::CatalogEntry) {
+    /// An entry from another history of the catalog does not show that the source has the messages.
+    pub(super) fn reconcile_moves(&mut self, entry: &wire::CatalogEntry, is_same_history: bool) {
         let name = &entry.name;
         let member_id = self.state.catalog.local_member_id;
         // The records may stem from another member, whose backup this broker group has restored.
@@ -135,7 +136,7 @@ impl ApplyContext<'_> {
         if let Some(import) = self.state.moves.import(name)
             && inbound.is_none_or(|planned| planned.id != import.move_id)
         {
-            if self.has_incomplete_copy(name) && !self.stays_in_source(entry) {
+            if self.has_incomplete_copy(name) && !(is_same_history && self.stays_in_source(entry)) {
                 self.keep_incomplete_copy(name);
             } else {
                 self.end_import(name);
