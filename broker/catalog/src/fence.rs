@@ -1,39 +1,74 @@
 //! Decides after each round of `follower` whether this broker group is fenced.
 //!
-//! The response to the round's fetch decides. Without one, the newest reachable copy does.
+//! The response to the round's fetch decides. Whatever it is, a broker group is also fenced if a
+//! reachable copy has an access change that a whole round has failed to fetch; see `access`.
 
 use futures::future::{BoxFuture, select_ok};
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq as wire;
 
+use crate::access::{self, Missed};
 use crate::error::{CatalogError, Result};
 use crate::peer;
 use crate::report::Report;
 use crate::shared::shared;
 use crate::writer::{Writer, is_owner, set_fence};
 
-/// Sets or lifts the fence after a round that started with the copy `version`.
+/// The access changes that the previous rounds of this leader have found missing.
+#[derive(Default)]
+pub(crate) struct Findings {
+    /// The changes that the last round has seen, or `None` before the first round.
+    missed: Option<Vec<Missed>>,
+    /// The change for which this broker group is fenced. Its holder may have become unreachable.
+    cause: Option<Missed>,
+}
+
+/// Sets or lifts the fence after a round that started with the copy `version`. Fails with the reason
+/// while a missed access change fences this broker group.
 pub(crate) async fn update(
     node: &Node,
     version: wire::CatalogVersion,
     outcome: &Result<()>,
+    findings: &mut Findings,
 ) -> Result<()> {
+    let catalog = node.catalog();
     // A failure does not apply to a copy that a promotion has changed since.
-    let version = if outcome.is_ok() { node.catalog().version() } else { version };
+    let version = if outcome.is_ok() { catalog.version() } else { version };
     let previous = node.fence();
-    let fenced = match decide(node, outcome).await {
+    let verdict = decide(node, outcome);
+    let is_rejected = verdict.unwrap_or(previous) == wire::Fence::Rejected;
+    let cause = if is_rejected { None } else { find_cause(node, findings).await };
+    let has_caught_up = findings.cause.as_ref().is_some_and(|cause| cause.is_settled_in(&catalog));
+    let fenced = match verdict {
+        _ if cause.is_some() => set_fence(node, catalog.version(), wire::Fence::RolledBack).await,
         Some(fence) => set_fence(node, version, fence).await,
+        None if has_caught_up && previous == wire::Fence::RolledBack => {
+            set_fence(node, catalog.version(), wire::Fence::None).await
+        }
         None => Ok(()),
     };
+    let unsettled = findings.cause.take().filter(|_| !has_caught_up);
+    findings.cause = unsettled.or(cause).filter(|_| node.fence() == wire::Fence::RolledBack);
     if node.fence() != wire::Fence::None || matches!(outcome, Err(CatalogError::RolledBack { .. }))
     {
         adopt_require_auth(node, node.fence() != previous).await?;
     }
-    fenced
+    findings.cause.as_ref().map_or(fenced, |cause| Err(cause.to_error()))
 }
 
-/// Returns the fence that this broker group needs, or `None` if it keeps the current one.
-async fn decide(node: &Node, outcome: &Result<()>) -> Option<wire::Fence> {
+/// Returns a missed access change that requires a fence. An existing fence gets no round of grace.
+async fn find_cause(node: &Node, findings: &mut Findings) -> Option<Missed> {
+    let is_fenced = node.fence() != wire::Fence::None;
+    // A new leader has not probed the members yet, and must not lift the fence for that reason.
+    let asks_all = is_fenced && findings.missed.is_none();
+    let extra = if asks_all { node.other_members() } else { Vec::new() };
+    let previous = findings.missed.take().unwrap_or_default();
+    let missed = access::find_missed(node, &previous, extra).await;
+    findings.missed.insert(missed).iter().find(|missed| missed.is_overdue || is_fenced).cloned()
+}
+
+/// Returns the fence that the outcome of a round demands, or `None` if it allows the current one.
+fn decide(node: &Node, outcome: &Result<()>) -> Option<wire::Fence> {
     // A broker group without a copy has no owner, and nothing that could be outdated.
     let is_follower = node.catalog().owner()?.name != node.config.broker_group;
     match outcome {
@@ -46,49 +81,8 @@ async fn decide(node: &Node, outcome: &Result<()>) -> Option<wire::Fence> {
         {
             Some(wire::Fence::RolledBack)
         }
-        Err(error) if error.lacks_owner() && node.fence() != wire::Fence::Rejected => {
-            let mut copies = newer_copies(node).await;
-            if matches!(error, CatalogError::RolledBack { .. }) {
-                // The members that have followed the rolled-back owner must not fence this one.
-                let version = node.catalog().version();
-                copies.retain(|copy| copy.descends_from(version));
-            }
-            let newest = copies.into_iter().max_by_key(wire::CatalogHeader::version)?;
-            supersedes(&newest, &Report::of(node)).then_some(wire::Fence::Rejected)
-        }
         Err(_) => None,
     }
-}
-
-/// Returns the reachable newer copies of this cluster's catalog, except for the current owner's copy. An owner
-/// may run on older data, which only its response to a fetch shows.
-async fn newer_copies(node: &Node) -> Vec<wire::CatalogHeader> {
-    let catalog = node.catalog();
-    let version = catalog.version();
-    let mut known = shared(node).known_broker_groups();
-    known.retain(|other| other.catalog().cluster_id == version.cluster_id);
-    let newest_epoch = known.iter().map(|other| other.catalog().epoch).max().unwrap_or_default();
-    known.retain(|other| {
-        let is_current_owner = other.is_catalog_owner && other.catalog().epoch == newest_epoch;
-        other.catalog() > version
-            && !is_current_owner
-            && !peer::is_local(node, other)
-            && node.trusts_broker_groups()
-    });
-    let mut copies = peer::describe_all(node, &catalog, &known).await;
-    copies.retain(|copy| copy.version().cluster_id == version.cluster_id);
-    copies
-}
-
-/// Returns whether `copy` may have revocations that `own` cannot fetch.
-fn supersedes(copy: &wire::CatalogHeader, own: &Report) -> bool {
-    let version = own.version();
-    let can_follow = own.member_in(copy).is_some()
-        && copy.descends_from(version)
-        && own.tls() != wire::TlsLevel::None;
-    // A diverged owner gets the rollback fence from a fetch. A rejection would prevent its promotion.
-    let is_owned = own.member_in(copy) == copy.owner();
-    copy.requires_auth() && copy.version() > version && !can_follow && !is_owned
 }
 
 /// Enables authentication if the cluster has, so that a fence keeps out anonymous clients.

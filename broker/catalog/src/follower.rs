@@ -87,6 +87,7 @@ pub(crate) async fn run(node: &Node) {
     let shared = shared(node);
     let mut requested = shared.requested_round.subscribe();
     let mut succeeded_at = Instant::now();
+    let mut findings = fence::Findings::default();
     resume_adding_queues(node).await;
     loop {
         let number = *requested.borrow_and_update();
@@ -94,7 +95,7 @@ pub(crate) async fn run(node: &Node) {
         let _deposed = record_tiered_storage(node).await;
         let version = node.catalog().version();
         let (outcome, rejection) = round(node).await;
-        let updated = fence::update(node, version, &outcome).await;
+        let updated = fence::update(node, version, &outcome, &mut findings).await;
         let error = updated.and(outcome).err();
         if error.is_none() {
             succeeded_at = Instant::now();
@@ -193,7 +194,8 @@ async fn follow_unless_replaced(node: &Node, has_listing: bool) -> Result<()> {
         confirm_ownership(node).await?;
     }
     let outcome = follow(node).await;
-    let lacks_owner = outcome.as_ref().is_err_and(CatalogError::lacks_owner) && !is_owner(node);
+    let lacks_owner =
+        matches!(outcome, Err(CatalogError::OwnerUnavailable { .. })) && !is_owner(node);
     if lacks_owner && evidence == Evidence::Weak {
         return Err(successor::rejection(node));
     }

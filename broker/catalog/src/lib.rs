@@ -19,11 +19,12 @@
 //! |---|---|
 //! | `changes`, `ownership`, `bootstrap_user` | the operations of admin requests and clients |
 //! | `placement`, `load`, `moves` | the broker groups of each topic, and the transfer of its data |
-//! | `follower`, `fence`, `successor`, `founding`, `monitor` | the background work of every leader |
+//! | `follower`, `fence`, `access`, `successor`, `founding`, `monitor` | the background work of every leader |
 //! | `owner`, `admission`, `source` | the requests of other broker groups |
 //! | `writer`, `effects` | the commands that update the local copy |
 //! | `peer`, `shared`, `report`, `error` | calls to other leaders, and common types |
 
+mod access;
 mod admission;
 mod bootstrap_user;
 mod changes;
@@ -70,6 +71,7 @@ pub fn register_requests(registry: &mut RequestRegistry) {
     registry.register::<admission::Admit>();
     registry.register::<admission::ListItems>();
     registry.register::<peer::Describe>();
+    registry.register::<access::DescribeAccess>();
     registry.register::<load::MeasureLoad>();
     registry.register::<load::CheckDrained>();
     moves::register_requests(registry);

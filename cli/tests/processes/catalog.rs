@@ -548,6 +548,36 @@ fn rolled_back_owner_cannot_hide_a_revocation_by_forgetting_a_member_and_transfe
 }
 
 #[test]
+fn revocation_on_the_shorter_fork_fences_only_the_longer_one() {
+    let has_eve =
+        |cluster: &Cluster| field_values(&cluster.ok("user list")["users"], "name").contains("eve");
+    let mut secured = Secured::start();
+    let [mut a, mut b, mut c] = secured.run_three("--require-auth=true");
+    change_until(&a, "user create eve", |_| has_eve(&b));
+    c.nodes[0].kill();
+    a.nodes[0].stop();
+    let mut older = standalone("a");
+    copy_data(&a, &mut older);
+    restart(&mut a);
+    change_until(&a, "user delete eve", |_| !has_eve(&b));
+
+    b.nodes[0].kill();
+    copy_data(&older, &mut a);
+    secured.restart_name_server();
+    restart(&mut a);
+    restart(&mut c);
+    for name in ["t", "u"] {
+        let line = format!("topic create {name} --broker-groups c");
+        change_until(&a, &line, |_| topics(&c).contains(name));
+    }
+    a.nodes[0].kill();
+    restart(&mut b);
+    wait_for_warning(&c, "a change to users or require_auth that broker group b has");
+    assert!(c.cli("user list").err().contains("does not follow the catalog"));
+    assert!(!has_eve(&b));
+}
+
+#[test]
 fn forgotten_member_requires_authentication_while_the_owner_is_down() {
     let rejects_anonymous = |cluster: &Cluster| {
         let output = cluster.command("user list").env_remove("RAFTMQ_BOOTSTRAP_USER").output();
