@@ -13,13 +13,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::CatalogError;
 use crate::peer;
+use crate::report::Report;
 use crate::shared::shared;
 use crate::writer::read_after;
 
 /// An access change that the local copy lacks.
 #[derive(Clone)]
 pub(crate) struct Missed {
-    holder: wire::CatalogMember,
+    pub(crate) holder: wire::CatalogMember,
     /// The holder's version when the change was first seen.
     version: wire::CatalogVersion,
     /// Whether a whole round has since failed to fetch the change.
@@ -90,7 +91,10 @@ async fn examine(node: &Node, holder: &wire::CatalogMember, previous: &[Missed])
     }
     let own = node.spawn_blocking(Access::read).await?;
     let missed = Missed { holder: holder.clone(), version: header.version(), is_overdue: false };
-    own.lacks_change_in(&copy).then_some(missed)
+    // A forgotten or replaced member can fetch no later change.
+    let is_removed =
+        header.descends_from(catalog.version()) && Report::of(node).member_in(header).is_none();
+    (is_removed || own.lacks_change_in(&copy)).then_some(missed)
 }
 
 /// Returns whether the changes in `copy` stem from the cluster, and not from a forgotten broker group.

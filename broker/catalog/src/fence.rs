@@ -23,6 +23,15 @@ pub(crate) struct Findings {
     cause: Option<Missed>,
 }
 
+impl Findings {
+    /// Returns a broker group whose access change the local copy still lacks, unless that has fenced it.
+    pub(crate) fn pending_holder(&self, node: &Node) -> Option<&wire::CatalogMember> {
+        let catalog = node.catalog();
+        let missed = self.missed.iter().flatten().find(|missed| !missed.is_settled_in(&catalog))?;
+        (node.fence() == wire::Fence::None).then_some(&missed.holder)
+    }
+}
+
 /// Sets or lifts the fence after a round that started with the copy `version`. Fails with the reason
 /// while a missed access change fences this broker group.
 pub(crate) async fn update(
@@ -56,15 +65,22 @@ pub(crate) async fn update(
     findings.cause.as_ref().map_or(fenced, |cause| Err(cause.to_error()))
 }
 
-/// Returns a missed access change that requires a fence. An existing fence gets no round of grace.
+/// Returns a missed access change that requires a fence. A fence whose cause is unknown gets no round of
+/// grace.
 async fn find_cause(node: &Node, findings: &mut Findings) -> Option<Missed> {
     let is_fenced = node.fence() != wire::Fence::None;
     // A new leader has not probed the members yet, and must not lift the fence for that reason.
     let asks_all = is_fenced && findings.missed.is_none();
     let extra = if asks_all { node.other_members() } else { Vec::new() };
+    let has_cause = findings.cause.is_some();
     let previous = findings.missed.take().unwrap_or_default();
     let missed = access::find_missed(node, &previous, extra).await;
-    findings.missed.insert(missed).iter().find(|missed| missed.is_overdue || is_fenced).cloned()
+    findings
+        .missed
+        .insert(missed)
+        .iter()
+        .find(|missed| missed.is_overdue || is_fenced && !has_cause)
+        .cloned()
 }
 
 /// Returns the fence that the outcome of a round demands, or `None` if it allows the current one.

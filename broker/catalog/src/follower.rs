@@ -95,6 +95,10 @@ pub(crate) async fn run(node: &Node) {
         let _deposed = record_tiered_storage(node).await;
         let version = node.catalog().version();
         let (outcome, rejection) = round(node).await;
+        if let Some(holder) = findings.pending_holder(node) {
+            // The round may have used another source. If this fetch fails too, the update sets the fence.
+            let _failed = fetch(node, holder).await;
+        }
         let updated = fence::update(node, version, &outcome, &mut findings).await;
         let error = updated.and(outcome).err();
         if error.is_none() {
