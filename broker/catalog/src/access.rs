@@ -1,7 +1,7 @@
 //! Finds the access changes that another copy has and the local one lacks. An access change creates,
 //! updates or deletes a user, or enables `require_auth`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use raftmq_core::node::Node;
@@ -106,9 +106,14 @@ fn is_witness(
     let is_member = |other: &wire::CatalogMember| {
         catalog.find_member(&other.name, other.broker_group_id, &other.peer_addresses).is_some()
     };
+    // A member's ID is the revision at which it joined, so the local history cannot have forgotten a later one.
+    let common = last_common_revision(catalog, copy);
+    let has_valid_owner = copy
+        .owner()
+        .is_some_and(|owner| is_member(owner) || common > 0 && owner.member_id > common);
     is_member(holder)
         || copy.descends_from(catalog.version())
-        || copy.promotion_epoch == catalog.promotion_epoch && copy.owner().is_some_and(is_member)
+        || copy.promotion_epoch >= catalog.promotion_epoch && has_valid_owner
 }
 
 /// The part of a copy that determines who has access.
@@ -116,8 +121,8 @@ fn is_witness(
 pub(crate) struct Access {
     header: Protobuf<wire::CatalogHeader>,
     is_partial: bool,
-    /// The revisions of the users that exist.
-    user_revisions: BTreeSet<u64>,
+    /// The revision of each user that exists, by its ID.
+    user_revisions: BTreeMap<u64, u64>,
     /// The revision of the last user entry, which may be an incomplete deletion.
     last_revision: u64,
 }
@@ -131,7 +136,7 @@ impl Access {
         Self {
             header: Protobuf(record.header.unwrap_or_default()),
             is_partial: record.is_partial,
-            user_revisions: existing.map(|entry| entry.revision).collect(),
+            user_revisions: existing.map(|entry| (entry.id, entry.revision)).collect(),
             last_revision: users.iter().map(|entry| entry.revision).max().unwrap_or(0),
         }
     }
@@ -139,11 +144,15 @@ impl Access {
     fn lacks_change_in(&self, other: &Self) -> bool {
         let common = last_common_revision(&self.header.0, &other.header.0);
         // A complete deletion leaves no entry, so only the absence of the user shows it.
-        let mut common_users = self.user_revisions.range(..=common);
+        // A user with a later revision may be new, or an update of the deleted one.
+        let may_have_deleted = other.header.0.confirmed_revision > common;
+        let is_deleted = |(id, revision): (&u64, &u64)| {
+            !other.user_revisions.contains_key(id) && (*revision <= common || may_have_deleted)
+        };
         other.is_partial
             || !self.header.0.requires_auth()
             || other.last_revision > common
-            || common_users.any(|revision| !other.user_revisions.contains(revision))
+            || self.user_revisions.iter().any(is_deleted)
     }
 }
 

@@ -18,6 +18,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after its last request for which another broker group counts as running.
 const CALLER_TTL: Duration = Duration::from_secs(5);
 const APPLICANTS_MAX: usize = 100;
+const CALLERS_MAX: usize = 100;
 
 /// A change to one item that waits for the owner's next command.
 pub(crate) struct PendingChange {
@@ -53,8 +54,8 @@ pub(crate) struct Shared {
     pub(crate) last_listing: Mutex<Option<wire::ListClusterResponse>>,
     /// The running members that no name server lists, without their addresses.
     pub(crate) probed: Mutex<Vec<wire::BrokerGroup>>,
-    /// The last broker group whose fetch has shown a newer copy, and the time of that fetch.
-    pub(crate) newer_caller: Mutex<Option<(wire::BrokerGroup, Instant)>>,
+    /// The broker groups whose fetches have shown changes that the local copy lacks, and the time of each fetch.
+    callers: Mutex<Vec<(wire::BrokerGroup, Instant)>>,
     /// The last report of each member that has fetched from this node, by name.
     pub(crate) followers: watch::Sender<BTreeMap<String, Report>>,
     applicants: Mutex<Vec<Applicant>>,
@@ -111,17 +112,29 @@ impl Shared {
         names.find(|name| catalog.member_named(name).is_none()).cloned()
     }
 
-    /// Returns the listed and the probed broker groups, and a recent caller that is neither.
+    /// Returns the listed and the probed broker groups, and the recent callers that are neither.
     pub(crate) fn known_broker_groups(&self) -> Vec<wire::BrokerGroup> {
         let mut known = self.listed.lock().clone();
         known.extend_from_slice(&self.probed.lock());
-        if let Some((caller, called_at)) = self.newer_caller.lock().clone()
-            && called_at.elapsed() < CALLER_TTL
-            && known.iter().all(|other| other.broker_group_id != caller.broker_group_id)
-        {
-            known.push(caller);
+        for (caller, called_at) in self.callers.lock().iter() {
+            if called_at.elapsed() < CALLER_TTL
+                && known.iter().all(|other| other.broker_group_id != caller.broker_group_id)
+            {
+                known.push(caller.clone());
+            }
         }
         known
+    }
+
+    /// Records a caller that has changes which the local copy lacks.
+    pub(crate) fn record_caller(&self, report: &Report) {
+        let mut callers = self.callers.lock();
+        callers.retain(|(other, called_at)| {
+            called_at.elapsed() < CALLER_TTL && other.broker_group_id != report.broker_group_id
+        });
+        if callers.len() < CALLERS_MAX {
+            callers.push((report.to_broker_group(), Instant::now()));
+        }
     }
 
     /// Records whether the owner has rejected the last request of a broker group.

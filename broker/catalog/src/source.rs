@@ -12,7 +12,6 @@ use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use crate::error::{CatalogError, Result};
 use crate::report::Report;
@@ -64,6 +63,13 @@ impl BrokerRequest for Fetch {
             node.raft.confirm_leadership().await.map_err(|_| ProposeError::NotLeader)?;
             let report = &self.0;
             let version = node.catalog().version();
+            if report.is_in_catalog
+                && report.version().cluster_id == version.cluster_id
+                && !node.catalog().descends_from(report.version())
+            {
+                // Neither the local copy nor the name servers need to know the caller.
+                shared(node).record_caller(report);
+            }
             if let Err(error) = check_rollback(node, report) {
                 if is_owner(node) {
                     // The member's next fetch repeats this after a failure.
@@ -93,10 +99,7 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
     let own = Report::of(node);
     let is_same_cluster = report.version().cluster_id == own.version().cluster_id;
     let is_behind = is_same_cluster && report.is_in_catalog && report.version() > own.version();
-    if is_behind {
-        // Neither an older copy nor the name servers need to know the caller.
-        *shared(node).newer_caller.lock() = Some((report.to_broker_group(), Instant::now()));
-    }
+
     if is_behind || !node.is_in_cluster() {
         return Err(CatalogError::Unavailable(format!(
             "broker group {} has revision {} of the catalog, which is not the newest",

@@ -139,7 +139,7 @@ impl Runner<'_> {
         tokio::time::sleep(self.drill.load_after_heal).await;
         self.recorder.mark("stop");
         context.stop.cancel();
-        wait_for_tasks(&context.sending, PENDING_SENDS_TIMEOUT).await;
+        wait_for_tasks(&context.sending, PENDING_SENDS_TIMEOUT + load::RESOLUTION_TIMEOUT).await;
         let drained = match healed {
             Ok(()) => self.drain(testbed, &groups).await,
             Err(error) => Err(error),

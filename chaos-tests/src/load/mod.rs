@@ -56,6 +56,7 @@ pub use self::pull::Pull;
 pub use self::queue::Queue;
 pub use self::redelivery::Redelivery;
 pub use self::retried::Retried;
+pub(crate) use self::transactions::RESOLUTION_TIMEOUT;
 pub use self::transactions::Transactions;
 use crate::history;
 use crate::history::{Action, Recorder, RequestError};
