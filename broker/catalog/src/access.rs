@@ -113,7 +113,7 @@ fn is_witness(
         .is_some_and(|owner| is_member(owner) || common > 0 && owner.member_id > common);
     is_member(holder)
         || copy.descends_from(catalog.version())
-        || copy.promotion_epoch >= catalog.promotion_epoch && has_valid_owner
+        || copy.promotion_epoch == catalog.promotion_epoch && has_valid_owner
 }
 
 /// The part of a copy that determines who has access.

@@ -65,6 +65,12 @@ pub(crate) fn shared(node: &Node) -> Arc<Shared> {
     node.extension()
 }
 
+/// Compares the address too, because a copy of the disks has the ID of its original.
+fn is_same_leader(left: &wire::BrokerGroup, right: &wire::BrokerGroup) -> bool {
+    left.broker_group_id == right.broker_group_id
+        && left.leader_peer_address == right.leader_peer_address
+}
+
 impl Shared {
     /// Makes `follower` start another round, and returns the number of this request.
     pub(crate) fn request_round(&self) -> u64 {
@@ -118,7 +124,7 @@ impl Shared {
         known.extend_from_slice(&self.probed.lock());
         for (caller, called_at) in self.callers.lock().iter() {
             if called_at.elapsed() < CALLER_TTL
-                && known.iter().all(|other| other.broker_group_id != caller.broker_group_id)
+                && !known.iter().any(|other| is_same_leader(other, caller))
             {
                 known.push(caller.clone());
             }
@@ -128,12 +134,13 @@ impl Shared {
 
     /// Records a caller that has changes which the local copy lacks.
     pub(crate) fn record_caller(&self, report: &Report) {
+        let caller = report.to_broker_group();
         let mut callers = self.callers.lock();
         callers.retain(|(other, called_at)| {
-            called_at.elapsed() < CALLER_TTL && other.broker_group_id != report.broker_group_id
+            called_at.elapsed() < CALLER_TTL && !is_same_leader(other, &caller)
         });
         if callers.len() < CALLERS_MAX {
-            callers.push((report.to_broker_group(), Instant::now()));
+            callers.push((caller, Instant::now()));
         }
     }
 

@@ -48,7 +48,7 @@ impl Node {
                 }
                 let task = raftmq_env::task::spawn(async move {
                     tokio::select! {
-                        () = node.fetch_remote_consumers() => (),
+                        _ = node.fetch_remote_consumers() => (),
                         () = node.stop.cancelled() => (),
                     }
                     *next_refresh_at = Some(Instant::now() + started_at.elapsed() * PAUSE_FACTOR);
@@ -59,19 +59,23 @@ impl Node {
         })
     }
 
-    async fn fetch_remote_consumers(&self) {
+    /// Refreshes the cache, and returns whether every other broker group has responded.
+    async fn fetch_remote_consumers(&self) -> bool {
         let others = self.other_broker_groups().await;
         let queries: Vec<_> = others.iter().map(|other| self.list_consumers(other)).collect();
         let mut results = futures::stream::iter(queries).buffer_unordered(CONCURRENT_QUERIES_MAX);
         let cache = &self.cluster_view.remote_consumers.pairs;
         let previous = cache.lock().clone();
         let mut pairs = BTreeSet::new();
+        let mut is_complete = true;
         while let Some(result) = results.next().await {
+            is_complete &= result.is_some();
             // The last report of a missing broker group remains valid.
             let found = result.as_ref().unwrap_or(&previous);
             pairs.extend(found.iter().take(PAIRS_MAX - pairs.len()));
         }
         *cache.lock() = Arc::new(pairs);
+        is_complete
     }
 
     /// Returns the pairs that have started in `other` but not here, or `None` if it is missing.
@@ -84,20 +88,20 @@ impl Node {
 }
 
 /// Refreshes [`Node::unstarted_ids`] before a trim, and starts those consumer groups in the topics that keep
-/// unconsumed messages. A member that does not respond is skipped, so that its outage does not stop
-/// retention. `retention_ms` is the cluster's retention. Fails if a command cannot be proposed.
-pub(super) async fn adopt(node: &Node, retention_ms: u64) -> Result<(), ProposeError> {
-    {
+/// unconsumed messages. `retention_ms` is the cluster's retention. Returns whether every member has
+/// responded. Fails if a command cannot be proposed.
+pub(super) async fn adopt(node: &Node, retention_ms: u64) -> Result<bool, ProposeError> {
+    let is_complete = {
         // The lock prevents an earlier refresh from overwriting the result.
         let _refresh = node.cluster_view.remote_consumers.next_refresh_at.lock().await;
-        node.fetch_remote_consumers().await;
-    }
+        node.fetch_remote_consumers().await
+    };
     for ids in node.unstarted_ids(|_| true) {
         let Some(command) = start_command(node, ids, retention_ms) else { continue };
         // The applier rejects the command if a deletion or a move has intervened.
         let _rejected = node.proposer.propose_encoded(command).await?;
     }
-    Ok(())
+    Ok(is_complete)
 }
 
 /// Returns whether the retention rule of any topic depends on consumption.

@@ -213,7 +213,15 @@ async fn confirm_cutoff(
     if !cutoffs.deletes_consumed && !node.spawn_blocking(find).await? {
         return Some(cutoffs.overall);
     }
-    remote_consumers::adopt(node, retention_ms).await.ok()?;
+    let is_complete = remote_consumers::adopt(node, retention_ms).await.ok()?;
+    if !is_complete && node.disk_budget.shortfall_bytes() == 0 {
+        tracing::info!(
+            next =
+                "start or forget the broker groups that `raftmq cluster status` reports as missing",
+            "retention is waiting for another broker group to list its consumer groups"
+        );
+        return None;
+    }
     let current = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms)).await?;
     // The catalog's confirmation, the settings and the moves may have changed during the queries.
     let limit = move_limit(node)?;
