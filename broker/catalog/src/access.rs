@@ -106,14 +106,18 @@ fn is_witness(
     let is_member = |other: &wire::CatalogMember| {
         catalog.find_member(&other.name, other.broker_group_id, &other.peer_addresses).is_some()
     };
-    // A member's ID is the revision at which it joined, so the local history cannot have forgotten a later one.
     let common = last_common_revision(catalog, copy);
-    let has_valid_owner = copy
-        .owner()
-        .is_some_and(|owner| is_member(owner) || common > 0 && owner.member_id > common);
+    // A member's ID is the revision at which it joined, and a replacement inherits it. A replaced member
+    // becomes an owner only by a promotion.
+    let is_removed = |owner: &wire::CatalogMember| {
+        let has_joined_on_fork = common > 0 && owner.member_id > common;
+        let is_forgotten = catalog.member(owner.member_id).is_none();
+        let is_replaced = !is_member(owner) && copy.promotion_epoch != catalog.promotion_epoch;
+        !has_joined_on_fork && (is_forgotten || is_replaced)
+    };
     is_member(holder)
         || copy.descends_from(catalog.version())
-        || copy.promotion_epoch == catalog.promotion_epoch && has_valid_owner
+        || !copy.owner().is_some_and(is_removed)
 }
 
 /// The part of a copy that determines who has access.

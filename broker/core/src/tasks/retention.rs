@@ -75,6 +75,7 @@ const QUEUE_SCAN_MAX: usize = 500;
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut has_more = false;
+        let mut adopted_term = None;
 
         loop {
             tokio::select! {
@@ -82,7 +83,11 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
                 () = wait_for_next_round(&node, has_more) => (),
             }
             node.retention_rounds.fetch_add(1, Ordering::Relaxed);
-            let is_leader = node.leading_term().is_some();
+            let term = node.leading_term();
+            let is_leader = term.is_some();
+            if is_leader && adopted_term != term && adopt_consumers(&node).await {
+                adopted_term = term;
+            }
             has_more = is_leader && node.may_expire_messages() && run_round(&node).await;
             if is_leader {
                 expire_segments(&node).await;
@@ -95,6 +100,18 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
             report_space_holders(&node).await;
         }
     })
+}
+
+/// Stores the consumer groups that only other members know, because such a member may be lost before
+/// the next trim. Returns whether nothing remains to be done in this term.
+async fn adopt_consumers(node: &Node) -> bool {
+    if node.other_members().is_empty() {
+        return false;
+    }
+    let retention_ms = node.settings().retention_ms();
+    let find = move |node: &Node| remote_consumers::any_topic_keeps_unconsumed(node, retention_ms);
+    node.spawn_blocking(find).await == Some(false)
+        || remote_consumers::adopt(node, retention_ms).await.unwrap_or(false)
 }
 
 /// Describes why `retention_size` has no effect, if this node has lost its tiered storage.
