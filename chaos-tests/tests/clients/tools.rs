@@ -29,7 +29,6 @@ fn sum(printed: &str, column: usize) -> u64 {
 
 /// Creates, inspects, updates and deletes a topic and a group with `mqadmin`.
 pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    // Each queue of two broker groups needs a message, because `brokerConsumeStats` omits empty ones.
     const SENT: usize = 12;
     let driver = ctx.driver;
     let topic = ctx.name("topic");
@@ -110,7 +109,10 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
     })
     .await?;
 
-    let broker = cluster.lines().find(|line| line.contains("broker-a.0"));
+    // `brokerConsumeStats` omits empty queues, and each thread of the producer starts at a random queue.
+    let used_queue = status.lines().find(|line| sum(line, 3) > 0);
+    let name = used_queue.and_then(|line| line.split_whitespace().next()).context("no messages")?;
+    let broker = cluster.lines().find(|line| line.contains(name));
     let address = broker.and_then(|line| line.split_whitespace().nth(3)).context("no address")?;
     let all = ctx.mqadmin(&["brokerConsumeStats", "-b", address]).await?;
     ensure!(all.contains(&group), "{all}");
