@@ -15,6 +15,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
+use raftmq_state::retention::{self, LimitsChange};
 use serde::Serialize;
 use toml::Value;
 use tonic::Code;
@@ -152,6 +153,10 @@ pub async fn plan(
     if !file.settings.is_empty() {
         current = admin.call(GetClusterSettingsRequest {}, rpc::GET_CLUSTER_SETTINGS).await?;
     }
+    let limits = LimitsChange {
+        previous: current.retention_limits(),
+        next: current.merged(&wanted).retention_limits(),
+    };
     let others = ClusterSettings { require_auth: None, ..wanted.clone() };
     let mut settings = plan_settings(admin, &current, others).await?;
     // The topics must get their own retention before the cluster's retention becomes shorter.
@@ -165,7 +170,7 @@ pub async fn plan(
             }
         }
         if cluster.topics.get(name) != Some(topic) {
-            changes.push(plan_topic(admin, name, cluster.topics.get(name), topic).await?);
+            changes.push(plan_topic(admin, name, cluster.topics.get(name), topic, limits).await?);
         }
     }
     changes.extend(settings);
@@ -254,6 +259,7 @@ async fn plan_topic(
     name: &str,
     from: Option<&TopicDefinition>,
     to: &TopicDefinition,
+    limits: LimitsChange,
 ) -> Result<Change, Failure> {
     let mut change = Change::new(ResourceKind::Topic, name, from, to);
     let mut validation = to.create_request(name, true);
@@ -294,6 +300,11 @@ async fn plan_topic(
             Failure::check_complete(&preview.missing_broker_groups)?;
             change.loss = preview.impact;
         }
+    }
+    // The server previews the topic and the cluster's settings separately, and misses their joint effect.
+    let previous = from.create_request(name, true).settings.unwrap_or_default();
+    if retention::loses_protection(&previous.merged(request.settings()), &previous, limits) {
+        change.loss.get_or_insert_default().loses_protection = true;
     }
     if change.differences.iter().any(|difference| difference.key != "broker_groups") {
         change.requests.push(Request::UpdateTopic(UpdateTopicRequest { execute: true, ..request }));

@@ -212,6 +212,11 @@ fn restored_broker_group_keeps_the_retention_of_its_backup() {
         a.cli("topic update long --max-size 0").preview()["impact"]["loses_protection"],
         true
     );
+    // Neither of these two changes ends the protection alone.
+    let file = a.dir.path().join("definitions.toml");
+    fs::write(&file, "settings.retention = '40d'\ntopics.long.retention = '35d'").unwrap();
+    let plan = a.cli(&format!("apply --file {}", file.display())).preview();
+    assert_eq!(plan["changes"][1]["loss"]["loses_protection"], true);
     a.ok("topic update long --retention 40d");
     a.ok("config set retention 40d");
     assert_eq!(a.cli("config set retention 41d").preview()["exposed_topic_count"], 1);
@@ -381,6 +386,10 @@ fn settings_apply_to_all_broker_groups_and_survive_restarts() {
     fs::write(&file, "settings.retention = '30d'\ntopics.long.retention = '20d'").unwrap();
     a.ok(&format!("apply --file {}", file.display()));
     assert_eq!(b.ok("export")["settings"]["retention"], "720h");
+    a.ok("config set retention_size 1GiB --execute");
+    a.ok("topic create deleted --retention 40d --broker-groups b");
+    a.ok("topic delete deleted --execute");
+    assert_eq!(a.cli("config set retention 41d").preview()["exposed_topic_count"], 1);
     a.ok("user create root --super");
     assert_fails(a, "config set require_auth true", 1, "set tls_ca");
 }

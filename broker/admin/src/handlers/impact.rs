@@ -111,8 +111,14 @@ fn of_exposure(
 }
 
 /// Counts the topics of the cluster that lose protection from `retention_size` if its limits change.
+/// It includes the deleted topics that this broker group can restore.
 pub(super) fn exposed_topic_count(node: &Node, limits: LimitsChange) -> u64 {
+    let is_exposed =
+        |settings: &wire::TopicSettings| retention::loses_protection(settings, settings, limits);
     let mut count = 0;
+    for deleted in node.state.read().purgeable_topics() {
+        count += u64::from(is_exposed(deleted.record.settings()));
+    }
     let mut last = (0, wire::catalog_entry::Kind::Topic, "".into());
     loop {
         let state = node.state.read();
@@ -124,7 +130,7 @@ pub(super) fn exposed_topic_count(node: &Node, limits: LimitsChange) -> u64 {
                 .into_iter()
                 .flat_map(|group| [group.retry_retention, group.dead_letter_retention]);
             for settings in inherited.flatten().map(wire::TopicSettings::from).chain(own) {
-                count += u64::from(retention::loses_protection(&settings, &settings, limits));
+                count += u64::from(is_exposed(&settings));
             }
         });
         if is_done {

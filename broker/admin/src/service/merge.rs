@@ -62,6 +62,12 @@ pub(super) fn delete_group_scope(request: &wire::DeleteGroupRequest) -> Scope {
     if request.execute { Scope::Local } else { Scope::All }
 }
 
+/// A new retention also affects deleted topics, which only their own broker groups know.
+pub(super) fn update_settings_scope(request: &wire::UpdateClusterSettingsRequest) -> Scope {
+    let has_retention = request.settings.as_ref().is_some_and(|new| new.retention_ms.is_some());
+    if has_retention && !request.execute { Scope::All } else { Scope::Local }
+}
+
 pub(super) fn dead_letters_scope(request: &wire::DeadLettersRequest) -> Scope {
     if request.from_offset == 0 && request.to_offset.is_none() && request.offsets.is_empty() {
         Scope::All
@@ -101,6 +107,18 @@ pub(super) fn any<R, A: Default>(_: &R, parts: Parts<A>) -> Merged<A> {
             missing[0].name, missing[0].reason
         ))),
     }
+}
+
+/// Keeps the highest count, because each broker group counts all topics of the catalog. A missing
+/// broker group is ignored, so that the retention can be extended during an outage.
+pub(super) fn update_settings(
+    _: &wire::UpdateClusterSettingsRequest,
+    parts: Parts<wire::UpdateClusterSettingsResponse>,
+) -> Merged<wire::UpdateClusterSettingsResponse> {
+    let (merged, _missing) = parts.reduce(|merged, part| {
+        merged.exposed_topic_count = merged.exposed_topic_count.max(part.exposed_topic_count);
+    });
+    Ok(merged)
 }
 
 fn add_topic(sum: &mut wire::Topic, part: wire::Topic) {

@@ -246,7 +246,8 @@ admin_methods! {
     CHANGE_SETTING: change_setting(ChangeSettingRequest) -> Setting { cluster::change_setting, Member(node_id) }
     GET_CLUSTER_SETTINGS: get_cluster_settings(GetClusterSettingsRequest) -> ClusterSettings { catalog::settings, ConfirmedLeader }
     UPDATE_CLUSTER_SETTINGS: update_cluster_settings(UpdateClusterSettingsRequest) -> UpdateClusterSettingsResponse
-        { catalog::update_settings, Leader, changes Cluster, previews if |asked| (!asked.execute) }
+        { catalog::update_settings, Leader, changes Cluster, previews if |asked| (!asked.execute),
+          across update_settings_scope by update_settings }
     TRANSFER_CATALOG: transfer_catalog(TransferCatalogRequest) -> CatalogStatus { catalog::transfer, Leader, changes Cluster }
     PROMOTE_CATALOG: promote_catalog(PromoteCatalogRequest) -> PromoteCatalogResponse
         { catalog::promote, Leader, changes LostOwner, previews if |asked| (!asked.execute) }
