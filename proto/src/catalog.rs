@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::raftmq::catalog_entry::{Definition, Kind};
 use crate::raftmq::{
     BrokerGroup, CatalogEntry, CatalogHeader, CatalogMember, CatalogVersion, ClusterSettings,
-    GroupRoute, GroupSettings, PlannedMove, RetentionLimits, Safeguards, TopicDefinition,
+    GroupRoute, GroupSettings, PlannedMove, RetentionLimits, Safeguards, Timeline, TopicDefinition,
     UserRecord,
 };
 
@@ -52,6 +52,27 @@ impl CatalogHeader {
     /// Returns the owner, or `None` if there is no catalog.
     pub fn owner(&self) -> Option<&CatalogMember> {
         self.member(self.owner_member_id)
+    }
+
+    /// Returns whether the owner's tiered storage suspends `retention_size` in all members.
+    pub fn has_tiered_owner(&self) -> bool {
+        self.owner().is_some_and(|owner| owner.is_tiered)
+    }
+
+    /// Returns the last revision that both histories contain, or 0 if they can trace none.
+    pub fn last_common_revision(&self, other: &Self) -> u64 {
+        let end =
+            |header: &Self, timeline: &Timeline| {
+                let index = header.timelines.iter().position(|listed| listed == timeline)?;
+                let next = header.timelines.get(index + 1);
+                Some(next.map_or(header.version().revision, |next| {
+                    next.first_revision.saturating_sub(1)
+                }))
+            };
+        let mut timelines = self.timelines.iter().rev();
+        timelines
+            .find_map(|timeline| Some(end(self, timeline)?.min(end(other, timeline)?)))
+            .unwrap_or(0)
     }
 
     /// Returns the oldest member that is not draining. It gets the topics and the client IDs of clients
@@ -348,7 +369,6 @@ impl BrokerGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raftmq::Timeline;
 
     #[test]
     fn catalog_descends_only_from_its_own_history() {

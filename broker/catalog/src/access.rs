@@ -1,28 +1,23 @@
 //! Finds the access changes that another copy has and the local one lacks. An access change creates,
 //! updates or deletes a user, or enables `require_auth`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use raftmq_core::node::Node;
-use raftmq_core::remote::Protobuf;
-use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
 use raftmq_proto::raftmq as wire;
-use raftmq_state::catalog::Kind;
-use serde::{Deserialize, Serialize};
 
 use crate::error::CatalogError;
 use crate::peer;
-use crate::report::Report;
+use crate::report::Identity;
 use crate::shared::shared;
-use crate::writer::read_after;
 
 /// An access change that the local copy lacks.
 #[derive(Clone)]
 pub(crate) struct Missed {
     pub(crate) holder: wire::CatalogMember,
     /// The holder's version when the change was first seen.
-    version: wire::CatalogVersion,
+    pub(crate) version: wire::CatalogVersion,
     /// Whether a whole round has since failed to fetch the change.
     pub(crate) is_overdue: bool,
 }
@@ -79,122 +74,20 @@ pub(crate) async fn find_missed(
 }
 
 async fn examine(node: &Node, holder: &wire::CatalogMember, previous: &[Missed]) -> Option<Missed> {
-    let copy = peer::call(node, holder, &DescribeAccess, peer::TIMEOUT).await.ok()??;
-    let header = &copy.header.0;
+    let copy = peer::describe(node, holder).await.filter(wire::CatalogHeader::requires_auth)?;
     let catalog = node.catalog();
-    if is_settled(&catalog, header.version()) || !is_witness(&catalog, holder, header) {
+    if is_settled(&catalog, copy.version()) {
         return None;
     }
     // A second comparison would miss `require_auth`, which a fenced copy adopts without a revision.
-    if let Some(seen) = previous.iter().find(|seen| header.descends_from(seen.version)) {
+    if let Some(seen) = previous.iter().find(|seen| copy.descends_from(seen.version)) {
         return Some(Missed { holder: holder.clone(), version: seen.version, is_overdue: true });
     }
-    let own = node.spawn_blocking(Access::read).await?;
-    let missed = Missed { holder: holder.clone(), version: header.version(), is_overdue: false };
     // A forgotten or replaced member can fetch no later change.
     let is_removed =
-        header.descends_from(catalog.version()) && Report::of(node).member_in(header).is_none();
-    (is_removed || own.lacks_change_in(&copy)).then_some(missed)
-}
-
-/// Returns whether the changes in `copy` stem from the cluster, and not from a forgotten broker group.
-fn is_witness(
-    catalog: &wire::CatalogHeader,
-    holder: &wire::CatalogMember,
-    copy: &wire::CatalogHeader,
-) -> bool {
-    let is_member = |other: &wire::CatalogMember| {
-        catalog.find_member(&other.name, other.broker_group_id, &other.peer_addresses).is_some()
-    };
-    let common = last_common_revision(catalog, copy);
-    // A member's ID is the revision at which it joined, and a replacement inherits it. A replaced member
-    // becomes an owner only by a promotion.
-    let is_removed = |owner: &wire::CatalogMember| {
-        let has_joined_on_fork = common > 0 && owner.member_id > common;
-        let is_forgotten = catalog.member(owner.member_id).is_none();
-        let is_replaced = !is_member(owner) && copy.promotion_epoch != catalog.promotion_epoch;
-        !has_joined_on_fork && (is_forgotten || is_replaced)
-    };
-    is_member(holder)
-        || copy.descends_from(catalog.version())
-        || !copy.owner().is_some_and(is_removed)
-}
-
-/// The part of a copy that determines who has access.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Access {
-    header: Protobuf<wire::CatalogHeader>,
-    is_partial: bool,
-    /// The revision of each user that exists, by its ID.
-    user_revisions: BTreeMap<u64, u64>,
-    /// The revision of the last user entry, which may be an incomplete deletion.
-    last_revision: u64,
-}
-
-impl Access {
-    /// Reads the local copy. It blocks, and releases the state lock between steps.
-    fn read(node: &Node) -> Self {
-        let (record, mut users) = read_after(node, 0);
-        users.retain(|entry| entry.kind() == Kind::User);
-        let existing = users.iter().filter(|entry| !entry.is_deleted());
-        Self {
-            header: Protobuf(record.header.unwrap_or_default()),
-            is_partial: record.is_partial,
-            user_revisions: existing.map(|entry| (entry.id, entry.revision)).collect(),
-            last_revision: users.iter().map(|entry| entry.revision).max().unwrap_or(0),
-        }
-    }
-
-    fn lacks_change_in(&self, other: &Self) -> bool {
-        let common = last_common_revision(&self.header.0, &other.header.0);
-        // A complete deletion leaves no entry, so only the absence of the user shows it.
-        // A user with a later revision may be new, or an update of the deleted one.
-        let may_have_deleted = other.header.0.confirmed_revision > common;
-        let is_deleted = |(id, revision): (&u64, &u64)| {
-            !other.user_revisions.contains_key(id) && (*revision <= common || may_have_deleted)
-        };
-        other.is_partial
-            || !self.header.0.requires_auth()
-            || other.last_revision > common
-            || self.user_revisions.iter().any(is_deleted)
-    }
-}
-
-/// Returns the last revision that both histories contain, or 0 if they can trace none.
-fn last_common_revision(left: &wire::CatalogHeader, right: &wire::CatalogHeader) -> u64 {
-    let end = |header: &wire::CatalogHeader, timeline: &wire::Timeline| {
-        let index = header.timelines.iter().position(|other| other == timeline)?;
-        let next = header.timelines.get(index + 1);
-        Some(next.map_or(header.version().revision, |next| next.first_revision.saturating_sub(1)))
-    };
-    let mut timelines = left.timelines.iter().rev();
-    timelines
-        .find_map(|timeline| Some(end(left, timeline)?.min(end(right, timeline)?)))
-        .unwrap_or(0)
-}
-
-/// Requests the receiver's [`Access`], if its copy requires authentication. A fenced receiver responds too.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct DescribeAccess;
-
-impl BrokerRequest for DescribeAccess {
-    const NAME: &'static str = "describe-catalog-access";
-    type Response = Option<Access>;
-
-    fn resources(&self) -> Resources<'_> {
-        Resources::default()
-    }
-
-    fn handle<'a>(
-        &'a self,
-        node: &'a Node,
-        _: &'a RequestContext,
-    ) -> HandlerFuture<'a, Self::Response> {
-        Box::pin(async move {
-            if !node.catalog().requires_auth() {
-                return Ok(None);
-            }
-            Ok(node.spawn_blocking(Access::read).await)
-        })
-    }
+        copy.descends_from(catalog.version()) && Identity::of(node).member_in(&copy).is_none();
+    let lacks_change =
+        !catalog.requires_auth() || copy.user_revision > catalog.last_common_revision(&copy);
+    let missed = Missed { holder: holder.clone(), version: copy.version(), is_overdue: false };
+    (is_removed || lacks_change).then_some(missed)
 }

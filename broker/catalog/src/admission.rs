@@ -138,7 +138,7 @@ impl Admit {
             )));
         }
         let listed = peer::call(node, &applicant.to_member(0), &ListItems, LIST_TIMEOUT).await;
-        let (report, items) = listed.map_err(|status| {
+        let Inventory { report, items, log_bytes } = listed.map_err(|status| {
             CatalogError::Unavailable(format!(
                 "broker group {name} did not list its data: {}",
                 status.message()
@@ -155,6 +155,7 @@ impl Admit {
         let mut preview = compare(
             &report,
             items,
+            log_bytes,
             &entries,
             member.map_or(NEW_MEMBER_ID, |member| member.member_id),
             LimitsChange { previous: report.retention.0, next: node.settings().retention_limits() },
@@ -219,6 +220,7 @@ fn adopt(items: &[Item], entries: &mut [Arc<wire::CatalogEntry>]) -> Vec<String>
 fn compare(
     report: &Report,
     items: Vec<Item>,
+    log_bytes: u64,
     entries: &[Arc<wire::CatalogEntry>],
     member_id: u64,
     limits: LimitsChange,
@@ -228,7 +230,7 @@ fn compare(
         placed.map(|entry| ((entry.kind, entry.name.clone()), entry)).collect();
     let mut enforced = limits.previous;
     // A log that exceeds its limit shows that the limit has been suspended.
-    if !report.is_tiered && report.log_bytes > enforced.size_bytes {
+    if !report.is_tiered && log_bytes > enforced.size_bytes {
         enforced.size_bytes = 0;
     }
     let stricter = limits.next.stricter_than(enforced);
@@ -366,13 +368,22 @@ pub(crate) struct Item {
     message_count: u64,
 }
 
+/// The data of a broker group that waits for its admission.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Inventory {
+    report: Report,
+    items: Vec<Item>,
+    /// The size of the leader's local log.
+    log_bytes: u64,
+}
+
 /// Lists the items of the receiving broker group, for the preview of its admission.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ListItems;
 
 impl BrokerRequest for ListItems {
     const NAME: &'static str = "list-catalog-items";
-    type Response = Result<(Report, Vec<Item>)>;
+    type Response = Result<Inventory>;
 
     fn resources(&self) -> Resources<'_> {
         Resources::default()
@@ -384,9 +395,13 @@ impl BrokerRequest for ListItems {
         _: &'a RequestContext,
     ) -> HandlerFuture<'a, Self::Response> {
         Box::pin(async move {
-            let list = |node: &Node| -> Result<(Report, Vec<Item>)> {
+            let list = |node: &Node| -> Result<Inventory> {
                 founding::check_objects_are_exclusive(node)?;
-                Ok((Report::of(node), list_items(node)))
+                Ok(Inventory {
+                    report: Report::of(node),
+                    items: list_items(node),
+                    log_bytes: node.raft.log().disk_bytes(),
+                })
             };
             Ok(node.spawn_blocking(list).await.unwrap_or_else(|| Err(CatalogError::stopping())))
         })

@@ -131,22 +131,21 @@ pub fn set_group_retention<'a>(
         if !Arc::ptr_eq(&users, &node.state.read().acl) {
             return Err(CatalogError::Conflict.into());
         }
-        let changed = change(node, Kind::ConsumerGroup, group, &|current| {
-            let entry = current.ok_or_else(|| Status::not_found(""))?;
-            let mut settings = entry.consumer_group().cloned().unwrap_or_default();
+        for _ in 0..ATTEMPTS_MAX {
+            let current = node.state.read().catalog.get(Kind::ConsumerGroup, group).cloned();
+            let Some(current) = current else { return Ok(false) };
+            let mut settings = current.consumer_group().cloned().unwrap_or_default();
             // Every broker group gets the request, and the first one stores it.
             if settings.retention_of(topic) == Some(retention) {
-                return Err(Status::already_exists(""));
+                return Ok(true);
             }
             settings.set_retention_of(topic, retention);
-            Ok(entry.redefined(Definition::ConsumerGroup(settings)))
-        })
-        .await;
-        match changed {
-            Err(status) if status.code() == Code::NotFound => Ok(false),
-            Err(status) if status.code() != Code::AlreadyExists => Err(status),
-            _ => Ok(true),
+            let entry = current.redefined(Definition::ConsumerGroup(settings));
+            if try_replace(node, current.revision, entry).await? {
+                return Ok(true);
+            }
         }
+        Err(CatalogError::Conflict.into())
     })
 }
 

@@ -70,14 +70,6 @@ impl CatalogError {
         )
     }
 
-    /// Returns whether the owner cannot continue the requester's copy, although another member may.
-    pub(crate) fn lacks_owner(&self) -> bool {
-        matches!(
-            self,
-            Self::OwnerUnavailable { .. } | Self::RolledBack { shares_history: false, .. }
-        )
-    }
-
     pub(crate) fn stopping() -> Self {
         Self::Unavailable("this node is shutting down".to_owned())
     }

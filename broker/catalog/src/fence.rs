@@ -19,8 +19,8 @@ use crate::writer::{Writer, is_owner, set_fence};
 pub(crate) struct Findings {
     /// The changes that the last round has seen, or `None` before the first round.
     missed: Option<Vec<Missed>>,
-    /// The change for which this broker group is fenced. Its holder may have become unreachable.
-    cause: Option<Missed>,
+    /// The changes for which this broker group is fenced. Their holders may have become unreachable.
+    causes: Vec<Missed>,
 }
 
 impl Findings {
@@ -46,41 +46,47 @@ pub(crate) async fn update(
     let previous = node.fence();
     let verdict = decide(node, outcome);
     let is_rejected = verdict.unwrap_or(previous) == wire::Fence::Rejected;
-    let cause = if is_rejected { None } else { find_cause(node, findings).await };
-    let has_caught_up = findings.cause.as_ref().is_some_and(|cause| cause.is_settled_in(&catalog));
+    let found = if is_rejected { Vec::new() } else { find_causes(node, findings).await };
+    let had_causes = !findings.causes.is_empty();
+    findings.causes.retain(|cause| !cause.is_settled_in(&catalog));
+    let has_caught_up = had_causes && findings.causes.is_empty();
     let fenced = match verdict {
-        _ if cause.is_some() => set_fence(node, catalog.version(), wire::Fence::RolledBack).await,
+        _ if !found.is_empty() => set_fence(node, catalog.version(), wire::Fence::RolledBack).await,
         Some(fence) => set_fence(node, version, fence).await,
         None if has_caught_up && previous == wire::Fence::RolledBack => {
             set_fence(node, catalog.version(), wire::Fence::None).await
         }
         None => Ok(()),
     };
-    let unsettled = findings.cause.take().filter(|_| !has_caught_up);
-    findings.cause = unsettled.or(cause).filter(|_| node.fence() == wire::Fence::RolledBack);
+    findings.causes.retain(|cause| found.iter().all(|again| again.version != cause.version));
+    findings.causes.extend(found);
+    if node.fence() != wire::Fence::RolledBack {
+        findings.causes.clear();
+    }
     if node.fence() != wire::Fence::None || matches!(outcome, Err(CatalogError::RolledBack { .. }))
     {
         adopt_require_auth(node, node.fence() != previous).await?;
     }
-    findings.cause.as_ref().map_or(fenced, |cause| Err(cause.to_error()))
+    findings.causes.first().map_or(fenced, |cause| Err(cause.to_error()))
 }
 
-/// Returns a missed access change that requires a fence. A fence whose cause is unknown gets no round of
-/// grace.
-async fn find_cause(node: &Node, findings: &mut Findings) -> Option<Missed> {
+/// Returns the missed access changes that require a fence. A fence whose cause is unknown gets no round
+/// of grace.
+async fn find_causes(node: &Node, findings: &mut Findings) -> Vec<Missed> {
     let is_fenced = node.fence() != wire::Fence::None;
     // A new leader has not probed the members yet, and must not lift the fence for that reason.
     let asks_all = is_fenced && findings.missed.is_none();
     let extra = if asks_all { node.other_members() } else { Vec::new() };
-    let has_cause = findings.cause.is_some();
+    let has_cause = !findings.causes.is_empty();
     let previous = findings.missed.take().unwrap_or_default();
     let missed = access::find_missed(node, &previous, extra).await;
     findings
         .missed
         .insert(missed)
         .iter()
-        .find(|missed| missed.is_overdue || is_fenced && !has_cause)
+        .filter(|missed| missed.is_overdue || is_fenced && !has_cause)
         .cloned()
+        .collect()
 }
 
 /// Returns the fence that the outcome of a round demands, or `None` if it allows the current one.

@@ -18,7 +18,7 @@ use crate::report::Report;
 use crate::shared::{POLL_INTERVAL, shared};
 use crate::source::{Changes, Fetch};
 use crate::successor::{self, Evidence};
-use crate::writer::{Writer, has_tiered_owner, is_owner, read_all};
+use crate::writer::{Writer, is_owner, read_all};
 use crate::{effects, fence, founding, monitor, owner, peer, source};
 
 /// The time for which a change waits for the owner. It covers an election in that broker group.
@@ -335,7 +335,11 @@ async fn follow(node: &Node) -> Result<()> {
     };
     let relays: Vec<_> = sources.filter(|other| !peer::is_same(other, &source)).collect();
     let outcome = fetch_from_owner(node, &source).await;
-    if outcome.as_ref().is_err_and(CatalogError::lacks_owner) {
+    if matches!(
+        outcome,
+        Err(CatalogError::OwnerUnavailable { .. }
+            | CatalogError::RolledBack { shares_history: false, .. })
+    ) {
         // The round reports the owner's outage even if a relay responds.
         fetch_from_relays(node, relays).await;
     }
@@ -391,7 +395,7 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
     let has_complete_deletion =
         oldest_deletion.is_some_and(|revision| revision <= header.confirmed_revision);
     let is_confirmed = changes.is_confirmed;
-    let has_new_flag = has_tiered_owner(header) && !has_tiered_owner(&node.catalog());
+    let has_new_flag = header.has_tiered_owner() && !node.catalog().has_tiered_owner();
     if changes.is_whole
         || header.version() != own.version()
         || has_complete_deletion
@@ -433,7 +437,7 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
     writer.local_member_id = member.member_id;
     let deletions = classify(own, &changes, deletions(node, &changes).await?);
     let loses_tiered_owner =
-        has_tiered_owner(&writer.header) && !has_tiered_owner(&changes.header.0);
+        writer.header.has_tiered_owner() && !changes.header.0.has_tiered_owner();
     writer.header = changes.header.0;
     // The source may lack a flag that suspends the size limit here. Only removing the limit clears it.
     let has_size_limit =

@@ -101,7 +101,7 @@ pub(crate) fn check_objects_are_exclusive(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Returns the safeguards that `header` must record, unless it has settings of its own.
+/// Returns the safeguards that `header` must record, unless it stores settings.
 pub(crate) fn safeguards_to_record(
     node: &Node,
     header: &wire::CatalogHeader,

@@ -71,7 +71,6 @@ pub fn register_requests(registry: &mut RequestRegistry) {
     registry.register::<admission::Admit>();
     registry.register::<admission::ListItems>();
     registry.register::<peer::Describe>();
-    registry.register::<access::DescribeAccess>();
     registry.register::<load::MeasureLoad>();
     registry.register::<load::CheckDrained>();
     moves::register_requests(registry);

@@ -1,6 +1,6 @@
 //! Reports the broker groups that are down or rejected, and the settings that have no effect.
 
-use futures::future::join_all;
+use futures::future::join;
 use raftmq_core::config::{Config, cluster_setting_texts};
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq::{BrokerGroup, ListClusterResponse};
@@ -34,7 +34,8 @@ pub(crate) async fn run(node: &Node) {
         node.raft.problems.update(Problem::Quarantine, describe_quarantine(node));
         let listing = refresh_listing(node).await.unwrap_or_default();
         report_outages(node, &listing.broker_groups, &mut outages);
-        let probed = probe_unlisted(node, &listing.broker_groups).await;
+        let listed = &listing.broker_groups;
+        let (probed, ()) = join(probe_unlisted(node, listed), announce(node, listed)).await;
         *shared(node).probed.lock() = probed;
     }
 }
@@ -60,6 +61,15 @@ pub(crate) async fn refresh_listing(node: &Node) -> Option<ListClusterResponse> 
     Some(listing)
 }
 
+/// Makes this broker group known to the `listed` ones, unless it is listed too. A fenced broker group
+/// registers no routes, but may be the only one that has a revocation.
+async fn announce(node: &Node, listed: &[BrokerGroup]) {
+    if node.is_in_catalog() && !listed.iter().any(|other| peer::is_local(node, other)) {
+        let members: Vec<_> = listed.iter().map(peer::listed_member).collect();
+        peer::describe_all(node, &members).await;
+    }
+}
+
 /// Requests the catalog versions of the members that `listed` lacks, so that a leader finds a newer copy
 /// even if its name servers are down or wrong. A member that follows the owner needs no other source.
 async fn probe_unlisted(node: &Node, listed: &[BrokerGroup]) -> Vec<BrokerGroup> {
@@ -74,8 +84,7 @@ async fn probe_unlisted(node: &Node, listed: &[BrokerGroup]) -> Vec<BrokerGroup>
         member.name != node.config.broker_group
             && listed.iter().all(|other| other.broker_group_id != member.broker_group_id)
     });
-    let requests: Vec<_> = members.iter().map(|member| peer::describe(node, member)).collect();
-    let copies = join_all(requests).await;
+    let copies = peer::describe_all(node, &members).await;
     let running = members.into_iter().zip(copies).filter_map(|(member, copy)| {
         let copy = copy?;
         Some(BrokerGroup {

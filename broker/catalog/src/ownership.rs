@@ -1,6 +1,6 @@
 //! The operator's commands that change the owner or the members of the cluster.
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
 use raftmq_proto::names::shell_quote;
@@ -168,8 +168,7 @@ async fn preview_promotion(
             asked.push(peer::listed_member(other));
         }
     }
-    let copies =
-        join_all(asked.iter().map(|member| peer::describe(node, member)).collect::<Vec<_>>()).await;
+    let copies = peer::describe_all(node, &asked).await;
     let mut followers = Vec::new();
     for (member, copy) in asked.into_iter().zip(copies) {
         let Some(copy) = copy.filter(|copy| copy.version().cluster_id == own.version().cluster_id)

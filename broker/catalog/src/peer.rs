@@ -10,6 +10,7 @@ use raftmq_proto::raftmq as wire;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
+use crate::report::Report;
 use crate::shared::shared;
 
 /// The timeout of a small request. Remoting clients time out a whole change after 3 s.
@@ -104,23 +105,22 @@ pub(crate) async fn describe(
     node: &Node,
     member: &wire::CatalogMember,
 ) -> Option<wire::CatalogHeader> {
-    call(node, member, &Describe, TIMEOUT).await.ok().map(|Protobuf(header)| header)
+    let request = Describe(Report::of(node));
+    call(node, member, &request, TIMEOUT).await.ok().map(|Protobuf(header)| header)
 }
 
-/// Returns the headers of the copies of those broker groups in `known` that have a reachable leader.
+/// Runs [`describe`] for all `members` concurrently, and returns the results in the same order.
 pub(crate) async fn describe_all(
     node: &Node,
-    catalog: &wire::CatalogHeader,
-    known: &[wire::BrokerGroup],
-) -> Vec<wire::CatalogHeader> {
-    let members: Vec<_> = known.iter().map(|other| known_member(catalog, other)).collect();
+    members: &[wire::CatalogMember],
+) -> Vec<Option<wire::CatalogHeader>> {
     let requests: Vec<_> = members.iter().map(|member| describe(node, member)).collect();
-    join_all(requests).await.into_iter().flatten().collect()
+    join_all(requests).await
 }
 
-/// Requests the header of the receiver's copy of the catalog.
+/// Requests the header of the receiver's copy of the catalog, and makes the sender known to it.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Describe;
+pub(crate) struct Describe(Report);
 
 impl BrokerRequest for Describe {
     const NAME: &'static str = "describe-catalog";
@@ -135,6 +135,10 @@ impl BrokerRequest for Describe {
         node: &'a Node,
         _: &'a RequestContext,
     ) -> HandlerFuture<'a, Self::Response> {
-        Box::pin(async move { Ok(Protobuf(wire::CatalogHeader::clone(&node.catalog()))) })
+        Box::pin(async move {
+            let catalog = node.catalog();
+            shared(node).record_caller(&catalog, &self.0);
+            Ok(Protobuf(wire::CatalogHeader::clone(&catalog)))
+        })
     }
 }

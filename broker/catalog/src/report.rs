@@ -63,8 +63,6 @@ pub(crate) struct Report {
     pub(crate) has_tiered_storage: bool,
     /// See [`Node::is_tiered`].
     pub(crate) is_tiered: bool,
-    /// The size of the leader's local log.
-    pub(crate) log_bytes: u64,
 }
 
 impl Report {
@@ -101,7 +99,6 @@ impl Report {
             has_sync_flush: matches!(config.flush, FlushMode::Sync),
             has_tiered_storage: config.tiered_storage_url.is_some(),
             is_tiered: node.is_tiered(),
-            log_bytes: node.raft.log().disk_bytes(),
         }
     }
 

@@ -17,8 +17,32 @@ use crate::report::Report;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after its last request for which another broker group counts as running.
 const CALLER_TTL: Duration = Duration::from_secs(5);
-const APPLICANTS_MAX: usize = 100;
 const CALLERS_MAX: usize = 100;
+
+/// Values that describe running broker groups. Each expires after [`CALLER_TTL`].
+struct RecentCallers<T>(Mutex<Vec<(T, Instant)>>);
+
+impl<T> Default for RecentCallers<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T: Clone> RecentCallers<T> {
+    /// Replaces the values of one caller with `value`, which is dropped if the list is full.
+    fn replace(&self, is_same_caller: impl Fn(&T) -> bool, value: Option<T>) {
+        let mut values = self.0.lock();
+        values.retain(|(other, seen_at)| seen_at.elapsed() < CALLER_TTL && !is_same_caller(other));
+        values.extend(value.map(|value| (value, Instant::now())));
+        values.truncate(CALLERS_MAX);
+    }
+
+    fn to_vec(&self) -> Vec<T> {
+        let values = self.0.lock();
+        let recent = values.iter().filter(|(_, seen_at)| seen_at.elapsed() < CALLER_TTL);
+        recent.map(|(value, _)| value.clone()).collect()
+    }
+}
 
 /// A change to one item that waits for the owner's next command.
 pub(crate) struct PendingChange {
@@ -33,7 +57,6 @@ pub(crate) struct PendingChange {
 pub(crate) struct Applicant {
     pub(crate) report: Report,
     pub(crate) rejection: CatalogError,
-    seen_at: Instant,
 }
 
 #[derive(Default)]
@@ -54,11 +77,11 @@ pub(crate) struct Shared {
     pub(crate) last_listing: Mutex<Option<wire::ListClusterResponse>>,
     /// The running members that no name server lists, without their addresses.
     pub(crate) probed: Mutex<Vec<wire::BrokerGroup>>,
-    /// The broker groups whose fetches have shown changes that the local copy lacks, and the time of each fetch.
-    callers: Mutex<Vec<(wire::BrokerGroup, Instant)>>,
+    /// The broker groups whose requests have shown changes that the local copy lacks.
+    callers: RecentCallers<wire::BrokerGroup>,
     /// The last report of each member that has fetched from this node, by name.
     pub(crate) followers: watch::Sender<BTreeMap<String, Report>>,
-    applicants: Mutex<Vec<Applicant>>,
+    applicants: RecentCallers<Applicant>,
 }
 
 pub(crate) fn shared(node: &Node) -> Arc<Shared> {
@@ -122,52 +145,38 @@ impl Shared {
     pub(crate) fn known_broker_groups(&self) -> Vec<wire::BrokerGroup> {
         let mut known = self.listed.lock().clone();
         known.extend_from_slice(&self.probed.lock());
-        for (caller, called_at) in self.callers.lock().iter() {
-            if called_at.elapsed() < CALLER_TTL
-                && !known.iter().any(|other| is_same_leader(other, caller))
-            {
-                known.push(caller.clone());
+        for caller in self.callers.to_vec() {
+            if !known.iter().any(|other| is_same_leader(other, &caller)) {
+                known.push(caller);
             }
         }
         known
     }
 
-    /// Records a caller that has changes which the local copy lacks.
-    pub(crate) fn record_caller(&self, report: &Report) {
+    /// Records a caller if it has changes that `catalog` lacks. Neither that copy nor the name servers
+    /// may know the caller.
+    pub(crate) fn record_caller(&self, catalog: &wire::CatalogHeader, report: &Report) {
+        let has_changes = report.is_in_catalog
+            && report.version().cluster_id == catalog.version().cluster_id
+            && !catalog.descends_from(report.version());
         let caller = report.to_broker_group();
-        let mut callers = self.callers.lock();
-        callers.retain(|(other, called_at)| {
-            called_at.elapsed() < CALLER_TTL && !is_same_leader(other, &caller)
-        });
-        if callers.len() < CALLERS_MAX {
-            callers.push((caller, Instant::now()));
-        }
+        let value = has_changes.then(|| caller.clone());
+        self.callers.replace(|other| is_same_leader(other, &caller), value);
     }
 
     /// Records whether the owner has rejected the last request of a broker group.
     pub(crate) fn record_verdict(&self, report: &Report, rejection: Option<CatalogError>) {
-        let mut applicants = self.applicants.lock();
         let member = report.to_member(0);
         // A node that was restored or emptied keeps its address, but has a new ID.
-        applicants.retain(|other| {
-            other.seen_at.elapsed() < CALLER_TTL
-                && !member.is(report.broker_group_id, &other.report.peer_addresses)
-        });
-        if let Some(rejection) = rejection
-            && applicants.len() < APPLICANTS_MAX
-        {
-            applicants.push(Applicant {
-                report: report.clone(),
-                rejection,
-                seen_at: Instant::now(),
-            });
-        }
+        self.applicants.replace(
+            |other| member.is(report.broker_group_id, &other.report.peer_addresses),
+            rejection.map(|rejection| Applicant { report: report.clone(), rejection }),
+        );
     }
 
     /// Returns the running broker groups that the owner rejects, in the order of their IDs.
     pub(crate) fn applicants(&self) -> Vec<Applicant> {
-        let mut applicants = self.applicants.lock().clone();
-        applicants.retain(|applicant| applicant.seen_at.elapsed() < CALLER_TTL);
+        let mut applicants = self.applicants.to_vec();
         applicants.sort_by_key(|applicant| applicant.report.broker_group_id);
         applicants
     }

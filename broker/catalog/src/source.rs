@@ -63,13 +63,7 @@ impl BrokerRequest for Fetch {
             node.raft.confirm_leadership().await.map_err(|_| ProposeError::NotLeader)?;
             let report = &self.0;
             let version = node.catalog().version();
-            if report.is_in_catalog
-                && report.version().cluster_id == version.cluster_id
-                && !node.catalog().descends_from(report.version())
-            {
-                // Neither the local copy nor the name servers need to know the caller.
-                shared(node).record_caller(report);
-            }
+            shared(node).record_caller(&node.catalog(), report);
             if let Err(error) = check_rollback(node, report) {
                 if is_owner(node) {
                     // The member's next fetch repeats this after a failure.

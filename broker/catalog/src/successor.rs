@@ -26,8 +26,9 @@ pub(crate) async fn find(node: &Node) -> Evidence {
     let cluster_id = catalog.version().cluster_id;
     let mut others = shared(node).known_broker_groups();
     others.retain(|other| other.catalog().cluster_id != cluster_id && !other.is_catalog_empty);
-    let copies = peer::describe_all(node, &catalog, &others).await;
-    copies.iter().map(|copy| weigh(node, copy)).max().unwrap_or(Evidence::None)
+    let members: Vec<_> = others.iter().map(|other| peer::known_member(&catalog, other)).collect();
+    let copies = peer::describe_all(node, &members).await;
+    copies.iter().flatten().map(|copy| weigh(node, copy)).max().unwrap_or(Evidence::None)
 }
 
 /// Returns the error that fences a broker group whose cluster has a successor.

@@ -60,11 +60,6 @@ pub(crate) fn is_owner(node: &Node) -> bool {
         && node.is_in_cluster()
 }
 
-/// Returns whether the owner's tiered storage suspends `retention_size` in all members.
-pub(crate) fn has_tiered_owner(catalog: &wire::CatalogHeader) -> bool {
-    catalog.owner().is_some_and(|owner| owner.is_tiered)
-}
-
 /// Sets or clears the fence, unless the local copy no longer has `version`.
 pub(crate) async fn set_fence(
     node: &Node,
@@ -153,7 +148,7 @@ impl<'a> Writer<'a> {
         self.next_revision();
         self.header.version.get_or_insert_default().epoch += 1;
         // The owner's flag protects all members from `retention_size`, so it moves with the ownership.
-        if has_tiered_owner(&self.header) {
+        if self.header.has_tiered_owner() {
             self.mark_tiered(member_id);
         }
         self.header.owner_member_id = member_id;
@@ -190,6 +185,9 @@ impl<'a> Writer<'a> {
     /// Adds an entry to the next command, unless the state already matches it. One command must not
     /// contain an item twice. See [`effects::plan`] for `consumers`.
     pub(crate) fn put(&mut self, entry: wire::CatalogEntry, consumers: &[String]) {
+        if entry.kind() == Kind::User {
+            self.header.user_revision = self.header.user_revision.max(entry.revision);
+        }
         let state = self.node.state.read();
         let effects = effects::plan(&state, self.local_member_id, &entry, consumers, self.deletion);
         let is_stored =

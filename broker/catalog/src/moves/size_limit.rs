@@ -8,7 +8,7 @@ use raftmq_core::node::Node;
 use raftmq_core::request::RequestError;
 use raftmq_proto::raftmq::{self as wire, MovePhase};
 
-/// The room that stays free for entry headers and for the commands that end a move.
+/// The capacity that stays free for entry headers and for the commands that end a move.
 const MARGIN_BYTES: u64 = 64 << 10;
 
 /// The bytes that this leader has accepted, and that its log may not contain yet.
@@ -65,10 +65,14 @@ fn is_arriving(node: &Node, topic: &str, move_id: u64) -> bool {
 }
 
 fn check(node: &Node, incoming_bytes: u64) -> Result<(), RequestError> {
-    let Some(limit) = node.effective_size_limit() else { return Ok(()) };
+    let limit = node.settings().retention_bytes();
+    if limit == 0 {
+        return Ok(());
+    }
     let log_bytes = node.raft.log().disk_bytes();
     let needed_bytes = incoming_bytes.saturating_add(MARGIN_BYTES);
-    if needed_bytes > limit.saturating_sub(log_bytes) {
+    // The sizes are compared first, because `effective_size_limit` may scan the manifest.
+    if needed_bytes > limit.saturating_sub(log_bytes) && node.effective_size_limit().is_some() {
         return Err(RequestError::Unavailable(format!(
             "its log has {log_bytes} bytes, so {needed_bytes} more would exceed the \
              retention_size of {limit} bytes and delete its oldest messages; raise the limit with \

@@ -81,7 +81,7 @@ impl Node {
         // unconsumed. So the size limit does not apply. Nor does a limit that was chosen to upload segments.
         let is_unlimited = limit == 0
             || self.is_tiered()
-            || self.catalog().owner().is_some_and(|owner| owner.is_tiered)
+            || self.catalog().has_tiered_owner()
             || self.raft.store().manifest().has_remote();
         (!is_unlimited).then_some(limit)
     }

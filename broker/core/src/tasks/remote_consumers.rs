@@ -104,13 +104,17 @@ pub(super) async fn adopt(node: &Node, retention_ms: u64) -> Result<bool, Propos
     Ok(is_complete)
 }
 
-/// Returns whether the retention rule of any topic depends on consumption.
-pub(super) fn any_topic_keeps_unconsumed(node: &Node, retention_ms: u64) -> bool {
-    let topic_ids = node.state.filter_map_topics(|topic| Some(topic.id()));
-    let found = node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
-        keeps_unconsumed(state, state.topics.get(topic_id)?, retention_ms).then_some(())
-    });
-    !found.is_empty()
+/// Returns whether the retention rule of any topic depends on consumption, or `None` if the node is
+/// shutting down.
+pub(super) async fn any_topic_keeps_unconsumed(node: &Node, retention_ms: u64) -> Option<bool> {
+    let scan = move |node: &Node| {
+        let topic_ids = node.state.filter_map_topics(|topic| Some(topic.id()));
+        let found = node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
+            keeps_unconsumed(state, state.topics.get(topic_id)?, retention_ms).then_some(())
+        });
+        !found.is_empty()
+    };
+    node.spawn_blocking(scan).await
 }
 
 fn keeps_unconsumed(state: &State, topic: &Topic, retention_ms: u64) -> bool {

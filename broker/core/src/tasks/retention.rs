@@ -43,7 +43,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::disk;
 use super::relocation::{self, Progress, RELOCATE_BYTES_MAX, RELOCATE_MAX};
-use super::remote_consumers;
+use super::remote_consumers::{self, any_topic_keeps_unconsumed};
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::{CHANGES_MAX, Command, Reference, RelocatedRecord};
@@ -109,8 +109,7 @@ async fn adopt_consumers(node: &Node) -> bool {
         return false;
     }
     let retention_ms = node.settings().retention_ms();
-    let find = move |node: &Node| remote_consumers::any_topic_keeps_unconsumed(node, retention_ms);
-    node.spawn_blocking(find).await == Some(false)
+    any_topic_keeps_unconsumed(node, retention_ms).await == Some(false)
         || remote_consumers::adopt(node, retention_ms).await.unwrap_or(false)
 }
 
@@ -226,8 +225,7 @@ async fn confirm_cutoff(
     retention_ms: u64,
     age_limit_ms: Option<u64>,
 ) -> Option<LogIndex> {
-    let find = move |node: &Node| remote_consumers::any_topic_keeps_unconsumed(node, retention_ms);
-    if !cutoffs.deletes_consumed && !node.spawn_blocking(find).await? {
+    if !cutoffs.deletes_consumed && !any_topic_keeps_unconsumed(node, retention_ms).await? {
         return Some(cutoffs.overall);
     }
     let is_complete = remote_consumers::adopt(node, retention_ms).await.ok()?;
