@@ -26,6 +26,7 @@ quick)
     "${sim[@]}" twice --seeds 1..2
     "${sim[@]}" run --seeds 1..8
     "${sim[@]}" run --seeds 1..4 --plan catalog
+    "${sim[@]}" run --seeds 1 --plan forks
     "${sim[@]}" run --seeds 1..2 --plan moves
     "${sim[@]}" run --seeds 1..2 --plan transactions
     "${sim[@]}" run --seeds 1..4 --plan gray

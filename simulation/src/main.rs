@@ -185,6 +185,9 @@ const CATALOG_BUGS: &[&str] = &[
     "founding-lease-ignored",
 ];
 
+/// Injected bugs that the `forks` plan must detect.
+const FORK_BUGS: &[&str] = &["missed-revocation-ignored"];
+
 /// Injected bugs that the `moves` plan must detect.
 const MOVE_BUGS: &[&str] =
     &["move-without-fence", "move-drops-deliveries", "move-skips-cursors", "merge-reverses-batch"];
@@ -216,6 +219,7 @@ fn main() -> anyhow::Result<ExitCode> {
             }
             println!("{:20} holds {}", catalog::PLAN, catalog::PROPERTY);
             println!("{:20} holds {}", catalog::moves::PLAN, catalog::moves::PROPERTY);
+            println!("{:20} holds {}", catalog::forks::PLAN, catalog::forks::PROPERTY);
             Ok(ExitCode::SUCCESS)
         }
         Command::Run { seeds, plan, trace, stop_at_first, budget_s } => {
@@ -413,6 +417,7 @@ fn selftest(
     let mut missed = 0;
     let plans = [
         (CATALOG_BUGS, Some(catalog::PLAN)),
+        (FORK_BUGS, Some(catalog::forks::PLAN)),
         (MOVE_BUGS, Some(catalog::moves::PLAN)),
         (TRANSACTION_BUGS, Some("transactions")),
         (GRAY_BUGS, Some("gray")),

@@ -83,9 +83,8 @@ pub struct Report {
 /// Fails if the plan is unknown, the process was not started by `sim run`, or the trace file or the
 /// runtime cannot be created. An invariant violation is not an error; it is part of the report.
 pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::Result<Report> {
-    let has_moves = plan == Some(catalog::moves::PLAN);
-    let has_one_broker_group = !has_moves && plan != Some(catalog::PLAN);
-    let plan = has_one_broker_group.then(|| Plan::new(seed, plan)).transpose()?;
+    let has_one_broker_group = plan.is_none_or(|name| !catalog::PLANS.contains(&name));
+    let single_group_plan = has_one_broker_group.then(|| Plan::new(seed, plan)).transpose()?;
     anyhow::ensure!(
         std::env::var("RAFTMQ_SIM_SEED").is_ok_and(|text| text == seed.to_string()),
         "system entropy is not deterministic in this process; use: sim run --seeds {seed}"
@@ -105,9 +104,9 @@ pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::
     }));
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    let report = match plan {
+    let report = match single_group_plan {
         Some(plan) => runtime.block_on(simulate(seed, plan)),
-        None => runtime.block_on(simulate_broker_groups(seed, has_moves)),
+        None => runtime.block_on(simulate_broker_groups(seed, plan)),
     };
     // Leak the runtime, because dropping it would run the destructors of the tasks of killed
     // simulated processes.
@@ -155,9 +154,9 @@ async fn simulate(seed: u64, plan: Plan) -> Report {
     }
 }
 
-async fn simulate_broker_groups(seed: u64, has_moves: bool) -> Report {
+async fn simulate_broker_groups(seed: u64, plan: Option<&str>) -> Report {
     time::elapsed();
-    let world = catalog::World::new(has_moves);
+    let world = catalog::World::new(plan);
     tokio::select! {
         biased;
         () = wait_for_violation() => (),

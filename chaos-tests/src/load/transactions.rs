@@ -29,7 +29,7 @@ use crate::history::{Action, Delivery, MessageKind};
 /// The maximum number of attempts to end a transaction.
 const END_ATTEMPTS: u32 = 4;
 /// The timeout for all transactions to be resolved after sending stops. The producers stay
-/// connected meanwhile, because a half message expires only after they have had all its checks. On
+/// connected until then, because a half message expires only after they have had all its checks. On
 /// a busy machine, each producer takes about a second per check, and hundreds may remain.
 pub(crate) const RESOLUTION_TIMEOUT: Duration = Duration::from_secs(300);
 const RESOLUTION_POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -19,6 +19,9 @@ macro_rules! admin {
         raftmq_env::trace::record(format_args!("broker group {}: {request:?}", $broker_group));
         let mut request = tonic::Request::new(request);
         *request.metadata_mut() = $metadata;
+        if $world.has_forks {
+            $crate::catalog::world::operator().sign(request.metadata_mut());
+        }
         let result =
             $world.call($broker_group, async |node| node.admin().$method(request).await).await;
         let error = result.as_ref().err().map(tonic::Status::message);

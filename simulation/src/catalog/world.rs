@@ -13,12 +13,14 @@ use raftmq_env::disk::FAILED_FLUSH;
 use raftmq_env::net::LinkQuality;
 use raftmq_env::{Disk, Process, draw, net, task, trace};
 use raftmq_namesrv::simulation::SimulatedNameServer;
+use raftmq_proto::signature::Credentials;
 use raftmq_raft_store::state_machine::Apply;
 use raftmq_state::catalog::Kind;
 use tonic::Status;
 
 use super::divergence::{Divergence, DivergingMachine};
 use super::model::Model;
+use super::{forks, moves};
 use crate::cluster::{FULL_DISK, start_storage};
 
 /// The indexes of the broker groups that belong to the cluster.
@@ -36,6 +38,17 @@ pub struct BrokerGroup {
     /// The host of each node, from which [`node_id`] derives its ID.
     pub hosts: Vec<u64>,
     pub has_name_servers: bool,
+}
+
+impl BrokerGroup {
+    /// Returns the configuration of the member `index`.
+    pub fn new(index: usize, node_count: u64) -> Self {
+        Self {
+            name: format!("broker-{index}"),
+            hosts: (1..=node_count).map(|node_id| 10 * (index as u64 + 1) + node_id).collect(),
+            has_name_servers: true,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -62,6 +75,8 @@ pub struct Counts {
 pub struct World {
     /// Whether the run follows the plan `moves`.
     pub has_moves: bool,
+    /// Whether the run follows the plan `forks`, whose cluster requires authentication.
+    pub has_forks: bool,
     /// Whether a node has had a wrong clock or lost its disk. A quorum tolerates only one such node.
     pub has_faulty_replica: AtomicBool,
     pub divergence: Arc<Mutex<Divergence>>,
@@ -69,7 +84,7 @@ pub struct World {
     pub storage: Option<Process>,
     /// The broker group that neither clients nor the operator can reach, if any.
     pub unreachable: Mutex<Option<usize>>,
-    /// The [`MEMBERS`], followed by the copies that faults have started.
+    /// The [`MEMBERS`], followed by the copies and new members that the run has started.
     pub broker_groups: Mutex<Vec<BrokerGroup>>,
     hosts: Mutex<BTreeMap<u64, Host>>,
     pub model: Mutex<Model>,
@@ -93,24 +108,33 @@ pub fn node_id(host: u64) -> u64 {
     if host < 100 { host % 10 } else { 1 }
 }
 
+/// Returns the first user of a cluster that requires authentication.
+pub fn operator() -> Credentials {
+    Credentials {
+        access_key: "operator".to_owned(),
+        secret_key: "a-simulated-secret-key".to_owned(),
+    }
+}
+
 impl World {
     /// Creates the cluster without starting it. One broker group has three nodes, and the others
-    /// have one, which keeps a run short. With `has_moves`, all have one node in most runs.
-    pub fn new(has_moves: bool) -> Arc<Self> {
-        let replicated = (!has_moves || draw().one_in(3)).then(any_member);
+    /// have one, which keeps a run short. All have one node in the plan `forks`, and in most runs of
+    /// the plan `moves`.
+    pub fn new(plan: Option<&str>) -> Arc<Self> {
+        let has_moves = plan == Some(moves::PLAN);
+        let has_forks = plan == Some(forks::PLAN);
+        let has_replicas = if has_moves { draw().one_in(3) } else { !has_forks };
+        let replicated = has_replicas.then(any_member);
         let broker_groups = MEMBERS.map(|index| {
             let node_count = if Some(index) == replicated { 3 } else { 1 };
-            BrokerGroup {
-                name: format!("broker-{index}"),
-                hosts: (1..=node_count).map(|node_id| 10 * (index as u64 + 1) + node_id).collect(),
-                has_name_servers: true,
-            }
+            BrokerGroup::new(index, node_count)
         });
         // Snapshot faults need a replicated broker group with a log that tiering has purged.
         let untiered_one_in = if replicated.is_some() { 4 } else { 2 };
         let has_tiering = has_moves && !draw().one_in(untiered_one_in);
         Arc::new(Self {
             has_moves,
+            has_forks,
             has_faulty_replica: AtomicBool::new(false),
             divergence: Arc::default(),
             storage: has_tiering.then(start_storage),
@@ -209,6 +233,12 @@ impl World {
         if self.has_moves {
             // Tiering and several faults need closed segments.
             config.segment_bytes = 8 << 10;
+        }
+        if self.has_forks {
+            config.require_auth = true;
+            config.bootstrap_user = Some(operator());
+            // A signature carries the time of the system clock, which is not the simulated time.
+            config.signature_age_max = Duration::ZERO;
         }
         if let Some(url) = self.tiered_storage_url(index) {
             enable_tiering(&mut config, url);
