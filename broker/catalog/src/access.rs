@@ -9,7 +9,7 @@ use raftmq_proto::raftmq as wire;
 
 use crate::error::CatalogError;
 use crate::peer;
-use crate::report::Identity;
+use crate::report::{Identity, Report};
 use crate::shared::shared;
 
 /// An access change that the local copy lacks.
@@ -40,7 +40,8 @@ impl Missed {
     }
 }
 
-fn is_settled(catalog: &wire::CatalogHeader, version: wire::CatalogVersion) -> bool {
+/// Returns whether `catalog` has all changes up to `version`, or need not have them.
+pub(crate) fn is_settled(catalog: &wire::CatalogHeader, version: wire::CatalogVersion) -> bool {
     let is_untraceable = version < catalog.version()
         && catalog.timelines.first().is_some_and(|oldest| version.revision < oldest.first_revision);
     version.cluster_id != catalog.version().cluster_id
@@ -57,12 +58,17 @@ pub(crate) async fn find_missed(
     extra: Vec<wire::CatalogMember>,
 ) -> Vec<Missed> {
     let catalog = node.catalog();
-    if catalog.members.is_empty() || !node.trusts_broker_groups() {
+    if catalog.members.is_empty() {
         return Vec::new();
     }
     let mut previous = previous.to_vec();
     previous.retain(|missed| !missed.is_settled_in(&catalog));
-    let mut known = shared(node).known_broker_groups();
+    // Without certificates, anyone can register with a name server. A caller has reached the peer port.
+    let mut known = if node.trusts_broker_groups() {
+        shared(node).known_broker_groups()
+    } else {
+        shared(node).callers().iter().map(Report::to_broker_group).collect()
+    };
     known.retain(|other| !is_settled(&catalog, other.catalog()) && !peer::is_local(node, other));
     let mut holders = extra;
     holders.extend(known.iter().map(|other| peer::known_member(&catalog, other)));
@@ -73,10 +79,24 @@ pub(crate) async fn find_missed(
     join_all(requests).await.into_iter().flatten().collect()
 }
 
+/// Returns whether `copy` stems from a broker group that `catalog` has forgotten, and that an operator has
+/// promoted on its own. A member's ID is the revision at which it joined.
+fn has_seceded(
+    catalog: &wire::CatalogHeader,
+    holder: &wire::CatalogMember,
+    copy: &wire::CatalogHeader,
+) -> bool {
+    let is_forgotten = copy.owner_member_id <= catalog.last_common_revision(copy)
+        && catalog.member(copy.owner_member_id).is_none();
+    is_forgotten
+        && copy.promotion_epoch > catalog.promotion_epoch
+        && !catalog.members.contains(holder)
+}
+
 async fn examine(node: &Node, holder: &wire::CatalogMember, previous: &[Missed]) -> Option<Missed> {
     let copy = peer::describe(node, holder).await.filter(wire::CatalogHeader::requires_auth)?;
     let catalog = node.catalog();
-    if is_settled(&catalog, copy.version()) {
+    if is_settled(&catalog, copy.version()) || has_seceded(&catalog, holder, &copy) {
         return None;
     }
     // A second comparison would miss `require_auth`, which a fenced copy adopts without a revision.

@@ -301,7 +301,7 @@ async fn attach(
 
 /// Catches up with the owner, or at least with the member that has the newest copy.
 async fn follow(node: &Node) -> Result<()> {
-    let known = shared(node).known_broker_groups();
+    let known = shared(node).known_sources(&node.catalog());
     let own = Report::of(node);
     let version = own.version();
     let catalog = node.catalog();
@@ -435,7 +435,7 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
     }
     let member = own.member_in(&changes.header.0).ok_or(CatalogError::Conflict)?;
     writer.local_member_id = member.member_id;
-    let deletions = classify(own, &changes, deletions(node, &changes).await?);
+    let mut first = classify(own, &changes, deletions(node, &changes).await?);
     let loses_tiered_owner =
         writer.header.has_tiered_owner() && !changes.header.0.has_tiered_owner();
     writer.header = changes.header.0;
@@ -447,8 +447,14 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
     }
     writer.is_partial = true;
     // The deletions are committed first, because they free names and make topics restorable.
-    let mut has_deletions = !deletions.is_empty();
-    for (entry, deletion) in deletions {
+    let mut has_deletions = !first.is_empty();
+    // Revocations share the first command with the header, so that a crash cannot separate them.
+    let (updated_users, rest): (Vec<_>, Vec<_>) =
+        changes.entries.into_iter().partition(|(Protobuf(entry), _)| updates_user(node, entry));
+    let position = first.partition_point(|(entry, _)| entry.kind() == Kind::User);
+    let updates = updated_users.into_iter().map(|(entry, _)| (entry.0, effects::Deletion::Trusted));
+    first.splice(position..position, updates);
+    for (entry, deletion) in first {
         writer.deletion = deletion;
         if writer.is_full() {
             writer.commit().await?;
@@ -456,7 +462,7 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
         audit(&entry);
         writer.put(entry, &[]);
     }
-    for (Protobuf(entry), consumers) in changes.entries {
+    for (Protobuf(entry), consumers) in rest {
         if entry.is_deleted() {
             continue;
         }
@@ -476,6 +482,17 @@ async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Returns whether `entry` defines a user that the local copy already has.
+fn updates_user(node: &Node, entry: &wire::CatalogEntry) -> bool {
+    entry.user().is_some()
+        && node
+            .state
+            .read()
+            .catalog
+            .get(Kind::User, &entry.name)
+            .is_some_and(|local| local.id == entry.id)
 }
 
 /// Returns whether `header` continues the history of the copy that `own` describes.

@@ -86,6 +86,7 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
                 () = node.wait_for_leadership_loss(term) => (),
                 () = Box::pin(follower::run(&node)) => (),
                 () = Box::pin(monitor::run(&node)) => (),
+                () = Box::pin(monitor::announce(&node)) => (),
                 () = Box::pin(moves::run(&node)) => (),
                 () = Box::pin(moves::run_drain(&node)) => (),
                 () = Box::pin(bootstrap_user::run(&node)) => (),

@@ -1,6 +1,5 @@
 //! Reports the broker groups that are down or rejected, and the settings that have no effect.
 
-use futures::future::join;
 use raftmq_core::config::{Config, cluster_setting_texts};
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq::{BrokerGroup, ListClusterResponse};
@@ -34,8 +33,7 @@ pub(crate) async fn run(node: &Node) {
         node.raft.problems.update(Problem::Quarantine, describe_quarantine(node));
         let listing = refresh_listing(node).await.unwrap_or_default();
         report_outages(node, &listing.broker_groups, &mut outages);
-        let listed = &listing.broker_groups;
-        let (probed, ()) = join(probe_unlisted(node, listed), announce(node, listed)).await;
+        let probed = probe_unlisted(node, &listing.broker_groups).await;
         *shared(node).probed.lock() = probed;
     }
 }
@@ -56,27 +54,36 @@ pub(crate) fn clear(node: &Node) {
 pub(crate) async fn refresh_listing(node: &Node) -> Option<ListClusterResponse> {
     let listing = node.query_name_servers().await;
     *shared(node).last_listing.lock() = Some(listing.clone().unwrap_or_default());
+    shared(node).first_listed_at.get_or_init(tokio::time::Instant::now);
     let listing = listing?;
     shared(node).listed.lock().clone_from(&listing.broker_groups);
     Some(listing)
 }
 
-/// Makes this broker group known to the `listed` ones, unless it is listed too. A fenced broker group
-/// registers no routes, but may be the only one that has a revocation.
-async fn announce(node: &Node, listed: &[BrokerGroup]) {
-    if node.is_in_catalog() && !listed.iter().any(|other| peer::is_local(node, other)) {
+/// Makes this broker group known to the listed ones that may not find it. A fenced or restored broker
+/// group registers no routes, but may be the only one that has a revocation. Never returns.
+pub(crate) async fn announce(node: &Node) {
+    loop {
+        sleep_aligned(POLL_INTERVAL).await;
+        let version = node.catalog().version();
+        let mut listed = shared(node).listed.lock().clone();
+        let is_listed = listed.iter().any(|other| peer::is_local(node, other));
+        // A broker group on another timeline may rely on another name server.
+        listed.retain(|other| {
+            other.catalog().cluster_id == version.cluster_id
+                && !peer::is_local(node, other)
+                && (!is_listed || other.catalog().timeline_id != version.timeline_id)
+        });
         let members: Vec<_> = listed.iter().map(peer::listed_member).collect();
         peer::describe_all(node, &members).await;
     }
 }
 
 /// Requests the catalog versions of the members that `listed` lacks, so that a leader finds a newer copy
-/// even if its name servers are down or wrong. A member that follows the owner needs no other source.
+/// even if its name servers are down or wrong.
 async fn probe_unlisted(node: &Node, listed: &[BrokerGroup]) -> Vec<BrokerGroup> {
-    let follows_owner =
-        !crate::writer::is_owner(node) && shared(node).completed_round.borrow().1.is_none();
     // A restored broker group ignores the members in its copy, because it may be a test copy.
-    if follows_owner || !node.is_in_catalog() {
+    if !node.is_in_catalog() {
         return Vec::new();
     }
     let mut members = node.catalog().members.clone();
@@ -131,7 +138,8 @@ fn report_silent_member(node: &Node, rounds: &mut usize) {
     let known = shared(node).silent_member(&catalog).map(|name| (name, "forget it"));
     let unknown =
         shared(node).unknown_member(&catalog).map(|name| (name, "restart the name servers"));
-    let silent = known.or(unknown).filter(|_| crate::writer::is_owner(node));
+    let unsettled = crate::source::unsettled_copy(node).map(|name| (name, "restart this node"));
+    let silent = known.or(unknown).or(unsettled).filter(|_| crate::writer::is_owner(node));
     *rounds = if silent.is_some() { *rounds + 1 } else { 0 };
     let text = silent.filter(|_| *rounds >= SILENT_ROUNDS_MIN).map(|(name, remedy)| {
         format!(

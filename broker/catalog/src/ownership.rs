@@ -14,7 +14,7 @@ use crate::owner::Change;
 use crate::report::Report;
 use crate::shared::shared;
 use crate::writer::{Writer, is_owner, read_all, read_topics};
-use crate::{founding, monitor, peer};
+use crate::{access, founding, monitor, peer};
 
 /// The minimum number of epochs by which a promotion advances, so that it outranks any transfers that the
 /// promoted broker group has missed.
@@ -179,7 +179,8 @@ async fn preview_promotion(
         if founds_cluster {
             return reject(format!(
                 "it is not a member, and the member {other} is running; promote a member if the \
-                 owner is lost, and then run `raftmq catalog admit {name}`"
+                 owner is lost, and then run `raftmq catalog admit {name}`; to keep this copy \
+                 instead, stop all members first"
             ));
         }
         let is_owner = copy.owner().is_some_and(|owner| owner.name == member.name);
@@ -201,11 +202,14 @@ async fn preview_promotion(
             followers.push(member.name.clone());
         }
     }
-    let absent = others
-        .into_iter()
-        .map(|member| member.name)
-        .filter(|name| !followers.contains(name))
-        .collect();
+    let mut absent: Vec<_> = others.into_iter().map(|member| member.name).collect();
+    absent.retain(|name| !followers.contains(name));
+    // These may have joined on another fork, so that the local copy does not list them.
+    let mut diverged = shared(node).known_broker_groups();
+    diverged.retain(|other| !access::is_settled(catalog, other.catalog()));
+    absent.extend(diverged.into_iter().map(|other| other.name));
+    absent.sort();
+    absent.dedup();
     Ok(wire::PromoteCatalogResponse {
         previous: Some(status(node)),
         founds_cluster,

@@ -105,7 +105,8 @@ pub(crate) async fn describe(
     node: &Node,
     member: &wire::CatalogMember,
 ) -> Option<wire::CatalogHeader> {
-    let request = Describe(Report::of(node));
+    let lists_receiver = node.catalog().members.contains(member);
+    let request = Describe { sender: Report::of(node), lists_receiver };
     call(node, member, &request, TIMEOUT).await.ok().map(|Protobuf(header)| header)
 }
 
@@ -120,7 +121,11 @@ pub(crate) async fn describe_all(
 
 /// Requests the header of the receiver's copy of the catalog, and makes the sender known to it.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Describe(Report);
+pub(crate) struct Describe {
+    sender: Report,
+    /// Whether the sender's copy has the receiver as a member.
+    lists_receiver: bool,
+}
 
 impl BrokerRequest for Describe {
     const NAME: &'static str = "describe-catalog";
@@ -137,7 +142,7 @@ impl BrokerRequest for Describe {
     ) -> HandlerFuture<'a, Self::Response> {
         Box::pin(async move {
             let catalog = node.catalog();
-            shared(node).record_caller(&catalog, &self.0);
+            shared(node).record_caller(&catalog, &self.sender, self.lists_receiver);
             Ok(Protobuf(wire::CatalogHeader::clone(&catalog)))
         })
     }

@@ -16,7 +16,7 @@ use crate::report::Report;
 /// The interval at which a leader fetches changes without a notification.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after its last request for which another broker group counts as running.
-const CALLER_TTL: Duration = Duration::from_secs(5);
+pub(crate) const CALLER_TTL: Duration = Duration::from_secs(5);
 const CALLERS_MAX: usize = 100;
 
 /// Values that describe running broker groups. Each expires after [`CALLER_TTL`].
@@ -78,7 +78,11 @@ pub(crate) struct Shared {
     /// The running members that no name server lists, without their addresses.
     pub(crate) probed: Mutex<Vec<wire::BrokerGroup>>,
     /// The broker groups whose requests have shown changes that the local copy lacks.
-    callers: RecentCallers<wire::BrokerGroup>,
+    callers: RecentCallers<Report>,
+    /// The broker groups that were seen with changes that the local copy lacks. They may have stopped since.
+    pub(crate) unsettled_copies: Mutex<Vec<wire::BrokerGroup>>,
+    /// The time at which this process has first queried the name servers.
+    pub(crate) first_listed_at: OnceLock<Instant>,
     /// The last report of each member that has fetched from this node, by name.
     pub(crate) followers: watch::Sender<BTreeMap<String, Report>>,
     applicants: RecentCallers<Applicant>,
@@ -143,9 +147,29 @@ impl Shared {
 
     /// Returns the listed and the probed broker groups, and the recent callers that are neither.
     pub(crate) fn known_broker_groups(&self) -> Vec<wire::BrokerGroup> {
+        self.known_with(&self.callers())
+    }
+
+    /// Like [`Self::known_broker_groups`], but omits two kinds of callers. A restored or copied one serves
+    /// no fetches, and a forgotten one must not take over the cluster after its own promotion.
+    pub(crate) fn known_sources(&self, catalog: &wire::CatalogHeader) -> Vec<wire::BrokerGroup> {
+        let mut callers = self.callers();
+        callers.retain(|caller| {
+            caller.is_in_catalog
+                && (caller.member_in(catalog).is_some()
+                    || caller.version().epoch <= catalog.version().epoch)
+        });
+        self.known_with(&callers)
+    }
+
+    pub(crate) fn callers(&self) -> Vec<Report> {
+        self.callers.to_vec()
+    }
+
+    fn known_with(&self, callers: &[Report]) -> Vec<wire::BrokerGroup> {
         let mut known = self.listed.lock().clone();
         known.extend_from_slice(&self.probed.lock());
-        for caller in self.callers.to_vec() {
+        for caller in callers.iter().map(Report::to_broker_group) {
             if !known.iter().any(|other| is_same_leader(other, &caller)) {
                 known.push(caller);
             }
@@ -154,14 +178,19 @@ impl Shared {
     }
 
     /// Records a caller if it has changes that `catalog` lacks. Neither that copy nor the name servers
-    /// may know the caller.
-    pub(crate) fn record_caller(&self, catalog: &wire::CatalogHeader, report: &Report) {
-        let has_changes = report.is_in_catalog
-            && report.version().cluster_id == catalog.version().cluster_id
+    /// may know the caller. A caller from another cluster counts only if it `lists_receiver` as a member.
+    pub(crate) fn record_caller(
+        &self,
+        catalog: &wire::CatalogHeader,
+        report: &Report,
+        lists_receiver: bool,
+    ) {
+        let has_changes = !catalog.members.is_empty()
+            && (lists_receiver || report.version().cluster_id == catalog.version().cluster_id)
             && !catalog.descends_from(report.version());
         let caller = report.to_broker_group();
-        let value = has_changes.then(|| caller.clone());
-        self.callers.replace(|other| is_same_leader(other, &caller), value);
+        let value = has_changes.then(|| report.clone());
+        self.callers.replace(|other| is_same_leader(&other.to_broker_group(), &caller), value);
     }
 
     /// Records whether the owner has rejected the last request of a broker group.

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{CatalogError, Result};
 use crate::report::Report;
-use crate::shared::shared;
+use crate::shared::{CALLER_TTL, shared};
 use crate::writer::{Writer, is_owner, read_after, set_fence};
-use crate::{admission, monitor};
+use crate::{access, admission, monitor};
 
 /// Requests the changes after the version in the report, and confirms that version.
 #[derive(Serialize, Deserialize)]
@@ -40,10 +40,31 @@ pub(crate) fn is_confirmed_owner(node: &Node) -> bool {
     let shared = shared(node);
     let catalog = node.catalog();
     let listed_id = shared.last_listing.lock().as_ref().map(|listing| listing.cluster_id);
+    // A broker group that the local copy lacks needs time to find this one through the name servers.
+    let has_awaited_callers = node.config.name_servers.is_empty()
+        || shared.first_listed_at.get().is_some_and(|at| at.elapsed() >= CALLER_TTL);
     is_owner(node)
+        && unsettled_copy(node).is_none()
+        && has_awaited_callers
         && listed_id.is_some_and(|id| id == 0 || id == catalog.version().cluster_id)
         && shared.silent_member(&catalog).is_none()
         && shared.unknown_member(&catalog).is_none()
+}
+
+/// Returns a broker group that this process has seen with changes that the local copy still lacks.
+pub(crate) fn unsettled_copy(node: &Node) -> Option<String> {
+    let shared = shared(node);
+    let known = shared.known_broker_groups();
+    let catalog = node.catalog();
+    let mut seen = shared.unsettled_copies.lock();
+    for other in known.into_iter().filter(|other| !access::is_settled(&catalog, other.catalog())) {
+        seen.retain(|old| {
+            old.broker_group_id != other.broker_group_id || old.catalog() > other.catalog()
+        });
+        seen.push(other);
+    }
+    seen.retain(|other| !access::is_settled(&catalog, other.catalog()));
+    seen.iter().map(|other| other.name.clone()).min()
 }
 
 impl BrokerRequest for Fetch {
@@ -63,7 +84,7 @@ impl BrokerRequest for Fetch {
             node.raft.confirm_leadership().await.map_err(|_| ProposeError::NotLeader)?;
             let report = &self.0;
             let version = node.catalog().version();
-            shared(node).record_caller(&node.catalog(), report);
+            shared(node).record_caller(&node.catalog(), report, false);
             if let Err(error) = check_rollback(node, report) {
                 if is_owner(node) {
                     // The member's next fetch repeats this after a failure.

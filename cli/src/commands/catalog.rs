@@ -3,6 +3,7 @@
 use clap::Subcommand;
 use raftmq_client::Admin;
 use raftmq_proto::raftmq::catalog_difference::Action;
+use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{
     AdmitBrokerGroupRequest, AdmitBrokerGroupResponse, PromoteCatalogRequest,
     PromoteCatalogResponse, TransferCatalogRequest,
@@ -90,7 +91,8 @@ fn promotion_text(name: &str, preview: &PromoteCatalogResponse) -> String {
             previous.revision
         ),
         format!(
-            "Any later change by its owner, {}, is discarded, including revoked access.",
+            "Any later change by its owner, {}, is discarded, including revoked access. So is any \
+             other change that this copy lacks.",
             previous.owner
         ),
     ];
@@ -173,6 +175,9 @@ fn admission_text(name: &str, preview: &AdmitBrokerGroupResponse) -> String {
     }
     if preview.differences.iter().any(|difference| difference.action() == Action::Shorten) {
         text += "A shortened topic gets a shorter retention or loses its protection from retention_size, which deletes its older messages permanently. To keep them, first run `raftmq topic update`. A shortened consumer group gets fewer delivery attempts.\n";
+    }
+    if preview.differences.iter().any(|difference| difference.kind() == Kind::User) {
+        text += "The cluster's users replace this broker group's. If it has revoked access that the cluster still grants, revoke that access again.\n";
     }
     if preview.smaller_retention_bytes > 0 {
         let size = raftmq_broker::size_text(preview.smaller_retention_bytes);

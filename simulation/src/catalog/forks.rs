@@ -38,6 +38,8 @@ struct View {
     catalog: Arc<wire::CatalogHeader>,
     fence: wire::Fence,
     has_user: bool,
+    /// Whether its own copy lists it, which is not the case after a restore.
+    is_member: bool,
     problem: String,
 }
 
@@ -79,8 +81,20 @@ impl Scenario<'_> {
         let lagging = (owner + 1) % MEMBERS.end;
         let member = (owner + 2) % MEMBERS.end;
         Box::pin(self.revoke(owner, lagging, member)).await?;
+        // The first holder remains a member, so that the repair can promote it.
+        let backup = match self.holders.get(1) {
+            Some(joiner) if draw().one_in(3) => {
+                Box::pin(faults::back_up(self.world, *joiner)).await
+            }
+            _ => None,
+        };
         Box::pin(self.fork(owner, lagging)).await?;
-        Box::pin(self.start_holders()).await;
+        if let Some(backup) = backup {
+            self.record(format!("broker-{} is restored", self.holders[1]));
+            Box::pin(faults::restore(self.world, self.holders[1], backup)).await;
+        } else {
+            Box::pin(self.start_holders()).await;
+        }
         sleep(QUIET_PERIOD).await;
         self.check_fences()?;
         Box::pin(self.repair()).await
@@ -199,8 +213,9 @@ impl Scenario<'_> {
         for holder in views.iter().filter(|view| self.holders.contains(&view.index)) {
             anyhow::ensure!(!holder.has_user, "{} has lost the revocation", holder.name);
             for other in views.iter().filter(|view| view.has_user && !view.is_fenced()) {
-                let is_discoverable =
-                    holder.lists(other) || other.lists(holder) || self.is_registered(other.index);
+                let is_discoverable = holder.is_member
+                    && (holder.lists(other) || other.lists(holder))
+                    || self.is_registered(other.index);
                 anyhow::ensure!(
                     !is_discoverable,
                     "{} still accepts the user, although {} has the revocation",
@@ -224,12 +239,16 @@ impl Scenario<'_> {
         loop {
             sleep(ROUND).await;
             let views = self.views();
-            let holders = views.iter().filter(|view| self.holders.contains(&view.index));
+            // An owner that has made no change on its older disk catches up by itself.
+            let holders = views.iter().filter(|view| !view.has_user && view.is_member);
             let owners = holders.filter(|view| view.is_owner() && !view.is_fenced());
             let owner = owners.max_by_key(|view| view.catalog.version().epoch);
             let version = owner.map(|owner| owner.catalog.version());
             let is_repaired = |view: &View| {
-                Some(view.catalog.version()) == version && !view.is_fenced() && !view.has_user
+                Some(view.catalog.version()) == version
+                    && view.is_member
+                    && !view.is_fenced()
+                    && !view.has_user
             };
             if views.iter().all(is_repaired) {
                 return Ok(());
@@ -242,7 +261,7 @@ impl Scenario<'_> {
                 continue;
             };
             for view in &views {
-                if !owner.catalog.descends_from(view.catalog.version()) {
+                if !view.is_member || !owner.catalog.descends_from(view.catalog.version()) {
                     self.admit(owner.index, &view.name).await;
                 }
             }
@@ -331,6 +350,7 @@ impl Scenario<'_> {
     fn view(&self, index: usize) -> Option<View> {
         let (process, broker) = self.world.nodes(index).pop()?;
         let status = process.run_sync(|| broker.raft().status());
+        let broker_group_id = broker.raft().broker_group_id();
         let state = broker.state().read();
         Some(View {
             index,
@@ -338,6 +358,12 @@ impl Scenario<'_> {
             catalog: state.catalog.header.clone(),
             fence: state.catalog.fence,
             has_user: state.acl.user(USER).is_some(),
+            is_member: state
+                .catalog
+                .header
+                .members
+                .iter()
+                .any(|member| member.broker_group_id == broker_group_id),
             problem: status.warnings,
         })
     }
