@@ -19,7 +19,7 @@ use crate::shared::{POLL_INTERVAL, shared};
 use crate::source::{Changes, Fetch};
 use crate::successor::{self, Evidence};
 use crate::writer::{Writer, is_owner, read_all};
-use crate::{effects, fence, founding, monitor, owner, peer, source};
+use crate::{clone, effects, fence, founding, monitor, owner, peer, source};
 
 /// The time for which a change waits for the owner. It covers an election in that broker group.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -103,7 +103,7 @@ pub(crate) async fn run(node: &Node) {
         let error = updated.and(outcome).err();
         if error.is_none() {
             succeeded_at = Instant::now();
-            if source::is_confirmed_owner(node) {
+            if source::is_confirmed_owner(node) && clone::retention_problem(node).is_none() {
                 node.confirm_catalog();
             }
         }
@@ -149,6 +149,9 @@ async fn resume_adding_queues(node: &Node) {
 /// that the name servers list in its place. [`fence::update`] acts on the former, so the round of a member
 /// succeeds only if the owner has accepted its copy.
 async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
+    if let Err(error) = clone::check(node) {
+        return (Err(error), None);
+    }
     // A restored broker group must not mistake a slow name server for the absence of other members.
     let listing_timeout = if node.is_in_catalog() || node.catalog().members.is_empty() {
         LISTING_TIMEOUT
@@ -405,7 +408,7 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
         // The next fetch confirms the new version to the owner.
         shared(node).request_round();
     }
-    if is_confirmed {
+    if is_confirmed && clone::retention_problem(node).is_none() {
         node.confirm_catalog();
     }
     Ok(())

@@ -19,7 +19,7 @@
 //! |---|---|
 //! | `changes`, `ownership`, `bootstrap_user` | the operations of admin requests and clients |
 //! | `placement`, `load`, `moves` | the broker groups of each topic, and the transfer of its data |
-//! | `follower`, `fence`, `access`, `successor`, `founding`, `monitor` | the background work of every leader |
+//! | `follower`, `fence`, `access`, `successor`, `clone`, `founding`, `monitor` | the background work of every leader |
 //! | `owner`, `admission`, `source` | the requests of other broker groups |
 //! | `writer`, `effects` | the commands that update the local copy |
 //! | `peer`, `shared`, `report`, `error` | calls to other leaders, and common types |
@@ -28,6 +28,7 @@ mod access;
 mod admission;
 mod bootstrap_user;
 mod changes;
+mod clone;
 mod effects;
 mod error;
 mod fence;
@@ -71,6 +72,7 @@ pub fn register_requests(registry: &mut RequestRegistry) {
     registry.register::<admission::Admit>();
     registry.register::<admission::ListItems>();
     registry.register::<peer::Describe>();
+    registry.register::<clone::IdentifyProcess>();
     registry.register::<load::MeasureLoad>();
     registry.register::<load::CheckDrained>();
     moves::register_requests(registry);
@@ -84,6 +86,7 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
                 biased;
                 () = stop.cancelled() => return,
                 () = node.wait_for_leadership_loss(term) => (),
+                () = Box::pin(clone::run(&node)) => (),
                 () = Box::pin(follower::run(&node)) => (),
                 () = Box::pin(monitor::run(&node)) => (),
                 () = Box::pin(monitor::announce(&node)) => (),

@@ -29,7 +29,7 @@ pub(crate) async fn run(node: &Node) {
             report_overridden_settings(node);
         }
         report_applicants(node);
-        report_silent_member(node, &mut silent_rounds);
+        report_waiting_retention(node, &mut silent_rounds);
         node.raft.problems.update(Problem::Quarantine, describe_quarantine(node));
         let listing = refresh_listing(node).await.unwrap_or_default();
         report_outages(node, &listing.broker_groups, &mut outages);
@@ -132,22 +132,24 @@ pub(crate) fn report_applicants(node: &Node) {
         .update(Problem::OtherBrokerGroups, (!reasons.is_empty()).then(|| reasons.join("; ")));
 }
 
-/// Shows in the owner's status for which member retention waits. `rounds` counts how long it has waited.
-fn report_silent_member(node: &Node, rounds: &mut usize) {
+/// Shows in the node's status why retention waits. `rounds` counts how long it has waited.
+fn report_waiting_retention(node: &Node, rounds: &mut usize) {
     let catalog = node.catalog();
     let known = shared(node).silent_member(&catalog).map(|name| (name, "forget it"));
     let unknown =
         shared(node).unknown_member(&catalog).map(|name| (name, "restart the name servers"));
     let unsettled = crate::source::unsettled_copy(node).map(|name| (name, "restart this node"));
     let silent = known.or(unknown).or(unsettled).filter(|_| crate::writer::is_owner(node));
-    *rounds = if silent.is_some() { *rounds + 1 } else { 0 };
-    let text = silent.filter(|_| *rounds >= SILENT_ROUNDS_MIN).map(|(name, remedy)| {
-        format!(
+    let text = silent.map(|(name, remedy)| {format!(
             "retention waits in all broker groups until their disks are nearly full, because broker \
              group {name} may have a newer catalog; start or admit it, or {remedy} if it is lost"
         )
     });
-    node.raft.problems.update(Problem::UnconfirmedCatalog, text);
+    let text = text.or_else(|| crate::clone::retention_problem(node));
+    *rounds = if text.is_some() { *rounds + 1 } else { 0 };
+    node.raft
+        .problems
+        .update(Problem::UnconfirmedCatalog, text.filter(|_| *rounds >= SILENT_ROUNDS_MIN));
 }
 
 /// Describes a quarantined topic of this broker group and the remedy, if there is one.

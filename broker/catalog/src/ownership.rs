@@ -14,7 +14,7 @@ use crate::owner::Change;
 use crate::report::Report;
 use crate::shared::shared;
 use crate::writer::{Writer, is_owner, read_all, read_topics};
-use crate::{access, founding, monitor, peer};
+use crate::{access, clone, founding, monitor, peer};
 
 /// The minimum number of epochs by which a promotion advances, so that it outranks any transfers that the
 /// promoted broker group has missed.
@@ -131,6 +131,7 @@ async fn preview_promotion(
     node: &Node,
     catalog: &wire::CatalogHeader,
 ) -> Result<wire::PromoteCatalogResponse> {
+    clone::check(node)?;
     let own = Report::of(node);
     let name = shell_quote(&own.name);
     let reject = |reason: String| {

@@ -61,8 +61,9 @@ pub(crate) struct Applicant {
 
 #[derive(Default)]
 pub(crate) struct Shared {
-    /// The ID of the timeline on which this process writes.
-    pub(crate) timeline_id: OnceLock<u64>,
+    timeline_id: OnceLock<u64>,
+    /// Whether another process has responded at this node's peer address. It is unset before any response.
+    pub(crate) is_clone: OnceLock<bool>,
     /// Allows one update in flight, because each is derived from the result of the previous one.
     /// Readers never wait for it.
     pub(crate) write_permit: Arc<tokio::sync::Mutex<()>>,
@@ -99,6 +100,11 @@ fn is_same_leader(left: &wire::BrokerGroup, right: &wire::BrokerGroup) -> bool {
 }
 
 impl Shared {
+    /// Returns the random ID of the timeline on which this process writes.
+    pub(crate) fn timeline_id(&self) -> u64 {
+        *self.timeline_id.get_or_init(rand::random)
+    }
+
     /// Makes `follower` start another round, and returns the number of this request.
     pub(crate) fn request_round(&self) -> u64 {
         self.requested_round.send_modify(|round| *round += 1);

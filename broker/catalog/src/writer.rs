@@ -131,7 +131,7 @@ impl<'a> Writer<'a> {
 
     /// Assigns the next revision, and returns it.
     pub(crate) fn next_revision(&mut self) -> u64 {
-        let id = *shared(self.node).timeline_id.get_or_init(rand::random);
+        let id = shared(self.node).timeline_id();
         let version = self.header.version.get_or_insert_default();
         version.revision += 1;
         version.timeline_id = id;

@@ -1,0 +1,79 @@
+//! Detects that this node is a clone, which has the disks and the `members` setting of a running node.
+//! The catalog cannot distinguish the two, but only one of them responds at their peer address.
+//!
+//! Only a broker group of one node needs this check. A clone of a larger one sends its Raft messages to
+//! the original nodes, and so has no quorum of its own.
+
+use raftmq_core::node::Node;
+use raftmq_core::remote::Destination;
+use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
+use raftmq_raft_store::timer::sleep_aligned;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{CatalogError, Result};
+use crate::peer;
+use crate::shared::{POLL_INTERVAL, shared};
+
+/// Calls this node's own peer address until some process has responded. Never returns.
+pub(crate) async fn run(node: &Node) {
+    let shared = shared(node);
+    while shared.is_clone.get().is_none() {
+        if let [peer_address] = &node.peer_addresses()[..] {
+            let destination =
+                Destination { peer_address, broker_group_id: node.raft.broker_group_id() };
+            if let Ok(id) = node.call_peer(destination, &IdentifyProcess, peer::TIMEOUT).await {
+                shared.is_clone.get_or_init(|| id != shared.timeline_id());
+                shared.request_round();
+            }
+        }
+        sleep_aligned(POLL_INTERVAL).await;
+    }
+    std::future::pending().await
+}
+
+/// Fails if another process has responded at this node's peer address.
+pub(crate) fn check(node: &Node) -> Result<()> {
+    if shared(node).is_clone.get() != Some(&true) {
+        return Ok(());
+    }
+    Err(CatalogError::NotMember(format!(
+        "this node is a clone, because another node of broker group {} runs at its peer address {}; \
+         stop this node, and make a copy with `raftmq backup restore` instead",
+        node.config.broker_group,
+        node.peer_addresses().join(",")
+    )))
+}
+
+/// Returns why retention must wait, if this node may be a clone that shares its original's objects.
+pub(crate) fn retention_problem(node: &Node) -> Option<String> {
+    let [peer_address] = &node.peer_addresses()[..] else { return None };
+    let is_unverified = shared(node).is_clone.get() != Some(&false);
+    (is_unverified && node.config.tiered_storage_url.is_some()).then(|| {
+        format!(
+            "retention waits until a disk is nearly full, because this node cannot reach itself at its \
+             peer address {peer_address}, and may be a clone that shares tiered storage with its \
+             original; correct `members`, or repair the network"
+        )
+    })
+}
+
+/// Requests an ID that is unique to the receiver's process.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct IdentifyProcess;
+
+impl BrokerRequest for IdentifyProcess {
+    const NAME: &'static str = "identify-process";
+    type Response = u64;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    fn handle<'a>(
+        &'a self,
+        node: &'a Node,
+        _: &'a RequestContext,
+    ) -> HandlerFuture<'a, Self::Response> {
+        Box::pin(async move { Ok(shared(node).timeline_id()) })
+    }
+}
