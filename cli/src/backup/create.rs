@@ -1,6 +1,7 @@
 //! Creates a backup: copies a snapshot, preferably from a follower, and the log entries that no
 //! earlier backup contains. The node serves entries in tiered storage like local ones.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use raftmq_client::{Admin, AdminError};
@@ -10,7 +11,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 use raftmq_raft_store::commit_log::format;
-use raftmq_raft_store::commit_log::format::Frame;
+use raftmq_raft_store::commit_log::format::{Frame, FrameKind};
 use tonic::{Status, Streaming};
 
 use super::lock::{Lock, Purpose};
@@ -56,11 +57,12 @@ async fn create_locked(
     let first_index = source.message_first_index.min(needed.unwrap_or(u64::MAX));
     let tiered_bytes = if skip_tiered { 0 } else { source.tiered_bytes };
     meter.set_total(snapshot_bytes + source.log_bytes + tiered_bytes);
-    let mut transfer = Transfer { timeline: 0, node, store, meter };
+    let mut transfer = Transfer { node, store, meter, earlier_end: None, has_diverged: false };
     let snapshot = transfer.snapshot(&source).await?;
     let broker_group_id = format!("{:016x}", source.broker_group_id);
     let earlier = manifest::newest_for_group(store, &broker_group_id).await?;
-    transfer.timeline = earlier.as_ref().map_or(0, |earlier| earlier.timeline);
+    transfer.earlier_end = earlier.as_ref().map(Manifest::last);
+    let mut timeline = earlier.as_ref().map_or(0, |earlier| earlier.timeline);
     let mut log = earlier.map_or_else(Vec::new, |earlier| earlier.log);
     // Drop the parts whose entries retention has deleted.
     log.retain(|part| part.last_index >= first_index);
@@ -81,6 +83,10 @@ async fn create_locked(
     }
     let log = transfer.log(log, first_index).await?;
     drop(guard);
+    if transfer.has_diverged {
+        tracing::warn!("the log does not continue the previous backup, which pruning will keep");
+        timeline += 1;
+    }
     let manifest = Manifest {
         cluster: source.cluster,
         broker_group: source.broker_group,
@@ -89,7 +95,7 @@ async fn create_locked(
         begun_ms,
         log,
         with_tiered: needed.is_some(),
-        timeline: transfer.timeline,
+        timeline,
         snapshot_id: source.snapshot_id,
         snapshot,
         ..Manifest::new()
@@ -150,8 +156,10 @@ struct Transfer<'a> {
     node: Admin,
     store: &'a BackupStore,
     meter: TransferMeter,
-    /// See [`Manifest::timeline`].
-    timeline: u32,
+    /// The last log part of the previous backup, even if this backup does not reuse it.
+    earlier_end: Option<LogPart>,
+    /// Whether this backup starts a new [`Manifest::timeline`].
+    has_diverged: bool,
 }
 
 impl Transfer<'_> {
@@ -192,8 +200,9 @@ impl Transfer<'_> {
             parts.clear();
             first_index = restart_index;
         }
-        if parts.is_empty() {
-            return Err(interrupted("the node has no log entries"));
+        let last = parts.last().ok_or_else(|| interrupted("the node has no log entries"))?;
+        if self.earlier_end.as_ref().is_some_and(|end| last.last_index < end.last_index) {
+            self.has_diverged = true;
         }
         Ok(parts)
     }
@@ -225,15 +234,14 @@ impl Transfer<'_> {
             }
             for (frame, raw) in format::decode_frames(chunk.frames).map_err(Failure::failed)? {
                 next = frame.index + 1;
+                if self.earlier_end.as_ref().is_some_and(|end| contradicts(&frame, end)) {
+                    self.has_diverged = true;
+                }
                 match previous.as_ref().filter(|part| part.last_index == frame.index) {
-                    Some(part) if part.last_term == frame.term => (),
-                    // The terms differ, so the broker group has lost entries that the backup
-                    // contains.
+                    Some(part) if !contradicts(&frame, part) => (),
+                    // The reused parts contain entries that the broker group has lost.
                     Some(_) => {
-                        tracing::warn!(
-                            "the broker group has lost entries of the previous backup, which pruning will keep"
-                        );
-                        self.timeline += 1;
+                        self.has_diverged = true;
                         return Ok(Some(first_index));
                     }
                     None => builder.add(&frame, &raw),
@@ -255,6 +263,21 @@ impl Transfer<'_> {
     }
 }
 
+/// Returns whether `frame` cannot belong to the same log as the last entry of `part`.
+fn contradicts(frame: &Frame, part: &LogPart) -> bool {
+    match frame.index.cmp(&part.last_index) {
+        Ordering::Less => false,
+        // A node on older disks can reach the same term again, with other entries.
+        Ordering::Equal => {
+            let checksum = crc32c::crc32c(&frame.body);
+            frame.term != part.last_term
+                || part.last_body_crc32c.is_some_and(|expected| expected != checksum)
+        }
+        // Terms never decrease within a log, but a placeholder has no term.
+        Ordering::Greater => frame.kind != FrameKind::Placeholder && frame.term < part.last_term,
+    }
+}
+
 /// Buffers the entries of the next log part.
 struct LogPartBuilder {
     frames: Vec<u8>,
@@ -269,6 +292,7 @@ impl LogPartBuilder {
         self.frames.extend_from_slice(raw);
         self.part.last_index = frame.index;
         self.part.last_term = frame.term;
+        self.part.last_body_crc32c = Some(crc32c::crc32c(&frame.body));
         self.part.last_written_ms =
             manifest::written_ms(frame).unwrap_or(self.part.last_written_ms);
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::cluster::{Cluster, OutputExt, client, eventually, spawn};
 use crate::json::stored_parts;
-use crate::recover::{check_recovered, messages};
+use crate::recover::{check_recovered, copy, messages};
 
 #[test]
 fn backup_under_load_restores_every_message_and_offset() {
@@ -155,6 +155,38 @@ fn prune_leaves_a_restorable_backup_and_yields_to_a_running_one() {
     running.kill().unwrap();
     running.wait().unwrap();
     assert_eq!(rejected.code(), 4, "{}", rejected.err());
+}
+
+#[test]
+fn backup_of_a_node_on_older_disks_does_not_continue_the_abandoned_log() {
+    let mut cluster = Cluster::start(1);
+    let backup_dir = default_backup_dir(&cluster);
+    let create = format!("backup create {backup_dir}");
+    let older_disk = cluster.dir.path().join("older");
+    let status_field = |cluster: &Cluster, field: &str| {
+        eventually("the node responds", || cluster.status_of(0)?[field].as_u64())
+    };
+    cluster.nodes[0].stop();
+    copy(&cluster.nodes[0].dir, &older_disk);
+    cluster.run(0);
+    cluster.send(0);
+    cluster.ok(&create);
+    let abandoned_term = status_field(&cluster, "term");
+    let abandoned_index = status_field(&cluster, "applied_index");
+
+    destroy_node(&mut cluster, 0);
+    copy(&older_disk, &cluster.nodes[0].dir);
+    cluster.run(0);
+    eventually("the log is longer than the abandoned one", || {
+        cluster.send(0);
+        (status_field(&cluster, "applied_index") > abandoned_index).then_some(())
+    });
+    assert_eq!(status_field(&cluster, "term"), abandoned_term);
+    cluster.ok(&create);
+
+    let pruned = cluster.ok(&format!("backup prune {backup_dir} --keep-within 0s --execute"));
+    assert_eq!(pruned["kept"].as_array().unwrap().len(), 2, "{pruned}");
+    assert_eq!(messages(&restore(&cluster, &backup_dir), "t"), messages(&cluster, "t"));
 }
 
 #[test]

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::Output;
 
+use raftmq_chaos_tests::launch;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, OutputExt, client, command, eventually};
+use crate::cluster::{Cluster, OutputExt, PORT, client, command, eventually};
 use crate::groups::{
     BrokerGroups, bodies, change_without_b, field_values, send, topics, wait_for_membership,
 };
@@ -879,4 +880,61 @@ fn repeated_admission_quarantines_the_messages_that_it_has_not_previewed() {
     wait_for_membership(b);
     b.ok("topic undelete t-quarantined --as found");
     assert!(bodies(b, "found").contains(&sent));
+}
+
+#[test]
+fn clone_of_a_running_node_rejects_changes() {
+    let BrokerGroups { a, name_servers: _name_servers, .. } = &mut BrokerGroups::start();
+    a.nodes[0].stop();
+    let mut clone = Cluster::new(1);
+    copy_data(a, &mut clone);
+    restart(a);
+
+    // `Cluster::run` would list the clone's own address in `members`.
+    let node = &mut clone.nodes[0];
+    let members = [(node.id, a.nodes[0].peer())];
+    let args = launch::broker_args(node.id, &node.dir, &node.host, PORT, &members, &a.name_server);
+    let mut broker = command(&[]);
+    broker.args(args).args(&a.options).arg("--tls=off");
+    node.spawn(broker);
+
+    wait_for_warning(&clone, "is a clone");
+    for line in ["topic create of-clone", "catalog promote a --execute"] {
+        assert_fails(&clone, line, 1, "is a clone");
+    }
+    change_until(a, "topic create of-a", |output| output.status.success());
+    assert_eq!(topics(a), BTreeSet::from(["of-a".to_owned()]));
+}
+
+#[test]
+fn retention_waits_after_the_owner_has_seen_a_newer_restored_catalog() {
+    let mut cluster = BrokerGroups::start();
+    cluster.a.ok("topic create t");
+    cluster.a.nodes[0].stop();
+    let mut older = standalone("a");
+    copy_data(&cluster.a, &mut older);
+    restart(&mut cluster.a);
+    cluster.run_b();
+    let BrokerGroups { a, b, name_servers } = &mut cluster;
+    change_until(a, "config set retention 30d", |output| output.status.success());
+    let location = back_up(a);
+
+    b.nodes[0].kill();
+    copy_data(&older, a);
+    // The restart makes the name server forget `b`.
+    name_servers.run_name_server(0);
+    restart(a);
+    wait_for_membership(a);
+    restore(&location, "b", b);
+    let rejection = "rejects broker group b";
+    wait_for_warning(a, rejection);
+    wait_for_warning(a, "retention waits");
+
+    // The rejection disappears once the last call from `b` has expired.
+    b.nodes[0].stop();
+    eventually("retention still waits without the broker group", || {
+        let status = a.status_of(0)?;
+        let warnings = status["warnings"].as_str()?;
+        (!warnings.contains(rejection) && warnings.contains("retention waits")).then_some(())
+    });
 }
