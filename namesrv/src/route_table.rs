@@ -169,6 +169,7 @@ struct Owner {
     group_id: u64,
     cluster: String,
     cluster_id: u64,
+    original_cluster_id: u64,
     /// Whether the group's catalog has no data.
     is_catalog_empty: bool,
     /// A human-readable description of the group's last leader.
@@ -260,7 +261,7 @@ pub enum RegisterError {
          exists, restart the name servers"
     )]
     OtherCluster {
-        /// The name of both clusters.
+        /// The name of the registered cluster.
         cluster: String,
         /// The sender's cluster id.
         cluster_id: u64,
@@ -479,6 +480,7 @@ impl RouteTable {
             group_id: route.broker_group_id,
             cluster: route.cluster.clone(),
             cluster_id: route.catalog().cluster_id,
+            original_cluster_id: route.original_cluster_id,
             is_catalog_empty: route.is_catalog_empty,
             leader: describe_leader(route),
             addresses: route.members.iter().map(|member| member.client_address.clone()).collect(),

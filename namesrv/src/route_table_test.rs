@@ -369,7 +369,8 @@ fn copy_gets_no_routes_under_another_name_or_during_an_outage() {
         ..group_in_cluster("copy", 7)
     };
     let same_name = GroupRoute { catalog: renamed.catalog, ..conflicting_group(1) };
-    for (copy, at) in [(renamed, now), (same_name, now + 2 * NAME_TTL)] {
+    let outage = now + 2 * NAME_TTL;
+    for (copy, at) in [(renamed.clone(), now), (renamed, outage), (same_name, outage)] {
         assert!(matches!(table.register(copy, TTL, at), Err(RegisterError::OtherCluster { .. })));
     }
 }

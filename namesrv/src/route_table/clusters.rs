@@ -79,11 +79,11 @@ impl RouteTable {
         now: Instant,
     ) -> Result<BTreeSet<String>, RegisterError> {
         let cluster_id = route.catalog().cluster_id;
-        // A copy has the topics of its original, so their routes would mix under any cluster name.
+        // The routes of one cluster would mix if it had two names.
         let original = self.live(now).map(|entry| &entry.route).find(|other| {
             other.cluster != route.cluster
                 && route.original_cluster_id != 0
-                && other.original_cluster_id == route.original_cluster_id
+                && other.catalog().cluster_id == cluster_id
         });
         if let Some(original) = original {
             return Err(RegisterError::OtherCluster {
@@ -92,14 +92,20 @@ impl RouteTable {
                 registered: original.catalog().cluster_id,
             });
         }
-        let others = || {
-            self.known_groups(&route.cluster, now)
-                .filter(|(name, owner)| !owner.is_catalog_empty || self.is_live(name, now))
+        // A copy has the topics of its original, so it competes with it under any cluster name.
+        let rivals = || {
+            self.owners.iter().filter(|(_, owner)| {
+                let is_related = route.original_cluster_id != 0
+                    && owner.original_cluster_id == route.original_cluster_id;
+                (is_related || owner.cluster == route.cluster)
+                    && owner.cluster_id != cluster_id
+                    && now < owner.last_seen + UNREACHABLE_GROUP_TTL
+            })
         };
-        let registered = others().next().map_or(cluster_id, |(_, owner)| owner.cluster_id);
-        if cluster_id == registered {
-            return Ok(BTreeSet::new());
-        }
+        let others =
+            || rivals().filter(|(name, owner)| !owner.is_catalog_empty || self.is_live(name, now));
+        let Some((_, rival)) = others().next() else { return Ok(BTreeSet::new()) };
+        let registered = rival.cluster_id;
         let is_older = cluster_id < registered;
         // The sender was accepted before this name server restarted.
         let was_here_first = is_older
@@ -119,12 +125,12 @@ impl RouteTable {
                 .is_some_and(|owner| owner.shares_address(route));
         if !(was_here_first || is_unused || is_successor) {
             return Err(RegisterError::OtherCluster {
-                cluster: route.cluster.clone(),
+                cluster: rival.cluster.clone(),
                 cluster_id,
                 registered,
             });
         }
-        Ok(self.known_groups(&route.cluster, now).map(|(name, _)| name.clone()).collect())
+        Ok(rivals().map(|(name, _)| name.clone()).collect())
     }
 
     /// Rejects a group that a newer catalog of its cluster does not list.
