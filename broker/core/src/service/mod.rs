@@ -337,19 +337,30 @@ async fn handle_while_authorized(
     if node.has_stale_revision(&context.access) {
         return Err(stale);
     }
-    // The requests of a node itself have no client address.
-    if context.access.user.is_none() && !context.address.is_empty() && node.catalog_requires_auth()
-    {
-        let text = "the node that received the request has not enabled authentication yet; retry";
-        return Err(RequestError::Unavailable(text.to_owned()).into());
-    }
+    check_anonymous(node, context)?;
     let may_outlive_revision = context.access.revision != 0 && request.is_long_poll();
     let revoked = async { Box::pin(node.wait_for_revocation(context, request.resources())).await };
-    tokio::select! {
+    let outcome = tokio::select! {
         biased;
         () = revoked, if may_outlive_revision => Err(stale),
         outcome = handle_unconfirmed(node, context, request) => outcome,
+    };
+    // Authentication may have been enabled during the wait.
+    if request.is_long_poll() {
+        check_anonymous(node, context)?;
     }
+    outcome
+}
+
+/// Rejects a client's request without a user if the catalog requires authentication.
+fn check_anonymous(node: &Node, context: &RequestContext) -> Result<(), HandleError> {
+    // The requests of a node itself have no client address.
+    if context.access.user.is_none() && !context.address.is_empty() && node.catalog_requires_auth()
+    {
+        let text = "the node that received the request had not enabled authentication yet; retry";
+        return Err(RequestError::Unavailable(text.to_owned()).into());
+    }
+    Ok(())
 }
 
 async fn handle_unconfirmed(
