@@ -103,10 +103,14 @@ impl CatalogHeader {
 
 impl CatalogMember {
     /// Returns whether this member is the Raft group with the given ID and addresses. A restored
-    /// broker group has another ID, and one on copied data directories has other addresses.
+    /// broker group has another ID. One on copied data directories has a quorum at other addresses,
+    /// which a member has only when it grows.
     pub fn is(&self, broker_group_id: u64, peer_addresses: &[String]) -> bool {
-        self.broker_group_id == broker_group_id
-            && peer_addresses.iter().any(|address| self.peer_addresses.contains(address))
+        let kept =
+            peer_addresses.iter().filter(|address| self.peer_addresses.contains(address)).count();
+        let has_new_quorum = 2 * kept < peer_addresses.len();
+        let keeps_old_quorum = 2 * kept > self.peer_addresses.len();
+        self.broker_group_id == broker_group_id && kept > 0 && (keeps_old_quorum || !has_new_quorum)
     }
 }
 
@@ -387,6 +391,21 @@ mod tests {
         assert!(!header.descends_from(version(5, 7)), "the owner was rolled back");
         assert!(!header.descends_from(version(7, 8)));
         assert!(!header.descends_from(CatalogVersion { cluster_id: 2, ..version(4, 7) }));
+    }
+
+    #[test]
+    fn quorum_at_new_addresses_is_not_the_member() {
+        let addresses = |names: &str| names.chars().map(String::from).collect::<Vec<_>>();
+        let is_member = |recorded, current| {
+            CatalogMember { peer_addresses: addresses(recorded), ..Default::default() }
+                .is(0, &addresses(current))
+        };
+        for (recorded, current) in [("abc", "abx"), ("a", "axy"), ("abc", "a"), ("ab", "ax")] {
+            assert!(is_member(recorded, current), "{recorded} to {current}");
+        }
+        for (recorded, current) in [("abc", "axy"), ("abcde", "abxyz"), ("a", "x"), ("a", "")] {
+            assert!(!is_member(recorded, current), "{recorded} to {current}");
+        }
     }
 
     #[test]

@@ -1,8 +1,5 @@
 //! Detects that this node is a clone, which has the disks and the `members` setting of a running node.
 //! The catalog cannot distinguish the two, but only one of them responds at their peer address.
-//!
-//! Only a broker group of one node needs this check. A clone of a larger one sends its Raft messages to
-//! the original nodes, and so has no quorum of its own.
 
 use raftmq_core::node::Node;
 use raftmq_core::remote::Destination;
@@ -17,23 +14,24 @@ use crate::shared::{POLL_INTERVAL, shared};
 /// Calls this node's own peer address until some process has responded. Never returns.
 pub(crate) async fn run(node: &Node) {
     let shared = shared(node);
-    while shared.is_clone.get().is_none() {
-        if let [peer_address] = &node.peer_addresses()[..] {
+    loop {
+        if node.is_clone().is_none()
+            && let [peer_address] = &node.peer_addresses()[..]
+        {
             let destination =
                 Destination { peer_address, broker_group_id: node.raft.broker_group_id() };
             if let Ok(id) = node.call_peer(destination, &IdentifyProcess, peer::TIMEOUT).await {
-                shared.is_clone.get_or_init(|| id != shared.timeline_id());
+                node.set_is_clone(id != shared.timeline_id());
                 shared.request_round();
             }
         }
         sleep_aligned(POLL_INTERVAL).await;
     }
-    std::future::pending().await
 }
 
 /// Fails if another process has responded at this node's peer address.
 pub(crate) fn check(node: &Node) -> Result<()> {
-    if shared(node).is_clone.get() != Some(&true) {
+    if node.is_clone() != Some(true) {
         return Ok(());
     }
     Err(CatalogError::NotMember(format!(
@@ -44,15 +42,13 @@ pub(crate) fn check(node: &Node) -> Result<()> {
     )))
 }
 
-/// Returns why retention must wait, if this node may be a clone that shares its original's objects.
-pub(crate) fn retention_problem(node: &Node) -> Option<String> {
-    let [peer_address] = &node.peer_addresses()[..] else { return None };
-    let is_unverified = shared(node).is_clone.get() != Some(&false);
-    (is_unverified && node.config.tiered_storage_url.is_some()).then(|| {
+/// Returns why tiering waits, if this node may be a clone that shares its original's objects.
+pub(crate) fn tiering_problem(node: &Node) -> Option<String> {
+    (node.is_clone().is_none() && node.config.tiered_storage_url.is_some()).then(|| {
         format!(
-            "retention waits until a disk is nearly full, because this node cannot reach itself at its \
-             peer address {peer_address}, and may be a clone that shares tiered storage with its \
-             original; correct `members`, or repair the network"
+            "this node uploads and deletes no objects in tiered storage, because it cannot reach itself \
+             at its peer address {}, and so may be a clone; correct `members`, or repair the network",
+            node.peer_addresses().join(",")
         )
     })
 }

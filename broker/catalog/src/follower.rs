@@ -103,7 +103,7 @@ pub(crate) async fn run(node: &Node) {
         let error = updated.and(outcome).err();
         if error.is_none() {
             succeeded_at = Instant::now();
-            if source::is_confirmed_owner(node) && clone::retention_problem(node).is_none() {
+            if source::is_confirmed_owner(node) {
                 node.confirm_catalog();
             }
         }
@@ -394,6 +394,15 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
             own.name, source.name
         )));
     }
+    // A fenced copy adopts `require_auth` without a revision, so a descendant may still lack it.
+    let is_relayed = header.owner().is_none_or(|owner| owner.name != source.name);
+    if is_relayed
+        && node.fence() != wire::Fence::None
+        && own.requires_auth
+        && !header.requires_auth()
+    {
+        return Err(unavailable("its copy does not require authentication"));
+    }
     let oldest_deletion = node.state.read().catalog.deletions().next().map(|position| position.0);
     let has_complete_deletion =
         oldest_deletion.is_some_and(|revision| revision <= header.confirmed_revision);
@@ -408,7 +417,7 @@ async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
         // The next fetch confirms the new version to the owner.
         shared(node).request_round();
     }
-    if is_confirmed && clone::retention_problem(node).is_none() {
+    if is_confirmed {
         node.confirm_catalog();
     }
     Ok(())

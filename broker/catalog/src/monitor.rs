@@ -132,7 +132,7 @@ pub(crate) fn report_applicants(node: &Node) {
         .update(Problem::OtherBrokerGroups, (!reasons.is_empty()).then(|| reasons.join("; ")));
 }
 
-/// Shows in the node's status why retention waits. `rounds` counts how long it has waited.
+/// Shows in the node's status why retention or tiering waits. `rounds` counts how long it has waited.
 fn report_waiting_retention(node: &Node, rounds: &mut usize) {
     let catalog = node.catalog();
     let known = shared(node).silent_member(&catalog).map(|name| (name, "forget it"));
@@ -145,7 +145,7 @@ fn report_waiting_retention(node: &Node, rounds: &mut usize) {
              group {name} may have a newer catalog; start or admit it, or {remedy} if it is lost"
         )
     });
-    let text = text.or_else(|| crate::clone::retention_problem(node));
+    let text = text.or_else(|| crate::clone::tiering_problem(node));
     *rounds = if text.is_some() { *rounds + 1 } else { 0 };
     node.raft
         .problems

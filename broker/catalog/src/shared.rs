@@ -62,8 +62,6 @@ pub(crate) struct Applicant {
 #[derive(Default)]
 pub(crate) struct Shared {
     timeline_id: OnceLock<u64>,
-    /// Whether another process has responded at this node's peer address. It is unset before any response.
-    pub(crate) is_clone: OnceLock<bool>,
     /// Allows one update in flight, because each is derived from the result of the previous one.
     /// Readers never wait for it.
     pub(crate) write_permit: Arc<tokio::sync::Mutex<()>>,

@@ -247,11 +247,37 @@ pub(crate) async fn remove_node(
     let members = node.raft.members().into_iter().map(|member| member.node_id);
     let (removed, remaining_node_ids): (Vec<_>, _) = members.partition(|id| *id == node_id);
     if execute {
+        wait_until_removal_keeps_identity(node, node_id).await?;
         node.raft.remove_node(node_id).await.map_err(membership_error_status)?;
     } else if removed.is_empty() {
         return Err(membership_error_status(ChangeError::Unknown(node_id)));
     }
     Ok(wire::RemoveNodeResponse { remaining_node_ids, executed: execute })
+}
+
+/// Waits until the catalog would recognize this broker group without the node `node_id`. Otherwise, the
+/// remaining nodes would count as a copy.
+async fn wait_until_removal_keeps_identity(node: &Node, node_id: u64) -> Result<(), Status> {
+    /// The owner records new addresses at the next fetch, which runs every 2 s.
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+    let members = node.raft.members().into_iter().zip(node.peer_addresses());
+    let remaining: Vec<_> = members
+        .filter(|(member, _)| member.node_id != node_id)
+        .map(|(_, address)| address)
+        .collect();
+    if remaining.is_empty() || !node.is_in_catalog() {
+        return Ok(());
+    }
+    let id = node.raft.broker_group_id();
+    let recognized = node.wait_for_applied(|state| {
+        state.catalog.header.find_member(&node.config.broker_group, id, &remaining).map(|_| ())
+    });
+    tokio::time::timeout(TIMEOUT, recognized).await.map_err(|_| {
+        Status::failed_precondition(format!(
+            "node {node_id} cannot be removed, because the catalog does not list the addresses of the \
+             remaining nodes yet; start or promote the catalog owner, and retry"
+        ))
+    })
 }
 
 fn membership_error_status(error: ChangeError) -> Status {

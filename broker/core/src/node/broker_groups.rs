@@ -97,6 +97,18 @@ impl Node {
             || !self.catalog().members.is_empty() && !self.is_in_catalog()
     }
 
+    /// Returns whether another process runs at this node's peer address, or `None` if that is unknown.
+    /// A clone of several nodes has no quorum of its own, so only a single node is checked.
+    pub fn is_clone(&self) -> Option<bool> {
+        let is_replicated = self.raft.members().len() > 1;
+        self.cluster_view.is_clone.get().copied().or(is_replicated.then_some(false))
+    }
+
+    /// Records which process has responded at this node's peer address. Only the first call counts.
+    pub fn set_is_clone(&self, is_clone: bool) {
+        self.cluster_view.is_clone.get_or_init(|| is_clone);
+    }
+
     /// Returns whether this broker group has no data, so that its catalog may be replaced without
     /// an operator. Dead letters and quarantined topics outlive their catalog entries.
     pub fn is_catalog_empty(&self) -> bool {

@@ -40,6 +40,8 @@ pub struct ClusterView {
     pub(crate) remote_consumers: RemoteConsumers,
     /// The last time at which this node, as the leader, had every change of the catalog.
     pub(super) catalog_confirmed_at: Mutex<Option<Instant>>,
+    /// See [`Node::is_clone`].
+    pub(super) is_clone: std::sync::OnceLock<bool>,
 }
 
 impl Node {

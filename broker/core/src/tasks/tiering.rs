@@ -59,15 +59,14 @@ async fn run_rounds(node: &Node) {
         if node.leading_term().is_none()
             || node.config.tiered_storage_url.is_none()
             || node.is_detached()
+            || node.is_clone() != Some(false)
         {
             continue;
         }
         let uploaded = upload_due_segments(node, cursor, inherited).await;
         for result in [uploaded, delete_expired(node).await] {
             if let Err(error) = result {
-                tracing::warn!(
-                %error, "failed to update tiered storage; retrying in the next round"
-                                );
+                tracing::warn!(%error, "failed to update tiered storage; retrying in the next round");
             }
         }
     }
