@@ -14,10 +14,8 @@ use crate::shared::{POLL_INTERVAL, shared};
 /// Calls this node's own peer address until some process has responded. Never returns.
 pub(crate) async fn run(node: &Node) {
     let shared = shared(node);
-    loop {
-        if node.is_clone().is_none()
-            && let [peer_address] = &node.peer_addresses()[..]
-        {
+    while node.is_clone().is_none() {
+        if let Some(peer_address) = &own_address(node) {
             let destination =
                 Destination { peer_address, broker_group_id: node.raft.broker_group_id() };
             if let Ok(id) = node.call_peer(destination, &IdentifyProcess, peer::TIMEOUT).await {
@@ -27,6 +25,11 @@ pub(crate) async fn run(node: &Node) {
         }
         sleep_aligned(POLL_INTERVAL).await;
     }
+    std::future::pending().await
+}
+
+fn own_address(node: &Node) -> Option<String> {
+    node.peer_address_of(node.config.node_id)
 }
 
 /// Fails if another process has responded at this node's peer address.
@@ -38,7 +41,7 @@ pub(crate) fn check(node: &Node) -> Result<()> {
         "this node is a clone, because another node of broker group {} runs at its peer address {}; \
          stop this node, and make a copy with `raftmq backup restore` instead",
         node.config.broker_group,
-        node.peer_addresses().join(",")
+        own_address(node).unwrap_or_default()
     )))
 }
 
@@ -48,7 +51,7 @@ pub(crate) fn tiering_problem(node: &Node) -> Option<String> {
         format!(
             "this node uploads and deletes no objects in tiered storage, because it cannot reach itself \
              at its peer address {}, and so may be a clone; correct `members`, or repair the network",
-            node.peer_addresses().join(",")
+            own_address(node).unwrap_or_default()
         )
     })
 }

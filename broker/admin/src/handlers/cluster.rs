@@ -260,11 +260,9 @@ pub(crate) async fn remove_node(
 async fn wait_until_removal_keeps_identity(node: &Node, node_id: u64) -> Result<(), Status> {
     /// The owner records new addresses at the next fetch, which runs every 2 s.
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
-    let members = node.raft.members().into_iter().zip(node.peer_addresses());
-    let remaining: Vec<_> = members
-        .filter(|(member, _)| member.node_id != node_id)
-        .map(|(_, address)| address)
-        .collect();
+    let removed = node.peer_address_of(node_id);
+    let mut remaining = node.peer_addresses();
+    remaining.retain(|address| Some(address) != removed.as_ref());
     if remaining.is_empty() || !node.is_in_catalog() {
         return Ok(());
     }

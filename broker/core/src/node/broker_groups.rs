@@ -48,14 +48,20 @@ impl Node {
         self.state.read().catalog.header.clone()
     }
 
-    /// Returns the peer address of each node of this broker group. The configuration takes
-    /// precedence, because copied data directories still contain the addresses of the original.
+    /// Returns the peer address of each voter of this broker group.
     pub fn peer_addresses(&self) -> Vec<String> {
-        let addresses = self.raft.members().into_iter().map(|member| {
-            let configured = self.config.members.iter().find(|node| node.node_id == member.node_id);
-            configured.map_or(member.peer_address, |node| node.peer_address.clone())
-        });
-        addresses.collect()
+        let voters = self.raft.members().into_iter().filter(|member| member.voter);
+        voters
+            .map(|voter| self.peer_address_of(voter.node_id).unwrap_or(voter.peer_address))
+            .collect()
+    }
+
+    /// Returns the peer address at which a node of this broker group runs. The membership cannot show it,
+    /// because copied data directories still contain the addresses of the original.
+    pub fn peer_address_of(&self, node_id: u64) -> Option<String> {
+        let configured = self.config.members.iter().find(|node| node.node_id == node_id);
+        let own = configured.filter(|_| node_id == self.config.node_id);
+        own.map(|node| node.peer_address.clone()).or_else(|| self.raft.peer_address_in_use(node_id))
     }
 
     /// Returns whether this broker group's own copy of the catalog lists it. That is not the case
@@ -98,10 +104,8 @@ impl Node {
     }
 
     /// Returns whether another process runs at this node's peer address, or `None` if that is unknown.
-    /// A clone of several nodes has no quorum of its own, so only a single node is checked.
     pub fn is_clone(&self) -> Option<bool> {
-        let is_replicated = self.raft.members().len() > 1;
-        self.cluster_view.is_clone.get().copied().or(is_replicated.then_some(false))
+        self.cluster_view.is_clone.get().copied()
     }
 
     /// Records which process has responded at this node's peer address. Only the first call counts.
