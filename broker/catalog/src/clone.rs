@@ -4,45 +4,44 @@
 use raftmq_core::node::Node;
 use raftmq_core::remote::Destination;
 use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
-use raftmq_raft_store::timer::sleep_aligned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{CatalogError, Result};
 use crate::peer;
-use crate::shared::{POLL_INTERVAL, shared};
+use crate::shared::shared;
 
-/// Calls this node's own peer address until some process has responded. Never returns.
-pub(crate) async fn run(node: &Node) {
-    let shared = shared(node);
-    while node.is_clone().is_none() {
-        if let Some(peer_address) = &own_address(node) {
-            let destination =
-                Destination { peer_address, broker_group_id: node.raft.broker_group_id() };
-            if let Ok(id) = node.call_peer(destination, &IdentifyProcess, peer::TIMEOUT).await {
-                node.set_is_clone(id != shared.timeline_id());
-                shared.request_round();
-            }
+/// Calls this node's own peer address, unless a process has already responded there.
+pub(crate) async fn probe(node: &Node) {
+    if node.is_clone().is_none()
+        && let Some(peer_address) = &own_address(node)
+    {
+        let destination =
+            Destination { peer_address, broker_group_id: node.raft.broker_group_id() };
+        if let Ok(id) = node.call_peer(destination, &IdentifyProcess, peer::TIMEOUT).await {
+            node.set_is_clone(id != shared(node).timeline_id());
         }
-        sleep_aligned(POLL_INTERVAL).await;
     }
-    std::future::pending().await
 }
 
 fn own_address(node: &Node) -> Option<String> {
     node.peer_address_of(node.config.node_id)
 }
 
-/// Fails if another process has responded at this node's peer address.
+/// Fails if this node is a clone, or if it may be one and could affect other broker groups.
 pub(crate) fn check(node: &Node) -> Result<()> {
-    if node.is_clone() != Some(true) {
-        return Ok(());
+    let name = &node.config.broker_group;
+    let address = own_address(node).unwrap_or_default();
+    match node.is_clone() {
+        Some(true) => Err(CatalogError::NotMember(format!(
+            "this node is a clone, because another node of broker group {name} runs at its peer \
+             address {address}; stop this node, and make a copy with `raftmq backup restore` instead"
+        ))),
+        None if node.catalog().members.len() > 1 => Err(CatalogError::Unavailable(format!(
+            "the leader of broker group {name} cannot reach itself at its peer address {address}, and \
+             so may be a clone; correct `members`, or repair the network"
+        ))),
+        _ => Ok(()),
     }
-    Err(CatalogError::NotMember(format!(
-        "this node is a clone, because another node of broker group {} runs at its peer address {}; \
-         stop this node, and make a copy with `raftmq backup restore` instead",
-        node.config.broker_group,
-        own_address(node).unwrap_or_default()
-    )))
 }
 
 /// Returns why tiering waits, if this node may be a clone that shares its original's objects.

@@ -149,6 +149,7 @@ async fn resume_adding_queues(node: &Node) {
 /// that the name servers list in its place. [`fence::update`] acts on the former, so the round of a member
 /// succeeds only if the owner has accepted its copy.
 async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
+    clone::probe(node).await;
     if let Err(error) = clone::check(node) {
         return (Err(error), None);
     }
@@ -373,6 +374,7 @@ async fn fetch_from_owner(node: &Node, source: &wire::CatalogMember) -> Result<(
 
 /// Fetches the changes that the local copy lacks from `source`, and applies them.
 async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
+    clone::check(node)?;
     let request = Fetch(Report::of(node));
     let Fetch(own) = &request;
     let unavailable = |cause: &str| CatalogError::OwnerUnavailable {

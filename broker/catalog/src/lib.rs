@@ -86,7 +86,6 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
                 biased;
                 () = stop.cancelled() => return,
                 () = node.wait_for_leadership_loss(term) => (),
-                () = Box::pin(clone::run(&node)) => (),
                 () = Box::pin(follower::run(&node)) => (),
                 () = Box::pin(monitor::run(&node)) => (),
                 () = Box::pin(monitor::announce(&node)) => (),
