@@ -103,14 +103,12 @@ impl CatalogHeader {
 
 impl CatalogMember {
     /// Returns whether this member is the Raft group with the given ID and addresses. A restored
-    /// broker group has another ID. One on copied data directories has a quorum at other addresses,
-    /// which a member has only when it grows.
+    /// broker group has another ID. One on copied or older data directories may lack a quorum of the
+    /// recorded voters, which could then run beside it.
     pub fn is(&self, broker_group_id: u64, peer_addresses: &[String]) -> bool {
         let kept =
             peer_addresses.iter().filter(|address| self.peer_addresses.contains(address)).count();
-        let has_new_quorum = 2 * kept < peer_addresses.len();
-        let keeps_old_quorum = 2 * kept > self.peer_addresses.len();
-        self.broker_group_id == broker_group_id && kept > 0 && (keeps_old_quorum || !has_new_quorum)
+        self.broker_group_id == broker_group_id && kept > 0 && 2 * kept >= self.peer_addresses.len()
     }
 }
 
@@ -394,16 +392,18 @@ mod tests {
     }
 
     #[test]
-    fn quorum_at_new_addresses_is_not_the_member() {
+    fn member_keeps_half_of_its_recorded_voters() {
         let addresses = |names: &str| names.chars().map(String::from).collect::<Vec<_>>();
         let is_member = |recorded, current| {
             CatalogMember { peer_addresses: addresses(recorded), ..Default::default() }
                 .is(0, &addresses(current))
         };
-        for (recorded, current) in [("abc", "abx"), ("a", "axy"), ("abc", "a"), ("ab", "ax")] {
+        for (recorded, current) in [("abc", "abx"), ("a", "axy"), ("ab", "a"), ("ab", "ax")] {
             assert!(is_member(recorded, current), "{recorded} to {current}");
         }
-        for (recorded, current) in [("abc", "axy"), ("abcde", "abxyz"), ("a", "x"), ("a", "")] {
+        for (recorded, current) in
+            [("abc", "a"), ("abc", "axy"), ("abcde", "abxyz"), ("a", "x"), ("a", "")]
+        {
             assert!(!is_member(recorded, current), "{recorded} to {current}");
         }
     }

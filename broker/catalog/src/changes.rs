@@ -159,7 +159,7 @@ pub fn update_settings(node: &Node, update: wire::ClusterSettings) -> BoxFuture<
 
 /// Has the owner make a change, and waits until this broker group has applied it.
 pub(crate) async fn submit(node: &Node, change: Change) -> Result<()> {
-    crate::clone::check(node)?;
+    crate::clone::verify(node).await?;
     if is_owner(node) {
         return owner::execute(node, change).await;
     }

@@ -23,6 +23,14 @@ pub(crate) async fn probe(node: &Node) {
     }
 }
 
+/// Like [`check`], but probes before it fails, because a new leader may not have done so yet.
+pub(crate) async fn verify(node: &Node) -> Result<()> {
+    if check(node).is_err() {
+        Box::pin(probe(node)).await;
+    }
+    check(node)
+}
+
 fn own_address(node: &Node) -> Option<String> {
     node.peer_address_of(node.config.node_id)
 }

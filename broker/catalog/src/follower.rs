@@ -100,7 +100,7 @@ pub(crate) async fn run(node: &Node) {
             let _failed = fetch(node, holder).await;
         }
         let updated = fence::update(node, version, &outcome, &mut findings).await;
-        let error = updated.and(outcome).err();
+        let error = clone::check(node).and(updated).and(outcome).err();
         if error.is_none() {
             succeeded_at = Instant::now();
             if source::is_confirmed_owner(node) {
@@ -150,7 +150,7 @@ async fn resume_adding_queues(node: &Node) {
 /// succeeds only if the owner has accepted its copy.
 async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
     clone::probe(node).await;
-    if let Err(error) = clone::check(node) {
+    if let Err(error @ CatalogError::NotMember(_)) = clone::check(node) {
         return (Err(error), None);
     }
     // A restored broker group must not mistake a slow name server for the absence of other members.
@@ -374,7 +374,6 @@ async fn fetch_from_owner(node: &Node, source: &wire::CatalogMember) -> Result<(
 
 /// Fetches the changes that the local copy lacks from `source`, and applies them.
 async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
-    clone::check(node)?;
     let request = Fetch(Report::of(node));
     let Fetch(own) = &request;
     let unavailable = |cause: &str| CatalogError::OwnerUnavailable {

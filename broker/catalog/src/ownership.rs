@@ -131,8 +131,7 @@ async fn preview_promotion(
     node: &Node,
     catalog: &wire::CatalogHeader,
 ) -> Result<wire::PromoteCatalogResponse> {
-    clone::probe(node).await;
-    clone::check(node)?;
+    clone::verify(node).await?;
     let own = Report::of(node);
     let name = shell_quote(&own.name);
     let reject = |reason: String| {

@@ -50,6 +50,8 @@ pub(crate) struct Report {
     pub(crate) is_empty: bool,
     /// Whether the copy lists the broker group itself.
     pub(crate) is_in_catalog: bool,
+    /// Whether the leader may be a clone, which must not speak for its original; see `clone`.
+    pub(crate) may_be_clone: bool,
     /// Whether authentication is in effect.
     pub(crate) requires_auth: bool,
     /// Whether the configuration requires authentication, whatever the catalog says.
@@ -92,6 +94,7 @@ impl Report {
             is_partial,
             is_empty,
             is_in_catalog: node.is_in_catalog(),
+            may_be_clone: node.is_clone() != Some(false),
             requires_auth: node.settings().require_auth(),
             is_auth_configured: config.require_auth,
             tls: tls.into(),

@@ -147,11 +147,13 @@ async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
         report.check_plaintext(joined_with.min(own.tls()), &own.name)?;
     }
     check_history(&node.catalog(), report)?;
-    shared(node).followers.send_modify(|followers| {
-        followers.insert(report.name.clone(), report.clone());
-    });
-    if is_owner(node) {
-        update_member(node, report).await?;
+    if !report.may_be_clone {
+        shared(node).followers.send_modify(|followers| {
+            followers.insert(report.name.clone(), report.clone());
+        });
+        if is_owner(node) {
+            update_member(node, report).await?;
+        }
     }
     let report = report.clone();
     node.spawn_blocking(move |node| read_changes(node, &report))

@@ -115,6 +115,7 @@ impl<'a> Writer<'a> {
 
     /// Like [`Self::acquire`], but fails unless this broker group may change the catalog.
     pub(crate) async fn acquire_as_owner(node: &'a Node) -> Result<Self> {
+        crate::clone::verify(node).await?;
         let writer = Self::acquire(node).await;
         if writer.fence == wire::Fence::RolledBack {
             let owner = node.config.broker_group.clone();

@@ -272,8 +272,8 @@ async fn wait_until_removal_keeps_identity(node: &Node, node_id: u64) -> Result<
     });
     tokio::time::timeout(TIMEOUT, recognized).await.map_err(|_| {
         Status::failed_precondition(format!(
-            "node {node_id} cannot be removed, because the catalog does not list the addresses of the \
-             remaining nodes yet; start or promote the catalog owner, and retry"
+            "node {node_id} cannot be removed, because the catalog has not recorded the previous \
+             change of the voters yet; start or promote the catalog owner, and retry"
         ))
     })
 }

@@ -157,7 +157,7 @@ pub(crate) async fn run_drain(node: &Node) {
 }
 
 async fn empty_local_topics(node: &Node) -> Result<(), Status> {
-    crate::clone::check(node)?;
+    crate::clone::verify(node).await?;
     // A dead letter can be redriven only where its topic is.
     let destination = |origin: &str| {
         let state = node.state.read();

@@ -52,7 +52,7 @@ pub(super) async fn run(
         return Err(Status::unavailable("the source is not a member of the cluster"));
     }
 
-    crate::clone::check(node)?;
+    crate::clone::verify(node).await?;
     // Neither outcome can change later, because the fence is rejected after a cancellation.
     let decided = node.wait_for_applied(|state| {
         let phase = state.moves.committed_phase(topic, planned.id);
