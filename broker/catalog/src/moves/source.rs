@@ -12,13 +12,14 @@ use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{self as wire, MovePhase};
 use raftmq_state::Topic;
-use raftmq_state::command::CHANGES_MAX;
+use raftmq_state::command::{CHANGES_MAX, Command};
 use raftmq_state::moves::{Page, next_step_id};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::batch::{Batch, Limits, QueueReader};
 use super::target::{self, Import, Imported};
+use super::witness::OpenPosition;
 use super::{append, progress, witness};
 use crate::report::Identity;
 use crate::{CatalogError, change, effects, peer, publish, sync};
@@ -105,7 +106,7 @@ async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result
         Box::pin(attempt.merge_lite_topics(ends)).await?;
     } else if attempt.import.phase() == MovePhase::Copying {
         attempt.copy_queues(ends).await?;
-    } else if attempt.phase().is_none() {
+    } else if !attempt.has_opened_target().await {
         return attempt.resolve_lost_fence().await;
     }
     attempt.enter(MovePhase::Writable).await?;
@@ -120,7 +121,8 @@ async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result
     node.clients.mark_changed(node.consumer_groups(name));
     Box::pin(append::finish_move(node, &attempt.topic, planned)).await?;
     // The next phase deletes the queues here. A target that has lost its copy rejects this empty step.
-    attempt.call(wire::ImportTopic::default()).await?;
+    let position = attempt.import.position.clone();
+    attempt.call(wire::ImportTopic { position, ..Default::default() }).await?;
     attempt.enter(MovePhase::Complete).await?;
     Ok(Outcome::Target)
 }
@@ -211,7 +213,14 @@ impl<'a> Attempt<'a> {
         Some(wire::ImportTopic { restarts: true, keeps_copy, ..step })
     }
 
-    /// Ends a move whose target is open although this broker group has no fence, because it runs on
+    /// Returns whether this log has the fence after which the target opened its queues.
+    async fn has_opened_target(&self) -> bool {
+        let fence = OpenPosition::from_bytes(&self.import.position).fence;
+        // A read error alone must not cause duplicates.
+        self.phase().is_some() && witness::is_in_log(self.node, &fence).await.unwrap_or(true)
+    }
+
+    /// Ends a move whose target is open although this broker group lacks that fence, because it runs on
     /// restored or older data. Both copies stay, unless the topic is ordered.
     async fn resolve_lost_fence(&self) -> Result<Outcome, Status> {
         // A deposed leader also lacks the fence.
@@ -387,12 +396,21 @@ impl<'a> Attempt<'a> {
         if self.phase().is_none() {
             self.catch_up(&mut reader).await?;
             self.enter(MovePhase::Fenced).await?;
+        } else {
+            // The last entry may be the empty one that starts a term, which cannot be a witness.
+            let tick = Command::Tick(wire::Tick::default());
+            drop(self.node.proposer.propose(&tick).await.map_err(CatalogError::from)?);
         }
+        let fence = witness::of_applied(self.node).await?;
+        let open = wire::ImportTopic {
+            phase: MovePhase::Writable.into(),
+            position: OpenPosition { fence, ..Default::default() }.to_bytes(),
+            ..Default::default()
+        };
         while self.import.phase() == MovePhase::Copying {
             let batch = reader.read(self.node, BATCH_MAX).await?;
-            let phase = if batch.is_last { MovePhase::Writable } else { MovePhase::Copying };
-            self.send(batch, wire::ImportTopic { phase: phase.into(), ..Default::default() })
-                .await?;
+            let step = if batch.is_last { open.clone() } else { Default::default() };
+            self.send(batch, step).await?;
         }
         Ok(())
     }
@@ -450,7 +468,8 @@ impl<'a> Attempt<'a> {
     async fn copy_rows(&mut self, phase: MovePhase, next: MovePhase) -> Result<(), Status> {
         while self.import.phase() == phase {
             let topic_id = self.topic.id();
-            let from = self.import.position.clone();
+            let OpenPosition { fence, next_key: from } =
+                OpenPosition::from_bytes(&self.import.position);
             let page = self.node.spawn_blocking(move |node| {
                 let state = node.state.read();
                 let pairs = state.consumer_states.ids_for_topic(topic_id);
@@ -472,7 +491,8 @@ impl<'a> Attempt<'a> {
             let step = wire::ImportTopic {
                 consumer_rows: page.consumer_rows,
                 phase: if page.next.is_some() { phase } else { next }.into(),
-                position: page.next.unwrap_or_default().into(),
+                position: OpenPosition { fence, next_key: page.next.unwrap_or_default().into() }
+                    .to_bytes(),
                 ..Default::default()
             };
             let bytes = batch.records.len() as u64;

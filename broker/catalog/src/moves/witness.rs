@@ -45,3 +45,31 @@ pub(super) async fn is_in_log(node: &Node, witness: &Bytes) -> Result<bool, Stat
     let applied = node.raft.applied().position.map_or(0, |position| position.index);
     Ok(index.get() <= applied && read(node, index).await?.is_none_or(|own| own == witness))
 }
+
+/// Returns the witness for the last applied entry.
+pub(super) async fn of_applied(node: &Node) -> Result<Bytes, Status> {
+    let applied = node.raft.applied().position.map_or(0, |position| position.index);
+    advance(node, &Bytes::new(), LogIndex(applied)).await
+}
+
+/// The `position` of an import whose queues are open.
+#[derive(prost::Message)]
+pub(super) struct OpenPosition {
+    /// The witness of an entry that does not precede the fence. A log without that entry may have
+    /// fenced the topic after other messages.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) fence: Bytes,
+    /// The key of the source's state store at which the next step continues.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) next_key: Bytes,
+}
+
+impl OpenPosition {
+    pub(super) fn from_bytes(position: &[u8]) -> Self {
+        prost::Message::decode(position).unwrap_or_default()
+    }
+
+    pub(super) fn to_bytes(&self) -> Bytes {
+        prost::Message::encode_to_vec(self).into()
+    }
+}
