@@ -150,7 +150,9 @@ async fn set_cluster_wide(
         let text = if update.retention_bytes.is_some() {
             format!("the oldest messages would be deleted wherever a commit log exceeds {value}")
         } else {
-            format!("all messages that are older than {value} would be deleted, in every topic")
+            format!(
+                "all messages that are older than {value} would be deleted, except in topics with their own retention"
+            )
         };
         confirm.confirm_response(output, &preview, text, "Shorten the retention?")?;
     } else if preview.exposed_topic_count > 0 {

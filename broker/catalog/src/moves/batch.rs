@@ -37,7 +37,7 @@ pub(super) struct Batch {
     pub(super) records: Vec<u8>,
     /// Whether the batch reaches the ends that all queues had when it was read.
     pub(super) is_last: bool,
-    /// The newest log entry that has enqueued one of the messages.
+    /// The newest log entry that has enqueued or relocated one of the messages.
     pub(super) newest_index: LogIndex,
 }
 
@@ -102,8 +102,11 @@ impl QueueReader {
         for queue in &batch.queues {
             self.ends.insert(QueueId(queue.queue_id), QueueOffset(queue.end_offset));
         }
-        batch.newest_index =
-            entries.iter().map(IndexEntry::enqueued_index).max().unwrap_or_default();
+        batch.newest_index = entries
+            .iter()
+            .map(|entry| entry.enqueued_index().max(entry.log_index))
+            .max()
+            .unwrap_or_default();
         let settings = self.topic.settings();
         let messages = batch.queues.iter_mut().flat_map(|queue| &mut queue.messages);
         let messages = entries.iter().zip(messages).collect();

@@ -205,8 +205,9 @@ impl<'a> Attempt<'a> {
         // A source that was restored or recovered has another ID.
         let is_same_source = self.import.source == step.begin;
         let keeps_copy = match witness::is_in_log(self.node, &self.import.position).await {
-            Ok(true) if is_same_source => return None,
-            Ok(is_in_log) => !is_in_log,
+            Ok(Some(true)) if is_same_source => return None,
+            // Relocated messages outlive their entries, so a deleted entry proves nothing.
+            Ok(is_in_log) => is_in_log != Some(true),
             // A read error alone must not cause duplicates.
             Err(_) => !is_same_source,
         };
@@ -216,8 +217,13 @@ impl<'a> Attempt<'a> {
     /// Returns whether this log has the fence after which the target opened its queues.
     async fn has_opened_target(&self) -> bool {
         let fence = OpenPosition::from_bytes(&self.import.position).fence;
-        // A read error alone must not cause duplicates.
-        self.phase().is_some() && witness::is_in_log(self.node, &fence).await.unwrap_or(true)
+        let Some(phase) = self.phase() else { return false };
+        match witness::is_in_log(self.node, &fence).await {
+            // A later phase shows that an earlier attempt has seen the target open.
+            Ok(is_in_log) => is_in_log.unwrap_or(phase > MovePhase::Fenced),
+            // A read error alone must not cause duplicates.
+            Err(_) => true,
+        }
     }
 
     /// Ends a move whose target is open although this broker group lacks that fence, because it runs on

@@ -39,17 +39,26 @@ pub(super) async fn advance(
     Ok(newer.unwrap_or_else(|| witness.clone()))
 }
 
-/// Returns whether this log has the entry that `witness` describes. Fails if it is unreadable.
-pub(super) async fn is_in_log(node: &Node, witness: &Bytes) -> Result<bool, Status> {
+/// Returns whether this log has the entry that `witness` describes, or `None` if retention may have
+/// deleted it. Fails if it is unreadable.
+pub(super) async fn is_in_log(node: &Node, witness: &Bytes) -> Result<Option<bool>, Status> {
+    if witness.is_empty() {
+        return Ok(Some(true));
+    }
     let index = index_of(witness);
-    let applied = node.raft.applied().position.map_or(0, |position| position.index);
-    Ok(index.get() <= applied && read(node, index).await?.is_none_or(|own| own == witness))
+    if index > applied_index(node) {
+        return Ok(Some(false));
+    }
+    Ok(read(node, index).await?.map(|own| own == witness))
+}
+
+fn applied_index(node: &Node) -> LogIndex {
+    LogIndex(node.raft.applied().position.map_or(0, |position| position.index))
 }
 
 /// Returns the witness for the last applied entry.
 pub(super) async fn of_applied(node: &Node) -> Result<Bytes, Status> {
-    let applied = node.raft.applied().position.map_or(0, |position| position.index);
-    advance(node, &Bytes::new(), LogIndex(applied)).await
+    advance(node, &Bytes::new(), applied_index(node)).await
 }
 
 /// The `position` of an import whose queues are open.
