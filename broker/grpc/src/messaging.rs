@@ -464,6 +464,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             .filter(|_| request.get_ref().auto_renew);
         let watch = connection.and_then(|connection| connection.watch_arrival()).map(Arc::new);
         let body_watch = watch.clone();
+        let empty_code = receive::empty_code(language(request.metadata()), request.get_ref());
         let request = request.into_inner();
         let responses = async move {
             let started = std::time::Instant::now();
@@ -484,7 +485,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             drop(reservation);
             record_outcome(&service, "receive_message", started, received.as_ref().err());
             let delivered = delivered.filter(|_| received.is_ok());
-            let responses = receive::receive_responses(received);
+            let responses = receive::receive_responses(received, empty_code);
             // The broker extends the invisible time only of messages that the client has received.
             let mut confirm = delivered
                 .filter(|(handles, _)| !handles.is_empty())

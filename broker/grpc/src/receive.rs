@@ -196,15 +196,25 @@ pub(super) async fn convert_pulled(
     ))
 }
 
+/// Returns the status code of a receive that finds no message.
+///
+/// The Go push consumer (5.1.4, `process_queue.go`) checks whether a queue is still assigned to it
+/// only after `OK`. It would otherwise poll the old broker group of an idle topic forever, and keep
+/// the drain of that broker group from ending.
+pub(super) fn empty_code(language: &str, request: &v2::ReceiveMessageRequest) -> Code {
+    if request.auto_renew && language == "GO" { Code::Ok } else { Code::MessageNotFound }
+}
+
 /// Returns the response stream of a receive: the status, the messages and the delivery time.
 pub(super) fn receive_responses(
     received: Result<Vec<v2::Message>, RequestError>,
+    empty_code: Code,
 ) -> impl Iterator<Item = v2::ReceiveMessageResponse> {
     let (status, messages) = match received {
         Err(error) => (codes::status(&error), Vec::new()),
         Ok(messages) if messages.is_empty() => {
             let message = "no message arrived before the polling timeout".to_owned();
-            (v2::Status { code: Code::MessageNotFound.into(), message }, messages)
+            (v2::Status { code: empty_code.into(), message }, messages)
         }
         Ok(messages) => (codes::ok(), messages),
     };
