@@ -207,11 +207,12 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
                 return Err(Failure::usage(text).hint(hint));
             }
             wait_for_voter(&admin, output, new_node_id).await?;
-            report_removal(node_id, remove(&admin, output, node_id, confirm).await?)
+            report_removal(node_id, remove(&admin, output, node_id, &[node_id], confirm).await?)
         }
         ClusterCommand::RemoveNode { node_ids, wait_for_clients, confirm } => {
-            for node_id in node_ids {
-                report_removal(node_id, remove(&admin, output, node_id, confirm).await?)?;
+            for &node_id in &node_ids {
+                let removed = remove(&admin, output, node_id, &node_ids, confirm).await?;
+                report_removal(node_id, removed)?;
             }
             tokio::time::sleep(wait_for_clients).await;
             Ok(())
@@ -443,12 +444,30 @@ async fn skip_removal(admin: &Admin) -> Result<RemoveNodeResponse, Failure> {
     Ok(RemoveNodeResponse::default())
 }
 
-/// Removes a node and waits until it is no longer a member. Returns the last response, in which
-/// `executed` is false if the node was not a member.
+/// Transfers leadership to a ready node that stays, if the leader is among the `leaving` nodes.
+///
+/// A removed node still forwards requests, but gets no heartbeats and takes seconds to notice a new
+/// leader. Leadership should therefore not change between two removals.
+async fn transfer_to_remaining(admin: &Admin, leaving: &[u64]) -> Result<(), AdminError> {
+    let broker_group = admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await?;
+    let successor = statuses(&broker_group)
+        .find(|status| status.not_ready.is_empty() && !leaving.contains(&status.node_id));
+    if let Some(successor) = successor
+        && leaving.contains(&broker_group.leader_id)
+    {
+        let request = TransferLeaderCommand { to_node_id: successor.node_id, ..Default::default() };
+        admin.call(request, rpc::TRANSFER_LEADER).await?;
+    }
+    Ok(())
+}
+
+/// Removes one of the `leaving` nodes and waits until it is no longer a member. Returns the last
+/// response, in which `executed` is false if the node was not a member.
 async fn remove(
     admin: &Admin,
     output: OutputArgs,
     node_id: u64,
+    leaving: &[u64],
     confirm: ConfirmArgs,
 ) -> Result<RemoveNodeResponse, Failure> {
     let request = |execute| RemoveNodeRequest { node_id, execute };
@@ -464,6 +483,10 @@ async fn remove(
             if remaining.is_empty() { "none".to_owned() } else { remaining.join(", ") }
         );
         confirm.confirm_response(output, &preview, text, &format!("Remove node {node_id}?"))?;
+    }
+    if leaving.len() > 1 {
+        // If this fails, a leaving leader chooses its successor itself.
+        let _ = transfer_to_remaining(admin, leaving).await;
     }
     let mut progress = Progress::new(output, 1);
     // The node may leave without any response, if the outcome of the first request is unknown.
