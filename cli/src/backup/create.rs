@@ -270,8 +270,7 @@ fn contradicts(frame: &Frame, part: &LogPart) -> bool {
         // A node on older disks can reach the same term again, with other entries.
         Ordering::Equal => {
             let checksum = crc32c::crc32c(&frame.body);
-            frame.term != part.last_term
-                || part.last_body_crc32c.is_some_and(|expected| expected != checksum)
+            frame.term != part.last_term || checksum != part.last_body_crc32c
         }
         // Terms never decrease within a log, but a placeholder has no term.
         Ordering::Greater => frame.kind != FrameKind::Placeholder && frame.term < part.last_term,
@@ -292,7 +291,7 @@ impl LogPartBuilder {
         self.frames.extend_from_slice(raw);
         self.part.last_index = frame.index;
         self.part.last_term = frame.term;
-        self.part.last_body_crc32c = Some(crc32c::crc32c(&frame.body));
+        self.part.last_body_crc32c = crc32c::crc32c(&frame.body);
         self.part.last_written_ms =
             manifest::written_ms(frame).unwrap_or(self.part.last_written_ms);
     }

@@ -56,8 +56,8 @@ pub struct LogPart {
     pub first_index: u64,
     pub last_index: u64,
     pub last_term: u64,
-    /// The checksum of the last entry's body. Parts that older versions wrote have none.
-    pub last_body_crc32c: Option<u32>,
+    /// The checksum of the last entry's body.
+    pub last_body_crc32c: u32,
     /// The timestamp that the leader gave to the part's last command, as Unix time in milliseconds.
     pub last_written_ms: u64,
 }
