@@ -14,6 +14,7 @@ use clap::{Args, ValueEnum};
 use comfy_table::{CellAlignment, presets};
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
+use raftmq_proto::raftmq::MissingBrokerGroup;
 use serde::Serialize;
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
@@ -69,6 +70,22 @@ impl OutputArgs {
         text: impl FnOnce(&M) -> String,
     ) -> Result<(), Failure> {
         self.print(&ResponseJson::new(response), |_| text(response))
+    }
+
+    /// Prints a list like `print_response`, and then fails if broker groups are `missing` from it.
+    /// An empty, incomplete list has no text output, because the missing groups may have entries.
+    pub fn print_list<M: prost::Name>(
+        self,
+        response: &M,
+        is_empty: bool,
+        missing: &[MissingBrokerGroup],
+        text: impl FnOnce(&M) -> String,
+    ) -> Result<(), Failure> {
+        if is_empty && self.output == Format::Text {
+            Failure::check_complete(missing)?;
+        }
+        self.print_response(response, text)?;
+        Failure::check_complete(missing)
     }
 
     /// Prints like `print`, but continues if the reader has closed standard output. Use it in

@@ -151,7 +151,8 @@ async fn set_cluster_wide(
             format!("the oldest messages would be deleted wherever a commit log exceeds {value}")
         } else {
             format!(
-                "all messages that are older than {value} would be deleted, except in topics with their own retention"
+                "all messages that are older than {value} would be deleted, except in topics with \
+                 a longer retention; until-consumed topics would keep only the unconsumed ones"
             )
         };
         confirm.confirm_response(output, &preview, text, "Shorten the retention?")?;

@@ -45,8 +45,9 @@ pub async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
         DlqCommand::List => {
             let request = ListDeadLettersRequest {};
             let listed = admin.call(request, rpc::LIST_DEAD_LETTERS).await?;
-            output.print_response(&listed, |listed| list_text(&listed.queues))?;
-            Failure::check_complete(&listed.missing_broker_groups)
+            let is_empty = listed.queues.is_empty();
+            let missing = &listed.missing_broker_groups;
+            output.print_list(&listed, is_empty, missing, |listed| list_text(&listed.queues))
         }
         DlqCommand::Peek(peek) => peek::run(peek, &admin, output).await,
         DlqCommand::Redrive(args) => sweep::run(SweepAction::Redrive, args, &admin, output).await,

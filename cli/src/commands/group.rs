@@ -205,8 +205,9 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
             let request = ListGroupsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let listed = admin.call(request, rpc::LIST_GROUPS).await?;
-            output.print_response(&listed, list_text)?;
-            Failure::check_complete(&listed.missing_broker_groups)
+            let is_empty = listed.groups.is_empty();
+            let missing = &listed.missing_broker_groups;
+            output.print_list(&listed, is_empty, missing, list_text)
         }
         GroupCommand::Describe { name, read } => describe::run(name, read, &admin, output).await,
         GroupCommand::ResetOffset(reset) => reset::run(reset, &admin, output).await,

@@ -47,8 +47,9 @@ pub async fn run(args: AdminCommand<LiteCommand>) -> Result<(), Failure> {
     };
     let admin = read.scoped_admin(&admin).await?;
     let listed = admin.call(request, rpc::LIST_LITE_TOPICS).await?;
-    output.print_response(&listed, |page| text(&topic, page))?;
-    Failure::check_complete(&listed.missing_broker_groups)
+    let is_empty = listed.lite_topics.is_empty();
+    let missing = &listed.missing_broker_groups;
+    output.print_list(&listed, is_empty, missing, |page| text(&topic, page))
 }
 
 fn subscribers_text(group: &LiteTopicGroup) -> String {

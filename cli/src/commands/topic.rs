@@ -315,8 +315,9 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
             let request = ListTopicsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let listed = admin.call(request, rpc::LIST_TOPICS).await?;
-            output.print_response(&listed, |listed| list_text(&listed.topics))?;
-            Failure::check_complete(&listed.missing_broker_groups)
+            let is_empty = listed.topics.is_empty();
+            let missing = &listed.missing_broker_groups;
+            output.print_list(&listed, is_empty, missing, |listed| list_text(&listed.topics))
         }
         TopicCommand::Describe { name, read } => {
             let request = DescribeTopicRequest { name, local: read.local };

@@ -57,8 +57,9 @@ pub async fn run(args: AdminCommand<TransactionCommand>) -> Result<(), Failure> 
         TransactionCommand::List { topic, count } => {
             let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };
             let listed = admin.call(request, rpc::LIST_TRANSACTIONS).await?;
-            output.print_response(&listed, text)?;
-            Failure::check_complete(&listed.missing_broker_groups)
+            let is_empty = listed.total_count == 0;
+            let missing = &listed.missing_broker_groups;
+            output.print_list(&listed, is_empty, missing, text)
         }
         TransactionCommand::Commit(args) => resolve(&admin, args, Resolution::Commit, output).await,
         TransactionCommand::Rollback(args) => {
