@@ -32,6 +32,7 @@ fn register(request: raftmq::RegisterRequest) -> Option<()> {
         Shape::Go,
         Shape::Python { accepts_lists: true },
         Shape::Node,
+        Shape::Cpp,
     ] {
         let _ = table.message_queues(&topic, shape, None, now);
         let _ = table.assignments(&topic, shape, None, now);
