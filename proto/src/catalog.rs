@@ -104,7 +104,7 @@ impl CatalogHeader {
 impl CatalogMember {
     /// Returns whether this member is the Raft group with the given ID and addresses. A restored
     /// broker group has another ID. One on copied or older data directories may lack a quorum of the
-    /// recorded voters, which could then run beside it.
+    /// recorded voters, which could then form a second Raft group.
     pub fn is(&self, broker_group_id: u64, peer_addresses: &[String]) -> bool {
         let kept =
             peer_addresses.iter().filter(|address| self.peer_addresses.contains(address)).count();

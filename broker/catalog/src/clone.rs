@@ -2,6 +2,7 @@
 //! The catalog cannot distinguish the two, but only one of them responds at their peer address.
 
 use raftmq_core::node::Node;
+use raftmq_core::node::cluster_view::CloneStatus;
 use raftmq_core::remote::Destination;
 use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use crate::shared::shared;
 
 /// Calls this node's own peer address, unless a process has already responded there.
 pub(crate) async fn probe(node: &Node) {
-    if node.is_clone().is_none()
+    if node.clone_status() == CloneStatus::Unknown
         && let Some(peer_address) = &own_address(node)
     {
         let destination =
@@ -39,22 +40,25 @@ fn own_address(node: &Node) -> Option<String> {
 pub(crate) fn check(node: &Node) -> Result<()> {
     let name = &node.config.broker_group;
     let address = own_address(node).unwrap_or_default();
-    match node.is_clone() {
-        Some(true) => Err(CatalogError::NotMember(format!(
+    match node.clone_status() {
+        CloneStatus::Clone => Err(CatalogError::NotMember(format!(
             "this node is a clone, because another node of broker group {name} runs at its peer \
              address {address}; stop this node, and make a copy with `raftmq backup restore` instead"
         ))),
-        None if node.catalog().members.len() > 1 => Err(CatalogError::Unavailable(format!(
-            "the leader of broker group {name} cannot reach itself at its peer address {address}, and \
-             so may be a clone; correct `members`, or repair the network"
-        ))),
+        CloneStatus::Unknown if node.catalog().members.len() > 1 => {
+            Err(CatalogError::Unavailable(format!(
+                "the leader of broker group {name} cannot reach itself at its peer address \
+                 {address}, and so may be a clone; correct `members`, or repair the network"
+            )))
+        }
         _ => Ok(()),
     }
 }
 
 /// Returns why tiering waits, if this node may be a clone that shares its original's objects.
 pub(crate) fn tiering_problem(node: &Node) -> Option<String> {
-    (node.is_clone().is_none() && node.config.tiered_storage_url.is_some()).then(|| {
+    let is_unknown = node.clone_status() == CloneStatus::Unknown;
+    (is_unknown && node.config.tiered_storage_url.is_some()).then(|| {
         format!(
             "this node uploads and deletes no objects in tiered storage, because it cannot reach itself \
              at its peer address {}, and so may be a clone; correct `members`, or repair the network",

@@ -140,7 +140,8 @@ fn report_waiting_retention(node: &Node, rounds: &mut usize) {
         shared(node).unknown_member(&catalog).map(|name| (name, "restart the name servers"));
     let unsettled = crate::source::unsettled_copy(node).map(|name| (name, "restart this node"));
     let silent = known.or(unknown).or(unsettled).filter(|_| crate::writer::is_owner(node));
-    let text = silent.map(|(name, remedy)| {format!(
+    let text = silent.map(|(name, remedy)| {
+        format!(
             "retention waits in all broker groups until their disks are nearly full, because broker \
              group {name} may have a newer catalog; start or admit it, or {remedy} if it is lost"
         )

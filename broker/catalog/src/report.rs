@@ -2,6 +2,7 @@
 
 use raftmq_core::config::{FlushMode, Plaintext};
 use raftmq_core::node::Node;
+use raftmq_core::node::cluster_view::CloneStatus;
 use raftmq_core::remote::Protobuf;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::TlsLevel;
@@ -94,7 +95,7 @@ impl Report {
             is_partial,
             is_empty,
             is_in_catalog: node.is_in_catalog(),
-            may_be_clone: node.is_clone() != Some(false),
+            may_be_clone: node.clone_status() != CloneStatus::Original,
             requires_auth: node.settings().require_auth(),
             is_auth_configured: config.require_auth,
             tls: tls.into(),

@@ -199,10 +199,11 @@ impl Shared {
 
     /// Records whether the owner has rejected the last request of a broker group.
     pub(crate) fn record_verdict(&self, report: &Report, rejection: Option<CatalogError>) {
-        let member = report.to_member(0);
-        // A node that was restored or emptied keeps its address, but has a new ID.
+        // Any shared address identifies the applicant, because its voters may have changed, and a
+        // node that was restored or emptied keeps its address, but has a new ID.
+        let is_reported = |address: &String| report.peer_addresses.contains(address);
         self.applicants.replace(
-            |other| member.is(report.broker_group_id, &other.report.peer_addresses),
+            |other| other.report.peer_addresses.iter().any(is_reported),
             rejection.map(|rejection| Applicant { report: report.clone(), rejection }),
         );
     }

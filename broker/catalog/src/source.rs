@@ -40,7 +40,8 @@ pub(crate) fn is_confirmed_owner(node: &Node) -> bool {
     let shared = shared(node);
     let catalog = node.catalog();
     let listed_id = shared.last_listing.lock().as_ref().map(|listing| listing.cluster_id);
-    // A broker group that the local copy lacks needs time to find this one through the name servers.
+    // A broker group that the local copy lacks needs time to find this broker group through the
+    // name servers.
     let has_awaited_callers = node.config.name_servers.is_empty()
         || shared.first_listed_at.get().is_some_and(|at| at.elapsed() >= CALLER_TTL);
     is_owner(node)

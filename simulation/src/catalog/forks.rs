@@ -166,7 +166,7 @@ impl Scenario<'_> {
         }
         self.start(lagging).await;
         sleep(ROUND).await;
-        // The fork's revision may end up below, at or above that of the holders.
+        // The fork's revision may end up below, at or above the holders' revision.
         for number in 0..draw().between(0, 4) {
             let is_created =
                 admin::create_topic(world, owner, &format!("fork-{number}"), false).await;
@@ -317,7 +317,8 @@ impl Scenario<'_> {
         self.record(format!("broker-{owner} admits {name} (error: {error:?})"));
     }
 
-    /// Copies the disk of a running broker group. The copy is atomic, because nothing else runs meanwhile.
+    /// Copies the disk of a running broker group. The copy is atomic, because no other task runs
+    /// concurrently.
     fn copy_disk(&mut self, index: usize) -> io::Result<()> {
         self.record(format!("the disk of broker-{index} is copied"));
         let (process, _) = self.world.nodes(index).pop().expect("the broker group is running");

@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::batch::{Batch, Limits, QueueReader};
 use super::target::{self, Import, Imported};
-use super::witness::OpenPosition;
+use super::witness::{OpenPosition, Presence};
 use super::{append, progress, witness};
 use crate::report::Identity;
 use crate::{CatalogError, change, effects, peer, publish, sync};
@@ -204,10 +204,10 @@ impl<'a> Attempt<'a> {
         }
         // A source that was restored or recovered has another ID.
         let is_same_source = self.import.source == step.begin;
-        let keeps_copy = match witness::is_in_log(self.node, &self.import.position).await {
-            Ok(Some(true)) if is_same_source => return None,
+        let keeps_copy = match witness::presence(self.node, &self.import.position).await {
+            Ok(Presence::Present) if is_same_source => return None,
             // Relocated messages outlive their entries, so a deleted entry proves nothing.
-            Ok(is_in_log) => is_in_log != Some(true),
+            Ok(presence) => presence != Presence::Present,
             // A read error alone must not cause duplicates.
             Err(_) => !is_same_source,
         };
@@ -218,9 +218,11 @@ impl<'a> Attempt<'a> {
     async fn has_opened_target(&self) -> bool {
         let fence = OpenPosition::from_bytes(&self.import.position).fence;
         let Some(phase) = self.phase() else { return false };
-        match witness::is_in_log(self.node, &fence).await {
+        match witness::presence(self.node, &fence).await {
+            Ok(Presence::Present) => true,
+            Ok(Presence::Absent) => false,
             // A later phase shows that an earlier attempt has seen the target open.
-            Ok(is_in_log) => is_in_log.unwrap_or(phase > MovePhase::Fenced),
+            Ok(Presence::Unknown) => phase > MovePhase::Fenced,
             // A read error alone must not cause duplicates.
             Err(_) => true,
         }

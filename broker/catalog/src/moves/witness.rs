@@ -39,17 +39,29 @@ pub(super) async fn advance(
     Ok(newer.unwrap_or_else(|| witness.clone()))
 }
 
-/// Returns whether this log has the entry that `witness` describes, or `None` if retention may have
-/// deleted it. Fails if it is unreadable.
-pub(super) async fn is_in_log(node: &Node, witness: &Bytes) -> Result<Option<bool>, Status> {
+/// Whether a log has the entry that a witness describes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Presence {
+    Present,
+    Absent,
+    /// Retention may have deleted the entry.
+    Unknown,
+}
+
+/// Looks up the entry that `witness` describes in this log. Fails if it is unreadable.
+pub(super) async fn presence(node: &Node, witness: &Bytes) -> Result<Presence, Status> {
     if witness.is_empty() {
-        return Ok(Some(true));
+        return Ok(Presence::Present);
     }
     let index = index_of(witness);
     if index > applied_index(node) {
-        return Ok(Some(false));
+        return Ok(Presence::Absent);
     }
-    Ok(read(node, index).await?.map(|own| own == witness))
+    Ok(match read(node, index).await? {
+        Some(own) if own == witness => Presence::Present,
+        Some(_) => Presence::Absent,
+        None => Presence::Unknown,
+    })
 }
 
 fn applied_index(node: &Node) -> LogIndex {

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::Node;
+use super::cluster_view::CloneStatus;
 use crate::peers::BrokerGroupChannel;
 
 /// The time after which a leader that does not respond to a probe is considered hung.
@@ -103,9 +104,13 @@ impl Node {
             || !self.catalog().members.is_empty() && !self.is_in_catalog()
     }
 
-    /// Returns whether another process runs at this node's peer address, or `None` if that is unknown.
-    pub fn is_clone(&self) -> Option<bool> {
-        self.cluster_view.is_clone.get().copied()
+    /// Returns whether another process runs at this node's peer address.
+    pub fn clone_status(&self) -> CloneStatus {
+        match self.cluster_view.is_clone.get() {
+            None => CloneStatus::Unknown,
+            Some(false) => CloneStatus::Original,
+            Some(true) => CloneStatus::Clone,
+        }
     }
 
     /// Records which process has responded at this node's peer address. Only the first call counts.

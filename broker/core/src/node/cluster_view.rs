@@ -27,6 +27,17 @@ use crate::peers::request_with_timeout;
 /// The timeout for a request to a name server.
 pub const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Whether this node is a clone, which has the disks and the peer address of another running node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CloneStatus {
+    /// No process has responded at this node's peer address yet.
+    Unknown,
+    /// This process has responded at its peer address.
+    Original,
+    /// Another process has responded at this node's peer address.
+    Clone,
+}
+
 /// Node-local state about the other broker groups of the cluster.
 #[derive(Default)]
 pub struct ClusterView {
@@ -40,7 +51,7 @@ pub struct ClusterView {
     pub(crate) remote_consumers: RemoteConsumers,
     /// The last time at which this node, as the leader, had every change of the catalog.
     pub(super) catalog_confirmed_at: Mutex<Option<Instant>>,
-    /// See [`Node::is_clone`].
+    /// See [`Node::clone_status`].
     pub(super) is_clone: std::sync::OnceLock<bool>,
 }
 

@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use super::retention;
 use super::retention::Usage;
 use crate::node::Node;
+use crate::node::cluster_view::CloneStatus;
 use raftmq_state::command::Command;
 
 /// The maximum number of segments whose objects are deleted in one round.
@@ -59,7 +60,7 @@ async fn run_rounds(node: &Node) {
         if node.leading_term().is_none()
             || node.config.tiered_storage_url.is_none()
             || node.is_detached()
-            || node.is_clone() != Some(false)
+            || node.clone_status() != CloneStatus::Original
         {
             continue;
         }
