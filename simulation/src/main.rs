@@ -441,7 +441,13 @@ fn selftest(
             }
         })?;
         let elapsed_s = started.elapsed().as_secs_f64();
-        match caught {
+                match caught {
+            // An overloaded machine causes a timeout without any bug.
+            Some((seed, violation)) if violation.starts_with(&crate::suite::timeout_message()) => {
+                missed += 1;
+                println!("{bug}: INCONCLUSIVE at seed {seed}, {elapsed_s:.1} s: {violation}");
+            }
+
             Some((seed, violation)) => {
                 println!("{bug}: seed {seed}, {elapsed_s:.1} s: {violation}")
             }

@@ -129,7 +129,8 @@ fn finish(mut job: Running, has_exited: bool) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-fn timeout_message() -> String {
+/// Returns the text that begins the violation of a seed that exceeded its wall-clock timeout.
+pub fn timeout_message() -> String {
     format!("the run timed out after {} s", SEED_TIMEOUT.as_secs())
 }
 
