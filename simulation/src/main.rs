@@ -121,7 +121,6 @@ const DETECTABLE_BUGS: &[&str] = &[
     "truncate-on-crc-error",
     "checksum-not-compared",
     "commit-without-majority",
-    "vote-for-shorter-log",
     "follower-skips-entry",
     "snapshot-without-messages",
     "snapshot-forgets-inflight",
@@ -172,6 +171,10 @@ const ZONE_BUGS: &[&str] = &["return-without-backoff", "return-during-drain"];
 
 /// Injected bugs that the `latency` plan must detect.
 const LATENCY_BUGS: &[&str] = &["stop-and-wait", "checkpoint-before-flush"];
+
+/// Injected bugs that need power cuts in quick succession. The `frame-in-body` plan, which injects
+/// no other fault, must detect them.
+const POWER_CUT_BUGS: &[&str] = &["vote-for-shorter-log"];
 
 /// Injected bugs that the `kept-topics` plan must detect.
 const KEPT_TOPICS_BUGS: &[&str] = &["relocated-messages-trimmed"];
@@ -423,6 +426,7 @@ fn selftest(
         (GRAY_BUGS, Some("gray")),
         (ZONE_BUGS, Some("zones")),
         (LATENCY_BUGS, Some("latency")),
+        (POWER_CUT_BUGS, Some("frame-in-body")),
         (KEPT_TOPICS_BUGS, Some("kept-topics")),
         (SWARM_BUGS, Some("swarm")),
         (DETECTABLE_BUGS, None),
@@ -441,7 +445,7 @@ fn selftest(
             }
         })?;
         let elapsed_s = started.elapsed().as_secs_f64();
-                match caught {
+        match caught {
             // An overloaded machine causes a timeout without any bug.
             Some((seed, violation)) if violation.starts_with(&crate::suite::timeout_message()) => {
                 missed += 1;
