@@ -347,7 +347,11 @@ int pthread_cond_timedwait(
     pthread_cond_t *restrict cond, pthread_mutex_t *restrict mutex, const struct timespec *restrict time) {
     struct clocks clocks;
     struct timespec real = *time;
-    if (faked(&clocks)) real = real_deadline(&clocks, CLOCK_REALTIME, time);
+    if (faked(&clocks)) {
+        /* The clock of `cond` cannot be queried, but only a wall-clock deadline is decades past zero. */
+        bool is_wall_time = time->tv_sec > 1000 * MILLION;
+        real = real_deadline(&clocks, is_wall_time ? CLOCK_REALTIME : CLOCK_MONOTONIC, time);
+    }
     return REAL_VERSION(pthread_cond_timedwait, "GLIBC_2.3.2")(cond, mutex, &real);
 }
 
