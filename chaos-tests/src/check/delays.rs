@@ -35,7 +35,9 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
         let recalls = message.recalls;
         delivered += usize::from(!deliveries.is_empty());
         recalled += usize::from(recalls.iter().any(|recall| recall.outcome() == Outcome::Ok));
-        message.check_not_early(deliveries, expect, &mut report);
+        if !expect.wall_time_jumps {
+            message.check_not_early(deliveries, expect, &mut report);
+        }
         message.check_recalls(deliveries, &observations, key, &mut report);
         if let Some(first) = deliveries.first() {
             late_ms =
