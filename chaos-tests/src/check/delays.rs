@@ -19,6 +19,10 @@ use super::operation::{Operation, Outcome};
 use super::view::{HistoryView, Message, SendOp};
 use super::window::{RECOVERY_GRACE_NS, is_fault_free};
 use super::{Checker, Expectations, Finding};
+use crate::history::ALL_CLOCKS_AHEAD;
+
+/// The time within which a broker group's wall time follows a jump of all clocks.
+const WALL_TIME_CONVERGENCE_NS: u64 = 60_000_000_000;
 
 /// Checks that no message is delivered before it is due, that no message is both delivered and
 /// successfully recalled, and, in benchmark runs, that lateness is at most
@@ -35,9 +39,7 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
         let recalls = message.recalls;
         delivered += usize::from(!deliveries.is_empty());
         recalled += usize::from(recalls.iter().any(|recall| recall.outcome() == Outcome::Ok));
-        if !expect.wall_time_jumps {
-            message.check_not_early(deliveries, expect, &mut report);
-        }
+        message.check_not_early(view, deliveries, expect, &mut report);
         message.check_recalls(deliveries, &observations, key, &mut report);
         if let Some(first) = deliveries.first() {
             late_ms =
@@ -52,6 +54,14 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
          at most {late_ms} ms late, faults included",
         delayed.len()
     ))
+}
+
+/// Returns whether a jump of all clocks may have been in effect at `time_ns`. Absolute delivery
+/// times follow such a jump (decision 0029).
+fn wall_time_may_be_ahead(view: &HistoryView<'_>, time_ns: u64) -> bool {
+    let from_ns = time_ns.saturating_sub(WALL_TIME_CONVERGENCE_NS);
+    let mut jumps = view.windows.iter().filter(|window| window.name == ALL_CLOCKS_AHEAD);
+    jumps.any(|window| window.overlaps(from_ns, time_ns))
 }
 
 /// The topic and value of a message.
@@ -105,6 +115,7 @@ impl<'a> Observations<'a> {
 impl Delayed<'_> {
     fn check_not_early(
         &self,
+        view: &HistoryView<'_>,
         deliveries: &[TimedDelivery<'_>],
         expect: &Expectations,
         report: &mut FindingBuilder,
@@ -112,6 +123,7 @@ impl Delayed<'_> {
         let slack_ns = expect.clock_slack_ms.saturating_mul(1_000_000);
         let early = deliveries
             .iter()
+            .filter(|delivery| !wall_time_may_be_ahead(view, delivery.end_ns))
             .find(|delivery| delivery.end_ns.saturating_add(slack_ns) < self.due_ns);
         if let Some(early) = early {
             let early_ms = ns_to_ms(self.due_ns - early.end_ns);
@@ -188,6 +200,20 @@ mod tests {
         assert_eq!(history.violation_texts(Delays), ["a came 9 ms before it was due"]);
         let slack = Expectations { clock_slack_ms: 10, ..Expectations::default() };
         assert_eq!(check(&HistoryView::new(&history.events), &slack).verdict, Verdict::Pass);
+    }
+
+    #[test]
+    fn early_delivery_is_allowed_only_during_a_jump_of_all_clocks() {
+        let verdict = |fault: &str, delivery_ms| {
+            let mut history = History::new();
+            history.sent_delayed("a", 100_000);
+            history.at(1_000).fault_begins(fault, "n1").at(2_000).fault_ends(fault, "n1", true);
+            history.at(delivery_ms).received("g", &[("a", 1)], 10);
+            history.check(Delays).verdict
+        };
+        assert_eq!(verdict(ALL_CLOCKS_AHEAD, 3_000), Verdict::Pass);
+        assert_eq!(verdict(ALL_CLOCKS_AHEAD, 70_000), Verdict::Fail);
+        assert_eq!(verdict("clock-ahead", 3_000), Verdict::Fail);
     }
 
     #[test]

@@ -152,9 +152,6 @@ pub struct Expectations {
     /// The tolerance for clock skew and drift on the nodes, in milliseconds. It applies to
     /// invisible times, due times and transaction checks.
     pub clock_slack_ms: u64,
-    /// Whether a quorum of the clocks jumps ahead. Absolute delivery times follow such a jump
-    /// (decision 0029), so delayed messages may then be early.
-    pub wall_time_jumps: bool,
     /// The maximum lateness of a delayed message while no fault is active, in milliseconds.
     pub late_max_ms: u64,
 }
@@ -184,7 +181,6 @@ impl Default for Expectations {
             write_gap_max_ms: None,
             latency_recovery_max_ms: None,
             clock_slack_ms: 100,
-            wall_time_jumps: false,
             late_max_ms: 3000,
         }
     }

@@ -423,7 +423,7 @@ pub const PLANS: &[Drill] = &[
         needs: &[Requirement::Shim],
         broker_options: &["--segment-size=256KiB", "--retention-check-interval=1s"],
         plan: |_| vec![step(Fault::ClockSkew(ClockFault::AllDaysAhead), 25.0, 25.0)],
-        expect: || Expectations { wall_time_jumps: true, ..available() },
+        expect: available,
         ..BASELINE
     },
     Drill {

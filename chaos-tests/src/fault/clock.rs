@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{Effect, Testbed};
 use crate::disk::shim::{Clocks, Settings};
+use crate::history::ALL_CLOCKS_AHEAD;
 
 const HOUR_NS: i64 = 3_600_000_000_000;
 
@@ -30,7 +31,7 @@ impl ClockFault {
         match self {
             Self::JumpAhead => "clock-ahead",
             Self::JumpBack => "clock-back",
-            Self::AllDaysAhead => "all-clocks-ahead",
+            Self::AllDaysAhead => ALL_CLOCKS_AHEAD,
             Self::Fast => "clock-fast",
             Self::Slow => "clock-slow",
             Self::SlowTimers => "timers-slow",

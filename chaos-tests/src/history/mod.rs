@@ -267,6 +267,9 @@ enum RoleName {
     Stopped,
 }
 
+/// The name of the fault that sets the wall clocks of all brokers ahead.
+pub const ALL_CLOCKS_AHEAD: &str = "all-clocks-ahead";
+
 /// The boundary of a fault that an event records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
