@@ -40,12 +40,7 @@ impl Application {
         let cluster = Cluster::start_at(&directory, size, &options, site_for).await?;
         let topics: Vec<_> = topics.iter().map(ToString::to_string).collect();
         cluster.create_topics_and_groups(&topics, &[]).await?;
-        // A broker group registers only after it has founded the cluster.
-        eventually("the first route", OUTPUT_TIMEOUT, async || {
-            ensure!(cluster.routes().await?.iter().all(|routes| !routes.is_empty()));
-            Ok(())
-        })
-        .await?;
+        cluster.wait_for_routes().await?;
 
         let mut run = Command::new("java");
         run.args(["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]);
