@@ -436,24 +436,21 @@ fn selftest(
         let started = Instant::now();
         let plan = plan.map(str::to_owned);
         let suite = Suite { plan, ..suite(Some(bug.to_owned()), false, true) };
-        let mut caught: Option<(u64, String)> = None;
+        let mut failures = Vec::new();
         suite.run(1..=SELFTEST_SEEDS, |report| {
-            if let Some(violation) = report.violation.clone()
-                && caught.as_ref().is_none_or(|(first, _)| report.seed < *first)
-            {
-                caught = Some((report.seed, violation));
+            if report.violation.is_some() {
+                failures.push(report.clone());
             }
         })?;
         let elapsed_s = started.elapsed().as_secs_f64();
-        match caught {
-            // An overloaded machine causes a timeout without any bug.
-            Some((seed, violation)) if violation.starts_with(&crate::suite::timeout_message()) => {
-                missed += 1;
-                println!("{bug}: INCONCLUSIVE at seed {seed}, {elapsed_s:.1} s: {violation}");
+        // A timeout is no detection, because an overloaded machine causes one without any bug.
+        match failures.into_iter().min_by_key(|report| (report.timed_out, report.seed)) {
+            Some(Report { seed, timed_out: false, violation: Some(violation), .. }) => {
+                println!("{bug}: seed {seed}, {elapsed_s:.1} s: {violation}");
             }
-
-            Some((seed, violation)) => {
-                println!("{bug}: seed {seed}, {elapsed_s:.1} s: {violation}")
+            Some(Report { seed, .. }) => {
+                missed += 1;
+                println!("{bug}: INCONCLUSIVE, because seed {seed} timed out, {elapsed_s:.1} s");
             }
             None => {
                 missed += 1;

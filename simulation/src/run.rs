@@ -42,6 +42,8 @@ pub struct Report {
     pub seed: u64,
     /// The first invariant violation, if any.
     pub violation: Option<String>,
+    /// Whether the run was killed at its wall-clock timeout, which `violation` then describes.
+    pub timed_out: bool,
     /// The hash of all trace events.
     pub trace_hash: String,
     /// The number of trace events.
@@ -135,6 +137,7 @@ async fn simulate(seed: u64, plan: Plan) -> Report {
     Report {
         seed,
         violation: trace::first_violation(),
+        timed_out: false,
         trace_hash: format!("{hash:016x}"),
         events,
         simulated_ms: time::elapsed().as_millis() as u64,
@@ -433,12 +436,5 @@ fn check_contents(node_id: u64, contents: &[StoredMessage], history: &History) {
         if !ids.insert(id) {
             trace::violation(format_args!("node {node_id} has message {id} twice"));
         }
-    }
-}
-
-impl Report {
-    /// Creates the report for a run that crashed or hung before it could report.
-    pub fn failed(seed: u64, violation: String) -> Self {
-        Self { seed, violation: Some(violation), ..Self::default() }
     }
 }

@@ -122,16 +122,12 @@ fn finish(mut job: Running, has_exited: bool) -> anyhow::Result<Report> {
         let cause = if has_exited {
             format!("the run exited with {}", output.status)
         } else {
-            timeout_message()
+            format!("the run timed out after {} s", SEED_TIMEOUT.as_secs())
         };
-        Report::failed(seed, format!("{cause}: {}", tail.join(" | ")))
+        let violation = Some(format!("{cause}: {}", tail.join(" | ")));
+        Report { seed, violation, timed_out: !has_exited, ..Report::default() }
     });
     Ok(report)
-}
-
-/// Returns the text that begins the violation of a seed that exceeded its wall-clock timeout.
-pub fn timeout_message() -> String {
-    format!("the run timed out after {} s", SEED_TIMEOUT.as_secs())
 }
 
 /// Returns the path of the preload library that makes system entropy deterministic. The library is
