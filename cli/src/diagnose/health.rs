@@ -602,6 +602,7 @@ fn check_shared_name_servers(topology: &Topology) -> Vec<Finding> {
         clusters.retain(|_, clusters| clusters.len() > 1);
         // Report only the first topic, because there may be many.
         if let Some((topic, clusters)) = clusters.first_key_value() {
+            let topic = if topology.may_name_topics() { topic } else { "with the same name" };
             let clusters = clusters.iter().copied().collect::<Vec<_>>().join(" and ");
             findings.push(Finding::new(
                 format!(
@@ -617,6 +618,9 @@ fn check_shared_name_servers(topology: &Topology) -> Vec<Finding> {
 
 /// Reports the most requested topics that clients recently asked for although they do not exist.
 fn check_missing_topics(observations: &Observations) -> Vec<Finding> {
+    if !observations.topology.may_name_topics() {
+        return Vec::new();
+    }
     let at_name_servers = observations.topology.endpoints.iter().flat_map(|endpoint| {
         endpoint.missing_topics.iter().map(|topic| (endpoint.address.as_str(), topic))
     });

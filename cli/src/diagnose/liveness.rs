@@ -39,6 +39,12 @@ impl Topology {
         self.endpoints.iter().flat_map(|endpoint| endpoint.response.iter().flatten().flatten())
     }
 
+    /// Returns whether findings may contain topic names from name servers, which do not filter
+    /// them. Reading the status of a broker group proves the `Get` permission on the cluster.
+    pub fn may_name_topics(&self) -> bool {
+        !self.broker_groups.is_empty()
+    }
+
     /// Returns the nodes of all broker groups that an admin port has reported.
     pub fn members(&self) -> impl Iterator<Item = &MemberStatus> {
         self.broker_groups.iter().flat_map(|group| &group.members)

@@ -486,6 +486,7 @@ async fn no_request_reaches_the_resources_of_another_user_at_any_node() {
 
     let targets = targets.map(|target| Target { is_lagging: false, ..target });
     Box::pin(visibility::check(&matrix, targets)).await;
+    visibility::check_doctor(&a);
     let keeps_resources = |request: &Request| !is_deletion(request);
     let controls = targets.map(|target| matrix.check_control(target, keeps_resources));
     let count = matrix.requests(leader, TOPIC, GROUP).len();

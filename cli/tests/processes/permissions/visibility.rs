@@ -3,9 +3,9 @@
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use super::transport::{Outcome, Request, http};
+use super::transport::{Outcome, Request, credentials, http};
 use super::{GROUP, Matrix, TOPIC, Target, as_admin};
-use crate::cluster::{Node, TEST_TIMEOUT};
+use crate::cluster::{Cluster, Node, TEST_TIMEOUT, command};
 use crate::wait::wait_for;
 
 /// Returns whether any user may make the request, because its response is filtered.
@@ -39,6 +39,22 @@ pub(super) async fn check(matrix: &Matrix<'_>, targets: [Target<'_>; 4]) {
         check_counts(target.node).await;
     });
     join_all(checks).await;
+}
+
+/// Checks that `doctor` hides the missing topics that other clients requested from the name server.
+pub(super) fn check_doctor(cluster: &Cluster) {
+    let run = |user: &str, args: &[&str]| {
+        let mut command = command(args);
+        command.args(["--endpoint", &cluster.name_server]).envs(cluster.cli_env.clone());
+        command.env("RAFTMQ_ACCESS_KEY", user);
+        command.env("RAFTMQ_SECRET_KEY", credentials(user).secret_key);
+        String::from_utf8(command.output().unwrap().stdout).unwrap()
+    };
+    run("victim", &["message", "send", "victim-typo", "x"]);
+    let complete = run("admin", &["doctor"]);
+    assert!(complete.contains("victim-typo"), "{complete}");
+    let filtered = run("tenant", &["doctor"]);
+    assert!(!filtered.is_empty() && !filtered.contains("victim"), "{filtered}");
 }
 
 /// Returns the tenant's response, which must not name a resource of the victim.
