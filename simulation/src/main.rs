@@ -43,6 +43,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
 
+use crate::run::Report;
 use crate::suite::Suite;
 
 /// The number of seeds that `selftest` tries for each injected bug.
@@ -264,7 +265,7 @@ fn parse_seeds(text: &str) -> anyhow::Result<Vec<u64>> {
 struct Summary {
     json: bool,
     started: Instant,
-    reports: Vec<run::Report>,
+    reports: Vec<Report>,
     failed: Vec<(u64, String)>,
     simulated_ms: u64,
 }
@@ -280,7 +281,7 @@ impl Summary {
         }
     }
 
-    fn add(&mut self, report: &run::Report) {
+    fn add(&mut self, report: &Report) {
         self.simulated_ms += report.simulated_ms;
         if let Some(violation) = &report.violation {
             if !self.json {
@@ -291,7 +292,7 @@ impl Summary {
         self.reports.push(report.clone());
     }
 
-    fn total(&self, field: impl Fn(&run::Report) -> u64) -> u64 {
+    fn total(&self, field: impl Fn(&Report) -> u64) -> u64 {
         self.reports.iter().map(field).sum()
     }
 
@@ -392,7 +393,7 @@ impl Summary {
 }
 
 fn check_determinism(suite: &Suite, seeds: &[u64]) -> anyhow::Result<ExitCode> {
-    let mut runs: Vec<run::Report> = Vec::new();
+    let mut runs: Vec<Report> = Vec::new();
     for _ in 0..2 {
         suite.run(seeds.iter().copied(), |report| runs.push(report.clone()))?;
     }
