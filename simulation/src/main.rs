@@ -235,7 +235,7 @@ fn main() -> anyhow::Result<ExitCode> {
             while !seeds.is_empty() && deadline.is_none_or(|deadline| Instant::now() < deadline) {
                 let rest = seeds.split_off(seeds.len().min(suite.jobs * 8));
                 suite.run(std::mem::replace(&mut seeds, rest), |report| summary.add(report))?;
-                if stop_at_first && !summary.failed.is_empty() {
+                if stop_at_first && !summary.failures().is_empty() {
                     break;
                 }
             }
@@ -266,30 +266,28 @@ struct Summary {
     json: bool,
     started: Instant,
     reports: Vec<Report>,
-    failed: Vec<(u64, String)>,
-    simulated_ms: u64,
 }
 
 impl Summary {
     fn new(json: bool) -> Self {
-        Self {
-            json,
-            started: Instant::now(),
-            reports: Vec::new(),
-            failed: Vec::new(),
-            simulated_ms: 0,
-        }
+        Self { json, started: Instant::now(), reports: Vec::new() }
     }
 
     fn add(&mut self, report: &Report) {
-        self.simulated_ms += report.simulated_ms;
-        if let Some(violation) = &report.violation {
-            if !self.json {
-                println!("seed {} failed: {violation}", report.seed);
-            }
-            self.failed.push((report.seed, violation.clone()));
+        if let Some(violation) = &report.violation
+            && !self.json
+        {
+            println!("seed {} failed: {violation}", report.seed);
         }
         self.reports.push(report.clone());
+    }
+
+    /// Returns the violation of each failed seed.
+    fn failures(&self) -> BTreeMap<u64, &str> {
+        self.reports
+            .iter()
+            .filter_map(|report| Some((report.seed, report.violation.as_deref()?)))
+            .collect()
     }
 
     fn total(&self, field: impl Fn(&Report) -> u64) -> u64 {
@@ -316,13 +314,14 @@ impl Summary {
         }
     }
 
-    fn print(mut self, suite: &Suite) -> anyhow::Result<ExitCode> {
-        self.failed.sort();
+    fn print(&self, suite: &Suite) -> anyhow::Result<ExitCode> {
+        let failures = self.failures();
+        let simulated_ms = self.total(|r| r.simulated_ms);
         let elapsed = self.started.elapsed();
-        let ratio = self.simulated_ms as f64 / 1e3 / elapsed.as_secs_f64();
-        let first = self.failed.first().map(|(seed, violation)| (*seed, violation.clone()));
+        let ratio = simulated_ms as f64 / 1e3 / elapsed.as_secs_f64();
+        let first = failures.first_key_value();
         let mut trace = None;
-        if let Some((seed, _)) = first {
+        if let Some((&seed, _)) = first {
             // Runs are deterministic, so rerun the seed to get its trace.
             let rerun = Suite {
                 trace: true,
@@ -337,10 +336,10 @@ impl Summary {
         if self.json {
             let text = serde_json::json!({
                 "seeds": self.reports.len(),
-                "failed": self.failed.iter().map(|(seed, violation)| {
+                "failed": failures.iter().map(|(seed, violation)| {
                     serde_json::json!({ "seed": seed, "violation": violation })
                 }).collect::<Vec<_>>(),
-                "simulated_s": self.simulated_ms / 1000,
+                "simulated_s": simulated_ms / 1000,
                 "took_s": elapsed.as_secs_f64(),
                 "times_real_time": ratio,
                 "trace": trace,
@@ -352,8 +351,8 @@ impl Summary {
             println!(
                 "{} seeds, {} failed; {} simulated seconds in {:.1} s: {:.0} times real time",
                 self.reports.len(),
-                self.failed.len(),
-                self.simulated_ms / 1000,
+                failures.len(),
+                simulated_ms / 1000,
                 elapsed.as_secs_f64(),
                 ratio
             );
@@ -388,7 +387,7 @@ impl Summary {
                 );
             }
         }
-        Ok(if self.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
 
