@@ -156,15 +156,16 @@ impl Cluster {
         let size = ClusterSize { name_servers: 0, brokers };
         let site_for = |name: &str| ServerPlacement::loopback(&directory, name);
         self.other_groups.push(Self::start_at(&directory, size, &options, site_for).await?);
-        self.wait_for_routes().await
+        self.wait_for_routes(self.broker_group_count()).await
     }
 
-    /// Waits until every name server has the route of every broker group. A broker group registers
-    /// only after it has founded or joined the cluster.
-    pub async fn wait_for_routes(&self) -> anyhow::Result<()> {
+    /// Waits until every name server lists `broker_groups` routes, each with a leader. A broker
+    /// group registers only after it has founded or joined the cluster.
+    pub async fn wait_for_routes(&self, broker_groups: usize) -> anyhow::Result<()> {
         eventually("the routes of all broker groups", CLUSTER_TIMEOUT, async || {
             let servers = self.routes().await?;
-            ensure!(servers.iter().all(|routes| routes.len() == self.broker_group_count()));
+            ensure!(servers.iter().all(|routes| routes.len() == broker_groups));
+            ensure!(servers.iter().flatten().all(|route| !route.is_leaderless));
             Ok(())
         })
         .await

@@ -40,7 +40,7 @@ impl Application {
         let cluster = Cluster::start_at(&directory, size, &options, site_for).await?;
         let topics: Vec<_> = topics.iter().map(ToString::to_string).collect();
         cluster.create_topics_and_groups(&topics, &[]).await?;
-        cluster.wait_for_routes().await?;
+        cluster.wait_for_routes(1).await?;
 
         let mut run = Command::new("java");
         run.args(["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]);

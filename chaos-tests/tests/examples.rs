@@ -65,11 +65,7 @@ async fn run_example(name: &str) -> anyhow::Result<()> {
     let size = ClusterSize { name_servers: 1, brokers: 1 };
     let site_for = |server: &str| ServerPlacement::loopback(&directory, server);
     let cluster = Cluster::start_at(&directory, size, &options, site_for).await?;
-    eventually("the broker's route", RECEIVE_TIMEOUT, async || {
-        ensure!(cluster.routes().await?.iter().flatten().any(|route| !route.is_leaderless));
-        Ok(())
-    })
-    .await?;
+    cluster.wait_for_routes(1).await?;
     let mut environment = build_environment(name)?;
     environment.push(("RAFTMQ_ENDPOINT", cluster.endpoint().into()));
     environment.push(("AMQP_URL", format!("amqp://{}", cluster.client_addresses()[0]).into()));

@@ -188,12 +188,7 @@ impl Servers {
         let place = |server: &str| self.hosts.place(&directory, group, server);
         let cluster = Cluster::start_at(&directory, size, &options, place).await?;
         self.groups.push(cluster);
-        eventually(&format!("the route of {name}"), TIMEOUT, async || {
-            let servers = self.groups[0].routes().await?;
-            ensure!(servers.iter().all(|routes| routes.len() > group), "a name server lacks it");
-            Ok(())
-        })
-        .await
+        self.groups[0].wait_for_routes(self.groups.len()).await
     }
 
     async fn create_resources(&self) -> anyhow::Result<()> {
