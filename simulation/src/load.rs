@@ -498,7 +498,7 @@ impl Load {
             Content::Message(message) => Some(*message),
             Content::Status(_) | Content::DeliveryTimestamp(_) => None,
         });
-        let messages = Vec::from_iter(messages);
+        let messages: Vec<_> = messages.collect();
         // With asynchronous flushing, lost entries can cause repeated deliveries, so skip the
         // checks.
         if self.cluster.checks.is_sync_flush() {

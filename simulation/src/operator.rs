@@ -450,7 +450,7 @@ impl Operator {
         if shrinks
             && !eventually(SHRINK_TIMEOUT, || log_starts().all(|first| first >= Some(sealed))).await
         {
-            let log_starts = Vec::from_iter(log_starts());
+            let log_starts: Vec<_> = log_starts().collect();
             trace::violation(format_args!(
                 "the logs did not shrink to entry {sealed}: they start at {log_starts:?}"
             ));

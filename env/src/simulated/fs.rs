@@ -44,6 +44,7 @@ impl Metadata {
         }
     }
 
+    #[allow(clippy::len_without_is_empty, reason = "this mirrors `std::fs::Metadata`")]
     pub fn len(&self) -> u64 {
         self.length
     }

@@ -582,7 +582,7 @@ pub struct NodeBody<B: http_body::Body> {
 
 enum BodyState<B: http_body::Body> {
     Idle(Pin<Box<B>>),
-    Polling(Pin<Box<dyn Future<Output = (Pin<Box<B>>, NextFrame<B>)> + Send>>),
+    Polling(futures::future::BoxFuture<'static, (Pin<Box<B>>, NextFrame<B>)>),
     Done,
 }
 
