@@ -39,10 +39,16 @@ newest_symbol_version() {
     readelf --version-info "$1" | sed -n "s/.*Name: \($2_[0-9.]*\) .*/\1/p" | sort --version-sort | tail -n 1
 }
 
+# with_lints COMMAND...: runs a Cargo command that lints the workspace crates while it compiles them. Incremental
+# compilation is off by default, because it makes the first build slower and writes 3 GB.
+with_lints() {
+    RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc-lint.sh CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} "$@"
+}
+
 # cargo_workspace SUBCOMMAND ARGUMENT...: always selects the whole workspace. Any other selection
 # enables other features in the dependencies, so Cargo would compile them a second time.
 cargo_workspace() {
-    cargo "$1" --locked --workspace "${@:2}"
+    with_lints cargo "$1" --locked --workspace "${@:2}"
 }
 
 # Builds target/debug/raftmq and target/debug/chaos. Selecting a test gives the dependencies the

@@ -10,13 +10,13 @@ check_format() {
         || fail "chaos-tests/planted-bugs.patch no longer applies; see docs/internals/planted-bugs.md"
 }
 
-clippy() {
-    cargo_workspace clippy --all-targets -- -D warnings
-}
-
-rustdoc() {
-    RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' \
-        cargo_workspace doc --no-deps --document-private-items
+# lint SUBCOMMAND: runs `cargo check` or `cargo build`, and fails if the compiler, Clippy or rustdoc warns.
+lint() {
+    local messages
+    cargo_workspace "$1" --all-targets
+    # The second call compiles nothing, and repeats the cached warnings.
+    messages=$(cargo_workspace "$1" --all-targets --quiet --message-format json)
+    [[ $messages != *'"reason":"compiler-message"'* ]] || fail "the code has warnings; fix those that are printed above"
 }
 
 rust_tests() {
@@ -24,7 +24,7 @@ rust_tests() {
     # The same commit must give the same result. `make extended SHARD=large` uses new seeds.
     export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
     if command -v cargo-nextest > /dev/null; then
-        cargo nextest run --locked --workspace
+        with_lints cargo nextest run --locked --workspace
         cargo_workspace test --doc
     else
         # Many tests wait for timers, so they need more threads than a small machine has cores.
@@ -32,14 +32,33 @@ rust_tests() {
     fi
 }
 
-[ "${1:-}" = check ] || echo "make test usually takes 25 to 40 min on two cores the first time, and 10 to 20 min afterwards."
+# The simulation uses virtual time, so it can take the CPU time that the drills and tests leave unused.
+start_simulation() {
+    simulation/run.sh build
+    simulation/run.sh quick > "$CARGO_TARGET_DIR/simulation.log" 2>&1 &
+    simulation_pid=$!
+    trap 'kill $simulation_pid 2> /dev/null || true' EXIT
+}
+
+wait_for_simulation() {
+    local status=0
+    wait "$simulation_pid" || status=$?
+    trap - EXIT
+    cat "$CARGO_TARGET_DIR/simulation.log"
+    return $status
+}
+
+[ "${1:-}" = check ] || echo "make test usually takes up to 25 min on two cores the first time, and 10 to 20 min afterwards."
 step "installing missing build tools" "1 min the first time" scripts/setup.sh test
 step "checking the formatting" "5 s" check_format
-step "running Clippy" "7 min the first time, then under 1 min" clippy
-step "checking the API documentation" "2 min" rustdoc
-[ "${1:-}" != check ] || exit 0
-step "compiling the tests" "13 min the first time, then up to 7 min" cargo_workspace build --bins --tests
-step "running the Rust tests" "10 min" rust_tests
-step "running the simulation" "5 min the first time, then 1 to 4 min" simulation/run.sh quick
+if [ "${1:-}" = check ]; then
+    export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-1}
+    step "running Clippy and rustdoc" "7 min the first time, then up to 3 min" lint check
+    exit
+fi
+step "compiling the tests, with Clippy and rustdoc" "12 min the first time, then up to 7 min" lint build
+step "compiling and starting the simulation" "up to 3 min" start_simulation
 step "running three failure drills" "1 min" chaos-tests/run.sh suite smoke --jobs 3 --allow-missing
+step "running the Rust tests" "8 min" rust_tests
+step "waiting for the simulation" "0 s" wait_for_simulation
 echo "make test passed in $SECONDS s"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the simulation and runs it. Traces of failed seeds go to target/sim-runs.
 #
+#   run.sh build         only builds the simulation, unoptimized
 #   run.sh quick         part of `make test`: a determinism check and a few seeds, unoptimized
 #   run.sh plans         ten seeds of each directed plan, the seeds in seeds.txt, and 60 more
 #   run.sh seeds SEEDS   such as 1..200, optionally followed by the name of a plan
@@ -21,8 +22,11 @@ build_optimized() {
 }
 
 case ${1:-} in
+build) build ;;
 quick)
-    step "compiling the simulation" "5 min the first time, then up to 4 min" build
+    build
+    # Other tests run at the same time.
+    sim+=(--jobs 1)
     "${sim[@]}" twice --seeds 1..2
     "${sim[@]}" run --seeds 1..8
     "${sim[@]}" run --seeds 1..4 --plan catalog
@@ -45,5 +49,5 @@ selftest)
     build_optimized
     "${sim[@]}" selftest
     ;;
-*) fail "usage: simulation/run.sh quick | plans | seeds SEEDS [PLAN] | selftest" ;;
+*) fail "usage: simulation/run.sh build | quick | plans | seeds SEEDS [PLAN] | selftest" ;;
 esac
