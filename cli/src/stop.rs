@@ -34,7 +34,8 @@ pub fn requested() -> io::Result<impl Future<Output = ()>> {
                 // The exit code is 128 + SIGINT, following the shell convention.
                 None => {
                     logging::flush();
-                    std::process::exit(130)
+                    // `process::exit` would destroy RocksDB's globals while other threads use them.
+                    signal_hook::low_level::exit(130)
                 }
             }
         }
