@@ -31,7 +31,7 @@ use crate::output::OutputArgs;
 
 /// Adds the newest backup of a broker group at `url` to `recovery`, and returns its size in
 /// bytes.
-pub async fn add_newest(
+pub(crate) async fn add_newest(
     recovery: &mut Recovery,
     url: &str,
     broker_group_id: &str,

@@ -62,7 +62,7 @@ enum BenchCommand {
     Disk(disk::DiskArgs),
 }
 
-pub async fn run(args: BenchArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: BenchArgs) -> Result<(), Failure> {
     let endpoint = &args.endpoint;
     let output = args.output;
     match args.command {

@@ -96,7 +96,7 @@ pub struct ReadArgs {
 impl ReadArgs {
     /// Returns the admin client to read with. It covers all broker groups or, with `--local`,
     /// one that must be unambiguous.
-    pub async fn scoped_admin(self, admin: &Admin) -> Result<Admin, Failure> {
+    pub(crate) async fn scoped_admin(self, admin: &Admin) -> Result<Admin, Failure> {
         if !self.local {
             return Ok(admin.clone());
         }

@@ -25,7 +25,9 @@ use crate::exit::Failure;
 
 /// Reads all definitions of the cluster. Also returns the broker groups that did not respond, whose
 /// topics may be absent.
-pub async fn export(admin: &Admin) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
+pub(crate) async fn export(
+    admin: &Admin,
+) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
     let (mut definitions, missing) = read_topics_and_groups(admin).await?;
     definitions.users = read_users(admin).await?;
     let settings = admin.call(GetClusterSettingsRequest {}, rpc::GET_CLUSTER_SETTINGS).await?;

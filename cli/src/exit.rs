@@ -210,7 +210,7 @@ impl Failure {
     }
 
     /// Replaces a vague connection error with its cause, if that is a wrong port or a TLS mismatch.
-    pub async fn explained(self) -> Self {
+    pub(crate) async fn explained(self) -> Self {
         let Some(address) = &self.suspect_address else { return self };
         let Some(cause) = probe::port_problem(address, &self.message).await else { return self };
         RpcError::Connect { address: address.clone(), cause }.into()

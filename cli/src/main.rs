@@ -14,7 +14,8 @@
 //! - `response` gives an admin response the JSON form that it has in the HTTP API.
 //! - `exit` defines `Failure`, the error type of every command, and the exit codes.
 //!
-//! Doc comments on clap types are the `--help` text.
+//! Doc comments on clap types are the `--help` text. Async functions are at most `pub(crate)`,
+//! because rustc generates code for every `pub async fn`, even in a test build that never calls it.
 
 #![allow(rustdoc::invalid_html_tags, reason = "the doc comments of arguments are `--help` text")]
 

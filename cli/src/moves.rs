@@ -136,7 +136,10 @@ pub fn status_lines(listed: &ListMovesResponse) -> Vec<String> {
 /// Lists the moves and drains for a diagnostic command, with failing and running moves first. It
 /// asks only the broker groups that have a leader, so that an outage does not delay the diagnosis,
 /// and ignores errors.
-pub async fn observe(admin: &Admin, broker_groups: &[ClusterStatusResponse]) -> ListMovesResponse {
+pub(crate) async fn observe(
+    admin: &Admin,
+    broker_groups: &[ClusterStatusResponse],
+) -> ListMovesResponse {
     let admin = tolerant_admin(admin).with_timeout(OBSERVE_TIMEOUT);
     let mut requests = Vec::new();
     for broker_group in broker_groups {
@@ -207,7 +210,7 @@ type Placements = BTreeMap<String, Vec<String>>;
 ///
 /// # Errors
 /// Fails if the placements do not reflect all `expected` moves, or if the cluster stays unavailable.
-pub async fn wait(
+pub(crate) async fn wait(
     admin: &Admin,
     output: OutputArgs,
     topics: &BTreeSet<String>,

@@ -134,7 +134,7 @@ pub fn print(text: &str) -> Result<(), Failure> {
 
 /// Resolves when the reader closes standard output, even if nothing is being written. It never
 /// resolves if standard output is a file.
-pub async fn closed() {
+pub(crate) async fn closed() {
     // The pipe is only watched, so it can stay in blocking mode.
     let pipe = io::stdout().as_fd().try_clone_to_owned().and_then(Sender::from_owned_fd_unchecked);
     match pipe {

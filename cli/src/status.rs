@@ -104,7 +104,7 @@ pub struct Overview {
 ///
 /// # Errors
 /// Fails if no node reports its status.
-pub async fn overview(admin: &Admin) -> Result<Overview, AdminError> {
+pub(crate) async fn overview(admin: &Admin) -> Result<Overview, AdminError> {
     let mut broker_groups = status(admin).await?;
     let listed = admin.call(ListBrokerGroupsRequest {}, rpc::LIST_BROKER_GROUPS);
     let (listed, names) = Box::pin(join(listed, admin.broker_group_names())).await;

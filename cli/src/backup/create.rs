@@ -28,7 +28,7 @@ const PART_BYTES: usize = 64 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Backs up one broker group.
-pub async fn create(
+pub(crate) async fn create(
     admin: &Admin,
     broker_group: &str,
     store: &BackupStore,

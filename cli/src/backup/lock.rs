@@ -50,7 +50,7 @@ pub struct Lock {
 
 impl Lock {
     /// Runs `work` under a lock. `work` must call [`Self::check`] before each step that relies on it.
-    pub async fn hold<T, F: Future<Output = Result<T, Failure>>>(
+    pub(crate) async fn hold<T, F: Future<Output = Result<T, Failure>>>(
         store: &BackupStore,
         purpose: Purpose,
         work: impl FnOnce(Self) -> F,
@@ -96,7 +96,7 @@ impl Lock {
 
     /// Extends the lock, unless it has lapsed. In a directory, this also makes earlier deletions of
     /// manifests durable, because the write flushes the directory that they share.
-    pub async fn renew(&self) -> Result<(), Failure> {
+    pub(crate) async fn renew(&self) -> Result<(), Failure> {
         let now_ms = parse::now_ms();
         self.store.write(&self.name, now_ms.to_string().as_bytes()).await?;
         self.check()?;

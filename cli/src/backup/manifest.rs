@@ -130,7 +130,7 @@ impl Manifest {
     /// Fails if the manifest cannot be written, a file of the backup is missing, or the log and the
     /// snapshot do not connect. The log can end before the snapshot if they were read from
     /// different nodes, for example through a load balancer.
-    pub async fn write(&self, store: &BackupStore) -> Result<(), Failure> {
+    pub(crate) async fn write(&self, store: &BackupStore) -> Result<(), Failure> {
         if let Some(text) = self.gap() {
             return Err(aborted(text));
         }
@@ -186,7 +186,7 @@ pub(super) fn aborted(cause: impl std::fmt::Display) -> Failure {
 }
 
 /// Returns all backups, oldest first.
-pub async fn all(store: &BackupStore) -> Result<Vec<Manifest>, Failure> {
+pub(crate) async fn all(store: &BackupStore) -> Result<Vec<Manifest>, Failure> {
     store.check_directory()?;
     let mut all = Vec::new();
     for name in store.names().await? {
@@ -197,7 +197,7 @@ pub async fn all(store: &BackupStore) -> Result<Vec<Manifest>, Failure> {
 }
 
 /// Returns the backups of the broker group with the given name or ID, or else all, oldest first.
-pub async fn all_of(
+pub(crate) async fn all_of(
     store: &BackupStore,
     broker_group: Option<&str>,
 ) -> Result<Vec<Manifest>, Failure> {
@@ -207,7 +207,7 @@ pub async fn all_of(
 }
 
 /// Returns the newest readable backup of a broker group.
-pub async fn newest_for_group(
+pub(crate) async fn newest_for_group(
     store: &BackupStore,
     broker_group_id: &str,
 ) -> Result<Option<Manifest>, Failure> {
@@ -228,7 +228,7 @@ pub async fn newest_for_group(
 
 /// Returns the backups of one broker group in log order, ending with the backup `name`, or with the
 /// latest one. `broker_group` restricts the choice to the broker group with that name or ID.
-pub async fn list_for_restore(
+pub(crate) async fn list_for_restore(
     store: &BackupStore,
     name: Option<&str>,
     broker_group: Option<&str>,

@@ -53,12 +53,15 @@ impl PrunePlan {
     /// # Errors
     /// Fails if a manifest cannot be read, or if a broker group would lose a backup although its
     /// newest one, or its newest one with the tiered messages, lacks a file.
-    pub async fn preview(store: &BackupStore, rules: &KeepRules<'_>) -> Result<Self, Failure> {
+    pub(crate) async fn preview(
+        store: &BackupStore,
+        rules: &KeepRules<'_>,
+    ) -> Result<Self, Failure> {
         Self::build(store, rules, |_| true).await
     }
 
     /// Plans again under a lock, and deletes only backups that this preview has listed.
-    pub async fn execute(
+    pub(crate) async fn execute(
         &self,
         store: &BackupStore,
         rules: &KeepRules<'_>,

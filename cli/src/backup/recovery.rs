@@ -26,7 +26,7 @@ const RANGES_SHOWN_MAX: usize = 10;
 
 /// Builds the new broker group in `target` and shows a progress bar. `total_bytes` is the estimated
 /// size of the backup or node data that `recovery` reads.
-pub async fn run(
+pub(crate) async fn run(
     recovery: Recovery,
     target: &Target,
     output: OutputArgs,
@@ -48,7 +48,7 @@ pub async fn run(
 
 /// Runs `work` until it completes, or until SIGTERM or Ctrl-C. A signal drops `work`, so that its
 /// destructors delete its temporary files.
-pub async fn until_interrupted<T>(
+pub(crate) async fn until_interrupted<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let stop = stop::requested()?;

@@ -79,7 +79,7 @@ impl RestorePlan {
     }
 
     /// Makes `recovery` read the plan's log parts, and copies the plan's snapshot into `target`.
-    pub async fn add_to(
+    pub(crate) async fn add_to(
         &self,
         recovery: &mut Recovery,
         store: &BackupStore,
@@ -100,7 +100,7 @@ impl RestorePlan {
     }
 
     /// Restores into `directory`, which must be empty or missing.
-    pub async fn restore(
+    pub(crate) async fn restore(
         &self,
         store: &BackupStore,
         mut recovery: Recovery,
@@ -137,7 +137,7 @@ impl RestorePlan {
 
     /// Replays the whole backup, building the state in the empty `directory`. If `tier` is given,
     /// checks that it has the tiered storage objects that the backup depends on.
-    pub async fn verify(
+    pub(crate) async fn verify(
         &self,
         store: &BackupStore,
         tier: Option<&BackupStore>,

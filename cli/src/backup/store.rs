@@ -62,7 +62,7 @@ impl BackupStore {
     }
 
     /// Returns the names of all backups.
-    pub async fn names(&self) -> Result<Vec<String>, Failure> {
+    pub(crate) async fn names(&self) -> Result<Vec<String>, Failure> {
         let files = self.list("").await?;
         let names = files.iter().filter_map(|file| file.strip_suffix(MANIFEST_SUFFIX));
         Ok(names.map(str::to_owned).collect())
@@ -81,14 +81,14 @@ impl BackupStore {
     }
 
     /// Reads the manifest of the backup `name`.
-    pub async fn manifest(&self, name: &str) -> Result<Vec<u8>, Failure> {
+    pub(crate) async fn manifest(&self, name: &str) -> Result<Vec<u8>, Failure> {
         let name = format!("{name}{MANIFEST_SUFFIX}");
         self.0.read(&name).await.map_err(|error| self.failed("read", &name, &error))
     }
 
     /// Commits the backup `name` by writing its manifest, and deletes partial files left by killed
     /// backups.
-    pub async fn complete(&self, name: &str, manifest: &[u8]) -> Result<(), Failure> {
+    pub(crate) async fn complete(&self, name: &str, manifest: &[u8]) -> Result<(), Failure> {
         self.write(&format!("{name}{MANIFEST_SUFFIX}"), manifest).await?;
         for folder in ["", "files"] {
             self.0.delete_unfinished(folder);
@@ -97,7 +97,7 @@ impl BackupStore {
     }
 
     /// Stores `bytes`, unless identical content is already stored.
-    pub async fn put(&self, bytes: &[u8]) -> Result<Content, Failure> {
+    pub(crate) async fn put(&self, bytes: &[u8]) -> Result<Content, Failure> {
         let content = Content { md5: md5(bytes), bytes: bytes.len() as u64 };
         // Without the permission to list the bucket, S3 reports a missing object as an error.
         // Ignoring errors is safe, because the write also fails if the store is broken.
@@ -109,19 +109,19 @@ impl BackupStore {
 
     /// Returns whether `content` is stored and intact. Files in a bucket are not read back, because
     /// object stores verify integrity themselves and charge for reads.
-    pub async fn has(&self, content: &Content) -> Result<bool, Failure> {
+    pub(crate) async fn has(&self, content: &Content) -> Result<bool, Failure> {
         let exists = self.exists(&content.name(), content.bytes).await?;
         Ok(exists && (self.is_bucket() || self.get(content).await.is_ok()))
     }
 
     /// Returns whether content that was just stored still exists. Only a directory can disappear in
     /// between, for example when a network share is unmounted.
-    pub async fn still_has(&self, content: &Content) -> Result<bool, Failure> {
+    pub(crate) async fn still_has(&self, content: &Content) -> Result<bool, Failure> {
         Ok(self.is_bucket() || self.exists(&content.name(), content.bytes).await?)
     }
 
     /// Reads `content` and verifies its hash. Fails if the file is missing or corrupt.
-    pub async fn get(&self, content: &Content) -> Result<Vec<u8>, Failure> {
+    pub(crate) async fn get(&self, content: &Content) -> Result<Vec<u8>, Failure> {
         let name = content.name();
         let problem = match self.0.read(&name).await {
             Ok(bytes) if md5(&bytes) == content.md5 => return Ok(bytes),
@@ -138,7 +138,7 @@ impl BackupStore {
 
     /// Checks that this store, which must be a broker group's tiered storage, has every object in
     /// `segments` with the expected size.
-    pub async fn check_tiered(&self, segments: &[StoredObject]) -> Result<(), Failure> {
+    pub(crate) async fn check_tiered(&self, segments: &[StoredObject]) -> Result<(), Failure> {
         let mut missing = Vec::new();
         for batch in segments.chunks(CHECK_CONCURRENCY) {
             let names: Vec<_> = batch.iter().map(object_name).collect();

@@ -55,7 +55,7 @@ struct Report {
     is_fast_enough: bool,
 }
 
-pub async fn run(args: DiskArgs, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: DiskArgs, output: OutputArgs) -> Result<(), Failure> {
     let duration = duration_from_seconds("--seconds", args.seconds)?;
     let measured = tokio::task::spawn_blocking(move || measure(&args.dir, duration)).await;
     let report = measured.map_err(Failure::failed)??;

@@ -74,7 +74,7 @@ struct Report<'a> {
     missing: u64,
 }
 
-pub async fn run(
+pub(crate) async fn run(
     args: EndToEndArgs,
     endpoint: &EndpointArgs,
     output: OutputArgs,

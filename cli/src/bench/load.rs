@@ -102,7 +102,7 @@ impl LoadPlan {
 
     /// Runs `operation` repeatedly until the plan ends, then waits for the requests in flight.
     /// `operation` returns the number of messages sent, or the cause of its failure.
-    pub async fn run<F, Fut>(&self, operation: F) -> LoadStats
+    pub(crate) async fn run<F, Fut>(&self, operation: F) -> LoadStats
     where
         F: Fn(RequestSlot) -> Fut + Clone + Send + 'static,
         Fut: Future<Output = Result<u64, ErrorLabel>> + Send + 'static,

@@ -76,7 +76,7 @@ struct ReceiveStats {
     acks: Histogram<u64>,
 }
 
-pub async fn run(
+pub(crate) async fn run(
     args: ReceiveArgs,
     endpoint: &EndpointArgs,
     output: OutputArgs,

@@ -64,7 +64,7 @@ struct Report<'a> {
     latency: Percentiles,
 }
 
-pub async fn run(
+pub(crate) async fn run(
     args: SendArgs,
     endpoint: &EndpointArgs,
     output: OutputArgs,

@@ -146,7 +146,7 @@ impl BackupArgs {
     }
 }
 
-pub async fn run(args: BackupArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
     let output = args.output;
     let meter = || TransferMeter::new(output, args.bytes_per_second.0);
     let broker_group = args.admin.broker_group.as_deref();

@@ -35,7 +35,7 @@ pub struct BrokerArgs {
     settings: BrokerSettings,
 }
 
-pub async fn run(args: BrokerArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: BrokerArgs) -> Result<(), Failure> {
     let BrokerArgs { variables, source: from, settings: keys } = args;
     let settings = keys.clone().with_file(&from)?;
     if let Some(level) = settings.log_level() {

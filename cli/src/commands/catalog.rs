@@ -47,7 +47,7 @@ pub enum CatalogCommand {
     },
 }
 
-pub async fn run(args: AdminCommand<CatalogCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(args: AdminCommand<CatalogCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let output = args.output;
     match args.command {

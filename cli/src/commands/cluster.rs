@@ -155,7 +155,7 @@ pub enum ClusterCommand {
     AcceptClockJump(ConfirmArgs),
 }
 
-pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
     let mut admin = args.admin.admin();
     let output = args.output;
     if !matches!(

@@ -75,7 +75,7 @@ enum SettingsError {
 /// A node's id with its settings, or with the reason why it is unreachable.
 type NodeSettings = (u64, Result<ListSettingsResponse, SettingsError>);
 
-pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
     if let ConfigCommand::Set { key, value, node, confirm } = &args.command
         && cluster::keys().contains(&key.as_str())
     {

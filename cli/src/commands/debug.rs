@@ -75,7 +75,7 @@ struct Bundle {
     missing: Vec<String>,
 }
 
-pub async fn run(args: DebugArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
     let DebugCommand::Bundle { file } = args.command;
     let path = file.unwrap_or_else(|| format!("{ROOT}-{}.tar.gz", now_ms() / 1000).into());
     let collector =

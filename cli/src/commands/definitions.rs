@@ -71,7 +71,7 @@ pub struct ApplyArgs {
     output: OutputArgs,
 }
 
-pub async fn export(args: ExportArgs) -> Result<(), Failure> {
+pub(crate) async fn export(args: ExportArgs) -> Result<(), Failure> {
     let (definitions, missing) = definitions::export(&args.admin.admin()).await?;
     let table = definitions.to_table();
     let text = format!("{HEADER}\n{table}");
@@ -95,7 +95,7 @@ pub async fn export(args: ExportArgs) -> Result<(), Failure> {
     })
 }
 
-pub async fn apply(args: ApplyArgs) -> Result<(), Failure> {
+pub(crate) async fn apply(args: ApplyArgs) -> Result<(), Failure> {
     let file = read(&args.file)?;
     let admin = args.admin.admin();
     let output = args.output;

@@ -64,7 +64,7 @@ pub struct DevArgs {
     auto_create_groups: bool,
 }
 
-pub async fn run(args: DevArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     let mut stop = std::pin::pin!(stop::requested()?);
     prepare(&args.data_dir, args.nodes)?;
     let metrics = recorder::install()?;

@@ -38,7 +38,7 @@ pub enum DlqCommand {
     Purge(sweep::SweepArgs),
 }
 
-pub async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let output = args.output;
     match args.command {

@@ -69,7 +69,7 @@ struct FindingView {
     fix: String,
 }
 
-pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: DoctorArgs) -> Result<(), Failure> {
     let collector =
         Collector { admin: args.admin.admin(), endpoints: args.admin.endpoint.endpoints() };
     if let Some(symptom) = args.symptom {

@@ -146,7 +146,7 @@ pub enum GroupCommand {
     },
 }
 
-pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let output = args.output;
     match args.command {

@@ -35,7 +35,7 @@ pub enum LiteCommand {
     },
 }
 
-pub async fn run(args: AdminCommand<LiteCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(args: AdminCommand<LiteCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let output = args.output;
     let LiteCommand::List { topic, from, limit, read } = args.command;

@@ -61,7 +61,7 @@ enum MessageCommand {
     Find(find::FindArgs),
 }
 
-pub async fn run(args: MessageArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: MessageArgs) -> Result<(), Failure> {
     let endpoints = match &args.command {
         MessageCommand::Send(send) => send.endpoint.endpoints(),
         MessageCommand::Recall(recall) => recall.endpoint.endpoints(),

@@ -66,7 +66,7 @@ pub struct MigrateArgs {
     output: OutputArgs,
 }
 
-pub async fn run(args: MigrateArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: MigrateArgs) -> Result<(), Failure> {
     if let Some(path) = &args.acl {
         return convert_acl(path, &args.directory, args.output);
     }

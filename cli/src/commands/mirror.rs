@@ -56,7 +56,7 @@ pub struct MirrorArgs {
     output: OutputArgs,
 }
 
-pub async fn run(args: MirrorArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: MirrorArgs) -> Result<(), Failure> {
     let stop = stop::requested()?;
     tokio::select! {
         result = mirror(args) => result,

@@ -27,7 +27,7 @@ pub struct NamesrvArgs {
     settings: NamesrvSettings,
 }
 
-pub async fn run(args: NamesrvArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: NamesrvArgs) -> Result<(), Failure> {
     let mut config = args.settings.with_file(&args.source)?.into_config()?;
     if args.source.print_config {
         return output::print(&namesrv_to_file(&config)?);

@@ -72,7 +72,7 @@ pub enum Decision {
     Deny,
 }
 
-pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let output = args.output;
     let request = match args.command {

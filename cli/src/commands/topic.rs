@@ -251,7 +251,7 @@ impl TopicType {
     }
 }
 
-pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let output = args.output;
     let ms = |duration: Duration| duration.as_millis() as u64;

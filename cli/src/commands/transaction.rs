@@ -50,7 +50,7 @@ pub struct ResolveArgs {
     transaction_id: String,
 }
 
-pub async fn run(args: AdminCommand<TransactionCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(args: AdminCommand<TransactionCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let output = args.output;
     match args.command {

@@ -86,7 +86,7 @@ pub enum UserCommand {
     },
 }
 
-pub async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let output = args.output;
     match args.command {

@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 /// Starts one server that acts as the name server and as the brokers `a` and `b`, and returns a
 /// client for it. The server accepts a single connection. It answers `GET_BROKER_CLUSTER_INFO`
 /// itself, and `respond` computes the response to every other request.
-pub async fn cluster(respond: impl Fn(&Frame) -> Frame + Send + 'static) -> Cluster {
+pub(crate) async fn cluster(respond: impl Fn(&Frame) -> Frame + Send + 'static) -> Cluster {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let [a, b] =

@@ -95,7 +95,7 @@ pub fn is_dead_letter_topic(topic: &str) -> bool {
 }
 
 /// Returns the application topics and the dead-letter topics of application groups.
-pub async fn topics(cluster: &Cluster) -> Result<Vec<String>, RemotingError> {
+pub(crate) async fn topics(cluster: &Cluster) -> Result<Vec<String>, RemotingError> {
     let response =
         cluster.call_name_server(Frame::request(codes::GET_ALL_TOPIC_LIST_FROM_NAMESERVER)).await?;
     let Topics { topic_list: mut topics } = cluster.json(&response.body)?;
@@ -120,7 +120,7 @@ pub async fn topics(cluster: &Cluster) -> Result<Vec<String>, RemotingError> {
 }
 
 /// Creates the topic in the target if it is missing, and returns the (source, target) queue pairs.
-pub async fn copy_topic(
+pub(crate) async fn copy_topic(
     from: &Cluster,
     to: &Cluster,
     topic: &str,
@@ -155,7 +155,7 @@ pub async fn copy_topic(
 /// Returns a topic's queues according to its brokers, or no queues if it does not exist. Routes are
 /// not used, because name servers learn of changes slightly later. Fails for compacted topics and
 /// topics of type lite, which cannot be mirrored.
-pub async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, RemotingError> {
+pub(crate) async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, RemotingError> {
     let mut queues = Vec::new();
     for broker in cluster.brokers().await? {
         let settings = settings_at(cluster, topic, &broker).await?.unwrap_or_default();
@@ -174,7 +174,7 @@ pub async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, Remoti
 
 /// Returns, for each broker group, the number of queues that message groups are mapped to. Empty if
 /// the topic type has no message groups.
-pub async fn message_group_queue_counts(
+pub(crate) async fn message_group_queue_counts(
     cluster: &Cluster,
     topic: &str,
     queues: &[Queue],
@@ -198,7 +198,7 @@ pub async fn message_group_queue_counts(
 
 /// Returns the queues of all topics, by topic name, with one request per broker. Unlike [`queues`],
 /// it accepts topics of every type.
-pub async fn queues_of_all(
+pub(crate) async fn queues_of_all(
     cluster: &Cluster,
 ) -> Result<HashMap<String, Vec<Queue>>, RemotingError> {
     let mut all = HashMap::<String, Vec<Queue>>::new();
@@ -217,7 +217,7 @@ pub async fn queues_of_all(
 
 /// Creates `topic` in `to` with the type and the queue count that it has in `from`, and returns the
 /// new queues.
-pub async fn create_mirror_topic(
+pub(crate) async fn create_mirror_topic(
     from: &Cluster,
     to: &Cluster,
     topic: &str,
@@ -298,7 +298,7 @@ pub struct TopicIds {
 }
 
 /// Returns the identity of the topic in the broker group that stores `remote`.
-pub async fn topic_ids(remote: &RemoteQueue) -> Result<TopicIds, RemotingError> {
+pub(crate) async fn topic_ids(remote: &RemoteQueue) -> Result<TopicIds, RemotingError> {
     let RemoteQueue { cluster, topic, queue: Queue { broker, .. } } = remote;
     let settings = settings_at(cluster, topic, broker).await?.ok_or_else(|| {
         RemotingError::NotFound(format!("topic {topic} no longer exists on broker {broker}"))
@@ -416,7 +416,7 @@ fn not_visible_yet(topic: &str) -> RemotingError {
 }
 
 /// Creates the consumer group that the migration uses to read and write messages.
-pub async fn create_tools_group(cluster: &Cluster) -> Result<(), RemotingError> {
+pub(crate) async fn create_tools_group(cluster: &Cluster) -> Result<(), RemotingError> {
     for broker in cluster.brokers().await? {
         if !groups_at(cluster, &broker).await?.contains_key(names::TOOLS_GROUP) {
             create_at(cluster, &broker, &json!({ "groupName": names::TOOLS_GROUP })).await?;
@@ -428,7 +428,7 @@ pub async fn create_tools_group(cluster: &Cluster) -> Result<(), RemotingError> 
 /// Creates each consumer group on the target brokers that lack it. Every broker is checked, because
 /// an interrupted copy may have created the group on only some of them. If the target rejects a
 /// group, the other groups are still copied.
-pub async fn copy_groups(
+pub(crate) async fn copy_groups(
     from: &Cluster,
     to: &Cluster,
     paused: PausedGroups,
@@ -461,7 +461,7 @@ pub async fn copy_groups(
     Ok(())
 }
 
-pub async fn create_group(cluster: &Cluster, settings: &Value) -> Result<(), RemotingError> {
+pub(crate) async fn create_group(cluster: &Cluster, settings: &Value) -> Result<(), RemotingError> {
     for broker in cluster.brokers().await? {
         create_at(cluster, &broker, settings).await?;
     }
@@ -474,7 +474,7 @@ async fn create_at(cluster: &Cluster, broker: &str, settings: &Value) -> Result<
 }
 
 /// Returns the settings of all application consumer groups, by group name.
-pub async fn application_groups(cluster: &Cluster) -> Result<GroupSettings, RemotingError> {
+pub(crate) async fn application_groups(cluster: &Cluster) -> Result<GroupSettings, RemotingError> {
     let mut groups = GroupSettings::new();
     for broker in cluster.brokers().await? {
         groups.extend(groups_at(cluster, &broker).await?);

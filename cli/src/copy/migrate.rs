@@ -58,7 +58,7 @@ pub struct Migration {
 impl Migration {
     /// Starts copying `selected_topics`, or all topics if it is empty. Fails if a selected topic
     /// cannot be copied.
-    pub async fn start(
+    pub(crate) async fn start(
         from: Cluster,
         to: Cluster,
         selected_topics: Vec<String>,
@@ -78,7 +78,7 @@ impl Migration {
 
     /// Starts copying new topics, consumer groups and dead-letter topics, and retries the topics
     /// that failed earlier.
-    pub async fn discover(&mut self) -> Result<(), RemotingError> {
+    pub(crate) async fn discover(&mut self) -> Result<(), RemotingError> {
         self.topics.retain(|topic| topic.queues.is_ok() || Instant::now() < topic.retry_at);
         let from = &self.from;
         let to = &self.to;
@@ -114,7 +114,7 @@ impl Migration {
     }
 
     /// Copies the consumer offsets of `topic`, and returns its progress.
-    pub async fn sync<'a>(&self, topic: &'a TopicCopy) -> Report<'a> {
+    pub(crate) async fn sync<'a>(&self, topic: &'a TopicCopy) -> Report<'a> {
         let TopicCopy { name: topic, queues, .. } = topic;
         let queues = match queues {
             Ok(queues) => queues,
@@ -143,7 +143,7 @@ impl Migration {
     }
 
     /// Counts the delayed and half messages at the source. Returns `None` for a RaftMQ source.
-    pub async fn pending(&self) -> Result<Option<PendingMessages>, RemotingError> {
+    pub(crate) async fn pending(&self) -> Result<Option<PendingMessages>, RemotingError> {
         pending::count(&self.from).await
     }
 }

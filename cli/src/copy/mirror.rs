@@ -55,7 +55,7 @@ pub struct Mirror {
 
 impl Mirror {
     /// Starts mirroring `selected_topics`, or all topics if it is empty.
-    pub async fn start(
+    pub(crate) async fn start(
         clusters: [Cluster; 2],
         selected_topics: BTreeSet<String>,
     ) -> Result<Self, Failure> {
@@ -72,7 +72,7 @@ impl Mirror {
 
     /// Starts mirroring new topics and queues. Topics and consumer groups that exist in only one
     /// cluster are created in the other.
-    pub async fn discover(&mut self) -> Result<(), RemotingError> {
+    pub(crate) async fn discover(&mut self) -> Result<(), RemotingError> {
         let [one, other] = &self.clusters;
         let mut names = self.selected_topics.clone();
         if names.is_empty() {
@@ -107,7 +107,7 @@ impl Mirror {
     }
 
     /// Copies the offsets of all consumer groups, and returns the first error.
-    pub async fn sync_offsets(&self) -> Result<(), RemotingError> {
+    pub(crate) async fn sync_offsets(&self) -> Result<(), RemotingError> {
         let pairs = self.topics.values().flat_map(|topic| &topic.pairs);
         join_all(pairs.map(|pair| pair.refresh_offset_syncs())).await;
         groups::copy_all(&self.clusters, &self.groups, &self.topics).await

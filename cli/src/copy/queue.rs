@@ -124,7 +124,7 @@ impl QueueCopier {
     }
 
     /// Copies messages until `cursor` ends the copy or a request fails.
-    pub async fn copy<C: Cursor>(
+    pub(crate) async fn copy<C: Cursor>(
         &self,
         mode: PullMode<'_>,
         mut cursor: C,
@@ -158,7 +158,10 @@ impl QueueCopier {
 
     /// Returns the source offset that follows the last copied message, if a copy is among the last
     /// messages of the offset range `target`.
-    pub async fn copied_until(&self, target: &Range<i64>) -> Result<Option<i64>, RemotingError> {
+    pub(crate) async fn copied_until(
+        &self,
+        target: &Range<i64>,
+    ) -> Result<Option<i64>, RemotingError> {
         let from = (target.end - PULL_MAX).max(target.start);
         let records = self.read_target(from).await?.records;
         let mut last = records.iter().rev().filter(|record| record.queue_offset < target.end);
@@ -166,7 +169,7 @@ impl QueueCopier {
     }
 
     /// Reads the target queue from `offset` without waiting for new messages.
-    pub async fn read_target(&self, offset: i64) -> Result<Batch, RemotingError> {
+    pub(crate) async fn read_target(&self, offset: i64) -> Result<Batch, RemotingError> {
         pull(&self.target, offset, PullMode::Immediate).await
     }
 

@@ -19,17 +19,17 @@ impl RemoteQueue {
     }
 
     /// Sends `request` to the queue's broker.
-    pub async fn call(&self, request: Frame) -> Result<Frame, RemotingError> {
+    pub(crate) async fn call(&self, request: Frame) -> Result<Frame, RemotingError> {
         self.cluster.call_broker(&self.queue.broker, request).await
     }
 
     /// Returns the offset of the oldest message that the queue retains.
-    pub async fn start_offset(&self) -> Result<i64, RemotingError> {
+    pub(crate) async fn start_offset(&self) -> Result<i64, RemotingError> {
         self.bound(codes::GET_MIN_OFFSET).await
     }
 
     /// Returns the offset that the next message in the queue will have.
-    pub async fn end_offset(&self) -> Result<i64, RemotingError> {
+    pub(crate) async fn end_offset(&self) -> Result<i64, RemotingError> {
         self.bound(codes::GET_MAX_OFFSET).await
     }
 
@@ -41,13 +41,13 @@ impl RemoteQueue {
     }
 
     /// Returns the offset at which a consumer group would resume, or `None` if the broker has none.
-    pub async fn group_offset(&self, group: &str) -> Result<Option<i64>, RemotingError> {
+    pub(crate) async fn group_offset(&self, group: &str) -> Result<Option<i64>, RemotingError> {
         self.query_offset(self.group_request(codes::QUERY_CONSUMER_OFFSET, group)).await
     }
 
     /// Like [`Self::group_offset`], but returns only a committed offset. Without one,
     /// `group_offset` may still return 0, as it does for a young queue.
-    pub async fn committed_offset(&self, group: &str) -> Result<Option<i64>, RemotingError> {
+    pub(crate) async fn committed_offset(&self, group: &str) -> Result<Option<i64>, RemotingError> {
         let request = self.group_request(codes::QUERY_CONSUMER_OFFSET, group);
         self.query_offset(request.with("setZeroIfNotFound", false)).await
     }
@@ -59,7 +59,11 @@ impl RemoteQueue {
         }
     }
 
-    pub async fn commit_offset(&self, group: &str, offset: i64) -> Result<(), RemotingError> {
+    pub(crate) async fn commit_offset(
+        &self,
+        group: &str,
+        offset: i64,
+    ) -> Result<(), RemotingError> {
         let request = self.group_request(codes::UPDATE_CONSUMER_OFFSET, group);
         self.call(request.with("commitOffset", offset)).await.map(drop)
     }

@@ -15,7 +15,7 @@ use super::remote_queue::RemoteQueue;
 
 /// Copies the group's unconsumed retry messages to the target, and marks them as consumed at the
 /// source. Does nothing if the target has no retry queue for the group.
-pub async fn move_retries(
+pub(crate) async fn move_retries(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
     group: &str,

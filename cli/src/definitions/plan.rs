@@ -141,7 +141,7 @@ enum Request {
 ///
 /// # Errors
 /// Fails if a broker group does not respond, or with a list of all changes that cannot be applied.
-pub async fn plan(
+pub(crate) async fn plan(
     admin: &Admin,
     file: &Definitions,
     unlisted: Unlisted,
@@ -611,7 +611,7 @@ impl Change {
     }
 
     /// Sends the requests of the change.
-    pub async fn apply(&self, admin: &Admin) -> Result<(), AdminError> {
+    pub(crate) async fn apply(&self, admin: &Admin) -> Result<(), AdminError> {
         for request in &self.requests {
             match request {
                 Request::UpdateSettings(request) => {

@@ -49,7 +49,7 @@ pub struct Collector {
 impl Collector {
     /// Probes every endpoint, node and advertised address. The route of `topic` supplies the
     /// addresses if no name server or admin port is reachable.
-    pub async fn health(&self, topic: Option<&str>) -> health::Observations {
+    pub(crate) async fn health(&self, topic: Option<&str>) -> health::Observations {
         let mut requested_ms = now_ms();
         let nodes = async { (status::overview(&self.admin).await, now_ms()) };
         let ((nodes, mut responded_ms), endpoints) = join(nodes, self.probe_endpoints()).await;
@@ -117,7 +117,7 @@ impl Collector {
     /// Describes the restricted topics and the paused consumer groups. Listing them needs a quorum
     /// and a permission, so the result is empty if a broker group in `topology` has no leader, and
     /// failures are ignored.
-    pub async fn restrictions(&self, topology: &Topology) -> BTreeSet<String> {
+    pub(crate) async fn restrictions(&self, topology: &Topology) -> BTreeSet<String> {
         let admin = &self.admin;
         let broker_groups = &topology.broker_groups;
         let mut found = BTreeSet::new();
@@ -142,7 +142,7 @@ impl Collector {
 
     /// Collects enough of the topology to find broker groups that are down or have no leader. Omits
     /// the endpoints if the user has restricted the command to one broker group.
-    pub async fn liveness(&self) -> Topology {
+    pub(crate) async fn liveness(&self) -> Topology {
         let (overview, mut endpoints) =
             join(status::overview(&self.admin), self.probe_endpoints()).await;
         endpoints.retain(|_| self.admin.broker_group().is_none());
@@ -153,7 +153,7 @@ impl Collector {
 
     /// Samples a consumer group twice, in the broker group where its lag is largest. If a broker
     /// group has no leader, returns only that group's status.
-    pub async fn lag(
+    pub(crate) async fn lag(
         &self,
         topology: &Topology,
         name: String,
@@ -189,7 +189,7 @@ impl Collector {
 
     /// Samples a topic twice, preferring a broker group that currently rejects sends. Also fetches
     /// the account named `user` if the cluster requires authentication.
-    pub async fn topic(
+    pub(crate) async fn topic(
         &self,
         name: String,
         user: Option<String>,
@@ -249,7 +249,7 @@ impl Collector {
 
     /// Measures the two round trips that a send needs, from the client to the leader and from the
     /// leader to a quorum, in the broker group that is likely the slowest.
-    pub async fn latency(&self) -> Result<slow::Observations, Failure> {
+    pub(crate) async fn latency(&self) -> Result<slow::Observations, Failure> {
         let mut broker_group = worst_broker_group(&self.admin).await?;
         if status::statuses(&broker_group).any(|status| !status.listeners.is_empty()) {
             let listener = listeners::of_endpoints(&self.probe_endpoints().await).await;

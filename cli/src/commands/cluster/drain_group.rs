@@ -39,7 +39,11 @@ pub struct DrainGroupArgs {
     options: MoveOptions,
 }
 
-pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(
+    args: DrainGroupArgs,
+    admin: &Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
     if args.forget {
         return run_forget(&args, admin, output).await;
     }

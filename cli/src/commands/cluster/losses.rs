@@ -33,7 +33,7 @@ fn parse_range(text: &str) -> Result<IndexRange, Failure> {
     }
 }
 
-pub async fn list(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn list(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     let listed = admin.call(ListLossesRequest {}, rpc::LIST_LOSSES).await?;
     let mut all = String::new();
     for losses in &listed.broker_groups {
@@ -46,7 +46,7 @@ pub async fn list(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     Failure::check_complete(&listed.missing_broker_groups)
 }
 
-pub async fn accept(
+pub(crate) async fn accept(
     args: AcceptLossArgs,
     admin: &Admin,
     output: OutputArgs,

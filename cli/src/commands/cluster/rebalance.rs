@@ -10,7 +10,11 @@ use crate::exit::Failure;
 use crate::moves::{self, MoveOptions};
 use crate::output::{OutputArgs, plural};
 
-pub async fn run(options: MoveOptions, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(
+    options: MoveOptions,
+    admin: &Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
     let admin = moves::tolerant_admin(admin);
     let preview = admin.call(RebalanceClusterRequest::default(), rpc::REBALANCE_CLUSTER).await?;
     let text = moves::plan_text(&preview);

@@ -99,7 +99,7 @@ struct NodeView {
     damages: Vec<String>,
 }
 
-pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
     let survivors = args.data_dirs.iter().map(|directory| read(directory, output));
     let mut survivors = survivors.collect::<Result<Vec<_>, _>>()?;
     // Put the most up-to-date log first. As in a Raft election, `last` compares by term and then by

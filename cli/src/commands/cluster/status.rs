@@ -12,7 +12,7 @@ use crate::response::ResponseJson;
 use crate::status::{Overview, has_formed};
 use crate::{moves, output, status};
 
-pub async fn run(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     let overview = status::overview(admin).await.map_err(|error| match error {
         // The usual hint is to run this command.
         AdminError::Unavailable(_) => Failure::from(error).hint(status::NOT_SERVING_HINT),

@@ -29,7 +29,7 @@ pub struct PeekArgs {
     offset: Option<u64>,
 }
 
-pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     let request = PeekMessagesRequest {
         topic: dead_letter_topic(&args.group),
         offset: args.offset,

@@ -130,7 +130,7 @@ impl SweepAction {
     }
 }
 
-pub async fn run(
+pub(crate) async fn run(
     action: SweepAction,
     args: SweepArgs,
     admin: &Admin,

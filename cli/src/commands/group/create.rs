@@ -75,7 +75,11 @@ pub struct CreateArgs {
     mode: GroupMode,
 }
 
-pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(
+    args: CreateArgs,
+    admin: &Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
     names::validate_new_consumer_group(&args.name).map_err(Failure::usage)?;
     let request = CreateGroupRequest {
         name: args.name,

@@ -16,7 +16,7 @@ use crate::output;
 use crate::output::{OutputArgs, Table};
 use crate::status::lag_text;
 
-pub async fn run(
+pub(crate) async fn run(
     name: String,
     read: ReadArgs,
     admin: &Admin,

@@ -53,7 +53,7 @@ fn parse_target(text: &str) -> Result<To, Failure> {
     offset.parse().map(To::Offset).map_err(invalid)
 }
 
-pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     let request = |execute| ResetOffsetRequest {
         group: args.group.clone(),
         topic: args.topic.clone(),

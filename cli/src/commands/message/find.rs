@@ -172,7 +172,7 @@ impl FindArgs {
     }
 }
 
-pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
     let admin = args.read.scoped_admin(&args.admin.admin()).await?;
     if args.follow {
         let signal = pin!(stop::requested()?);

@@ -39,7 +39,7 @@ pub struct PeekArgs {
     admin: AdminArgs,
 }
 
-pub async fn run(args: PeekArgs, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: PeekArgs, output: OutputArgs) -> Result<(), Failure> {
     let request = PeekMessagesRequest {
         topic: args.topic,
         queue_id: args.queue,

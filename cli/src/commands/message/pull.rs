@@ -54,7 +54,7 @@ pub struct PullArgs {
     pub(super) endpoint: EndpointArgs,
 }
 
-pub async fn run(args: PullArgs, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: PullArgs, output: OutputArgs) -> Result<(), Failure> {
     let options = ConsumerOptions {
         filter: args.filter,
         sql: args.sql,

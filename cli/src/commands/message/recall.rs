@@ -20,7 +20,7 @@ pub struct RecallArgs {
     pub(super) endpoint: EndpointArgs,
 }
 
-pub async fn run(args: RecallArgs, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: RecallArgs, output: OutputArgs) -> Result<(), Failure> {
     let options = ProducerOptions::new(args.endpoint.endpoints(), args.topic);
     let producer = Producer::start(options).await?;
     let recalled = producer.recall(&args.handle).await;

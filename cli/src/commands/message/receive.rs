@@ -78,7 +78,7 @@ pub struct ReceiveArgs {
     pub(super) endpoint: EndpointArgs,
 }
 
-pub async fn run(args: ReceiveArgs, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: ReceiveArgs, output: OutputArgs) -> Result<(), Failure> {
     let options = ConsumerOptions {
         filter: args.filter.clone(),
         sql: args.sql.clone(),

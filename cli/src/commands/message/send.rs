@@ -63,7 +63,7 @@ pub struct SendArgs {
     pub(super) endpoint: EndpointArgs,
 }
 
-pub async fn run(args: SendArgs, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: SendArgs, output: OutputArgs) -> Result<(), Failure> {
     let body = read_body(&args.body)?;
     if body.is_empty() && args.keys.is_empty() {
         return Err(Failure::usage(

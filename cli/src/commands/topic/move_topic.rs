@@ -38,7 +38,7 @@ pub struct MoveArgs {
     options: MoveOptions,
 }
 
-pub async fn run(args: MoveArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: MoveArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     let admin = moves::tolerant_admin(admin);
     let name = args.name;
     let mut request = MoveTopicRequest {

@@ -23,7 +23,7 @@ struct Groups {
 /// # Errors
 /// Returns an error if a broker cannot list its groups or a group fails. The remaining groups are
 /// still copied.
-pub async fn copy(
+pub(crate) async fn copy(
     from: &Cluster,
     topic: &str,
     queues: &[Arc<MigratedQueue>],

@@ -32,7 +32,9 @@ struct RuntimeInfo {
 }
 
 /// Counts the pending messages on all brokers. Returns `None` if the cluster is a RaftMQ cluster.
-pub async fn count(cluster: &Arc<Cluster>) -> Result<Option<PendingMessages>, RemotingError> {
+pub(crate) async fn count(
+    cluster: &Arc<Cluster>,
+) -> Result<Option<PendingMessages>, RemotingError> {
     let mut waiting = PendingMessages::default();
     for broker in cluster.brokers().await? {
         let request = Frame::request(codes::GET_BROKER_RUNTIME_INFO);

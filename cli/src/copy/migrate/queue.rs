@@ -78,7 +78,7 @@ impl MigratedQueue {
 
     /// Translates a source offset into a target offset. Returns `None` if the copy has not reached
     /// `offset` yet.
-    pub async fn translate(&self, offset: i64) -> Result<Option<i64>, RemotingError> {
+    pub(crate) async fn translate(&self, offset: i64) -> Result<Option<i64>, RemotingError> {
         let sync = self.progress.lock().sync.filter(|sync| offset <= sync.source_end());
         let Some(sync) = sync else { return Ok(None) };
         match sync.translate(offset) {
@@ -114,7 +114,7 @@ impl MigratedQueue {
 
     /// Copies messages until the future is dropped, starting at the position that [`Self::resume`]
     /// found.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut result = self.copier.copy(PullMode::LongPoll, &*self).await;
         loop {
             let Err(error) = result;
@@ -130,7 +130,7 @@ impl MigratedQueue {
 
     /// Finds the resume position: after the last copied message, or else at the start of the
     /// source.
-    pub async fn resume(&self) -> Result<(), RemotingError> {
+    pub(crate) async fn resume(&self) -> Result<(), RemotingError> {
         let copier = &self.copier;
         // A dead-letter queue mixes copies from several source brokers with the target cluster's
         // own dead letters.

@@ -71,7 +71,7 @@ pub struct SettingDifference {
 }
 
 /// Returns the differences between any broker of `from` and any broker of `to`.
-pub async fn compare(
+pub(crate) async fn compare(
     from: &Cluster,
     to: &Cluster,
 ) -> Result<BTreeSet<SettingDifference>, RemotingError> {

@@ -51,7 +51,7 @@ struct Entry {
 /// where it did not. A group that is active in both keeps its offsets, because its consumers are
 /// either switching clusters or run in both. Regardless of activity, an offset that the other
 /// cluster lacks is copied once all messages below it are mirrored.
-pub async fn copy_all(
+pub(crate) async fn copy_all(
     clusters: &[Arc<Cluster>; 2],
     groups: &BTreeSet<String>,
     topics: &BTreeMap<String, MirroredTopic>,

@@ -120,7 +120,7 @@ impl QueuePair {
     }
 
     /// Returns whether a mirror has stored progress for this pair in either cluster.
-    pub async fn has_progress(&self) -> Result<bool, RemotingError> {
+    pub(crate) async fn has_progress(&self) -> Result<bool, RemotingError> {
         let [first, second] = &self.sides;
         let (one, other) =
             tokio::try_join!(metadata::topic_ids(first), metadata::topic_ids(second))?;
@@ -141,7 +141,7 @@ impl QueuePair {
 
     /// Copies in both directions until the future is dropped or the topic is deleted in either
     /// cluster.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let Err(error) = self.copy_both().await;
             // Producers may still send, so the number of messages left is unknown.
@@ -278,7 +278,7 @@ impl QueuePair {
     /// Extends the mappings that translate consumer offsets between the clusters, if they lag
     /// behind the copied messages. That happens when producers send to both queues, because the
     /// queues then hold the messages in different orders.
-    pub async fn refresh_offset_syncs(&self) {
+    pub(crate) async fn refresh_offset_syncs(&self) {
         for side in [0, 1] {
             // Every message of the other queue below `mirrored_end` is in this queue, below its
             // current end.
@@ -295,7 +295,7 @@ impl QueuePair {
 
     /// Translates a group's `offset` in cluster `side` and commits it in the other cluster, where
     /// the group's current offset is `current`.
-    pub async fn sync_group_offset(
+    pub(crate) async fn sync_group_offset(
         &self,
         side: usize,
         group: &str,

@@ -14,7 +14,7 @@ use crate::parse::now_ms;
 
 /// Adds the addresses that the broker at `endpoint` advertises to `targets`, and returns the checks
 /// that had to be skipped.
-pub async fn add_routes(
+pub(crate) async fn add_routes(
     endpoint: &str,
     topic: Option<&str>,
     targets: &mut BTreeSet<ProbeTarget>,
@@ -73,7 +73,7 @@ async fn remoting_addresses(
 
 /// Reads the certificate expiry and the clock of each server. Also returns the local times just
 /// before and after the clock queries, as Unix time in milliseconds.
-pub async fn inspect_servers(addresses: &BTreeSet<&str>) -> (Vec<ServerInfo>, u64, u64) {
+pub(crate) async fn inspect_servers(addresses: &BTreeSet<&str>) -> (Vec<ServerInfo>, u64, u64) {
     let requested_ms = now_ms();
     let dates = join_all(addresses.iter().map(|address| probe::date(address))).await;
     let responded_ms = now_ms();
