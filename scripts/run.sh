@@ -5,7 +5,7 @@
 source "$(dirname "$0")/common.sh"
 
 step "installing missing build tools" "1 min the first time" scripts/setup.sh build
-unset SERVER_BINARY
-step "compiling the release binary" "10 to 17 min the first time, then seconds" build_release
+step "compiling the release binary" "about 12 min the first time, then seconds" \
+    cargo build --locked --release --package raftmq --config scripts/run.toml
 echo "==> starting a name server and three brokers, with their data in ./data (usually 2 s)"
-exec "$SERVER_BINARY" dev --data-dir ./data
+exec "$CARGO_TARGET_DIR/release/raftmq" dev --data-dir ./data
