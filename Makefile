@@ -14,7 +14,7 @@ check: ## Check formatting, lints and API documentation without running tests
 fmt: ## Format the Rust code
 	cargo fmt --all
 
-test: ## Run `check`, all Rust tests, a short simulation and three failure drills
+test: ## Run the lints, all Rust tests, a short simulation and three failure drills
 	@scripts/test.sh
 
 compat: ## Test the official RocketMQ clients; installs Java, Go, Node.js and Python

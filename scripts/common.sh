@@ -14,6 +14,9 @@ export RUST_LIB_BACKTRACE=0
 # Tools that no system package provides. scripts/setup.sh installs them here.
 TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/tools
 export PATH=$TOOLS/bin:$PATH
+# The Cargo arguments that build target/debug/sim.
+# shellcheck disable=SC2034
+SIMULATION_TARGET=(--features raftmq-simulation/simulated --test seeds)
 
 fail() {
     echo "error: $*" >&2

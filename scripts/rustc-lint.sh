@@ -3,7 +3,8 @@
 # documentation. Cargo calls it as RUSTC_WORKSPACE_WRAPPER, and caches its warnings. `cargo clippy` and
 # `cargo doc` would analyze every crate and all dependencies again.
 #
-# The driver skips some optimizations, so release builds must not use this script.
+# The driver skips some optimizations, so release builds must not use this script. Cargo does not
+# notice changes to it; run `cargo clean --workspace` after editing it.
 
 set -euo pipefail
 
@@ -30,8 +31,8 @@ options=()
 [[ $* = *" --crate-type lib "* || $* = *" --print"* ]] || options+=(-C relocation-model=static)
 clippy-driver "$@" "${options[@]}"
 
-# Cargo also calls this script for build scripts, and to query the compiler. A crate's documentation
-# is checked only in its production variant.
+# Cargo also calls this script for build scripts, and to query the compiler. The documentation
+# describes the crates without their `simulation` feature.
 if [[ ${CARGO_CRATE_NAME:-} = raftmq* && $* != *" --test "* && $* != *'feature="simulation"'* ]]; then
     check_documentation "${@:2}"
 fi

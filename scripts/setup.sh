@@ -139,7 +139,9 @@ configure_rocksdb() {
         version=$(cd "$directory" && printf '%s\n' librocksdb.* | version_number)
         if [ "$version" -ge $ROCKSDB_MIN ]; then
             printf '# Written by scripts/setup.sh.\n[env]\nROCKSDB_LIB_DIR = "%s"\n' "$directory" \
-                > .cargo/local.toml
+                > ".cargo/local.toml.$$"
+            # A concurrent Cargo command must never read an empty file.
+            mv ".cargo/local.toml.$$" .cargo/local.toml
             return
         fi
     fi

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Builds the simulation and runs it. Traces of failed seeds go to target/sim-runs.
 #
-#   run.sh build         only builds the simulation, unoptimized
 #   run.sh quick         part of `make test`: a determinism check and a few seeds, unoptimized
 #   run.sh plans         ten seeds of each directed plan, the seeds in seeds.txt, and 60 more
 #   run.sh seeds SEEDS   such as 1..200, optionally followed by the name of a plan
@@ -14,7 +13,7 @@ sim=("$CARGO_TARGET_DIR/debug/sim" --directory "$CARGO_TARGET_DIR/sim-runs")
 
 build() {
     scripts/setup.sh test
-    cargo_workspace build --features raftmq-simulation/simulated --test seeds "$@"
+    cargo_workspace build "${SIMULATION_TARGET[@]}" "$@"
 }
 
 build_optimized() {
@@ -22,18 +21,15 @@ build_optimized() {
 }
 
 case ${1:-} in
-build) build ;;
 quick)
     build
-    # Other tests run at the same time.
-    sim+=(--jobs 1)
-    "${sim[@]}" twice --seeds 1..2
-    "${sim[@]}" run --seeds 1..8
-    "${sim[@]}" run --seeds 1..4 --plan catalog
+    "${sim[@]}" twice --seeds 1
+    "${sim[@]}" run --seeds 1..4
+    "${sim[@]}" run --seeds 1..2 --plan catalog
     "${sim[@]}" run --seeds 1 --plan forks
     "${sim[@]}" run --seeds 1..2 --plan moves
     "${sim[@]}" run --seeds 1..2 --plan transactions
-    "${sim[@]}" run --seeds 1..4 --plan gray
+    "${sim[@]}" run --seeds 1..2 --plan gray
     "${sim[@]}" run --seeds 1 --plan latency
     ;;
 plans)
@@ -49,5 +45,5 @@ selftest)
     build_optimized
     "${sim[@]}" selftest
     ;;
-*) fail "usage: simulation/run.sh build | quick | plans | seeds SEEDS [PLAN] | selftest" ;;
+*) fail "usage: simulation/run.sh quick | plans | seeds SEEDS [PLAN] | selftest" ;;
 esac

@@ -29,7 +29,7 @@ const MESSAGE_COUNT: usize = 3;
 const PRELUDE: &str = r#"
 (read -r; kill -KILL 0) <&0 &
 exec < /dev/null
-unset "${!CARGO_PKG_@}" CARGO_MANIFEST_DIR
+unset "${!CARGO_PKG_@}" CARGO_MANIFEST_DIR RUSTC_WORKSPACE_WRAPPER
 "#;
 
 fn main() -> anyhow::Result<ExitCode> {

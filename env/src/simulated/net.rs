@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
@@ -582,7 +583,7 @@ pub struct NodeBody<B: http_body::Body> {
 
 enum BodyState<B: http_body::Body> {
     Idle(Pin<Box<B>>),
-    Polling(futures::future::BoxFuture<'static, (Pin<Box<B>>, NextFrame<B>)>),
+    Polling(BoxFuture<'static, (Pin<Box<B>>, NextFrame<B>)>),
     Done,
 }
 
