@@ -738,6 +738,26 @@ fn stopping_broker_sends_java_clients_an_empty_frame() {
     assert_eq!(client.read(&mut length).unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
+/// RocksDB's destructors would crash the threads that still use it.
+#[test]
+fn second_signal_exits_without_running_destructors() {
+    // The graceful shutdown can finish before the broker handles the second signal.
+    let log = eventually("the second signal forces the exit", || {
+        let mut cluster = Cluster::new(1);
+        // glibc's loader then logs each call of a library's constructors and destructors.
+        cluster.node_env.push(("LD_DEBUG", "files".to_owned()));
+        cluster.run(0);
+        cluster.leader();
+        let node = &mut cluster.nodes[0];
+        for signal in ["STOP", "TERM", "INT", "CONT"] {
+            node.signal(signal);
+        }
+        (node.wait_for_exit() == Some(130)).then(|| node.log())
+    });
+    assert!(log.contains("calling init"), "{log}");
+    assert!(!log.contains("calling fini"), "{log}");
+}
+
 /// Simulates a stalled log collector.
 #[test]
 fn broker_serves_and_stops_while_stderr_is_blocked() {
