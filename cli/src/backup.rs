@@ -21,7 +21,7 @@ mod store;
 
 use raftmq_raft_store::offline::{Recovery, Target};
 
-pub use self::create::create;
+pub(crate) use self::create::create;
 pub use self::meter::TransferMeter;
 pub use self::prune::{KeepRules, PrunePlan};
 pub use self::restore::RestorePlan;

@@ -20,7 +20,7 @@ use raftmq_proto::rpc;
 
 pub use self::file::Definitions;
 use self::file::UserDefinition;
-pub use self::plan::{Change, Unlisted, plan};
+pub(crate) use self::plan::{Change, Unlisted, plan};
 use crate::exit::Failure;
 
 /// Reads all definitions of the cluster. Also returns the broker groups that did not respond, whose

@@ -742,7 +742,7 @@ fn stopping_broker_sends_java_clients_an_empty_frame() {
 #[test]
 fn second_signal_exits_without_running_destructors() {
     // The graceful shutdown can finish before the broker handles the second signal.
-    let log = eventually("the second signal forces the exit", || {
+    let log = cluster::eventually("the second signal forces the exit", || {
         let mut cluster = Cluster::new(1);
         // glibc's loader then logs each call of a library's constructors and destructors.
         cluster.node_env.push(("LD_DEBUG", "files".to_owned()));
