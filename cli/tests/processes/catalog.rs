@@ -648,6 +648,10 @@ fn owner_on_disks_from_before_a_member_learns_from_its_fetch() {
     let mut secured = Secured::start();
     let mut a = secured.run("a", &[]);
     change_until(&a, "topic create early", |output| output.status.success());
+    // On disks without the first user, the owner would create it again, and so fork the catalog.
+    eventually("the first user exists", || {
+        a.nodes[0].log().contains("created the first user").then_some(())
+    });
     a.nodes[0].stop();
     let mut older = standalone("a");
     copy_data(&a, &mut older);
