@@ -49,7 +49,7 @@ wait_for_simulation() {
     return $status
 }
 
-[ "${1:-}" = check ] || echo "make test usually takes up to 25 min on two cores the first time, and 10 to 20 min afterwards."
+[ "${1:-}" = check ] || echo "make test usually takes about 25 min on two cores the first time, and 10 to 20 min afterwards."
 step "installing missing build tools" "1 min the first time" scripts/setup.sh test
 step "checking the formatting" "5 s" check_format
 if [ "${1:-}" = check ]; then
