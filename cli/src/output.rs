@@ -21,8 +21,8 @@ use tokio::net::unix::pipe::Sender;
 
 use crate::escaping::escape_each_line;
 pub use crate::escaping::{escape, lines};
-use crate::exit::Failure;
-use crate::logging;
+use crate::exit::{self, Failure};
+
 use crate::response::ResponseJson;
 
 /// The `--help` heading for options that many commands share.
@@ -126,8 +126,7 @@ impl OutputArgs {
 /// Prints `text`. Exits with code 0 on a broken pipe, as happens in `raftmq ... | head`.
 pub fn print(text: &str) -> Result<(), Failure> {
     if !write(text)? {
-        logging::flush();
-        std::process::exit(0);
+        exit::immediately(0);
     }
     Ok(())
 }

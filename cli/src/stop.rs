@@ -5,7 +5,7 @@ use std::io;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::info;
 
-use crate::logging;
+use crate::{exit, logging};
 
 /// Installs the signal handlers. Call it before starting anything that needs a graceful shutdown.
 ///
@@ -32,11 +32,7 @@ pub fn requested() -> io::Result<impl Future<Output = ()>> {
                 // An error means that the command has already finished.
                 Some(shutdown_tx) => drop(shutdown_tx.send(())),
                 // The exit code is 128 + SIGINT, following the shell convention.
-                None => {
-                    logging::flush();
-                    // `process::exit` would destroy RocksDB's globals while other threads use them.
-                    signal_hook::low_level::exit(130)
-                }
+                None => exit::immediately(130),
             }
         }
     });

@@ -758,6 +758,17 @@ fn second_signal_exits_without_running_destructors() {
     assert!(!log.contains("calling fini"), "{log}");
 }
 
+/// `raftmq dev` prints its banner while its brokers use RocksDB.
+#[test]
+fn closed_stdout_exits_without_running_destructors() {
+    let mut version = command(&["version"]);
+    let output = version.env("LD_DEBUG", "files").stdout(closed_pipe()).output().unwrap();
+    let log = output.err();
+    assert_eq!(output.code(), 0, "{log}");
+    assert!(log.contains("calling init"), "{log}");
+    assert!(!log.contains("calling fini"), "{log}");
+}
+
 /// Simulates a stalled log collector.
 #[test]
 fn broker_serves_and_stops_while_stderr_is_blocked() {
