@@ -2,7 +2,7 @@
 # Builds the simulation and runs it. Traces of failed seeds go to target/sim-runs.
 #
 #   run.sh quick         part of `make test`: a determinism check and a few seeds, unoptimized
-#   run.sh plans         ten seeds of each directed plan, the seeds in seeds.txt, and 60 more
+#   run.sh plans         a determinism check, ten seeds of each directed plan, the seeds in seeds.txt, and 60 more
 #   run.sh seeds SEEDS   such as 1..200, optionally followed by the name of a plan
 #   run.sh selftest      only in the copy with injected bugs (chaos-tests/planted-bugs.sh)
 
@@ -34,6 +34,8 @@ quick)
     ;;
 plans)
     build_optimized
+    "${sim[@]}" twice --seeds 1..4
+
     "${sim[@]}" plans | awk '{ print $1 }' | xargs -t -n 1 "${sim[@]}" run --seeds 1..10 --plan
     "${sim[@]}" run --seeds "$(awk '/^[0-9]/ { print $1 }' simulation/seeds.txt | paste -sd,),1..60"
     ;;
