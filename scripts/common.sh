@@ -14,9 +14,9 @@ export RUST_LIB_BACKTRACE=0
 # Tools that no system package provides. scripts/setup.sh installs them here.
 TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/tools
 export PATH=$TOOLS/bin:$PATH
-# The Cargo arguments that build target/debug/sim.
+# The Cargo arguments that build target/debug/sim. scripts/rustc-lint.sh reads the variable.
 # shellcheck disable=SC2034
-SIMULATION_TARGET=(--features raftmq-simulation/simulated --test seeds)
+SIMULATION_TARGET=(--features raftmq-simulation/simulated --test seeds --config 'env.SIMULATION_BUILD="1"')
 
 fail() {
     echo "error: $*" >&2
@@ -60,11 +60,14 @@ build_debug() {
     cargo_workspace build --bins --test docs
 }
 
-# Builds the release binary, and makes the test harness start it instead of the debug binary. If
-# SERVER_BINARY already names a binary, such as a release candidate, nothing is built.
+# build_release [CARGO_ARGUMENT...]: builds the release binary, and makes the test harness start it instead of
+# the debug binary. If SERVER_BINARY already names a binary, such as a release candidate, nothing is built.
+# shellcheck disable=SC2120
+
 build_release() {
     [ -z "${SERVER_BINARY:-}" ] || return 0
-    cargo build --locked --release --package raftmq
+    cargo build --locked --release --package raftmq "$@"
+
     export SERVER_BINARY=$CARGO_TARGET_DIR/release/raftmq
 }
 

@@ -4,8 +4,9 @@
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"
 
+unset SERVER_BINARY
 step "installing missing build tools" "1 min the first time" scripts/setup.sh build
 step "compiling the release binary" "about 12 min the first time, then seconds" \
-    cargo build --locked --release --package raftmq --config scripts/run.toml
+    build_release --config scripts/run.toml
 echo "==> starting a name server and three brokers, with their data in ./data (usually 2 s)"
-exec "$CARGO_TARGET_DIR/release/raftmq" dev --data-dir ./data
+exec "$SERVER_BINARY" dev --data-dir ./data

@@ -24,7 +24,13 @@ check_documentation() {
     rustdoc "${arguments[@]}" --out-dir "$pages" --document-private-items --allow rustdoc::private_intra_doc_links
 }
 
+# The simulation compiles the dependents of raftmq-env a second time. Only a feature can change their code.
+if [[ -n ${SIMULATION_BUILD:-} && $* =~ --extern\ raftmq_(env|core)= && ! $* =~ feature=\"(simulation|simulated) ]]; then
+    exec "$@"
+fi
+
 options=()
+
 # A test program takes longer to optimize than to run. Cargo's profiles cannot distinguish it from its library.
 [[ $* != *" --test "* ]] || options+=(-C opt-level=0)
 # The tests start thousands of processes, and an executable at a fixed address starts faster.

@@ -236,7 +236,10 @@ require() {
     actionlint) conda_tool actionlint actionlint ;;
     helm) conda_tool helm kubernetes-helm ;;
     minio) conda_tool minio minio-server ;;
-    nextest) conda_tool cargo-nextest cargo-nextest ;;
+    nextest)
+        has cargo-nextest || from_conda cargo-nextest cargo-nextest \
+            || echo "nextest is not installed, so the tests run with the slower \`cargo test\`."
+        ;;
     cargo-deny) has cargo-deny || from_conda cargo-deny cargo-deny || cargo_tool cargo-deny@0.20.2 ;;
     mdbook) has mdbook || from_conda mdbook mdbook=0.5 || cargo_tool mdbook@0.5.2 ;;
     lychee) has lychee || from_conda lychee lychee=0.23 || cargo_tool lychee@0.23.0 ;;

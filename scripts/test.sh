@@ -20,14 +20,17 @@ lint() {
 }
 
 rust_tests() {
+        scripts/setup.sh nextest
     raise_descriptor_limit
+
     # The same commit must give the same result. `make extended SHARD=large` uses new seeds.
     export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
     if command -v cargo-nextest > /dev/null; then
-        with_lints cargo nextest run --locked --workspace
+                # By default, nextest starts each test through a second process, which only makes Ctrl-Z more reliable.
+        NEXTEST_DOUBLE_SPAWN=0 with_lints cargo nextest run --locked --workspace
     else
         # Many tests wait for timers, so they need more threads than a small machine has cores.
-        RUST_TEST_THREADS=${RUST_TEST_THREADS:-4} cargo_workspace test --tests --no-fail-fast
+        RUST_TEST_THREADS=${RUST_TEST_THREADS:-8} cargo_workspace test --tests --no-fail-fast
     fi
 }
 
@@ -57,7 +60,7 @@ if [ "${1:-}" = check ]; then
     step "running Clippy and rustdoc" "7 min the first time, then up to 3 min" lint check --all-targets
     exit
 fi
-step "compiling the tests, with Clippy and rustdoc" "12 min the first time, then up to 7 min" lint build --all-targets
+step "compiling the tests, with Clippy and rustdoc" "12 min the first time, then up to 7 min" lint build --bins --tests
 step "compiling the simulation" "up to 4 min" lint build "${SIMULATION_TARGET[@]}"
 start_simulation
 step "running the examples in the API documentation" "20 s" cargo_workspace test --doc
