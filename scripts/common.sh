@@ -63,11 +63,9 @@ build_debug() {
 # build_release [CARGO_ARGUMENT...]: builds the release binary, and makes the test harness start it instead of
 # the debug binary. If SERVER_BINARY already names a binary, such as a release candidate, nothing is built.
 # shellcheck disable=SC2120
-
 build_release() {
     [ -z "${SERVER_BINARY:-}" ] || return 0
     cargo build --locked --release --package raftmq "$@"
-
     export SERVER_BINARY=$CARGO_TARGET_DIR/release/raftmq
 }
 

@@ -30,7 +30,6 @@ if [[ -n ${SIMULATION_BUILD:-} && $* =~ --extern\ raftmq_(env|core)= && ! $* =~ 
 fi
 
 options=()
-
 # A test program takes longer to optimize than to run. Cargo's profiles cannot distinguish it from its library.
 [[ $* != *" --test "* ]] || options+=(-C opt-level=0)
 # The tests start thousands of processes, and an executable at a fixed address starts faster.

@@ -20,13 +20,12 @@ lint() {
 }
 
 rust_tests() {
-        scripts/setup.sh nextest
+    scripts/setup.sh nextest
     raise_descriptor_limit
-
     # The same commit must give the same result. `make extended SHARD=large` uses new seeds.
     export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
     if command -v cargo-nextest > /dev/null; then
-                # By default, nextest starts each test through a second process, which only makes Ctrl-Z more reliable.
+        # By default, nextest starts each test through a second process, which only makes Ctrl-Z more reliable.
         NEXTEST_DOUBLE_SPAWN=0 with_lints cargo nextest run --locked --workspace
     else
         # Many tests wait for timers, so they need more threads than a small machine has cores.
@@ -52,7 +51,7 @@ wait_for_simulation() {
     return $status
 }
 
-[ "${1:-}" = check ] || echo "make test usually takes about 25 min on two cores the first time, and 10 to 20 min afterwards."
+[ "${1:-}" = check ] || echo "make test usually takes 20 to 25 min on two cores the first time, and 10 to 20 min afterwards."
 step "installing missing build tools" "1 min the first time" scripts/setup.sh test
 step "checking the formatting" "5 s" check_format
 if [ "${1:-}" = check ]; then

@@ -35,7 +35,6 @@ quick)
 plans)
     build_optimized
     "${sim[@]}" twice --seeds 1..4
-
     "${sim[@]}" plans | awk '{ print $1 }' | xargs -t -n 1 "${sim[@]}" run --seeds 1..10 --plan
     "${sim[@]}" run --seeds "$(awk '/^[0-9]/ { print $1 }' simulation/seeds.txt | paste -sd,),1..60"
     ;;

@@ -22,7 +22,6 @@ use tokio::net::unix::pipe::Sender;
 use crate::escaping::escape_each_line;
 pub use crate::escaping::{escape, lines};
 use crate::exit::{self, Failure};
-
 use crate::response::ResponseJson;
 
 /// The `--help` heading for options that many commands share.
