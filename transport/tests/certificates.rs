@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test reports failure")]
 
+mod captured_log;
+
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,6 +20,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_stream::StreamExt;
+
+use self::captured_log::CapturedLog;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -184,10 +188,7 @@ async fn plaintext_policy_is_enforced_per_port() {
 
 #[tokio::test]
 async fn each_cause_of_a_rejection_is_logged_once_and_probes_are_not() {
-    let log = tempfile::NamedTempFile::new().unwrap();
-    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
-    let _logging = tracing::subscriber::set_default(subscriber);
-    let logged = || std::fs::read_to_string(log.path()).unwrap();
+    let log = CapturedLog::start();
     let files = Files::new();
     let port = serve(&files.load(None), Some(Role::Broker)).await;
 
@@ -197,7 +198,7 @@ async fn each_cause_of_a_rejection_is_logged_once_and_probes_are_not() {
         // The server resets the connection if it has not read the whole request.
         let _end = stream.read_to_end(&mut Vec::new()).await;
     }
-    assert_eq!(logged(), "");
+    assert_eq!(log.text(), "");
 
     let operator = files.authority.issue_operator("me").unwrap();
     let untrusted = Authority::new().unwrap().issue_broker(&[]).unwrap();
@@ -208,7 +209,7 @@ async fn each_cause_of_a_rejection_is_logged_once_and_probes_are_not() {
         }
     }
     for cause in ["without TLS", "may not connect to this port", "invalid peer certificate"] {
-        assert_eq!(logged().matches(cause).count(), 1, "{}", logged());
+        assert_eq!(log.text().matches(cause).count(), 1, "{}", log.text());
     }
 }
 

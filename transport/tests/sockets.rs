@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test reports failure")]
 
+mod captured_log;
+
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -23,6 +25,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use tower::service_fn;
+
+use self::captured_log::CapturedLog;
 
 /// A timeout that is long enough for a loaded machine. Passing tests never reach it.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,16 +51,14 @@ async fn tls_client_is_rejected_immediately_when_tls_is_off() {
 
 #[tokio::test]
 async fn tls_rejections_are_logged_with_a_rate_limit() {
-    let log = tempfile::NamedTempFile::new().unwrap();
-    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
-    let _logging = tracing::subscriber::set_default(subscriber);
+    let log = CapturedLog::start();
     let port = serve(Tls::Off, Limits::default()).await;
     for _ in 0..2 {
         let mut stream = TcpStream::connect(port).await.unwrap();
         stream.write_all(b"\x16\x03\x01").await.unwrap();
         assert_closed(stream).await;
     }
-    let logged = std::fs::read_to_string(log.path()).unwrap();
+    let logged = log.text();
     assert_eq!(logged.matches("requested TLS, which is disabled").count(), 1, "{logged}");
 }
 
