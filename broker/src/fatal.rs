@@ -8,7 +8,7 @@ const FATAL_EXIT_CODE: i32 = 70;
 /// The hook that flushes buffered log lines before a fatal exit.
 static FLUSH_LOG: OnceLock<fn()> = OnceLock::new();
 
-/// Registers a hook that [`fatal_exit`] calls before exiting. A program that writes its log on a
+/// Registers a hook that [`exit_immediately`] calls first. A program that writes its log on a
 /// background thread uses it to flush buffered lines.
 pub fn set_fatal_exit_hook(flush_log: fn()) {
     // An error means that a hook is already registered.
@@ -17,13 +17,18 @@ pub fn set_fatal_exit_hook(flush_log: fn()) {
 
 /// Logs `reason` and exits immediately with code 70. The other nodes keep running, and the
 /// supervisor restarts this process.
-///
-/// Exit handlers are skipped, because they would tear down RocksDB while other threads still use
-/// it, which aborts the process.
 pub fn fatal_exit(reason: &str) -> ! {
     tracing::error!(reason, "fatal error; exiting");
+    exit_immediately(FATAL_EXIT_CODE)
+}
+
+/// Flushes the log, and exits with `code` while other threads still run.
+///
+/// Exit handlers are skipped, because they would tear down RocksDB while those threads use it, which
+/// aborts the process.
+pub fn exit_immediately(code: i32) -> ! {
     if let Some(flush_log) = FLUSH_LOG.get() {
         flush_log();
     }
-    signal_hook::low_level::exit(FATAL_EXIT_CODE)
+    signal_hook::low_level::exit(code)
 }

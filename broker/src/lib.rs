@@ -28,7 +28,7 @@ pub mod simulation;
 mod tasks;
 
 pub use broker::{Broker, StartError};
-pub use fatal::{fatal_exit, set_fatal_exit_hook};
+pub use fatal::{exit_immediately, fatal_exit, set_fatal_exit_hook};
 pub use http::http_routes;
 pub use raftmq_core::broker_settings;
 pub use raftmq_core::config::{

@@ -45,13 +45,6 @@ pub const CERTIFICATE_HINT: &str = "renew the certificate if it has expired; oth
                                side trust its CA (RAFTMQ_TLS_CA for clients, tls_ca for nodes); \
                                see docs/guides/tls.md";
 
-/// Flushes the log, and exits with `code` while other threads still run. It skips the exit handlers,
-/// which would destroy RocksDB's globals while those threads use them.
-pub fn immediately(code: i32) -> ! {
-    logging::flush();
-    signal_hook::low_level::exit(code)
-}
-
 /// Returns the hint for a connection error `cause` that concerns TLS or a certificate, and `hint`
 /// otherwise.
 pub fn certificate_hint_or<'a>(cause: &str, hint: &'a str) -> &'a str {

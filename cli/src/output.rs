@@ -21,7 +21,7 @@ use tokio::net::unix::pipe::Sender;
 
 use crate::escaping::escape_each_line;
 pub use crate::escaping::{escape, lines};
-use crate::exit::{self, Failure};
+use crate::exit::Failure;
 use crate::response::ResponseJson;
 
 /// The `--help` heading for options that many commands share.
@@ -125,7 +125,7 @@ impl OutputArgs {
 /// Prints `text`. Exits with code 0 on a broken pipe, as happens in `raftmq ... | head`.
 pub fn print(text: &str) -> Result<(), Failure> {
     if !write(text)? {
-        exit::immediately(0);
+        raftmq_broker::exit_immediately(0);
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::io;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::info;
 
-use crate::{exit, logging};
+use crate::logging;
 
 /// Installs the signal handlers. Call it before starting anything that needs a graceful shutdown.
 ///
@@ -32,7 +32,7 @@ pub fn requested() -> io::Result<impl Future<Output = ()>> {
                 // An error means that the command has already finished.
                 Some(shutdown_tx) => drop(shutdown_tx.send(())),
                 // The exit code is 128 + SIGINT, following the shell convention.
-                None => exit::immediately(130),
+                None => raftmq_broker::exit_immediately(130),
             }
         }
     });
