@@ -1,9 +1,9 @@
 # Each target calls one script. CONTRIBUTING.md describes the test tiers.
 
-.PHONY: help run check fmt test compat extended sim chaos soak bench docs release
+.PHONY: help run check fmt test test-slow drills sim-quick compat extended sim chaos soak bench docs release
 
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' Makefile
 
 run: ## Install what is missing, build, and start a three-node cluster with its data in ./data
 	@scripts/run.sh
@@ -14,8 +14,17 @@ check: ## Check formatting, lints and API documentation without running tests
 fmt: ## Format the Rust code
 	cargo fmt --all
 
-test: ## Run the lints, all Rust tests, a short simulation and three failure drills
-	@scripts/test.sh
+test: ## Run the Rust tests, apart from the slow process tests
+	@scripts/test.sh fast
+
+test-slow: ## Run the slow process tests and the memory tests
+	@scripts/test.sh slow
+
+drills: ## Run four failure drills
+	@chaos-tests/run.sh suite smoke --jobs 4 --allow-missing
+
+sim-quick: ## Run a few seeds of the simulation
+	@chaos-tests/simulation/run.sh quick
 
 compat: ## Test the official RocketMQ clients; installs Java, Go, Node.js and Python
 	@scripts/compat.sh
@@ -24,7 +33,7 @@ extended: ## Run slow tests: SHARD=name, or no SHARD to list the shards
 	@scripts/extended.sh $(SHARD)
 
 sim: ## Run the deterministic simulation: SEEDS=1..200, optionally with PLAN=swarm
-	@simulation/run.sh seeds $(or $(SEEDS),1..200) $(PLAN)
+	@chaos-tests/simulation/run.sh seeds $(or $(SEEDS),1..200) $(PLAN)
 
 chaos: ## Run one failure drill: DRILL=kill-leader SEED=1, or no DRILL to list the drills
 	@chaos-tests/run.sh $(if $(DRILL),drill $(DRILL) --seed $(or $(SEED),1),list)

@@ -64,7 +64,7 @@ TOML
     change --set brokerGroups.broker-b.nodes=3
     k logs job/raftmq-definitions | grep 'already matches'
     settle
-    same "broker groups that deliver" 2 "$(helm test raftmq --timeout 5m --logs | grep -c '^broker group .* delivered')"
+    same "runs that verify both broker groups" 1 "$(helm test raftmq --timeout 5m --logs | grep -c '^PASS: .*, ')"
     same "pods and their restarts" "$before" "$(processes | grep -v broker-b)"
 }
 

@@ -9,14 +9,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 export CARGO_TARGET_DIR=$PWD/target
 # Panics still print a backtrace. The harness creates thousands of errors while brokers are down.
 export RUST_LIB_BACKTRACE=0
-# Huge pages save the compiler most of its page faults. RaftMQ's own allocator does not read this variable.
-[ ! -d /sys/kernel/mm/transparent_hugepage ] || export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
 # Tools that no system package provides. scripts/setup.sh installs them here.
 TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/tools
 export PATH=$TOOLS/bin:$PATH
-# The Cargo arguments that build target/debug/sim. scripts/rustc-lint.sh reads the variable.
-# shellcheck disable=SC2034
-SIMULATION_TARGET=(--features raftmq-simulation/simulated --test seeds --config 'env.SIMULATION_BUILD="1"')
 
 fail() {
     echo "error: $*" >&2
@@ -42,16 +37,10 @@ newest_symbol_version() {
     readelf --version-info "$1" | sed -n "s/.*Name: \($2_[0-9.]*\) .*/\1/p" | sort --version-sort | tail -n 1
 }
 
-# with_lints COMMAND...: runs a Cargo command that lints the workspace crates while it compiles them. Incremental
-# compilation is off by default, because it makes the first build slower and writes 3 GB.
-with_lints() {
-    RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc-lint.sh CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} "$@"
-}
-
 # cargo_workspace SUBCOMMAND ARGUMENT...: always selects the whole workspace. Any other selection
 # enables other features in the dependencies, so Cargo would compile them a second time.
 cargo_workspace() {
-    with_lints cargo "$1" --locked --workspace "${@:2}"
+    cargo "$1" --locked --workspace "${@:2}"
 }
 
 # Builds target/debug/raftmq and target/debug/chaos. Selecting a test gives the dependencies the
@@ -60,12 +49,11 @@ build_debug() {
     cargo_workspace build --bins --test docs
 }
 
-# build_release [CARGO_ARGUMENT...]: builds the release binary, and makes the test harness start it instead of
+# Builds the release binary, and makes the test harness start it instead of
 # the debug binary. If SERVER_BINARY already names a binary, such as a release candidate, nothing is built.
-# shellcheck disable=SC2120
 build_release() {
     [ -z "${SERVER_BINARY:-}" ] || return 0
-    cargo build --locked --release --package raftmq "$@"
+    cargo build --locked --release --package raftmq
     export SERVER_BINARY=$CARGO_TARGET_DIR/release/raftmq
 }
 

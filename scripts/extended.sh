@@ -60,12 +60,13 @@ run_shard() {
         ;;
     chaos-selftest-[1-2]) ## the drills must catch every injected bug; needs root
         chaos-tests/planted-bugs.sh chaos --shard "${1#chaos-selftest-}/2"
+        [ "$1" != chaos-selftest-2 ] || chaos-tests/planted-bugs.sh verify
         ;;
     sim-selftest) ## the simulation must catch its injected bugs
         chaos-tests/planted-bugs.sh simulation
         ;;
     simulation) ## ten seeds of each directed plan, the seeds that once failed, and 60 more
-        simulation/run.sh plans
+        chaos-tests/simulation/run.sh plans
         ;;
     failover-[1-4]) ## the official clients, while a leader or follower stays killed or frozen for two minutes, or a consumer is killed
         local cells=(leader-killed follower-killed leader-frozen follower-frozen)
@@ -84,7 +85,9 @@ run_shard() {
     move) ## a FIFO topic with a backlog of 1 GiB moves under Java clients while three leaders are killed; needs 8 GiB of space
         scripts/setup.sh java
         build_release
-        cargo_workspace test --test move_drill -- --nocapture
+        chaos-tests/run.sh drill move --benchmark
+        # The copies of the backlog are too large to keep after a successful run.
+        rm -rf "$CARGO_TARGET_DIR"/chaos/drills/move-*/{source,target}-[1-3]
         ;;
     jms) ## the JORAM conformance tests; transacted JMS consumers move messages between queues while nodes are killed
         scripts/setup.sh java
@@ -111,7 +114,7 @@ run_shard() {
         object_store
         ;;
     fuzz) ## every decoder of external input; FUZZ_S=60 seconds each
-        fuzz/run.sh
+        chaos-tests/fuzz/run.sh
         ;;
     console) ## every page and action in a browser; PARTS="pages users" selects some
         broker/console/tests/check.sh
@@ -123,7 +126,7 @@ run_shard() {
     lint) ## dependencies, shell scripts, the GitHub workflow, the injected bugs, the documentation site, the chart and the dashboards
         scripts/setup.sh cargo-deny shellcheck actionlint python helm prometheus
         check_dependencies
-        shellcheck --external-sources .ci/run {scripts,benchmarks,benchmarks/java,chaos-tests,simulation,fuzz,broker/console/tests}/*.sh
+        shellcheck --external-sources .ci/run {scripts,benchmarks,benchmarks/java,chaos-tests,chaos-tests/{simulation,fuzz},broker/console/tests}/*.sh
         shellcheck --external-sources deploy/{release,chart,image,libraries,package-test}.sh deploy/package/debian/{post,pre}*
         actionlint
         scripts/docs.sh

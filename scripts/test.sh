@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
-# `make test`: the first test tier. With the argument `check`, it stops after the static checks.
+# test.sh fast | slow | check: `make test`, `make test-slow` and `make check`.
 
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"
+
+# The modules of the CLI's process tests that `make test` runs.
+FAST_PROCESS_TESTS=(binary:: client:: conventions:: released::)
 
 check_format() {
     cargo fmt --all --check
@@ -10,60 +13,50 @@ check_format() {
         || fail "chaos-tests/planted-bugs.patch no longer applies; see docs/internals/planted-bugs.md"
 }
 
-# lint SUBCOMMAND ARGUMENT...: runs `cargo check` or `cargo build`, and fails if the compiler, Clippy or rustdoc warns.
 lint() {
-    local messages
-    cargo_workspace "$@"
-    # The second call compiles nothing, and repeats the cached warnings.
-    messages=$(cargo_workspace "$@" --quiet --message-format json)
-    [[ $messages != *'"reason":"compiler-message"'* ]] || fail "the code has warnings; fix those that are printed above"
+    cargo_workspace clippy --all-targets --features raftmq/object-store -- -D warnings
+    cargo_workspace clippy --bin sim --test seeds --features raftmq/object-store,raftmq-simulation/simulated -- -D warnings
 }
 
-rust_tests() {
+check_documentation() {
+    RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
+        cargo_workspace doc --no-deps --document-private-items --features raftmq/object-store
+}
+
+# run_tests CARGO_ARGUMENT...: runs tests with nextest, or else with `cargo test`.
+run_tests() {
     scripts/setup.sh nextest
     raise_descriptor_limit
     # The same commit must give the same result. `make extended SHARD=large` uses new seeds.
     export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
     if command -v cargo-nextest > /dev/null; then
-        # By default, nextest starts each test through a second process, which only makes Ctrl-Z more reliable.
-        NEXTEST_DOUBLE_SPAWN=0 with_lints cargo nextest run --locked --workspace
+        cargo nextest run --locked --workspace "$@"
     else
         # Many tests wait for timers, so they need more threads than a small machine has cores.
-        RUST_TEST_THREADS=${RUST_TEST_THREADS:-8} cargo_workspace test --tests --no-fail-fast
+        RUST_TEST_THREADS=${RUST_TEST_THREADS:-8} cargo_workspace test --no-fail-fast "$@"
     fi
 }
 
-# The simulation uses virtual time, so it can take the CPU time that the drills and tests leave unused.
-start_simulation() {
-    # Job control gives the simulation its own process group, so that the trap can stop all its processes.
-    set -m
-    simulation/run.sh quick < /dev/null > "$CARGO_TARGET_DIR/simulation.log" 2>&1 &
-    simulation_pid=$!
-    set +m
-    trap 'kill -- -$simulation_pid 2> /dev/null || true' EXIT
-}
-
-wait_for_simulation() {
-    local status=0
-    wait "$simulation_pid" || status=$?
-    trap - EXIT
-    cat "$CARGO_TARGET_DIR/simulation.log"
-    return $status
-}
-
-[ "${1:-}" = check ] || echo "make test usually takes 20 to 25 min on two cores the first time, and 10 to 20 min afterwards."
 step "installing missing build tools" "1 min the first time" scripts/setup.sh test
-step "checking the formatting" "5 s" check_format
-if [ "${1:-}" = check ]; then
-    export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-1}
-    step "running Clippy and rustdoc" "7 min the first time, then up to 3 min" lint check --all-targets
-    exit
-fi
-step "compiling the tests, with Clippy and rustdoc" "12 min the first time, then up to 7 min" lint build --bins --tests
-step "compiling the simulation" "up to 4 min" lint build "${SIMULATION_TARGET[@]}"
-start_simulation
-step "running the examples in the API documentation" "20 s" cargo_workspace test --doc
-step "running three failure drills" "1 min" chaos-tests/run.sh suite smoke --jobs 3 --allow-missing
-step "running the Rust tests" "8 min" rust_tests
-step "waiting for the simulation" "0 s" wait_for_simulation
-echo "make test passed in $SECONDS s"
+case ${1:-} in
+fast)
+    step "compiling the tests" "12 min the first time, then up to 2 min" cargo_workspace test --no-run --tests
+    step "running the tests" "3 min" run_tests --tests
+    step "running the fast process tests" "1 min" run_tests --test processes -- "${FAST_PROCESS_TESTS[@]}"
+    step "running the examples in the API documentation" "20 s" cargo_workspace test --doc
+    ;;
+slow)
+    skipped=()
+    for module in "${FAST_PROCESS_TESTS[@]}"; do
+        skipped+=(--skip "$module")
+    done
+    step "running the slow tests" "5 min, plus the build" run_tests --test processes --test memory --test verify -- "${skipped[@]}"
+    ;;
+check)
+    step "checking the formatting" "5 s" check_format
+    step "running Clippy" "7 min the first time, then up to 3 min" lint
+    step "running rustdoc" "3 min" check_documentation
+    ;;
+*) fail "usage: $0 fast | slow | check" ;;
+esac
+echo "passed in $SECONDS s"

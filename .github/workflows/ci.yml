@@ -22,9 +22,9 @@ env:
 
 jobs:
   test:
-    name: make test, make compat
+    name: .ci/run
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt

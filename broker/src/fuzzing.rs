@@ -1,4 +1,4 @@
-//! Entry points that expose private decoders to the targets in `fuzz/`. Test builds also compile
+//! Entry points that expose private decoders to the targets in `chaos-tests/fuzz/`. Test builds also compile
 //! this module, so that API changes cannot break it unnoticed.
 
 use bytes::Bytes;
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn no_decoder_panics_on_the_committed_corpus() {
-        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../chaos-tests/fuzz/corpus");
         let targets = fs::read_dir(corpus).unwrap();
         for file in targets.flat_map(|target| fs::read_dir(target.unwrap().path()).unwrap()) {
             let bytes = fs::read(file.unwrap().path()).unwrap();

@@ -27,12 +27,10 @@ use raftmq_admin::handlers::losses;
 use raftmq_admin::service::AdminOrigin;
 pub use raftmq_admin::service::AdminService;
 use raftmq_core::config::Config;
-use raftmq_core::log::proposer::ProposeResult;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::Service;
 use raftmq_grpc::MessagingService;
 use raftmq_state as state;
-use raftmq_state::command::Command;
 
 /// The gRPC messaging service of a node, which simulated clients call without a connection.
 pub type Client = MessagingService;
@@ -140,9 +138,20 @@ impl SimulatedBroker {
         self.node.leading_term()
     }
 
-    /// Creates a topic. Succeeds only on the leader.
-    pub async fn create_topic(&self, topic: wire::CreateTopic) -> ProposeResult {
-        self.node.proposer.propose(&Command::CreateTopic(topic)).await
+    /// Creates a consumer group with a reserved name, as the AMQP front end does.
+    ///
+    /// # Errors
+    /// Fails if this node is not the leader, or the catalog cannot be changed.
+    pub async fn create_group(
+        &self,
+        name: &str,
+        settings: wire::GroupSettings,
+    ) -> Result<(), Status> {
+        let definition = wire::catalog_entry::Definition::ConsumerGroup(settings.completed());
+        let entry = raftmq_catalog::new_entry(&self.node, name, definition);
+        raftmq_catalog::change(&self.node, entry.kind(), name, &|_| Ok(entry.clone()))
+            .await
+            .map(drop)
     }
 
     /// Accepts the loss of the given log entries and drops their messages, as
@@ -155,35 +164,6 @@ impl SimulatedBroker {
         losses::accept(&self.node, wire::AcceptLossRequest { ranges, execute: true })
             .await
             .map(drop)
-    }
-
-    /// Creates a consumer group. Succeeds only on the leader. With `fifo`, the messages of each
-    /// message group are delivered in order.
-    pub async fn create_group(&self, name: &str, max_attempts: u32, fifo: bool) -> ProposeResult {
-        let settings = wire::GroupSettings {
-            max_attempts: Some(max_attempts),
-            fifo: Some(fifo),
-            ..Default::default()
-        };
-        self.create_group_with(name, settings).await
-    }
-
-    /// Creates a consumer group with any settings. Succeeds only on the leader.
-    pub async fn create_group_with(
-        &self,
-        name: &str,
-        settings: wire::GroupSettings,
-    ) -> ProposeResult {
-        let command = Command::CreateGroup(wire::CreateGroup {
-            name: name.to_owned(),
-            settings: Some(settings),
-        });
-        self.node.proposer.propose(&command).await
-    }
-
-    /// Returns the log index before which retention has deleted all messages.
-    pub fn trimmed_before(&self) -> u64 {
-        self.node.state.read().trimmed_before.get()
     }
 
     /// Returns whether any timer is pending, such as the delivery of a delayed message.

@@ -8,10 +8,10 @@ use anyhow::{Context, bail, ensure};
 use clap::{Parser, Subcommand};
 use futures::{StreamExt as _, stream};
 use raftmq_chaos_tests::bench::{echo_server, scale};
-use raftmq_chaos_tests::check::{self, Finding, Verdict};
 use raftmq_chaos_tests::drill::{self, Drill, Options, Requirement};
-use raftmq_chaos_tests::report::Run;
-use raftmq_chaos_tests::{Shard, compare, history, probe, selftest, soak};
+use raftmq_chaos_tests::{Shard, compare, probe, selftest, soak};
+use raftmq_history::check::{self, Finding, Verdict};
+use raftmq_history::report::Run;
 use raftmq_transport::Listener;
 
 /// Prints a line. A closed pipe, as in `chaos list | head`, is not an error.
@@ -187,7 +187,7 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
             Ok(Verdict::Pass)
         }
         Command::Check { history } => {
-            let events = history::read(&history)?;
+            let events = raftmq_workload::read_history(&history)?;
             let report = std::fs::read(history.with_file_name("report.json"))?;
             let report: serde_json::Value = serde_json::from_slice(&report)?;
             let drill = find_drill(report["drill"].as_str().unwrap_or_default())?;
@@ -348,7 +348,9 @@ fn list() {
     let names =
         |needs: &[Requirement]| needs.iter().map(|need| need.name()).collect::<Vec<_>>().join(" ");
     for plan in drill::PLANS {
-        let brokers = plan.size.brokers.to_string();
+        let brokers = (plan.size.brokers
+            + plan.other_groups.iter().map(|(_, count)| count).sum::<usize>())
+        .to_string();
         rows.push(vec![
             plan.name.to_owned(),
             brokers,

@@ -9,17 +9,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use raftmq_history::check::Verdict;
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::eventually;
+use raftmq_workload::{ExternalOperation, monotonic_ns};
 use rand::SeedableRng;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 
-use crate::check::Verdict;
-use crate::cluster::{Cluster, ClusterSize};
 use crate::driver::Client;
 use crate::driver_workload::{Consumer, Producer};
-use crate::eventually;
 use crate::fault_stats::{FaultStats, by_fault, undelivered};
-use crate::history::{ExternalOperation, monotonic_ns};
 use crate::rocketmq::config::Durability;
 use crate::rocketmq::{self, BROKERS};
 use crate::system::SystemUnderTest;

@@ -20,12 +20,11 @@ use anyhow::{Context, bail, ensure};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use raftmq_proto::v2::Code;
+use raftmq_test_cluster::paths;
+use raftmq_workload::monotonic_ns;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-
-use crate::history::monotonic_ns;
-use crate::paths;
 
 /// The timeout of a command, which allows for all client retries on a busy machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
+use raftmq_history::{Action, MessageKind, Phase};
+use raftmq_workload::{ExternalOperation, monotonic_ns};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::interval;
@@ -21,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::driver::{Client, Driver, bodies_in_order};
 use crate::fault_stats::undelivered;
-use crate::history::{self, Action, ExternalOperation, MessageKind, Phase, monotonic_ns};
 
 /// The timeout for a producer's first successful send, which allows for the slowest runtime on a
 /// busy machine.
@@ -82,12 +83,12 @@ impl Sender {
             SendMode::Ordered => json!({ "message_group": key }),
         };
         let request = async { self.driver.send(&self.id, &self.topic, &[&value], params).await };
-        let action = |result: Option<&Result<Value, history::RequestError>>| {
+        let action = |result: Option<&Result<Value, raftmq_workload::RequestError>>| {
             let response = result.and_then(|result| result.as_ref().ok());
             let id = response.and_then(|response| response["message_id"].as_str());
             Action::send(&self.topic, &value, id.map(str::to_owned), None, MessageKind::Normal)
         };
-        history::record(&*self.sends, request, action, |_| None).await.is_ok()
+        raftmq_workload::record(&*self.sends, request, action, |_| None).await.is_ok()
     }
 
     async fn send_at_rate(self, rate: u32, first: u64, stop: CancellationToken) {
@@ -370,7 +371,7 @@ pub(crate) fn delivery_operations(
         batch_size: None,
         attempt_id: None,
     };
-    let seen = history::Delivery {
+    let seen = raftmq_history::Delivery {
         value: value.clone(),
         message_id: text("message_id"),
         attempt,

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use crate::cluster::StoredMessage;
-use crate::history::{Action, ExternalOperation, Phase};
+use raftmq_history::{Action, Phase};
+use raftmq_test_cluster::cluster::StoredMessage;
+use raftmq_workload::ExternalOperation;
 
 /// Operations that complete up to this long before a fault are attributed to it, because a recently
 /// acknowledged message may not be durable yet.
@@ -124,7 +125,7 @@ pub fn delivery_times_ns(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Delivery, MessageKind};
+    use raftmq_history::{Delivery, MessageKind};
 
     fn operation(end_ms: u64, phase: Phase, action: Action) -> ExternalOperation {
         let end_ns = end_ms * 1_000_000;

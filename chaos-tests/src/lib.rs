@@ -3,15 +3,13 @@
 //! A *drill* starts a cluster of real processes, runs workloads against it, injects faults, and
 //! records every operation in a history. Checkers then search the history for violations.
 //!
-//! - [`cluster`] starts, kills and queries the processes of the `raftmq` binary.
-//!   It builds on [`launch`], [`process`] and [`eventually`], which the CLI's tests use too.
+//! [`raftmq_test_cluster`] starts the processes, [`raftmq_workload`] records the history, and
+//! [`raftmq_history`] checks it.
+//!
 //! - [`net`] and [`disk`] provide networks and file systems that can be made to fail.
 //! - [`fault`] is the nemesis: it injects and heals faults.
 //! - [`drill`] combines a fault schedule with workloads and expectations.
-//! - [`load`] contains the workloads, which simulate applications with the [`direct`] clients.
-//! - [`history`] records operations and observations, one JSON line per event.
-//! - [`check`] contains the checkers, which are pure functions from a history to findings.
-//! - [`report`] writes the result of a run as HTML, Markdown and JSON.
+//! - [`load`] contains the workloads that need official clients or access to each node.
 //! - [`selftest`] verifies that the drills detect injected bugs.
 //! - [`soak`] runs three broker groups for a long time, and also checks their resource usage.
 //! - [`probe`] detects which drill requirements the machine meets.
@@ -29,34 +27,20 @@
 //! - The server is a black box: the harness uses the same interfaces as an operator.
 
 pub mod bench;
-pub mod check;
-pub mod cluster;
 pub mod compare;
-pub mod direct;
 pub mod disk;
 pub mod drill;
 pub mod driver;
 pub mod driver_workload;
 pub mod fault;
 pub mod fault_stats;
-pub mod history;
-mod host;
-pub mod launch;
 pub mod load;
 pub mod net;
-mod owner;
-pub mod paths;
 pub mod probe;
-pub mod process;
-pub mod report;
 pub mod rocketmq;
 pub mod selftest;
 mod shard;
-pub mod site;
 pub mod soak;
 mod system;
-mod wait;
 
 pub use shard::Shard;
-use wait::must;
-pub use wait::{ClusterFailure, eventually, eventually_blocking, report_measurement};

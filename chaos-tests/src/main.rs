@@ -8,7 +8,7 @@ mod command;
 use std::process::ExitCode;
 
 use clap::Parser;
-use raftmq_chaos_tests::check::Verdict;
+use raftmq_history::check::Verdict;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The allocator of `raftmq`, which makes the echo server comparable to a broker.

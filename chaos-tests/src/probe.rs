@@ -1,13 +1,13 @@
 //! Detects which requirements of the drills (chaos tests) this machine meets.
 
+use raftmq_test_cluster::paths;
+use raftmq_test_cluster::shim::Shim;
 use serde::Serialize;
 
-use crate::disk::shim::Shim;
 use crate::disk::volume;
 use crate::drill::Requirement;
 use crate::driver::Client;
 use crate::net::namespaces::Namespaces;
-use crate::paths;
 
 /// The result of probing one drill requirement.
 #[derive(Clone, Debug, Serialize)]

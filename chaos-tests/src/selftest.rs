@@ -12,8 +12,8 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use raftmq_history::check::{Finding, Verdict};
 
-use crate::check::{Finding, Verdict};
 use crate::drill::{self, Drill, Options};
 use crate::{Shard, probe};
 
@@ -121,7 +121,7 @@ async fn try_to_detect(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::Checker;
+    use raftmq_history::check::Checker;
 
     #[test]
     fn each_bug_refers_to_an_existing_drill_and_checkers() {

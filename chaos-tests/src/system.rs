@@ -1,7 +1,7 @@
 //! A common interface to RaftMQ and Apache RocketMQ clusters, through which `crate::compare` runs
 //! both under the same workload and faults.
 
-use crate::cluster::{Cluster, StoredMessage};
+use raftmq_test_cluster::cluster::{Cluster, StoredMessage};
 
 /// A cluster into which process faults can be injected. Brokers are indexed from 0.
 pub(crate) trait SystemUnderTest {

@@ -7,10 +7,10 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::ensure;
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::disk::volume::{self, Volume};
-use raftmq_chaos_tests::site::ServerPlacement;
-use raftmq_chaos_tests::{eventually, paths};
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::site::ServerPlacement;
+use raftmq_test_cluster::{eventually, paths};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -5,10 +5,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
-use raftmq_chaos_tests::process::Process;
-use raftmq_chaos_tests::site::ServerPlacement;
-use raftmq_chaos_tests::{eventually, paths};
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::process::Process;
+use raftmq_test_cluster::site::ServerPlacement;
+use raftmq_test_cluster::{eventually, paths};
 
 const APPLICATIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/ecosystem");
 /// The time allowed for each expected output. It includes the start of the application, and a

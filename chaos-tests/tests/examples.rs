@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use libtest_mimic::{Arguments, Trial};
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::Client;
-use raftmq_chaos_tests::process::Process;
-use raftmq_chaos_tests::site::ServerPlacement;
-use raftmq_chaos_tests::{eventually, paths};
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::process::Process;
+use raftmq_test_cluster::site::ServerPlacement;
+use raftmq_test_cluster::{eventually, paths};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples");
 /// The time allowed for a command to finish, including downloads and compilation.

@@ -23,15 +23,16 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::future::join_all;
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Client, Driver};
 use raftmq_chaos_tests::driver_workload::{Consumer, Producer, SendMode};
 use raftmq_chaos_tests::fault_stats::{FaultStats, by_fault, delivery_times_ns, undelivered};
-use raftmq_chaos_tests::history::{ExternalOperation, Phase, monotonic_ns};
-use raftmq_chaos_tests::site::{LOCALHOST_PORT_COUNT, ServerPlacement};
-use raftmq_chaos_tests::{eventually, paths, report_measurement};
+use raftmq_history::Phase;
 use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest, GroupSettings, TopicSettings};
 use raftmq_proto::v2::MessageType;
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::site::{LOCALHOST_PORT_COUNT, ServerPlacement};
+use raftmq_test_cluster::{eventually, paths, report_measurement};
+use raftmq_workload::{ExternalOperation, monotonic_ns};
 
 /// Sends per second of each producer. It is low, so that 16 producers and their consumers leave two
 /// cores mostly idle.

@@ -7,13 +7,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Client, Driver, sorted_bodies};
-use raftmq_chaos_tests::process::Process;
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
-use raftmq_chaos_tests::{eventually, paths, report_measurement};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::CreateTopicRequest;
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::process::Process;
+use raftmq_test_cluster::{eventually, paths, report_measurement};
 use serde_json::{Value, json};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);

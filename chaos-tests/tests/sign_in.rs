@@ -8,10 +8,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use futures::future::{join_all, try_join_all};
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Client, Driver, EVENT_TIMEOUT};
-use raftmq_chaos_tests::site::ServerPlacement;
-use raftmq_chaos_tests::{eventually, paths};
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::site::ServerPlacement;
+use raftmq_test_cluster::{eventually, paths};
 use raftmq_transport::{Authority, IssuedCertificate};
 use serde_json::{Value, json};
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
-use raftmq_chaos_tests::disk::shim::{Settings, Shim};
-use raftmq_chaos_tests::site::ServerPlacement;
-use raftmq_chaos_tests::{eventually, paths, report_measurement};
 use raftmq_client::{
     Consumer, ConsumerOptions, OutgoingMessage, Producer, ProducerOptions, ReceiveOptions,
 };
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::shim::{Settings, Shim};
+use raftmq_test_cluster::site::ServerPlacement;
+use raftmq_test_cluster::{eventually, paths, report_measurement};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 

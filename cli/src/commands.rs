@@ -30,6 +30,7 @@ pub mod profile;
 pub mod topic;
 pub mod transaction;
 pub mod user;
+pub mod verify;
 pub mod version;
 
 use clap::{Args, Subcommand};

@@ -23,6 +23,7 @@ Exit codes:
      change does not cover every broker group; retry later
   5  already exists
   6  not confirmed: a destructive command showed its preview and changed nothing
+  7  violation: `verify` or `bench end-to-end` found a lost message or another broken guarantee
  70  fatal broker error: the disk failed or the data is corrupt (servers only)";
 
 /// The hint for a request that fails authentication.
@@ -127,6 +128,8 @@ pub enum Exit {
     AlreadyExists = 5,
     /// A destructive command was not confirmed, and changed nothing.
     Unconfirmed = 6,
+    /// The cluster has broken a guarantee, for example by losing a message.
+    Violation = 7,
 }
 
 /// The user-facing error of a failed command.

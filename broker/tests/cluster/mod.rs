@@ -6,9 +6,6 @@
 
 #![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
-#[path = "../../../chaos-tests/src/host.rs"]
-pub mod host;
-
 use std::fmt::Debug;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -21,6 +18,7 @@ use raftmq_proto::remoting::{Frame, codes, read_frame};
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::receive_message_response::Content;
 use raftmq_proto::{raftmq as wire, v2};
+pub use raftmq_test_cluster::host;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;

@@ -1,7 +1,7 @@
 //! Disk and clock fault injection for the processes of a cluster.
 //!
 //! - [`volume`] gives each node a dedicated file system that can lose power or fill up.
-//! - [`shim`] delays, blocks or fails the system calls of one process, and skews its clocks.
+//! - [`raftmq_test_cluster::shim`] delays, blocks or fails the system calls of one process, and skews its clocks.
 //! - [`corruption`] corrupts the files of a stopped node.
 //!
 //! These modules never touch a disk, clock or file outside the run, and never set the host's clock.
@@ -11,9 +11,6 @@
 //! The `fault` module chooses the target, such as the leader, and the time of each fault.
 
 pub mod corruption;
-pub mod shim;
 pub mod volume;
 
-mod compile;
 mod stop;
-mod tool;

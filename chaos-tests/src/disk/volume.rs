@@ -36,11 +36,12 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use raftmq_test_cluster::owner;
+use raftmq_test_cluster::{compile, tool};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::{compile, stop, tool};
-use crate::owner;
+use super::stop;
 
 /// The timeout of one external command. Unmounting has to wait for the disk.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);

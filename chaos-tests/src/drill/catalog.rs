@@ -45,8 +45,8 @@ pub fn find(name: &str) -> Option<Drill> {
 
 /// Returns the drills of a suite, or `None` if the name is unknown.
 ///
-/// - `smoke` takes a minute and is part of `make test`.
-/// - `messages` runs every fault under the `messages` load.
+/// - `smoke` takes a minute and runs with `make drills`.
+/// - `messages` runs every fault of a single broker group under the `messages` load.
 /// - `ci` runs most plans under their default loads, and a few under most other loads.
 pub fn suite(name: &str) -> Option<Vec<Drill>> {
     let named = |names: &'static [&str]| names.iter().filter_map(|name| find(name));
@@ -59,6 +59,7 @@ pub fn suite(name: &str) -> Option<Vec<Drill>> {
         "messages" => {
             let plans = PLANS
                 .iter()
+                .filter(|plan| plan.other_groups.is_empty())
                 .filter(|plan| EXCLUDED_PLANS.iter().all(|excluded| excluded.0 != plan.name));
             plans.map(|plan| plan.with_load(&MESSAGES)).collect()
         }
@@ -74,7 +75,7 @@ pub fn suite(name: &str) -> Option<Vec<Drill>> {
 
 /// The drills that cover what the deterministic simulation tests omit: RocksDB, name servers, admin
 /// requests and real file systems. All of them kill the leader.
-const SMOKE: &[&str] = &["features", "administration", "power-cut-all"];
+const SMOKE: &[&str] = &["features", "administration", "power-cut-all", "catalog"];
 
 /// The long-running drills of the `ci` suite. They make a node rebuild the state of FIFO, delayed
 /// and transactional messages from its peers, or expose that state to faults that no other drill in
@@ -94,9 +95,9 @@ const CLIENT_PLANS: &[&str] =
 /// The client loads that the `ci` suite omits to stay within its time budget.
 const CLIENTS_NOT_IN_CI: &[&str] = &["go", "node", "rust"];
 /// The plans that the `ci` suite does not run under their default load. They run under other loads,
-/// repeat a fault many times to measure its impact, or need an older binary.
+/// repeat a fault many times to measure its impact, or have a shard of their own.
 const NOT_IN_CI: &[&str] =
-    &["kills", "faults", "slow-restart", "leader-kills", "power-cuts", "upgrade"];
+    &["kills", "faults", "slow-restart", "leader-kills", "power-cuts", "upgrade", "move"];
 
 #[cfg(test)]
 mod tests {
@@ -155,7 +156,9 @@ mod tests {
     #[test]
     fn messages_suite_injects_every_fault() {
         let under_messages = suite("messages").expect("a suite");
-        assert_eq!(faults(&under_messages), faults(PLANS));
+        let plans: Vec<_> =
+            PLANS.iter().copied().filter(|plan| plan.other_groups.is_empty()).collect();
+        assert_eq!(faults(&under_messages), faults(&plans));
         for drill in under_messages {
             let names: Vec<_> =
                 drill.all_workloads().iter().map(|workload| workload.name()).collect();

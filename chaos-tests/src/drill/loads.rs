@@ -1,12 +1,14 @@
 //! Loads, which are named sets of workloads. Any load can run under any plan (a schedule of
 //! faults): `chaos drill PLAN --load LOAD`.
 
+use raftmq_history::check::Checker;
+use raftmq_workload::{DeadLetters, Delay, Fifo, Lite, Pull, Queue, Transactions, Workload};
+
 use super::Requirement;
 use super::messages::{MESSAGE_CHECKERS, messages};
 use super::parts::SHORT_TRANSACTIONS;
-use crate::check::Checker;
 use crate::driver::Client;
-use crate::load::{DeadLetters, Delay, Fifo, Lite, Official, Pull, Queue, Transactions, Workload};
+use crate::load::Official;
 
 /// A set of workloads, with the broker options and checkers that they require.
 #[derive(Clone, Copy)]

@@ -6,10 +6,13 @@
 
 use std::time::Duration;
 
+use raftmq_history::check::{Checker, Expectations};
+use raftmq_workload::{
+    Churn, DeadLetters, Delay, Fifo, Flood, Pull, Queue, Transactions, Workload,
+};
+
 use super::Drill;
 use super::parts::{SHORT_TRANSACTIONS, available};
-use crate::check::{Checker, Expectations};
-use crate::load::{Churn, DeadLetters, Delay, Fifo, Flood, Pull, Queue, Transactions, Workload};
 
 /// The checkers that the `messages` load requires.
 pub(super) const MESSAGE_CHECKERS: &[Checker] = &[
@@ -96,9 +99,9 @@ fn large_messages() -> Vec<Box<dyn Workload>> {
 
 fn feature_workloads(pull: Pull, dead_letters: DeadLetters) -> Vec<Box<dyn Workload>> {
     vec![
-        Box::new(Fifo { rate_per_s: 2.0 }),
-        Box::new(Delay { rate_per_s: 10.0 }),
-        Box::new(Transactions { rate_per_s: 10.0 }),
+        Box::new(Fifo { rate_per_s: 24.0, ..Fifo::default() }),
+        Box::new(Delay { rate_per_s: 10.0, ..Delay::default() }),
+        Box::new(Transactions { rate_per_s: 10.0, ..Transactions::default() }),
         Box::new(pull),
         Box::new(DeadLetters {
             queue: Queue { rate_per_s: 12.0, ..dead_letters.queue },

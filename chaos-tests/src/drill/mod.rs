@@ -18,18 +18,18 @@ mod run;
 
 use std::time::Duration;
 
+use raftmq_history::check::{Checker, Expectations};
+use raftmq_test_cluster::cluster::ClusterSize;
+use raftmq_workload::Workload;
 use rand_chacha::ChaCha8Rng;
 
 pub use self::catalog::{find, suite};
 pub use self::loads::{Load, loads};
 pub use self::plans::PLANS;
-pub(crate) use self::run::{abort_finding, binary_version, finding};
+pub(crate) use self::run::{abort_finding, binary_version};
 pub use self::run::{directory, prepare, run};
-use crate::check::{Checker, Expectations};
-use crate::cluster::ClusterSize;
 use crate::fault::Step;
 pub use crate::fault::{Options, Requirement};
-use crate::load::Workload;
 
 /// A fault plan combined with workloads. The seed is chosen when the drill runs.
 #[derive(Clone, Copy)]
@@ -40,6 +40,8 @@ pub struct Drill {
     pub description: &'static str,
     /// The number of name servers and brokers.
     pub size: ClusterSize,
+    /// The name and the number of nodes of each broker group after the first.
+    pub other_groups: &'static [(&'static str, usize)],
     /// The capabilities that the machine must have.
     pub needs: &'static [Requirement],
     /// Extra command-line options for each broker.
@@ -68,10 +70,9 @@ pub struct Drill {
 }
 
 impl Drill {
-    /// Returns the checker expectations for a run of this drill, covering all its brokers.
+    /// Returns the checker expectations for a run of this drill.
     pub fn expectations(&self) -> Expectations {
-        let replicas = (1..=self.size.brokers).map(|id| format!("broker-{id}")).collect();
-        let mut expect = Expectations { replicas, benchmark: self.benchmark, ..(self.expect)() };
+        let mut expect = Expectations { benchmark: self.benchmark, ..(self.expect)() };
         if self.benchmark && expect.benchmark_requires_all_sends {
             expect.sends_may_fail = false;
         }

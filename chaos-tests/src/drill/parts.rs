@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
-use crate::check::Expectations;
+use raftmq_history::check::Expectations;
+use raftmq_workload::{Queue, Workload};
+
 use crate::fault::{Fault, Step};
-use crate::load::{Admin, Queue, Workload};
+use crate::load::Admin;
 
 /// Broker options that keep the log so short that a follower needs a snapshot after several seconds
 /// of downtime. Retention does not trim a message that is in flight, so the downtime must exceed

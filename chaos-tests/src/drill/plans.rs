@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+use raftmq_history::check::{Checker, Expectations};
+use raftmq_test_cluster::cluster::ClusterSize;
+use raftmq_workload::{Churn, Fifo, Flood, Placed, Queue, Redelivery, Retried};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
@@ -15,14 +18,12 @@ use super::parts::{
     outage_allowed, queue_and_admin, silent_failure, step, step_with_catch_up,
 };
 use super::{Drill, Requirement};
-use crate::check::{Checker, Expectations};
-use crate::cluster::ClusterSize;
 use crate::driver::Client;
 use crate::fault::{
     ClockFault, Corruption, DiskFault, Fault, GrayFault, Interruption, LinkFault, PartitionKind,
     Port, Target,
 };
-use crate::load::{Churn, Fifo, Flood, Official, Queue, Redelivery, Retried};
+use crate::load::{Definitions, Official, moving};
 
 const THREE_BROKERS: ClusterSize = ClusterSize { name_servers: 2, brokers: 3 };
 const FIVE_BROKERS: ClusterSize = ClusterSize { name_servers: 2, brokers: 5 };
@@ -31,6 +32,7 @@ const BASELINE: Drill = Drill {
     name: "nothing",
     description: "No faults: measures the baseline and the overhead of the harness.",
     size: THREE_BROKERS,
+    other_groups: &[],
     needs: &[],
     broker_options: &[],
     workloads: || vec![Box::new(Queue::default())],
@@ -73,6 +75,52 @@ const UPGRADE: Drill = Drill {
     load_after_heal: Duration::from_secs(10),
     required_checkers: &[Checker::FifoOrder],
     expect: no_failed_sends,
+    ..BASELINE
+};
+
+const CATALOG: Drill = Drill {
+    name: "catalog",
+    description: "Kills and partitions the catalog owner: the other broker groups keep serving, \
+            and no acknowledged change of a topic or a user is lost.",
+    other_groups: &[("broker-b", 1), ("broker-c", 1)],
+    needs: &[Requirement::Network],
+    workloads: || {
+        let queue = |name| {
+            let topic = format!("queue-{name}");
+            Box::new(Placed::new(name, Queue { topic, rate_per_s: 20.0, ..Queue::default() }))
+        };
+        vec![queue("broker-b"), queue("broker-c"), Box::new(Definitions)]
+    },
+    keeps_load: true,
+    plan: |_| {
+        vec![
+            step(Fault::Kill(Target::Leader), 3.0, 3.0),
+            step(Fault::Partition(PartitionKind::BrokerGroup), 15.0, 3.0),
+            step(Fault::Kill(Target::All), 15.0, 3.0),
+        ]
+    },
+    required_checkers: &[Checker::Linearizable],
+    expect: || Expectations { failover_max_ms: Some(10_000), ..available() },
+    ..BASELINE
+};
+
+const MOVE: Drill = Drill {
+    name: "move",
+    description: "Moves a FIFO topic with a backlog of 1 GiB under Java clients while three \
+            leaders are killed: every message arrives in order.",
+    other_groups: &[("source", 3), ("target", 3)],
+    needs: &[Requirement::Client(Client::Java), Requirement::Client(Client::RemotingJava)],
+    workloads: || vec![Box::new(Placed::new("source", moving::Moving))],
+    keeps_load: true,
+    // The clients refresh their routes within 30 s after the move.
+    plan: |_| vec![step(Fault::Move { topic: moving::TOPIC, target: "target" }, 0.0, 35.0)],
+    required_checkers: &[Checker::FifoDelivery],
+    // `fifo_order` requires that a failed send is retried under its ID, which these clients cannot.
+    expect: || Expectations {
+        skipped: [Checker::FifoOrder].into(),
+        write_gap_max_ms: Some(2000),
+        ..available()
+    },
     ..BASELINE
 };
 
@@ -176,6 +224,8 @@ pub const PLANS: &[Drill] = &[
         ..BASELINE
     },
     UPGRADE,
+    CATALOG,
+    MOVE,
     Drill {
         name: "restart-storm",
         description: "Kills and restarts a random broker every 0.5 to 3 seconds.",

@@ -1,25 +1,30 @@
 //! Runs one drill (chaos test): starts the cluster and the workloads, injects the faults, heals the
 //! cluster, lets the consumers drain the backlog, reads every replica, and checks the history.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
+use raftmq_client::Admin;
+use raftmq_history::Action;
+use raftmq_history::check::{self, Finding, Verdict};
+use raftmq_history::report::Run;
 use raftmq_proto::v2::MessageType;
+use raftmq_test_cluster::cluster::Cluster;
+use raftmq_test_cluster::{ClusterFailure, eventually, paths};
+use raftmq_workload::Recorder;
+use raftmq_workload::{Behavior, Context, Failures, Workload};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+
 use tokio_util::task::TaskTracker;
 
 use super::Drill;
-use crate::check::{self, Finding, Verdict, Violation};
-use crate::fault::{Options, Testbed};
-use crate::history::{Action, Recorder};
-use crate::load::{self, Context, Failures, Workload};
-use crate::report::{FaultSummary, Run};
-use crate::{ClusterFailure, eventually, paths};
+use crate::fault::{FIRST_BROKER_GROUP, Options, Testbed};
+use crate::load;
 
 /// The duration of the load before the first fault, which establishes a baseline.
 const WARM_UP: Duration = Duration::from_secs(4);
@@ -40,10 +45,16 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
     std::fs::create_dir_all(&options.directory)?;
     let recorder = Recorder::create(&options.directory.join("history.jsonl"))?;
-    let start = Instant::now();
-    let mut testbed =
-        Testbed::start(drill.size, drill.needs, drill.broker_options, options, recorder.clone())
-            .await?;
+
+    let mut testbed = Testbed::start(
+        drill.size,
+        drill.other_groups,
+        drill.needs,
+        drill.broker_options,
+        options,
+        recorder.clone(),
+    )
+    .await?;
     let failures = Failures::default();
     let runner = Runner { drill, recorder: &recorder, options, failures: &failures };
     let outcome = runner.run(&mut testbed).await;
@@ -52,8 +63,9 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
         recorder.mark("given_up");
         let logs = options.directory.display();
         eprintln!("{}: {error:#}\n  the servers' logs are in {logs}", drill.name);
+    } else {
+        recorder.mark("end");
     }
-    recorder.mark("end");
     drop(testbed);
 
     let events = recorder.events()?;
@@ -64,20 +76,17 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
     }
     if !failures.all().is_empty() {
         let note = "an official client failed";
-        findings.push(finding("clients", Verdict::Fail, failures.all(), note));
+        findings.push(Finding::new("clients", Verdict::Fail, failures.all(), note));
     }
-    let verdict = Verdict::worst(findings.iter().map(|finding| finding.verdict));
-    let run = Run {
-        drill: drill.name.to_owned(),
-        seed: options.seed,
-        subject: binary_version()?,
-        duration_ms: start.elapsed().as_millis() as u64,
-        verdict,
-        faults: FaultSummary::from_history(&events),
+    let run = Run::new(
+        drill.name,
+        options.seed,
+        binary_version()?,
+        command_line(drill, options),
+        &events,
         findings,
-        command: command_line(drill, options),
-    };
-    crate::report::write(&options.directory, &run, &events)?;
+    );
+    raftmq_workload::write_report(&options.directory, &run, &events)?;
     Ok(run)
 }
 
@@ -104,23 +113,11 @@ impl Runner<'_> {
         self.create_resources(testbed, &workloads).await?;
 
         self.recorder.mark("warm_up");
-        let context = Context {
-            recorder: self.recorder.clone(),
-            endpoints: testbed.cluster.endpoints(),
-            admin: testbed.cluster.admin_addresses(),
-            brokers: testbed.cluster.client_addresses(),
-            seed: self.options.seed,
-            surge: testbed.surge.clone(),
-            stop: CancellationToken::new(),
-            end: CancellationToken::new(),
-            starting: TaskTracker::new(),
-            sending: TaskTracker::new(),
-            sends_may_fail: self.drill.expectations().sends_may_fail,
-            failures: self.failures.clone(),
-            directory: self.options.directory.clone(),
-        };
-        let names = testbed.cluster.names();
-        let nodes = names.iter().cloned().zip(testbed.cluster.peer_addresses()).collect();
+        let context = self.context(testbed);
+        let groups_of_nodes = testbed.cluster.broker_groups();
+        let nodes = groups_of_nodes
+            .flat_map(|group| group.names().into_iter().zip(group.peer_addresses()))
+            .collect();
         let mut tasks: Vec<JoinSet<()>> =
             workloads.iter().map(|workload| workload.start(&context)).collect();
         tasks.push(load::observe(&context, nodes));
@@ -139,7 +136,11 @@ impl Runner<'_> {
         tokio::time::sleep(self.drill.load_after_heal).await;
         self.recorder.mark("stop");
         context.stop.cancel();
-        wait_for_tasks(&context.sending, PENDING_SENDS_TIMEOUT + load::RESOLUTION_TIMEOUT).await;
+        wait_for_tasks(
+            &context.sending,
+            PENDING_SENDS_TIMEOUT + raftmq_workload::RESOLUTION_TIMEOUT,
+        )
+        .await;
         let drained = match healed {
             Ok(()) => self.drain(testbed, &groups).await,
             Err(error) => Err(error),
@@ -152,9 +153,55 @@ impl Runner<'_> {
             }
         }
         drained?;
-        testbed.cluster.wait_for_convergence().await?;
-        let peers = testbed.cluster.peer_addresses();
-        let admins = testbed.cluster.admin_addresses();
+        for broker_group in testbed.cluster.broker_groups() {
+            self.read_replicas(broker_group, &topics, &groups).await?;
+        }
+        for topic in workloads.iter().flat_map(|workload| workload.topic_requests()) {
+            if topic.settings().message_types().any(|kind| kind == MessageType::Transaction) {
+                raftmq_workload::record_undecided(&context, &topic.name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the broker group of each node, and returns the context of the workloads.
+    fn context(&self, testbed: &Testbed) -> Context {
+        let cluster = &testbed.cluster;
+        let names = std::iter::once(FIRST_BROKER_GROUP)
+            .chain(self.drill.other_groups.iter().map(|(name, _)| *name));
+        let mut broker_groups = BTreeMap::new();
+        for (name, nodes) in names.zip(cluster.broker_groups()) {
+            broker_groups.insert(name.to_owned(), nodes.client_addresses());
+            for node in nodes.names() {
+                self.recorder
+                    .observe(Action::Replica { broker_group: name.to_owned() }, Some(node));
+            }
+        }
+        let admin = Admin::new(cluster.admin_addresses());
+        Context {
+            admin_addresses: cluster.admin_addresses(),
+            brokers: cluster.client_addresses(),
+            broker_groups,
+            behavior: Behavior::Adversarial,
+            surge: testbed.surge.clone(),
+            sends_may_fail: self.drill.expectations().sends_may_fail,
+            failures: self.failures.clone(),
+            directory: self.options.directory.clone(),
+            ..Context::new(self.recorder.clone(), cluster.endpoints(), admin, self.options.seed)
+        }
+    }
+
+    /// Records the final status and the messages of each node of a broker group.
+    async fn read_replicas(
+        &self,
+        nodes: &Cluster,
+        topics: &[String],
+        groups: &[String],
+    ) -> anyhow::Result<()> {
+        let names = nodes.names();
+        nodes.wait_for_convergence().await?;
+        let peers = nodes.peer_addresses();
+        let admins = nodes.admin_addresses();
         // State hashes can be compared only at equal applied indexes. Sample twice, because the
         // leader may append an entry of its own between the responses of two nodes.
         for _ in 0..2 {
@@ -163,12 +210,7 @@ impl Runner<'_> {
             }
         }
         for (name, admin) in names.iter().zip(&admins) {
-            load::record_stored_messages(self.recorder, name, admin, &topics, &groups).await?;
-        }
-        for topic in workloads.iter().flat_map(|workload| workload.topic_requests()) {
-            if topic.settings().message_types().any(|kind| kind == MessageType::Transaction) {
-                load::record_undecided(self.recorder, &admins[0], &topic.name).await?;
-            }
+            load::record_stored_messages(self.recorder, name, admin, topics, groups).await?;
         }
         Ok(())
     }
@@ -179,8 +221,11 @@ impl Runner<'_> {
         testbed: &Testbed,
         workloads: &[Box<dyn Workload>],
     ) -> anyhow::Result<()> {
-        let topics: Vec<_> =
+        let mut topics: Vec<_> =
             workloads.iter().flat_map(|workload| workload.topic_requests()).collect();
+        for topic in topics.iter_mut().filter(|topic| topic.broker_groups.is_empty()) {
+            topic.broker_groups.push(FIRST_BROKER_GROUP.to_owned());
+        }
         let groups: Vec<_> =
             workloads.iter().flat_map(|workload| workload.group_requests()).collect();
         for group in testbed.cluster.create_with(&topics, &groups).await? {
@@ -205,8 +250,12 @@ impl Runner<'_> {
     async fn heal(&self, testbed: &mut Testbed) -> anyhow::Result<()> {
         self.recorder.mark("healed");
         testbed.heal().await?;
-        testbed.cluster.wait_for_all_caught_up().await?;
-        testbed.cluster.ensure_alive()
+        for index in 0..testbed.cluster.broker_group_count() {
+            let nodes = testbed.cluster.broker_group_mut(index);
+            nodes.wait_for_all_caught_up().await?;
+            nodes.ensure_alive()?;
+        }
+        Ok(())
     }
 
     async fn drain(&self, testbed: &Testbed, groups: &[String]) -> anyhow::Result<()> {
@@ -242,19 +291,7 @@ pub(crate) fn abort_finding(error: &anyhow::Error) -> Finding {
         }
         None => ("harness", Verdict::Unknown, "the harness failed to run the drill"),
     };
-    finding(checker, verdict, vec![format!("{error:#}")], note)
-}
-
-/// Builds a finding for violations that no checker can detect in the history.
-pub(crate) fn finding(checker: &str, verdict: Verdict, texts: Vec<String>, note: &str) -> Finding {
-    let violation = |text| Violation { text, events: Vec::new() };
-    Finding {
-        checker: checker.to_owned(),
-        verdict,
-        violation_count: texts.len() as u64,
-        violations: texts.into_iter().map(violation).collect(),
-        note: note.to_owned(),
-    }
+    Finding::new(checker, verdict, vec![format!("{error:#}")], note)
 }
 
 /// Builds the client drivers (wrappers of the official clients) that a drill's workloads need. This

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use raftmq_test_cluster::must;
 use serde_json::json;
 
 use super::process::Target;
 use super::{Effect, Testbed};
 use crate::disk::corruption;
-use crate::must;
 
 /// The time during which two of the three brokers accept writes that the third one misses.
 const LAG_DURATION: Duration = Duration::from_secs(2);

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use raftmq_history::ALL_CLOCKS_AHEAD;
+use raftmq_test_cluster::shim::{Clocks, Settings};
+
 use super::{Effect, Testbed};
-use crate::disk::shim::{Clocks, Settings};
-use crate::history::ALL_CLOCKS_AHEAD;
 
 const HOUR_NS: i64 = 3_600_000_000_000;
 

@@ -1,8 +1,7 @@
 //! Reads Prometheus metrics from a server.
 
 use anyhow::ensure;
-
-use crate::cluster::http_get;
+use raftmq_test_cluster::cluster::http_get;
 
 /// Returns the sum of the metric `name` over all labels, or 0 if the server at the HTTP address
 /// `address` does not export it.

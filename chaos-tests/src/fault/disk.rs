@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use raftmq_test_cluster::must;
+use raftmq_test_cluster::shim::{Counters, Settings};
 use rand::seq::SliceRandom;
 use serde_json::json;
 
 use super::process::Target;
 use super::{Effect, Testbed};
-use crate::disk::shim::{Counters, Settings};
 use crate::disk::{corruption, volume};
-use crate::must;
 
 /// The timeout for a process to exit after its disk fails.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -3,12 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use raftmq_test_cluster::{eventually, must};
+use raftmq_workload::Queue;
 use serde_json::json;
 
 use super::counter::read_counter;
 use super::{Effect, Testbed};
-use crate::load::{Queue, is_not_found};
-use crate::{eventually, must};
+use crate::load::is_not_found;
 
 /// The timeout for consumers to drain the backlog, and for brokers to detect free space.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use raftmq_test_cluster::must;
+use raftmq_test_cluster::shim::Settings;
 use tokio::time::{Instant, sleep};
 
 use super::{Effect, Testbed};
-use crate::disk::shim::Settings;
-use crate::must;
 
 /// The time for which a stuttering disk hangs, and the time for which it then works.
 pub(crate) const STUTTER: [Duration; 2] = [Duration::from_millis(1500), Duration::from_millis(50)];

@@ -11,6 +11,10 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
 use raftmq_proto::v2::Code;
+use raftmq_test_cluster::cluster::channel;
+use raftmq_test_cluster::shim::Settings;
+use raftmq_test_cluster::{ClusterFailure, must};
+use raftmq_workload::direct::DirectProducer;
 use rand::RngExt;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -19,12 +23,8 @@ use super::network::network_links;
 use super::peer::{peer, status};
 use super::process::Target;
 use super::{Effect, Testbed};
-use crate::cluster::channel;
-use crate::direct::DirectProducer;
 use crate::disk::corruption;
-use crate::disk::shim::Settings;
 use crate::net::Link;
-use crate::{ClusterFailure, must};
 
 /// The successor's added flush latency while the topic is created. It leaves time to cut the link
 /// from the leader after the successor has written the entry and before it acknowledges it.

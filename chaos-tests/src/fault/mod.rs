@@ -15,6 +15,7 @@ mod full_disks;
 mod gray;
 mod kernel;
 mod late_leader;
+mod moves;
 mod name_server;
 mod network;
 mod overload;
@@ -37,7 +38,7 @@ pub use self::network::{LinkFault, PartitionKind};
 pub use self::poison::Port;
 pub use self::process::Target;
 pub use self::snapshot::Interruption;
-pub use self::testbed::{Options, Requirement, Step, Testbed};
+pub use self::testbed::{FIRST_BROKER_GROUP, Options, Requirement, Step, Testbed};
 
 /// The observed effect of a fault.
 struct Effect {
@@ -113,6 +114,13 @@ pub enum Fault {
     StarvedMemory,
     /// Prevents the leader from opening any more files or connections.
     StarvedDescriptors,
+    /// Moves a topic. The leader of every broker group is killed during the copy, and stays down.
+    Move {
+        /// The topic, which must be large enough for its copy to outlast the failovers.
+        topic: &'static str,
+        /// The target broker group.
+        target: &'static str,
+    },
 }
 
 impl Fault {
@@ -144,6 +152,7 @@ impl Fault {
             Self::Gray(fault) => fault.name(),
             Self::Poison(port) => port.name(),
             Self::Overload => "overload",
+            Self::Move { .. } => "move",
             Self::StarvedCpu => "starved-processor",
             Self::StarvedMemory => "starved-memory",
             Self::StarvedDescriptors => "starved-descriptors",
@@ -187,6 +196,7 @@ impl Fault {
             Self::ClockSkew(clock) => clock::skew(testbed, clock, duration).await,
             Self::Gray(fault) => gray::inject(testbed, fault, duration).await,
             Self::Poison(port) => poison::poison(testbed, port, duration).await,
+            Self::Move { topic, target } => moves::move_topic(testbed, topic, target).await,
             Self::Overload => overload::overload(testbed, duration).await,
             Self::StarvedCpu => starve::cpu(testbed, duration).await,
             Self::StarvedMemory => starve::memory(testbed, duration).await,

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use raftmq_test_cluster::eventually;
 use serde_json::json;
 
 use super::{Effect, Testbed};
-use crate::eventually;
 
 /// The timeout for a resumed name server to learn the new leader, which registers its route every 2
 /// seconds.

@@ -30,6 +30,8 @@ pub enum PartitionKind {
     Ring,
     /// Clients cannot reach any name server.
     NameServers,
+    /// The first broker group cannot reach the other broker groups.
+    BrokerGroup,
 }
 
 impl PartitionKind {
@@ -42,6 +44,7 @@ impl PartitionKind {
             Self::LeaderOneWayIn => "one-way-to-leader",
             Self::Bridge => "bridge",
             Self::Ring => "ring",
+            Self::BrokerGroup => "isolate-broker-group",
             Self::NameServers => "isolate-name-servers",
         }
     }
@@ -68,6 +71,16 @@ impl PartitionKind {
                 preset::partition(&[&left, right])
             }
             Self::Ring => preset::ring(&brokers),
+            Self::BrokerGroup => {
+                let others: Vec<String> = testbed
+                    .cluster
+                    .broker_groups()
+                    .skip(1)
+                    .flat_map(|nodes| nodes.names())
+                    .collect();
+                let others: Vec<&str> = others.iter().map(String::as_str).collect();
+                preset::partition(&[&brokers, &others])
+            }
             Self::NameServers => {
                 let is_name_server = |host: &&str| host.starts_with("namesrv");
                 let servers: Vec<&str> = hosts.into_iter().filter(is_name_server).collect();

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use raftmq_test_cluster::must;
 
 use super::kernel::MemoryWatch;
 use super::{Effect, Testbed};
-use crate::must;
 
 /// The maximum allowed memory growth of a server.
 const GROWTH_BYTES_MAX: u64 = 300 << 20;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::peer_client::PeerClient;
+use raftmq_test_cluster::cluster::channel;
 use tonic::transport::Channel;
 
 use super::Testbed;
-use crate::cluster::channel;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use raftmq_test_cluster::process::is_stopped;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::{Effect, Testbed};
-use crate::process::is_stopped;
 
 /// The downtime of a simulated reboot, long enough for the broker to drop out of the routes.
 pub(super) const REBOOT_DOWNTIME: Duration = Duration::from_secs(8);

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use raftmq_test_cluster::must;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -13,7 +14,6 @@ use super::counter::read_counter;
 use super::kernel::{self, SoftLimit, cpu_time, status_bytes};
 use super::poison::incomplete_send;
 use super::{Effect, Testbed};
-use crate::must;
 
 /// The period of the simulated CPU quota, which is the kernel's default for cgroups.
 const PERIOD: Duration = Duration::from_millis(100);

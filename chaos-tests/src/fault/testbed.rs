@@ -5,24 +5,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use raftmq_history::{Action, FaultStage};
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::shim::Shim;
+use raftmq_test_cluster::site::ServerPlacement;
+use raftmq_workload::Recorder;
+use raftmq_workload::Surge;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
 use super::{Effect, Fault};
-use crate::cluster::{Cluster, ClusterSize};
-use crate::disk::shim::Shim;
 use crate::disk::volume::Volume;
 use crate::driver::Client;
-use crate::history::{Action, FaultStage, Recorder};
-use crate::load::Surge;
 use crate::net::Proxy;
 use crate::net::namespaces::Namespaces;
-use crate::site::ServerPlacement;
 
 /// The size of a volume (a broker's own file system): large enough for a drill (chaos test), and
 /// small enough to fill.
 const VOLUME_BYTES: u64 = 512 << 20;
+
+/// The default name of a broker group. Most faults hit only this one.
+pub const FIRST_BROKER_GROUP: &str = "broker-a";
 
 /// The options for one run of a drill.
 #[derive(Clone, Debug)]
@@ -118,6 +122,7 @@ impl Testbed {
     /// Fails if the machine lacks a required capability or a server does not become ready.
     pub async fn start(
         size: ClusterSize,
+        other_groups: &[(&str, usize)],
         requirements: &[Requirement],
         broker_options: &[&str],
         options: &Options,
@@ -126,7 +131,11 @@ impl Testbed {
         let directory = &options.directory;
         let brokers: Vec<String> = (1..=size.brokers).map(|id| format!("broker-{id}")).collect();
         let name_servers = (1..=size.name_servers).map(|number| format!("namesrv-{number}"));
-        let hosts: Vec<String> = name_servers.chain(brokers.iter().cloned()).collect();
+        let others = other_groups
+            .iter()
+            .flat_map(|(name, count)| (1..=*count).map(move |id| format!("{name}-{id}")));
+        let hosts: Vec<String> =
+            name_servers.chain(brokers.iter().cloned()).chain(others).collect();
         let needs = |need| requirements.contains(&need);
 
         let network = if needs(Requirement::Network) {
@@ -156,7 +165,7 @@ impl Testbed {
                 site.namespace_pid = Some(pid);
                 site.host = address;
             }
-            site.proxy = network.as_ref().map(|network| network.host_proxy(host));
+            site.proxy = network.as_ref().map(|network| Arc::new(network.host_proxy(host)) as _);
             if let Some(number) = brokers.iter().position(|broker| broker == host) {
                 site.environment.clone_from(&options.environment);
                 if let Some(volume) = volumes.get(number) {
@@ -168,7 +177,12 @@ impl Testbed {
             }
             site
         };
-        let cluster = Cluster::start_at(directory, size, broker_options, site_for).await?;
+        let mut cluster = Cluster::start_at(directory, size, broker_options, site_for).await?;
+        // The first broker group founds the cluster, and therefore owns the catalog.
+        cluster.wait_for_routes(1).await?;
+        for (name, count) in other_groups {
+            cluster.add_broker_group_at(directory, name, *count, broker_options, site_for).await?;
+        }
         let random = ChaCha8Rng::seed_from_u64(options.seed.rotate_left(32));
         let surge = Arc::default();
         let current_fault = FaultRecord::default();
@@ -236,10 +250,13 @@ impl Testbed {
         for volume in &self.volumes {
             volume.release()?;
         }
-        for broker in 0..self.cluster.size() {
-            self.cluster.try_reap(broker)?;
-            if !self.cluster.is_up(broker) {
-                self.cluster.restart(broker)?;
+        for index in 0..self.cluster.broker_group_count() {
+            let nodes = self.cluster.broker_group_mut(index);
+            for broker in 0..nodes.size() {
+                nodes.try_reap(broker)?;
+                if !nodes.is_up(broker) {
+                    nodes.restart(broker)?;
+                }
             }
         }
         for number in 0..self.cluster.name_server_count() {

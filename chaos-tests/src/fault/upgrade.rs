@@ -5,12 +5,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use raftmq_test_cluster::cluster::FEATURE_LEVEL_ENV;
+use raftmq_test_cluster::{eventually, paths};
 use serde_json::json;
 
 use super::process::restart_brokers;
 use super::{Effect, Testbed, name_server};
-use crate::cluster::FEATURE_LEVEL_ENV;
-use crate::{eventually, paths};
 
 /// The pause before the next broker stops, so that clients can reconnect to the restarted one. In
 /// production, operators wait 35 s.

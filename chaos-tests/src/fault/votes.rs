@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use raftmq_proto::checksum::Checksummed as _;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::peer_client::PeerClient;
+use raftmq_test_cluster::{eventually, must};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 
@@ -17,7 +18,6 @@ use super::peer::{peer, status};
 use super::process::Target;
 use super::{Effect, Testbed};
 use crate::disk::volume;
-use crate::{eventually, must};
 
 /// The timeout for a voter to become willing to vote after its leader dies.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,17 +3,16 @@
 
 use std::time::Duration;
 
+use raftmq_history::Action;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_test_cluster::cluster::channel;
+use raftmq_workload::{Context, Workload};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
-
-use super::{Context, Workload};
-use crate::cluster::channel;
-use crate::history::Action;
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 const NAMES: usize = 4;
@@ -53,7 +52,7 @@ async fn run_client(context: Context, mut random: ChaCha8Rng) {
         let kind = if random.random_bool(0.5) { "topic" } else { "group" };
         let verb = ["create", "delete", "read", "read"][random.random_range(0..4)];
         let name = format!("register-{}", random.random_range(0..NAMES));
-        let Some(address) = context.admin.choose(&mut random).cloned() else { return };
+        let Some(address) = context.admin_addresses.choose(&mut random).cloned() else { return };
         let action = |existed| Action::Admin {
             kind: kind.to_owned(),
             name: name.clone(),

@@ -3,23 +3,21 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use raftmq_history::Action;
 use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
 use raftmq_proto::v2::MessageType;
+use raftmq_test_cluster::cluster::{channel, read_queue};
+use raftmq_workload::Context;
+use raftmq_workload::Recorder;
 use tokio::task::JoinSet;
-
-use super::Context;
-use crate::cluster::{channel, read_queue};
-use crate::history::{Action, Recorder};
 
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const LITE_TOPIC_PAGE_SIZE: u32 = 1000;
-/// The node name that the history uses for responses from the leader, whichever node that is.
-const LEADER: &str = "leader";
 
 /// Polls and records the status of each node, given as name and peer address, until the run ends.
 pub fn observe(context: &Context, nodes: Vec<(String, String)>) -> JoinSet<()> {
@@ -42,32 +40,7 @@ pub fn observe(context: &Context, nodes: Vec<(String, String)>) -> JoinSet<()> {
 pub(crate) async fn status(peer_address: &str) -> anyhow::Result<Action> {
     let channel = channel(peer_address, TIMEOUT)?;
     let response = PeerClient::new(channel).node_status(wire::NodeStatusRequest {}).await?;
-    let status = response.into_inner();
-    Ok(Action::Status {
-        term: status.term,
-        role: status.role(),
-        leader_id: status.leader_id,
-        commit_index: status.commit_index,
-        applied_index: status.applied_index,
-        state_hash: status.state_hash,
-    })
-}
-
-/// Records and returns the number of unresolved half messages of a topic. Any node returns the
-/// leader's count.
-pub(crate) async fn record_undecided(
-    recorder: &Recorder,
-    admin_address: &str,
-    topic: &str,
-) -> anyhow::Result<u64> {
-    let mut node = AdminClient::new(channel(admin_address, TIMEOUT)?);
-    let request = wire::ListTransactionsRequest { topic: topic.to_owned(), count: 1000 };
-    let listed = node.list_transactions(request).await?.into_inner();
-    // An expired half message gets no further checks, and is kept only for operators.
-    let expired = listed.transactions.iter().filter(|transaction| transaction.is_expired).count();
-    let count = listed.total_count - expired as u64;
-    recorder.observe(Action::Undecided { topic: topic.to_owned(), count }, Some(LEADER.to_owned()));
-    Ok(count)
+    Ok(response.get_ref().into())
 }
 
 /// Records all messages that the node `name` stores locally for `topics` and for the dead-letter
@@ -79,14 +52,11 @@ pub(crate) async fn record_stored_messages(
     topics: &[String],
     groups: &[String],
 ) -> anyhow::Result<()> {
-    for topic in topics {
-        read_topic(recorder, name, admin_address, topic)
-            .await
-            .with_context(|| format!("failed to read topic {topic} from {name}"))?;
-    }
-    for topic in groups.iter().map(|group| dead_letter_topic(group)) {
+    let dead_letter_topics = groups.iter().map(|group| dead_letter_topic(group));
+    for topic in topics.iter().cloned().chain(dead_letter_topics) {
         match read_topic(recorder, name, admin_address, &topic).await {
-            // A dead-letter topic does not exist until the first dead letter.
+            // The topic is in another broker group, or has no dead letter yet. The checker reports a
+            // topic that no broker group has.
             Err(error) if is_not_found(&error) => (),
             read => read.with_context(|| format!("failed to read topic {topic} from {name}"))?,
         }
@@ -106,7 +76,8 @@ async fn read_topic(
     admin_address: &str,
     topic: &str,
 ) -> anyhow::Result<()> {
-    let mut node = AdminClient::new(channel(admin_address, READ_TIMEOUT)?);
+    let mut node = AdminClient::new(channel(admin_address, READ_TIMEOUT)?)
+        .max_decoding_message_size(usize::MAX);
     let request = wire::DescribeTopicRequest { name: topic.to_owned(), local: true };
     let described = node.describe_topic(request).await?.into_inner();
     let ordinary = described

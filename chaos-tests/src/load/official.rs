@@ -5,13 +5,14 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use raftmq_history::{Action, Phase};
 use raftmq_proto::raftmq::CreateGroupRequest;
+use raftmq_workload::ExternalOperation;
+use raftmq_workload::{Context, Workload};
 use tokio::task::JoinSet;
 
-use super::{Context, Workload};
 use crate::driver::Client;
 use crate::driver_workload::{Consumer, Producer, RemotingConsumers};
-use crate::history::{ExternalOperation, Phase};
 
 /// The interval at which the client processes are checked for an unexpected exit.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -66,6 +67,11 @@ impl Workload for Official {
     }
 
     fn start(&self, context: &Context) -> JoinSet<()> {
+        if self.client.is_remoting() {
+            // The Java clients make three attempts by default, and the Go driver sets eight retries.
+            let attempts_max = if self.client == Client::RemotingGo { 9 } else { 3 };
+            context.recorder.observe(Action::Retries { topic: self.topic(), attempts_max }, None);
+        }
         let official = *self;
         let context = context.clone();
         let mut tasks = JoinSet::new();

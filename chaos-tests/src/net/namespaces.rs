@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
+use raftmq_test_cluster::site::enter_namespace;
 
 /// The start of 198.18.0.0/15, which RFC 2544 reserves for tests.
 const FIRST_ADDRESS: u32 = u32::from_be_bytes([198, 18, 0, 0]);
@@ -30,7 +31,7 @@ impl Namespace {
     }
 
     fn run(&self, script: &str) -> anyhow::Result<String> {
-        shell(enter(self.0.id()).arg("sh"), script)
+        shell(enter_namespace(self.0.id()).arg("sh"), script)
     }
 }
 
@@ -39,13 +40,6 @@ impl Drop for Namespace {
         // Waiting closes the standard input, which ends the process.
         let _ = self.0.wait();
     }
-}
-
-/// Returns a command that runs its arguments in the network namespace of the process `pid`.
-pub fn enter(pid: u32) -> Command {
-    let mut command = Command::new("nsenter");
-    command.args(["--net", &format!("--target={pid}")]);
-    command
 }
 
 fn shell(sh: &mut Command, script: &str) -> anyhow::Result<String> {

@@ -23,14 +23,14 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use raftmq_proto::remoting::record::Record;
 use raftmq_proto::remoting::{Frame, codes, properties, read_frame};
+use raftmq_test_cluster::cluster::StoredMessage;
+use raftmq_test_cluster::eventually;
+use raftmq_test_cluster::process::Process;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use self::config::{Durability, GROUP, Ports};
 use self::servers::{Kind, Servers};
-use crate::cluster::StoredMessage;
-use crate::eventually;
-use crate::process::Process;
 use crate::system::SystemUnderTest;
 
 const NAME_SERVERS: usize = 3;

@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-
-use crate::paths;
-use crate::process::Process;
+use raftmq_test_cluster::paths;
+use raftmq_test_cluster::process::Process;
 
 /// The kind of a RocketMQ server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

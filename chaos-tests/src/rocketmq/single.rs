@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use raftmq_test_cluster::process::Process;
+
 use super::config::render;
 use super::servers::{Kind, Servers};
 use super::{broker_ports, free_port};
-use crate::process::Process;
 
 /// A RocketMQ name server and one broker.
 pub struct RocketMq {

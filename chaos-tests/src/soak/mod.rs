@@ -16,6 +16,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use raftmq_history::check::{Finding, Verdict};
+use raftmq_test_cluster::{ClusterFailure, paths};
+use raftmq_workload::Recorder;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -25,10 +28,7 @@ use self::hosts::{BROKER_GROUPS, Gray};
 use self::servers::{Failure, Servers, Victim};
 use self::traffic::{TOPICS, Topic, Traffic};
 use self::usage::{Sample, Sampler};
-use crate::check::{Finding, Verdict};
 use crate::drill::{abort_finding, binary_version};
-use crate::history::Recorder;
-use crate::{ClusterFailure, paths};
 
 /// The duration of a cycle, if the machine is fast enough.
 const CYCLE_TIME: Duration = Duration::from_secs(300);

@@ -6,20 +6,23 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use raftmq_history::{Action, Delivery, RaftRole};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::v2::Message;
+use raftmq_test_cluster::cluster::{
+    Cluster, ClusterSize, channel, has_topic, http_get, read_queue,
+};
+use raftmq_test_cluster::process::Process;
+use raftmq_test_cluster::site::ServerPlacement;
+use raftmq_test_cluster::{ClusterFailure, eventually, must, paths};
+use raftmq_workload::Recorder;
 use tokio::time::sleep;
 
 use super::hosts::{BROKER_GROUPS, Gray, Hosts, SIZE};
 use super::traffic::{BULK_TOPIC, BURST_SHARE, TOPICS, Topic};
 use super::usage::{MIB, Sampler, directory_bytes};
 use super::{is_timeout, say};
-use crate::cluster::{Cluster, ClusterSize, channel, has_topic, http_get, read_queue};
-use crate::history::{Action, Delivery, RaftRole, Recorder};
-use crate::process::Process;
-use crate::site::ServerPlacement;
-use crate::{ClusterFailure, eventually, must, paths};
 
 /// The names under which the history lists the copies of all messages. Each copy consists of one
 /// node of each broker group.

@@ -12,6 +12,9 @@ use std::time::{Duration, Instant};
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use raftmq_history::{Action, MessageKind};
+use raftmq_test_cluster::eventually;
+use raftmq_workload::{ExternalOperation, RequestError, monotonic_ns};
 use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -20,8 +23,6 @@ use tokio_util::task::TaskTracker;
 use super::hosts::BROKER_GROUPS;
 use crate::driver::{Client, Driver};
 use crate::driver_workload::delivery_operations;
-use crate::eventually;
-use crate::history::{self, Action, ExternalOperation, MessageKind, RequestError, monotonic_ns};
 
 /// The client of each protocol.
 const CLIENTS: [Client; 3] = [Client::Java, Client::RemotingJava, Client::Jms];
@@ -134,7 +135,8 @@ impl Shared {
             let id = response.and_then(|response| response["message_id"].as_str());
             Action::send(topic, value, id.map(str::to_owned), None, kind.clone())
         };
-        let is_ok = history::record(&self.operations, request, action, |_| None).await.is_ok();
+        let is_ok =
+            raftmq_workload::record(&self.operations, request, action, |_| None).await.is_ok();
         let counter = if is_ok { &self.acknowledged } else { &self.failed };
         counter.fetch_add(1, Ordering::Relaxed);
         is_ok
@@ -269,7 +271,7 @@ impl Traffic {
                 let value = body.trim_end().to_owned();
                 if body.len() != BODY_BYTES {
                     let text = format!("{group} received {value} with {} bytes", body.len());
-                    return Err(crate::ClusterFailure::Assertion(text).into());
+                    return Err(raftmq_test_cluster::ClusterFailure::Assertion(text).into());
                 }
                 event["body"] = value.as_str().into();
                 shared.undelivered.lock().remove(&(group.clone(), value));

@@ -9,9 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-
-use crate::check::{Finding, Verdict};
-use crate::drill::finding;
+use raftmq_history::check::{Finding, Verdict};
 
 pub(super) const MIB: u64 = 1 << 20;
 pub(super) const PLOT_FILE: &str = "soak-memory.svg";
@@ -159,7 +157,7 @@ pub(super) fn check(samples: &[Sample]) -> Vec<Finding> {
             servers.len()
         );
         let is_level = violations.is_empty() && !servers.is_empty();
-        finding(check, if is_level { Verdict::Pass } else { Verdict::Fail }, violations, &note)
+        Finding::new(check, if is_level { Verdict::Pass } else { Verdict::Fail }, violations, &note)
     };
     RESOURCES.iter().enumerate().map(check).collect()
 }

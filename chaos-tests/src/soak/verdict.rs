@@ -1,22 +1,22 @@
 //! Checks the history of a soak test, and that the run exercised everything that it claims to.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Write as _;
 use std::time::Duration;
+
+use raftmq_history::check::{self, Expectations, Finding, HistoryView, Verdict};
+use raftmq_history::{Action, Event, Phase};
 
 use super::hosts::{BROKER_GROUPS, Gray, REPLACEMENT_TIMEOUT};
 use super::servers::{QUEUE_ID_STRIDE, REPLICAS, Tally};
 use super::traffic::{BULK_TOPIC, TOPICS};
-use crate::check::{self, Expectations, Finding, HistoryView, Verdict};
-use crate::drill::finding;
-use crate::history::{Action, Event, MessageKind, Phase};
 
 /// The longest time without an acknowledged send to a topic. It exceeds the longest failure.
 const SEND_GAP_MAX: Duration = Duration::from_secs(60);
 
 fn judge(checker: &str, violations: Vec<String>, note: &str) -> Finding {
     let verdict = if violations.is_empty() { Verdict::Pass } else { Verdict::Fail };
-    finding(checker, verdict, violations, note)
+    Finding::new(checker, verdict, violations, note)
 }
 
 /// Runs the checkers whose rules hold for official clients in a cluster of several broker groups.
@@ -28,6 +28,7 @@ pub(super) fn check_history(events: &[Event]) -> Vec<Finding> {
         check::lost::check(&view, &Expectations { replicas, ..Expectations::default() }),
         check::phantom::check(&view),
         check::one_value::check(&view),
+        check::fifo_delivery::check(&view),
     ];
     drop(view);
     // The acknowledgement of a message that is stored twice gives the position of neither copy.
@@ -39,7 +40,7 @@ pub(super) fn check_history(events: &[Event]) -> Vec<Finding> {
     };
     let relevant: Vec<Event> = events.iter().filter(is_relevant).cloned().collect();
     findings.push(check::order::check(&HistoryView::new(&relevant)));
-    findings.push(check_fifo_delivery(events));
+
     findings
 }
 
@@ -54,43 +55,6 @@ fn stored_twice(events: &[Event]) -> HashSet<&str> {
         _ => None,
     });
     values.filter(|value| !seen.insert(*value)).collect()
-}
-
-/// Checks that each group first receives the acknowledged messages of a message group in the order
-/// in which they were sent. A send that timed out may be stored at any later time.
-fn check_fifo_delivery(events: &[Event]) -> Finding {
-    // The topic, message group and position within that message group, keyed by value.
-    let mut sent = HashMap::new();
-    let mut lengths = HashMap::<_, usize>::new();
-    for event in events.iter().filter(|event| event.phase == Phase::Ok) {
-        if let Action::Send { topic, value, kind: MessageKind::Fifo { message_group }, .. } =
-            &event.action
-        {
-            let length = lengths.entry((topic, message_group)).or_default();
-            sent.insert(value, (topic, message_group, *length));
-            *length += 1;
-        }
-    }
-    let mut next = HashMap::<_, usize>::new();
-    let mut violations = Vec::new();
-    let mut count = 0;
-    for event in events {
-        let Action::Receive { group, deliveries, .. } = &event.action else { continue };
-        for value in deliveries.iter().map(|delivery| &delivery.value) {
-            let Some(&(topic, message_group, position)) = sent.get(value) else { continue };
-            let next = next.entry((group, topic, message_group)).or_default();
-            if position > *next {
-                violations.push(format!(
-                    "{group} received {value}, which is message {position} of {message_group}, \
-                     before message {next}"
-                ));
-            }
-            *next = (*next).max(position + 1);
-            count += 1;
-        }
-    }
-    let note = format!("{count} deliveries of {} message groups", lengths.len());
-    judge("fifo_delivery", violations, &note)
 }
 
 /// The traffic of one topic.
@@ -239,15 +203,17 @@ pub(super) fn describe_traffic(events: &[Event]) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_history::MessageKind;
+
     use super::*;
     use crate::driver_workload::delivery_operations;
-    use crate::history::{ExternalOperation, Recorder, monotonic_ns};
+    use raftmq_workload::{ExternalOperation, Recorder, monotonic_ns};
 
     /// Returns the checks that fail after the FIFO messages `a`, `b` and `c` were acknowledged.
     /// Each argument lists messages by their letters.
     fn failures(delivered: &str, stored: &str, restored: &str) -> Vec<String> {
         let name = format!("soak-{delivered}-{stored}-{restored}");
-        let path = crate::paths::scratch(&name).unwrap().join("history.jsonl");
+        let path = raftmq_test_cluster::paths::scratch(&name).unwrap().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
         let mut operations = Vec::new();
         let mut time_ns = monotonic_ns();

@@ -1,9 +1,9 @@
 //! Interoperability scenarios between remoting and gRPC clients.
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, sorted_bodies};
-use raftmq_chaos_tests::{eventually, paths};
+use raftmq_test_cluster::{eventually, paths};
+use raftmq_workload::now_ms;
 use serde_json::{Value, json};
 
 use crate::TestContext;

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Driver, sorted_bodies};
-use raftmq_chaos_tests::{eventually, report_measurement};
 use raftmq_proto::raftmq::{CreateTopicRequest, RouteMember, TopicSettings};
 use raftmq_proto::remoting::route;
 use raftmq_proto::v2::MessageType;
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::{eventually, report_measurement};
 use serde_json::json;
 
 use crate::order::ensure_order_of_queues;

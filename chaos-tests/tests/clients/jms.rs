@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use libtest_mimic::Trial;
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
-use raftmq_chaos_tests::process::Process;
-use raftmq_chaos_tests::site::ServerPlacement;
-use raftmq_chaos_tests::{driver, paths};
+use raftmq_chaos_tests::driver;
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::paths;
+use raftmq_test_cluster::process::Process;
+use raftmq_test_cluster::site::ServerPlacement;
 use raftmq_transport::Authority;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;

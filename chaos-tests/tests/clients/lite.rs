@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{EVENT_TIMEOUT, bodies_in_order};
-use raftmq_chaos_tests::eventually;
 use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest, GroupSettings, TopicSettings};
 use raftmq_proto::v2::{Code, MessageType};
+use raftmq_test_cluster::eventually;
 use serde_json::{Value, json};
 
 use crate::order::{

@@ -32,12 +32,12 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use libtest_mimic::{Arguments, Trial};
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Client, Driver, EVENT_TIMEOUT, sorted_bodies};
-use raftmq_chaos_tests::site::ServerPlacement;
-use raftmq_chaos_tests::{eventually, paths};
 use raftmq_proto::v2::{DeadLetterQueue, MessageType};
 use raftmq_proto::{names, raftmq as wire};
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::site::ServerPlacement;
+use raftmq_test_cluster::{eventually, paths};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::{Mutex, OnceCell};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{Driver, EVENT_TIMEOUT};
-use raftmq_chaos_tests::{eventually, report_measurement};
+use raftmq_test_cluster::{eventually, report_measurement};
+use raftmq_workload::now_ms;
 use serde_json::{Value, json};
 
 use crate::TestContext;

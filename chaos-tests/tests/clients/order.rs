@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
 use raftmq_chaos_tests::driver_workload::ensure_one_reader;
-use raftmq_chaos_tests::eventually;
 use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, GroupSettings};
 use raftmq_proto::v2::MessageType;
+use raftmq_test_cluster::eventually;
 use serde_json::{Value, json};
 
 use crate::{TestContext, merged_events, receive};

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
-use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
-use raftmq_chaos_tests::{eventually, report_measurement};
 use raftmq_proto::names;
 use raftmq_proto::v2::MessageType;
+use raftmq_test_cluster::{eventually, report_measurement};
+use raftmq_workload::now_ms;
 use serde_json::{Value, json};
 
 use crate::TestContext;

@@ -2,9 +2,9 @@
 //! start positions.
 
 use anyhow::ensure;
-use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{EVENT_TIMEOUT, sorted_bodies};
-use raftmq_chaos_tests::eventually;
+use raftmq_test_cluster::eventually;
+use raftmq_workload::now_ms;
 use serde_json::{Value, json};
 
 use crate::TestContext;

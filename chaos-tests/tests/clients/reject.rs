@@ -78,7 +78,7 @@ pub async fn invalid_requests_are_rejected(ctx: &TestContext<'_>) -> anyhow::Res
 
 /// Returns the send options for the message type called `name`.
 fn send_options(name: &str) -> Value {
-    let soon_ms = (raftmq_chaos_tests::cluster::now_ms() / 1_000 + 2) * 1_000;
+    let soon_ms = (raftmq_workload::now_ms() / 1_000 + 2) * 1_000;
     match name {
         "fifo" => json!({ "message_group": "group" }),
         "delay" => json!({ "deliver_at_ms": soon_ms }),

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, sorted_bodies};
-use raftmq_chaos_tests::eventually;
+use raftmq_test_cluster::eventually;
 use serde_json::json;
 
 use crate::TestContext;

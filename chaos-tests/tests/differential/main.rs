@@ -15,10 +15,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
-use raftmq_chaos_tests::paths;
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
-use raftmq_chaos_tests::site::ServerPlacement;
+use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::paths;
+use raftmq_test_cluster::site::ServerPlacement;
 
 use self::intended::IntendedDifferences;
 use self::player::{Implementation, System};

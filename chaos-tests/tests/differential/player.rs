@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::eventually;
 use raftmq_proto::remoting::record::{BatchMessage, encode_batch};
 use raftmq_proto::remoting::{Frame, codes, properties, read_frame};
+use raftmq_test_cluster::eventually;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;

@@ -24,7 +24,7 @@ use serde::Serialize;
 use super::load::{histogram, record};
 use super::report::{Percentiles, Throughput};
 use super::{EndpointArgs, LoadArgs, close, consumers, error_label, random_body};
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
 
 const HEADER_BYTES: usize = 24;
@@ -145,7 +145,7 @@ pub(crate) async fn run(
         duplicates: arrivals.duplicates,
         missing,
     };
-    output.print(&report, |report| {
+    output.report(&report, |report| {
         format!(
             "{}  end to end: {}\n  send: {}\n  \
              {} received (including warm-up), {} duplicates, {} missing",
@@ -156,7 +156,16 @@ pub(crate) async fn run(
             report.duplicates,
             report.missing
         )
-    })
+    })?;
+    if missing > 0 {
+        let message = format!(
+            "{} did not arrive within {DRAIN_TIMEOUT:?} after the last send",
+            crate::output::plural(missing, "acknowledged message")
+        );
+        let hint = "stop other consumers of this group, or lower --rate; `raftmq verify` tells a loss from a backlog";
+        return Err(Failure::new(Exit::Violation, message).hint(hint));
+    }
+    Ok(())
 }
 
 /// The state of one run, shared by its senders and receivers.

@@ -4,7 +4,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
 
-use crate::cluster::{Cluster, OutputExt, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, command, eventually};
 use crate::groups::BrokerGroups;
 
 fn run(line: &str) -> Output {
@@ -102,7 +102,7 @@ fn client_port_is_an_endpoint_and_wrong_ports_are_named() {
 #[test]
 fn profile_connects_to_a_secured_cluster() {
     let mut cluster = Cluster::new(1);
-    let host = cluster.nodes[0].host.clone();
+    let host = cluster.nodes[0].host();
     let endpoint = cluster.nodes[0].client();
     let directory = cluster.dir.path().display().to_string();
     assert_eq!(run(&format!("init-security {host} --directory {directory}")).code(), 0);

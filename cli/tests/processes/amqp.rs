@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::amqp_client::{Client, Reader, grouped_message, message};
 use crate::binary::remoting_request;
-use crate::cluster::{Cluster, eventually};
+use crate::cluster::{Cluster, NodeExt, eventually};
 use crate::groups::BrokerGroups;
 use crate::json::peeked_bodies;
 use crate::wait::wait_for;

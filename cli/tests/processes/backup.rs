@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::cluster::{Cluster, OutputExt, client, eventually, spawn};
+use crate::cluster::{Cluster, NodeExt, OutputExt, client, eventually, spawn};
 use crate::json::stored_parts;
 use crate::recover::{check_recovered, copy, messages};
 
@@ -167,7 +167,7 @@ fn backup_of_a_node_on_older_disks_does_not_continue_the_abandoned_log() {
         eventually("the node responds", || cluster.status_of(0)?[field].as_u64())
     };
     cluster.nodes[0].stop();
-    copy(&cluster.nodes[0].dir, &older_disk);
+    copy(&cluster.nodes[0].site.data_directory, &older_disk);
     cluster.run(0);
     cluster.send(0);
     cluster.ok(&create);
@@ -175,7 +175,7 @@ fn backup_of_a_node_on_older_disks_does_not_continue_the_abandoned_log() {
     let abandoned_index = status_field(&cluster, "applied_index");
 
     destroy_node(&mut cluster, 0);
-    copy(&older_disk, &cluster.nodes[0].dir);
+    copy(&older_disk, &cluster.nodes[0].site.data_directory);
     cluster.run(0);
     eventually("the log is longer than the abandoned one", || {
         cluster.send(0);
@@ -221,15 +221,17 @@ fn tiered_messages_are_restored_without_the_tiered_storage() {
 
     let mut restored = Cluster::new(1);
     restored.options = cluster.options.clone();
-    cluster
-        .ok(&format!("backup restore {backup_dir} --data-dir {}", restored.nodes[0].dir.display()));
+    cluster.ok(&format!(
+        "backup restore {backup_dir} --data-dir {}",
+        restored.nodes[0].site.data_directory.display()
+    ));
     destroy_node(&mut cluster, 0);
     restored.run(0);
     restored.wait_for_voters(&[1]);
     assert!(all(&restored) == sent, "messages are missing");
 
     // The restored group uploads the segments again, under its new broker group id.
-    let first_segment = restored.nodes[0].dir.join(format!("log/{:020}.log", 0));
+    let first_segment = restored.nodes[0].site.data_directory.join(format!("log/{:020}.log", 0));
     restored.ok("topic create more");
     let more = format!("message send more {} --count 25", "x".repeat(50_000));
     client(&more, &restored.nodes[0].client());
@@ -315,7 +317,7 @@ fn last_surviving_node_starts_a_new_group_and_others_join() {
     });
     let old_id = cluster.group_id(2);
     destroy_node(&mut cluster, 0);
-    let data = cluster.nodes[2].dir.to_str().unwrap().to_owned();
+    let data = cluster.nodes[2].site.data_directory.to_str().unwrap().to_owned();
     let recover = format!("cluster recover --data-dir {data}");
     assert_eq!(cluster.cli(&recover).code(), 4, "the node is still running");
     cluster.nodes[2].kill();
@@ -402,7 +404,7 @@ fn start_tiered() -> (Cluster, PathBuf) {
 
 fn wait_for_tiering(cluster: &Cluster) {
     eventually("all closed segments are only in tiered storage", || {
-        let mut segments = paths(&cluster.nodes[0].dir.join("log"));
+        let mut segments = paths(&cluster.nodes[0].site.data_directory.join("log"));
         segments.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
         (segments.len() == 1).then_some(())
     });
@@ -415,7 +417,7 @@ fn paths(directory: &Path) -> Vec<PathBuf> {
 /// Restores a backup into a new single-node group and starts it.
 fn restore(from: &Cluster, backup: &str) -> Cluster {
     let mut restored = Cluster::new(1);
-    let data = restored.nodes[0].dir.to_str().unwrap().to_owned();
+    let data = restored.nodes[0].site.data_directory.to_str().unwrap().to_owned();
     from.ok(&format!("backup restore {backup} --data-dir {data}"));
     restored.run(0);
     restored.wait_for_voters(&[1]);
@@ -425,7 +427,7 @@ fn restore(from: &Cluster, backup: &str) -> Cluster {
 /// Kills a node and deletes its data directory.
 fn destroy_node(cluster: &mut Cluster, node: usize) {
     cluster.nodes[node].kill();
-    std::fs::remove_dir_all(&cluster.nodes[node].dir).unwrap();
+    std::fs::remove_dir_all(&cluster.nodes[node].site.data_directory).unwrap();
 }
 
 fn files(backup_dir: &str) -> Vec<PathBuf> {

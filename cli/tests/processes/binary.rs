@@ -12,15 +12,9 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use clap::Parser;
 use futures::StreamExt;
 use prost::Message;
 use prost_types::FileDescriptorSet;
-use raftmq_chaos_tests::bench::echo_server;
-use raftmq_chaos_tests::bench::scale::{self, ScaleArgs};
-use raftmq_chaos_tests::eventually_blocking;
-use raftmq_chaos_tests::launch::{listen_args, unique_host};
-use raftmq_chaos_tests::process::Process;
 use raftmq_client::{OutgoingMessage, Producer, ProducerOptions};
 use raftmq_proto::Codec;
 use raftmq_proto::raftmq::ChangeSettingRequest;
@@ -30,13 +24,16 @@ use raftmq_proto::remoting::codes::{
     GET_BROKER_CLUSTER_INFO, SEND_MESSAGE, SERVICE_NOT_AVAILABLE, SUCCESS,
 };
 use raftmq_proto::v2::{Code, HeartbeatRequest, HeartbeatResponse};
+use raftmq_test_cluster::eventually_blocking;
+use raftmq_test_cluster::launch::{listen_args, unique_host};
+use raftmq_test_cluster::process::Process;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use tonic::Request;
 use tonic::transport::Endpoint;
 
 use crate::cluster;
-use crate::cluster::{Cluster, OutputExt, PORT, command};
+use crate::cluster::{Cluster, NodeExt, OutputExt, PORT, command};
 use crate::fake::FakeServer;
 use crate::json::{body, peeked_bodies};
 
@@ -108,39 +105,6 @@ fn port_in_use_is_reported() {
 }
 
 #[test]
-fn bench_runs_against_the_echo_server() {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let listener = runtime.block_on(raftmq_transport::Listener::bind("127.0.0.1:0", None)).unwrap();
-    let endpoint = listener.local_addr().unwrap().to_string();
-    runtime.spawn(echo_server::serve(listener));
-    for rate in ["0", "200"] {
-        let measured = raftmq(&[
-            "bench",
-            "send",
-            "--endpoint",
-            &endpoint,
-            "--seconds",
-            "0.5",
-            "--warmup-seconds",
-            "0",
-            "--concurrency",
-            "4",
-            "--connections",
-            "2",
-            "--rate",
-            rate,
-            "--output",
-            "json",
-        ]);
-        assert_eq!(measured.code(), 0, "{}", measured.err());
-        let report: Value = serde_json::from_str(&measured.out()).unwrap();
-        assert!(report["messages_per_s"].as_f64().unwrap() > 1.0, "{report}");
-        assert!(report["p999_us"].as_u64().unwrap() > 0, "{report}");
-        assert_eq!(report["errors"], 0, "{report}");
-    }
-}
-
-#[test]
 fn bench_disk_reports_measurements() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_str().unwrap();
@@ -148,31 +112,6 @@ fn bench_disk_reports_measurements() {
     let report: Value = serde_json::from_str(&measured.out()).unwrap();
     assert!(report["sequential_mb_per_s"].as_f64().unwrap() > 0.0, "{report}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-}
-
-#[test]
-fn bench_scale_creates_exactly_the_requested_backlog() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_dev, port) = start_dev(dir.path(), &[]);
-    let [broker, admin, http] =
-        [100, 102, 103].map(|offset| format!("127.0.0.1:{}", port + offset));
-    let scale = format!(
-        "scale backlog --count 1030 --rounds 1 --seconds 0.1 --endpoint {broker} --alone {broker} \
-         --admin {admin} --http {http} --binary"
-    );
-    let args =
-        ScaleArgs::parse_from(scale.split_whitespace().chain([env!("CARGO_BIN_EXE_raftmq")]));
-    let last_row = std::cell::Cell::new(Value::Null);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(Box::pin(scale::run(args, &|row| last_row.set(row)))).unwrap();
-    let row = last_row.into_inner();
-    assert_eq!(row["beside"], "1030 messages that a group has not received");
-    assert!(row["p99_us"].as_f64().unwrap() > 0.0, "{row}");
-    let (admin, _) = command_runners(port);
-    let topic = admin("topic describe scale-backlog").json();
-    let queues = topic["queues"].as_array().unwrap().iter();
-    let count: u64 = queues.map(|queue| queue["message_count"].as_u64().unwrap()).sum();
-    assert_eq!(count, 1030, "{topic}");
 }
 
 #[test]
@@ -759,7 +698,11 @@ fn fatal_exit_is_logged() {
     // process.
     let mut broker = Command::new("sh");
     broker.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_raftmq"), "broker"]);
-    broker.args(listen_args(&node.host, PORT)).arg("--tls=off").arg("--data-dir").arg(&node.dir);
+    broker
+        .args(listen_args(&node.host(), PORT))
+        .arg("--tls=off")
+        .arg("--data-dir")
+        .arg(&node.site.data_directory);
     node.spawn(broker);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");

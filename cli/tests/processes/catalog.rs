@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::Output;
 
-use raftmq_chaos_tests::launch;
+use raftmq_test_cluster::launch;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, OutputExt, PORT, client, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, PORT, client, command, eventually};
 use crate::groups::{
     BrokerGroups, bodies, change_without_b, field_values, send, topics, wait_for_membership,
 };
@@ -72,7 +72,7 @@ fn back_up(cluster: &Cluster) -> String {
 
 fn wipe(cluster: &mut Cluster) {
     cluster.nodes[0].kill();
-    let _absent = fs::remove_dir_all(&cluster.nodes[0].dir);
+    let _absent = fs::remove_dir_all(&cluster.nodes[0].site.data_directory);
 }
 
 /// Starts `target` on the backup of the broker group `name`.
@@ -80,7 +80,7 @@ fn restore(location: &str, name: &str, target: &mut Cluster) {
     wipe(target);
     let mut restore =
         command(&["backup", "restore", location, "--broker-group", name, "--data-dir"]);
-    let output = restore.arg(&target.nodes[0].dir).output().unwrap();
+    let output = restore.arg(&target.nodes[0].site.data_directory).output().unwrap();
     assert!(output.out().contains(&format!("catalog admit {name}")), "{output:?}");
     target.run(0);
     target.leader();
@@ -95,7 +95,7 @@ fn restart(cluster: &mut Cluster) {
 /// Replaces the data of a broker group with a copy of the data directory of `source`.
 pub fn copy_data(source: &Cluster, target: &mut Cluster) {
     wipe(target);
-    copy(&source.nodes[0].dir, &target.nodes[0].dir);
+    copy(&source.nodes[0].site.data_directory, &target.nodes[0].site.data_directory);
 }
 
 #[test]
@@ -412,7 +412,7 @@ impl Secured {
 
     fn restart_name_server(&mut self) {
         let node = &mut self.name_servers.nodes[0];
-        let name_server = self.certificates.name_server("namesrv", &node.host);
+        let name_server = self.certificates.name_server("namesrv", &node.host());
         node.spawn(name_server);
     }
 
@@ -897,7 +897,14 @@ fn clone_of_a_running_node_rejects_changes() {
     // `Cluster::run` would list the clone's own address in `members`.
     let node = &mut clone.nodes[0];
     let members = [(node.id, a.nodes[0].peer())];
-    let args = launch::broker_args(node.id, &node.dir, &node.host, PORT, &members, &a.name_server);
+    let args = launch::broker_args(
+        node.id,
+        &node.site.data_directory,
+        &node.host(),
+        PORT,
+        &members,
+        &a.name_server,
+    );
     let mut broker = command(&[]);
     broker.args(args).args(&a.options).arg("--tls=off");
     node.spawn(broker);

@@ -1,6 +1,6 @@
 //! Tests of nodes whose system clock is wrong.
 
-use crate::cluster::{Cluster, OutputExt, client, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, client, eventually};
 use crate::groups::{bodies, send};
 use crate::whole_cluster::printed;
 

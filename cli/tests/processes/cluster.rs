@@ -3,25 +3,24 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::PathBuf;
+
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use prost::{Message, Name};
-use raftmq_chaos_tests::launch::Server;
-use raftmq_chaos_tests::process::Logs;
-use raftmq_chaos_tests::{eventually_blocking, launch};
 use raftmq_client::Admin;
 use raftmq_proto::raftmq::{ClusterStatusRequest, ClusterStatusResponse};
 use raftmq_proto::{json, rpc};
+use raftmq_test_cluster::node::start_broker;
+pub use raftmq_test_cluster::node::{Node, PORT};
+use raftmq_test_cluster::shim::{Clocks, Settings, Shim};
+use raftmq_test_cluster::site::ServerPlacement;
+use raftmq_test_cluster::{eventually_blocking, launch};
 use serde_json::Value;
 
 /// The timeout for `eventually`. A node at a new address can take over a node id only after the old
 /// address has been unreachable for 10 s, and a busy machine is several times slower than usual.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// The client port of a server that has a dedicated loopback address. The peer, admin and HTTP
-/// ports follow it.
-pub const PORT: u16 = 28601;
 
 /// A set of server processes. Each has an address in 127.0.0.0/8 that no other test uses.
 pub struct Cluster {
@@ -33,52 +32,40 @@ pub struct Cluster {
     /// Environment variables for each node.
     pub node_env: Vec<(&'static str, String)>,
     pub nodes: Vec<Node>,
+    shim: Option<Shim>,
     pub dir: tempfile::TempDir,
 }
 
-pub struct Node {
-    pub id: u64,
-    pub host: String,
-    pub dir: PathBuf,
-    pub output: PathBuf,
-    server: Server,
-}
-
-impl Node {
-    pub fn address(&self, port: u16) -> String {
-        format!("{}:{port}", self.host)
-    }
-
-    pub fn client(&self) -> String {
-        self.address(PORT)
-    }
-
-    pub fn peer(&self) -> String {
-        self.address(PORT + 1)
-    }
-
-    pub fn admin(&self) -> String {
-        self.address(PORT + 2)
-    }
-
-    pub fn http(&self) -> String {
-        self.address(PORT + 3)
-    }
-
+/// Requests and signals to a server, which panic on failure.
+pub trait NodeExt {
     /// Returns the value of the counter `name` in the node's metrics, or 0 if it is not exported
     /// yet.
-    pub fn counter(&self, name: &str) -> u64 {
+    fn counter(&self, name: &str) -> u64;
+    fn http_get(&self, path: &str) -> String;
+    /// Sends an HTTP request such as `POST /v1/topics`, and returns the response including its
+    /// headers.
+    fn http_request(&self, request: &str, body: &str) -> String;
+    fn pid(&self) -> u32;
+    fn spawn(&mut self, command: Command);
+    fn signal(&self, name: &str);
+    /// Sends SIGKILL and waits for the process to exit, if it is running.
+    fn kill(&mut self);
+    /// Sends SIGTERM and waits for the process to exit.
+    fn stop(&mut self);
+    fn wait_for_exit(&mut self) -> Option<i32>;
+}
+
+impl NodeExt for Node {
+    fn counter(&self, name: &str) -> u64 {
         let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok();
         self.http_get("/metrics").lines().find_map(value).unwrap_or(0)
     }
 
-    pub fn http_get(&self, path: &str) -> String {
+    fn http_get(&self, path: &str) -> String {
         self.http_request(&format!("GET {path}"), "")
     }
 
-    /// Sends an HTTP request such as `POST /v1/topics`, and returns the response including its
-    /// headers.
-    pub fn http_request(&self, request: &str, body: &str) -> String {
+    fn http_request(&self, request: &str, body: &str) -> String {
         let mut stream = TcpStream::connect(self.http()).unwrap();
         let length = body.len();
         write!(stream, "{request} HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{body}").unwrap();
@@ -87,41 +74,30 @@ impl Node {
         response
     }
 
-    pub fn log(&self) -> String {
-        std::fs::read_to_string(&self.output).unwrap_or_default()
-    }
-
-    pub fn is_up(&self) -> bool {
-        self.server.is_up()
-    }
-
-    pub fn pid(&self) -> u32 {
+    fn pid(&self) -> u32 {
         self.server.pid().unwrap()
     }
 
-    pub fn spawn(&mut self, command: Command) {
-        let logs = Logs { stdout: self.output.clone(), stderr: self.output.clone() };
+    fn spawn(&mut self, command: Command) {
         self.kill();
-        self.server.start(&self.host, logs, command).unwrap();
+        self.start(command).unwrap();
     }
 
-    pub fn signal(&self, name: &str) {
+    fn signal(&self, name: &str) {
         self.server.signal(name).unwrap();
     }
 
-    /// Sends SIGKILL and waits for the process to exit, if it is running.
-    pub fn kill(&mut self) {
+    fn kill(&mut self) {
         if self.is_up() {
             self.server.kill().unwrap();
         }
     }
 
-    /// Sends SIGTERM and waits for the process to exit.
-    pub fn stop(&mut self) {
+    fn stop(&mut self) {
         self.server.stop_blocking().unwrap();
     }
 
-    pub fn wait_for_exit(&mut self) -> Option<i32> {
+    fn wait_for_exit(&mut self) -> Option<i32> {
         eventually("the process exits", || self.server.try_reap().unwrap()).code()
     }
 }
@@ -140,6 +116,7 @@ impl Cluster {
             cli_env: variables,
             node_env: node_variables,
             nodes: vec![],
+            shim: None,
             dir,
         };
         for id in 1..=count {
@@ -161,10 +138,9 @@ impl Cluster {
     /// Adds a stopped node with an empty data directory and a new address. Returns its index in
     /// `nodes`.
     pub fn add(&mut self, id: u64) -> usize {
-        let host = launch::unique_host().to_string();
-        let dir = self.dir.path().join(&host);
-        let output = self.dir.path().join(format!("{host}.log"));
-        self.nodes.push(Node { id, host, dir, output, server: Server::default() });
+        let name = format!("node-{}", self.nodes.len());
+        let site = ServerPlacement::loopback(self.dir.path(), &name);
+        self.nodes.push(Node::new(id, &name, self.dir.path(), site).unwrap());
         self.nodes.len() - 1
     }
 
@@ -189,7 +165,7 @@ impl Cluster {
     pub fn remove_and_empty(&mut self, node: usize) {
         self.ok(&format!("cluster remove-node {} --execute", self.nodes[node].id));
         self.nodes[node].kill();
-        std::fs::remove_dir_all(&self.nodes[node].dir).unwrap();
+        std::fs::remove_dir_all(&self.nodes[node].site.data_directory).unwrap();
         self.run(node);
         self.wait_for_warning(node, "was removed from the broker group");
     }
@@ -207,7 +183,7 @@ impl Cluster {
 
     /// Gives a stopped node a new address.
     pub fn relocate(&mut self, node: usize) {
-        self.nodes[node].host = launch::unique_host().to_string();
+        self.nodes[node].site.host = launch::unique_host();
     }
 
     /// Starts the broker process of `node` unless it is already running.
@@ -215,33 +191,22 @@ impl Cluster {
         if self.nodes[node].is_up() {
             return;
         }
-        // If several nodes share an id, `--members` lists this node's address for that id.
-        let mut members: Vec<(u64, String)> = Vec::new();
-        for other in [&self.nodes[node]].into_iter().chain(&self.nodes) {
-            if !members.iter().any(|(id, _)| *id == other.id) {
-                members.push((other.id, other.peer()));
-            }
-        }
-        let node = &mut self.nodes[node];
-        let args =
-            launch::broker_args(node.id, &node.dir, &node.host, PORT, &members, &self.name_server);
-        let mut command = command(&[]);
-        command.args(args).args(&self.options).envs(self.node_env.clone());
+        let mut options = self.options.clone();
         // The default timeout is too short for a busy machine.
         if !self.options.iter().any(|option| option.starts_with("--remoting-request-timeout")) {
-            command.arg("--remoting-request-timeout=20s");
+            options.push("--remoting-request-timeout=20s".to_owned());
         }
         if !self.options.iter().any(|option| option.starts_with("--tls")) {
-            command.arg("--tls=off");
+            options.push("--tls=off".to_owned());
         }
-        node.spawn(command);
+        let mut command = command(&[]);
+        command.envs(self.node_env.clone());
+        start_broker(&mut self.nodes, node, command, &self.name_server, &options).unwrap();
     }
 
     pub fn run_name_server(&mut self, node: usize) {
-        let node = &mut self.nodes[node];
-        let mut command = command(&[]);
-        command.args(launch::name_server_args(&node.host, PORT)).arg("--tls=off");
-        node.spawn(command);
+        self.nodes[node].kill();
+        self.nodes[node].start_name_server(command(&[]), &["--tls=off"]).unwrap();
     }
 
     /// Returns an admin command with JSON output.
@@ -360,30 +325,17 @@ impl Cluster {
     /// Sets the clock offset and flush delay of the shim, a library that injects faults through
     /// `LD_PRELOAD`. Returns the environment variables that load it. The new values also affect
     /// running processes that have loaded it.
-    ///
-    /// `chaos-tests/src/disk/shim.rs` defines the layout of the control file. A process exits if
-    /// the layout does not match.
     pub fn shim(
-        &self,
+        &mut self,
         clock_ahead_seconds: i64,
         flush_delay_ms: u64,
     ) -> Vec<(&'static str, String)> {
-        let [library, control] = ["shim.so", "shim"].map(|name| self.dir.path().join(name));
-        if !library.exists() {
-            let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/shim/shim.c");
-            let mut compile = Command::new("cc");
-            compile.arg("-o").arg(&library).args([source, "-fPIC", "-shared", "-pthread", "-ldl"]);
-            assert!(compile.status().unwrap().success());
-        }
-        let mut bytes = vec![0_u8; 8192];
-        bytes[..8].copy_from_slice(b"RMQSHIM4");
-        bytes[16..24].copy_from_slice(&(clock_ahead_seconds * 1_000_000_000).to_le_bytes());
-        bytes[56..64].copy_from_slice(&flush_delay_ms.to_le_bytes());
-        // Overwrite without truncating, because running processes have the file memory-mapped.
-        let file = std::fs::File::options().create(true).truncate(false).write(true).open(&control);
-        file.unwrap().write_all(&bytes).unwrap();
-        let variables = [("LD_PRELOAD", library), ("RAFTMQ_SHIM_CONTROL", control)];
-        variables.map(|(name, path)| (name, path.display().to_string())).into()
+        let shim = self.shim.get_or_insert_with(|| Shim::create().unwrap());
+        let clocks =
+            Clocks { realtime_offset_ns: clock_ahead_seconds * 1_000_000_000, ..Clocks::default() };
+        shim.set(&Settings { clocks, sync_delay_ms: flush_delay_ms, ..Settings::default() })
+            .unwrap();
+        shim.environment().map(|(name, value)| (&*name.leak(), value)).into()
     }
 
     /// Sends a message to topic `t` through `node`, retrying until the send succeeds.
@@ -430,7 +382,7 @@ impl Drop for Cluster {
                 |line: &&str| ["WARN", "ERROR", "panicked"].iter().any(|word| line.contains(word));
             let problems: Vec<_> = log.lines().filter(is_problem).collect();
             for line in &problems[problems.len().saturating_sub(LINES_MAX)..] {
-                eprintln!("node {} at {}: {line}", node.id, node.host);
+                eprintln!("node {} at {}: {line}", node.id, node.host());
             }
         }
     }

@@ -4,9 +4,9 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use raftmq_chaos_tests::process::Process;
+use raftmq_test_cluster::process::Process;
 
-use crate::cluster::{Cluster, OutputExt, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, command, eventually};
 
 #[test]
 fn completions_and_man_pages_cover_subcommands() {

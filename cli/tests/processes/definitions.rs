@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::process::Output;
 
-use crate::cluster::{Cluster, OutputExt, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, command, eventually};
 use crate::groups::BrokerGroups;
 
 /// Runs a command with text output.

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use raftmq_proto::names::shell_quote;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, OutputExt, client, command, eventually, spawn};
+use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually, spawn};
 use crate::groups::BrokerGroups;
 
 /// Sends an HTTP request to the first node, and returns the status code and the JSON body.

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, OutputExt, client, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually};
 
 #[test]
 fn the_doctor_finds_a_follower_that_is_down() {
@@ -134,7 +134,7 @@ fn debug_bundle_covers_all_servers_names_missing_ones_and_has_no_secrets() {
     cluster.cli_env =
         vec![("RAFTMQ_ACCESS_KEY", "admin".to_owned()), ("RAFTMQ_SECRET_KEY", key.to_owned())];
     // A path that reads like a URL with credentials, which works without an object store.
-    cluster.nodes[0].dir = cluster.dir.path().join(format!("s3://id:{key}@bucket"));
+    cluster.nodes[0].site.data_directory = cluster.dir.path().join(format!("s3://id:{key}@bucket"));
     (0..3).for_each(|node| cluster.run(node));
     cluster.wait_for_voters(&[1, 2, 3]);
     let bundle = |cluster: &Cluster, name: &str| {
@@ -211,7 +211,7 @@ fn single_node_counts_corrupt_segments() {
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
     cluster.ok("topic create u");
-    let segment = cluster.nodes[0].dir.join("log/00000000000000000000.log");
+    let segment = cluster.nodes[0].site.data_directory.join("log/00000000000000000000.log");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[70] ^= 1;
     std::fs::write(segment, bytes).unwrap();
@@ -230,7 +230,7 @@ fn a_node_counts_the_segments_that_it_repairs() {
     cluster.ok("topic create t");
     cluster.ok("topic create u");
     let node = &cluster.nodes[cluster.leader()];
-    let segment = node.dir.join("log/00000000000000000000.log");
+    let segment = node.site.data_directory.join("log/00000000000000000000.log");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[70] ^= 1;
     std::fs::write(segment, bytes).unwrap();
@@ -244,7 +244,7 @@ fn node_reports_the_loss_of_its_commit_log() {
     let mut cluster = Cluster::start(3);
     let victim = cluster.follower();
     cluster.nodes[victim].stop();
-    std::fs::remove_dir_all(cluster.nodes[victim].dir.join("log")).unwrap();
+    std::fs::remove_dir_all(cluster.nodes[victim].site.data_directory.join("log")).unwrap();
     cluster.run(victim);
     eventually("the loss is logged", || {
         cluster.nodes[victim]

@@ -10,10 +10,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use raftmq_chaos_tests::direct::{DirectConsumer, DirectProducer};
-use raftmq_chaos_tests::process::{Logs, Process};
 use raftmq_client::{OutgoingMessage, ReceiveOptions};
 use raftmq_proto::v2::ClientType;
+use raftmq_test_cluster::process::{Logs, Process};
+use raftmq_workload::direct::{DirectConsumer, DirectProducer};
 
 use self::Outcome::{Exits, Runs, Skipped};
 use crate::binary::{Server, start_dev};
@@ -42,6 +42,7 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq migrate --from raftmq:*", Exits(0, "")),
     ("raftmq migrate --acl *", Exits(0, "converted 1 user")),
     ("raftmq migrate *", Runs("orders")),
+    ("raftmq verify --duration 5m *", Skipped("it takes minutes; chaos-tests runs --report")),
     ("raftmq mirror *", Runs("orders")),
     ("raftmq cluster drain-broker-group NAME --forget", Exits(1, "broker-a is running")),
     // The cluster is healthy. `catalog.rs` tests these commands after failures.
@@ -223,7 +224,7 @@ impl Fixture {
             output if output.status.success() => Ok(output),
             output => Err(output.err()),
         };
-        raftmq_chaos_tests::eventually_blocking(line, crate::cluster::TEST_TIMEOUT / 4, attempt)
+        raftmq_test_cluster::eventually_blocking(line, crate::cluster::TEST_TIMEOUT / 4, attempt)
             .unwrap()
     }
 

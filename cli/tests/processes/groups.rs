@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::TcpStream;
 
-use raftmq_chaos_tests::process::Process;
 use raftmq_proto::remoting::{Frame, codes};
+use raftmq_test_cluster::process::Process;
 use serde_json::Value;
 
 use crate::binary::remoting_request;
-use crate::cluster::{Cluster, OutputExt, client, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually};
 use crate::json::peeked_bodies;
 use crate::moves::{move_topic, wait_for_placement};
 

@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpStream};
 
-use raftmq_chaos_tests::launch;
 use raftmq_client::probe;
 use raftmq_proto::raftmq::DiscoverRequest;
 use raftmq_proto::raftmq::discovery_client::DiscoveryClient;
 use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_test_cluster::launch;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpSocket};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::amqp_client::{Client, message};
 use crate::binary::remoting_request;
-use crate::cluster::{Cluster, Node, OutputExt, PORT, command, eventually};
+use crate::cluster::{Cluster, Node, NodeExt, OutputExt, PORT, command, eventually};
 use crate::groups::wait_for_membership;
 
 /// The port of the listener `outside` on every server.
@@ -85,7 +85,7 @@ fn start() -> [Cluster; 3] {
     let [mut name_servers, mut a, mut b] = [1; 3].map(Cluster::new);
     let name_server = &mut name_servers.nodes[0];
     let mut run = command(&[]);
-    run.args(launch::name_server_args(&name_server.host, PORT));
+    run.args(launch::name_server_args(&name_server.host(), PORT));
     run.arg("--tls=off").arg(listener_option(name_server, ""));
     name_server.spawn(run);
     let remoting = format!("remoting_listen={}", a.nodes[0].address(REMOTING_PORT));

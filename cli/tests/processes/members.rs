@@ -10,7 +10,7 @@ use raftmq_client::{Route, probe};
 use raftmq_proto::remoting::{Frame, codes};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Node, OutputExt, command, eventually, spawn};
+use crate::cluster::{Cluster, Node, NodeExt, OutputExt, command, eventually, spawn};
 
 #[test]
 fn second_process_with_the_id_of_a_live_node_exits() {
@@ -47,7 +47,10 @@ fn assert_copy_exits(mut cluster: Cluster, voters: &[u64]) {
     cluster.nodes[victim].stop();
     let copied = Command::new("cp")
         .args(["-r", "--"])
-        .args([&cluster.nodes[victim].dir, &cluster.nodes[copy].dir])
+        .args([
+            &cluster.nodes[victim].site.data_directory,
+            &cluster.nodes[copy].site.data_directory,
+        ])
         .status();
     assert!(copied.unwrap().success());
     cluster.run(victim);
@@ -214,7 +217,8 @@ fn removal_that_would_lose_the_quorum_is_rejected() {
     // With a truncated log, the node must exit instead of waiting to fetch the missing entries from
     // the removed nodes, although its `members` setting still lists them.
     cluster.nodes[leader].kill();
-    let segments = std::fs::read_dir(cluster.nodes[leader].dir.join("log")).unwrap();
+    let segments =
+        std::fs::read_dir(cluster.nodes[leader].site.data_directory.join("log")).unwrap();
     let segments = segments.map(|file| file.unwrap().path());
     let newest =
         segments.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max();
@@ -389,7 +393,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     assert!(response.starts_with("HTTP/1.0 503"), "{response}");
     assert!(response.contains("fetching missing data: "), "{response}");
 
-    let staged = cluster.nodes[node].dir.join("log");
+    let staged = cluster.nodes[node].site.data_directory.join("log");
     let kept_bytes = eventually("a whole segment has arrived", || {
         let sizes = std::fs::read_dir(&staged)
             .ok()?
@@ -532,7 +536,7 @@ fn bootstrap_with_crashes(delay_ms: u64) {
     std::thread::sleep(Duration::from_millis(delay_ms));
     // The node that creates the group loses its disk, and a second node crashes.
     cluster.nodes[0].kill();
-    std::fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+    std::fs::remove_dir_all(&cluster.nodes[0].site.data_directory).unwrap();
     cluster.run(0);
     cluster.nodes[1].kill();
     cluster.run(1);
@@ -587,7 +591,7 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
     // The real group is recreated at the same address.
     stray.nodes[0].stop();
     real.nodes[0].kill();
-    std::fs::remove_dir_all(&real.nodes[0].dir).unwrap();
+    std::fs::remove_dir_all(&real.nodes[0].site.data_directory).unwrap();
     real.run(0);
     eventually("a new cluster is founded", || {
         (real.cli("topic create t").code() == 0).then_some(())

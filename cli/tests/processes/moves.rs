@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use raftmq_chaos_tests::direct::{DirectConsumer, DirectProducer, Transaction};
-use raftmq_chaos_tests::process::Process;
 use raftmq_client::{Admin, OutgoingMessage, PullOptions, ReceiveOptions};
 use raftmq_proto::raftmq::{ListMovesRequest, MovePhase, TopicMove};
 use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::rpc;
 use raftmq_proto::v2::{ClientType, LiteSubscriptionAction, SystemProperties};
+use raftmq_test_cluster::process::Process;
+use raftmq_workload::direct::{DirectConsumer, DirectProducer, Transaction};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::binary::remoting_request;
 use crate::catalog::copy_data;
-use crate::cluster::{Cluster, OutputExt, client, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, client, eventually};
 use crate::groups::{BrokerGroups, field_values, topics, wait_for_membership};
 use crate::json::{listed_lag, stored_parts};
 use crate::wait::wait_for;
@@ -351,7 +351,8 @@ fn move_copies_messages_from_tiered_storage() {
     a.ok("topic create t --type fifo --broker-groups b");
     let ids = fill(b, "t", 30);
     eventually("only the active segment is local", || {
-        let files = std::fs::read_dir(b.nodes[0].dir.join("log")).unwrap().flatten();
+        let files =
+            std::fs::read_dir(b.nodes[0].site.data_directory.join("log")).unwrap().flatten();
         let segments = files.filter(|file| file.file_name().to_string_lossy().ends_with(".log"));
         (segments.count() == 1).then_some(())
     });

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use raftmq_proto::metric_help;
 
-use crate::cluster::{Cluster, Node, eventually};
+use crate::cluster::{Cluster, Node, NodeExt, eventually};
 
 /// Text that only Rust's `Debug` output or openraft's lines contain.
 const DEBUG_MARKS: [&str; 7] = ["Some(", "=None", "Ok(", "Err(", " { ", "=[", "openraft"];
@@ -37,7 +37,7 @@ fn count_lines(node: &Node, texts: &[&str]) -> usize {
 }
 
 fn wait_for_line(node: &Node, texts: &[&str]) {
-    let description = format!("{} logs {texts:?}", node.host);
+    let description = format!("{} logs {texts:?}", node.host());
     eventually(&description, || (count_lines(node, texts) > 0).then_some(()));
 }
 

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
 use futures::{StreamExt, stream};
-use raftmq_chaos_tests::disk::shim::{Settings, Shim};
-use raftmq_chaos_tests::launch;
 use raftmq_proto::remoting::{Frame, codes};
+use raftmq_test_cluster::launch;
+use raftmq_test_cluster::shim::{Settings, Shim};
 use raftmq_transport::{Authority, IssuedCertificate};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use self::requests::{Generator, Subject};
 use self::transport::{Outcome, Request, connector, credentials, http, remoting};
-use crate::cluster::{Cluster, Node, PORT, TEST_TIMEOUT, command, eventually};
+use crate::cluster::{Cluster, Node, NodeExt, PORT, TEST_TIMEOUT, command, eventually};
 use crate::wait::wait_for;
 
 const BROKER_GROUPS: [&str; 2] = ["a", "b"];
@@ -82,7 +82,7 @@ impl Servers {
             .map(|env| [env, vec![bootstrap_user.clone()]].concat());
 
         let mut start = command(&[]);
-        start.args(launch::name_server_args(&name_server.nodes[0].host, PORT));
+        start.args(launch::name_server_args(&name_server.nodes[0].host(), PORT));
         start.envs(tls_env("name-server", &authority.issue_name_server(&[]).unwrap()));
         name_server.nodes[0].spawn(start);
         let mut groups = [Cluster::new(3), Cluster::new(1)];
@@ -429,8 +429,11 @@ async fn no_request_reaches_the_resources_of_another_user_at_any_node() {
             })
             .await;
         }
-        let hang =
-            Settings { path: lagging.node.dir.join("log"), sync_hang: true, ..Settings::default() };
+        let hang = Settings {
+            path: lagging.node.site.data_directory.join("log"),
+            sync_hang: true,
+            ..Settings::default()
+        };
         shims[lagging_index].set(&hang).unwrap();
         let removed = json!({ "removed": ["Topic:victim-*", "Group:victim-*"] });
         as_admin(leader.node, "POST /v1/users/revoked/policies", removed).await;

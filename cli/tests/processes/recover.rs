@@ -10,7 +10,7 @@ use raftmq_raft_store::commit_log::inspect::inspect;
 use raftmq_raft_store::state::StateStore;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, OutputExt, client, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, client, eventually};
 use crate::json::stored_parts;
 
 /// Broker options under which a few MiB of messages trigger retention.
@@ -138,7 +138,7 @@ pub fn copy(from: &Path, to: &Path) {
 fn one_corrupt_entry_loses_one_message_and_the_sources_stay_unchanged() {
     let mut cluster = start(1, &[]);
     cluster.nodes[0].stop();
-    let data = cluster.nodes[0].dir.clone();
+    let data = cluster.nodes[0].site.data_directory.clone();
     let original = cluster.dir.path().join("original");
     let index = corrupt(&data, "order-2");
     copy(&data, &original);
@@ -190,8 +190,9 @@ fn recovery_keeps_the_entries_after_a_corrupt_unapplied_entry() {
     let mut cluster = start(1, &[]);
     // Kill the node, so that its state store is not flushed and the messages exist only in the log.
     cluster.nodes[0].kill();
-    let index = corrupt(&cluster.nodes[0].dir, "order-2");
-    let recover = format!("cluster recover --data-dir {}", cluster.nodes[0].dir.display());
+    let index = corrupt(&cluster.nodes[0].site.data_directory, "order-2");
+    let recover =
+        format!("cluster recover --data-dir {}", cluster.nodes[0].site.data_directory.display());
     let report = cluster.ok(&recover);
     assert_eq!(report["unknown_entries"], json!([{"first_index": index, "last_index": index}]));
     cluster.ok(&format!("{} --allow-data-loss", execute_command(&recover, &report)));
@@ -208,7 +209,7 @@ fn recovery_keeps_the_entries_after_a_corrupt_unapplied_entry() {
 fn corrupt_first_entry_does_not_prevent_a_recovery_without_a_state_store() {
     let mut cluster = start(1, &[]);
     cluster.nodes[0].kill();
-    let data = cluster.nodes[0].dir.clone();
+    let data = cluster.nodes[0].site.data_directory.clone();
     assert_eq!(corrupt(&data, &cluster.nodes[0].peer()), 0, "the first entry lists the members");
     std::fs::remove_dir_all(data.join("state")).unwrap();
     let recover = format!("cluster recover --data-dir {}", data.display());
@@ -226,7 +227,7 @@ fn trimmed_log_without_a_state_store_needs_a_backup() {
         (cluster.status_of(0)?["message_first_index"].as_u64() > Some(0)).then_some(())
     });
     cluster.nodes[0].stop();
-    let data = &cluster.nodes[0].dir;
+    let data = &cluster.nodes[0].site.data_directory;
     for name in ["state", "snapshots"] {
         std::fs::remove_dir_all(data.join(name)).unwrap();
     }
@@ -247,7 +248,8 @@ fn recovered_group_asks_for_the_old_folder_before_its_first_tiering_round() {
         (cluster.status_of(0)?["message_first_index"].as_u64() > Some(0)).then_some(())
     });
     cluster.nodes[0].stop();
-    let recover = format!("cluster recover --data-dir {}", cluster.nodes[0].dir.display());
+    let recover =
+        format!("cluster recover --data-dir {}", cluster.nodes[0].site.data_directory.display());
     cluster.ok(&execute_command(&recover, &cluster.ok(&recover)));
     cluster.options = vec![tiered_storage_url, "--retention-check-interval=1h".to_owned()];
     cluster.run(0);
@@ -269,14 +271,14 @@ fn recovery_merges_intact_entries_from_corrupt_sources() {
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     let mut recover = format!("cluster recover --backup {}", backup_dir.display());
     for (node, body) in [(0, "order-5"), (1, "order-6")] {
-        let data = &cluster.nodes[node].dir;
+        let data = &cluster.nodes[node].site.data_directory;
         corrupt(data, body);
         corrupt(data, "order-1");
         std::fs::remove_dir_all(data.join("state")).unwrap();
         recover += &format!(" --data-dir {}", data.display());
     }
     let node = cluster.add(4);
-    recover += &format!(" --into {}", cluster.nodes[node].dir.display());
+    recover += &format!(" --into {}", cluster.nodes[node].site.data_directory.display());
     let report = cluster.ok(&recover);
     assert_eq!(report["is_damaged"], false, "{report}");
     cluster.ok(&execute_command(&recover, &report));
@@ -295,7 +297,8 @@ fn an_accepted_loss_removes_messages_and_timers_and_the_group_continues() {
     cluster.ok("topic create large");
     fill(&cluster, "large");
     cluster.nodes[0].stop();
-    let indexes = ["order-2", "price-1"].map(|body| corrupt(&cluster.nodes[0].dir, body));
+    let indexes =
+        ["order-2", "price-1"].map(|body| corrupt(&cluster.nodes[0].site.data_directory, body));
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
 
@@ -329,7 +332,8 @@ fn node_with_a_diverged_state_store_rebuilds_it() {
     let sent = messages(&cluster, "orders");
     let diverged = cluster.follower();
     cluster.nodes[diverged].stop();
-    let store = StateStore::open(&cluster.nodes[diverged].dir.join("state")).unwrap();
+    let store =
+        StateStore::open(&cluster.nodes[diverged].site.data_directory.join("state")).unwrap();
     let mut batch = store.batch(store.applied().state_hash);
     // Make the state diverge by deleting the key range that holds the index entries of all queues.
     batch.delete_range(&[3], &[4]);
@@ -351,12 +355,12 @@ fn an_older_copy_of_a_data_directory_rejoins_as_a_learner() {
     let mut cluster = start(3, &[]);
     let node = cluster.follower();
     let older = cluster.dir.path().join("older");
-    let data = cluster.nodes[node].dir.clone();
+    let data = cluster.nodes[node].site.data_directory.clone();
     cluster.nodes[node].stop();
     copy(&data, &older);
     let memberships = |cluster: &Cluster| {
         let mut count = 0;
-        let log = cluster.nodes[cluster.leader()].dir.join("log");
+        let log = cluster.nodes[cluster.leader()].site.data_directory.join("log");
         inspect(&log, |entry| count += u32::from(entry.kind == FrameKind::Membership)).unwrap();
         count
     };
@@ -385,7 +389,7 @@ fn an_older_copy_of_a_data_directory_rejoins_as_a_learner() {
 #[test]
 fn copy_from_before_the_group_grew_does_not_lead_alone() {
     let mut cluster = start(1, &[]);
-    let data = cluster.nodes[0].dir.clone();
+    let data = cluster.nodes[0].site.data_directory.clone();
     let older = cluster.dir.path().join("older");
     cluster.nodes[0].stop();
     copy(&data, &older);

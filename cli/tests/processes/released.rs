@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use raftmq_chaos_tests::launch;
+use raftmq_test_cluster::launch;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::amqp_client::{Client, Reader, grouped_message, message};
-use crate::cluster::{Cluster, PORT, client, command, eventually};
+use crate::cluster::{Cluster, NodeExt, PORT, client, command, eventually};
 use crate::json::stored_parts;
 use crate::recover::messages;
 
@@ -34,7 +34,7 @@ fn tar(action: &str, archive: &Path, directory: &Path, extra_args: &[&str]) {
 /// Returns a stopped single-node broker group whose messages never expire, however old they are.
 fn stopped_node() -> Cluster {
     let mut cluster = Cluster::new(1);
-    cluster.nodes[0].dir = cluster.dir.path().join("data");
+    cluster.nodes[0].site.data_directory = cluster.dir.path().join("data");
     let tier = format!("--tiered-storage-url={}", cluster.dir.path().join("tier").display());
     cluster.options = vec!["--retention=0".to_owned(), tier];
     cluster
@@ -222,7 +222,14 @@ fn write_archive(archive: &Path) {
     let binary = std::env::var_os("SERVER_BINARY").unwrap_or(env!("CARGO_BIN_EXE_raftmq").into());
     let node = &mut cluster.nodes[0];
     let mut broker = Command::new(binary);
-    broker.args(launch::broker_args(1, &node.dir, &node.host, PORT, &[(1, node.peer())], ""));
+    broker.args(launch::broker_args(
+        1,
+        &node.site.data_directory,
+        &node.host(),
+        PORT,
+        &[(1, node.peer())],
+        "",
+    ));
     broker.args(["--segment-size=4KiB", "--local-retention=0", "--retention-check-interval=200ms"]);
     broker.args(&cluster.options);
     node.spawn(broker);

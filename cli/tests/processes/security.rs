@@ -6,7 +6,6 @@ use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-use raftmq_chaos_tests::launch;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::discovery_client::DiscoveryClient;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
@@ -16,12 +15,13 @@ use raftmq_proto::signature::Credentials;
 use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_test_cluster::launch;
 use raftmq_transport::{ConnectionInfo, Listener, Role, Tls};
 use serde_json::Value;
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status};
 
-use crate::cluster::{Cluster, OutputExt, PORT, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, PORT, command, eventually};
 use crate::groups::BrokerGroups;
 use crate::json::peeked_bodies;
 
@@ -119,7 +119,7 @@ fn name_server_certificate_grants_no_broker_or_operator_access() {
     let mut cluster = Cluster::new(1);
     let certificates = Certificates::create(&cluster);
     let mut name_servers = Cluster::new(1);
-    let host = name_servers.nodes[0].host.clone();
+    let host = name_servers.nodes[0].host();
     let error = certificates.name_server("node", &host).output().unwrap().err();
     assert!(error.contains("identifies a broker, but this server is a name server"), "{error}");
     name_servers.nodes[0].spawn(certificates.name_server("namesrv", &host));
@@ -161,7 +161,7 @@ fn commands_verify_the_nodes_that_a_tls_name_server_lists() {
     let mut cluster = Cluster::new(1);
     let mut name_servers = Cluster::new(1);
     let certificates = Certificates::create(&cluster);
-    let start = certificates.name_server("namesrv", &name_servers.nodes[0].host);
+    let start = certificates.name_server("namesrv", &name_servers.nodes[0].host());
     name_servers.nodes[0].spawn(start);
     let name_server = name_servers.nodes[0].client();
     cluster.name_server.clone_from(&name_server);
@@ -325,7 +325,7 @@ fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
     let mut name_servers = Cluster::new(1);
     let name_server_node = &mut name_servers.nodes[0];
     let name_server = name_server_node.client();
-    let mut start = certificates.name_server("namesrv", &name_server_node.host);
+    let mut start = certificates.name_server("namesrv", &name_server_node.host());
     start.arg(allow_plaintext);
     name_server_node.spawn(start);
     cluster.name_server.clone_from(&name_server);
@@ -414,7 +414,7 @@ fn restart_weakens_neither_authentication_nor_retention() {
 fn recovery_key_creates_one_user() {
     let mut cluster = start_with_bootstrap_user();
     let key = "k".repeat(32);
-    std::fs::write(cluster.nodes[0].dir.join("recovery-key"), &key).unwrap();
+    std::fs::write(cluster.nodes[0].site.data_directory.join("recovery-key"), &key).unwrap();
     cluster.cli_env = vec![("RAFTMQ_BOOTSTRAP_USER", "recovery:a-wrong-key".to_owned())];
     assert!(!cluster.cli("user create intruder --super").status.success());
 
@@ -466,7 +466,7 @@ fn audit_log_records_changes_and_rejections_but_no_secrets() {
     }
 
     // The node's files contain secret keys, so other local users must not have access.
-    for file in std::fs::read_dir(&cluster.nodes[0].dir).unwrap() {
+    for file in std::fs::read_dir(&cluster.nodes[0].site.data_directory).unwrap() {
         let file = file.unwrap();
         assert_eq!(file.metadata().unwrap().mode() & 0o007, 0, "{file:?}");
     }

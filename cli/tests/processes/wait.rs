@@ -9,5 +9,5 @@ pub async fn wait_for<T>(
     mut attempt: impl AsyncFnMut() -> Result<T, String>,
 ) -> T {
     let attempt = async || attempt().await.map_err(|text| std::io::Error::other(text).into());
-    raftmq_chaos_tests::eventually(description, TEST_TIMEOUT, attempt).await.unwrap()
+    raftmq_test_cluster::eventually(description, TEST_TIMEOUT, attempt).await.unwrap()
 }

@@ -4,10 +4,10 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use raftmq_chaos_tests::process::Process;
+use raftmq_test_cluster::process::Process;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, OutputExt, client, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually};
 use crate::groups::BrokerGroups;
 use crate::json::listed_lag;
 

@@ -1,23 +1,13 @@
-{{- /* `helm test` sends one message to each broker group and receives it. */}}
+{{- /* `helm test` runs `raftmq verify` against all broker groups. */}}
 {{- define "raftmq.test" -}}
-raftmq cluster status
-# Exit code 5 means that the resource already exists.
-raftmq group create helm-test || [ $? = 5 ]
-again() { tries=$((tries + 1)); [ $tries -lt 100 ]; }
-{{- range $group, $broker := include "raftmq.brokerGroups" . | fromJson }}
-tries=0 received= topic=helm-test-{{ $group }}
-# A new broker group gets no existing topic, so each has its own. It may still be joining the cluster.
-until raftmq topic create "$topic" --broker-groups {{ $group }} || [ $? = 5 ]; do again; done
-read -r body < /proc/sys/kernel/random/uuid
-# Sends directly to this broker group. The receive uses the name servers, which learn of a new topic
-# slightly later.
-until raftmq message send "$topic" "$body" --endpoint {{ $broker.name }}-1:8081; do again; done
-# The topic may still contain messages from an interrupted test.
-until case $received in *"$body"*) ;; *) false ;; esac; do
-  received=$(raftmq message receive "$topic" --group helm-test) || again
-done
-echo "broker group {{ $group }} delivered the test message"
+tries=0
+{{- range $group, $_ := include "raftmq.brokerGroups" . | fromJson }}
+# A new broker group may still be joining the cluster, and would then be left out.
+until (
+{{ include "raftmq.checkJoined" $group }}
+); do tries=$((tries + 1)); [ $tries -lt 1000 ]; done
 {{- end }}
+exec raftmq verify --duration 10s --rate 40
 {{- end }}
 {{- $scope := dict "root" $ "component" "test" }}
 {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation" }}

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use raftmq_test_cluster::cluster::Cluster;
+use raftmq_test_cluster::must;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
@@ -23,8 +25,6 @@ use tokio_util::sync::CancellationToken;
 use self::input::{AfterWrite, Input};
 use super::kernel::MemoryWatch;
 use super::{Effect, Testbed};
-use crate::cluster::Cluster;
-use crate::must;
 
 /// The maximum allowed memory growth of a server.
 const GROWTH_BYTES_MAX: u64 = 200 << 20;

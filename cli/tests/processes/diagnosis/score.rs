@@ -12,12 +12,14 @@ use std::io::Write;
 use std::process::Stdio;
 use std::time::Duration;
 
-use raftmq_chaos_tests::eventually_blocking;
-use raftmq_chaos_tests::process::Process;
 use raftmq_state::command::TEST_FEATURE_LEVEL;
+use raftmq_test_cluster::eventually_blocking;
+use raftmq_test_cluster::process::Process;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Node, OutputExt, TEST_TIMEOUT, client, command, eventually};
+use crate::cluster::{
+    Cluster, Node, NodeExt, OutputExt, TEST_TIMEOUT, client, command, eventually,
+};
 
 const CORRECT_MIN: usize = 18;
 /// The time limit for diagnosing a fault. The slowest case waits for a redelivery, which takes the

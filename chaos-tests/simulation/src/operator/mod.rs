@@ -1,0 +1,6 @@
+//! The actions of the operator.
+
+pub mod catalog;
+pub mod definitions;
+pub mod moves;
+pub mod recovery;
