@@ -25,13 +25,7 @@ impl Fixture {
             environment: vec![("RAFTMQ_PLANTED_BUG".to_owned(), name.to_owned())],
             ..ServerPlacement::loopback(&directory, server)
         };
-        let cluster = Cluster::start_at(
-            &directory,
-            ClusterSize::default(),
-            &["--auto-create-topics=true"],
-            site,
-        )
-        .await?;
+        let cluster = Cluster::start_at(&directory, ClusterSize::default(), &[], site).await?;
         cluster.wait_for_routes(1).await?;
         Ok(Self { cluster, directory })
     }
@@ -64,6 +58,14 @@ impl Fixture {
     }
 }
 
+async fn wait_for_failed_send(verify: &Process) -> Result<()> {
+    eventually("a failed send", TIMEOUT, async || {
+        ensure!(!verify.log_tail().trim_end().ends_with(" 0 failed sends"));
+        Ok(())
+    })
+    .await
+}
+
 /// Checks the exit code, and returns the totals of the report.
 async fn totals(process: &mut Process, code: i32) -> Result<Value> {
     let status = process.wait_for_exit(TIMEOUT).await?;
@@ -83,11 +85,7 @@ async fn passes_while_the_leader_is_killed_and_deletes_only_its_topics() -> Resu
     let during = fixture.cluster.inventory().await?;
     assert_eq!(during.len(), before.len() + 2 * 8, "{during:?}");
     fixture.kill_leader().await?;
-    eventually("a failed send", TIMEOUT, async || {
-        ensure!(!verify.log_tail().trim_end().ends_with(" 0 failed sends"));
-        Ok(())
-    })
-    .await?;
+    wait_for_failed_send(&verify).await?;
     verify.signal("INT")?;
     let totals = totals(&mut verify, 0).await?;
     assert_eq!(totals["lost"], 0, "{totals}");
@@ -95,6 +93,29 @@ async fn passes_while_the_leader_is_killed_and_deletes_only_its_topics() -> Resu
     assert_eq!(fixture.cluster.inventory().await?, before);
     let page = std::fs::read_to_string(fixture.directory.join("report/report.html"))?;
     assert!(page.contains("broker-b node 1 leads"), "{page}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn topic_that_rejects_sends_until_the_end_is_no_pass() -> Result<()> {
+    let fixture = Fixture::start("read-only").await?;
+    let mut verify = fixture.verify("--duration 10m --rate 20 --recovery-timeout 15s").await?;
+    let inventory = fixture.cluster.inventory().await?;
+    let topic = inventory
+        .iter()
+        .filter_map(|line| line.strip_prefix("topic "))
+        .find(|name| name.ends_with("-plain"));
+    let mut update = paths::command()?;
+    update.args(["topic", "update"]).args(topic).args([
+        "--permission=read-only",
+        "--endpoint",
+        &fixture.cluster.endpoint(),
+    ]);
+    ensure!(update.output()?.status.success());
+    wait_for_failed_send(&verify).await?;
+    verify.signal("INT")?;
+    let totals = totals(&mut verify, 4).await?;
+    assert!(totals["unacknowledged"].as_u64() > Some(0), "{totals}");
     Ok(())
 }
 

@@ -75,7 +75,7 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
         findings.push(abort_finding(&error));
     }
     if !failures.all().is_empty() {
-        let note = "an official client failed";
+        let note = "a client failed";
         findings.push(Finding::new("clients", Verdict::Fail, failures.all(), note));
     }
     let run = Run::new(
@@ -179,6 +179,7 @@ impl Runner<'_> {
         }
         let admin = Admin::new(cluster.admin_addresses());
         Context {
+            endpoints: cluster.endpoints(),
             admin_addresses: cluster.admin_addresses(),
             brokers: cluster.client_addresses(),
             broker_groups,
@@ -187,7 +188,7 @@ impl Runner<'_> {
             sends_may_fail: self.drill.expectations().sends_may_fail,
             failures: self.failures.clone(),
             directory: self.options.directory.clone(),
-            ..Context::new(self.recorder.clone(), cluster.endpoints(), admin, self.options.seed)
+            ..Context::new(self.recorder.clone(), admin, self.options.seed)
         }
     }
 

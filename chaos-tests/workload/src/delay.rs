@@ -113,7 +113,7 @@ impl PendingMessages {
 async fn send_all(Delay { topic, rate_per_s }: Delay, context: Context, pending: PendingMessages) {
     let pace = Arc::new(Pacer::new(&context, rate_per_s));
     let mut senders = JoinSet::new();
-    for number in 0..SENDERS as u64 {
+    for number in 0..context.concurrency(rate_per_s, SENDERS) as u64 {
         let Some((sender, _)) = Sender::start(&context, &topic) else { return };
         let random = ChaCha8Rng::seed_from_u64(context.seed ^ (number << 8) ^ 8);
         senders.spawn(send(sender, pace.clone(), random, pending.clone()));
@@ -121,7 +121,11 @@ async fn send_all(Delay { topic, rate_per_s }: Delay, context: Context, pending:
     while senders.join_next().await.is_some() {}
     // Wait for the outstanding deliveries. Otherwise a message could become due after the chaos
     // test has found the backlog empty and stopped the consumers.
-    let timeout = Duration::from_millis(DELAY_MS_MAX) + DELIVERY_TIMEOUT;
+    let timeout = if context.is_adversarial() {
+        Duration::from_millis(DELAY_MS_MAX) + DELIVERY_TIMEOUT
+    } else {
+        Duration::from_millis(COOPERATIVE_DELAY_MS_MAX + DELAY_MS_MIN)
+    };
     let all_delivered = async {
         while !pending.is_empty() {
             tokio::time::sleep(RETRY_BACKOFF).await;

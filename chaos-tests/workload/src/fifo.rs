@@ -38,7 +38,7 @@ const POISONED_GROUPS: usize = 3;
 const POISON_ATTEMPTS: u32 = 3;
 
 const QUEUES: u32 = 4;
-/// The number of message groups. Each has one producer.
+/// The largest number of message groups. Each has one producer.
 const MESSAGE_GROUPS: usize = 12;
 /// The number of consumers in the group.
 const MEMBERS: u64 = 6;
@@ -105,12 +105,14 @@ impl Workload for Fifo {
 
     fn start(&self, context: &Context) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        for number in 0..MESSAGE_GROUPS {
+        // The order is tested only if a message has a successor before its retry is due.
+        let message_groups = context.concurrency(self.rate_per_s, MESSAGE_GROUPS);
+        for number in 0..message_groups {
             let message_group = format!("g{number}");
             let kind = MessageKind::Fifo { message_group: message_group.clone() };
             let names = (self.topic.clone(), message_group);
             let producing =
-                produce(names, kind, self.rate_per_s / MESSAGE_GROUPS as f64, context.clone());
+                produce(names, kind, self.rate_per_s / message_groups as f64, context.clone());
             tasks.spawn(context.sending.track_future(producing));
         }
         for number in 0..MEMBERS {
@@ -199,7 +201,7 @@ pub(super) async fn process_batch(
             }
         } else if is_adversarial && attempt == 1 && random.random_bool(0.02) {
             false
-        } else if attempt == 1 && random.random_bool(0.03) {
+        } else if attempt == 1 && random.random_bool(if is_adversarial { 0.03 } else { 0.1 }) {
             member.change_invisible(&mut delivery, RETRY_DELAY).await;
             false
         } else {

@@ -5,13 +5,15 @@
 
 use std::sync::Arc;
 
+use futures::future::join_all;
 use raftmq_client::OutgoingMessage;
+use raftmq_history::MessageKind;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
 use super::member::Member;
-use super::sender::LibrarySender;
+use super::sender::{LibrarySender, Sender};
 use super::{Context, Pacer, Workload};
 
 /// The maximum number of receives in flight.
@@ -65,6 +67,9 @@ impl Workload for Queue {
 }
 
 pub(super) async fn send_all(queue: Queue, context: Context) {
+    if !context.is_adversarial() {
+        return send_until_acknowledged(&queue, &context).await;
+    }
     let Some(producer) = LibrarySender::start(&context, &queue.topic).await else { return };
     let pace = Arc::new(Pacer::new(&context, queue.rate_per_s));
     let mut senders = JoinSet::new();
@@ -73,6 +78,19 @@ pub(super) async fn send_all(queue: Queue, context: Context) {
         senders.spawn(send(producer.fork(), queue.clone(), pace.clone(), random));
     }
     while senders.join_next().await.is_some() {}
+}
+
+/// Retries each send until it succeeds. The library's producer gives up after a few attempts.
+async fn send_until_acknowledged(queue: &Queue, context: &Context) {
+    let Some((first, _checks)) = Sender::start(context, &queue.topic) else { return };
+    let pace = &Pacer::new(context, queue.rate_per_s);
+    let senders = (0..context.concurrency(queue.rate_per_s, queue.senders)).map(|_| first.fork());
+    join_all(senders.map(|sender| async move {
+        while let Some(number) = pace.tick(&context.stop).await {
+            sender.send(&format!("{}-{number}", queue.topic), &MessageKind::Normal).await;
+        }
+    }))
+    .await;
 }
 
 async fn send(producer: LibrarySender, queue: Queue, pace: Arc<Pacer>, mut random: ChaCha8Rng) {
@@ -88,7 +106,7 @@ async fn send(producer: LibrarySender, queue: Queue, pace: Arc<Pacer>, mut rando
 pub(super) async fn receive_all(queue: Queue, context: Context) {
     let Some(first) = Member::join(&context, &queue.topic, &queue.topic) else { return };
     let mut members = JoinSet::new();
-    for number in 0..RECEIVERS {
+    for number in 0..context.concurrency(queue.rate_per_s, RECEIVERS as usize) as u64 {
         let random = ChaCha8Rng::seed_from_u64(context.seed ^ (number << 8) ^ 1);
         members.spawn(receive(first.fork(), queue.abandon_probability, random));
     }

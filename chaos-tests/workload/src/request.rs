@@ -70,8 +70,8 @@ pub struct RequestError {
     /// Whether the request definitely had no effect.
     pub(crate) had_no_effect: bool,
     /// The status code, if the request was a single attempt to which a broker responded.
-    code: Option<Code>,
-    text: String,
+    pub(crate) code: Option<Code>,
+    pub(crate) text: String,
 }
 
 impl RequestError {

@@ -17,7 +17,7 @@ use crate::direct::DirectProducer;
 
 /// The delay before a failed request is retried.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
-/// The time for which a send is still retried after the workload stops.
+/// The time for which an adversarial producer still retries a send after the workload stops.
 const FINAL_SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before retrying the start of a producer that found no broker.
 const START_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -51,7 +51,7 @@ impl Sender {
     }
 
     /// Sends a message and retries with the same id until it is acknowledged. Returns the id and
-    /// the response, or `None` if retries still fail `FINAL_SEND_TIMEOUT` after the workload stops.
+    /// the response, or `None` if the producer gives up after `FINAL_SEND_TIMEOUT`.
     pub(super) async fn send(
         &self,
         value: &str,
@@ -63,6 +63,7 @@ impl Sender {
         // later, so their responses have none.
         let has_offset = matches!(kind, MessageKind::Fifo { .. } | MessageKind::Lite { .. });
         let mut stopped_at = None;
+        let mut attempts = 0;
         loop {
             let request = self.attempt(&mut message, kind);
             let recorded = self.context.record(self.process, request, |result| {
@@ -75,12 +76,19 @@ impl Sender {
             if let Ok(entry) = recorded.await {
                 return Some((id, entry));
             }
-            if self.context.stop.is_cancelled()
+            if self.context.is_adversarial()
+                && self.context.stop.is_cancelled()
                 && stopped_at.get_or_insert_with(Instant::now).elapsed() > FINAL_SEND_TIMEOUT
             {
                 return None;
             }
-            self.context.back_off().await;
+            attempts += 1;
+            // The first retries try the other brokers.
+            if attempts < self.context.brokers.len() {
+                tokio::time::sleep(RETRY_BACKOFF).await;
+            } else {
+                self.context.back_off().await;
+            }
         }
     }
 

@@ -168,7 +168,7 @@ async fn send_all(Transactions { topic, rate_per_s }: Transactions, context: Con
     }
     let pace = Arc::new(Pacer::new(&context, rate_per_s));
     let mut senders = JoinSet::new();
-    for number in 0..SENDERS {
+    for number in 0..context.concurrency(rate_per_s, SENDERS) {
         let random = ChaCha8Rng::seed_from_u64(context.seed ^ ((number as u64) << 8) ^ 9);
         senders.spawn(send(producers[number % PRODUCERS].fork(), random, pace.clone()));
     }

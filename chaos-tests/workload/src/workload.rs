@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use raftmq_client::Admin;
 use raftmq_history::Action;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2::MessageType;
+use raftmq_proto::v2::{Code, MessageType};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -49,7 +49,7 @@ pub struct Context {
     pub sending: TaskTracker,
     /// Whether the faults may last long enough for a send of an official client to fail.
     pub sends_may_fail: bool,
-    /// The failures of the client processes that workloads run.
+    /// The failures that keep a client from running.
     pub failures: Failures,
     /// The directory for the workloads' files.
     pub directory: PathBuf,
@@ -67,11 +67,11 @@ pub enum Behavior {
 }
 
 impl Context {
-    /// Creates the context of a cooperative run, which knows no broker's address yet.
-    pub fn new(recorder: Recorder, endpoints: Vec<String>, admin: Admin, seed: u64) -> Self {
+    /// Creates the context of a cooperative run, which knows no server's address yet.
+    pub fn new(recorder: Recorder, admin: Admin, seed: u64) -> Self {
         Self {
             recorder,
-            endpoints,
+            endpoints: Vec::new(),
             admin,
             admin_addresses: Vec::new(),
             brokers: Vec::new(),
@@ -93,9 +93,15 @@ impl Context {
         self.behavior == Behavior::Adversarial
     }
 
+    /// Returns the number of concurrent requests for a rate, at most `max`. Each retries during an
+    /// outage, so cooperative clients use only as many as the rate needs.
+    pub(crate) fn concurrency(&self, rate_per_s: f64, max: usize) -> usize {
+        if self.is_adversarial() { max } else { ((rate_per_s / 2.0).ceil() as usize).min(max) }
+    }
+
     /// Waits before a failed request is retried.
     pub(crate) async fn back_off(&self) {
-        let delay_ms = if self.is_adversarial() { 50 } else { 250 };
+        let delay_ms = if self.is_adversarial() { 50 } else { 500 };
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
     }
 
@@ -107,7 +113,15 @@ impl Context {
         request: impl Future<Output = Result<T, E>>,
         action: impl Fn(Option<&Result<T, RequestError>>) -> Action,
     ) -> Result<T, RequestError> {
-        crate::record(&(&self.recorder, process), request, action, |_| None).await
+        let result = crate::record(&(&self.recorder, process), request, action, |_| None).await;
+        if let Err(error) = &result
+            && error.code == Some(Code::Unauthorized)
+        {
+            // No retry can succeed, so the run ends.
+            self.failures.record(error.text.clone());
+            self.end.cancel();
+        }
+        result
     }
 }
 

@@ -114,22 +114,24 @@ pub(crate) async fn run(args: VerifyArgs) -> Result<(), Failure> {
         .collect();
     let recorder =
         args.report.as_deref().map_or_else(|| Ok(Recorder::in_memory()), create_recorder)?;
-    // Routes come from the brokers, because --admin may select another cluster than the endpoint.
-    let endpoints = broker_groups.values().flatten().cloned().collect();
-    let context = Context {
-        broker_groups,
-        ..Context::new(recorder, endpoints, admin.for_all_broker_groups(), seed)
-    };
+    let context =
+        Context { broker_groups, ..Context::new(recorder, admin.for_all_broker_groups(), seed) };
     let interrupted = stop::requested()?;
     let stop = context.stop.clone();
     tokio::spawn(async move {
         interrupted.await;
+        logging::print(
+            "finishing the run; a second Ctrl-C exits at once, and leaves its topics behind\n",
+        );
         stop.cancel();
     });
 
     logging::print(&output::lines([format!("verifying {names} with the topics {prefix}-*")]));
     let mut resources = Resources::new(context.admin.clone());
     let outcome = match resources.create(&workloads, &context.recorder).await {
+        Ok(()) if context.stop.is_cancelled() => {
+            Err(Failure::failed("the run was interrupted before it began"))
+        }
         Ok(()) => Box::pin(verify(&args, &context, &workloads, names)).await,
         Err(failure) => Err(failure),
     };
@@ -187,6 +189,9 @@ async fn verify(
     let expect = args.expectations();
     let session = Session { context, workloads, expect: &expect };
     let obstacle = session.run(args.duration, args.recovery_timeout).await.err();
+    if let Some(denial) = context.failures.all().first() {
+        return Err(Failure::failed(denial).hint("use the credentials of a super user"));
+    }
     let events =
         context.recorder.events().map_err(|error| Failure::failed(format!("{error:#}")))?;
     let mut findings = check::all(&events, &expect);
@@ -196,8 +201,10 @@ async fn verify(
             Finding::new("availability", Verdict::Unknown, Vec::new(), obstacle.message()),
         );
     }
-    let command =
-        format!("raftmq verify --duration {}s --rate {}", args.duration.as_secs(), args.rate);
+    let command = std::env::args_os()
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect::<Vec<_>>()
+        .join(" ");
     let run = Run::new("raftmq verify", context.seed, subject, command, &events, findings);
     args.output.report(&run, text)?;
     if let Some(directory) = &args.report {

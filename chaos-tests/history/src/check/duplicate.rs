@@ -23,6 +23,7 @@ use super::finding_builder::{FindingBuilder, ns_to_ms};
 use super::operation::Outcome;
 use super::view::{HistoryView, MessagePosition, dead_letter_group};
 use super::{Checker, Expectations, Finding};
+use crate::event::Action;
 
 /// Checks that no value (message body) or message ID is stored at two positions, that no invisible
 /// or acknowledged message is delivered, that attempt numbers increase, and that the receipt handle
@@ -250,7 +251,9 @@ impl<'a> DeliveryChain<'a> {
                     .last()
                     .and_then(|last| self.earliest_visible(last))
                     .is_some_and(has_expired);
-            (!consumed && !dead_lettered).then_some((delivery, ack))
+            let was_forwarded =
+                self.dead_letter_requests.iter().any(|request| request.invoke_ns() < ok_ns);
+            (!consumed && !dead_lettered && !was_forwarded).then_some((delivery, ack))
         });
         accepted.collect()
     }
@@ -264,7 +267,13 @@ impl<'a> DeliveryChain<'a> {
             return Vec::new();
         };
         let acked_ns = first.operation.ok_ns().unwrap_or(u64::MAX);
-        let highest = self.acks.iter().map(|ack| ack.attempt).max().unwrap_or(u32::MAX);
+        let dead_lettered =
+            self.dead_letter_requests.iter().filter_map(|request| match request.action() {
+                Action::DeadLetter { attempt, .. } => Some(*attempt),
+                _ => None,
+            });
+        let highest =
+            self.acks.iter().map(|ack| ack.attempt).chain(dead_lettered).max().unwrap_or(u32::MAX);
         let late = |delivery: &&TimedDelivery<'_>| {
             delivery.invoke_ns > acked_ns || delivery.attempt > highest
         };
@@ -278,7 +287,7 @@ mod tests {
     use super::super::fixture::History;
     use super::Checker::Duplicate;
     use super::*;
-    use crate::event::{Action, MessageKind, Phase};
+    use crate::event::{MessageKind, Phase};
 
     #[test]
     fn remoting_send_may_be_stored_again_only_if_it_may_have_been_retried() {
@@ -306,6 +315,14 @@ mod tests {
         assert!(!is_reported(60_000, 5, Phase::Unknown, 2), "a failed send");
         assert!(!is_reported(2000, 5, Phase::Ok, 3), "a send during the recovery from a fault");
         assert!(is_reported(2000, 5, Phase::Ok, 4), "more copies than attempts");
+    }
+
+    #[test]
+    fn stale_ack_may_succeed_after_a_later_delivery_was_dead_lettered() {
+        let mut history = History::new();
+        history.received("g", &[("a", 1)], 1).at(5000).received("g", &[("a", 2)], 60_000);
+        history.dead_lettered("g", "a", 2).acked("g", "a", 1);
+        assert_eq!(history.violation_texts(Duplicate), [""; 0]);
     }
 
     #[test]

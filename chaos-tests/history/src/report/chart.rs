@@ -10,17 +10,15 @@ use crate::event::{Action, Event, RaftRole};
 /// The width of the time axis in SVG units. The browser scales the chart to the page.
 const WIDTH: f64 = 1000.0;
 
-/// The number of time buckets, each of which is drawn as one bar.
-const BARS: usize = 250;
-
-const BAR_WIDTH: f64 = WIDTH / BARS as f64;
-
+/// The largest number of time buckets, each of which is drawn as one bar.
+const BARS_MAX: u64 = 250;
+/// The shortest time bucket. In shorter ones, a low rate would look like a series of pauses.
+const BAR_MIN_NS: u64 = 500_000_000;
 /// The height of the tallest bar in SVG units.
 const BAR_HEIGHT: f64 = 100.0;
 
-/// The time for which a node is drawn as leader after it reports that role. The status is polled
-/// at least twice as often.
-const LEADER_STATUS_TTL_NS: u64 = 1_000_000_000;
+/// The longest time between two reports of a leader that the chart connects.
+const STATUS_GAP_MAX_NS: u64 = 5_000_000_000;
 
 /// Renders the chart as an SVG element.
 pub(super) fn chart(run: &Run, events: &[Event]) -> String {
@@ -29,17 +27,19 @@ pub(super) fn chart(run: &Run, events: &[Event]) -> String {
     let mut foreground = String::new();
     let mut y = 18.0;
 
-    let counts = counts(events, end_ns);
-    let bar_s = end_ns as f64 / 1e9 / BARS as f64;
+    let bars = (end_ns / BAR_MIN_NS).clamp(1, BARS_MAX) as usize;
+    let bar_width = WIDTH / bars as f64;
+    let counts = counts(events, end_ns, bars);
+    let bar_s = end_ns as f64 / 1e9 / bars as f64;
     for (name, categories) in
         [("sends", &["ok", "failed", "unknown"][..]), ("received", &["received"][..])]
     {
         let sum =
             |bar: usize| categories.iter().map(|category| counts[category][bar]).sum::<usize>();
-        let peak = (0..BARS).map(sum).max().unwrap_or(0).max(1) as f64;
+        let peak = (0..bars).map(sum).max().unwrap_or(0).max(1) as f64;
         foreground += &label(y + 12.0, name);
         foreground += &label(y + 26.0, &format!("up to {:.0}/s", peak / bar_s));
-        let mut baselines = vec![y + BAR_HEIGHT; BARS];
+        let mut baselines = vec![y + BAR_HEIGHT; bars];
         for category in categories {
             foreground += &format!("<path class=\"{category}\" d=\"");
             for (bar, baseline) in baselines.iter_mut().enumerate() {
@@ -47,9 +47,9 @@ pub(super) fn chart(run: &Run, events: &[Event]) -> String {
                 if count > 0 {
                     // The minimum height keeps a single operation visible.
                     let height = (count as f64 / peak * BAR_HEIGHT).max(2.0);
-                    let left = bar as f64 * BAR_WIDTH;
+                    let left = bar as f64 * bar_width;
                     foreground +=
-                        &format!("M{left} {baseline:.1}h{BAR_WIDTH}v-{height:.1}h-{BAR_WIDTH}z");
+                        &format!("M{left} {baseline:.1}h{bar_width}v-{height:.1}h-{bar_width}z");
                     *baseline -= height;
                 }
             }
@@ -61,7 +61,7 @@ pub(super) fn chart(run: &Run, events: &[Event]) -> String {
         foreground += &label(y + 10.0, node);
         for LeaderInterval { term, from_ns, to_ns } in intervals {
             let left = x(from_ns);
-            let width = x(to_ns) - x(from_ns);
+            let width = (x(to_ns) - x(from_ns)).max(1.0);
             let node = escape(node);
             let from = format_seconds(from_ns);
             foreground += &format!(
@@ -97,7 +97,7 @@ pub(super) fn chart(run: &Run, events: &[Event]) -> String {
     for tenth in 0..=10 {
         let time_ns = end_ns / 10 * tenth;
         let left = x(time_ns);
-        let time = format_seconds(time_ns);
+        let time = format!("{:.1} s", time_ns as f64 / 1e9);
         foreground += &format!(
             "<text x=\"{left:.1}\" y=\"{}\" text-anchor=\"middle\">{time}</text>\n",
             y + 14.0
@@ -113,9 +113,9 @@ fn label(y: f64, text: &str) -> String {
 }
 
 /// Counts the sends by outcome, and the received messages, in each time bucket.
-fn counts(events: &[Event], end_ns: u64) -> BTreeMap<&'static str, Vec<usize>> {
+fn counts(events: &[Event], end_ns: u64, bars: usize) -> BTreeMap<&'static str, Vec<usize>> {
     let names = ["ok", "failed", "unknown", "received"];
-    let mut counts = BTreeMap::from(names.map(|name| (name, vec![0; BARS])));
+    let mut counts = BTreeMap::from(names.map(|name| (name, vec![0; bars])));
     let view = HistoryView::new(events);
     let sends = view.sends.iter().map(|send| match send.operation.outcome() {
         Outcome::Ok => ("ok", 1, send.operation),
@@ -128,8 +128,8 @@ fn counts(events: &[Event], end_ns: u64) -> BTreeMap<&'static str, Vec<usize>> {
         .map(|receive| ("received", receive.deliveries.len(), receive.operation));
     for (name, count, operation) in sends.chain(receives) {
         let at_ns = operation.end.unwrap_or(operation.invoke).time_ns;
-        let bar = (at_ns as f64 / end_ns as f64 * BARS as f64) as usize;
-        counts.entry(name).or_default()[bar.min(BARS - 1)] += count;
+        let bar = (at_ns as f64 / end_ns as f64 * bars as f64) as usize;
+        counts.entry(name).or_default()[bar.min(bars - 1)] += count;
     }
     counts
 }
@@ -149,11 +149,12 @@ fn leader_intervals(events: &[Event]) -> BTreeMap<&str, Vec<LeaderInterval>> {
             continue;
         };
         let intervals = nodes.entry(node).or_default();
-        let to_ns = event.time_ns + LEADER_STATUS_TTL_NS;
+        let to_ns = event.time_ns;
         match intervals.last_mut() {
-            Some(last) if *role != RaftRole::Leader => last.to_ns = last.to_ns.min(event.time_ns),
-            None if *role != RaftRole::Leader => (),
-            Some(last) if last.term == *term && event.time_ns <= last.to_ns => last.to_ns = to_ns,
+            _ if *role != RaftRole::Leader => (),
+            Some(last) if last.term == *term && to_ns <= last.to_ns + STATUS_GAP_MAX_NS => {
+                last.to_ns = to_ns
+            }
             _ => intervals.push(LeaderInterval { term: *term, from_ns: event.time_ns, to_ns }),
         }
     }

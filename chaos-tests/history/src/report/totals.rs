@@ -107,9 +107,17 @@ impl Totals {
 /// so that a low rate does not count as one.
 fn longest_pause(events: &[Event]) -> (u64, u64) {
     let mut waiting_since = HashMap::new();
+    let mut started = HashSet::new();
     let mut longest = (0, 0);
     for event in events {
         let Action::Send { topic, .. } = &event.action else { continue };
+        // The first send of a topic includes the time to connect.
+        if !started.contains(topic) {
+            if event.phase == Phase::Ok {
+                started.insert(topic);
+            }
+            continue;
+        }
         let since_ns = match event.phase {
             Phase::Invoke => Some(*waiting_since.entry(topic).or_insert(event.time_ns)),
             Phase::Ok => waiting_since.remove(topic),

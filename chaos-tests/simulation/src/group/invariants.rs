@@ -91,13 +91,11 @@ impl Model {
         {
             match command {
                 Command::Send(send) => {
-                    for message in send.messages {
-                        let id = String::from_utf8_lossy(&message.message_id).into_owned();
-                        self.stored
-                            .entry(id.clone())
-                            .or_insert(StoredAt { index, time: raftmq_env::time::elapsed() });
-                        ids.push(id);
-                    }
+                    ids.extend(
+                        send.messages.iter().map(|message| {
+                            String::from_utf8_lossy(&message.message_id).into_owned()
+                        }),
+                    );
                 }
                 Command::ImportTopic(import) => {
                     ids.extend(moved_ids(&import.queues, &import.pending, &import.records))
@@ -121,6 +119,11 @@ impl Model {
                 }
                 _ => (),
             }
+        }
+        for id in &ids {
+            self.stored
+                .entry(id.clone())
+                .or_insert(StoredAt { index, time: raftmq_env::time::elapsed() });
         }
         self.records.extend((!ids.is_empty()).then_some((index, ids)));
     }
@@ -172,7 +175,7 @@ fn moved_ids(
     messages.filter_map(id).collect()
 }
 
-/// The log index of a send, and the time since the start of the run at which it was committed.
+/// The index of an entry, and the time since the start of the run at which it was committed.
 #[derive(Clone, Copy)]
 pub struct StoredAt {
     pub index: u64,
@@ -304,7 +307,7 @@ impl Checks {
         })
     }
 
-    /// Returns the first committed send of the message.
+    /// Returns the first committed entry that contains the message.
     pub fn stored_at(&self, message_id: &str) -> Option<StoredAt> {
         self.model.lock().stored.get(message_id).copied()
     }

@@ -405,8 +405,11 @@ impl BrokerGroup {
         let exiting = process.clone();
         tokio::spawn(process.run(async move {
             let reason = broker.raft().failed().await.to_string();
-            // A real broker exits when Raft stops. Only a failed flush or a full disk may stop it.
-            if reason.contains(FAILED_FLUSH) || reason.contains(FULL_DISK) {
+            // The peers may delete an entry between the node's start and its attempt to apply its own
+            // corrupt copy. The next start then fetches a snapshot.
+            let needs_snapshot = loss == Loss::OldEntry && reason.contains("have expired");
+            // A real broker exits when Raft stops.
+            if needs_snapshot || reason.contains(FAILED_FLUSH) || reason.contains(FULL_DISK) {
                 exiting.kill(&format!("Raft stopped: {reason}"));
                 return;
             }

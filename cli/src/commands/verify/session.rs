@@ -1,6 +1,5 @@
 //! Runs the workloads of `raftmq verify`, and decides when a missing message counts as lost.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use raftmq_client::Admin;
@@ -49,30 +48,30 @@ impl Session<'_> {
             self.workloads.iter().map(|workload| workload.start(context)).collect();
         tasks.push(observers);
 
-        let _interrupted = timeout(duration, context.stop.cancelled()).await;
-        context.recorder.mark("stop");
-        context.stop.cancel();
-        let mut obstacle =
-            Failure::failed("sends, delayed messages or transactions are still pending");
-        let drained = timeout(recovery_timeout, self.drain(&mut obstacle)).await;
+        let mut obstacle = Failure::failed("the cluster did not respond");
+        let load = async {
+            let _interrupted = timeout(duration, context.stop.cancelled()).await;
+            context.recorder.mark("stop");
+            context.stop.cancel();
+            timeout(recovery_timeout, self.drain(&mut obstacle)).await.ok()
+        };
+        let drained = context.end.run_until_cancelled(load).await.flatten();
         context.end.cancel();
         for mut tasks in tasks {
             tasks.shutdown().await;
         }
-        if drained.is_err() {
+        if drained.is_none() {
             context.recorder.mark("given_up");
             return Err(
                 obstacle.about(&format!("{} after the load", output::duration(recovery_timeout)))
             );
         }
         context.recorder.mark("end");
-        self.check_coverage()
+        Ok(())
     }
 
     /// Waits until every message is consumed, or the cluster has no more. Updates `obstacle` meanwhile.
     async fn drain(&self, obstacle: &mut Failure) {
-        self.context.sending.close();
-        self.context.sending.wait().await;
         while let Err(failure) = self.try_finish().await {
             *obstacle = failure;
             sleep(POLL_INTERVAL).await;
@@ -81,7 +80,13 @@ impl Session<'_> {
 
     async fn try_finish(&self) -> Result<(), Failure> {
         let recorder = &self.context.recorder;
+        let is_sending = !self.context.sending.is_empty();
         self.check_no_backlog().await?;
+        if is_sending {
+            return Err(Failure::failed(
+                "sends, delayed messages or transactions are still pending",
+            ));
+        }
         if self.has_missing_messages()? {
             let failed_receives = recorder.counts().failed_receives;
             let deadline = Instant::now() + QUIET_TIME;
@@ -137,25 +142,6 @@ impl Session<'_> {
             });
         }
         Ok(check::lost::check(&HistoryView::new(&events), self.expect).verdict == Verdict::Fail)
-    }
-
-    /// Fails if a topic was not tested, which the results of the other topics would hide.
-    fn check_coverage(&self) -> Result<(), Failure> {
-        let events = self.events()?;
-        let tested: HashSet<&String> = events
-            .iter()
-            .filter_map(|event| match &event.action {
-                Action::Send { topic, .. } if event.phase == Phase::Ok => Some(topic),
-                _ => None,
-            })
-            .collect();
-        match self.workloads.iter().flat_map(Workload::topics).find(|topic| !tested.contains(topic))
-        {
-            Some(topic) => {
-                Err(Failure::failed(format!("no send to topic {topic} was acknowledged")))
-            }
-            None => Ok(()),
-        }
     }
 
     fn events(&self) -> Result<Vec<Event>, Failure> {
