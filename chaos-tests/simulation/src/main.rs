@@ -119,7 +119,6 @@ enum Command {
 const DETECTABLE_BUGS: &[&str] = &[
     "ack-before-fsync",
     "ack-before-write",
-    "flush-error-ignored",
     "skip-vote-fsync",
     "vote-in-memory",
     "truncate-on-crc-error",
@@ -146,9 +145,6 @@ const SWARM_BUGS: &[&str] = &[
     "corrupt-entry-skipped",
     "recovery-stops-at-damage",
     "old-folder-not-copied",
-    "lost-entry-blocks-copies",
-    "lost-timer-kept",
-    "lost-message-stays-indexed",
     "backup-guard-leaks",
     "wrong-state-ignored",
     "frozen-layer-not-read",
@@ -169,6 +165,13 @@ const GRAY_BUGS: &[&str] = &[
     "slow-pings-ignored",
     "own-clock-trusted",
 ];
+
+/// Injected bugs that the `lost-entry` plan must detect.
+const LOST_ENTRY_BUGS: &[&str] =
+    &["lost-entry-blocks-copies", "lost-timer-kept", "lost-message-stays-indexed"];
+
+/// Injected bugs that the `failed-flush` plan must detect.
+const FLUSH_BUGS: &[&str] = &["flush-error-ignored"];
 
 /// Injected bugs that the `zones` plan must detect.
 const ZONE_BUGS: &[&str] = &["return-without-backoff", "return-during-drain"];
@@ -427,6 +430,8 @@ fn selftest(
         (TRANSACTION_BUGS, Some("transactions")),
         (GRAY_BUGS, Some("gray")),
         (ZONE_BUGS, Some("zones")),
+        (LOST_ENTRY_BUGS, Some("lost-entry")),
+        (FLUSH_BUGS, Some("failed-flush")),
         (LATENCY_BUGS, Some("latency")),
         (POWER_CUT_BUGS, Some("frame-in-body")),
         (KEPT_TOPICS_BUGS, Some("kept-topics")),
@@ -451,6 +456,14 @@ fn selftest(
         match failures.into_iter().min_by_key(|report| (report.timed_out, report.seed)) {
             Some(Report { seed, timed_out: false, violation: Some(violation), .. }) => {
                 println!("{bug}: seed {seed}, {elapsed_s:.1} s: {violation}");
+                Suite { bug: None, ..suite }.run([seed], |control| {
+                    if control.violation.is_some() {
+                        missed += 1;
+                        println!(
+                            "{bug}: INCONCLUSIVE, because seed {seed} also fails without the bug"
+                        );
+                    }
+                })?;
             }
             Some(Report { seed, .. }) => {
                 missed += 1;

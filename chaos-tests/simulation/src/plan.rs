@@ -600,6 +600,24 @@ pub const DIRECTED: &[DirectedPlan] = &[
         },
     },
     DirectedPlan {
+        name: "lost-entry",
+        property: "reads, timers and backups continue after the loss of an entry is accepted",
+        is_known_failure: false,
+        group_counts: &[1],
+        apply: |plan| {
+            plan.features.push(Feature::Backups);
+            plan.restrict_faults(&[Fault::LostEntry]);
+            plan.disable_trimming();
+        },
+    },
+    DirectedPlan {
+        name: "failed-flush",
+        property: "a failed flush does not count towards a quorum",
+        is_known_failure: false,
+        group_counts: &[1],
+        apply: |plan| plan.restrict_faults(&[Fault::FailedFlush, Fault::Isolate]),
+    },
+    DirectedPlan {
         name: "stray-process",
         property: "a second process with the node id of a live member has no effect",
         is_known_failure: false,

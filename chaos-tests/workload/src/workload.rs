@@ -36,7 +36,7 @@ pub struct Context {
     pub behavior: Behavior,
     /// The seed of the random generators.
     pub seed: u64,
-    /// The switch that turns the [`Flood`] workload on and off.
+    /// The switch that turns the [`crate::Flood`] workload on and off.
     pub surge: Arc<Surge>,
     /// Cancelled when workloads must stop starting new work. Consumers continue.
     pub stop: CancellationToken,

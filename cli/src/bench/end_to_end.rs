@@ -162,7 +162,7 @@ pub(crate) async fn run(
             "{} did not arrive within {DRAIN_TIMEOUT:?} after the last send",
             crate::output::plural(missing, "acknowledged message")
         );
-        let hint = "stop other consumers of this group, or lower --rate; `raftmq verify` tells a loss from a backlog";
+        let hint = "stop other consumers of this group, or lower --rate; `raftmq verify` distinguishes a loss from a backlog";
         return Err(Failure::new(Exit::Violation, message).hint(hint));
     }
     Ok(())

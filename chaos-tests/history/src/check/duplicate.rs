@@ -53,7 +53,7 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
         chain.report(
             key,
             dead_letters.contains(&(key.0, key.2)),
-            // Of the topics with push consumers, only those of remoting clients have retries.
+            // A push consumer of a topic with a `retries` event is a remoting client.
             view.send_attempts_max.contains_key(key.1),
             expect.clock_slack_ms.saturating_mul(1_000_000),
             &mut report,

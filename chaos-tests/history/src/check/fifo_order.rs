@@ -195,7 +195,7 @@ impl<'a> ConsumptionTimes<'a> {
         {
             consumed.begun_ns.entry((send.topic, send.value)).or_insert(0);
         }
-        // The same applies to a message that the brokers have deleted.
+        // A deleted message stops blocking its successors at an unknown time too.
         for (key, reason) in &view.deleted {
             if *reason != Deletion::Consumed {
                 consumed.begun_ns.entry(*key).or_insert(0);

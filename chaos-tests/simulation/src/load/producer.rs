@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::join_all;
 use raftmq_broker::simulation::telemetry_stream;
-use raftmq_env::{draw, time};
+use raftmq_env::{draw, time, trace};
 use raftmq_proto::v2::messaging_service_server::MessagingService as _;
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::telemetry_command::Command;
@@ -155,7 +155,11 @@ async fn transact(client: &Client, messages: &[v2::Message]) {
 
 /// Ends a transaction according to its producer's decision.
 async fn decide(client: &Client, id: &str, is_checked: bool) {
-    let rolls_back = client.cluster.history.lock().message(id).rolls_back;
+    let decision = client.cluster.history.lock().messages.get(id).map(|sent| sent.rolls_back);
+    let Some(rolls_back) = decision else {
+        trace::violation(format_args!("a broker checks transaction {id}, which no producer began"));
+        return;
+    };
     if client.end_transaction(id, !rolls_back, is_checked).await
         && rolls_back
         && !client.is_spread()

@@ -42,12 +42,13 @@ pub async fn supervise(cluster: Arc<Cluster>, via: usize, number: u64, is_closed
         let Some((process, broker)) = group.node(group.any_id()) else { continue };
         let client_id = format!("transacted@{number}");
         let owner = format!("{client_id}#{:016x}", draw().between(0, u64::MAX));
-        let session = Session {
+        let mut session = Session {
             cluster: cluster.clone(),
             is_closed: is_closed.clone(),
             service: broker.service(),
             client_id,
             owner,
+            attempt_hash: draw().between(1, u64::MAX),
         };
         // The session is a separate task, so that the death of its node runs no destructors.
         let task = tokio::spawn(process.run(async move {
@@ -69,6 +70,9 @@ struct Session {
     service: Service,
     client_id: String,
     owner: String,
+    /// Identifies the next receive. As in an AMQP link, it changes only after a response with
+    /// messages, so that the session gets the messages of a lost response before any later ones.
+    attempt_hash: u64,
 }
 
 impl Session {
@@ -81,7 +85,7 @@ impl Session {
         self.cluster.stage() < Stage::Draining && draw().one_in(count)
     }
 
-    async fn run(&self) -> Result<(), RequestError> {
+    async fn run(&mut self) -> Result<(), RequestError> {
         let _client_id = claim_client_id(&self.service, &self.client_id).await?;
         let claim = self.claim_deliveries().await?;
         while !claim.lost().is_cancelled() && !self.is_closed.load(Ordering::Relaxed) {
@@ -146,7 +150,7 @@ impl Session {
         }
     }
 
-    async fn receive(&self, wait: Duration) -> Result<Vec<Delivered>, RequestError> {
+    async fn receive(&mut self, wait: Duration) -> Result<Vec<Delivered>, RequestError> {
         let request = Receive {
             topic: INPUT_TOPIC.to_owned(),
             group: names::queue_group(INPUT_TOPIC),
@@ -156,7 +160,7 @@ impl Session {
             invisible: Duration::from_millis(RENEWAL_MS),
             renew: true,
             prefetches: false,
-            attempt_hash: draw().between(1, u64::MAX),
+            attempt_hash: self.attempt_hash,
             one_per_message_group: false,
             message_bytes_max: None,
             owner: Some(self.owner.clone()),
@@ -167,6 +171,9 @@ impl Session {
             inputs = self.call(&request) => inputs?,
             never = self.interrupt(request.attempt_hash), if interrupts => match never {},
         };
+        if !inputs.is_empty() {
+            self.attempt_hash = draw().between(1, u64::MAX);
+        }
         for input in &inputs {
             trace::record(format_args!(
                 "{} received {}",
