@@ -19,7 +19,7 @@ lab=${K8S_LAB:-}
 target=$(realpath -m "${CARGO_TARGET_DIR:-$here/../target}")
 binary=$(realpath -m "${BINARY:-$target/release/raftmq}")
 # The longest parts start first.
-parts=${PARTS:-scale upgrade groups hooks kill backup listeners addresses balancer install volume drain disks}
+parts=${PARTS:-scale upgrade groups hooks kill backup listeners addresses balancer install drill volume drain disks}
 domain=mq.example.com
 clients="java go classic-java classic-go"
 servers='app.kubernetes.io/component in (broker, namesrv)'
@@ -66,6 +66,22 @@ TOML
     settle
     same "runs that verify both broker groups" 1 "$(helm test raftmq --timeout 5m --logs | grep -c '^PASS: .*, ')"
     same "pods and their restarts" "$before" "$(processes | grep -v broker-b)"
+}
+
+# Follows the guide "Run a failure drill": `raftmq verify` passes while the leader's pod is deleted.
+part_drill() {
+    install
+    helm test raftmq --timeout 5m --logs
+    k debug raftmq-test --copy-to drill --keep-labels --container test --stdin --attach=false -- sh
+    k wait pod/drill --for condition=Ready --timeout 5m
+    k exec drill -- raftmq verify --duration 30s --rate 20 --report /tmp/drill &> drill.out &
+    local drill=$!
+    await "the load has started" grep 'inject faults now' drill.out
+    k delete pod "raftmq-broker-$(leader)" --grace-period 1
+    wait $drill || fail "raftmq verify failed: $(cat drill.out)"
+    cat drill.out
+    k exec drill -- sh -c 'while read -r line; do printf "%s\n" "$line"; done < /tmp/drill/report.html' > report.html
+    grep -q '</svg>' report.html || fail "the timeline is incomplete"
 }
 
 # The CronJob backs up two broker groups. The catalog owner then loses all of its volumes, and is restored.

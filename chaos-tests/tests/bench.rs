@@ -39,6 +39,7 @@ async fn bench_scale_creates_exactly_the_requested_backlog() -> Result<()> {
     let size = ClusterSize { name_servers: 1, brokers: 1 };
     let cluster = Cluster::start(&paths::scratch("bench-scale")?, size).await?;
     cluster.wait_for_routes(1).await?;
+    cluster.create_topics_and_groups(&["scale".to_owned()], &[]).await?;
     let broker = &cluster.client_addresses()[0];
     let admin = &cluster.admin_addresses()[0];
     let http = cluster.http_address(0);

@@ -81,11 +81,13 @@ impl Drill {
         expect
     }
 
-    /// Returns `workloads` plus the `extra_workloads` that have different names.
+    /// Returns `workloads` plus the `extra_workloads` that differ from them in name or topics.
     fn all_workloads(&self) -> Vec<Box<dyn Workload>> {
         let mut own = (self.workloads)();
         let mut extra = (self.extra_workloads)();
-        extra.retain(|further| own.iter().all(|own| own.name() != further.name()));
+        extra.retain(|further| {
+            own.iter().all(|own| own.name() != further.name() || own.topics() != further.topics())
+        });
         own.extend(extra);
         own
     }
