@@ -32,6 +32,8 @@ pub struct Cluster {
     /// Environment variables for each node.
     pub node_env: Vec<(&'static str, String)>,
     pub nodes: Vec<Node>,
+    /// Numbers the directories of the nodes, which remain when a test removes a node from `nodes`.
+    added_count: usize,
     shim: Option<Shim>,
     pub dir: tempfile::TempDir,
 }
@@ -116,6 +118,7 @@ impl Cluster {
             cli_env: variables,
             node_env: node_variables,
             nodes: vec![],
+            added_count: 0,
             shim: None,
             dir,
         };
@@ -138,7 +141,8 @@ impl Cluster {
     /// Adds a stopped node with an empty data directory and a new address. Returns its index in
     /// `nodes`.
     pub fn add(&mut self, id: u64) -> usize {
-        let name = format!("node-{}", self.nodes.len());
+        self.added_count += 1;
+        let name = format!("node-{}", self.added_count);
         let site = ServerPlacement::loopback(self.dir.path(), &name);
         self.nodes.push(Node::new(id, &name, self.dir.path(), site).unwrap());
         self.nodes.len() - 1
