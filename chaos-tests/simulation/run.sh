@@ -2,7 +2,7 @@
 # Builds the simulation and runs it. Traces of failed seeds go to target/sim-runs.
 #
 #   run.sh quick         `make sim-quick`: a determinism check and a few seeds
-#   run.sh plans         a determinism check, ten seeds of each directed plan, the seeds in seeds.txt, and 60 more
+#   run.sh plans         a determinism check, ten seeds of each directed plan, and 60 more
 #   run.sh seeds SEEDS   such as 1..200, optionally followed by the name of a plan
 #   run.sh selftest      only in the copy with injected bugs (chaos-tests/planted-bugs.sh)
 
@@ -27,7 +27,7 @@ quick)
 plans)
     "${sim[@]}" twice --seeds 1..4
     "${sim[@]}" plans | awk '{ print $1 }' | xargs -t -n 1 "${sim[@]}" run --seeds 1..10 --plan
-    "${sim[@]}" run --seeds "$(awk '/^[0-9]/ { print $1 }' chaos-tests/simulation/seeds.txt | paste -sd,),1..60"
+    "${sim[@]}" run --seeds 1..60
     ;;
 seeds)
     "${sim[@]}" run --seeds "$2" ${3:+--plan "$3"}

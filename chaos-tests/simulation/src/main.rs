@@ -138,71 +138,6 @@ const DETECTABLE_BUGS: &[&str] = &[
     "transaction-ends-twice",
 ];
 
-/// Injected bugs that need a combination of features. The `swarm` plan, which enables a random
-/// subset of the features for each seed, must detect them.
-const SWARM_BUGS: &[&str] = &[
-    "segment-dated-early",
-    "corrupt-entry-skipped",
-    "recovery-stops-at-damage",
-    "old-folder-not-copied",
-    "backup-guard-leaks",
-    "wrong-state-ignored",
-    "frozen-layer-not-read",
-    "zeros-overwrite-frames",
-    "journal-not-loaded",
-    "early-pop-never-expires",
-    "payload-overtakes-header",
-    "retries-lost-on-restart",
-    "retries-never-loaded",
-    "prefetch-window-leaks",
-];
-
-/// Injected bugs that the `gray` plan must detect.
-const GRAY_BUGS: &[&str] = &[
-    "stalled-disk-ignored",
-    "quorum-not-checked",
-    "trial-not-compared",
-    "slow-pings-ignored",
-    "own-clock-trusted",
-];
-
-/// Injected bugs that the `lost-entry` plan must detect.
-const LOST_ENTRY_BUGS: &[&str] =
-    &["lost-entry-blocks-copies", "lost-timer-kept", "lost-message-stays-indexed"];
-
-/// Injected bugs that the `failed-flush` plan must detect.
-const FLUSH_BUGS: &[&str] = &["flush-error-ignored"];
-
-/// Injected bugs that the `zones` plan must detect.
-const ZONE_BUGS: &[&str] = &["return-without-backoff", "return-during-drain"];
-
-/// Injected bugs that the `latency` plan must detect.
-const LATENCY_BUGS: &[&str] = &["stop-and-wait", "checkpoint-before-flush"];
-
-/// Injected bugs that need power cuts in quick succession. The `frame-in-body` plan, which injects
-/// no other fault, must detect them.
-const POWER_CUT_BUGS: &[&str] = &["vote-for-shorter-log"];
-
-/// Injected bugs that the `kept-topics` plan must detect.
-const KEPT_TOPICS_BUGS: &[&str] = &["relocated-messages-trimmed"];
-
-/// Injected bugs that the `catalog` plan, which runs several broker groups, must detect.
-const CATALOG_BUGS: &[&str] = &[
-    "name-reused-early",
-    "deletion-not-fetched",
-    "stale-change-accepted",
-    "copy-acts-as-member",
-    "founding-lease-ignored",
-];
-
-/// Injected bugs that the `moves` plan must detect.
-const MOVE_BUGS: &[&str] =
-    &["move-without-fence", "move-drops-deliveries", "move-skips-cursors", "merge-reverses-batch"];
-
-/// Injected bugs that the `transactions` plan must detect.
-const TRANSACTION_BUGS: &[&str] =
-    &["commit-accepts-stale-receipt", "commit-not-deduplicated", "lease-never-expires"];
-
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     let suite = |bug: Option<String>, trace, stop_at_first| Suite {
@@ -424,21 +359,9 @@ fn selftest(
     suite: impl Fn(Option<String>, bool, bool) -> Suite,
 ) -> anyhow::Result<ExitCode> {
     let mut missed = 0;
-    let plans = [
-        (CATALOG_BUGS, Some("catalog")),
-        (MOVE_BUGS, Some("moves")),
-        (TRANSACTION_BUGS, Some("transactions")),
-        (GRAY_BUGS, Some("gray")),
-        (ZONE_BUGS, Some("zones")),
-        (LOST_ENTRY_BUGS, Some("lost-entry")),
-        (FLUSH_BUGS, Some("failed-flush")),
-        (LATENCY_BUGS, Some("latency")),
-        (POWER_CUT_BUGS, Some("frame-in-body")),
-        (KEPT_TOPICS_BUGS, Some("kept-topics")),
-        (SWARM_BUGS, Some("swarm")),
-        (DETECTABLE_BUGS, None),
-    ];
-    let bugs = plans.into_iter().flat_map(|(bugs, plan)| bugs.iter().map(move |bug| (*bug, plan)));
+    let directed = plan::DIRECTED.iter().map(|plan| (plan.bugs, Some(plan.name)));
+    let plans = directed.chain([(DETECTABLE_BUGS, None)]);
+    let bugs = plans.flat_map(|(bugs, plan)| bugs.iter().map(move |bug| (*bug, plan)));
     for (bug, plan) in bugs.filter(|(bug, _)| only.is_none_or(|only| only == *bug)) {
         let started = Instant::now();
         // One broker group is faster, and suffices for the other plans.

@@ -334,6 +334,8 @@ pub struct DirectedPlan {
     /// Whether the plan exposes a known, unfixed bug. Such a plan runs only when it is requested by
     /// name, and is never picked at random.
     pub is_known_failure: bool,
+    /// The injected bugs that this plan must detect in `sim selftest`.
+    pub bugs: &'static [&'static str],
     /// The numbers of broker groups from which a seed chooses.
     group_counts: &'static [usize],
     apply: fn(&mut Plan),
@@ -346,6 +348,22 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "no mix of features, admin operations and faults loses acknowledged messages",
         is_known_failure: false,
         group_counts: &[1, 1, 2, 3],
+        bugs: &[
+            "segment-dated-early",
+            "corrupt-entry-skipped",
+            "recovery-stops-at-damage",
+            "old-folder-not-copied",
+            "backup-guard-leaks",
+            "wrong-state-ignored",
+            "frozen-layer-not-read",
+            "zeros-overwrite-frames",
+            "journal-not-loaded",
+            "early-pop-never-expires",
+            "payload-overtakes-header",
+            "retries-lost-on-restart",
+            "retries-never-loaded",
+            "prefetch-window-leaks",
+        ],
         apply: Plan::swarm,
     },
     DirectedPlan {
@@ -353,6 +371,13 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "broker groups agree on their definitions, and lose no message or revocation",
         is_known_failure: false,
         group_counts: &[2, 3, 3],
+        bugs: &[
+            "name-reused-early",
+            "deletion-not-fetched",
+            "stale-change-accepted",
+            "copy-acts-as-member",
+            "founding-lease-ignored",
+        ],
         apply: |plan| {
             plan.features.extend([Feature::CatalogChanges, Feature::Backups]);
             plan.restrict_faults(Fault::BETWEEN_GROUPS);
@@ -367,6 +392,12 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a topic that moves keeps its messages, their order and its consumers' progress",
         is_known_failure: false,
         group_counts: &[2, 3],
+        bugs: &[
+            "move-without-fence",
+            "move-drops-deliveries",
+            "move-skips-cursors",
+            "merge-reverses-batch",
+        ],
         apply: |plan| {
             plan.swarm();
             plan.features.extend([Feature::Moves, Feature::SpreadTopics, Feature::LiteTopics]);
@@ -396,6 +427,13 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "sends resume within 10 s of a gray failure, and no single clock moves the time",
         is_known_failure: false,
         group_counts: &[1, 1, 2, 3],
+        bugs: &[
+            "stalled-disk-ignored",
+            "quorum-not-checked",
+            "trial-not-compared",
+            "slow-pings-ignored",
+            "own-clock-trusted",
+        ],
         apply: |plan| plan.restrict_faults(&GrayFault::ALL.map(Fault::Gray)),
     },
     DirectedPlan {
@@ -403,6 +441,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "long-retention and until-consumed topics lose nothing when segments are deleted",
         is_known_failure: false,
         group_counts: &[1, 1, 2, 3],
+        bugs: &["relocated-messages-trimmed"],
         apply: |plan| {
             plan.swarm();
             plan.features.push(Feature::KeptTopics);
@@ -413,6 +452,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a node gets all messages even if its snapshot transfer is interrupted",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::InterruptedInstall]);
             plan.enable_trimming();
@@ -423,6 +463,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a node that crashes while installing a snapshot can restart",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::KilledInstall]);
             plan.enable_trimming();
@@ -433,6 +474,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a wiped node does not need disk space for a second copy of the data",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::SmallDisk]);
             plan.enable_trimming();
@@ -443,6 +485,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a wiped node rejoins over a slow link while clients keep running",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::SlowJoin]);
             plan.enable_trimming();
@@ -453,6 +496,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a wiped node switches to another snapshot source if the source's disk hangs",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::HungSource]);
             plan.enable_trimming();
@@ -463,6 +507,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a node that lost log entries or its vote does not remain a voter",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             let losses = [Loss::NewestSegment, Loss::Log, Loss::LogAndState, Loss::Vote];
             plan.restrict_faults(&losses.map(Fault::DataLoss));
@@ -473,6 +518,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a node that lost old segments fetches them again",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::DataLoss(Loss::OldSegments)]);
             plan.disable_trimming();
@@ -483,6 +529,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a node rebuilds or copies its state store after losing part or all of it",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             let losses = [Loss::State, Loss::PartialState, Loss::StateAndSnapshots];
             plan.restrict_faults(&losses.map(Fault::DataLoss));
@@ -494,6 +541,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a node that lost only its flush checkpoint keeps working",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| plan.restrict_faults(&[Fault::DataLoss(Loss::FlushCheckpoint)]),
     },
     DirectedPlan {
@@ -501,6 +549,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a node starts if only a segment footer is corrupt",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::DataLoss(Loss::Footer)]);
             plan.disable_trimming();
@@ -511,6 +560,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a node restarts after a power loss, whatever the message bodies contain",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &["vote-for-shorter-log"],
         apply: |plan| {
             plan.restrict_faults(&[Fault::PowerCut]);
             plan.frames_in_bodies = true;
@@ -524,6 +574,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         // power loss erased before the node has detected that they are missing.
         is_known_failure: true,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::PowerCut]);
             plan.enable_trimming();
@@ -535,6 +586,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "the number of open files does not grow with the log",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::Kill]);
             plan.disable_trimming();
@@ -548,6 +600,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a group elects a leader even if all its disks are slow",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::SlowDisks]);
             // Use large segments: creating one costs several slow flushes, and tiny segments would
@@ -560,6 +613,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "retention makes progress when a snapshot takes longer than a retention round",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::SlowSnapshots]);
             plan.enable_trimming();
@@ -570,6 +624,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a leader with slow reads keeps leading during a snapshot and a follower's catch-up",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::SlowReads]);
             plan.disable_trimming();
@@ -583,6 +638,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a leader survives an entry that it can no longer read",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::CorruptSource]);
             plan.disable_trimming();
@@ -593,6 +649,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "two nodes that need entries from each other start without the third node",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| {
             plan.restrict_faults(&[Fault::CorruptPair]);
             plan.disable_trimming();
@@ -604,6 +661,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "reads, timers and backups continue after the loss of an entry is accepted",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &["lost-entry-blocks-copies", "lost-timer-kept", "lost-message-stays-indexed"],
         apply: |plan| {
             plan.features.push(Feature::Backups);
             plan.restrict_faults(&[Fault::LostEntry]);
@@ -615,6 +673,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a failed flush does not count towards a quorum",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &["flush-error-ignored"],
         apply: |plan| plan.restrict_faults(&[Fault::FailedFlush, Fault::Isolate]),
     },
     DirectedPlan {
@@ -622,6 +681,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a second process with the node id of a live member has no effect",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &[],
         apply: |plan| plan.restrict_faults(&[Fault::DuplicateNodeId]),
     },
     DirectedPlan {
@@ -629,6 +689,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "each input of a transacted consumer has one output, and claims end with nodes",
         is_known_failure: false,
         group_counts: &[1, 1, 2, 3],
+        bugs: &["commit-accepts-stale-receipt", "commit-not-deduplicated", "lease-never-expires"],
         apply: |plan| {
             plan.swarm();
             plan.features.push(Feature::Transactions);
@@ -639,6 +700,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "leadership returns to a healthy node of the preferred zone, and does not flap",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &["return-without-backoff", "return-during-drain"],
         apply: |plan| plan.features.push(Feature::Zones),
     },
     DirectedPlan {
@@ -646,6 +708,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a send takes one round trip at the leader, and two through a follower",
         is_known_failure: false,
         group_counts: &[1],
+        bugs: &["stop-and-wait", "checkpoint-before-flush"],
         apply: |plan| {
             plan.features.push(Feature::Latency);
             plan.group_sizes.fill(3);

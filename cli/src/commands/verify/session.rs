@@ -50,7 +50,8 @@ impl Session<'_> {
 
         let mut obstacle = Failure::failed("the cluster did not respond");
         let load = async {
-            let _interrupted = timeout(duration, context.stop.cancelled()).await;
+            let _interrupted =
+                timeout(duration, context.stop.run_until_cancelled(self.fill_history())).await;
             context.recorder.mark("stop");
             context.stop.cancel();
             timeout(recovery_timeout, self.drain(&mut obstacle)).await.ok()
@@ -70,7 +71,17 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Waits until every message is consumed, or the cluster has no more. Updates `obstacle` meanwhile.
+    /// Waits until the history is full.
+    async fn fill_history(&self) {
+        while self.context.recorder.counts().events <= EVENTS_MAX {
+            sleep(POLL_INTERVAL).await;
+        }
+        logging::print(&format!(
+            "the load ends early, because the history has {EVENTS_MAX} events\n"
+        ));
+    }
+
+    /// Waits until every message is consumed, or the cluster has no more. Stores each failure in `obstacle`.
     async fn drain(&self, obstacle: &mut Failure) {
         while let Err(failure) = self.try_finish().await {
             *obstacle = failure;
@@ -149,19 +160,13 @@ impl Session<'_> {
     }
 }
 
-/// Prints the running totals to standard error, and ends the load when the history is full.
+/// Prints the running totals to standard error.
 async fn show_progress(context: Context, duration: Duration) {
     logging::print(&format!("sending for {}; inject faults now\n", output::duration(duration)));
     let begin = Instant::now();
     loop {
         sleep(PROGRESS_INTERVAL).await;
-        let Counts { events, sends, failed_sends, deliveries, .. } = context.recorder.counts();
-        if events > EVENTS_MAX && !context.stop.is_cancelled() {
-            logging::print(&format!(
-                "the load ends early, because the history has {EVENTS_MAX} events\n"
-            ));
-            context.stop.cancel();
-        }
+        let Counts { sends, failed_sends, deliveries, .. } = context.recorder.counts();
         let phase = if context.stop.is_cancelled() { "draining" } else { "sending" };
         let seconds = begin.elapsed().as_secs();
         logging::print(&format!(
