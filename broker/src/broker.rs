@@ -327,7 +327,7 @@ fn exposes_cluster(node: &Node) -> bool {
     !node.config.authenticates_peers()
         && node.catalog_requires_auth()
         && node.catalog().members.len() > 1
-        && node.is_in_catalog()
+        && node.is_in_cluster()
 }
 
 /// Ends the process if a catalog arrives with which this node would not have started.

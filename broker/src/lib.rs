@@ -33,7 +33,8 @@ pub use http::http_routes;
 pub use raftmq_core::broker_settings;
 pub use raftmq_core::config::{
     Config, FlushMode, Member, Plaintext, RemotingRoute, Settings, Timing, Tls,
-    check_message_settings, cluster_setting_texts, duration_text, durations_text, size_text,
+    check_message_settings, cluster_setting_text, cluster_setting_texts, differing_settings,
+    duration_text, durations_text, size_text,
 };
 pub use raftmq_env::CorruptStateStore;
 pub use raftmq_raft_store::FatalError;

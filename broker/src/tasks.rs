@@ -11,6 +11,7 @@ pub(crate) fn background_tasks(node: &Node) -> Vec<BoxFuture<'static, ()>> {
         retention::run,
         timers::run,
         raftmq_catalog::run,
+        raftmq_catalog::report_ignored_settings,
         registrar::run,
         leases::run,
         leader_zone::run,

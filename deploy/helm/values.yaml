@@ -17,6 +17,10 @@ userId: 10001
 brokerGroups:
   broker-a: {}
 
+# The broker group that founds the cluster and configures its cluster-wide settings. Empty selects
+# the first name in alphabetical order. A new founder restarts all brokers.
+founder: ""
+
 # Jobs that move data when `helm upgrade` changes `brokerGroups`. Helm waits for them, so pass a
 # sufficient --timeout. They use definitions.resources.
 scaling:
@@ -47,8 +51,8 @@ broker:
   #   RAFTMQ_RETENTION: 24h
   #   RUST_LOG: debug
   #   HTTPS_PROXY: {secretKeyRef: {name: proxy, key: url}}
-  # The catalog can override cluster-wide settings, such as the retention (docs/guides/catalog.md).
-  # An upgrade cannot shorten the retention or weaken another safeguard; use `raftmq config set`.
+  # Cluster-wide settings, such as the retention, come from the founder unless `raftmq config set` has
+  # pinned them. Removing one keeps its value (docs/guides/catalog.md).
   env: {}
   # Additional volumes of the pods and their mounts, in Kubernetes syntax.
   extraVolumes: []

@@ -261,6 +261,7 @@ spec:
             # The admin port is never exposed outside the cluster.
             - {name: RAFTMQ_ADMIN_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8083"}
             - {name: RAFTMQ_BROKER_GROUP, value: broker-a}
+            - {name: RAFTMQ_FOUNDER, value: broker-a}
             # Kubernetes 1.35 and later copy this label from the machine to the pod.
             - name: RAFTMQ_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}

@@ -2,8 +2,6 @@
 //!
 //! The `raftmq` binary builds them from files, flags and environment variables.
 
-use std::time::Duration;
-
 use raftmq_transport::{NamedListener, is_loopback};
 pub use raftmq_transport::{Plaintext, Tls};
 
@@ -32,9 +30,6 @@ pub struct Config {
     /// The maximum number of open file descriptors. The listeners share the descriptors that are
     /// not reserved for files.
     pub descriptors: usize,
-    /// The time after its start in which the name server lets no broker group found a cluster. It
-    /// exceeds the 2 s in which the nodes of an existing cluster announce themselves.
-    pub founding_delay: Duration,
 }
 
 impl Config {
@@ -59,7 +54,6 @@ impl Default for Config {
             plaintext: None,
             tls_names: vec!["localhost".to_owned(), "127.0.0.1".to_owned()],
             descriptors: 1 << 16,
-            founding_delay: Duration::from_millis(2500),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The route table: the latest registration from the leader of each broker group.
 //!
 //! [`RouteTable`] is a plain data structure without locks, I/O or a clock; callers lock it and pass
-//! `now`. Group ids and cluster ids grow with the creation time, so the smaller id is the older
+//! `now`. Group ids grow with the creation time, so the smaller id is the older
 //! one.
 //!
 //! # Invariants
@@ -39,7 +39,6 @@ use raftmq_proto::remoting::route::Placement;
 use raftmq_proto::v2::Resource;
 use raftmq_proto::{names, route};
 
-pub use self::clusters::FoundingError;
 use self::topics::{TopicIndex, Topics};
 
 /// The minimum route TTL. With less, a single late heartbeat would expire a healthy group.
@@ -79,8 +78,6 @@ pub struct RouteTable {
     groups: BTreeMap<String, RouteEntry>,
     /// The owner of each group name. It outlives the route, so a leaderless group keeps its name.
     owners: HashMap<String, Owner>,
-    /// The group that may found each cluster, by cluster name, and the end of its lease.
-    founding_leases: HashMap<String, (u64, Instant)>,
     /// The end of [`STARTUP_GRACE_PERIOD`], set by the first registration.
     grace_period_end: Option<Instant>,
     nodes: nodes::Nodes,
@@ -170,8 +167,6 @@ struct Owner {
     cluster: String,
     cluster_id: u64,
     original_cluster_id: u64,
-    /// Whether the group's catalog has no data.
-    is_catalog_empty: bool,
     /// A human-readable description of the group's last leader.
     leader: String,
     /// The client addresses of the group's members.
@@ -257,8 +252,9 @@ pub enum RegisterError {
         "the data of this broker group belongs to another cluster: its cluster id is \
          {cluster_id:016x}, but cluster {cluster} has id {registered:016x} on this name \
          server; correct `name_servers` or `cluster`, or add the broker group to this cluster \
-         with `raftmq catalog admit`; if the other cluster no longer \
-         exists, restart the name servers"
+         with `raftmq catalog admit`; if the other cluster has stopped, its \
+         name is released {ttl_s} s after its last heartbeat",
+        ttl_s = NAME_TTL.as_secs()
     )]
     OtherCluster {
         /// The name of the registered cluster.
@@ -354,7 +350,8 @@ impl RouteTable {
         let mut accepted = Accepted::Changed;
         let mut has_topics = route.base_revision.is_none();
         self.check_membership(route, now)?;
-        let displaced = self.check_cluster(route, now)?;
+        let mut displaced = self.check_cluster(route, now)?;
+        displaced.extend(self.former_members(route));
         let takes_name = displaced.contains(&route.broker_group);
         if !takes_name {
             self.check_ownership(route, now)?;
@@ -389,7 +386,6 @@ impl RouteTable {
         for name in &displaced {
             self.owners.remove(name);
         }
-        self.remove_former_members(route);
         let existing = self.take_entry(&route.broker_group);
         self.record_owner(route, now);
         let mut route = mem::take(&mut registration.route);
@@ -481,7 +477,6 @@ impl RouteTable {
             cluster: route.cluster.clone(),
             cluster_id: route.catalog().cluster_id,
             original_cluster_id: route.original_cluster_id,
-            is_catalog_empty: route.is_catalog_empty,
             leader: describe_leader(route),
             addresses: route.members.iter().map(|member| member.client_address.clone()).collect(),
             last_seen: now,

@@ -6,7 +6,7 @@ use raftmq_proto::raftmq::RouteMember;
 use raftmq_proto::route::Shape;
 use raftmq_proto::v2::{MessageType, Permission};
 
-use raftmq_proto::raftmq::{CatalogVersion, FoundingLeaseRequest};
+use raftmq_proto::raftmq::CatalogVersion;
 
 use super::*;
 
@@ -347,17 +347,7 @@ fn changes_apply_only_to_the_topics_that_they_are_based_on() {
 }
 
 #[test]
-fn empty_cluster_gives_way_to_one_with_data() {
-    let mut table = RouteTable::default();
-    let now = Instant::now();
-    let empty = GroupRoute { is_catalog_empty: true, ..group_in_cluster("new", 5) };
-    table.register(empty.clone(), TTL, now).unwrap();
-    table.register(group_in_cluster("a", 7), TTL, now).unwrap();
-    assert!(matches!(table.register(empty, TTL, now), Err(RegisterError::OtherCluster { .. })));
-}
-
-#[test]
-fn copy_gets_no_routes_under_another_name_or_during_an_outage() {
+fn copy_gets_no_routes_under_another_name_or_during_a_restart() {
     let mut table = RouteTable::default();
     let now = Instant::now();
     table
@@ -369,7 +359,7 @@ fn copy_gets_no_routes_under_another_name_or_during_an_outage() {
         ..group_in_cluster("copy", 7)
     };
     let same_name = GroupRoute { catalog: renamed.catalog, ..conflicting_group(1) };
-    let outage = now + 2 * NAME_TTL;
+    let outage = now + NAME_TTL / 2;
     for (copy, at) in [(renamed.clone(), now), (renamed, outage), (same_name, outage)] {
         assert!(matches!(table.register(copy, TTL, at), Err(RegisterError::OtherCluster { .. })));
     }
@@ -494,7 +484,7 @@ fn a_group_with_the_data_of_another_cluster_gets_no_routes() {
     let now = Instant::now();
     table.register(group_in_cluster("a", 7), TTL, now).unwrap();
     // The cluster keeps its id while its groups are down.
-    for at in [now, now + 2 * NAME_TTL] {
+    for at in [now, now + NAME_TTL / 2] {
         let error = table.register(group_in_cluster("b", 5), TTL, at).unwrap_err();
         assert!(error.to_string().contains("belongs to another cluster"), "{error}");
         assert_eq!(table.cluster_id("DefaultCluster", at), 7);
@@ -504,31 +494,14 @@ fn a_group_with_the_data_of_another_cluster_gets_no_routes() {
 }
 
 #[test]
-fn one_group_at_a_time_may_found_a_cluster_that_does_not_exist() {
-    let mut table = RouteTable::default();
-    let now = Instant::now();
-    let request = |id: u64| FoundingLeaseRequest {
-        cluster: "DefaultCluster".to_owned(),
-        broker_group: format!("g{id}"),
-        broker_group_id: id,
-    };
-    assert_eq!(table.acquire_founding_lease(&request(1), now), Ok(()));
-    assert_eq!(table.acquire_founding_lease(&request(2), now), Err(FoundingError::Leased));
-    assert_eq!(table.acquire_founding_lease(&request(2), now + TTL), Ok(()));
-    table.register(group_in_cluster("g2", 7), TTL, now + TTL).unwrap();
-    let while_down = table.acquire_founding_lease(&request(1), now + 10 * TTL);
-    assert_eq!(while_down, Err(FoundingError::Exists("g2".to_owned())));
-}
-
-#[test]
-fn previously_served_cluster_regains_routes_after_restart() {
+fn cluster_name_is_released_after_the_last_heartbeat() {
     let mut table = RouteTable::default();
     let now = Instant::now();
     table.register(group_in_cluster("b", 9), TTL, now).unwrap();
-    let served = GroupRoute { was_accepted: true, ..group_in_cluster("a", 7) };
-    assert_eq!(table.register(served, TTL, now), Ok(Accepted::Changed));
-    assert_eq!(table.list(now).len(), 1);
-    assert!(table.register(group_in_cluster("b", 9), TTL, now).is_err());
+    let later = now + NAME_TTL;
+    assert_eq!(table.register(group_in_cluster("a", 7), TTL, later), Ok(Accepted::Changed));
+    assert!(table.unreachable_groups(later).is_empty());
+    assert!(table.register(group_in_cluster("b", 9), TTL, later).is_err());
 }
 
 #[test]
@@ -668,8 +641,8 @@ fn rejected_registration_evicts_no_group() {
     let mut table = RouteTable::default();
     let now = Instant::now();
     table.register(group_in_cluster("b", 9), TTL, now).unwrap();
-    let older = GroupRoute { was_accepted: true, leader_id: 99, ..group_in_cluster("a", 7) };
-    assert!(matches!(table.register(older, TTL, now), Err(RegisterError::Malformed(_))));
+    let older = GroupRoute { leader_id: 99, ..group_in_cluster("a", 7) };
+    assert!(matches!(table.register(older, TTL, now + NAME_TTL), Err(RegisterError::Malformed(_))));
     assert_eq!(table.list(now).len(), 1);
 
     let mut table = RouteTable::default();

@@ -144,8 +144,7 @@ impl NameServer {
             let table = SharedTable::default();
             let stop = CancellationToken::new();
             let mut tasks = JoinSet::new();
-            let services =
-                routes(table.clone(), http_address.port(), config.founding_delay).await?;
+            let services = routes(table.clone(), http_address.port()).await?;
             for listener in named_listeners.into_iter().chain([clients]) {
                 tasks.spawn(serve_clients(listener, services.clone(), stop.clone()));
             }
@@ -209,11 +208,7 @@ fn bind_error(address: &str, purpose: &'static str) -> impl FnOnce(io::Error) ->
 }
 
 /// Builds the gRPC services of the client port.
-async fn routes(
-    table: SharedTable,
-    http_port: u16,
-    founding_delay: Duration,
-) -> Result<Routes, StartError> {
+async fn routes(table: SharedTable, http_port: u16) -> Result<Routes, StartError> {
     let new_permit = permit_factory();
     let messaging = Messaging { table: table.clone(), forwarder: Forwarder::default() };
     let messaging = MessagingServiceServer::new(messaging)
@@ -223,11 +218,11 @@ async fn routes(
         |response| hold_until_sent::<ResponsePermit>(raftmq_proto::move_error_to_body(response));
     let messaging = BudgetedService::new(messaging, new_permit.clone(), admission_status);
     let messaging = MapResponseLayer::new(finish_response).named_layer(messaging);
-    let discovery = DiscoveryServer::new(Registry::new(table.clone(), http_port, founding_delay))
+    let discovery = DiscoveryServer::new(Registry::new(table.clone(), http_port))
         .max_decoding_message_size(INTROSPECTION_BYTES_MAX);
     let discovery = BudgetedService::new(discovery, new_permit.clone(), admission_status);
     let discovery = MapResponseLayer::new(hold_until_sent::<ResponsePermit>).named_layer(discovery);
-    let registry = NameServerServer::new(Registry::new(table, http_port, founding_delay))
+    let registry = NameServerServer::new(Registry::new(table, http_port))
         .max_decoding_message_size(REGISTER_BYTES_MAX)
         .max_encoding_message_size(RESPONSE_BYTES_MAX);
     let registry = BudgetedService::new(registry, new_permit, admission_status);

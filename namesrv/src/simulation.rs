@@ -11,11 +11,7 @@ pub struct SimulatedNameServer(SharedTable);
 impl SimulatedNameServer {
     /// Returns the gRPC service that brokers call.
     pub fn service(&self) -> NameServerServer<impl NameServer + use<>> {
-        NameServerServer::new(Registry::new(
-            self.0.clone(),
-            0,
-            crate::Config::default().founding_delay,
-        ))
+        NameServerServer::new(Registry::new(self.0.clone(), 0))
     }
 
     /// Returns the names of the running broker groups in the route of `topic`.

@@ -1,14 +1,12 @@
 //! Accessors for the messages of `catalog.proto`.
 
-use std::cmp::{max_by_key, min_by_key};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::raftmq::catalog_entry::{Definition, Kind};
 use crate::raftmq::{
     BrokerGroup, CatalogEntry, CatalogHeader, CatalogMember, CatalogVersion, ClusterSettings,
-    GroupRoute, GroupSettings, PlannedMove, RetentionLimits, Safeguards, Timeline, TopicDefinition,
-    UserRecord,
+    GroupRoute, GroupSettings, PlannedMove, RetentionLimits, TopicDefinition, UserRecord,
 };
 
 impl CatalogHeader {
@@ -17,16 +15,19 @@ impl CatalogHeader {
         self.version.unwrap_or_default()
     }
 
-    /// Stores the settings, which supersede the safeguards.
-    pub fn set_settings(&mut self, settings: ClusterSettings) {
-        self.settings = Some(settings);
-        self.safeguards = None;
+    /// Returns the cluster-wide settings that are in effect, or `None` if there is no catalog.
+    pub fn settings(&self) -> Option<ClusterSettings> {
+        Some(self.base_settings.as_ref()?.merged(&self.pinned()))
     }
 
-    /// Returns whether the settings or the safeguards require authentication.
+    /// Returns the settings that `raftmq config set` has pinned.
+    pub fn pinned(&self) -> ClusterSettings {
+        self.pinned_settings.clone().unwrap_or_default()
+    }
+
+    /// Returns whether the cluster requires authentication. That setting is never pinned.
     pub fn requires_auth(&self) -> bool {
-        self.settings.as_ref().is_some_and(ClusterSettings::require_auth)
-            || self.safeguards.is_some_and(|safeguards| safeguards.require_auth)
+        self.base_settings.as_ref().is_some_and(ClusterSettings::require_auth)
     }
 
     /// Returns the member with this `member_id`.
@@ -39,40 +40,14 @@ impl CatalogHeader {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// Returns the member that the described broker group is, if any; see [`CatalogMember::is`].
-    pub fn find_member(
-        &self,
-        name: &str,
-        broker_group_id: u64,
-        peer_addresses: &[String],
-    ) -> Option<&CatalogMember> {
-        self.member_named(name).filter(|member| member.is(broker_group_id, peer_addresses))
+    /// Returns the member that is the Raft group `broker_group_id`.
+    pub fn find_member(&self, broker_group_id: u64) -> Option<&CatalogMember> {
+        self.members.iter().find(|member| member.broker_group_id == broker_group_id)
     }
 
     /// Returns the owner, or `None` if there is no catalog.
     pub fn owner(&self) -> Option<&CatalogMember> {
         self.member(self.owner_member_id)
-    }
-
-    /// Returns whether the owner's tiered storage suspends `retention_size` in all members.
-    pub fn has_tiered_owner(&self) -> bool {
-        self.owner().is_some_and(|owner| owner.is_tiered)
-    }
-
-    /// Returns the last revision that both histories contain, or 0 if they can trace none.
-    pub fn last_common_revision(&self, other: &Self) -> u64 {
-        let end =
-            |header: &Self, timeline: &Timeline| {
-                let index = header.timelines.iter().position(|listed| listed == timeline)?;
-                let next = header.timelines.get(index + 1);
-                Some(next.map_or(header.version().revision, |next| {
-                    next.first_revision.saturating_sub(1)
-                }))
-            };
-        let mut timelines = self.timelines.iter().rev();
-        timelines
-            .find_map(|timeline| Some(end(self, timeline)?.min(end(other, timeline)?)))
-            .unwrap_or(0)
     }
 
     /// Returns the oldest member that is not draining. It gets the topics and the client IDs of clients
@@ -98,17 +73,6 @@ impl CatalogHeader {
         version.cluster_id == self.version().cluster_id
             && version.revision <= self.version().revision
             && timeline.is_some_and(|timeline| timeline.id == version.timeline_id)
-    }
-}
-
-impl CatalogMember {
-    /// Returns whether this member is the Raft group with the given ID and addresses. A restored
-    /// broker group has another ID. One on copied or older data directories may lack a quorum of the
-    /// recorded voters, which could then form a second Raft group.
-    pub fn is(&self, broker_group_id: u64, peer_addresses: &[String]) -> bool {
-        let kept =
-            peer_addresses.iter().filter(|address| self.peer_addresses.contains(address)).count();
-        self.broker_group_id == broker_group_id && kept > 0 && 2 * kept >= self.peer_addresses.len()
     }
 }
 
@@ -262,8 +226,8 @@ impl ClusterSettings {
 
     /// Returns whether these settings delete messages earlier than `previous` do.
     pub fn shortens_retention(&self, previous: &Self) -> bool {
-        self.retention_limits().stricter_than(previous.retention_limits())
-            != RetentionLimits::default()
+        limit_order(self.retention_ms()) < limit_order(previous.retention_ms())
+            || limit_order(self.retention_bytes()) < limit_order(previous.retention_bytes())
     }
 
     /// Returns the retention time and size. An absent one counts as unlimited.
@@ -272,70 +236,9 @@ impl ClusterSettings {
     }
 }
 
-impl Safeguards {
-    /// Returns the safeguards in `settings`.
-    pub fn of(settings: &ClusterSettings) -> Self {
-        Self {
-            retention_ms: settings.retention_ms(),
-            retention_bytes: settings.retention_bytes(),
-            require_auth: settings.require_auth(),
-            signature_age_max_ms: settings.signature_age_max_ms(),
-            amqp_plaintext_passwords: settings.amqp_plaintext_passwords(),
-            transaction_check_max: settings.transaction_check_max(),
-        }
-    }
-
-    /// Returns the safer value of each setting. A longer retention lifts the size limit, to which it
-    /// would expose the topics whose own retention it overtakes.
-    pub fn strengthened_by(self, configured: Self) -> Self {
-        let retention_ms = max_by_key(self.retention_ms, configured.retention_ms, limit_order);
-        let retention_bytes =
-            max_by_key(self.retention_bytes, configured.retention_bytes, limit_order);
-        Self {
-            retention_ms,
-            retention_bytes: if retention_ms == self.retention_ms { retention_bytes } else { 0 },
-            require_auth: self.require_auth || configured.require_auth,
-            signature_age_max_ms: min_by_key(
-                self.signature_age_max_ms,
-                configured.signature_age_max_ms,
-                limit_order,
-            ),
-            amqp_plaintext_passwords: self.amqp_plaintext_passwords
-                && configured.amqp_plaintext_passwords,
-            transaction_check_max: max_by_key(
-                self.transaction_check_max,
-                configured.transaction_check_max,
-                limit_order,
-            ),
-        }
-    }
-
-    /// Overwrites the safeguards in `settings`.
-    pub fn apply_to(self, settings: &mut ClusterSettings) {
-        settings.retention_ms = Some(self.retention_ms);
-        settings.retention_bytes = Some(self.retention_bytes);
-        settings.require_auth = Some(self.require_auth);
-        settings.signature_age_max_ms = Some(self.signature_age_max_ms);
-        settings.amqp_plaintext_passwords = Some(self.amqp_plaintext_passwords);
-        settings.transaction_check_max = Some(self.transaction_check_max);
-    }
-}
-
 /// Returns the sort key of a limit, for which 0 means unlimited.
-fn limit_order<T: Copy + Into<u64>>(limit: &T) -> u64 {
-    (*limit).into().wrapping_sub(1)
-}
-
-impl RetentionLimits {
-    /// Returns the limits that delete messages earlier than the `previous` limits. Any other limit is 0.
-    pub fn stricter_than(self, previous: Self) -> Self {
-        let stricter =
-            |own: u64, other: u64| if limit_order(&own) < limit_order(&other) { own } else { 0 };
-        Self {
-            time_ms: stricter(self.time_ms, previous.time_ms),
-            size_bytes: stricter(self.size_bytes, previous.size_bytes),
-        }
-    }
+fn limit_order(limit: u64) -> u64 {
+    limit.wrapping_sub(1)
 }
 
 impl GroupRoute {
@@ -352,7 +255,7 @@ impl GroupRoute {
             leader_peer_address: self.leader_peer_address.clone(),
             catalog: self.catalog,
             is_catalog_owner: self.is_catalog_owner,
-            is_catalog_empty: self.is_catalog_empty,
+            term: self.term,
             is_draining: self.is_draining,
             leader_id: self.leader_id,
             topic_count: 0,
@@ -371,6 +274,7 @@ impl BrokerGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raftmq::Timeline;
 
     #[test]
     fn catalog_descends_only_from_its_own_history() {
@@ -389,52 +293,5 @@ mod tests {
         assert!(!header.descends_from(version(5, 7)), "the owner was rolled back");
         assert!(!header.descends_from(version(7, 8)));
         assert!(!header.descends_from(CatalogVersion { cluster_id: 2, ..version(4, 7) }));
-    }
-
-    #[test]
-    fn member_keeps_half_of_its_recorded_voters() {
-        let addresses = |names: &str| names.chars().map(String::from).collect::<Vec<_>>();
-        let is_member = |recorded, current| {
-            CatalogMember { peer_addresses: addresses(recorded), ..Default::default() }
-                .is(0, &addresses(current))
-        };
-        for (recorded, current) in [("abc", "abx"), ("a", "axy"), ("ab", "a"), ("ab", "ax")] {
-            assert!(is_member(recorded, current), "{recorded} to {current}");
-        }
-        for (recorded, current) in
-            [("abc", "a"), ("abc", "axy"), ("abcde", "abxyz"), ("a", "x"), ("a", "")]
-        {
-            assert!(!is_member(recorded, current), "{recorded} to {current}");
-        }
-    }
-
-    #[test]
-    fn configuration_only_strengthens_safeguards() {
-        let weak = Safeguards {
-            retention_ms: 10,
-            retention_bytes: 10,
-            require_auth: false,
-            signature_age_max_ms: 0,
-            amqp_plaintext_passwords: true,
-            transaction_check_max: 10,
-        };
-        for strong in [
-            Safeguards { retention_bytes: 20, ..weak },
-            Safeguards { retention_bytes: 0, ..weak },
-            Safeguards { require_auth: true, ..weak },
-            Safeguards { signature_age_max_ms: 20, ..weak },
-            Safeguards { amqp_plaintext_passwords: false, ..weak },
-            Safeguards { transaction_check_max: 20, ..weak },
-            Safeguards { transaction_check_max: 0, ..weak },
-        ] {
-            assert_eq!(weak.strengthened_by(strong), strong);
-            assert_eq!(strong.strengthened_by(weak), strong);
-        }
-        for retention_ms in [20, 0] {
-            let longer = Safeguards { retention_ms, ..weak };
-            let without_size_limit = Safeguards { retention_bytes: 0, ..longer };
-            assert_eq!(weak.strengthened_by(longer), without_size_limit);
-            assert_eq!(longer.strengthened_by(weak), longer);
-        }
     }
 }

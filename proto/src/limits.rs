@@ -136,6 +136,7 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("binding.selector", EXPRESSION_BYTES_MAX, Code::IllegalFilterExpression),
     ("binding.client_id", LABEL_BYTES_MAX, Code::BadRequest),
     ("forget", LABEL_BYTES_MAX, Code::BadRequest),
+    ("unset", LABEL_BYTES_MAX, Code::BadRequest),
     ("broker_groups", LABEL_BYTES_MAX, Code::BadRequest),
     ("targets", LABEL_BYTES_MAX, Code::BadRequest),
     ("source", LABEL_BYTES_MAX, Code::BadRequest),
@@ -180,6 +181,7 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     ("broker_groups", 1000, Code::BadRequest),
     ("targets", 1000, Code::BadRequest),
     ("moves", 1000, Code::BadRequest),
+    ("unset", 64, Code::BadRequest),
     // The entries of an acknowledgement request.
     ("entries", 1024, Code::BadRequest),
     ("publishing.topics", 4096, Code::BadRequest),

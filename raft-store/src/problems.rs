@@ -23,8 +23,10 @@ pub enum Problem {
     Catalog,
     /// The broker group has set aside messages of a topic that the catalog places elsewhere.
     Quarantine,
-    /// Retention waits, because a member may have a newer catalog than its owner.
-    UnconfirmedCatalog,
+    /// The configuration of this node states values that have no effect.
+    IgnoredSettings,
+    /// Retention keeps the consumed messages of topics whose other broker groups do not respond.
+    HeldTopics,
     /// A write is blocked because the disk is full.
     DiskFull,
     /// The log of this node conflicts with the log of a peer.
@@ -58,7 +60,8 @@ impl fmt::Display for Problem {
             Self::LeaderUnreachable => formatter.write_str("network"),
             Self::Catalog => formatter.write_str("catalog"),
             Self::Quarantine => formatter.write_str("quarantine"),
-            Self::UnconfirmedCatalog => formatter.write_str("unconfirmed catalog"),
+            Self::IgnoredSettings => formatter.write_str("settings"),
+            Self::HeldTopics => formatter.write_str("held topics"),
             Self::DiskFull => formatter.write_str("disk"),
             Self::SpaceHolders => formatter.write_str("space"),
             Self::ConflictingHistory => formatter.write_str("history"),

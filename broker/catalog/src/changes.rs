@@ -7,29 +7,23 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join, join_all};
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
-use raftmq_core::request::RequestError;
-use raftmq_core::request::{BrokerRequest, HandleError, HandlerFuture, RequestContext, Resources};
+use raftmq_core::request::{BrokerRequest, HandleError, RequestError};
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_raft_store::ProposeError;
-use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
 use crate::error::{CatalogError, Result};
 use crate::follower::sync;
-use crate::founding::new_id;
 use crate::owner::{self, Change, Submit};
-use crate::peer;
+use crate::peer::{self, CatchUp, REGISTRATION_TIMEOUT};
 use crate::placement;
 use crate::report::Report;
-use crate::shared::shared;
-use crate::writer::is_owner;
+use crate::writer::{is_owner, new_id};
 
 /// The time in which the owner must make a change. It is below the admin client's timeout.
 pub(crate) const SUBMIT_TIMEOUT: Duration = Duration::from_secs(6);
-/// The maximum wait for the name servers to get a changed route.
-const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum time for which a client's request waits for the rest of the cluster after it has
 /// created a resource.
 const AUTO_PUBLISH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -149,17 +143,19 @@ pub fn set_group_retention<'a>(
     })
 }
 
-/// Changes the cluster-wide settings that are present in `update`.
+/// Pins and unpins cluster-wide settings.
 ///
 /// # Errors
 /// Fails if the owner is unavailable, or a broker group could not follow a change of `require_auth`.
-pub fn update_settings(node: &Node, update: wire::ClusterSettings) -> BoxFuture<'_, Result<()>> {
+pub fn update_settings(
+    node: &Node,
+    update: wire::UpdateClusterSettingsRequest,
+) -> BoxFuture<'_, Result<()>> {
     Box::pin(submit(node, Change::Settings(Protobuf(update))))
 }
 
 /// Has the owner make a change, and waits until this broker group has applied it.
 pub(crate) async fn submit(node: &Node, change: Change) -> Result<()> {
-    crate::clone::verify(node).await?;
     if is_owner(node) {
         return owner::execute(node, change).await;
     }
@@ -176,7 +172,7 @@ pub(crate) async fn submit(node: &Node, change: Change) -> Result<()> {
 pub(crate) async fn call_owner<C: BrokerRequest>(node: &Node, request: &C) -> Result<C::Response> {
     let catalog = node.catalog();
     let owner = catalog.owner().filter(|_| node.is_in_cluster()).ok_or(CatalogError::Conflict)?;
-    peer::call(node, owner, request, SUBMIT_TIMEOUT).await.map_err(|status| {
+    peer::call(node, owner.broker_group_id, request, SUBMIT_TIMEOUT).await.map_err(|status| {
         CatalogError::OutcomeUnknown(format!(
             "the catalog owner, broker group {}, did not respond ({})",
             owner.name,
@@ -202,7 +198,7 @@ pub fn publish(node: &Node) -> BoxFuture<'_, Missing> {
         let members = node.other_members();
         let calls: Vec<_> = members
             .iter()
-            .map(|member| peer::call(node, member, &request, peer::TIMEOUT))
+            .map(|member| peer::call(node, member.broker_group_id, &request, peer::TIMEOUT))
             .collect();
         let (name_servers, responses) =
             join(node.wait_for_registration(REGISTRATION_TIMEOUT), join_all(calls)).await;
@@ -218,41 +214,6 @@ pub fn publish(node: &Node) -> BoxFuture<'_, Missing> {
         }
         missing
     })
-}
-
-/// Makes the receiver fetch this version and register its route. The response lists the name
-/// servers that lack the route.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct CatchUp(Protobuf<wire::CatalogVersion>);
-
-impl BrokerRequest for CatchUp {
-    const NAME: &'static str = "catch-up-catalog";
-    type Response = Vec<String>;
-
-    fn resources(&self) -> Resources<'_> {
-        Resources::default()
-    }
-
-    fn handle<'a>(
-        &'a self,
-        node: &'a Node,
-        _: &'a RequestContext,
-    ) -> HandlerFuture<'a, Self::Response> {
-        Box::pin(async move {
-            let has_version = |state: &raftmq_state::State| {
-                (!state.catalog.is_partial && state.catalog.header.descends_from(self.0.0))
-                    .then_some(())
-            };
-            if has_version(&node.state.read()).is_none() {
-                shared(node).request_round();
-            }
-            let applied =
-                tokio::time::timeout(peer::TIMEOUT, node.wait_for_applied(has_version)).await;
-            applied
-                .map_err(|_| RequestError::Unavailable("the catalog is not current".to_owned()))?;
-            Ok(node.wait_for_registration(REGISTRATION_TIMEOUT).await)
-        })
-    }
 }
 
 /// Creates a topic or consumer group on its first use. See `raftmq_core::node::AutoCreateFn`.

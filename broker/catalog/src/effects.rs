@@ -67,7 +67,7 @@ pub(crate) fn plan(
 }
 
 /// Returns the value by which nodes compare their copies of a user. It depends on the definition, because
-/// an owner on older data reuses catalog revisions. It is never 0, which means that there is no user.
+/// a promoted owner can reuse catalog revisions. It is never 0, which means that there is no user.
 pub(crate) fn user_revision(user: &wire::UserRecord, catalog_revision: u64) -> u64 {
     xxh3_64_with_seed(&user.encode_to_vec(), catalog_revision).max(1)
 }
@@ -83,7 +83,7 @@ fn is_in_transit(state: &State, member_id: u64, entry: &wire::CatalogEntry) -> b
     party == member_id && move_id == Some(running.id)
 }
 
-/// Sets aside any local copy of a topic that is placed elsewhere. It comes from older or restored data.
+/// Sets aside any local copy of a topic that is placed elsewhere. It predates an admission.
 fn quarantine(state: &State, entry: &wire::CatalogEntry) -> Vec<Effect> {
     let name = entry.name.clone();
     // The copy is already deleted if the topic has been restored under another name.

@@ -25,22 +25,6 @@ pub enum CatalogError {
     /// A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// The cluster does not accept the broker group until an operator acts. A broker group that
-    /// gets this error from its own cluster fences itself.
-    #[error("{0}")]
-    NotMember(String),
-    /// The owner lacks changes that a member has applied.
-    #[error(
-        "the catalog owner, {owner}, lacks changes that another broker group has applied, as if it ran on \
-         older data; choose the copy to keep with `raftmq catalog promote BROKER_GROUP`, and then run \
-         `raftmq catalog admit` for the rejected broker groups"
-    )]
-    RolledBack {
-        /// The name of the owner.
-        owner: String,
-        /// Whether the requester's copy is known to lack these changes too.
-        shares_history: bool,
-    },
     /// The state of the cluster does not allow the operation.
     #[error("{0}")]
     Rejected(String),
@@ -97,9 +81,7 @@ impl From<CatalogError> for Status {
         match error {
             CatalogError::OwnerUnavailable { owner, .. } => owner_unavailable(&owner, text),
             CatalogError::Unavailable(_) => Self::unavailable(text),
-            CatalogError::NotMember(_)
-            | CatalogError::RolledBack { .. }
-            | CatalogError::Rejected(_) => Self::failed_precondition(text),
+            CatalogError::Rejected(_) => Self::failed_precondition(text),
             CatalogError::OverLimit(_) => Self::resource_exhausted(text),
             CatalogError::UnknownBrokerGroup(_) => Self::not_found(text),
             CatalogError::Conflict => Self::aborted(text),

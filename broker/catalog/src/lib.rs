@@ -8,32 +8,27 @@
 //! A change has three steps, on the leader of any broker group: [`sync`] makes the local copy
 //! current, [`change`] asks the owner, and [`publish`] waits for the rest of the cluster.
 //!
-//! # Invariants
-//!
-//! - A copy is replaced only by a catalog that descends from it, unless it is empty or an operator
-//!   has admitted its broker group.
-//! - A broker group on restored or copied data is not a member. It can only found a new cluster.
-//! - The name of a topic or consumer group is reused only after its deletion is complete.
+//! `docs/reference/catalog.md` numbers the seven rules to which the comments refer. Each module uses
+//! only the modules that follow it:
 //!
 //! | modules | responsibility |
 //! |---|---|
-//! | `changes`, `ownership`, `bootstrap_user` | the operations of admin requests and clients |
-//! | `placement`, `load`, `moves` | the broker groups of each topic, and the transfer of its data |
-//! | `follower`, `fence`, `access`, `successor`, `clone`, `founding`, `monitor` | the background work of every leader |
-//! | `owner`, `admission`, `source` | the requests of other broker groups |
+//! | `load`, `moves` | the transfer of topics between broker groups |
+//! | `ownership`, `bootstrap_user`, `changes`, `placement` | the operations of admin requests and clients |
+//! | `follower`, `replication` | the rounds in which every leader keeps its copy current |
+//! | `source`, `admission`, `owner` | the requests of other broker groups |
+//! | `monitor` | the warnings in a node's status |
 //! | `writer`, `effects` | the commands that update the local copy |
-//! | `peer`, `shared`, `report`, `error` | calls to other leaders, and common types |
+//! | `peer`, `shared` | calls to other leaders, and node-local state |
+//! | `rules`, `settings` | the decisions, as pure functions |
+//! | `report`, `error` | common types |
 
-mod access;
 mod admission;
 mod bootstrap_user;
 mod changes;
-mod clone;
 mod effects;
 mod error;
-mod fence;
 mod follower;
-mod founding;
 mod load;
 mod monitor;
 mod moves;
@@ -41,10 +36,12 @@ mod owner;
 mod ownership;
 mod peer;
 mod placement;
+mod replication;
 mod report;
+mod rules;
+pub mod settings;
 mod shared;
 mod source;
-mod successor;
 mod writer;
 
 use futures::future::BoxFuture;
@@ -57,22 +54,21 @@ pub use self::changes::{
 };
 pub use self::error::CatalogError;
 pub use self::follower::sync;
-pub use self::founding::new_id;
 pub use self::load::{LoadReport, TopicLoad, is_drained, measure_loads};
-pub use self::monitor::describe_quarantine;
+pub use self::monitor::{describe_quarantine, report_ignored_settings};
 pub use self::moves::{MoveProgress, local_bytes, move_progress, return_dead_letters};
 pub use self::ownership::{admit, forget, promote, set_draining, status, topics, transfer};
 pub use self::placement::BROKER_GROUPS_DEFAULT;
+pub use self::writer::new_id;
 
 /// Registers the request types that broker groups send to each other.
 pub fn register_requests(registry: &mut RequestRegistry) {
     registry.register::<source::Fetch>();
     registry.register::<owner::Submit>();
-    registry.register::<changes::CatchUp>();
+    registry.register::<peer::CatchUp>();
     registry.register::<admission::Admit>();
     registry.register::<admission::ListItems>();
     registry.register::<peer::Describe>();
-    registry.register::<clone::IdentifyProcess>();
     registry.register::<load::MeasureLoad>();
     registry.register::<load::CheckDrained>();
     moves::register_requests(registry);
@@ -86,9 +82,8 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
                 biased;
                 () = stop.cancelled() => return,
                 () = node.wait_for_leadership_loss(term) => (),
-                () = Box::pin(follower::run(&node)) => (),
+                () = Box::pin(follower::run(&node, term)) => (),
                 () = Box::pin(monitor::run(&node)) => (),
-                () = Box::pin(monitor::announce(&node)) => (),
                 () = Box::pin(moves::run(&node)) => (),
                 () = Box::pin(moves::run_drain(&node)) => (),
                 () = Box::pin(bootstrap_user::run(&node)) => (),

@@ -35,6 +35,7 @@ pub type LoadReport = (u64, Result<Vec<TopicLoad>, Status>);
 pub fn measure_loads<'a>(node: &'a Node, topic: Option<&str>) -> BoxFuture<'a, Vec<LoadReport>> {
     let request = MeasureLoad { topic: topic.map(str::to_owned) };
     Box::pin(async move {
+        node.refresh_listing().await;
         let catalog = node.catalog();
         let calls: Vec<_> = catalog
             .members
@@ -49,6 +50,7 @@ pub fn measure_loads<'a>(node: &'a Node, topic: Option<&str>) -> BoxFuture<'a, V
 /// Returns whether a member is draining and has no data left, or `None` if it does not respond.
 pub fn is_drained(node: &Node, member_id: u64) -> BoxFuture<'_, Option<bool>> {
     Box::pin(async move {
+        node.refresh_listing().await;
         let catalog = node.catalog();
         peer::call_any(node, catalog.member(member_id)?, &CheckDrained, TIMEOUT).await.ok()
     })

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use raftmq_core::config::{cluster_setting_texts, differing_settings};
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
 use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
@@ -16,11 +17,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::error::{CatalogError, Result};
-use crate::founding::safeguards_to_record;
-use crate::peer;
 use crate::report::Report;
 use crate::shared::{POLL_INTERVAL, PendingChange, shared};
 use crate::writer::{Writer, read_topics};
+use crate::{peer, settings};
 
 /// The number of incomplete deletions at which creations fail. Deletions never do.
 const DELETIONS_MAX: usize = 100_000;
@@ -29,8 +29,8 @@ const DELETIONS_MAX: usize = 100_000;
 pub(crate) enum Change {
     /// Stores an entry if its item has the revision `replaces`, which is 0 if it does not exist.
     Entry { replaces: u64, entry: Box<Protobuf<wire::CatalogEntry>> },
-    /// Changes the settings that are present.
-    Settings(Protobuf<wire::ClusterSettings>),
+    /// Pins and unpins settings.
+    Settings(Protobuf<wire::UpdateClusterSettingsRequest>),
     /// Moves the ownership to the member with this name.
     Transfer(String),
     /// Removes the member with this name.
@@ -78,8 +78,11 @@ impl BrokerRequest for Submit {
 /// Rejects a request unless it comes from a member whose copy is a version of this catalog.
 pub(crate) fn check_sender(node: &Node, sender: &Report) -> Result<()> {
     let catalog = node.catalog();
-    if sender.member_in(&catalog).is_none() || !catalog.descends_from(sender.version()) {
-        return Err(sender.rejection("it does not follow the catalog; see `raftmq cluster status`"));
+    if !sender.follows(&catalog) {
+        return Err(CatalogError::Rejected(format!(
+            "broker group {} does not follow the catalog; see `raftmq cluster status`",
+            sender.name
+        )));
     }
     Ok(())
 }
@@ -233,18 +236,10 @@ fn check_name_is_free(node: &Node, entry: &wire::CatalogEntry) -> Result<()> {
     )))
 }
 
-async fn update_settings(node: &Node, update: wire::ClusterSettings) -> Result<()> {
+async fn update_settings(node: &Node, update: wire::UpdateClusterSettingsRequest) -> Result<()> {
     let mut writer = Writer::acquire_as_owner(node).await?;
-    let previous = node.settings();
-    let settings = previous.merged(&update);
-    if settings.require_auth() != previous.require_auth() {
-        check_auth_change(node, &writer.header, settings.require_auth())?;
-    }
-    // This deletes nothing, and the operator must confirm the next limit.
-    if update.retention_bytes == Some(0) {
-        clear_tiered_flags(node, &mut writer.header);
-    }
-    writer.header.set_settings(settings);
+    settings::pin(&mut writer.header, &update);
+    check_auth_change(node, &writer.header)?;
     writer.next_revision();
     writer.commit().await
 }
@@ -257,20 +252,15 @@ fn member_reports(node: &Node, catalog: &wire::CatalogHeader) -> Vec<Report> {
     reports
 }
 
-/// Clears `is_tiered` of the members that are known to run without tiered storage.
-fn clear_tiered_flags(node: &Node, catalog: &mut wire::CatalogHeader) {
-    for report in member_reports(node, catalog) {
-        if let Some(member) = catalog.members.iter_mut().find(|member| member.name == report.name) {
-            member.is_tiered &= report.has_tiered_storage;
-        }
+/// Rejects the next version `catalog` if it changes `require_auth`, and a member could not follow.
+fn check_auth_change(node: &Node, catalog: &wire::CatalogHeader) -> Result<()> {
+    let is_required = catalog.requires_auth();
+    if is_required == node.catalog().requires_auth() {
+        return Ok(());
     }
-}
-
-/// Rejects a change of `require_auth` that a member could not follow.
-fn check_auth_change(node: &Node, catalog: &wire::CatalogHeader, is_required: bool) -> Result<()> {
     for report in member_reports(node, catalog) {
         let name = &report.name;
-        if is_required && catalog.members.len() > 1 && report.tls() == wire::TlsLevel::None {
+        if is_required && catalog.members.len() > 1 && !report.authenticates_peers {
             return Err(CatalogError::Rejected(format!(
                 "require_auth cannot be enabled, because broker group {name} does not authenticate \
                  other broker groups; set tls_ca without allow_plaintext=all"
@@ -308,32 +298,13 @@ async fn transfer(node: &Node, name: &str) -> Result<()> {
         {}
     };
     let is_current = tokio::time::timeout(POLL_INTERVAL + peer::TIMEOUT, confirmed).await.is_ok();
-    let is_rejected = shared
-        .applicants()
-        .iter()
-        .any(|applicant| applicant.report.member_in(&before) == Some(&member));
     if !is_current
-        || is_rejected
         || member.is_draining
-        || peer::describe(node, &member).await.is_none()
+        || peer::describe(node, member.broker_group_id).await.is_none()
     {
         return Err(CatalogError::Rejected(format!(
             "broker group {name} cannot own the catalog, because it is draining, is down or does not follow it; \
              see `raftmq cluster status`"
-        )));
-    }
-    // The owner's settings are the standard for the other members, so a transfer must not lower it.
-    let problem = followers.borrow().get(name).and_then(|report| report.durability_problem(node));
-    if let Some(problem) = problem {
-        return Err(CatalogError::Rejected(format!(
-            "broker group {name} cannot own the catalog, because {problem}"
-        )));
-    }
-    let own_tls = Report::of(node).tls();
-    if followers.borrow().get(name).is_some_and(|report| report.tls() < own_tls) {
-        return Err(CatalogError::Rejected(format!(
-            "broker group {name} cannot own the catalog, because it accepts plaintext connections \
-             that the owner does not; give it the owner's tls_ca and allow_plaintext"
         )));
     }
     let mut writer = Writer::acquire_as_owner(node).await?;
@@ -341,7 +312,8 @@ async fn transfer(node: &Node, name: &str) -> Result<()> {
         return Err(CatalogError::Conflict);
     }
     writer.collect_confirmations();
-    writer.next_epoch(member.member_id);
+    writer.next_revision();
+    writer.header.owner_member_id = member.member_id;
     writer.commit().await
 }
 
@@ -387,20 +359,20 @@ async fn forget(node: &Node, name: &str) -> Result<()> {
     writer.commit().await
 }
 
-/// Removes the entries of complete deletions, extends a configured `require_auth` to the cluster,
-/// and records the safeguards.
+/// Removes the entries of complete deletions, and stores the settings that the configuration states.
 pub(crate) async fn maintain(node: &Node) -> Result<()> {
     let mut writer = Writer::acquire_as_owner(node).await?;
     writer.collect_confirmations();
     let oldest_deletion = node.state.read().catalog.deletions().next().map(|position| position.0);
-    let recorded = safeguards_to_record(node, &writer.header);
-    if writer.header.settings.as_ref().is_some_and(|settings| *settings != *node.settings()) {
-        check_auth_change(node, &writer.header, true)?;
-        writer.header.set_settings(node.settings().as_ref().clone());
+    let base = settings::next_base(&node.config, &writer.header);
+    let changed = differing_settings(&base, writer.header.base_settings.get_or_insert_default());
+    if changed != wire::ClusterSettings::default() {
+        writer.header.base_settings = Some(base);
+        check_auth_change(node, &writer.header)?;
         writer.next_revision();
-    } else if writer.header.safeguards != recorded {
-        // A catalog without settings has no other member, so this needs no revision.
-        writer.header.safeguards = recorded;
+        for (key, value) in cluster_setting_texts(&changed) {
+            tracing::info!(target: "audit", key, value, "storing a configured setting in the catalog");
+        }
     } else if oldest_deletion.is_none_or(|revision| revision > writer.header.confirmed_revision) {
         return Ok(());
     }

@@ -2,35 +2,34 @@
 
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all, select_ok};
 use raftmq_core::node::Node;
 use raftmq_core::remote::{Destination, Protobuf};
-use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
+use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, RequestError, Resources};
 use raftmq_proto::raftmq as wire;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use crate::report::Report;
 use crate::shared::shared;
 
 /// The timeout of a small request. Remoting clients time out a whole change after 3 s.
 pub(crate) const TIMEOUT: Duration = Duration::from_millis(1500);
+/// The maximum wait for the name servers to get a changed route.
+pub(crate) const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends `request` to all nodes of `member`, of which only the leader executes it. The catalog
-/// therefore works without name servers, and finds a new leader at once.
+/// Sends `request` to the leader that the name servers have last listed for a Raft group (rule 3).
 pub(crate) async fn call<C: BrokerRequest>(
     node: &Node,
-    member: &wire::CatalogMember,
+    broker_group_id: u64,
     request: &C,
     timeout: Duration,
 ) -> Result<C::Response, Status> {
-    let addresses = addresses(node, member)?;
-    let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
-    for peer_address in &addresses {
-        let destination = Destination { peer_address, broker_group_id: member.broker_group_id };
-        calls.push(Box::pin(node.call_peer(destination, request, timeout)));
+    let leader = node.leader_of(broker_group_id).await;
+    let leader = leader.ok_or_else(|| Status::unavailable("no name server lists it"))?;
+    let response = node.call_peer(Destination::leader_of(&leader), request, timeout).await;
+    if response.is_err() {
+        node.refresh_listing().await;
     }
-    Ok(select_ok(calls).await?.0)
+    response
 }
 
 /// Like [`call`], for a member that may be this broker group.
@@ -41,95 +40,25 @@ pub(crate) async fn call_any<C: BrokerRequest>(
     timeout: Duration,
 ) -> Result<C::Response, Status> {
     if member.name != node.config.broker_group {
-        return call(node, member, request, timeout).await;
+        return call(node, member.broker_group_id, request, timeout).await;
     }
     let response = request.handle(node, &RequestContext::internal(node, timeout)).await;
     response.map_err(|error| Status::unavailable(error.to_string()))
 }
 
-fn addresses(node: &Node, member: &wire::CatalogMember) -> Result<Vec<String>, Status> {
-    let mut addresses = member.peer_addresses.clone();
-    // The leader may be a node that this copy of the catalog does not list yet.
-    let cluster_id = node.catalog().version().cluster_id;
-    for listed in shared(node).listed.lock().iter() {
-        if listed.broker_group_id == member.broker_group_id
-            && listed.catalog().cluster_id == cluster_id
-            && !addresses.contains(&listed.leader_peer_address)
-        {
-            addresses.push(listed.leader_peer_address.clone());
-        }
-    }
-    if addresses.is_empty() {
-        return Err(Status::unavailable("it has not been admitted since the cluster was restored"));
-    }
-    Ok(addresses)
+/// Returns the header of a Raft group's copy, if it has a reachable leader and is a member of a cluster.
+pub(crate) async fn describe(node: &Node, broker_group_id: u64) -> Option<wire::CatalogHeader> {
+    let Protobuf(header) = call(node, broker_group_id, &Describe, TIMEOUT).await.ok()??;
+    Some(header)
 }
 
-/// Returns a broker group that a name server lists, in the form that [`call`] takes.
-pub(crate) fn listed_member(listed: &wire::BrokerGroup) -> wire::CatalogMember {
-    wire::CatalogMember {
-        name: listed.name.clone(),
-        broker_group_id: listed.broker_group_id,
-        peer_addresses: vec![listed.leader_peer_address.clone()],
-        ..Default::default()
-    }
-}
-
-/// Returns whether a listed or probed broker group is `member`. Names cannot show that, because a restored
-/// or copied broker group takes the name of the member that it replaces.
-pub(crate) fn is_same(known: &wire::BrokerGroup, member: &wire::CatalogMember) -> bool {
-    let address = &known.leader_peer_address;
-    known.broker_group_id == member.broker_group_id
-        && (address.is_empty() || member.peer_addresses.contains(address))
-}
-
-/// Returns whether `node` belongs to a listed or probed broker group.
-pub(crate) fn is_local(node: &Node, known: &wire::BrokerGroup) -> bool {
-    known.broker_group_id == node.raft.broker_group_id()
-        && node.peer_addresses().contains(&known.leader_peer_address)
-}
-
-/// Like [`listed_member`], but prefers the addresses in `catalog`, because a probed member has no others.
-pub(crate) fn known_member(
-    catalog: &wire::CatalogHeader,
-    known: &wire::BrokerGroup,
-) -> wire::CatalogMember {
-    let is_same_cluster = known.catalog().cluster_id == catalog.version().cluster_id;
-    let member = catalog.members.iter().find(|member| is_same(known, member));
-    let is_probed = known.leader_peer_address.is_empty();
-    member.filter(|_| is_same_cluster || is_probed).cloned().unwrap_or_else(|| listed_member(known))
-}
-
-/// Returns the header of the copy that `member` has, or `None` if it has no reachable leader.
-pub(crate) async fn describe(
-    node: &Node,
-    member: &wire::CatalogMember,
-) -> Option<wire::CatalogHeader> {
-    let lists_receiver = node.catalog().members.contains(member);
-    let request = Describe { sender: Report::of(node), lists_receiver };
-    call(node, member, &request, TIMEOUT).await.ok().map(|Protobuf(header)| header)
-}
-
-/// Runs [`describe`] for all `members` concurrently, and returns the results in the same order.
-pub(crate) async fn describe_all(
-    node: &Node,
-    members: &[wire::CatalogMember],
-) -> Vec<Option<wire::CatalogHeader>> {
-    let requests: Vec<_> = members.iter().map(|member| describe(node, member)).collect();
-    join_all(requests).await
-}
-
-/// Requests the header of the receiver's copy of the catalog, and makes the sender known to it.
+/// Requests the header of the receiver's copy of the catalog, if the receiver is a member.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Describe {
-    sender: Report,
-    /// Whether the sender's copy has the receiver as a member.
-    lists_receiver: bool,
-}
+pub(crate) struct Describe;
 
 impl BrokerRequest for Describe {
     const NAME: &'static str = "describe-catalog";
-    type Response = Protobuf<wire::CatalogHeader>;
+    type Response = Option<Protobuf<wire::CatalogHeader>>;
 
     fn resources(&self) -> Resources<'_> {
         Resources::default()
@@ -141,9 +70,41 @@ impl BrokerRequest for Describe {
         _: &'a RequestContext,
     ) -> HandlerFuture<'a, Self::Response> {
         Box::pin(async move {
-            let catalog = node.catalog();
-            shared(node).record_caller(&catalog, &self.sender, self.lists_receiver);
-            Ok(Protobuf(wire::CatalogHeader::clone(&catalog)))
+            Ok(node.is_in_cluster().then(|| Protobuf(wire::CatalogHeader::clone(&node.catalog()))))
+        })
+    }
+}
+
+/// Makes the receiver fetch this version and register its route. The response lists the name
+/// servers that lack the route.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CatchUp(pub(crate) Protobuf<wire::CatalogVersion>);
+
+impl BrokerRequest for CatchUp {
+    const NAME: &'static str = "catch-up-catalog";
+    type Response = Vec<String>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    fn handle<'a>(
+        &'a self,
+        node: &'a Node,
+        _: &'a RequestContext,
+    ) -> HandlerFuture<'a, Self::Response> {
+        Box::pin(async move {
+            let has_version = |state: &raftmq_state::State| {
+                (!state.catalog.is_partial && state.catalog.header.descends_from(self.0.0))
+                    .then_some(())
+            };
+            if has_version(&node.state.read()).is_none() {
+                shared(node).request_round();
+            }
+            let applied = tokio::time::timeout(TIMEOUT, node.wait_for_applied(has_version)).await;
+            applied
+                .map_err(|_| RequestError::Unavailable("the catalog is not current".to_owned()))?;
+            Ok(node.wait_for_registration(REGISTRATION_TIMEOUT).await)
         })
     }
 }

@@ -3,8 +3,6 @@
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq as wire;
 
-use crate::shared::shared;
-
 /// The number of broker groups that a topic gets by default, unless it is FIFO or compacted.
 pub const BROKER_GROUPS_DEFAULT: usize = 4;
 /// The size of a broker group's log that counts as much as one more topic.
@@ -13,7 +11,7 @@ const BYTES_PER_TOPIC: u64 = 1 << 30;
 /// Returns the sorted `member_id` of the least loaded broker groups. Running ones come first.
 /// With `includes_local`, this broker group is among them, unless it is draining.
 pub(crate) fn choose(node: &Node, topic: &wire::TopicSettings, includes_local: bool) -> Vec<u64> {
-    let listed = shared(node).listed.lock().clone();
+    let listed = node.listing().unwrap_or_default().broker_groups;
     let state = node.state.read();
     let catalog = &state.catalog;
     let mut members: Vec<_> =

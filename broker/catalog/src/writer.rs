@@ -5,17 +5,15 @@ use std::sync::Arc;
 use prost::Message;
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::clock;
 use raftmq_state::catalog::Kind;
 use raftmq_state::command::{CHANGES_MAX, effect_changes};
 use tokio::sync::OwnedMutexGuard;
 
-use crate::effects;
 use crate::error::{CatalogError, Result};
 use crate::shared::shared;
+use crate::{effects, rules, settings};
 
-/// The number of timelines that the catalog keeps. A broker group that is down while more leaders
-/// than this change the catalog must be admitted again.
-const TIMELINES_MAX: usize = 256;
 /// The encoded size of an entry that costs as much as one change.
 const BYTES_PER_CHANGE: usize = 1024;
 
@@ -60,21 +58,11 @@ pub(crate) fn is_owner(node: &Node) -> bool {
         && node.is_in_cluster()
 }
 
-/// Sets or clears the fence, unless the local copy no longer has `version`.
-pub(crate) async fn set_fence(
-    node: &Node,
-    version: wire::CatalogVersion,
-    fence: wire::Fence,
-) -> Result<()> {
-    if node.fence() == fence {
-        return Ok(());
-    }
-    let mut writer = Writer::acquire(node).await;
-    if writer.header.version() != version {
-        return Err(CatalogError::Conflict);
-    }
-    writer.fence = fence;
-    writer.commit().await
+/// Generates the ID of a cluster, topic, consumer group, user or move. The upper bits are a timestamp, so
+/// older IDs are smaller.
+pub fn new_id() -> u64 {
+    const RANDOM_BITS: u32 = 22;
+    (clock::system_ms() << RANDOM_BITS) | (rand::random::<u64>() >> (u64::BITS - RANDOM_BITS))
 }
 
 /// The exclusive right to update the local copy, and the next command.
@@ -83,7 +71,7 @@ pub(crate) struct Writer<'a> {
     pub(crate) header: wire::CatalogHeader,
     pub(crate) local_member_id: u64,
     pub(crate) is_partial: bool,
-    pub(crate) fence: wire::Fence,
+    pub(crate) state: wire::CatalogState,
     /// The meaning of the next deletion that is added.
     pub(crate) deletion: effects::Deletion,
     command: wire::UpdateCatalog,
@@ -96,16 +84,15 @@ impl<'a> Writer<'a> {
     /// Waits for the previous writer, and starts from the current copy.
     pub(crate) async fn acquire(node: &'a Node) -> Self {
         let permit = shared(node).write_permit.clone().lock_owned().await;
-        let wire::CatalogRecord { header, local_member_id, is_partial, .. } =
-            node.state.read().catalog.record();
-        let header = header.unwrap_or_default();
+        let mut record = node.state.read().catalog.record();
+        let header = record.header.take().unwrap_or_default();
         let command = wire::UpdateCatalog { replaces: header.version, ..Default::default() };
         Self {
             node,
             header,
-            local_member_id,
-            is_partial,
-            fence: node.fence(),
+            local_member_id: record.local_member_id,
+            is_partial: record.is_partial,
+            state: record.state(),
             deletion: effects::Deletion::Trusted,
             command,
             changes: 0,
@@ -113,14 +100,15 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Like [`Self::acquire`], but fails if the copy has changed since a decision was based on `version`.
+    pub(crate) async fn acquire_at(node: &'a Node, version: wire::CatalogVersion) -> Result<Self> {
+        let writer = Self::acquire(node).await;
+        if writer.header.version() == version { Ok(writer) } else { Err(CatalogError::Conflict) }
+    }
+
     /// Like [`Self::acquire`], but fails unless this broker group may change the catalog.
     pub(crate) async fn acquire_as_owner(node: &'a Node) -> Result<Self> {
-        crate::clone::verify(node).await?;
         let writer = Self::acquire(node).await;
-        if writer.fence == wire::Fence::RolledBack {
-            let owner = node.config.broker_group.clone();
-            return Err(CatalogError::RolledBack { owner, shares_history: true });
-        }
         if !is_owner(node) || writer.is_partial {
             let name = &node.config.broker_group;
             return Err(CatalogError::Unavailable(format!(
@@ -139,32 +127,62 @@ impl<'a> Writer<'a> {
         let timelines = &mut self.header.timelines;
         if timelines.last().is_none_or(|timeline| timeline.id != id) {
             timelines.push(wire::Timeline { id, first_revision: version.revision });
-            timelines.drain(..timelines.len().saturating_sub(TIMELINES_MAX));
         }
         version.revision
     }
 
-    /// Starts the next epoch, in which the member `member_id` owns the catalog.
-    pub(crate) fn next_epoch(&mut self, member_id: u64) {
-        self.next_revision();
-        self.header.version.get_or_insert_default().epoch += 1;
-        // The owner's flag protects all members from `retention_size`, so it moves with the ownership.
-        if self.header.has_tiered_owner() {
-            self.mark_tiered(member_id);
+    /// Starts the epoch `epoch`, in which this broker group owns the catalog, and commits that.
+    pub(crate) async fn take_ownership(mut self, epoch: u64) -> Result<()> {
+        if std::mem::take(&mut self.is_partial) {
+            // The copy matches no version, so no other broker group may follow it without an admission.
+            self.header.timelines.clear();
+            let newest = read_all(self.node).await?.iter().map(|entry| entry.revision).max();
+            let version = self.header.version.get_or_insert_default();
+            version.revision = version.revision.max(newest.unwrap_or(0));
         }
-        self.header.owner_member_id = member_id;
-        self.fence = wire::Fence::None;
+        self.next_revision();
+        self.header.version.get_or_insert_default().epoch = epoch;
+        self.header.owner_member_id = self.local_member_id;
+        self.header.base_settings = Some(settings::next_base(&self.node.config, &self.header));
+        self.state = wire::CatalogState::Member;
+        self.commit().await
     }
 
-    /// Sets `is_tiered` of a member, and returns whether that has changed the header.
-    pub(crate) fn mark_tiered(&mut self, member_id: u64) -> bool {
-        let member = self.header.members.iter_mut().find(|member| member.member_id == member_id);
-        member.is_some_and(|member| !std::mem::replace(&mut member.is_tiered, true))
+    /// Founds a cluster that starts with the local copy. The cluster gets a new ID and forgets the IDs of
+    /// the other members, so it can never affect the cluster from which the copy was restored.
+    pub(crate) async fn found_cluster(mut self) -> Result<()> {
+        let name = self.node.config.broker_group.clone();
+        if self
+            .header
+            .member_named(&name)
+            .is_some_and(|member| member.member_id != self.local_member_id)
+        {
+            return Err(CatalogError::Rejected(format!(
+                "the data of this broker group is not that of {name}; restore it under its own name"
+            )));
+        }
+        let cluster_id = new_id();
+        self.header.version.get_or_insert_default().cluster_id = cluster_id;
+        if self.header.original_cluster_id == 0 {
+            self.header.original_cluster_id = cluster_id;
+            self.local_member_id = 1;
+        }
+        for member in &mut self.header.members {
+            member.broker_group_id = 0;
+        }
+        self.put_member(wire::CatalogMember {
+            member_id: self.local_member_id,
+            name,
+            broker_group_id: self.node.raft.broker_group_id(),
+            ..Default::default()
+        });
+        self.take_ownership(1).await?;
+        tracing::info!(cluster_id = format!("{cluster_id:016x}"), "broker group founded a cluster");
+        Ok(())
     }
 
-    /// Adds a member, or replaces the one with the same `member_id` and inherits its `is_tiered`.
-    pub(crate) fn put_member(&mut self, mut member: wire::CatalogMember) {
-        member.is_tiered |= self.header.member(member.member_id).is_some_and(|old| old.is_tiered);
+    /// Adds a member, or replaces the one with the same `member_id`.
+    pub(crate) fn put_member(&mut self, member: wire::CatalogMember) {
         let members = &mut self.header.members;
         members.retain(|other| other.member_id != member.member_id);
         assert!(
@@ -181,14 +199,12 @@ impl<'a> Writer<'a> {
         let confirmed =
             self.header.members.iter().map(|member| shared.confirmed_by(&self.header, member));
         self.header.confirmed_revision = confirmed.min().unwrap_or(0);
+        self.header.timelines.drain(..rules::obsolete_timeline_count(&self.header));
     }
 
     /// Adds an entry to the next command, unless the state already matches it. One command must not
     /// contain an item twice. See [`effects::plan`] for `consumers`.
     pub(crate) fn put(&mut self, entry: wire::CatalogEntry, consumers: &[String]) {
-        if entry.kind() == Kind::User {
-            self.header.user_revision = self.header.user_revision.max(entry.revision);
-        }
         let state = self.node.state.read();
         let effects = effects::plan(&state, self.local_member_id, &entry, consumers, self.deletion);
         let is_stored =
@@ -253,7 +269,7 @@ impl<'a> Writer<'a> {
             header: Some(self.header.clone()),
             local_member_id: self.local_member_id,
             is_partial: self.is_partial,
-            fence: self.fence.into(),
+            state: self.state.into(),
         });
         self.node.proposer.execute(command).await?.map_err(|_| CatalogError::Conflict)
     }

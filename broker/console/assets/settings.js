@@ -8,7 +8,7 @@ import { t } from './i18n.js';
 import { table } from './table.js';
 import { action, badge, card, emptyState, field, live, notice, pageHeader, segmented, toolbar } from './ui.js';
 
-const SOURCES = { DEFAULT: t('Default'), FILE: t('File'), VARIABLE: t('Environment'), FLAG: t('Flag'), RUN_TIME: t('Changed at run time'), CATALOG: t('Catalog') };
+const SOURCES = { DEFAULT: t('Default'), FILE: t('File'), VARIABLE: t('Environment'), FLAG: t('Flag'), RUN_TIME: t('Changed at run time'), CATALOG: t('Catalog'), PINNED: t('Pinned with config set') };
 
 const nameOf = ({ brokerGroup, id }) => `${brokerGroup}-${id}`;
 const urlOf = ({ brokerGroup, id }) => inBrokerGroup(path`v1/cluster/nodes/${id}/settings`, brokerGroup);

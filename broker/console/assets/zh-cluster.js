@@ -65,6 +65,7 @@ export default {
   'Flag': '命令行参数',
   'Changed at run time': '运行时修改',
   'Catalog': '元数据目录',
+  'Pinned with config set': '已通过 config set 固定',
   'Catalog owner': '元数据目录所有者',
   'Catalog revision {0}': '元数据版本 {0}',
   'Configured': '已配置',

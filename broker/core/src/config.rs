@@ -4,6 +4,7 @@
 //! fields and defaults of [`Config`]. The `raftmq` binary expands it into flags, environment
 //! variables and keys of the configuration file (`cli/src/config.rs`), and validates the values.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;
 use std::path::PathBuf;
@@ -49,6 +50,10 @@ macro_rules! broker_settings {
             "Name of this node's broker group (the nodes that replicate one log)"
             => broker_group: String = "broker-a".to_owned();
 
+        founder("NAME"): String,
+            "Broker group that founds the cluster and configures its cluster-wide settings; set the \
+             same name on all nodes of the cluster"
+            => founder: String = "broker-a".to_owned();
         node_id("NUMBER"): u64,
             "ID of this node within its broker group, 1 or greater; never reuse an ID for another \
              node"
@@ -188,8 +193,8 @@ macro_rules! broker_settings {
             => retention: Duration = Duration::from_secs(72 * 3600);
 
         retention_size("SIZE"): SizeSetting,
-            "Maximum size of each broker group's commit log, above which the oldest messages are \
-             deleted; 0 means unlimited"
+            "Maximum size of each broker group's commit log, including tiered storage, above which \
+             the oldest messages are deleted; 0 means unlimited"
             => retention_bytes: u64 = 0;
 
         retention_check_interval("DURATION"): DurationSetting,
@@ -216,6 +221,10 @@ macro_rules! broker_settings {
              is closed"
             => local_retention: Duration = Duration::from_secs(86_400);
 
+        local_retention_size("SIZE"): SizeSetting,
+            "Size of the local commit log above which the oldest messages move to tiered storage; 0 \
+             means unlimited"
+            => local_retention_bytes: u64 = 0;
         tiered_storage_cache_size("SIZE"): SizeSetting,
             "Size of the memory cache for messages read from tiered storage; 0 keeps only the last \
              object and disables prefetching [default: 256 MiB, or less if memory_limit is \
@@ -334,6 +343,8 @@ macro_rules! declare_config {
             /// The provider of the settings that the admin API lists and changes. If `None`, no
             /// settings are exposed.
             pub settings: Option<Arc<dyn Settings>>,
+            /// The settings for which a flag, a variable or the file states a value, even the default.
+            pub stated_keys: BTreeSet<String>,
         }
 
         impl Default for $name {
@@ -348,6 +359,7 @@ macro_rules! declare_config {
                     timing: Timing::default(),
                     descriptors: 1 << 16,
                     settings: None,
+                    stated_keys: BTreeSet::new(),
                 }
             }
         }
@@ -488,7 +500,14 @@ impl Config {
         }
     }
 
-    /// Returns the settings that should match on all nodes of a broker group, since any node may
+    /// Returns the cluster-wide settings that this configuration states. The omitted ones are absent.
+    pub fn stated_settings(&self) -> wire::ClusterSettings {
+        let configured = self.cluster_settings();
+        let changed = differing_settings(&configured, &Self::default().cluster_settings());
+        select_settings(&configured, |key| self.stated_keys.contains(key)).merged(&changed)
+    }
+
+    /// Returns the node settings that should match on all nodes of a broker group, since any node may
     /// become the leader. The keys are the names in the configuration file.
     pub fn group_wide_settings(&self) -> Vec<(&'static str, String)> {
         let mut name_servers = self.name_servers.clone();
@@ -499,17 +518,7 @@ impl Config {
             ("name_servers", name_servers.join(",")),
             ("flush", self.flush.as_str().to_owned()),
             ("segment_size", size_text(self.segment_bytes)),
-            ("retention", duration_text(self.retention)),
-            ("retention_size", size_text(self.retention_bytes)),
-            ("transaction_timeout", duration_text(self.transaction_timeout)),
-            ("transaction_check_interval", duration_text(self.transaction_check_interval)),
-            ("transaction_check_max", self.transaction_check_max.to_string()),
-            ("delay_max", duration_text(self.delay_max)),
-            ("delay_levels", durations_text(self.delay_levels.clone())),
-            ("message_size_max", size_text(self.message_bytes_max)),
-            ("auto_create_topics", self.auto_create_topics.to_string()),
-            ("auto_create_groups", self.auto_create_groups.to_string()),
-            ("require_auth", self.require_auth.to_string()),
+            ("founder", self.founder.clone()),
             (
                 "allow_plaintext",
                 self.plaintext.map_or("default".to_owned(), |plaintext| {
@@ -520,6 +529,7 @@ impl Config {
             ("election_timeout_min", duration_text(self.timing.election_min)),
             ("election_timeout_max", duration_text(self.timing.election_max)),
             ("local_retention", duration_text(self.local_retention)),
+            ("local_retention_size", size_text(self.local_retention_bytes)),
             ("leader_zone", self.leader_zone.as_deref().unwrap_or("none").to_owned()),
             ("leader_return_delay", duration_text(self.leader_return_delay)),
             ("remoting_route", format!("{:?}", self.remoting_route).to_lowercase()),
@@ -592,6 +602,57 @@ pub fn cluster_setting_texts(settings: &wire::ClusterSettings) -> Vec<(&'static 
         ("message_size_max", settings.message_bytes_max.map(size_text)),
     ];
     texts.into_iter().filter_map(|(key, text)| Some((key, text?))).collect()
+}
+
+/// Returns the value of the setting `key` as in the configuration file, if it is present.
+pub fn cluster_setting_text(settings: &wire::ClusterSettings, key: &str) -> Option<String> {
+    cluster_setting_texts(settings)
+        .into_iter()
+        .find_map(|(name, text)| (name == key).then_some(text))
+}
+
+/// Returns the part of `settings` whose keys, as in the configuration file, satisfy `keep`.
+pub fn select_settings(
+    settings: &wire::ClusterSettings,
+    keep: impl Fn(&str) -> bool,
+) -> wire::ClusterSettings {
+    wire::ClusterSettings {
+        require_auth: settings.require_auth.filter(|_| keep("require_auth")),
+        signature_age_max_ms: settings.signature_age_max_ms.filter(|_| keep("signature_age_max")),
+        amqp_plaintext_passwords: settings
+            .amqp_plaintext_passwords
+            .filter(|_| keep("amqp_plaintext_passwords")),
+        auto_create_topics: settings.auto_create_topics.filter(|_| keep("auto_create_topics")),
+        auto_create_groups: settings.auto_create_groups.filter(|_| keep("auto_create_groups")),
+        retention_ms: settings.retention_ms.filter(|_| keep("retention")),
+        retention_bytes: settings.retention_bytes.filter(|_| keep("retention_size")),
+        transaction_timeout_ms: settings
+            .transaction_timeout_ms
+            .filter(|_| keep("transaction_timeout")),
+        transaction_check_interval_ms: settings
+            .transaction_check_interval_ms
+            .filter(|_| keep("transaction_check_interval")),
+        transaction_check_max: settings
+            .transaction_check_max
+            .filter(|_| keep("transaction_check_max")),
+        delay_max_ms: settings.delay_max_ms.filter(|_| keep("delay_max")),
+        message_bytes_max: settings.message_bytes_max.filter(|_| keep("message_size_max")),
+        delay_levels_ms: if keep("delay_levels") {
+            settings.delay_levels_ms.clone()
+        } else {
+            Vec::new()
+        },
+    }
+}
+
+/// Returns the part of `settings` whose values differ in `other`.
+pub fn differing_settings(
+    settings: &wire::ClusterSettings,
+    other: &wire::ClusterSettings,
+) -> wire::ClusterSettings {
+    select_settings(settings, |key| {
+        cluster_setting_text(settings, key) != cluster_setting_text(other, key)
+    })
 }
 
 /// A cluster-wide setting whose value is out of range.

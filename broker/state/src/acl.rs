@@ -98,8 +98,6 @@ impl fmt::Display for Resource<'_> {
 /// All users and their policies. Clones share the user records.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AccessControl {
-    /// Whether the users may be outdated; see [`wire::Fence`].
-    pub is_fenced: bool,
     users: BTreeMap<Arc<str>, Arc<wire::UserRecord>>,
     bytes: usize,
 }

@@ -20,13 +20,27 @@ use crate::keys::{self, table};
 /// repeat while another cluster's catalog replaces this one.
 pub type Position = (u64, Kind, Arc<str>);
 
-/// The part of the catalog that determines a node's settings. Readers need no state lock.
+/// The part of the catalog that every request reads. Readers need no state lock.
 #[derive(Debug, Default)]
-pub struct PublishedSettings {
-    /// The settings in `header`, if it has any.
-    pub stored: Option<Arc<wire::ClusterSettings>>,
-    /// The header, which holds the safeguards.
-    pub header: Arc<wire::CatalogHeader>,
+pub struct Published {
+    /// The cluster-wide settings, if there is a catalog.
+    pub settings: Option<Arc<wire::ClusterSettings>>,
+    /// See [`Catalog::stored_state`].
+    pub stored_state: wire::CatalogState,
+    /// The Raft group ID with which the copy lists its own broker group.
+    pub broker_group_id: Option<u64>,
+}
+
+impl Published {
+    /// Returns the state of the Raft group `broker_group_id`, which has this copy. A restore or a
+    /// recovery assigns a new ID, and thereby detaches a member.
+    pub fn state(&self, broker_group_id: u64) -> wire::CatalogState {
+        let has_new_id = self.broker_group_id.is_some_and(|listed| listed != broker_group_id);
+        match self.stored_state {
+            wire::CatalogState::Member if has_new_id => wire::CatalogState::Detached,
+            state => state,
+        }
+    }
 }
 
 /// A copy of the catalog. The default is that of a broker group that has not joined a cluster.
@@ -38,8 +52,8 @@ pub struct Catalog {
     pub local_member_id: u64,
     /// Whether some entries of the header's version are still missing.
     pub is_partial: bool,
-    /// The reason why the copy is known to be outdated, if any.
-    pub fence: wire::Fence,
+    /// The state that the last command has stored. [`Published::state`] returns the state in effect.
+    pub stored_state: wire::CatalogState,
     /// The entries of each kind, by name.
     entries: [BTreeMap<Arc<str>, Arc<wire::CatalogEntry>>; 3],
     positions: BTreeSet<Position>,
@@ -69,12 +83,18 @@ impl Catalog {
         self.entries[kind as usize].len()
     }
 
-    /// Returns whether the catalog defines nothing but a first user, and does not require
-    /// authentication.
-    pub fn is_empty(&self) -> bool {
-        self.count(Kind::Topic) + self.count(Kind::ConsumerGroup) == 0
-            && self.count(Kind::User) <= 1
-            && !self.header.settings.as_ref().is_some_and(|settings| settings.require_auth())
+    /// Returns the Raft group ID with which the copy lists its own broker group.
+    pub(crate) fn broker_group_id(&self) -> Option<u64> {
+        self.header.member(self.local_member_id).map(|member| member.broker_group_id)
+    }
+
+    /// Returns the part of the copy that every request reads.
+    pub fn published(&self) -> Published {
+        Published {
+            settings: self.header.settings().map(Arc::new),
+            stored_state: self.stored_state,
+            broker_group_id: self.broker_group_id(),
+        }
     }
 
     /// Returns a broker group that stores a topic, unless the local broker group does.
@@ -145,12 +165,12 @@ impl Catalog {
             header,
             local_member_id: self.local_member_id,
             is_partial: self.is_partial,
-            fence: self.fence.into(),
+            state: self.stored_state.into(),
         }
     }
 
     pub(crate) fn set_record(&mut self, record: wire::CatalogRecord) {
-        self.fence = record.fence();
+        self.stored_state = record.state();
         self.header = Arc::new(record.header.unwrap_or_default());
         self.local_member_id = record.local_member_id;
         self.is_partial = record.is_partial;

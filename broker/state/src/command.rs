@@ -91,7 +91,7 @@ const COMMIT_OFFSETS: u8 = 32;
 pub const COMMIT: u8 = 45;
 const RELEASE: u8 = 46;
 /// The size of the header of an entry body.
-pub const ENTRY_HEADER_BYTES: usize = 24;
+const ENTRY_HEADER_BYTES: usize = 24;
 const COMMAND_HEADER_BYTES: usize = 8;
 /// The bytes that a relocate command needs for each record, in addition to the record itself.
 pub const RELOCATED_HEADER_BYTES: usize = 32;

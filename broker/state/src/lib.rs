@@ -467,14 +467,6 @@ impl State {
         defined.unwrap_or(u32::MAX).min(topic.queue_count)
     }
 
-    /// Copies the catalog's fence to `acl`, which requests read without the state lock.
-    fn sync_fence(&mut self) {
-        let is_fenced = self.catalog.fence != wire::Fence::None;
-        if self.acl.is_fenced != is_fenced {
-            Arc::make_mut(&mut self.acl).is_fenced = is_fenced;
-        }
-    }
-
     /// Returns the counters of sent and delivered messages, in that order, as of `now_ms`.
     pub fn totals(&self, now_ms: u64) -> [MessageCounter; 2] {
         [self.messages_in, self.messages_out].map(|total| {
@@ -682,7 +674,6 @@ impl State {
         });
         scan(store, table::CLAIM, |_, value| state.claims.insert(decode(value)));
         state.catalog = Catalog::load(store);
-        state.sync_fence();
         state.route_changes = RouteChanges::new(state.revision);
 
         let loaded_at = LogIndex(store.applied().position.map_or(0, |position| position.index));

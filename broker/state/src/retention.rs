@@ -94,17 +94,6 @@ pub struct LimitsChange {
     pub next: wire::RetentionLimits,
 }
 
-/// Returns whether a topic may lose messages earlier with `settings` than with `previous`, either by
-/// age or because it gives up a [`Rule`] that protects them from the cluster's size limit.
-pub fn keeps_less(
-    settings: &wire::TopicSettings,
-    previous: &wire::TopicSettings,
-    limits: LimitsChange,
-) -> bool {
-    settings.shortens_retention(previous, limits.previous.time_ms)
-        || loses_protection(settings, previous, limits)
-}
-
 /// Returns whether the cluster's size limit can delete messages that the `previous` settings protect.
 pub fn loses_protection(
     settings: &wire::TopicSettings,

@@ -528,7 +528,7 @@ async fn a_long_poll_does_not_keep_new_clients_out_of_a_full_port() {
 async fn stored_require_auth_prevents_a_start_with_an_open_peer_port() {
     let mut cluster = start_with(1, |_| ()).await;
     let settings = Some(wire::ClusterSettings { require_auth: Some(true), ..Default::default() });
-    let update = wire::UpdateClusterSettingsRequest { settings, execute: true };
+    let update = wire::UpdateClusterSettingsRequest { settings, unset: Vec::new(), execute: true };
     cluster.admin(0).await.update_cluster_settings(signed_by("admin", update)).await.unwrap();
     cluster.stop_node(0).await;
     cluster.configs[0].require_auth = false;

@@ -189,11 +189,11 @@ async fn admin_requests_time_out_when_the_object_store_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn size_retention_deletes_no_remote_segments_while_tiering_is_off() {
+async fn local_size_limit_deletes_nothing_while_tiering_is_off() {
     let store = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_with(1, |config| {
         enable_tiering(config, store.path());
-        config.retention_bytes = 256 << 10;
+        config.local_retention_bytes = 256 << 10;
         config.retention_interval = Duration::from_millis(5);
     })
     .await;
@@ -296,7 +296,7 @@ async fn a_lost_object_that_blocks_retention_is_reported_until_accepted() {
     std::fs::remove_file(old.first().unwrap()).unwrap();
     cluster.start_node(0).await;
     let settings = Some(wire::ClusterSettings { retention_ms: Some(2000), ..Default::default() });
-    let update = wire::UpdateClusterSettingsRequest { settings, execute: true };
+    let update = wire::UpdateClusterSettingsRequest { settings, unset: Vec::new(), execute: true };
     wait_for("the retention is shortened", async || {
         cluster.admin(0).await.update_cluster_settings(update.clone()).await.is_ok()
     })
@@ -366,31 +366,24 @@ async fn damaged_segment_stays_local_and_later_ones_are_offloaded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn size_retention_waits_for_the_operator_after_tiering_is_removed() {
-    const LIMIT_BYTES: u64 = 256 << 10;
+async fn local_size_limit_offloads_and_the_size_limit_deletes_offloaded_messages() {
     let store = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_with(1, |config| {
         enable_tiering(config, store.path());
         config.local_retention = Duration::from_secs(3600);
-        config.retention_bytes = LIMIT_BYTES;
+        config.local_retention_bytes = 1;
     })
     .await;
     cluster.create_topic_and_group("t", "g").await;
-    cluster.stop_node(0).await;
-    cluster.configs[0].tiered_storage_url = None;
-    cluster.start_node(0).await;
     send(&cluster, "t", MESSAGES).await;
-    cluster.wait_for_retention_rounds(2).await;
-    receive_all(&cluster, "t", "g", MESSAGES).await;
-    let is_suspended =
-        async || cluster.status(0).await[0].warnings.contains("retention_size is suspended");
-    assert!(is_suspended().await);
+    wait_for("closed segments are in the store only", async || has_offloaded_all(&cluster, 0))
+        .await;
+    let offloaded = objects(store.path());
+    let bytes: u64 = offloaded.iter().map(|object| object.metadata().unwrap().len()).sum();
 
-    for retention_bytes in [Some(0), Some(LIMIT_BYTES)] {
-        let settings = Some(wire::ClusterSettings { retention_bytes, ..Default::default() });
-        let update = wire::UpdateClusterSettingsRequest { settings, execute: true };
-        cluster.admin(0).await.update_cluster_settings(update).await.unwrap();
-    }
-    cluster.wait_for_retention_rounds(1).await;
-    assert!(!is_suspended().await);
+    cluster.stop_node(0).await;
+    cluster.configs[0].retention_bytes = bytes / 2;
+    cluster.start_node(0).await;
+    wait_for("the oldest object is deleted", async || !offloaded.first().unwrap().exists()).await;
+    assert!(offloaded.last().unwrap().exists());
 }

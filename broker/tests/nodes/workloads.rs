@@ -499,7 +499,7 @@ async fn raised_message_size_limit_applies_to_both_protocols() {
         message_bytes_max: Some(BODY_BYTES as u64),
         ..Default::default()
     });
-    let update = wire::UpdateClusterSettingsRequest { settings, execute: true };
+    let update = wire::UpdateClusterSettingsRequest { settings, unset: Vec::new(), execute: true };
     cluster.admin(0).await.update_cluster_settings(update).await.unwrap();
     wait_for("the new limit applies", async || send_grpc().await == Code::Ok).await;
     invoke_ok(&mut producer, request).await;

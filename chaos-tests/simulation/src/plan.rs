@@ -115,6 +115,8 @@ pub enum Fault {
     KillNameServers,
     /// The ownership of the catalog is transferred.
     TransferCatalog,
+    /// All nodes of a broker group restart at new addresses.
+    ChangeAddresses,
     /// A restored and modified test copy of a broker group connects to the name servers.
     TestCopy,
     /// The catalog's owner is cut off, and the operator promotes another broker group.
@@ -220,6 +222,7 @@ impl Fault {
         Self::PartitionBrokerGroup,
         Self::BadLinksBetweenGroups,
         Self::KillNameServers,
+        Self::ChangeAddresses,
         Self::TransferCatalog,
     ];
 
@@ -375,8 +378,11 @@ pub const DIRECTED: &[DirectedPlan] = &[
             "name-reused-early",
             "deletion-not-fetched",
             "stale-change-accepted",
-            "copy-acts-as-member",
-            "founding-lease-ignored",
+            "copy-keeps-cluster-id",
+            "founder-ignored",
+            "any-owner-configures",
+            "transfer-detaches",
+            "directory-keeps-addresses",
         ],
         apply: |plan| {
             plan.features.extend([Feature::CatalogChanges, Feature::Backups]);
@@ -397,6 +403,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
             "move-drops-deliveries",
             "move-skips-cursors",
             "merge-reverses-batch",
+            "cancelled-copy-quarantined",
         ],
         apply: |plan| {
             plan.swarm();

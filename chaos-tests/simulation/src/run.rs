@@ -118,7 +118,7 @@ async fn simulate(seed: u64, plan: Plan) -> Report {
     let mut medians_us = BTreeMap::new();
     tokio::select! {
         biased;
-        () = wait_for_violation() => (),
+        () = wait_for_violation(&cluster) => (),
         () = Box::pin(run_scenario(&cluster, &mut medians_us)) => (),
     }
     let (hash, events) = trace::finish();
@@ -254,8 +254,11 @@ fn start_clients(cluster: &Arc<Cluster>) -> Vec<JoinHandle<()>> {
     producers
 }
 
-async fn wait_for_violation() {
+async fn wait_for_violation(cluster: &Cluster) {
     while trace::first_violation().is_none() {
+        if let Some(text) = catalog::false_alarm(cluster) {
+            trace::violation(format_args!("{text}"));
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -25,7 +25,7 @@ use crate::net::namespaces::Namespaces;
 /// small enough to fill.
 const VOLUME_BYTES: u64 = 512 << 20;
 
-/// The default name of a broker group. Most faults hit only this one.
+/// The default name of a broker group. Most faults hit only this broker group.
 pub const FIRST_BROKER_GROUP: &str = "broker-a";
 
 /// The options for one run of a drill.

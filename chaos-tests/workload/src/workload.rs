@@ -55,7 +55,7 @@ pub struct Context {
     pub directory: PathBuf,
 }
 
-/// How the clients of the queue, FIFO, delay and transaction workloads treat the cluster.
+/// The behaviour of the clients in the queue, FIFO, delay and transaction workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Behavior {
     /// Clients crash, abandon messages and transactions, create dead letters, and make up for a pause

@@ -11,7 +11,7 @@ use crate::exit::{Exit, Failure};
 use crate::output;
 
 /// The manifest format version. Increment it for any change that older versions cannot read.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 /// Placeholder for the checksum while it is computed.
 const NO_MD5: &str = "00000000000000000000000000000000";
 

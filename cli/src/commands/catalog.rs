@@ -2,7 +2,6 @@
 
 use clap::Subcommand;
 use raftmq_client::Admin;
-use raftmq_proto::raftmq::catalog_difference::Action;
 use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{
     AdmitBrokerGroupRequest, AdmitBrokerGroupResponse, PromoteCatalogRequest,
@@ -98,7 +97,7 @@ fn promotion_text(name: &str, preview: &PromoteCatalogResponse) -> String {
     ];
     if preview.founds_cluster {
         lines.push(format!(
-            "{name} is not a member, so it founds a new cluster. The old cluster is not changed."
+            "{name} is detached, so it founds a new cluster. The old cluster is not changed."
         ));
     }
     if !preview.followers.is_empty() {
@@ -144,54 +143,36 @@ fn admission_text(name: &str, preview: &AdmitBrokerGroupResponse) -> String {
     } else {
         "joins the cluster"
     };
-    let summary = output::lines([
-        format!("Broker group {name} at {} {role}.", preview.peer_addresses.join(", ")),
+    let settings = preview.settings.clone().unwrap_or_default();
+    let values = ["retention", "retention_size", "require_auth"].map(|key| {
+        format!(
+            "{key} = {}",
+            raftmq_broker::cluster_setting_text(&settings, key).unwrap_or_default()
+        )
+    });
+    let mut text = output::lines([
+        format!("Broker group {name} at {} {role}.", preview.peer_address),
         format!(
             "It keeps {}, which consumers can then receive.",
             output::plural(preview.kept_message_count, "message")
         ),
-        format!(
-            "The cluster's settings and definitions replace its own, with {}.",
-            output::plural(preview.difference_count, "change")
-        ),
+        format!("The cluster's settings apply to it: {} (0 means unlimited).", values.join(", ")),
+        "The cluster's users, consumer groups and topics, with their retentions, replace its own."
+            .to_owned(),
     ]);
-    let table = Table::new(&preview.differences)
-        .column("CHANGE", |difference| difference.action().as_str_name().to_lowercase())
-        .column("KIND", |difference| difference.kind().noun())
-        .column("NAME", |difference| &difference.name)
-        .column(">MESSAGES", |difference| difference.message_count);
-    let mut text = summary + &table.text_or("");
-    if !preview.differences.is_empty() {
-        text += &format!(
-            "MESSAGES counts only the messages in broker group {name}. A change with 0 can still remove messages from other broker groups.\n"
-        );
+    if preview.removed_count > 0 {
+        let table = Table::new(&preview.removed)
+            .column(
+                "CHANGE",
+                |item| if item.kind() == Kind::Topic { "quarantine" } else { "remove" },
+            )
+            .column("KIND", |item| item.kind().noun())
+            .column("NAME", |item| &item.name)
+            .column(">MESSAGES", |item| item.message_count);
+        text += &format!("It loses {}:\n{table}", output::plural(preview.removed_count, "item"));
     }
-    if preview
-        .differences
-        .iter()
-        .any(|difference| difference.action() <= Action::Replace && difference.message_count > 0)
-    {
-        text += "This broker group's messages of a deleted or replaced topic are quarantined until `raftmq topic undelete NAME-quarantined` restores them.\n";
-    }
-    if preview.differences.iter().any(|difference| difference.action() == Action::Shorten) {
-        text += "A shortened topic gets a shorter retention or loses its protection from retention_size, which deletes its older messages permanently. To keep them, first run `raftmq topic update`. A shortened consumer group gets fewer delivery attempts.\n";
-    }
-    if preview.differences.iter().any(|difference| difference.kind() == Kind::User) {
-        text += "The cluster's users replace this broker group's. If it has revoked access that the cluster still grants, revoke that access again.\n";
-    }
-    if preview.smaller_retention_bytes > 0 {
-        let size = raftmq_broker::size_text(preview.smaller_retention_bytes);
-        text += &format!(
-            "The cluster's retention_size is smaller: the oldest messages of a commit log above {size} are deleted permanently.\n"
-        );
-    }
-    if preview.shorter_retention_ms > 0 {
-        let retention = raftmq_broker::duration_text(std::time::Duration::from_millis(
-            preview.shorter_retention_ms,
-        ));
-        text += &format!(
-            "The cluster's retention is shorter: all messages older than {retention} are deleted permanently.\n"
-        );
+    if preview.removed.iter().any(|item| item.message_count > 0) {
+        text += "Quarantined messages stay until `raftmq topic undelete NAME-quarantined` restores them.\n";
     }
     text
 }

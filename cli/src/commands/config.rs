@@ -8,8 +8,8 @@ use futures::future::join_all;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::setting::Source;
 use raftmq_proto::raftmq::{
-    ChangeSettingRequest, ClusterSettings, ClusterStatusRequest, ListSettingsRequest,
-    ListSettingsResponse, MemberStatus, Setting, UpdateClusterSettingsRequest,
+    ChangeSettingRequest, ClusterStatusRequest, ListSettingsRequest, ListSettingsResponse,
+    MemberStatus, Setting, UpdateClusterSettingsRequest,
 };
 use raftmq_proto::rpc;
 
@@ -24,7 +24,8 @@ use crate::response::ResponseJson;
 pub const AFTER_HELP: &str = "\
 Examples:
   raftmq config show                            show the settings of a broker group's nodes
-  raftmq config set auto_create_groups true     in the whole cluster, permanently
+  raftmq config set auto_create_groups true     in the whole cluster, until it is unset
+  raftmq config unset auto_create_groups        return to the founder's configuration
   raftmq config set log_level debug --node 2    until node 2 restarts
   raftmq config set log_level info,raftmq_raft_store=debug
   raftmq config set recovery_bytes_per_second 10MiB
@@ -43,7 +44,7 @@ pub enum ConfigCommand {
         #[arg(long, value_name = "NODE ID")]
         node: Option<u64>,
     },
-    /// Change a cluster-wide setting permanently, or a node's setting until it restarts
+    /// Pin a cluster-wide setting, or change a node's setting until it restarts
     Set {
         /// Setting to change. Cluster-wide: require_auth, signature_age_max,
         /// amqp_plaintext_passwords, auto_create_topics, auto_create_groups, retention,
@@ -57,6 +58,13 @@ pub enum ConfigCommand {
         /// Change the setting only on this node [default: all nodes]
         #[arg(long, value_name = "NODE ID")]
         node: Option<u64>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Unpin a cluster-wide setting, which returns to the value that the founder has last configured
+    Unset {
+        /// Setting that `raftmq config set` has pinned
+        key: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
@@ -76,78 +84,99 @@ enum SettingsError {
 type NodeSettings = (u64, Result<ListSettingsResponse, SettingsError>);
 
 pub(crate) async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
-    if let ConfigCommand::Set { key, value, node, confirm } = &args.command
-        && cluster::keys().contains(&key.as_str())
-    {
-        if node.is_some() || args.admin.broker_group.is_some() {
-            return Err(Failure::usage(format!(
-                "{key} applies to the whole cluster; omit --node and --broker-group"
-            )));
-        }
-        return set_cluster_wide(&args.admin.admin(), key, value, *confirm, args.output).await;
-    }
-    let admin = args.admin.admin().for_one_broker_group().await?;
+    let admin = args.admin.admin();
     let output = args.output;
-    let broker_group = admin.broker_group().unwrap_or_default();
-    let of_node = |json: ResponseJson, node_id: u64| {
-        json.with("broker_group", broker_group).with("node_id", node_id)
-    };
-    match args.command {
+    let (key, value, node, confirm) = match args.command {
         ConfigCommand::Show { node } => {
-            let members = members(&admin, node).await?;
-            let nodes = join_all(members.iter().map(|member| settings(&admin, member))).await;
-            let json = nodes.iter().map(|(node_id, listed)| match listed {
-                Ok(listed) => of_node(ResponseJson::new(listed), *node_id),
-                Err(reason) => {
-                    of_node(ResponseJson::new(&ListSettingsResponse::default()), *node_id)
-                        .with("unreachable", reason.to_string().as_str())
-                }
-            });
-            output.print(&json.collect::<Vec<_>>(), |_| titled_text(broker_group, &nodes))
+            return show(&admin.for_one_broker_group().await?, node, output).await;
         }
-        ConfigCommand::Set { key, value, node, .. } => {
-            let mut nodes: Vec<NodeSettings> = Vec::new();
-            let mut json = Vec::new();
-            for MemberStatus { node_id, unreachable, .. } in members(&admin, node).await? {
-                if !unreachable.is_empty() {
-                    let text = format!("node {node_id} is unreachable: {unreachable}");
-                    let failure = Failure::new(Exit::Unavailable, text);
-                    return Err(if nodes.is_empty() {
-                        failure
-                    } else {
-                        failure.hint(
-                            "the reachable nodes have the new value; run the command again when \
-                             all nodes are reachable",
-                        )
-                    });
-                }
-                let key = key.clone();
-                let value = value.clone();
-                let request = ChangeSettingRequest { node_id, key, value };
-                let changed = admin.call(request, rpc::CHANGE_SETTING).await?;
-                json.push(of_node(ResponseJson::new(&changed), node_id));
-                let listed = ListSettingsResponse { settings: vec![changed], ..Default::default() };
-                nodes.push((node_id, Ok(listed)));
-            }
-            output.print(&json, |_| titled_text(broker_group, &nodes))
+        ConfigCommand::Set { key, value, node, .. } if !cluster::keys().contains(&key.as_str()) => {
+            return set_on_nodes(&admin.for_one_broker_group().await?, key, value, node, output)
+                .await;
         }
+        ConfigCommand::Set { key, value, node, confirm } => (key, Some(value), node, confirm),
+        ConfigCommand::Unset { key, confirm } => (key, None, None, confirm),
+    };
+    if node.is_some() || args.admin.broker_group.is_some() {
+        return Err(Failure::usage(format!(
+            "{key} applies to the whole cluster; omit --node and --broker-group"
+        )));
     }
+    set_cluster_wide(&admin, &key, value.as_deref(), confirm, output).await
 }
 
+fn of_node(admin: &Admin, json: ResponseJson, node_id: u64) -> ResponseJson {
+    json.with("broker_group", admin.broker_group().unwrap_or_default()).with("node_id", node_id)
+}
+
+async fn show(admin: &Admin, node: Option<u64>, output: output::OutputArgs) -> Result<(), Failure> {
+    let members = members(admin, node).await?;
+    let nodes = join_all(members.iter().map(|member| settings(admin, member))).await;
+    let json = nodes.iter().map(|(node_id, listed)| match listed {
+        Ok(listed) => of_node(admin, ResponseJson::new(listed), *node_id),
+        Err(reason) => {
+            of_node(admin, ResponseJson::new(&ListSettingsResponse::default()), *node_id)
+                .with("unreachable", reason.to_string().as_str())
+        }
+    });
+    output.print(&json.collect::<Vec<_>>(), |_| {
+        titled_text(admin.broker_group().unwrap_or_default(), &nodes)
+    })
+}
+
+async fn set_on_nodes(
+    admin: &Admin,
+    key: String,
+    value: String,
+    node: Option<u64>,
+    output: output::OutputArgs,
+) -> Result<(), Failure> {
+    let mut nodes: Vec<NodeSettings> = Vec::new();
+    let mut json = Vec::new();
+    for MemberStatus { node_id, unreachable, .. } in members(admin, node).await? {
+        if !unreachable.is_empty() {
+            let text = format!("node {node_id} is unreachable: {unreachable}");
+            let failure = Failure::new(Exit::Unavailable, text);
+            return Err(if nodes.is_empty() {
+                failure
+            } else {
+                failure.hint(
+                    "the reachable nodes have the new value; run the command again when \
+                             all nodes are reachable",
+                )
+            });
+        }
+        let key = key.clone();
+        let value = value.clone();
+        let request = ChangeSettingRequest { node_id, key, value };
+        let changed = admin.call(request, rpc::CHANGE_SETTING).await?;
+        json.push(of_node(admin, ResponseJson::new(&changed), node_id));
+        let listed = ListSettingsResponse { settings: vec![changed], ..Default::default() };
+        nodes.push((node_id, Ok(listed)));
+    }
+    output.print(&json, |_| titled_text(admin.broker_group().unwrap_or_default(), &nodes))
+}
+
+/// Pins the setting `key` to `value`, or unpins it.
 async fn set_cluster_wide(
     admin: &Admin,
     key: &str,
-    value: &str,
+    value: Option<&str>,
     confirm: ConfirmArgs,
     output: output::OutputArgs,
 ) -> Result<(), Failure> {
-    let mut update = ClusterSettings::default();
-    cluster::set(&mut update, key, value)?;
-    let request =
-        |execute| UpdateClusterSettingsRequest { settings: Some(update.clone()), execute };
+    let mut change = UpdateClusterSettingsRequest::default();
+    match value {
+        Some(value) => cluster::set(change.settings.get_or_insert_default(), key, value)?,
+        None => change.unset.push(key.to_owned()),
+    }
+    let request = |execute| UpdateClusterSettingsRequest { execute, ..change.clone() };
     let preview = admin.call(request(false), rpc::UPDATE_CLUSTER_SETTINGS).await?;
-    if update.shortens_retention(&preview.previous.clone().unwrap_or_default()) {
-        let text = if update.retention_bytes.is_some() {
+    let next = preview.settings.clone().unwrap_or_default();
+    let resulting = raftmq_broker::cluster_setting_text(&next, key).unwrap_or_default();
+    let value = value.unwrap_or(&resulting);
+    if next.shortens_retention(&preview.previous.clone().unwrap_or_default()) {
+        let text = if key == "retention_size" {
             format!("the oldest messages would be deleted wherever a commit log exceeds {value}")
         } else {
             format!(
@@ -200,6 +229,7 @@ fn source_name(source: Source) -> &'static str {
         Source::Flag => "flag",
         Source::RunTime => "run time",
         Source::Catalog => "catalog",
+        Source::Pinned => "config set",
     }
 }
 
@@ -223,6 +253,12 @@ fn list_text(nodes: &[NodeSettings]) -> String {
             problems.push(format!("node {node_id} would fail to restart: {restart_problem}"));
         }
         for setting in settings {
+            if let Some(value) = &setting.ignored_value {
+                problems.push(format!(
+                    "node {node_id} configures {} = {value}, which is ignored",
+                    setting.key
+                ));
+            }
             let source = source_name(setting.source());
             let key = (&setting.key, &setting.value, source, &setting.after_restart);
             let (_, node_ids) = rows.entry(key).or_insert((setting, Vec::new()));

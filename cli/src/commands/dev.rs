@@ -74,8 +74,6 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
         remoting_listen: (args.port == PORT_DEFAULT).then(|| address(REMOTING_NAME_SERVER_PORT)),
         http_listen: address(args.port - 1),
         descriptors,
-        // The only broker group runs in this process.
-        founding_delay: std::time::Duration::ZERO,
         ..raftmq_namesrv::Config::default()
     };
     let name_server = NameServer::start(config, metrics.clone()).await?;
@@ -186,6 +184,7 @@ fn node_config(args: &DevArgs, node_id: u64) -> Config {
         name_servers: vec![address(args.port)],
         auto_create_topics: args.auto_create_topics,
         auto_create_groups: args.auto_create_groups,
+        stated_keys: ["auto_create_topics", "auto_create_groups"].map(str::to_owned).into(),
         ..Config::single(directory(&args.data_dir, node_id))
     }
 }

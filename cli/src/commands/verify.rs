@@ -28,7 +28,7 @@ const VIOLATIONS_SHOWN: usize = 3;
 const AFTER_HELP: &str = "\
 Examples:
   raftmq verify --duration 5s                   a quick check after an installation
-  raftmq verify --duration 5m --report drill    kill nodes meanwhile, then open drill/report.html
+  raftmq verify --duration 5m --report drill    kill some nodes, then open drill/report.html
 
 The exit code is 0 if every guarantee held, and 7 if one was violated. It is 4 if the cluster was
 unreachable or did not recover in time, which proves no violation. Ctrl-C ends the load early; the

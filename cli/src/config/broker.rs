@@ -79,6 +79,8 @@ impl BrokerSettings {
     /// Applies the defaults and validates everything that can be checked without starting the node.
     pub fn into_config(self) -> Result<Config, Failure> {
         let mut config = self.to_fields();
+        let stated = super::fields(&self).into_iter().filter(|(_, value)| !value.is_null());
+        config.stated_keys = stated.map(|(key, _)| key).collect();
         // Kubernetes passes a missing label as an empty variable.
         config.zone.take_if(|zone| zone.is_empty());
         config.leader_zone.take_if(|zone| zone.is_empty());
@@ -210,7 +212,11 @@ fn validate(config: &Config) -> Result<(), Failure> {
         return Err(Failure::usage("node_id is 0; it must be 1 or greater"));
     }
     // Name servers reject an empty name, and a broker group cannot be renamed later.
-    for (key, name) in [("cluster", &config.cluster), ("broker_group", &config.broker_group)] {
+    for (key, name) in [
+        ("cluster", &config.cluster),
+        ("broker_group", &config.broker_group),
+        ("founder", &config.founder),
+    ] {
         if name.trim().is_empty() {
             return Err(Failure::usage(format!("{key} is empty; set it to a name")));
         }

@@ -140,7 +140,13 @@ impl RuntimeSettings {
         });
         let config = settings?.into_config()?;
         config.tls.check(raftmq_transport::Role::Broker)?;
-        Ok(fields(&BrokerSettings::from_config(&config)))
+        let mut values = fields(&BrokerSettings::from_config(&config));
+        // An omitted cluster-wide setting changes nothing.
+        let cluster_wide = super::cluster::keys();
+        values.retain(|key, _| {
+            config.stated_keys.contains(key) || !cluster_wide.contains(&key.as_str())
+        });
+        Ok(values)
     }
 }
 

@@ -245,8 +245,13 @@ async fn plan_settings(
         Some(&cluster::to_table(current)),
         &cluster::to_table(&update),
     );
-    let request =
-        |execute| UpdateClusterSettingsRequest { settings: Some(update.clone()), execute };
+    // The request pins its values, so it omits the ones that are already in effect.
+    let changed = raftmq_broker::differing_settings(&update, current);
+    let request = |execute| UpdateClusterSettingsRequest {
+        settings: Some(changed.clone()),
+        unset: Vec::new(),
+        execute,
+    };
     let preview = change.check(admin.call(request(false), rpc::UPDATE_CLUSTER_SETTINGS).await)?;
     change.exposed_topic_count = preview.map_or(0, |preview| preview.exposed_topic_count);
     change.shortens_retention = update.shortens_retention(current);

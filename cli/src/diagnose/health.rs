@@ -364,7 +364,7 @@ fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     }
     let keys: BTreeSet<&String> =
         status::statuses(broker_group).flat_map(|status| status.settings.keys()).collect();
-    for key in keys.into_iter().filter(|key| !is_overridden(broker_group, key)) {
+    for key in keys {
         // During an upgrade, some nodes may not have this setting.
         let values = status::statuses(broker_group)
             .filter_map(|status| Some((status.node_id, status.settings.get(key)?.as_str())));
@@ -548,15 +548,20 @@ fn check_endpoints(observations: &Observations) -> Vec<Finding> {
 /// Reports the configured settings in which broker groups differ.
 fn check_settings_across(broker_groups: &[ClusterStatusResponse]) -> Vec<Finding> {
     // These settings only determine where a broker group stores its messages and has its leader.
-    const INDIVIDUAL: [&str; 4] =
-        ["segment_size", "local_retention", "tiered_storage_url", "leader_zone"];
+    const INDIVIDUAL: [&str; 5] = [
+        "segment_size",
+        "local_retention",
+        "local_retention_size",
+        "tiered_storage_url",
+        "leader_zone",
+    ];
     let mut names: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
     for broker_group in broker_groups {
         // `check_uniformity` compares the nodes of one broker group.
         for (key, value) in
             status::leader(broker_group).into_iter().flat_map(|leader| &leader.settings)
         {
-            if !INDIVIDUAL.contains(&key.as_str()) && !is_overridden(broker_group, key) {
+            if !INDIVIDUAL.contains(&key.as_str()) {
                 names
                     .entry(key)
                     .or_default()
@@ -578,12 +583,6 @@ fn check_settings_across(broker_groups: &[ClusterStatusResponse]) -> Vec<Finding
         )
     });
     findings.collect()
-}
-
-/// Returns whether the catalog determines the setting `key`, whatever a node has configured.
-fn is_overridden(broker_group: &ClusterStatusResponse, key: &str) -> bool {
-    broker_group.catalog.as_ref().is_some_and(|catalog| catalog.has_settings)
-        && crate::config::cluster::keys().contains(&key)
 }
 
 /// Reports clusters that share a name server and a topic name. Clients cannot distinguish such

@@ -31,11 +31,9 @@ pub struct Observations {
 }
 
 impl Observations {
-    /// Returns whether a leader exists and requires authentication.
+    /// Returns whether the broker group requires authentication.
     pub fn requires_auth(&self) -> bool {
-        let leader = status::leader(&self.broker_group);
-        let setting = leader.and_then(|leader| leader.settings.get("require_auth"));
-        setting.is_some_and(|value| value == "true")
+        self.broker_group.catalog.as_ref().is_some_and(|catalog| catalog.requires_auth)
     }
 }
 

@@ -4,14 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::Output;
 
-use raftmq_test_cluster::launch;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, NodeExt, OutputExt, PORT, client, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually};
 use crate::groups::{
     BrokerGroups, bodies, change_without_b, field_values, send, topics, wait_for_membership,
 };
-use crate::recover::copy;
 use crate::security::Certificates;
 use crate::whole_cluster::printed;
 
@@ -60,11 +58,11 @@ fn change_until(cluster: &Cluster, line: &str, is_done: impl Fn(&Output) -> bool
 /// Returns a stopped broker group without name servers.
 fn standalone(name: &str) -> Cluster {
     let mut cluster = Cluster::new(1);
-    cluster.options = vec![format!("--broker-group={name}")];
+    cluster.options = vec![format!("--broker-group={name}"), "--founder=a".to_owned()];
     cluster
 }
 
-fn back_up(cluster: &Cluster) -> String {
+pub fn back_up(cluster: &Cluster) -> String {
     let location = cluster.dir.path().join("backups").display().to_string();
     cluster.ok(&format!("backup create {location}"));
     location
@@ -76,7 +74,7 @@ fn wipe(cluster: &mut Cluster) {
 }
 
 /// Starts `target` on the backup of the broker group `name`.
-fn restore(location: &str, name: &str, target: &mut Cluster) {
+pub fn restore(location: &str, name: &str, target: &mut Cluster) {
     wipe(target);
     let mut restore =
         command(&["backup", "restore", location, "--broker-group", name, "--data-dir"]);
@@ -92,10 +90,10 @@ fn restart(cluster: &mut Cluster) {
     cluster.leader();
 }
 
-/// Replaces the data of a broker group with a copy of the data directory of `source`.
-pub fn copy_data(source: &Cluster, target: &mut Cluster) {
-    wipe(target);
-    copy(&source.nodes[0].site.data_directory, &target.nodes[0].site.data_directory);
+/// Admits `applicant` under `name` through `member`, and waits until it has its routes.
+pub fn admit(member: &Cluster, name: &str, applicant: &Cluster) {
+    change_until(member, &format!("catalog admit {name} --execute"), |_| is_member(applicant));
+    wait_for_membership(applicant);
 }
 
 #[test]
@@ -138,30 +136,11 @@ fn clients_work_without_the_owner_and_a_survivor_takes_over() {
 }
 
 #[test]
-fn promotion_outranks_the_transfers_that_it_has_missed() {
-    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    b.nodes[0].stop();
-    let mut older = standalone("b");
-    copy_data(b, &mut older);
-    restart(b);
-    a.ok("catalog transfer b");
-    a.ok("catalog transfer a");
-
-    a.nodes[0].kill();
-    copy_data(&older, b);
-    restart(b);
-    b.ok("catalog promote b --execute");
-    restart(a);
-    wait_for_warning(a, "the cluster rejects broker group a");
-    assert_eq!(owner(b), "b");
-}
-
-#[test]
 fn restored_copy_changes_nothing_in_the_cluster() {
     let BrokerGroups { a, b: _b, name_servers: _name_servers } = &start();
     let mut test = standalone("test");
     restore(&back_up(a), "a", &mut test);
-    assert_fails(&test, "topic delete t --execute", 1, "restored or copied data");
+    assert_fails(&test, "topic delete t --execute", 4, "is detached");
     test.ok("catalog promote test --execute");
     test.ok("cluster drain-broker-group b --forget --execute");
     for line in ["topic delete t --execute", "user create intruder --super", "topic create own"] {
@@ -173,11 +152,8 @@ fn restored_copy_changes_nothing_in_the_cluster() {
     restart(&mut test);
     wait_for_warning(a, "rejects broker group test");
     assert_intact(a);
-    let first = a.cli("catalog admit test").preview()["differences"][0].clone();
-    assert_eq!(
-        first,
-        json!({ "action": "DELETE", "kind": "TOPIC", "name": "own", "message_count": 1 })
-    );
+    let first = a.cli("catalog admit test").preview()["removed"][0].clone();
+    assert_eq!(first, json!({  "kind": "TOPIC", "name": "own", "message_count": 1 }));
     assert!(topics(&test).contains("own"));
 
     a.ok("catalog admit test --execute");
@@ -196,12 +172,12 @@ fn restored_broker_group_keeps_the_retention_of_its_backup() {
     a.ok("topic create t");
     let location = back_up(&a);
 
-    *a.options.last_mut().unwrap() = "--retention-size=1MiB".to_owned();
+    *a.options.last_mut().unwrap() = "--delay-max=1h".to_owned();
     restore(&location, "a", &mut a);
     eventually("the cluster is founded", || is_member(&a).then_some(()));
     let settings = &a.ok("export")["settings"];
     assert_eq!(settings["retention"], "720h");
-    assert_eq!(settings["retention_size"], 0);
+    assert_eq!(settings["delay_max"], "1h");
 
     // The loss of protection needs confirmation only while the cluster has a size limit.
     a.ok("topic create long --retention 20d");
@@ -224,43 +200,6 @@ fn restored_broker_group_keeps_the_retention_of_its_backup() {
 }
 
 #[test]
-fn copied_data_directory_is_not_a_member() {
-    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    b.nodes[0].stop();
-    let mut twin = standalone("b");
-    twin.name_server.clone_from(&a.name_server);
-    copy_data(b, &mut twin);
-    restart(&mut twin);
-    assert_fails(&twin, "topic delete t --execute", 1, "it has data but is not a member");
-    restart(b);
-    assert_fails(a, "catalog admit b --execute", 1, "the member b is running");
-    assert_intact(a);
-}
-
-#[test]
-fn owner_on_older_data_catches_up_instead_of_undoing_changes() {
-    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    a.ok("user create root --super");
-    a.ok("user create revoked");
-    a.nodes[0].stop();
-    let mut older = standalone("a");
-    copy_data(a, &mut older);
-    restart(a);
-    a.ok("user delete revoked");
-    a.ok("topic create newer");
-
-    copy_data(&older, a);
-    a.run(0);
-    wait_for_topic(a, "newer");
-    for cluster in [a, b] {
-        assert_eq!(
-            field_values(&cluster.ok("user list")["users"], "name"),
-            ["root".to_owned()].into()
-        );
-    }
-}
-
-#[test]
 fn emptied_or_restored_member_needs_an_admission() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     b.ok("topic create ordered --type fifo --broker-groups b");
@@ -272,7 +211,7 @@ fn emptied_or_restored_member_needs_an_admission() {
     change_without_b(a, "topic create newer");
 
     restore(&location, "b", b);
-    wait_for_warning(a, "raftmq catalog admit b`, or correct");
+    wait_for_warning(a, "it is detached");
     assert_eq!(a.ok("catalog admit b --execute")["kept_message_count"], 2);
     assert!(topics(b).contains("newer"));
     assert_intact(a);
@@ -324,18 +263,20 @@ fn early_backup_founds_no_cluster_while_a_later_member_is_down() {
     });
     restore(&location, "a", a);
     // This warning appears once the route of the previous process has expired.
-    wait_for_warning(a, "restored or copied data");
-    assert_fails(a, "topic delete t --execute", 1, "restored or copied data");
+    wait_for_warning(a, "is detached");
+    assert_fails(a, "topic delete t --execute", 4, "is detached");
 }
 
 #[test]
 fn whole_cluster_is_restored_from_its_backups() {
-    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    let BrokerGroups { a, b, name_servers } = &mut start();
     let location = back_up(a);
     wipe(b);
     restore(&location, "a", a);
+    // The restart releases the name of the cluster at once.
+    name_servers.run_name_server(0);
     restore(&location, "b", b);
-    a.ok("catalog promote a --execute");
+    change_until(a, "catalog promote a --execute", |_| is_member(a));
     wait_for_warning(a, "raftmq catalog admit b");
     a.ok("catalog admit b --execute");
     wait_for_membership(b);
@@ -354,9 +295,9 @@ fn forgotten_broker_group_is_rejected_when_it_returns() {
     a.ok("cluster drain-broker-group b --forget --execute");
     a.ok("topic create ordered --type fifo");
     b.run(0);
-    wait_for_warning(b, "it has data but is not a member");
-    assert_fails(b, "topic delete ordered --execute", 1, "not a member");
-    assert_eq!(a.cli("catalog admit b").preview()["differences"][0]["name"], "ordered");
+    wait_for_warning(b, "it is detached");
+    assert_fails(b, "topic delete ordered --execute", 4, "is detached");
+    assert_eq!(a.cli("catalog admit b").preview()["removed"][0]["name"], "ordered");
 }
 
 #[test]
@@ -369,12 +310,17 @@ fn settings_apply_to_all_broker_groups_and_survive_restarts() {
     send("fresh", "x", &b.nodes[0].client());
     wait_for_topic(a, "fresh");
     let shown = printed(b, "config show");
-    for setting in
-        ["auto_create_topics 1 true", "retention_size 1 0", "amqp_plaintext_passwords 1 false"]
-    {
-        assert!(shown.contains(&format!("{setting} catalog")), "{shown}");
+    for setting in [
+        "auto_create_topics 1 true config set",
+        "retention_size 1 0 catalog",
+        "node 1 configures amqp_plaintext_passwords = true, which is ignored",
+    ] {
+        assert!(shown.contains(setting), "{shown}");
     }
+    let ignored = "ignores the configured retention_size = 1MiB";
+    wait_for_warning(b, ignored);
     let doctor = printed(a, &format!("doctor --endpoint {}", a.name_server));
+    assert!(doctor.contains(ignored), "{doctor}");
     assert!(
         doctor.contains("flush differs between broker groups: async in b; sync in a"),
         "{doctor}"
@@ -427,16 +373,6 @@ impl Secured {
         cluster
     }
 
-    /// Starts the owner `a` and the members `b` and `c`, all with `option`.
-    fn run_three(&self, option: &str) -> [Cluster; 3] {
-        ["a", "b", "c"].map(|name| {
-            let mut cluster = self.run(name, &[option]);
-            cluster.cli_env.extend(cluster.node_env.clone());
-            eventually("the broker group is a member", || is_member(&cluster).then_some(()));
-            cluster
-        })
-    }
-
     /// Starts the owner `a` and the member `b`, both with `option`.
     fn run_two(&self, option: &str) -> [Cluster; 2] {
         ["a", "b"].map(|name| {
@@ -451,163 +387,7 @@ impl Secured {
 }
 
 #[test]
-fn member_that_starts_to_accept_plaintext_is_rejected() {
-    let secured = Secured::start();
-    let [a, mut b] = secured.run_two("--allow-plaintext=none");
-    b.options.pop();
-    restart(&mut b);
-    for cluster in [&a, &b] {
-        wait_for_warning(cluster, "the cluster rejects broker group b");
-    }
-}
-
-/// Rolls the owner back to the time before `lost_commands` and a revocation.
-fn assert_rolled_back_owner_is_fenced(lost_commands: &[&str]) {
-    let secured = Secured::start();
-    let [mut a, mut b] = secured.run_two("--require-auth=true");
-    a.ok("topic create t");
-    a.ok("user create revoked");
-    a.nodes[0].stop();
-    let mut older = standalone("a");
-    copy_data(&a, &mut older);
-    restart(&mut a);
-    for line in lost_commands {
-        a.ok(line);
-    }
-    a.ok("user delete revoked");
-
-    b.nodes[0].stop();
-    copy_data(&older, &mut a);
-    restart(&mut a);
-    eventually("the owner diverges", || {
-        a.cli("topic create diverged");
-        topics(&a).contains("diverged").then_some(())
-    });
-    restart(&mut b);
-    let send = |cluster: &Cluster| {
-        let mut send =
-            command(&["message", "send", "t", "x", "--endpoint", &cluster.nodes[0].client()]);
-        send.envs(cluster.cli_env.clone()).output().unwrap()
-    };
-    eventually("the owner is fenced", || {
-        send(&a).err().contains("does not follow the catalog").then_some(())
-    });
-    assert_eq!(send(&b).code(), 0);
-
-    b.nodes[0].kill();
-    restart(&mut a);
-    assert!(a.cli("user list").err().contains("does not follow the catalog"));
-    a.cli("catalog promote a --execute");
-    assert_eq!(send(&a).code(), 0);
-}
-
-#[test]
-fn owner_that_has_lost_a_revocation_serves_no_client() {
-    assert_rolled_back_owner_is_fenced(&[]);
-}
-
-#[test]
-fn owner_that_has_lost_whole_epochs_serves_no_client() {
-    assert_rolled_back_owner_is_fenced(&["catalog transfer b", "catalog transfer a"]);
-}
-
-fn forget_b(owner: &Cluster) {
-    change_until(owner, "cluster drain-broker-group b --forget --execute", |output| {
-        output.status.success() || output.err().contains("has no broker group b")
-    });
-}
-
-#[test]
-fn rolled_back_owner_cannot_hide_a_revocation_by_forgetting_a_member_and_transferring() {
-    let list_as_eve = |cluster: &Cluster| {
-        cluster
-            .command("user list")
-            .env("RAFTMQ_BOOTSTRAP_USER", "eve:key-of-eve")
-            .output()
-            .unwrap()
-    };
-    let is_revoked = |cluster: &Cluster| list_as_eve(cluster).err().contains("unknown user");
-    let mut secured = Secured::start();
-    let [mut a, mut b, mut c] = secured.run_three("--require-auth=true");
-    change_until(&a, "user create eve --super --secret-key key-of-eve", |_| {
-        list_as_eve(&b).status.success()
-    });
-    c.nodes[0].kill();
-    a.nodes[0].stop();
-    let mut older = standalone("a");
-    copy_data(&a, &mut older);
-    restart(&mut a);
-    change_until(&a, "user delete eve", |_| is_revoked(&b));
-
-    b.nodes[0].kill();
-    copy_data(&older, &mut a);
-    secured.restart_name_server();
-    restart(&mut a);
-    restart(&mut c);
-    forget_b(&a);
-    change_until(&a, "catalog transfer c", |_| owner(&c) == "c");
-    eventually("the user is back", || list_as_eve(&c).status.success().then_some(()));
-
-    restart(&mut b);
-    for cluster in [&c, &a] {
-        eventually("the copy without the revocation is fenced", || {
-            list_as_eve(cluster).err().contains("does not follow the catalog").then_some(())
-        });
-    }
-    eventually("the revocation is kept", || is_revoked(&b).then_some(()));
-}
-
-#[test]
-fn revocation_on_the_shorter_fork_fences_only_the_longer_one() {
-    let has_eve =
-        |cluster: &Cluster| field_values(&cluster.ok("user list")["users"], "name").contains("eve");
-    let mut secured = Secured::start();
-    let [mut a, mut b, mut c] = secured.run_three("--require-auth=true");
-    change_until(&a, "user create eve", |_| has_eve(&b));
-    c.nodes[0].kill();
-    a.nodes[0].stop();
-    let mut older = standalone("a");
-    copy_data(&a, &mut older);
-    restart(&mut a);
-    change_until(&a, "user delete eve", |_| !has_eve(&b));
-
-    b.nodes[0].kill();
-    copy_data(&older, &mut a);
-    secured.restart_name_server();
-    restart(&mut a);
-    restart(&mut c);
-    for name in ["t", "u"] {
-        let line = format!("topic create {name} --broker-groups c");
-        change_until(&a, &line, |_| topics(&c).contains(name));
-    }
-    a.nodes[0].kill();
-    restart(&mut b);
-    wait_for_warning(&c, "a change to users or require_auth that broker group b has");
-    assert!(c.cli("user list").err().contains("does not follow the catalog"));
-    assert!(!has_eve(&b));
-}
-
-#[test]
-fn forgotten_member_requires_authentication_while_the_owner_is_down() {
-    let rejects_anonymous = |cluster: &Cluster| {
-        let output = cluster.command("user list").env_remove("RAFTMQ_BOOTSTRAP_USER").output();
-        output.unwrap().err().contains("authentication required")
-    };
-    let secured = Secured::start();
-    let [a, mut b, mut c] = secured.run_three("--require-auth=false");
-    b.nodes[0].kill();
-    forget_b(&a);
-    change_until(&a, "config set require_auth true", |_| rejects_anonymous(&c));
-    // The only witness is the broker group that `b` still takes for the owner.
-    change_until(&a, "catalog transfer c", |_| owner(&c) == "c");
-
-    c.nodes[0].kill();
-    b.run(0);
-    eventually("authentication is required", || rejects_anonymous(&b).then_some(()));
-}
-
-#[test]
-fn member_that_has_missed_require_auth_cannot_withdraw_it() {
+fn promotion_and_admission_need_an_operator_certificate() {
     let secured = Secured::start();
     let [mut a, mut b] = secured.run_two("--require-auth=false");
     b.nodes[0].kill();
@@ -618,51 +398,6 @@ fn member_that_has_missed_require_auth_cannot_withdraw_it() {
         let response = b.nodes[0].http_request(request, r#"{"name":"b","execute":true}"#);
         assert!(response.contains("needs an operator certificate"), "{response}");
     }
-
-    change_until(&b, "catalog promote b --execute", |_| owner(&b) == "b");
-    restart(&mut a);
-    change_until(&b, "catalog admit a --execute", |output| {
-        output.err().contains("its setting require_auth is true")
-    });
-}
-
-#[test]
-fn replaced_owner_is_fenced_by_a_successor_of_the_same_name() {
-    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    let location = back_up(a);
-    a.nodes[0].kill();
-    change_until(b, "catalog promote b --execute", |_| owner(b) == "b");
-    let mut successor = standalone("a");
-    successor.name_server.clone_from(&a.name_server);
-    restore(&location, "a", &mut successor);
-    change_until(b, "catalog admit a --execute", |_| is_member(&successor));
-    change_until(b, "catalog transfer a", |_| owner(&successor) == "a");
-
-    b.nodes[0].kill();
-    restart(a);
-    eventually("the replaced owner is fenced", || (!is_member(a)).then_some(()));
-}
-
-#[test]
-fn owner_on_disks_from_before_a_member_learns_from_its_fetch() {
-    let mut secured = Secured::start();
-    let mut a = secured.run("a", &[]);
-    change_until(&a, "topic create early", |output| output.status.success());
-    // On disks without the first user, the owner would create it again, and so fork the catalog.
-    eventually("the first user exists", || {
-        a.nodes[0].log().contains("created the first user").then_some(())
-    });
-    a.nodes[0].stop();
-    let mut older = standalone("a");
-    copy_data(&a, &mut older);
-    restart(&mut a);
-    let b = secured.run("b", &[]);
-    change_until(&b, "topic create late", |output| output.status.success());
-
-    secured.name_servers.nodes[0].kill();
-    copy_data(&older, &mut a);
-    restart(&mut a);
-    wait_for_topic(&a, "late");
 }
 
 #[test]
@@ -678,11 +413,11 @@ fn member_with_an_open_peer_port_exits_although_it_has_missed_require_auth() {
     });
     b.options.pop();
     restart(&mut b);
-    eventually("the fence ends", || b.cli("user list").status.success().then_some(()));
+    eventually("the node serves again", || b.cli("user list").status.success().then_some(()));
 }
 
 #[test]
-fn diverged_member_quarantines_an_incomplete_deletion_and_adopts_the_dead_letter_retention() {
+fn diverged_member_detaches_and_its_admission_deletes_nothing() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     let group = |cluster: &Cluster| cluster.ok("group list --local")["groups"][0].clone();
     let has_retention = |cluster: &Cluster| {
@@ -700,32 +435,18 @@ fn diverged_member_quarantines_an_incomplete_deletion_and_adopts_the_dead_letter
 
     restart(a);
     wait_for_warning(b, "raftmq catalog admit a");
+    assert_eq!(a.group_status(0)["catalog"]["state"], "CATALOG_STATE_DETACHED");
+    let rejected = command(&["message", "send", "t", "x", "--endpoint", &a.nodes[0].client()])
+        .output()
+        .unwrap();
+    assert!(rejected.err().contains("is detached"), "{rejected:?}");
     change_until(b, "catalog admit a --execute", |_| owner(a) == "b");
     wait_for_warning(a, "raftmq topic undelete t-quarantined");
     eventually("the retention arrives", || has_retention(a).then_some(()));
 }
 
 #[test]
-fn admission_previews_a_shorter_retention_as_a_loss() {
-    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    b.nodes[0].kill();
-    a.ok("cluster drain-broker-group b --forget --execute");
-    a.ok("config set retention_size 1GiB --execute");
-    a.ok("topic update t --retention 1h --execute");
-    b.run(0);
-    wait_for_warning(a, "raftmq catalog admit b");
-    let preview = a.cli("catalog admit b").preview();
-    assert_eq!(preview["differences"][0]["action"], "SHORTEN");
-    assert_eq!(preview["kept_message_count"], 0);
-    assert_eq!(preview["smaller_retention_bytes"], 1 << 30);
-
-    b.options.push("--flush=async".to_owned());
-    restart(b);
-    change_until(a, "catalog admit b", |output| output.err().contains("flush is async"));
-}
-
-#[test]
-fn authentication_is_enabled_at_run_time_and_weaker_broker_groups_are_rejected() {
+fn authentication_is_enabled_at_run_time_and_reaches_a_new_broker_group() {
     let secured = Secured::start();
     let mut a = secured.run("a", &[]);
     wait_for_membership(&a);
@@ -739,14 +460,9 @@ fn authentication_is_enabled_at_run_time_and_weaker_broker_groups_are_rejected()
     a.ok("topic create t");
 
     let mut open = secured.run("open", &[]);
-    let reason = "its setting require_auth is false";
-    wait_for_warning(&a, reason);
-    eventually("the reason is logged", || open.nodes[0].log().contains(reason).then_some(()));
-    assert_fails(&open, "user create stranger --super", 1, reason);
-    assert_fails(&a, "catalog admit open --execute", 1, reason);
-    open.options.push("--require-auth=true".to_owned());
+    change_until(&open, "user list", |output| output.err().contains("authentication required"));
+    assert_fails(&open, "user create stranger --super", 1, "authentication required");
     open.cli_env.clone_from(&a.cli_env);
-    restart(&mut open);
     eventually("the broker group is a member", || {
         a.cli("topic move t --to a,b,open --execute").status.success().then_some(())
     });
@@ -798,7 +514,7 @@ fn new_leader_keeps_messages_for_the_consumers_of_other_broker_groups() {
 }
 
 #[test]
-fn stale_member_does_not_apply_an_outdated_retention() {
+fn new_leader_waits_for_a_fetch_before_it_applies_its_retention() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     b.options.push("--retention-check-interval=1h".to_owned());
     restart(b);
@@ -815,137 +531,79 @@ fn stale_member_does_not_apply_an_outdated_retention() {
 }
 
 #[test]
-fn replaced_owner_finds_its_successor_despite_a_wrong_name_server() {
-    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    a.nodes[0].kill();
-    b.ok("catalog promote b --execute");
-    let mut other = Cluster::new(1);
-    other.run_name_server(0);
-    a.name_server = other.nodes[0].client();
-    restart(a);
-    eventually("the former owner follows", || (owner(a) == "b").then_some(()));
-}
-
-#[test]
-fn owner_on_older_disks_suspends_retention_until_every_member_has_fetched() {
-    let BrokerGroups { a, b, name_servers } = &mut start();
-    a.options.push("--retention-check-interval=1h".to_owned());
-    restart(a);
-    wait_for_membership(a);
-    a.ok("topic update t --retention 1s --execute");
-    a.nodes[0].stop();
-    let mut older = standalone("a");
-    copy_data(a, &mut older);
-    restart(a);
-    a.ok("topic update t --retention 30d --execute");
-
-    b.nodes[0].kill();
-    copy_data(&older, a);
-    name_servers.nodes[0].kill();
+fn broker_group_waits_for_the_founder_and_names_the_remedy() {
+    let mut name_servers = Cluster::new(1);
     name_servers.run_name_server(0);
-    *a.options.last_mut().unwrap() = "--retention-check-interval=1s".to_owned();
-    restart(a);
-    // The warning takes at least 4 s, which covers several rounds of retention.
-    wait_for_warning(a, "broker group b may have a newer catalog");
-    let count = || a.ok("topic describe t --broker-group a")["queues"][0]["message_count"].clone();
-    assert_eq!(count(), 1);
-
-    restart(b);
-    wait_for_membership(b);
-    eventually("the owner catches up", || {
-        let revision = |cluster: &Cluster| cluster.group_status(0)["catalog"]["revision"].clone();
-        (revision(a) == revision(b)).then_some(())
-    });
-    assert_eq!(count(), 1);
-    a.ok("topic update t --retention 1s --execute");
-    eventually("retention resumes", || (count() == 0).then_some(()));
+    let [mut a, mut b] = ["a", "b"].map(standalone);
+    a.name_server = name_servers.nodes[0].client();
+    b.name_server = name_servers.nodes[0].client();
+    b.run(0);
+    let remedy = "set `founder` to b";
+    wait_for_warning(&b, remedy);
+    let secured = Secured::start();
+    let mut without_users = secured.run("b", &["--require-auth"]);
+    without_users.cli_env.extend(without_users.node_env.clone());
+    change_until(&without_users, "cluster status", |output| output.err().contains(remedy));
+    eventually("the remedy is logged", || b.nodes[0].log().contains(remedy).then_some(()));
+    a.run(0);
+    wait_for_membership(&b);
+    assert_eq!(owner(&b), "a");
 }
 
 #[test]
-fn repeated_admission_quarantines_the_messages_that_it_has_not_previewed() {
+fn edited_configuration_of_the_founder_applies_unless_the_setting_is_pinned() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    restore(&back_up(a), "b", b);
-    b.nodes[0].stop();
-    let mut older = standalone("b");
-    copy_data(b, &mut older);
-    restart(b);
-    wait_for_warning(a, "raftmq catalog admit b");
-    a.ok("catalog admit b --execute");
-    wait_for_membership(b);
-    a.ok("topic delete t --execute");
-    eventually("the name is free", || a.cli("topic create t").status.success().then_some(()));
-
-    a.nodes[0].kill();
-    copy_data(&older, b);
-    restart(b);
-    let sent = send("t", "late", &b.nodes[0].client());
+    let shows = |cluster: &Cluster, row: &str| {
+        eventually(row, || printed(cluster, "config show").contains(row).then_some(()));
+    };
+    a.options.push("--retention=2h".to_owned());
     restart(a);
-    wait_for_warning(b, "is quarantined");
-    wait_for_membership(b);
-    b.ok("topic undelete t-quarantined --as found");
-    assert!(bodies(b, "found").contains(&sent));
+    shows(a, " retention 1 2h flag");
+    shows(b, " retention 1 2h catalog");
+    b.ok("config set retention 5h");
+    wait_for_warning(a, "raftmq config unset retention");
+    assert_fails(b, "config unset retention", 6, "--execute");
+    b.ok("config unset retention --execute");
+    shows(a, " retention 1 2h flag");
 }
 
 #[test]
-fn clone_of_a_running_node_rejects_changes() {
-    let BrokerGroups { a, name_servers: _name_servers, .. } = &mut BrokerGroups::start();
-    a.nodes[0].stop();
-    let mut clone = Cluster::new(1);
-    copy_data(a, &mut clone);
-    restart(a);
-
-    // `Cluster::run` would list the clone's own address in `members`.
-    let node = &mut clone.nodes[0];
-    let members = [(node.id, a.nodes[0].peer())];
-    let args = launch::broker_args(
-        node.id,
-        &node.site.data_directory,
-        &node.host(),
-        PORT,
-        &members,
-        &a.name_server,
-    );
-    let mut broker = command(&[]);
-    broker.args(args).args(&a.options).arg("--tls=off");
-    node.spawn(broker);
-
-    wait_for_warning(&clone, "is a clone");
-    for line in ["topic create of-clone", "catalog promote a --execute"] {
-        assert_fails(&clone, line, 1, "is a clone");
+fn broker_groups_stay_members_at_new_addresses() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    for cluster in [&mut *a, &mut *b] {
+        cluster.nodes[0].stop();
+        cluster.relocate(0);
+        cluster.run(0);
     }
-    change_until(a, "topic create of-a", |output| output.status.success());
-    assert_eq!(topics(a), BTreeSet::from(["of-a".to_owned()]));
+    change_until(b, "topic update t --queues 2", |output| output.status.success());
+    assert_intact(a);
 }
 
 #[test]
-fn retention_waits_after_the_owner_has_seen_a_newer_restored_catalog() {
-    let mut cluster = BrokerGroups::start();
-    cluster.a.ok("topic create t");
-    cluster.a.nodes[0].stop();
-    let mut older = standalone("a");
-    copy_data(&cluster.a, &mut older);
-    restart(&mut cluster.a);
-    cluster.run_b();
-    let BrokerGroups { a, b, name_servers } = &mut cluster;
-    change_until(a, "config set retention 30d", |output| output.status.success());
-    let location = back_up(a);
-
+fn outage_holds_only_the_until_consumed_topics_that_the_missing_broker_group_shares() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    a.ok("topic update t --retention until-consumed --execute");
+    a.ok("topic create own --queues 1 --retention until-consumed --broker-groups a");
+    let endpoint = a.nodes[0].client();
+    send("own", "x", &endpoint);
+    for topic in ["t", "own"] {
+        client(&format!("message receive {topic} --group g --count 1"), &endpoint);
+    }
+    a.nodes[0].stop();
     b.nodes[0].kill();
-    copy_data(&older, a);
-    // The restart makes the name server forget `b`.
-    name_servers.run_name_server(0);
+    let options = ["--retention=1s", "--segment-size=4KiB", "--retention-check-interval=200ms"];
+    a.options.extend(options.map(str::to_owned));
     restart(a);
-    wait_for_membership(a);
-    restore(&location, "b", b);
-    let rejection = "rejects broker group b";
-    wait_for_warning(a, rejection);
-    wait_for_warning(a, "retention waits");
-
-    // The rejection disappears once the last call from `b` has expired.
-    b.nodes[0].stop();
-    eventually("retention still waits without the broker group", || {
-        let status = a.status_of(0)?;
-        let warnings = status["warnings"].as_str()?;
-        (!warnings.contains(rejection) && warnings.contains("retention waits")).then_some(())
+    wait_for_warning(a, "that broker group b stores too, such as t");
+    let first_offset = |topic: &str| {
+        send("own", &"x".repeat(2000), &endpoint);
+        a.ok(&format!("topic describe {topic} --broker-group a"))["queues"][0]["min_offset"].clone()
+    };
+    eventually("the first segment is deleted", || {
+        let segment = a.nodes[0].site.data_directory.join("log/00000000000000000000.log");
+        (first_offset("own") == 1 && !segment.exists()).then_some(())
     });
+    assert_eq!(first_offset("t"), 0);
+    b.run(0);
+    eventually("the hold ends", || (first_offset("t") == 1).then_some(()));
 }

@@ -29,7 +29,8 @@ impl BrokerGroups {
         let broker_group = |name: &str| {
             let mut broker_group = Cluster::new(1);
             broker_group.name_server = name_servers.nodes[0].client();
-            broker_group.options = vec!["--broker-group".to_owned(), name.to_owned()];
+            broker_group.options =
+                ["--broker-group", name, "--founder=a"].map(str::to_owned).into();
             broker_group
         };
         let mut a = broker_group("a");

@@ -92,7 +92,7 @@ fn start() -> [Cluster; 3] {
     a.options.push(listener_option(&a.nodes[0], &remoting));
     for (name, broker_group) in [("a", &mut a), ("b", &mut b)] {
         broker_group.name_server = name_server.client();
-        broker_group.options.push(format!("--broker-group={name}"));
+        broker_group.options.extend([format!("--broker-group={name}"), "--founder=a".to_owned()]);
         broker_group.run(0);
         wait_for_membership(broker_group);
     }

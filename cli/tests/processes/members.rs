@@ -577,7 +577,7 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
     stray.name_server = address.clone();
     stray.run(0);
     let warns = |text: &str| stray.status_of(0)?["warnings"].as_str()?.contains(text).then_some(());
-    eventually("the second group is rejected", || warns("is not a member"));
+    eventually("the second group is rejected", || warns("belongs to another cluster"));
     assert_eq!(route(), Some(real.nodes[0].client()));
 
     servers.nodes[0].kill();
@@ -586,7 +586,7 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
         route().filter(|at| *at == real.nodes[0].client())
     });
 
-    eventually("the second group is still rejected", || warns("is not a member"));
+    eventually("the second group is still rejected", || warns("belongs to another cluster"));
 
     // The real group is recreated at the same address.
     stray.nodes[0].stop();

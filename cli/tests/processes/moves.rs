@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::binary::remoting_request;
-use crate::catalog::copy_data;
+use crate::catalog::{admit, back_up, restore};
 use crate::cluster::{Cluster, NodeExt, OutputExt, client, eventually};
 use crate::groups::{BrokerGroups, field_values, topics, wait_for_membership};
 use crate::json::{listed_lag, stored_parts};
@@ -38,7 +38,7 @@ fn start() -> BrokerGroups {
 fn join(member: &Cluster, name: &str) -> Cluster {
     let mut added = Cluster::new(1);
     added.name_server.clone_from(&member.name_server);
-    added.options = vec![format!("--broker-group={name}")];
+    added.options = vec![format!("--broker-group={name}"), "--founder=a".to_owned()];
     added.run(0);
     wait_for_membership(&added);
     added
@@ -413,49 +413,32 @@ fn move_resumes_after_crashes_of_the_owner_the_target_and_the_source() {
 }
 
 #[test]
-fn source_on_older_disks_copies_the_topic_again() {
+fn move_whose_source_is_restored_keeps_both_copies() {
     let BrokerGroups { a: target, b: source, name_servers: _name_servers } = &mut start();
     target.ok("topic create t --type fifo --broker-groups b");
-    let mut ids = fill(source, "t", 2);
-    source.nodes[0].stop();
-    let mut older = Cluster::new(1);
-    copy_data(source, &mut older);
-    source.run(0);
-    wait_for_membership(source);
+    let ids = fill(source, "t", 2);
+    let location = back_up(source);
     fill(source, "t", BACKLOG_COUNT);
     target.ok("topic move t --to a --rate 2MiB --no-wait --execute");
     wait_for_move(source, |running| running.copied_bytes > 1_000_000);
 
-    // The new messages get offsets at which the target has already stored other messages.
-    source.nodes[0].kill();
-    target.nodes[0].kill();
-    copy_data(&older, source);
-    source.run(0);
-    source.leader();
-    ids.extend(fill(source, "t", 20));
-    target.run(0);
+    restore(&location, "b", source);
+    admit(target, "b", source);
+    target.wait_for_warning(0, "raftmq topic undelete t-quarantined");
     wait_for_placement(target, "t", &["a"]);
     assert_delivers(target, &ids);
 }
 
 #[test]
-fn former_source_on_older_disks_quarantines_the_sends_that_it_has_accepted() {
+fn restored_former_source_quarantines_its_copy() {
     let BrokerGroups { a: target, b: source, name_servers: _name_servers } = &mut start();
     target.ok("topic create t --broker-groups b");
-    source.nodes[0].stop();
-    let mut older = Cluster::new(1);
-    copy_data(source, &mut older);
-    source.run(0);
-    wait_for_membership(source);
+    message(source, "send t misplaced");
+    let location = back_up(source);
     move_topic(target, "t", "a");
 
-    source.nodes[0].kill();
-    target.nodes[0].kill();
-    copy_data(&older, source);
-    source.run(0);
-    source.leader();
-    message(source, "send t misplaced");
-    target.run(0);
+    restore(&location, "b", source);
+    admit(target, "b", source);
     let is_reported =
         || String::from_utf8_lossy(&source.cli("cluster status").stdout).contains("is quarantined");
     eventually("the status reports the copy", || is_reported().then_some(()));

@@ -143,7 +143,7 @@ fn dead_broker_group_is_in_the_log_and_the_metrics() {
     };
     wait_for_gauge(1);
     b.nodes[0].kill();
-    wait_for_line(&a.nodes[0], &["broker group is down", "broker-b", &b.nodes[0].peer()]);
+    wait_for_line(&a.nodes[0], &["broker group is down", "broker-b"]);
     wait_for_gauge(0);
     b.run(0);
     wait_for_line(&a.nodes[0], &["broker group is up again", "broker-b"]);

@@ -88,7 +88,8 @@ impl Servers {
         let mut groups = [Cluster::new(3), Cluster::new(1)];
         for (group, name) in groups.iter_mut().zip(BROKER_GROUPS) {
             group.name_server = name_server.nodes[0].client();
-            let options = ["--tls=files", "--require-auth=true", "--broker-group", name];
+            let options =
+                ["--tls=files", "--require-auth=true", "--broker-group", name, "--founder=a"];
             group.options = options.map(str::to_owned).into();
             group.node_env = broker_env.clone();
             group.cli_env = cli_env.clone();

@@ -1,6 +1,6 @@
 //! Compatibility with released versions. This version must serve the data directory, the tiered
 //! storage and the backup that the binary of each release has written. The exception is version
-//! 0.1.0, whose data it must reject without changing it.
+//! 0.2.0, whose data it must reject without changing it.
 //!
 //! `broker/state/tests/apply/released.rs` covers every command kind and its effect on the state.
 
@@ -147,9 +147,9 @@ fn released_backup_is_restored() {
     });
 }
 
-/// Extracts the data directory, the tiered storage and the backup that version 0.1.0 wrote.
+/// Extracts the data directory, the tiered storage and the backup that version 0.2.0 wrote.
 fn extract_unsupported_archive(root: &Path) {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/unsupported/0.1.0.tar.gz");
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/unsupported/0.2.0.tar.gz");
     tar("--extract", &archive, root, &[]);
 }
 
@@ -170,7 +170,7 @@ fn read_tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn data_directory_of_version_0_1_0_is_rejected_and_left_unchanged() {
+fn data_directory_of_version_0_2_0_is_rejected_and_left_unchanged() {
     let mut cluster = stopped_node();
     let root = cluster.dir.path().to_owned();
     extract_unsupported_archive(&root);
@@ -181,7 +181,7 @@ fn data_directory_of_version_0_1_0_is_rejected_and_left_unchanged() {
     let log = cluster.nodes[0].log();
     assert!(code.is_some_and(|code| code != 0), "{code:?}: {log}");
     for part in
-        ["log/meta has format version 2", "only format version 3", "Run the version that wrote it"]
+        ["log/meta has format version 3", "only format version 4", "Run the version that wrote it"]
     {
         assert!(log.contains(part), "{part} is not in {log}");
     }
@@ -189,7 +189,7 @@ fn data_directory_of_version_0_1_0_is_rejected_and_left_unchanged() {
 }
 
 #[test]
-fn backup_of_version_0_1_0_is_rejected_and_left_unchanged() {
+fn backup_of_version_0_2_0_is_rejected_and_left_unchanged() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     extract_unsupported_archive(root);
@@ -198,7 +198,7 @@ fn backup_of_version_0_1_0_is_rejected_and_left_unchanged() {
     let restored = restore.current_dir(root).output().unwrap();
     assert!(!restored.status.success(), "{restored:?}");
     let error = String::from_utf8_lossy(&restored.stderr);
-    for part in ["has format 1", "only format 2", "use the version that created the backup"] {
+    for part in ["has format 2", "only format 3", "use the version that created the backup"] {
         assert!(error.contains(part), "{part} is not in {error}");
     }
     assert!(read_tree(root) == before, "a rejected restore must not change or create files");

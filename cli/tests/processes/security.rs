@@ -229,13 +229,6 @@ impl NameServer for FalseGroupLister {
         Ok(Response::new(wire::AnnounceNodeResponse {}))
     }
 
-    async fn acquire_founding_lease(
-        &self,
-        _: Request<wire::FoundingLeaseRequest>,
-    ) -> Result<Response<wire::FoundingLeaseResponse>, Status> {
-        Err(Status::unimplemented(""))
-    }
-
     async fn list_routes(
         &self,
         _: Request<wire::ListRoutesRequest>,
@@ -393,18 +386,14 @@ fn start_with_bootstrap_user() -> Cluster {
 }
 
 #[test]
-fn restart_weakens_neither_authentication_nor_retention() {
+fn restart_does_not_disable_authentication() {
     let mut cluster = start_with_bootstrap_user();
     cluster.ok("topic create t");
     cluster.nodes[0].stop();
-    cluster.options = vec!["--retention=1h".to_owned()];
+    cluster.options = vec!["--require-auth=false".to_owned()];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
-    eventually("the previous retention is in effect", || {
-        let log = cluster.nodes[0].log();
-        let texts = ["overrides a configured setting", "retention", "72h"];
-        log.lines().any(|line| texts.iter().all(|text| line.contains(text))).then_some(())
-    });
+    cluster.wait_for_warning(0, "ignores the configured require_auth = false");
 
     cluster.cli_env.clear();
     assert!(!cluster.cli("cluster status").status.success(), "an unsigned request must fail");

@@ -198,7 +198,7 @@ envFrom:
 {{/* The entries for the variables in `env`. Logs are JSON unless `env` selects another format. */}}
 {{- define "raftmq.env" }}
 {{- range $key, $value := merge (deepCopy (.env | default dict)) (dict "RAFTMQ_LOG_FORMAT" "json") }}
-{{- if regexMatch "^(POD_NAME|POD_NAMESPACE|RAFTMQ_(NODE_ID|BROKER_GROUP|MEMBERS|NAME_SERVERS|DATA_DIR|ADMIN|ENDPOINT|.*_ADVERTISE.*|.*LISTEN|LISTENERS|TLS_NAMES))$" $key }}
+{{- if regexMatch "^(POD_NAME|POD_NAMESPACE|RAFTMQ_(NODE_ID|BROKER_GROUP|FOUNDER|MEMBERS|NAME_SERVERS|DATA_DIR|ADMIN|ENDPOINT|.*_ADVERTISE.*|.*LISTEN|LISTENERS|TLS_NAMES))$" $key }}
 {{- fail (printf "env must not set %s, because the chart sets it for each node" $key) }}
 {{- else if regexMatch "^RAFTMQ_(TLS_(CERTIFICATE|KEY|CA)|ALLOW_PLAINTEXT|REQUIRE_AUTH|BOOTSTRAP_USER)$" $key }}
 {{- fail (printf "env must not set %s; use the values under security instead" $key) }}
@@ -278,4 +278,14 @@ volumes:
   {{- with concat (.volumes | default list) (.values.extraVolumes | default list) }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
+{{- end }}
+
+{{/* The name of the broker group that founds the cluster. */}}
+{{- define "raftmq.founder" }}
+{{- $names := include "raftmq.brokerGroups" . | fromJson | keys | sortAlpha }}
+{{- $founder := .Values.founder | default (first $names) }}
+{{- if not (has $founder $names) }}
+{{- fail (printf "founder is %s, but must be one of brokerGroups: %s" $founder (join ", " $names)) }}
+{{- end }}
+{{- $founder }}
 {{- end }}

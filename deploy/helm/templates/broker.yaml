@@ -205,6 +205,7 @@ spec:
             # The admin port is never exposed outside the cluster.
             - {name: RAFTMQ_ADMIN_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8083"}
             - {name: RAFTMQ_BROKER_GROUP, value: {{ $group }}}
+            - {name: RAFTMQ_FOUNDER, value: {{ include "raftmq.founder" $ }}}
             {{- if not (get ($broker.env | default dict) "RAFTMQ_ZONE") }}
             # Kubernetes 1.35 and later copy this label from the machine to the pod.
             - name: RAFTMQ_ZONE

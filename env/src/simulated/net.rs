@@ -297,10 +297,27 @@ async fn connect(from: Process, address: &str) -> io::Result<Stream> {
     }
 }
 
-/// Parses the node ID from an address whose host is `node-<id>`.
+/// The number of times that each host was renamed.
+static RENAMES: Mutex<BTreeMap<u64, u32>> = Mutex::new(BTreeMap::new());
+
+/// Returns the current name of a host, which is `node-<id>` until it is renamed.
+pub fn host_name(node_id: u64) -> String {
+    match RENAMES.lock().get(&node_id) {
+        Some(count) => format!("node-{node_id}.{count}.test"),
+        None => format!("node-{node_id}"),
+    }
+}
+
+/// Gives a host a new name. Its previous name no longer resolves.
+pub fn rename(node_id: u64) {
+    *RENAMES.lock().entry(node_id).or_default() += 1;
+}
+
+/// Returns the ID of the node whose [`host_name`] is in `address`.
 fn parse_node_id(address: &str) -> io::Result<u64> {
     let host = address.split(':').next().unwrap_or(address);
-    let number = host.strip_prefix("node-").and_then(|number| number.parse().ok());
+    let number = host.strip_prefix("node-").and_then(|rest| rest.split('.').next()?.parse().ok());
+    let number = number.filter(|number| host_name(*number) == host);
     number.ok_or_else(|| io::Error::other(format!("{address} is not a simulated host")))
 }
 

@@ -27,15 +27,6 @@ impl RouteTable {
         }
     }
 
-    /// Returns the broker group of a running node of `cluster` that has a catalog, if any.
-    pub(super) fn announced_with_catalog(&self, cluster: &str, now: Instant) -> Option<&String> {
-        self.nodes.values().find_map(|(node, announced_at)| {
-            let is_match =
-                node.cluster == cluster && node.cluster_id != 0 && now < *announced_at + NODE_TTL;
-            is_match.then_some(&node.broker_group)
-        })
-    }
-
     /// Returns the members of each broker group's last route, even if the route has expired, and
     /// the other running nodes. Omits nodes that compete with a registered broker group for its
     /// name or that hold data of another cluster, so that no admin request reaches them by mistake.

@@ -6,19 +6,16 @@ use std::time::Duration;
 use raftmq_proto::raftmq::discovery_server::Discovery;
 use raftmq_proto::raftmq::name_server_server::NameServer;
 use raftmq_proto::raftmq::{
-    AnnounceNodeResponse, DiscoverRequest, DiscoverResponse, DiscoveredNode, FoundingLeaseRequest,
-    FoundingLeaseResponse, ListClusterRequest, ListClusterResponse, ListRoutesRequest,
-    ListRoutesResponse, ListedRoute, PortKind, RegisterRequest, RegisterResponse,
+    AnnounceNodeResponse, DiscoverRequest, DiscoverResponse, DiscoveredNode, ListClusterRequest,
+    ListClusterResponse, ListRoutesRequest, ListRoutesResponse, ListedRoute, PortKind,
+    RegisterRequest, RegisterResponse,
 };
 use raftmq_transport::{BROKER_NAME, ConnectionInfo, RejectionLogLimiter, Role};
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use tracing::{debug, info, warn};
 
 use crate::metrics;
-use crate::route_table::{
-    Accepted, FoundingError, RegisterError, Registration, RouteSnapshot, RouteTable,
-};
+use crate::route_table::{Accepted, RegisterError, Registration, RouteSnapshot, RouteTable};
 
 use super::SharedTable;
 
@@ -26,13 +23,11 @@ pub(crate) struct Registry {
     table: SharedTable,
     rejection_log: RejectionLogLimiter,
     http_port: u16,
-    grants_leases_from: Instant,
 }
 
 impl Registry {
-    pub(crate) fn new(table: SharedTable, http_port: u16, founding_delay: Duration) -> Self {
-        let grants_leases_from = Instant::now() + founding_delay;
-        Self { table, rejection_log: RejectionLogLimiter::default(), http_port, grants_leases_from }
+    pub(crate) fn new(table: SharedTable, http_port: u16) -> Self {
+        Self { table, rejection_log: RejectionLogLimiter::default(), http_port }
     }
 
     /// Rejects a request whose connection is not authenticated as a broker (`Role::Broker`).
@@ -95,6 +90,7 @@ impl NameServer for Registry {
         let result =
             self.table.write(|table, now| table.register_prepared(&mut registration, ttl, now));
         metrics::registration(&result);
+        let is_duplicate = matches!(result, Err(RegisterError::DuplicateGroup { .. }));
         let needs_topics = result == Err(RegisterError::NeedsTopics);
         match &result {
             Ok(Accepted::Renewed) => (),
@@ -105,7 +101,7 @@ impl NameServer for Registry {
             Err(error) => debug!(group, term, leader_id, %error, "registration rejected"),
         }
         let rejection = result.err().map_or_else(String::new, |error| error.to_string());
-        Ok(Response::new(RegisterResponse { rejection, needs_topics }))
+        Ok(Response::new(RegisterResponse { rejection, needs_topics, is_duplicate }))
     }
 
     async fn announce_node(
@@ -115,20 +111,6 @@ impl NameServer for Registry {
         self.require_broker(&request)?;
         self.table.write(|table, now| table.announce(request.into_inner(), now));
         Ok(Response::new(AnnounceNodeResponse {}))
-    }
-
-    async fn acquire_founding_lease(
-        &self,
-        request: Request<FoundingLeaseRequest>,
-    ) -> Result<Response<FoundingLeaseResponse>, Status> {
-        self.require_broker(&request)?;
-        // An early request already reserves the lease, so that the first broker group becomes the owner.
-        let reserved =
-            self.table.write(|table, now| table.acquire_founding_lease(request.get_ref(), now));
-        let is_starting = Instant::now() < self.grants_leases_from;
-        let result = if is_starting { Err(FoundingError::Starting) } else { reserved };
-        let rejection = result.err().map_or_else(String::new, |error| error.to_string());
-        Ok(Response::new(FoundingLeaseResponse { rejection }))
     }
 
     async fn list_routes(

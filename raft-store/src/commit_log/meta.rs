@@ -10,7 +10,7 @@
 //! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 7 | magic `RMQMETA` |
-//! | 7 | 1 | format version, 3 |
+//! | 7 | 1 | format version, 4 |
 //! | 8 | 1 | flags: 1 has vote, 2 vote committed, 4 has `purged`, 8 is member, 16 has segments, 32 has peers |
 //! | 16 | 8 | term of the vote |
 //! | 24 | 8 | node id of the vote |
@@ -35,7 +35,7 @@ use raftmq_env::fs::{self, File};
 const MAGIC: [u8; 7] = *b"RMQMETA";
 /// Increment this whenever the layout changes, or the log or the state store changes incompatibly.
 /// A node checks it before it changes anything in the data directory.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 const BYTES: usize = 104;
 const CHECKSUM_AT: usize = BYTES - 4;
 pub(super) const FILE_NAME: &str = "meta";

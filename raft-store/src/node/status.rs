@@ -64,12 +64,6 @@ impl Member {
             .collect()
     }
 
-    /// Returns the address at which this node connects to a member. After a move, it changes before the
-    /// membership does.
-    pub fn peer_address_in_use(&self, node_id: u64) -> Option<String> {
-        self.address_book.get(node_id).map(|node| node.peer_address)
-    }
-
     /// Returns a future that completes once the result of [`Self::members`] on the leader may have
     /// changed since this call. It can also complete without a change.
     pub fn next_members_change(&self) -> impl Future<Output = ()> + use<> {

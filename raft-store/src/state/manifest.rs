@@ -95,6 +95,16 @@ impl Manifest<'_> {
         self.find(0, |segment| segment.state() == State::Remote).is_some()
     }
 
+    /// Returns the segments that are in tiered storage, oldest first.
+    pub fn remote_segments(self) -> Vec<SegmentRecord> {
+        let mut remote = Vec::new();
+        self.scan(0, |segment| {
+            remote.extend(Some(segment).filter(|segment| segment.state() == State::Remote));
+            true
+        });
+        remote
+    }
+
     /// Returns whether `entries` overlaps an accepted loss.
     pub(crate) fn has_loss_in(self, entries: Range<u64>) -> bool {
         self.next_lost(entries.start).is_some_and(|lost| lost.start < entries.end)

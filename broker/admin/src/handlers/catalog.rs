@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmq_core::config::duration_text;
+use raftmq_core::config::{cluster_setting_text, duration_text};
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::retention::LimitsChange;
@@ -26,13 +26,22 @@ pub async fn update_settings(
     node: &Node,
     request: wire::UpdateClusterSettingsRequest,
 ) -> Result<wire::UpdateClusterSettingsResponse, Status> {
-    let update = request.settings.unwrap_or_default();
+    let update = request.settings.clone().unwrap_or_default();
     check_ranges(&update)?;
     if update.require_auth() {
         check_ports(node)?;
     }
     let previous = node.settings();
-    let settings = previous.merged(&update);
+    if let Some(key) =
+        request.unset.iter().find(|key| cluster_setting_text(&previous, key).is_none())
+    {
+        return Err(Status::invalid_argument(format!(
+            "{key:?} is not a cluster-wide setting; list the settings with `raftmq config show`"
+        )));
+    }
+    let mut catalog = wire::CatalogHeader::clone(&node.catalog());
+    raftmq_catalog::settings::pin(&mut catalog, &request);
+    let settings = previous.merged(&catalog.settings().unwrap_or_else(|| update.clone()));
     let limits =
         LimitsChange { previous: previous.retention_limits(), next: settings.retention_limits() };
     let exposed_topic_count = if request.execute || limits.previous == limits.next {
@@ -46,7 +55,7 @@ pub async fn update_settings(
                 "require_auth needs a super user; first run: raftmq user create NAME --super";
             return Err(Status::failed_precondition(text));
         }
-        raftmq_catalog::update_settings(node, update.clone()).await?;
+        raftmq_catalog::update_settings(node, request.clone()).await?;
     }
     Ok(wire::UpdateClusterSettingsResponse {
         previous: Some(previous.as_ref().clone()),

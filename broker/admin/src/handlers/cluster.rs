@@ -8,7 +8,6 @@ use tonic::Status;
 
 use super::run_blocking;
 use raftmq_core::admission::disk;
-use raftmq_core::config::cluster_setting_texts;
 use raftmq_core::node::Node;
 
 /// The timeout of a status request to a member.
@@ -153,20 +152,9 @@ pub async fn settings(
     run_blocking(node, |node| {
         let settings = node.config.settings.as_ref();
         let mut listed = settings.map(|settings| settings.list()).unwrap_or_default();
-        let effective = cluster_setting_texts(&node.settings());
-        let in_catalog =
-            cluster_setting_texts(&node.catalog().settings.clone().unwrap_or_default());
-        let configured = cluster_setting_texts(&node.config.cluster_settings());
-        // A value that is neither stored nor configured comes from the catalog's safeguards.
-        let from_catalog = effective
-            .into_iter()
-            .filter(|setting| in_catalog.contains(setting) || !configured.contains(setting));
-        for (key, value) in from_catalog {
-            if let Some(setting) = listed.settings.iter_mut().find(|setting| setting.key == key) {
-                setting.value = value;
-                setting.after_restart = None;
-                setting.set_source(wire::setting::Source::Catalog);
-            }
+        let catalog = node.catalog();
+        for setting in &mut listed.settings {
+            raftmq_catalog::settings::resolve(setting, &node.config, &catalog);
         }
         Ok(listed)
     })
@@ -247,35 +235,11 @@ pub(crate) async fn remove_node(
     let members = node.raft.members().into_iter().map(|member| member.node_id);
     let (removed, remaining_node_ids): (Vec<_>, _) = members.partition(|id| *id == node_id);
     if execute {
-        wait_until_removal_keeps_identity(node, node_id).await?;
         node.raft.remove_node(node_id).await.map_err(membership_error_status)?;
     } else if removed.is_empty() {
         return Err(membership_error_status(ChangeError::Unknown(node_id)));
     }
     Ok(wire::RemoveNodeResponse { remaining_node_ids, executed: execute })
-}
-
-/// Waits until the catalog would recognize this broker group without the node `node_id`. Otherwise, the
-/// remaining nodes would count as a copy.
-async fn wait_until_removal_keeps_identity(node: &Node, node_id: u64) -> Result<(), Status> {
-    /// The owner records new addresses at the next fetch, which runs every 2 s.
-    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
-    let removed = node.peer_address_of(node_id);
-    let mut remaining = node.peer_addresses();
-    remaining.retain(|address| Some(address) != removed.as_ref());
-    if remaining.is_empty() || !node.is_in_catalog() {
-        return Ok(());
-    }
-    let id = node.raft.broker_group_id();
-    let recognized = node.wait_for_applied(|state| {
-        state.catalog.header.find_member(&node.config.broker_group, id, &remaining).map(|_| ())
-    });
-    tokio::time::timeout(TIMEOUT, recognized).await.map_err(|_| {
-        Status::failed_precondition(format!(
-            "node {node_id} cannot be removed, because the catalog has not recorded the previous \
-             change of the voters yet; start or promote the catalog owner, and retry"
-        ))
-    })
 }
 
 fn membership_error_status(error: ChangeError) -> Status {

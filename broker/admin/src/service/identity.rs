@@ -72,7 +72,7 @@ pub(super) fn check(node: &Node, method: &str, metadata: &MetadataMap) -> Result
         let catalog = node.catalog();
         let epoch = header(metadata, SENDER_EPOCH_HEADER).parse().unwrap_or(0);
         let is_member = catalog.members.iter().any(|member| member.broker_group_id == sender);
-        if !is_member || epoch < catalog.version().epoch || !node.is_in_catalog() {
+        if !is_member || epoch < catalog.version().epoch || !node.is_in_cluster() {
             return Err(Status::unavailable(
                 "the broker group that received the request disagrees with this one about the \
                  members of the cluster; see `raftmq cluster status`",

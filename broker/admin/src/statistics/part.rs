@@ -262,7 +262,14 @@ impl PartHandler {
             (state.oldest_message_ms(), cluster_topic_count(&state), state.groups.len() as u64)
         };
         let log_age_ms = if oldest_ms == 0 { 0 } else { node.now_ms().saturating_sub(oldest_ms) };
-        let retention = (node.settings().retention_ms(), node.settings().retention_bytes());
+        let local_bytes = node
+            .config
+            .tiered_storage_url
+            .as_ref()
+            .map_or(0, |_| node.config.local_retention_bytes);
+        let size_limits = [node.settings().retention_bytes(), local_bytes];
+        let size_limit = size_limits.into_iter().filter(|bytes| *bytes > 0).min();
+        let retention = (node.settings().retention_ms(), size_limit.unwrap_or(0));
         let time_to_full = |member: &wire::MemberStatus| {
             let full_after_ms = disk_full_after_ms(member, log_age_ms, retention)?;
             Some((full_after_ms, member.node_id))

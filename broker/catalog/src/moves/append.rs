@@ -22,8 +22,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::batch::{Batch, Limits, QueueReader};
 use super::progress;
 use super::target::{self, Append};
-use crate::report::Identity;
-use crate::{CatalogError, peer};
+use crate::error::CatalogError;
+use crate::peer;
 
 const BATCH_MAX: Limits = Limits { messages: CHANGES_MAX, bytes: 1 << 20 };
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -157,7 +157,6 @@ pub(crate) async fn run_drain(node: &Node) {
 }
 
 async fn empty_local_topics(node: &Node) -> Result<(), Status> {
-    crate::clone::verify(node).await?;
     // A dead letter can be redriven only where its topic is.
     let destination = |origin: &str| {
         let state = node.state.read();
@@ -458,13 +457,16 @@ impl Transfer<'_> {
             };
             let is_fenced = node.state.read().move_role(self.topic.id()).is_fenced();
             let request = Append {
-                sender: Identity::of(node),
+                sender_id: node.raft.broker_group_id(),
                 topic: Protobuf(wire::TopicRecord::clone(&self.topic)),
                 command: Protobuf(command),
                 is_urgent: is_fenced && self.copy.is_some(),
                 version: Protobuf(catalog.version()),
             };
-            target::flatten(member, peer::call(node, member, &request, timeout).await)?;
+            target::flatten(
+                member,
+                peer::call(node, member.broker_group_id, &request, timeout).await,
+            )?;
         }
         let proposals: Vec<_> =
             removals.iter().map(|removal| node.proposer.propose(removal)).collect();

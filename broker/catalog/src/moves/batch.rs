@@ -9,12 +9,12 @@ use raftmq_core::node::Node;
 use raftmq_core::produce::message::deletes_key;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::{LogIndex, RecordLocation};
+use raftmq_raft_store::RecordLocation;
 use raftmq_state::moves::PendingMessage;
 use raftmq_state::{IndexEntry, command};
 use tonic::Status;
 
-use crate::CatalogError;
+use crate::error::CatalogError;
 
 /// The number of log entries that are in memory at once, each of which may be far larger than the
 /// records that are read from it.
@@ -37,8 +37,6 @@ pub(super) struct Batch {
     pub(super) records: Vec<u8>,
     /// Whether the batch reaches the ends that all queues had when it was read.
     pub(super) is_last: bool,
-    /// The newest log entry that has enqueued or relocated one of the messages.
-    pub(super) newest_index: LogIndex,
 }
 
 impl Batch {
@@ -102,11 +100,6 @@ impl QueueReader {
         for queue in &batch.queues {
             self.ends.insert(QueueId(queue.queue_id), QueueOffset(queue.end_offset));
         }
-        batch.newest_index = entries
-            .iter()
-            .map(|entry| entry.enqueued_index().max(entry.log_index))
-            .max()
-            .unwrap_or_default();
         let settings = self.topic.settings();
         let messages = batch.queues.iter_mut().flat_map(|queue| &mut queue.messages);
         let messages = entries.iter().zip(messages).collect();

@@ -10,7 +10,6 @@ mod progress;
 mod size_limit;
 mod source;
 mod target;
-mod witness;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -32,12 +32,12 @@ impl Drop for Reservation {
 }
 
 /// Fails unless a command of `bytes` fits, together with the other batches in flight.
-pub(super) fn reserve(node: &Node, bytes: usize) -> Result<Reservation, RequestError> {
+pub(super) async fn reserve(node: &Node, bytes: usize) -> Result<Reservation, RequestError> {
     let bytes = bytes as u64;
     let expected = node.extension::<Expected>();
     let other_bytes = expected.inflight_bytes.fetch_add(bytes, Ordering::SeqCst);
     let reservation = Reservation { expected, bytes };
-    check(node, other_bytes + bytes)?;
+    check(node, other_bytes + bytes).await?;
     Ok(reservation)
 }
 
@@ -53,7 +53,9 @@ pub(super) async fn admit_move(
     let expected = node.extension::<Expected>();
     let mut moves = expected.moves.lock().await;
     moves.retain(|id, (topic, _)| *id != step.move_id && is_arriving(node, topic, *id));
-    check(node, moves.values().map(|(_, bytes)| *bytes).fold(topic_bytes, u64::saturating_add))?;
+    let incoming_bytes =
+        moves.values().map(|(_, bytes)| *bytes).fold(topic_bytes, u64::saturating_add);
+    check(node, incoming_bytes).await?;
     moves.insert(step.move_id, (step.topic.clone(), topic_bytes));
     Ok(())
 }
@@ -64,15 +66,16 @@ fn is_arriving(node: &Node, topic: &str, move_id: u64) -> bool {
         && state.moves.import(topic).is_none_or(|import| import.phase() < MovePhase::Readable)
 }
 
-fn check(node: &Node, incoming_bytes: u64) -> Result<(), RequestError> {
+async fn check(node: &Node, incoming_bytes: u64) -> Result<(), RequestError> {
     let limit = node.settings().retention_bytes();
     if limit == 0 {
         return Ok(());
     }
-    let log_bytes = node.raft.log().disk_bytes();
+    let remote = node.raft.query_state(|store| store.manifest().remote_segments()).await;
+    let log_bytes =
+        node.raft.log().disk_bytes() + remote.iter().map(|segment| segment.bytes).sum::<u64>();
     let needed_bytes = incoming_bytes.saturating_add(MARGIN_BYTES);
-    // The sizes are compared first, because `effective_size_limit` may scan the manifest.
-    if needed_bytes > limit.saturating_sub(log_bytes) && node.effective_size_limit().is_some() {
+    if needed_bytes > limit.saturating_sub(log_bytes) {
         return Err(RequestError::Unavailable(format!(
             "its log has {log_bytes} bytes, so {needed_bytes} more would exceed the \
              retention_size of {limit} bytes and delete its oldest messages; raise the limit with \

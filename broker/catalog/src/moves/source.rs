@@ -7,22 +7,23 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_core::node::Node;
-use raftmq_core::remote::{Destination, Protobuf};
+use raftmq_core::remote::Protobuf;
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{self as wire, MovePhase};
 use raftmq_state::Topic;
-use raftmq_state::command::{CHANGES_MAX, Command};
+use raftmq_state::command::CHANGES_MAX;
 use raftmq_state::moves::{Page, next_step_id};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::batch::{Batch, Limits, QueueReader};
 use super::target::{self, Import, Imported};
-use super::witness::{OpenPosition, Presence};
-use super::{append, progress, witness};
-use crate::report::Identity;
-use crate::{CatalogError, change, effects, peer, publish, sync};
+use super::{append, progress};
+use crate::changes::{change, publish};
+use crate::error::CatalogError;
+use crate::follower::sync;
+use crate::{effects, peer};
 
 /// The limits of a step, which bound the time for which it delays the target's other commands.
 const BATCH_MAX: Limits = Limits { messages: 4096, bytes: 4 << 20 };
@@ -53,7 +54,6 @@ pub(super) async fn run(
         return Err(Status::unavailable("the source is not a member of the cluster"));
     }
 
-    crate::clone::verify(node).await?;
     // Neither outcome can change later, because the fence is rejected after a cancellation.
     let decided = node.wait_for_applied(|state| {
         let phase = state.moves.committed_phase(topic, planned.id);
@@ -74,11 +74,6 @@ pub(super) async fn run(
     if node.state.read().catalog.running_move(topic).is_none_or(|running| running.id != planned.id)
     {
         return Ok(());
-    }
-    if outcome == Outcome::Source {
-        // The end of the move purges the target's copy. The start of an attempt makes the target keep
-        // a copy whose messages this log lacks. A target that is down must not block a cancellation.
-        drop(Box::pin(Attempt::begin(node, topic, planned)).await);
     }
     change(node, Kind::Topic, topic, &|current| {
         let is_running = |entry: &&wire::CatalogEntry| {
@@ -106,7 +101,7 @@ async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result
         Box::pin(attempt.merge_lite_topics(ends)).await?;
     } else if attempt.import.phase() == MovePhase::Copying {
         attempt.copy_queues(ends).await?;
-    } else if !attempt.has_opened_target().await {
+    } else if attempt.phase().is_none() {
         return attempt.resolve_lost_fence().await;
     }
     attempt.enter(MovePhase::Writable).await?;
@@ -127,18 +122,11 @@ async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result
     Ok(Outcome::Target)
 }
 
-async fn confirm_leadership(node: &Node) -> Result<(), Status> {
-    node.raft.confirm_leadership().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    Ok(())
-}
-
 struct Attempt<'a> {
     node: &'a Node,
     planned: wire::PlannedMove,
     topic: Arc<wire::TopicRecord>,
     target: wire::CatalogMember,
-    /// The peer address of the target's leader, once it has responded.
-    leader_address: Option<String>,
     /// The state of the target after the last step, which may still be in flight.
     import: wire::ImportRecord,
     /// The steps in flight, oldest first.
@@ -176,63 +164,21 @@ impl<'a> Attempt<'a> {
             planned,
             topic,
             target,
-            leader_address: None,
             import: Default::default(),
             inflight: VecDeque::new(),
         };
         let step = wire::ImportTopic { begin: Some(begin), ..Default::default() };
-        let mut begun = attempt.call(step.clone()).await?;
-        if let Some(restart) = attempt.restart_step(step).await {
-            // A deposed leader also lacks entries.
-            confirm_leadership(node).await?;
-            tracing::warn!(
-                topic = name,
-                keeps_copy = restart.keeps_copy,
-                "the target of a move may have messages that this log lacks; copying again"
-            );
-            begun = attempt.call(restart).await?;
-        }
-        attempt.leader_address = Some(begun.leader_address);
+        let begun = attempt.call(step).await?;
         progress::record_start(node, planned.id, begun.copied_bytes);
         Ok((attempt, begun.ends))
     }
 
-    /// Turns the first step into a restart, unless the target's copy stems from this log.
-    async fn restart_step(&self, step: wire::ImportTopic) -> Option<wire::ImportTopic> {
-        if self.import.phase() != MovePhase::Copying {
-            return None;
-        }
-        // A source that was restored or recovered has another ID.
-        let is_same_source = self.import.source == step.begin;
-        let keeps_copy = match witness::presence(self.node, &self.import.position).await {
-            Ok(Presence::Present) if is_same_source => return None,
-            // Relocated messages outlive their entries, so a deleted entry proves nothing.
-            Ok(presence) => presence != Presence::Present,
-            // A read error alone must not cause duplicates.
-            Err(_) => !is_same_source,
-        };
-        Some(wire::ImportTopic { restarts: true, keeps_copy, ..step })
-    }
-
-    /// Returns whether this log has the fence after which the target opened its queues.
-    async fn has_opened_target(&self) -> bool {
-        let fence = OpenPosition::from_bytes(&self.import.position).fence;
-        let Some(phase) = self.phase() else { return false };
-        match witness::presence(self.node, &fence).await {
-            Ok(Presence::Present) => true,
-            Ok(Presence::Absent) => false,
-            // A later phase shows that an earlier attempt has seen the target open.
-            Ok(Presence::Unknown) => phase > MovePhase::Fenced,
-            // A read error alone must not cause duplicates.
-            Err(_) => true,
-        }
-    }
-
-    /// Ends a move whose target is open although this broker group lacks that fence, because it runs on
-    /// restored or older data. Both copies stay, unless the topic is ordered.
+    /// Ends a move whose target is open although this broker group lacks that fence, because it was
+    /// restored or recovered. Both copies stay, unless the topic is ordered.
     async fn resolve_lost_fence(&self) -> Result<Outcome, Status> {
         // A deposed leader also lacks the fence.
-        confirm_leadership(self.node).await?;
+        let confirmed = self.node.raft.confirm_leadership().await;
+        confirmed.map_err(|error| Status::unavailable(error.to_string()))?;
         let (outcome, next) = if self.topic.settings().is_ordered() {
             (Outcome::Target, "its copy is quarantined; see `raftmq cluster status`")
         } else {
@@ -308,10 +254,9 @@ impl<'a> Attempt<'a> {
     fn request(&self, mut step: wire::ImportTopic) -> BoxFuture<'static, Result<Imported, Status>> {
         let node = self.node.clone();
         let member = self.target.clone();
-        let leader_address = self.leader_address.clone();
         let timeout = target::timeout(step.records.len() + self.inflight.len() * BATCH_MAX.bytes);
         let request = Import {
-            sender: Identity::of(&node),
+            sender_id: node.raft.broker_group_id(),
             records: std::mem::take(&mut step.records),
             is_pipelined: !self.inflight.is_empty(),
             step: Protobuf(wire::ImportTopic {
@@ -327,14 +272,7 @@ impl<'a> Attempt<'a> {
             is_urgent: matches!(self.phase(), Some(MovePhase::Fenced | MovePhase::Writable)),
         };
         Box::pin(async move {
-            let response = match &leader_address {
-                None => peer::call(&node, &member, &request, timeout).await,
-                Some(peer_address) => {
-                    let leader =
-                        Destination { peer_address, broker_group_id: member.broker_group_id };
-                    node.call_peer(leader, &request, timeout).await
-                }
-            };
+            let response = peer::call(&node, member.broker_group_id, &request, timeout).await;
             target::flatten(&member, response)
         })
     }
@@ -347,36 +285,27 @@ impl<'a> Attempt<'a> {
     }
 
     /// Adds the messages of `batch` to `step`.
-    async fn fill(
-        &self,
-        mut batch: Batch,
-        mut step: wire::ImportTopic,
-    ) -> Result<wire::ImportTopic, Status> {
-        if step.phase() == MovePhase::Copying {
-            step.position =
-                witness::advance(self.node, &self.import.position, batch.newest_index).await?;
-            if self.import.appends {
-                append::keep_store_times(&mut batch);
-            }
+    fn fill(&self, mut batch: Batch, step: wire::ImportTopic) -> wire::ImportTopic {
+        if step.phase() == MovePhase::Copying && self.import.appends {
+            append::keep_store_times(&mut batch);
         }
         let Batch { queues, pending, records, .. } = batch;
-        Ok(wire::ImportTopic { queues, pending, records: records.into(), ..step })
+        wire::ImportTopic { queues, pending, records: records.into(), ..step }
     }
 
     /// Sends the messages of `batch` together with the other parts of `step`.
     async fn send(&mut self, batch: Batch, step: wire::ImportTopic) -> Result<(), Status> {
         let bytes = batch.records.len() as u64;
-        let step = self.fill(batch, step).await?;
+        let step = self.fill(batch, step);
         self.call(step).await?;
         progress::record_step(self.node, self.planned.id, bytes);
         Ok(())
     }
 
     /// Sends a step of the copying phase without waiting for its response.
-    async fn start_sending(&mut self, batch: Batch) -> Result<(), Status> {
+    fn start_sending(&mut self, batch: Batch) {
         let bytes = batch.records.len() as u64;
-        let step = self.fill(batch, Default::default()).await?;
-        self.import.position.clone_from(&step.position);
+        let step = self.fill(batch, Default::default());
         let request = self.request(step);
         self.import.step_id = next_step_id(self.import.step_id);
         let node = self.node.clone();
@@ -385,7 +314,6 @@ impl<'a> Attempt<'a> {
             request.await.map(|_| progress::record_step(&node, move_id, bytes))
         });
         self.inflight.push_back(AbortOnDropHandle::new(task));
-        Ok(())
     }
 
     /// Waits until at most `count` steps are in flight.
@@ -404,17 +332,8 @@ impl<'a> Attempt<'a> {
         if self.phase().is_none() {
             self.catch_up(&mut reader).await?;
             self.enter(MovePhase::Fenced).await?;
-        } else {
-            // The last entry may be the empty one that starts a term, which cannot be a witness.
-            let tick = Command::Tick(wire::Tick::default());
-            drop(self.node.proposer.propose(&tick).await.map_err(CatalogError::from)?);
         }
-        let fence = witness::of_applied(self.node).await?;
-        let open = wire::ImportTopic {
-            phase: MovePhase::Writable.into(),
-            position: OpenPosition { fence, ..Default::default() }.to_bytes(),
-            ..Default::default()
-        };
+        let open = wire::ImportTopic { phase: MovePhase::Writable.into(), ..Default::default() };
         while self.import.phase() == MovePhase::Copying {
             let batch = reader.read(self.node, BATCH_MAX).await?;
             let step = if batch.is_last { open.clone() } else { Default::default() };
@@ -448,7 +367,7 @@ impl<'a> Attempt<'a> {
             new_bytes = new_bytes.saturating_sub(bytes) + appended_bytes.saturating_sub(previous);
             let are_large = bytes.min(previous_bytes) >= PIPELINED_BYTES_MIN;
             self.limit_inflight(if are_large { PIPELINED_STEPS_MAX - 1 } else { 0 }).await?;
-            self.start_sending(batch).await?;
+            self.start_sending(batch);
             previous_bytes = bytes;
         }
     }
@@ -476,8 +395,7 @@ impl<'a> Attempt<'a> {
     async fn copy_rows(&mut self, phase: MovePhase, next: MovePhase) -> Result<(), Status> {
         while self.import.phase() == phase {
             let topic_id = self.topic.id();
-            let OpenPosition { fence, next_key: from } =
-                OpenPosition::from_bytes(&self.import.position);
+            let from = self.import.position.clone();
             let page = self.node.spawn_blocking(move |node| {
                 let state = node.state.read();
                 let pairs = state.consumer_states.ids_for_topic(topic_id);
@@ -499,8 +417,7 @@ impl<'a> Attempt<'a> {
             let step = wire::ImportTopic {
                 consumer_rows: page.consumer_rows,
                 phase: if page.next.is_some() { phase } else { next }.into(),
-                position: OpenPosition { fence, next_key: page.next.unwrap_or_default().into() }
-                    .to_bytes(),
+                position: page.next.unwrap_or_default().into(),
                 ..Default::default()
             };
             let bytes = batch.records.len() as u64;

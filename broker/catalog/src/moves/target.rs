@@ -19,7 +19,6 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::size_limit;
-use crate::report::Identity;
 use crate::shared::shared;
 use crate::{effects, peer};
 
@@ -114,7 +113,8 @@ impl ProposedSteps {
 /// Applies one step of a move.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Import {
-    pub(super) sender: Identity,
+    /// The Raft group ID of the source.
+    pub(super) sender_id: u64,
     pub(super) step: Protobuf<wire::ImportTopic>,
     /// The records of the step, which would be copied once more as a part of it.
     pub(super) records: Bytes,
@@ -132,9 +132,8 @@ pub(super) struct Import {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Imported {
     pub(super) record: Protobuf<wire::ImportRecord>,
-    /// The remaining fields are set only for a step that begins an attempt.
-    pub(super) leader_address: String,
-    /// The end of each incoming queue, by its ID in the source.
+    /// The end of each incoming queue, by its ID in the source. This field and the next are set only
+    /// for a step that begins an attempt.
     pub(super) ends: Vec<(QueueId, QueueOffset)>,
     pub(super) copied_bytes: u64,
 }
@@ -169,28 +168,26 @@ impl Import {
             self.check_start(node)?;
             size_limit::admit_move(node, step, self.topic_bytes).await?;
         }
-        check_sender(node, &self.sender, &self.version)?;
+        check_sender(node, self.sender_id, &self.version)?;
         // The retries of a waiting move would otherwise fill the log with their first steps.
         let running = node.state.read().catalog.running_move(&step.topic);
         let is_retry = step.begin.is_some()
             && running.is_some_and(|running| known_id == Some(running.id) && !running.is_cancelled);
         let needs_room = !self.is_urgent && (is_retry || !self.records.is_empty());
-        let _room =
-            needs_room.then(|| size_limit::reserve(node, self.payload_bytes())).transpose()?;
+        let _room = if needs_room {
+            Some(size_limit::reserve(node, self.payload_bytes()).await?)
+        } else {
+            None
+        };
         let reserve = || node.reserve_disk(&[self.records.len()]);
         let _reservation = (!self.is_urgent).then(reserve).transpose()?;
         let record = self.propose(node).await?;
         if step.phase() == MovePhase::Readable {
             node.wait_for_registration(REGISTRATION_TIMEOUT).await;
         }
-        let mut imported = Imported {
-            leader_address: String::new(),
-            ends: Vec::new(),
-            copied_bytes: 0,
-            record: Protobuf(record.clone()),
-        };
+        let mut imported =
+            Imported { ends: Vec::new(), copied_bytes: 0, record: Protobuf(record.clone()) };
         if step.begin.is_some() {
-            imported.leader_address = node.route_without_topics().leader_peer_address;
             for (queue_id, queue) in moved_queues(node, &record) {
                 imported.ends.push((QueueId(queue_id.get() - record.first_queue), queue.max));
                 imported.copied_bytes += queue.stored_bytes();
@@ -263,10 +260,10 @@ fn moved_queues(node: &Node, import: &wire::ImportRecord) -> Vec<(QueueId, Queue
 /// successor would delete messages that the copy lacks.
 fn check_sender(
     node: &Node,
-    sender: &Identity,
+    sender_id: u64,
     version: &Protobuf<wire::CatalogVersion>,
 ) -> Result<(), HandleError> {
-    if sender.member_in(&node.catalog()).is_some() {
+    if node.catalog().find_member(sender_id).is_some() {
         return Ok(());
     }
     check_catalog(node, version)?;
@@ -276,7 +273,8 @@ fn check_sender(
 /// Appends messages to a topic. One that is not in the catalog is created if necessary.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Append {
-    pub(super) sender: Identity,
+    /// The Raft group ID of the source.
+    pub(super) sender_id: u64,
     /// The topic in the source.
     pub(super) topic: Protobuf<wire::TopicRecord>,
     pub(super) command: Protobuf<wire::AppendMoved>,
@@ -307,12 +305,13 @@ impl Append {
         let Protobuf(command) = &self.command;
         let wire::TopicRecord { name, queue_count, settings, uid, .. } = self.topic.0.clone();
         check_groups(node, &command.queues, &[], &self.version)?;
-        check_sender(node, &self.sender, &self.version)?;
+        check_sender(node, self.sender_id, &self.version)?;
         if node.state.read().catalog.is_vacated() {
             return Err(unavailable("it is being drained".to_owned()));
         }
         let bytes = prost::Message::encoded_len(command);
-        let _room = (!self.is_urgent).then(|| size_limit::reserve(node, bytes)).transpose()?;
+        let _room =
+            if self.is_urgent { None } else { Some(size_limit::reserve(node, bytes).await?) };
         let _reservation = node.reserve_disk(&[command.records.len()])?;
         if uid == 0 && node.topic_id(&name).is_err() {
             let create = wire::CreateTopic {

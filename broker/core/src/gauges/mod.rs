@@ -90,7 +90,7 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
 }
 
 fn write_broker_groups(node: &Node, page: &mut MetricsPage) {
-    if node.is_in_catalog() {
+    if node.is_in_cluster() {
         let catalog = node.catalog();
         let is_owner = catalog.owner().is_some_and(|owner| owner.name == node.config.broker_group);
         page.add_gauge("raftmq_catalog_revision", &[], catalog.version().revision);

@@ -41,7 +41,7 @@ pub async fn assemble(
     let metadata = applier.metadata();
     let next_due = applier.next_due();
     let acl = applier.acl();
-    let catalog_settings = applier.settings();
+    let published_catalog = applier.catalog();
     let raft_config = raft_config(&config, &limits, on_fatal);
     let raft = RaftGroup::start(raft_config, state_machine(applier)).await?;
     let extend = extender(state.clone(), dispatchers.clone());
@@ -73,7 +73,7 @@ pub async fn assemble(
         metadata,
         next_due,
         acl,
-        catalog_settings,
+        published_catalog,
         auto_create,
         name_servers: Arc::default(),
         workers: Arc::default(),

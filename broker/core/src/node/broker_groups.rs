@@ -4,42 +4,40 @@
 
 use std::error::Error as _;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use raftmq_proto::names::DEAD_LETTER_PREFIX;
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::Node;
-use super::cluster_view::CloneStatus;
+use crate::error::RequestError;
 use crate::peers::BrokerGroupChannel;
 
 /// The time after which a leader that does not respond to a probe is considered hung.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The time in which the nodes of a broker group that no name server lists must report their roles.
+/// The time for which a request waits for this broker group to become a member.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time in which the cached leader of a broker group that no name server lists must report its role.
 const ROLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time to live of the cached broker group list that is used to forward sends and replies.
 const GROUP_CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// The time for which the local copy of the catalog counts as current after it was confirmed.
-const CONFIRMATION_TTL: Duration = Duration::from_secs(10);
-
 /// Another broker group of the cluster.
 #[derive(Clone)]
 pub struct OtherBrokerGroup {
-    /// Its registration, or else its name, its ID and the address of its leader if it has one.
+    /// The registration of its leader, or only its name if it has no known leader.
     pub route: wire::BrokerGroup,
-    /// Whether a name server currently lists it.
-    pub is_listed: bool,
 }
 
 impl OtherBrokerGroup {
     /// Returns a broker group of which only the name is known.
     pub fn named(name: String) -> Self {
-        Self { route: wire::BrokerGroup { name, ..Default::default() }, is_listed: false }
+        Self { route: wire::BrokerGroup { name, ..Default::default() } }
     }
 }
 
@@ -49,103 +47,53 @@ impl Node {
         self.state.read().catalog.header.clone()
     }
 
-    /// Returns the peer address of each voter of this broker group.
-    pub fn peer_addresses(&self) -> Vec<String> {
-        let voters = self.raft.members().into_iter().filter(|member| member.voter);
-        voters
-            .map(|voter| self.peer_address_of(voter.node_id).unwrap_or(voter.peer_address))
-            .collect()
+    /// Returns the relation of this broker group to its cluster, as far as this node has applied it.
+    pub fn catalog_state(&self) -> wire::CatalogState {
+        let broker_group_id = self.raft.broker_group_id();
+        self.published_catalog.borrow().state(broker_group_id)
     }
 
-    /// Returns the peer address at which a node of this broker group runs. The membership cannot show it,
-    /// because copied data directories still contain the addresses of the original.
-    pub fn peer_address_of(&self, node_id: u64) -> Option<String> {
-        let configured = self.config.members.iter().find(|node| node.node_id == node_id);
-        let own = configured.filter(|_| node_id == self.config.node_id);
-        own.map(|node| node.peer_address.clone()).or_else(|| self.raft.peer_address_in_use(node_id))
-    }
-
-    /// Returns whether this broker group's own copy of the catalog lists it. That is not the case
-    /// before it has joined a cluster, or if it runs on restored or copied data.
-    pub fn is_in_catalog(&self) -> bool {
-        let catalog = self.catalog();
-        let name = &self.config.broker_group;
-        catalog.find_member(name, self.raft.broker_group_id(), &self.peer_addresses()).is_some()
-    }
-
-    /// Returns whether this node has tiered storage, or the catalog records that its data was written with it.
-    pub fn is_tiered(&self) -> bool {
-        let state = self.state.read();
-        let member = state.catalog.header.member(state.catalog.local_member_id);
-        self.config.tiered_storage_url.is_some() || member.is_some_and(|member| member.is_tiered)
-    }
-
-    /// Returns the size of the log, in bytes, above which `retention_size` deletes messages, if it
-    /// does. It may scan the manifest.
-    pub fn effective_size_limit(&self) -> Option<u64> {
-        let limit = self.settings().retention_bytes();
-        // Deleting a local segment also deletes all remote segments, which are older, even if they are
-        // unconsumed. So the size limit does not apply. Nor does a limit that was chosen to upload segments.
-        let is_unlimited = limit == 0
-            || self.is_tiered()
-            || self.catalog().has_tiered_owner()
-            || self.raft.store().manifest().has_remote();
-        (!is_unlimited).then_some(limit)
-    }
-
-    /// Returns whether this broker group is in its catalog, and the owner has not rejected it.
+    /// Returns whether this broker group is a member of a cluster.
     pub fn is_in_cluster(&self) -> bool {
-        self.fence() != wire::Fence::Rejected && self.is_in_catalog()
+        self.catalog_state() == wire::CatalogState::Member
     }
 
-    /// Returns whether this broker group is fenced, or runs on restored or copied data without being a member.
-    pub(crate) fn is_detached(&self) -> bool {
-        self.fence() != wire::Fence::None
-            || !self.catalog().members.is_empty() && !self.is_in_catalog()
+    /// Waits briefly until this broker group is a member, because a new or restored one may be founding
+    /// its cluster.
+    pub(crate) async fn wait_for_membership(&self) -> Result<(), RequestError> {
+        let mut published = self.published_catalog.clone();
+        let joined = async { while !self.is_in_cluster() && published.changed().await.is_ok() {} };
+        let _late = tokio::time::timeout(MEMBERSHIP_TIMEOUT, joined).await;
+        self.check_membership()
     }
 
-    /// Returns whether another process runs at this node's peer address.
-    pub fn clone_status(&self) -> CloneStatus {
-        match self.cluster_view.is_clone.get() {
-            None => CloneStatus::Unknown,
-            Some(false) => CloneStatus::Original,
-            Some(true) => CloneStatus::Clone,
-        }
+    /// Rejects a client's request unless this broker group is a member of a cluster.
+    pub(crate) fn check_membership(&self) -> Result<(), RequestError> {
+        let name = || shell_quote(&self.config.broker_group);
+        Err(RequestError::Unavailable(match self.catalog_state() {
+            wire::CatalogState::Member => return Ok(()),
+            wire::CatalogState::New => format!(
+                "broker group {} has not joined a cluster yet; `raftmq cluster status` shows why",
+                name()
+            ),
+            wire::CatalogState::Detached => format!(
+                "broker group {0} is detached from its cluster; run `raftmq catalog admit {0}` at a \
+                 member, or `raftmq catalog promote {0}` if no member is left",
+                name()
+            ),
+        }))
     }
 
-    /// Records which process has responded at this node's peer address. Only the first call counts.
-    pub fn set_is_clone(&self, is_clone: bool) {
-        self.cluster_view.is_clone.get_or_init(|| is_clone);
+    /// Lets the leader of `term` delete expired messages. It first tries to fetch the catalog, which may
+    /// have a longer retention than the local copy.
+    pub fn start_retention(&self, term: u64) {
+        self.cluster_view.retention_term.fetch_max(term, Ordering::Relaxed);
     }
 
-    /// Returns whether this broker group has no data, so that its catalog may be replaced without
-    /// an operator. Dead letters and quarantined topics outlive their catalog entries.
-    pub fn is_catalog_empty(&self) -> bool {
-        let state = self.state.read();
-        state.catalog.is_empty()
-            && !state.catalog.is_partial
-            && state.quarantined().is_none()
-            && state.topics_with_prefix(DEAD_LETTER_PREFIX).all(|topic| topic.stored_bytes() == 0)
-    }
-
-    /// Records that this leader has every change of the catalog.
-    pub fn confirm_catalog(&self) {
-        *self.cluster_view.catalog_confirmed_at.lock() = Some(Instant::now());
-    }
-
-    /// Returns whether this leader may delete expired messages. An outdated catalog may lack an increase of
-    /// a retention, so it deletes them only to keep a member's disk from filling up.
+    /// Returns whether this node may delete expired messages; see [`Self::start_retention`].
     pub(crate) fn may_expire_messages(&self) -> bool {
-        let confirmed_at = *self.cluster_view.catalog_confirmed_at.lock();
-        let is_partial = self.state.read().catalog.is_partial;
-        let is_current = self.catalog().members.is_empty()
-            || !is_partial && confirmed_at.is_some_and(|at| at.elapsed() < CONFIRMATION_TTL);
-        !self.is_detached() && (is_current || self.disk_budget.shortfall_bytes() > 0)
-    }
-
-    /// Returns the reason why this broker group's copy of the catalog is known to be outdated, if any.
-    pub fn fence(&self) -> wire::Fence {
-        self.state.read().catalog.fence
+        let started_term = self.cluster_view.retention_term.load(Ordering::Relaxed);
+        self.is_in_cluster() && self.leading_term().is_some_and(|term| term <= started_term)
     }
 
     /// Sets the values of `raftmq_broker_group_up`, by the name of each other broker group.
@@ -175,37 +123,30 @@ impl Node {
             if members.is_empty() {
                 return Vec::new();
             }
-            let listed = self.query_name_servers().await.unwrap_or_default().broker_groups;
-            join_all(members.into_iter().map(|member| self.locate(member, &listed))).await
+            let listed = self.refresh_listing().await.unwrap_or_default().broker_groups;
+            join_all(members.into_iter().map(|member| self.with_leader(member, &listed))).await
         })
     }
 
-    /// Finds the leader of `member` in `listed`, or else by asking its nodes.
-    async fn locate(
+    /// Returns `member` with its leader, if that is `listed` or still leads at its cached address.
+    async fn with_leader(
         &self,
         member: wire::CatalogMember,
         listed: &[wire::BrokerGroup],
     ) -> OtherBrokerGroup {
         let id = member.broker_group_id;
-        if let Some(route) = listed.iter().find(|route| route.broker_group_id == id) {
-            return OtherBrokerGroup { route: route.clone(), is_listed: true };
+        let Some(route) = self.cached_leader_of(id) else {
+            return OtherBrokerGroup::named(member.name);
+        };
+        if listed.iter().any(|other| other.broker_group_id == id) {
+            return OtherBrokerGroup { route };
         }
-        let requests = member
-            .peer_addresses
-            .iter()
-            .map(|address| self.peers.peer_status(address, ROLE_TIMEOUT));
-        let statuses = join_all(requests.collect::<Vec<_>>()).await;
-        let leaders =
-            statuses.into_iter().zip(member.peer_addresses).filter_map(|(status, address)| {
-                let status = status
-                    .ok()
-                    .filter(|status| status.broker_group_id == id && status.is_leader())?;
-                Some((status.term, address))
-            });
-        let mut other = OtherBrokerGroup::named(member.name);
-        other.route.broker_group_id = id;
-        other.route.leader_peer_address = leaders.max().unwrap_or_default().1;
-        other
+        match self.peers.peer_status(&route.leader_peer_address, ROLE_TIMEOUT).await {
+            Ok(status) if status.broker_group_id == id && status.is_leader() => {
+                OtherBrokerGroup { route }
+            }
+            _ => OtherBrokerGroup::named(member.name),
+        }
     }
 
     /// Returns the other broker groups that have a leader, from a cache that is at most
@@ -218,9 +159,8 @@ impl Node {
             return groups;
         }
         let routes = self.other_broker_groups().await.into_iter().map(|other| other.route);
-        let groups: Arc<[_]> = routes
-            .filter(|route| !route.leader_peer_address.is_empty() && self.trusts_broker_groups())
-            .collect();
+        let groups: Arc<[_]> =
+            routes.filter(|route| !route.leader_peer_address.is_empty()).collect();
         *self.cluster_view.cached_groups.lock() = Some((Instant::now(), groups.clone()));
         groups
     }

@@ -20,23 +20,13 @@ use raftmq_raft_store::{ProbeError, status_text};
 use tokio::time::Instant;
 
 use super::Node;
+use super::directory::Directory;
 use super::remote_consumers::RemoteConsumers;
 use crate::error::RequestError;
 use crate::peers::request_with_timeout;
 
 /// The timeout for a request to a name server.
 pub const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Whether this node is a clone, which has the disks and the peer address of another running node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CloneStatus {
-    /// No process has responded at this node's peer address yet.
-    Unknown,
-    /// This process has responded at its peer address.
-    Original,
-    /// Another process has responded at this node's peer address.
-    Clone,
-}
 
 /// Node-local state about the other broker groups of the cluster.
 #[derive(Default)]
@@ -49,32 +39,12 @@ pub struct ClusterView {
     /// it. Only the leader keeps it up to date.
     pub(crate) is_group_up: Mutex<Vec<(String, bool)>>,
     pub(crate) remote_consumers: RemoteConsumers,
-    /// The last time at which this node, as the leader, had every change of the catalog.
-    pub(super) catalog_confirmed_at: Mutex<Option<Instant>>,
-    /// See [`Node::clone_status`].
-    pub(super) is_clone: std::sync::OnceLock<bool>,
+    pub(super) directory: Mutex<Directory>,
+    /// See [`Node::start_retention`].
+    pub(super) retention_term: AtomicU64,
 }
 
 impl Node {
-    /// Queries all name servers concurrently for the broker groups of the cluster, so that a hung
-    /// name server causes no delay. Returns the first response that lists a broker group, otherwise
-    /// any response, or `None` if no name server responds.
-    pub fn query_name_servers(&self) -> BoxFuture<'_, Option<wire::ListClusterResponse>> {
-        Box::pin(async move {
-            let addresses = self.name_servers().into_iter();
-            let mut responses: FuturesUnordered<_> =
-                addresses.map(|address| self.list_cluster(address)).collect();
-            let mut empty = None;
-            while let Some(response) = responses.next().await {
-                match response {
-                    Some(listed) if !listed.broker_groups.is_empty() => return Some(listed),
-                    response => empty = response.or(empty),
-                }
-            }
-            empty
-        })
-    }
-
     /// Returns the assignments of all broker groups, from the first name server that has some. The
     /// list is empty if the cluster has no other broker group, or the topic is not registered yet.
     ///
@@ -171,14 +141,6 @@ impl Node {
             nodes,
             ..Default::default()
         })
-    }
-
-    /// Queries one name server for the broker groups that are registered under this cluster's name.
-    async fn list_cluster(&self, address: String) -> Option<wire::ListClusterResponse> {
-        let request = wire::ListClusterRequest { cluster: self.config.cluster.clone() };
-        let request = request_with_timeout(NAME_SERVER_TIMEOUT, request);
-        let listed = self.peers.name_server_client(&address)?.list_cluster(request).await;
-        Some(listed.ok()?.into_inner())
     }
 
     /// Returns whether this broker group may cooperate with other groups. With access control

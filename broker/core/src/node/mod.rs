@@ -10,6 +10,7 @@
 mod assemble;
 pub mod broker_groups;
 pub mod cluster_view;
+mod directory;
 mod extensions;
 pub(crate) mod leases;
 pub(crate) mod moves;
@@ -149,8 +150,8 @@ pub struct Node {
     pub(crate) next_due: watch::Receiver<u64>,
     /// The users and ACL policies that this node has applied.
     pub acl: watch::Receiver<Arc<AccessControl>>,
-    /// The settings in the catalog, if it has any.
-    pub(crate) catalog_settings: watch::Receiver<raftmq_state::catalog::PublishedSettings>,
+    /// The settings in the catalog, and this broker group's state in it.
+    pub(crate) published_catalog: watch::Receiver<raftmq_state::catalog::Published>,
     /// The cluster-wide settings in `config`.
     pub(crate) configured_settings: Arc<wire::ClusterSettings>,
     pub(crate) auto_create: AutoCreateFn,
@@ -170,19 +171,13 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the cluster-wide settings that are in effect: those of the catalog if it has any, or
-    /// else the configured ones. The catalog cannot disable a configured `require_auth`.
-    /// The configuration cannot weaken the catalog's safeguards.
+    /// Returns the cluster-wide settings of the catalog, or the configured ones before there is a
+    /// catalog. The catalog cannot disable a configured `require_auth`.
     pub fn settings(&self) -> Arc<wire::ClusterSettings> {
-        let published = self.catalog_settings.borrow();
-        let mut settings = published.stored.as_ref().unwrap_or(&self.configured_settings).clone();
-        let own = wire::Safeguards::of(&settings);
-        let mut safeguards =
-            published.header.safeguards.map_or(own, |recorded| recorded.strengthened_by(own));
-        drop(published);
-        safeguards.require_auth |= self.config.require_auth;
-        if safeguards != own {
-            safeguards.apply_to(Arc::make_mut(&mut settings));
+        let stored = self.published_catalog.borrow().settings.clone();
+        let mut settings = stored.unwrap_or_else(|| self.configured_settings.clone());
+        if self.config.require_auth && !settings.require_auth() {
+            Arc::make_mut(&mut settings).require_auth = Some(true);
         }
         settings
     }
@@ -190,7 +185,11 @@ impl Node {
     /// Returns whether the catalog requires authentication. A request without a user then comes
     /// from a node that has not applied that setting.
     pub fn catalog_requires_auth(&self) -> bool {
-        self.catalog_settings.borrow().header.requires_auth()
+        self.published_catalog
+            .borrow()
+            .settings
+            .as_deref()
+            .is_some_and(wire::ClusterSettings::require_auth)
     }
 
     /// Returns the number of pulls that are long polling on this node.
@@ -352,7 +351,6 @@ impl Node {
         let catalog = state.catalog.header.clone();
         let is_catalog_owner = state.catalog.local_member_id == catalog.owner_member_id;
         drop(state);
-        let is_catalog_empty = self.is_catalog_empty();
         let members = self.raft.members();
         let leader = members.iter().find(|member| member.node_id == leader_id);
         let leader_peer_address =
@@ -386,7 +384,6 @@ impl Node {
             catalog: catalog.version,
             catalog_members: catalog.members.iter().map(|member| member.broker_group_id).collect(),
             is_catalog_owner,
-            is_catalog_empty,
             original_cluster_id: catalog.original_cluster_id,
             is_draining,
             leader_peer_address,

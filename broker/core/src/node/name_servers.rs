@@ -20,6 +20,8 @@ pub(crate) enum Attempt {
     Failed(u64),
     /// The name server does not respond, so changes do not wait for it.
     TimedOut,
+    /// The name server has the route of a broker group with the same ID at other addresses.
+    Duplicate,
 }
 
 impl Node {
@@ -29,6 +31,12 @@ impl Node {
         self.name_servers.borrow().keys().cloned().collect()
     }
 
+    /// Returns whether a name server has rejected this leader because its broker group is also
+    /// running elsewhere. It must then call no other broker group.
+    pub fn is_duplicate(&self) -> bool {
+        self.name_servers.borrow().values().any(|attempt| *attempt == Attempt::Duplicate)
+    }
+
     /// Waits for at most `timeout` until the reachable name servers have this leader's current
     /// route. Returns the addresses of those that lack it.
     pub fn wait_for_registration(&self, timeout: Duration) -> BoxFuture<'_, Vec<String>> {
@@ -36,7 +44,7 @@ impl Node {
         Box::pin(async move {
             let is_settled = |attempt: &Attempt| match *attempt {
                 Attempt::Accepted(revision) | Attempt::Failed(revision) => revision >= current,
-                Attempt::TimedOut => true,
+                Attempt::TimedOut | Attempt::Duplicate => true,
             };
             let mut attempts = self.name_servers.subscribe();
             let settled = attempts.wait_for(|attempts| attempts.values().all(is_settled));

@@ -9,6 +9,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::catalog_entry::Definition;
 use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::state_machine::Apply;
+use raftmq_state::catalog::Published;
 use raftmq_state::command::Command;
 use tokio_util::sync::CancellationToken;
 
@@ -34,7 +35,11 @@ pub async fn single_node_fixture_with(
     let stop = CancellationToken::new();
     let assembled =
         assemble(Arc::new(config), Arc::new(|_| ()), state_machine, create_locally, stop).await;
-    let (node, raft) = assembled.unwrap();
+    let (mut node, raft) = assembled.unwrap();
+    // This crate does not maintain the catalog, so the node counts as a member from the start.
+    let member = Published { stored_state: wire::CatalogState::Member, ..Default::default() };
+    node.published_catalog = tokio::sync::watch::channel(member).1;
+    node.start_retention(u64::MAX);
     (node, raft, directory)
 }
 

@@ -61,6 +61,9 @@ impl Node {
         if let Some(connection) = connection {
             access.from = connection.address.ip().to_canonical();
         }
+        if self.is_detached_for(request) {
+            Box::pin(self.wait_for_membership()).await?;
+        }
         if !self.settings().require_auth() {
             return Ok(access);
         }
@@ -174,7 +177,7 @@ impl Node {
                     || !may_consume(user, group, resources.topic, from()))
         };
         // An error means that Raft has stopped, which also ends the poll.
-        let _ = acl.wait_for(|acl| acl.is_fenced || acl.user(name).is_none_or(is_revoked)).await;
+        let _ = acl.wait_for(|acl| acl.user(name).is_none_or(is_revoked)).await;
     }
 
     /// Waits until this node has applied every acknowledged change to users, and updates the
@@ -229,6 +232,9 @@ impl Node {
             _ if !self.raft.is_member() && self.leading_term().is_none() => {
                 Err(RequestError::Unavailable(self.non_member_text(signed)))
             }
+            _ if self.catalog_state() == wire::CatalogState::New => {
+                Err(RequestError::Unavailable(self.new_broker_group_text(signed)))
+            }
             _ => Err(RequestError::WrongSignature(name.to_owned())),
         }
     }
@@ -241,10 +247,10 @@ impl Node {
             .then(|| signed.verify(&first.secret_key))
     }
 
-    /// Returns whether this node has not joined its broker group, and has no key that shows the
+    /// Returns whether this node has not joined its broker group or a cluster, and has no key that shows the
     /// signature to be wrong.
     fn cannot_verify(&self, signed: &SignedRequest<'_>) -> bool {
-        !self.raft.is_member()
+        (!self.raft.is_member() || self.catalog_state() == wire::CatalogState::New)
             && self.acl.borrow().user(signed.access_key).is_none()
             && self.verify_bootstrap_user(signed) != Some(false)
     }
@@ -262,6 +268,17 @@ impl Node {
                     .to_owned()
             }
         }
+    }
+
+    /// Like [`Self::non_member_text`], for a broker group that has not joined a cluster.
+    fn new_broker_group_text(&self, signed: &SignedRequest<'_>) -> String {
+        let is_bootstrap_user = self.verify_bootstrap_user(signed) == Some(true);
+        let warnings = is_bootstrap_user.then(|| self.raft.status().warnings);
+        let reason = warnings.filter(|warnings| !warnings.is_empty());
+        let reason = reason
+            .as_deref()
+            .unwrap_or("check its `founder` and `name_servers`, and the log of its leader");
+        format!("this broker group has no users until it joins a cluster: {reason}")
     }
 
     /// Checks that the user is authorized to perform the request on the given resources. Denials
@@ -307,11 +324,20 @@ impl Node {
         self.is_authorized(&access, Resources::topic(topic))
     }
 
+    /// Returns whether this broker group is detached, and `request` does not help to recover it. Only the
+    /// leader checks for a new broker group, because a node that is catching up looks new too.
+    fn is_detached_for(&self, request: RequestName) -> bool {
+        self.catalog_state() == wire::CatalogState::Detached && !request.is_allowed_while_detached()
+    }
+
     fn check_permission(
         &self,
         access: &AuthContext,
         resources: Resources<'_>,
     ) -> Result<(), RequestError> {
+        if self.is_detached_for(access.request) {
+            self.check_membership()?;
+        }
         if !self.settings().require_auth() {
             return Ok(());
         }
@@ -321,11 +347,6 @@ impl Node {
         let user = user.ok_or_else(|| RequestError::WrongSignature(name.to_owned()))?;
         if user.disabled {
             return Err(RequestError::UserDisabled(name.to_owned()));
-        }
-        if self.acl.borrow().is_fenced && !access.request.is_allowed_while_fenced() {
-            let text = "this broker group does not follow the catalog, so it cannot verify the user; \
-                        see `raftmq cluster status`";
-            return Err(RequestError::Unavailable(text.to_owned()));
         }
         let RequiredPermission { topic, group, cluster, super_user } =
             access.request.required_permission();

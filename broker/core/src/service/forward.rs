@@ -70,12 +70,10 @@ pub(super) async fn forward_to_broker_group(
     request: &dyn AnyRequest,
 ) -> Result<AnyResponse, HandleError> {
     let response = async {
-        let running = node.running_broker_groups().await;
-        let target =
-            running.iter().find(|other| other.broker_group_id == forwarding.broker_group_id);
-        let destination = Destination::leader_of(
-            target.ok_or_else(|| Status::unavailable("the broker group has no leader"))?,
-        );
+        let leader = node.leader_of(forwarding.broker_group_id).await;
+        let leader = leader.filter(|_| node.is_in_cluster());
+        let leader = leader.ok_or_else(|| Status::unavailable("the broker group has no leader"))?;
+        let destination = Destination::leader_of(&leader);
         forward(
             node,
             destination,
@@ -85,7 +83,11 @@ pub(super) async fn forward_to_broker_group(
         )
         .await
     };
-    let mut response = response.await.map_err(|status| {
+    let response = response.await;
+    if matches!(response, Err(_) | Ok(Err(HandleError::RetryOnLeader(_)))) {
+        node.refresh_listing().await;
+    }
+    let mut response = response.map_err(|status| {
         tracing::debug!(%status, "failed to forward the request to another broker group");
         HandleError::RetryOnLeader(ProposeError::OutcomeUnknown)
     })??;

@@ -337,6 +337,9 @@ async fn handle_while_authorized(
     if node.has_stale_revision(&context.access) {
         return Err(stale);
     }
+    if is_from_client(context) && !node.is_in_cluster() {
+        Box::pin(node.wait_for_membership()).await?;
+    }
     check_anonymous(node, context)?;
     let may_outlive_revision = context.access.revision != 0 && request.is_long_poll();
     let revoked = async { Box::pin(node.wait_for_revocation(context, request.resources())).await };
@@ -352,11 +355,14 @@ async fn handle_while_authorized(
     outcome
 }
 
+/// The requests of a node itself have no client address.
+fn is_from_client(context: &RequestContext) -> bool {
+    !context.address.is_empty()
+}
+
 /// Rejects a client's request without a user if the catalog requires authentication.
 fn check_anonymous(node: &Node, context: &RequestContext) -> Result<(), HandleError> {
-    // The requests of a node itself have no client address.
-    if context.access.user.is_none() && !context.address.is_empty() && node.catalog_requires_auth()
-    {
+    if context.access.user.is_none() && is_from_client(context) && node.catalog_requires_auth() {
         let text = "the node that received the request had not enabled authentication yet; retry";
         return Err(RequestError::Unavailable(text.to_owned()).into());
     }

@@ -146,14 +146,18 @@ impl RequestName {
         !super_user && actions.all(|action| matches!(action, Get | List))
     }
 
-    /// Returns whether an operator needs the request to recover a fenced broker group.
-    pub(super) fn is_allowed_while_fenced(self) -> bool {
+    /// Returns whether an operator needs the request to recover a detached broker group.
+    pub(super) fn is_allowed_while_detached(self) -> bool {
         matches!(
             self,
             Self::Method(
                 "cluster_status"
                     | "get_overview"
                     | "list_broker_groups"
+                    | "list_settings"
+                    | "list_missing_topics"
+                    | "list_losses"
+                    | "get_metrics"
                     | "promote_catalog"
                     | "transfer_leader"
             )

@@ -46,17 +46,17 @@ enum RegistrationError {
     ShuttingDown,
     #[error("{}", describe_error(.0))]
     Request(Box<Status>),
-    /// The name server rejected the route for this reason.
-    #[error("{0}")]
-    Rejected(String),
+    /// The name server rejected the route.
+    #[error("{}", .0.rejection)]
+    Rejected(RegisterResponse),
 }
 
 /// The responses of one name server in this node's current term as the leader.
 #[derive(Default)]
 struct Session {
-    /// Whether it accepted the previous registration. A restarted name server has forgotten which
-    /// group owned each name and which cluster it served, and uses this to prefer the previous ones.
-    was_accepted: Option<bool>,
+    /// The cluster ID of the previous registration, if it was rejected. A restarted name server has
+    /// forgotten who held each name, and makes such a broker group yield to the previous holder.
+    rejected_cluster_id: Option<u64>,
     /// The revision of the last route that it accepted.
     revision: Option<u64>,
 }
@@ -94,11 +94,15 @@ async fn follow_addresses(node: &Node) {
             task.abort();
             let _aborted = task.await;
             node.peers.close_name_server_channel(&address);
+            node.record_listing(&address, None);
             node.raft.problems.clear(Problem::Registration(address));
         }
         for address in current {
             tasks.entry(address).or_insert_with_key(|address| {
-                AbortOnDropHandle::new(task::spawn(send_heartbeats(node.clone(), address.clone())))
+                AbortOnDropHandle::new(task::spawn(serve_name_server(
+                    node.clone(),
+                    address.clone(),
+                )))
             });
         }
         sleep_aligned(RESOLVE_INTERVAL).await;
@@ -124,7 +128,18 @@ fn server_addresses(name: &str, found: Vec<SocketAddr>) -> Vec<String> {
     family.iter().map(SocketAddr::to_string).collect()
 }
 
-async fn send_heartbeats(node: Node, name_server: String) {
+/// Sends heartbeats to one name server, and keeps its listing in the directory current.
+async fn serve_name_server(node: Node, name_server: String) {
+    let polls = async {
+        loop {
+            node.poll_name_server(&name_server).await;
+            sleep_aligned(HEARTBEAT_INTERVAL).await;
+        }
+    };
+    tokio::join!(biased; polls, send_heartbeats(&node, &name_server));
+}
+
+async fn send_heartbeats(node: &Node, name_server: &str) {
     let mut leadership = node.leadership.clone();
     let mut metadata = node.metadata.clone();
     let mut session = Session::default();
@@ -133,8 +148,8 @@ async fn send_heartbeats(node: Node, name_server: String) {
         leadership.mark_unchanged();
         metadata.mark_unchanged();
         let addresses = node.remoting_addresses();
-        let announcement = announce(&node, &name_server, &mut announced);
-        tokio::join!(biased; announcement, send_heartbeat(&node, &name_server, &mut session));
+        let announcement = announce(node, name_server, &mut announced);
+        tokio::join!(biased; announcement, send_heartbeat(node, name_server, &mut session));
         tokio::select! {
             Ok(()) = leadership.changed() => (),
             Ok(()) = metadata.changed() => (),
@@ -150,14 +165,13 @@ async fn send_heartbeat(node: &Node, name_server: &str, session: &mut Session) {
     let started_at = Instant::now();
     let mut attempt = Attempt::Failed(revision);
     let mut warning = None;
-    if node.leading_term().is_none()
-        || !node.is_in_catalog()
-        || node.fence() != raftmq_proto::raftmq::Fence::None
-    {
+    if node.leading_term().is_none() || !node.is_in_cluster() {
         *session = Session::default();
         reserve_name(node, name_server).await;
     } else if let Err(error) = register(node, name_server, session).await {
-        if started_at.elapsed() >= CONNECT_TIMEOUT {
+        if matches!(&error, RegistrationError::Rejected(response) if response.is_duplicate) {
+            attempt = Attempt::Duplicate;
+        } else if started_at.elapsed() >= CONNECT_TIMEOUT {
             attempt = Attempt::TimedOut;
         }
         warning = Some(format!("failed to register with name server {name_server}: {error}"));
@@ -210,12 +224,9 @@ async fn register(
 ) -> Result<(), RegistrationError> {
     let client = node.peers.name_server_client(name_server);
     let mut client = client.ok_or(RegistrationError::InvalidAddress)?;
-    let previous = session.was_accepted;
-    let with_previous_result = |route| GroupRoute {
-        was_rejected: previous == Some(false),
-        was_accepted: previous == Some(true),
-        ..route
-    };
+    let cluster_id = node.catalog().version().cluster_id;
+    let was_rejected = session.rejected_cluster_id == Some(cluster_id);
+    let with_previous_result = |route| GroupRoute { was_rejected, ..route };
     // Without known changes, ask first: a name server that is down or rejects the route does not
     // need all topics.
     let route =
@@ -230,9 +241,9 @@ async fn register(
         revision = route.revision;
         response = send_route(&mut client, with_previous_result(route)).await?;
     }
-    session.was_accepted = Some(response.rejection.is_empty());
+    session.rejected_cluster_id = (!response.rejection.is_empty()).then_some(cluster_id);
     if !response.rejection.is_empty() {
-        return Err(RegistrationError::Rejected(response.rejection));
+        return Err(RegistrationError::Rejected(response));
     }
     session.revision = Some(revision);
     Ok(())
@@ -252,7 +263,7 @@ async fn send_route(
 
 /// Describes a failed request. Adds a hint to errors that may indicate a wrong port, such as the
 /// name server's remoting port.
-pub fn describe_error(status: &Status) -> String {
+fn describe_error(status: &Status) -> String {
     let text = match status.message() {
         "" => status.code().to_string(),
         text => text.to_owned(),

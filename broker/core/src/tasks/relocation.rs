@@ -277,8 +277,12 @@ fn quarantined_lite_queues(node: &Node, topic_id: TopicId) -> Vec<TopicQueue> {
     }
 }
 
-/// Returns a live queue's bounds and the first offset that it keeps. Blocks on the state store.
+/// Returns a live queue's bounds and the first offset that it keeps, or `None` if it keeps all
+/// messages. Blocks on the state store.
 fn first_kept(node: &Node, ids: TopicQueue, retention_ms: u64) -> Option<(Queue, QueueOffset)> {
+    if node.is_held(ids.topic) {
+        return None;
+    }
     let kept = node.state.read().kept(ids, retention_ms, node.now_ms())?;
     let first =
         |from, to| state::first_index_entry(node.raft.store(), ids.topic, ids.queue, from, to);

@@ -9,7 +9,8 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::{Problem, ProposeError};
+use raftmq_state::catalog::Kind;
 use raftmq_state::command::{self, Command, EncodedCommand};
 use raftmq_state::retention::Rule;
 use raftmq_state::{State, Topic};
@@ -59,23 +60,26 @@ impl Node {
         })
     }
 
-    /// Refreshes the cache, and returns whether every other broker group has responded.
-    async fn fetch_remote_consumers(&self) -> bool {
+    /// Refreshes the cache, and returns the names of the broker groups that have not responded.
+    async fn fetch_remote_consumers(&self) -> Vec<String> {
         let others = self.other_broker_groups().await;
-        let queries: Vec<_> = others.iter().map(|other| self.list_consumers(other)).collect();
+        let queries: Vec<_> = others
+            .iter()
+            .map(|other| async move { (other, self.list_consumers(other).await) })
+            .collect();
         let mut results = futures::stream::iter(queries).buffer_unordered(CONCURRENT_QUERIES_MAX);
         let cache = &self.cluster_view.remote_consumers.pairs;
         let previous = cache.lock().clone();
         let mut pairs = BTreeSet::new();
-        let mut is_complete = true;
-        while let Some(result) = results.next().await {
-            is_complete &= result.is_some();
+        let mut missing = Vec::new();
+        while let Some((other, result)) = results.next().await {
+            missing.extend(result.is_none().then(|| other.route.name.clone()));
             // The last report of a missing broker group remains valid.
             let found = result.as_ref().unwrap_or(&previous);
             pairs.extend(found.iter().take(PAIRS_MAX - pairs.len()));
         }
         *cache.lock() = Arc::new(pairs);
-        is_complete
+        missing
     }
 
     /// Returns the pairs that have started in `other` but not here, or `None` if it is missing.
@@ -87,34 +91,61 @@ impl Node {
     }
 }
 
-/// Refreshes [`Node::unstarted_ids`] before a trim, and starts those consumer groups in the topics that keep
-/// unconsumed messages. `retention_ms` is the cluster's retention. Returns whether every member has
-/// responded. Fails if a command cannot be proposed.
-pub(super) async fn adopt(node: &Node, retention_ms: u64) -> Result<bool, ProposeError> {
-    let is_complete = {
+/// Prepares a round of retention, if it depends on the consumers of a topic that other broker groups
+/// store too. Starts their consumer groups here, and decides which topics are [held](Node::is_held).
+pub(super) async fn adopt(node: &Node) -> Result<(), ProposeError> {
+    if node.leading_term().is_none() || node.other_members().is_empty() {
+        hold(node, &[]);
+        return Ok(());
+    }
+    let retention_ms = node.settings().retention_ms();
+    let needs_space = node.disk_budget.shortfall_bytes() > 0;
+    let shared = node.spawn_blocking(move |node| shared_topics(node, retention_ms)).await;
+    let mut shared = shared.ok_or(ProposeError::NotLeader)?;
+    if needs_space || !shared.is_empty() {
         // The lock prevents an earlier refresh from overwriting the result.
         let _refresh = node.cluster_view.remote_consumers.next_refresh_at.lock().await;
-        node.fetch_remote_consumers().await
-    };
+        let missing = node.fetch_remote_consumers().await;
+        shared.retain_mut(|topic| {
+            topic.broker_groups.retain(|name| missing.contains(name));
+            topic.record.settings().until_consumed() && !topic.broker_groups.is_empty()
+        });
+    }
+    hold(node, if needs_space { &[] } else { &shared });
     for ids in node.unstarted_ids(|_| true) {
         let Some(command) = start_command(node, ids, retention_ms) else { continue };
         // The applier rejects the command if a deletion or a move has intervened.
         let _rejected = node.proposer.propose_encoded(command).await?;
     }
-    Ok(is_complete)
+    Ok(())
 }
 
-/// Returns whether the retention rule of any topic depends on consumption, or `None` if the node is
-/// shutting down.
-pub(super) async fn any_topic_keeps_unconsumed(node: &Node, retention_ms: u64) -> Option<bool> {
-    let scan = move |node: &Node| {
-        let topic_ids = node.state.filter_map_topics(|topic| Some(topic.id()));
-        let found = node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
-            keeps_unconsumed(state, state.topics.get(topic_id)?, retention_ms).then_some(())
-        });
-        !found.is_empty()
-    };
-    node.spawn_blocking(scan).await
+/// Replaces the held topics, each of which lists its missing broker groups, and reports them.
+fn hold(node: &Node, topics: &[SharedTopic]) {
+    *node.cluster_view.remote_consumers.held_topics.lock() =
+        topics.iter().map(|topic| topic.record.id()).collect();
+    let text = topics.first().map(|topic| format!(
+"retention keeps the consumed messages of the until-consumed topics that broker group {} \
+             stores too, such as {}, because it does not respond; start or forget it", topic.broker_groups.join(", "), topic.record.name));
+    node.raft.problems.update(Problem::HeldTopics, text);
+}
+
+struct SharedTopic {
+    record: Arc<wire::TopicRecord>,
+    broker_groups: Vec<String>,
+}
+
+/// Returns the topics that have several broker groups and keep their unconsumed messages.
+fn shared_topics(node: &Node, retention_ms: u64) -> Vec<SharedTopic> {
+    let topic_ids = node.state.filter_map_topics(|topic| Some(topic.id()));
+    node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
+        let topic = state.topics.get(topic_id)?;
+        let placement = &state.catalog.get(Kind::Topic, &topic.record.name)?.placement;
+        (placement.len() > 1 && keeps_unconsumed(state, topic, retention_ms)).then(|| SharedTopic {
+            record: topic.record.clone(),
+            broker_groups: state.catalog.header.names(placement),
+        })
+    })
 }
 
 fn keeps_unconsumed(state: &State, topic: &Topic, retention_ms: u64) -> bool {

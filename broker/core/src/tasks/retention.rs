@@ -9,7 +9,7 @@
 //! dead letter.
 //!
 //! A topic may have a shorter retention time, in which case its index entries are dropped before
-//! their segments. With tiered storage (`tiering`), segments that exceed the disk limits are
+//! their segments. With tiered storage (`tiering`), segments that do not fit on the disks are
 //! uploaded instead of deleted, and become *remote* segments.
 //!
 //! Pending delayed and half messages may wait for years, so they are relocated (copied) to the tail
@@ -43,7 +43,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::disk;
 use super::relocation::{self, Progress, RELOCATE_BYTES_MAX, RELOCATE_MAX};
-use super::remote_consumers::{self, any_topic_keeps_unconsumed};
+use super::remote_consumers;
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::{CHANGES_MAX, Command, Reference, RelocatedRecord};
@@ -75,7 +75,6 @@ const QUEUE_SCAN_MAX: usize = 500;
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut has_more = false;
-        let mut adopted_term = None;
 
         loop {
             tokio::select! {
@@ -83,45 +82,20 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
                 () = wait_for_next_round(&node, has_more) => (),
             }
             node.retention_rounds.fetch_add(1, Ordering::Relaxed);
-            let term = node.leading_term();
-            let is_leader = term.is_some();
-            if is_leader && adopted_term != term && adopt_consumers(&node).await {
-                adopted_term = term;
-            }
-            has_more = is_leader && node.may_expire_messages() && run_round(&node).await;
+            let is_leader = node.leading_term().is_some();
+            has_more = remote_consumers::adopt(&node).await.is_ok()
+                && node.may_expire_messages()
+                && run_round(&node).await;
             if is_leader {
                 expire_segments(&node).await;
             }
             if let Err(error) = node.raft.reclaim(disk::is_low_on_space(&node)).await {
                 tracing::warn!(%error, "failed to delete expired segments");
             }
-            let problem = node.raft.tier_failure().or_else(|| describe_suspended_limit(&node));
-            node.raft.problems.update(Problem::TieredStorage, problem);
+            node.raft.problems.update(Problem::TieredStorage, node.raft.tier_failure());
             report_space_holders(&node).await;
         }
     })
-}
-
-/// Stores the consumer groups that only other members know, because such a member may be lost before
-/// the next trim. Returns whether nothing remains to be done in this term.
-async fn adopt_consumers(node: &Node) -> bool {
-    if node.other_members().is_empty() {
-        return false;
-    }
-    let retention_ms = node.settings().retention_ms();
-    any_topic_keeps_unconsumed(node, retention_ms).await == Some(false)
-        || remote_consumers::adopt(node, retention_ms).await.unwrap_or(false)
-}
-
-/// Describes why `retention_size` has no effect, if this node has lost its tiered storage.
-fn describe_suspended_limit(node: &Node) -> Option<String> {
-    let is_suspended = node.config.tiered_storage_url.is_none()
-        && node.is_tiered()
-        && node.settings().retention_bytes() > 0;
-    let text = "retention_size is suspended, because this broker group has run with tiered storage; \
-                set tiered_storage_url, or to delete the excess messages, run `raftmq config set \
-                retention_size 0` and then set the limit again";
-    is_suspended.then(|| text.to_owned())
 }
 
 /// Waits for the next round. The wait is short while a disk is nearly full, or if `has_more`
@@ -171,11 +145,6 @@ async fn run_round(node: &Node) -> bool {
             node.spawn_blocking(move |node| oldest_in_use(node, before, pinned_since_ms)).await;
         before_log_index = in_use.unwrap_or_default();
     }
-    if before_log_index > node.state.read().trimmed_before && !node.other_members().is_empty() {
-        let confirmed = confirm_cutoff(node, &cutoffs, retention_ms, age_limit_ms);
-        let Some(cutoff) = confirmed.await else { return false };
-        before_log_index = before_log_index.min(cutoff);
-    }
     if before_log_index > node.state.read().trimmed_before {
         tracing::info!(
             before_log_index = before_log_index.get(),
@@ -215,33 +184,6 @@ async fn run_round(node: &Node) -> bool {
         }
     }
     has_more
-}
-
-/// Returns the cutoff that also respects the consumer groups of the other members, which retention
-/// queries only if consumption affects the trim. Returns `None` if the round must end.
-async fn confirm_cutoff(
-    node: &Node,
-    cutoffs: &Cutoffs,
-    retention_ms: u64,
-    age_limit_ms: Option<u64>,
-) -> Option<LogIndex> {
-    if !cutoffs.deletes_consumed && !any_topic_keeps_unconsumed(node, retention_ms).await? {
-        return Some(cutoffs.overall);
-    }
-    let is_complete = remote_consumers::adopt(node, retention_ms).await.ok()?;
-    if !is_complete && node.disk_budget.shortfall_bytes() == 0 {
-        tracing::info!(
-            next =
-                "start or forget the broker groups that `raftmq cluster status` reports as missing",
-            "retention is waiting for another broker group to list its consumer groups"
-        );
-        return None;
-    }
-    let current = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms)).await?;
-    // The catalog's confirmation, the settings and the moves may have changed during the queries.
-    let limit = move_limit(node)?;
-    let may_trim = node.may_expire_messages() && node.settings().retention_ms() == retention_ms;
-    may_trim.then_some(current.overall.min(limit))
 }
 
 /// Returns the log index up to which moves allow a trim, if they allow one. An unfinished copy holds
@@ -290,6 +232,9 @@ fn next_queues(
     let mut queues = Vec::new();
     let mut changes = 0;
     for (index, topic_id, queue_id) in state.queues_older_than(before, *last) {
+        if node.is_held(topic_id) {
+            continue;
+        }
         changes +=
             QUEUE_TRIM_COST + state.consumer_states.for_topic(topic_id).take(CHANGES_MAX).count();
         if changes > CHANGES_MAX && !queues.is_empty() {
@@ -372,8 +317,6 @@ struct Cutoffs {
     by_age: LogIndex,
     /// The cutoff by age, size limit or low disk space, whichever is highest.
     overall: LogIndex,
-    /// Whether `overall` includes consumed messages because a disk is nearly full.
-    deletes_consumed: bool,
 }
 
 /// The local segments according to the manifest, and the disk space that they use.
@@ -401,10 +344,12 @@ impl Usage {
         Self { local, total, shortfall }
     }
 
-    /// Accounts for the removal of a segment from the local disks.
+    /// Accounts for the removal of a segment.
     pub(super) fn remove(&mut self, segment: &SegmentRecord) {
         self.total = self.total.saturating_sub(segment.bytes);
-        self.shortfall = self.shortfall.saturating_sub(segment.bytes);
+        if segment.state() == manifest::State::Local {
+            self.shortfall = self.shortfall.saturating_sub(segment.bytes);
+        }
     }
 }
 
@@ -419,26 +364,30 @@ fn compute_cutoffs(node: &Node, expired_ms: Option<u64>) -> Cutoffs {
         expired = if is_too_old { LogIndex(segment.next_index) } else { expired };
         is_too_old || segment.state() == manifest::State::Expired
     });
-    let mut cutoffs = Cutoffs { by_age: expired, overall: expired, deletes_consumed: false };
-    // With tiered storage, excess segments are uploaded instead. Consumed messages are deleted
-    // early only if uploads fail and sends are being rejected.
+    let mut cutoffs = Cutoffs { by_age: expired, overall: expired };
+    let size_limit = node.settings().retention_bytes();
+    let exceeds_size_limit = |total: u64| size_limit > 0 && total > size_limit;
+    let mut usage = Usage::from_manifest(node, node.raft.log_start_index());
+    // With tiered storage, uploads free the disks. Consumed messages are deleted early only if uploads
+    // fail and sends are being rejected.
     if config.tiered_storage_url.is_some()
         && (node.raft.tier_write_failure().is_none()
             || node.disk_budget.send_block_reason().is_none())
     {
-        return cutoffs;
+        usage.shortfall = 0;
     }
-    let size_limit = node.effective_size_limit();
-    let exceeds_size_limit = |total: u64| size_limit.is_some_and(|limit| total > limit);
-    let mut usage = Usage::from_manifest(node, node.raft.log_start_index());
+    let mut segments = if size_limit > 0 { manifest.remote_segments() } else { Vec::new() };
+    usage.total += segments.iter().map(|segment| segment.bytes).sum::<u64>();
     if usage.shortfall == 0 && !exceeds_size_limit(usage.total) {
         return cutoffs;
     }
+    segments.append(&mut usage.local);
+    segments.sort_by_key(|segment| segment.first_index);
     let (kept_bytes, first_kept) = relocation::kept_bytes(node, usage.shortfall == 0);
     let relocatable_bytes = timer_record_bytes(node, usage.shortfall == 0) + kept_bytes;
     let first_relocatable = first_timer_index(node.raft.store(), first_kept);
     let consumed = if usage.shortfall > 0 { oldest_unconsumed(node).0 } else { LogIndex(0) };
-    for segment in std::mem::take(&mut usage.local) {
+    for segment in segments {
         let next_index = LogIndex(segment.next_index);
         let frees_space = usage.shortfall > 0 && next_index <= consumed;
         // Relocation frees almost nothing if the relocated records make up most of the log.
@@ -449,8 +398,10 @@ fn compute_cutoffs(node: &Node, expired_ms: Option<u64>) -> Cutoffs {
         {
             break;
         }
-        cutoffs.deletes_consumed |= frees_space && next_index > expired;
-        cutoffs.overall = next_index.max(expired);
+        // Deleting a remote segment alone frees no disk space.
+        if segment.state() == manifest::State::Local || exceeds_size_limit(usage.total) {
+            cutoffs.overall = next_index.max(expired);
+        }
         usage.remove(&segment);
     }
     cutoffs

@@ -29,7 +29,6 @@ use tokio_util::sync::CancellationToken;
 use super::retention;
 use super::retention::Usage;
 use crate::node::Node;
-use crate::node::cluster_view::CloneStatus;
 use raftmq_state::command::Command;
 
 /// The maximum number of segments whose objects are deleted in one round.
@@ -59,8 +58,7 @@ async fn run_rounds(node: &Node) {
         let inherited = find_and_report_inherited(node, &mut cursor).await;
         if node.leading_term().is_none()
             || node.config.tiered_storage_url.is_none()
-            || node.is_detached()
-            || node.clone_status() != CloneStatus::Original
+            || !node.is_in_cluster()
         {
             continue;
         }
@@ -149,11 +147,11 @@ fn inherited_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
 }
 
 /// Returns the segments to upload now: the `inherited` ones, and the local ones from log index
-/// `first` on that are due. A local segment is due if it is older than `tier_after`, if the local
-/// log exceeds `retention_size`, or if a node is short of disk space.
+/// `first` on that are due. A local segment is due if it is older than `local_retention`, if the local
+/// log exceeds `local_retention_size`, or if a node is short of disk space.
 fn due_segments(node: &Node, first: u64, inherited: Vec<SegmentRecord>) -> Vec<SegmentRecord> {
     let config = &node.config;
-    let retention_bytes = node.settings().retention_bytes();
+    let retention_bytes = config.local_retention_bytes;
     let mut due = inherited;
     due.retain(|segment| !node.raft.is_damaged(segment));
     let mut usage = Usage::from_manifest(node, LogIndex(first));

@@ -15,18 +15,11 @@ impl ApplyContext<'_> {
         }
         let record = command.record.unwrap_or_default();
         self.batch.put(&keys::CATALOG_RECORD, &record.encode_to_vec());
-        let previous = self.state.catalog.header.version();
-        // A partial copy no longer shows which history its older entries stem from.
-        let was_partial = self.state.catalog.is_partial;
         self.state.catalog.set_record(record);
-        let header = &self.state.catalog.header;
-        let is_same_history =
-            !was_partial && (header.version() == previous || header.descends_from(previous));
-        self.state.sync_fence();
         let mut final_settings = Vec::new();
         for entry in command.entries {
             final_settings.extend(entry.final_settings.clone().map(|last| (entry.id, last)));
-            self.put_catalog_entry(entry, is_same_history);
+            self.put_catalog_entry(entry);
         }
         for effect in command.effects.into_iter().filter_map(Command::from_effect) {
             // The leader adds alternatives, such as a creation after a restore that may fail.
@@ -40,9 +33,9 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn put_catalog_entry(&mut self, entry: wire::CatalogEntry, is_same_history: bool) {
+    pub(super) fn put_catalog_entry(&mut self, entry: wire::CatalogEntry) {
         if entry.kind() == Kind::Topic {
-            self.reconcile_moves(&entry, is_same_history);
+            self.reconcile_moves(&entry);
             self.change_route(&entry.name);
         }
         self.batch.put(&keys::catalog_entry_key(entry.kind(), &entry.name), &entry.encode_to_vec());

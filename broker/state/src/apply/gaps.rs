@@ -190,7 +190,7 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             definition: Some(Definition::Topic(definition)),
             final_settings: None,
         };
-        self.put_catalog_entry(entry, true);
+        self.put_catalog_entry(entry);
     }
 
     /// Makes a step of a move apply although its predecessor may have been skipped. Without all its

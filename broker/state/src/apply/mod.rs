@@ -65,7 +65,7 @@ pub use self::retention::{
 };
 pub use self::retries::RETRY_DELAY_MIN_MS;
 use crate::acl::AccessControl;
-use crate::catalog::PublishedSettings;
+use crate::catalog::Published;
 use crate::command::{Command, IdRule, NewMessage, Visibility};
 use crate::key_index::DedupEntry;
 use crate::keys::table;
@@ -87,7 +87,7 @@ pub struct Applier {
     metadata: watch::Sender<()>,
     next_due: watch::Sender<u64>,
     acl: watch::Sender<Arc<AccessControl>>,
-    settings: watch::Sender<PublishedSettings>,
+    catalog: watch::Sender<Published>,
     /// The regular queues and lite topics to pass to the next [`WakeFn`] call.
     queues_to_wake: Vec<TopicQueue>,
     lite_topics_to_wake: Vec<TopicQueue>,
@@ -109,7 +109,7 @@ impl Applier {
             metadata: watch::Sender::default(),
             next_due: watch::Sender::new(u64::MAX),
             acl: watch::Sender::default(),
-            settings: watch::Sender::default(),
+            catalog: watch::Sender::default(),
             queues_to_wake: Vec::new(),
             lite_topics_to_wake: Vec::new(),
             is_metadata_changed: false,
@@ -130,9 +130,9 @@ impl Applier {
         self.acl.subscribe()
     }
 
-    /// Subscribes to the settings in the catalog, which can be read without the state lock.
-    pub fn settings(&self) -> watch::Receiver<PublishedSettings> {
-        self.settings.subscribe()
+    /// Subscribes to the part of the catalog that can be read without the state lock.
+    pub fn catalog(&self) -> watch::Receiver<Published> {
+        self.catalog.subscribe()
     }
 
     /// Publishes the users and the settings. This precedes the reply to the command that changed
@@ -140,12 +140,11 @@ impl Applier {
     fn publish_access_rules(&self) {
         let state = self.state.read();
         let acl = state.acl.clone();
-        let header = state.catalog.header.clone();
+        let catalog = state.catalog.published();
         drop(state);
         self.acl
             .send_if_modified(|current| !Arc::ptr_eq(&std::mem::replace(current, acl), current));
-        let stored = header.settings.clone().map(Arc::new);
-        self.settings.send_replace(PublishedSettings { stored, header });
+        self.catalog.send_replace(catalog);
     }
 
     /// Subscribes to notifications of changes to topics and consumer groups.

@@ -113,8 +113,7 @@ impl ApplyContext<'_> {
     }
 
     /// Ends the export and the import of a topic, unless its new catalog entry still needs them.
-    /// An entry from another history of the catalog does not show that the source has the messages.
-    pub(super) fn reconcile_moves(&mut self, entry: &wire::CatalogEntry, is_same_history: bool) {
+    pub(super) fn reconcile_moves(&mut self, entry: &wire::CatalogEntry) {
         let name = &entry.name;
         let member_id = self.state.catalog.local_member_id;
         // The records may stem from another member, whose backup this broker group has restored.
@@ -136,7 +135,10 @@ impl ApplyContext<'_> {
         if let Some(import) = self.state.moves.import(name)
             && inbound.is_none_or(|planned| planned.id != import.move_id)
         {
-            if self.has_incomplete_copy(name) && !(is_same_history && self.stays_in_source(entry)) {
+            // A restored target may have lost the rest of a move that its source has completed.
+            let is_restored =
+                self.state.catalog.broker_group_id() != Some(import.target_broker_group_id);
+            if self.has_incomplete_copy(name) && (is_restored || self.has_lost_source(name)) {
                 self.keep_incomplete_copy(name);
             } else {
                 self.end_import(name);
@@ -144,13 +146,14 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Returns whether `entry` leaves the topic in the source of the move that was running.
-    fn stays_in_source(&self, entry: &wire::CatalogEntry) -> bool {
-        let catalog = &self.state.catalog;
-        let running = catalog.running_move(&entry.name);
-        !entry.is_deleted()
-            && catalog.get(Kind::Topic, &entry.name).is_some_and(|old| old.id == entry.id)
-            && running.is_some_and(|planned| entry.is_placed_in(planned.source_member_id))
+    /// Returns whether the Raft group from which a topic was being imported is no longer a member. Its
+    /// successor, if it has one, may lack the copied messages.
+    fn has_lost_source(&self, name: &str) -> bool {
+        let import = self.state.moves.import(name);
+        let source = import.and_then(|import| import.source.as_ref()?.origins.first());
+        source.is_some_and(|source| {
+            self.state.catalog.header.find_member(source.broker_group_id).is_none()
+        })
     }
 
     /// Returns whether an import has messages in queues that are not open yet.
@@ -262,9 +265,11 @@ impl ApplyContext<'_> {
     pub(super) fn import_topic(&mut self, command: wire::ImportTopic) -> ApplyResult {
         self.running_move(&command.topic, command.move_id)?;
         let import = match &command.begin {
-            Some(source) => {
-                wire::ImportRecord { step_id: self.nonce(), ..self.begin_import(&command, source)? }
-            }
+            Some(source) => wire::ImportRecord {
+                step_id: self.nonce(),
+                target_broker_group_id: self.state.catalog.broker_group_id().unwrap_or(0),
+                ..self.begin_import(&command, source)?
+            },
             None => self.continue_import(&command)?,
         };
         self.batch.put(&keys::name_key(table::IMPORT, &import.topic), &import.encode_to_vec());
@@ -279,7 +284,7 @@ impl ApplyContext<'_> {
     ) -> Result<wire::ImportRecord, ApplyError> {
         let name = &command.topic;
         if let Some(import) = self.state.moves.import(name)
-            && (!command.restarts || import.phase() != MovePhase::Copying)
+            && (import.source.as_ref() == Some(source) || import.phase() != MovePhase::Copying)
         {
             return Ok(import.clone());
         }
@@ -290,7 +295,7 @@ impl ApplyContext<'_> {
         }
         // A merge of lite topics copies into a separate, hidden topic.
         let local = local.filter(|_| !appends);
-        let keeps_copy = command.keeps_copy && self.has_incomplete_copy(name);
+        let keeps_copy = self.has_lost_source(name) && self.has_incomplete_copy(name);
         let kept_count =
             local.filter(|_| keeps_copy).map_or(0, |topic| topic.incoming.len() as u32);
         let first_queue = local.map_or(0, |topic| topic.record.queue_count) + kept_count;

@@ -138,7 +138,8 @@ fn sends_leave_the_replica_thread_until_the_filters_are_refilled() {
 
 #[test]
 fn lookups_find_each_message_once_until_retention_drops_its_hour() {
-    let mut replica = replica();
+    let mut replica = Replica::new();
+    replica.apply(1, &[commands::restorable_topic("t", 7)]);
     let keyed = |id: &str| NewMessage { key_hashes: vec![7], ..commands::message(id) };
     let reused = |send_id| NewMessage { id_rule: IdRule::Reused(send_id), ..keyed("a") };
     replica.apply(HOUR_MS - 1, &[commands::send(vec![keyed("a"), reused(1)])]);

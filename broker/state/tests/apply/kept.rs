@@ -5,7 +5,7 @@ use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::DEDUP_WINDOW_MS;
 use raftmq_state::command::{self, Command, NewMessage, Reference, Relocate, RelocatedRecord};
-use raftmq_state::retention::{LimitsChange, keeps_less};
+use raftmq_state::retention::{LimitsChange, loses_protection};
 
 use crate::index::{offsets_by_id, offsets_by_key};
 use crate::replica::{Replica, commands};
@@ -163,7 +163,7 @@ fn longer_cluster_retention_exposes_a_topic_to_the_size_limit() {
             previous: wire::RetentionLimits { time_ms: 10, size_bytes },
             next: wire::RetentionLimits { time_ms, size_bytes },
         };
-        assert_eq!(keeps_less(&settings, &settings, limits), is_loss, "{limits:?}");
+        assert_eq!(loses_protection(&settings, &settings, limits), is_loss, "{limits:?}");
     }
 }
 

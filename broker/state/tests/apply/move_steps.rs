@@ -67,8 +67,20 @@ pub fn entry(name: &str, member_id: u64, moves: &[wire::PlannedMove]) -> wire::C
 
 /// Stores `entry` in a catalog whose version is all zeros, and keeps that version.
 pub fn put_entry(entry: wire::CatalogEntry) -> Command {
+    put_entry_with_ids(entry, [LOCAL, REMOTE])
+}
+
+/// Like [`put_entry`], and lists the local and the other member with these Raft group IDs.
+pub fn put_entry_with_ids(entry: wire::CatalogEntry, ids: [u64; 2]) -> Command {
+    let member = |(member_id, broker_group_id)| wire::CatalogMember {
+        member_id,
+        broker_group_id,
+        ..Default::default()
+    };
+    let members = [LOCAL, REMOTE].into_iter().zip(ids).map(member).collect();
+    let header = Some(wire::CatalogHeader { members, ..Default::default() });
     Command::UpdateCatalog(Box::new(wire::UpdateCatalog {
-        record: Some(wire::CatalogRecord { local_member_id: LOCAL, ..Default::default() }),
+        record: Some(wire::CatalogRecord { header, local_member_id: LOCAL, ..Default::default() }),
         entries: vec![entry],
         ..Default::default()
     }))
@@ -153,7 +165,11 @@ pub fn import_steps(name: &str) -> [Command; 5] {
         offset,
         value: Some(value),
     };
-    let begin = Some(wire::BeginImport { queue_count: 1, ..Default::default() });
+    let begin = Some(wire::BeginImport {
+        origins: vec![wire::QueueOrigin { broker_group_id: REMOTE, ..Default::default() }],
+        queue_count: 1,
+        ..Default::default()
+    });
     let delivery =
         wire::InflightRecord { attempt: 1, nonce: 5, visible_at_ms: 100, ..Default::default() };
     let consumer_rows = vec![row(3, Value::Cursor(false)), row(2, Value::Delivery(delivery))];

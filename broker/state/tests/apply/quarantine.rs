@@ -89,7 +89,9 @@ fn empty_copy_is_neither_quarantined_nor_restored_with_its_original() {
 }
 
 #[test]
-fn incomplete_import_keeps_its_messages_if_the_source_lacks_them() {
+fn incomplete_import_keeps_its_messages_if_the_source_or_the_target_has_a_new_id() {
+    use move_steps::{INBOUND, LOCAL, REMOTE, entry, put_entry_with_ids};
+    const NEW_ID: u64 = 9;
     for (is_merge, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut replica = Replica::new();
         let mut steps = Vec::from_iter(is_merge.then(|| move_steps::topic("t", 1)));
@@ -98,11 +100,11 @@ fn incomplete_import_keeps_its_messages_if_the_source_lacks_them() {
             let [Command::ImportTopic(mut begin), ..] = move_steps::import_steps("t") else {
                 unreachable!()
             };
-            begin.restarts = true;
-            begin.keeps_copy = true;
+            begin.begin.as_mut().unwrap().origins[0].broker_group_id = NEW_ID;
+            steps.push(put_entry_with_ids(entry("t", REMOTE, &[INBOUND]), [LOCAL, NEW_ID]));
             steps.push(Command::ImportTopic(begin));
         } else {
-            steps.push(move_steps::end("t", move_steps::LOCAL));
+            steps.push(put_entry_with_ids(entry("t", LOCAL, &[]), [NEW_ID, REMOTE]));
         }
         for step in steps {
             let step = move_steps::rebased(&replica.state.read(), step);

@@ -1,7 +1,7 @@
 //! Checks the commits of transacted consumers, which acknowledge inputs and send outputs atomically.
 //!
 //! The `lost` checker verifies that the outputs of a successful commit are stored, and the `phantom`
-//! checker that those of a rolled-back commit are not.
+//! checker that the outputs of a rolled-back commit are not.
 
 use std::collections::{HashMap, HashSet};
 

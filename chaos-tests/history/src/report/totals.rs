@@ -1,4 +1,4 @@
-//! The figures of a run that matter to an application.
+//! The metrics of a run that matter to an application.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,13 +14,13 @@ pub struct Totals {
     pub acknowledged: usize,
     /// The number of distinct messages that each consumer group received, summed over the groups.
     pub delivered: usize,
-    /// The number of acknowledged messages that are missing, or `None` if the run cannot tell.
+    /// The number of acknowledged messages that are missing, or `None` if it is unknown.
     pub lost: Option<u64>,
     /// The number of times that a message was stored twice or redelivered without cause.
     pub duplicates: u64,
     /// The number of violations of the order of a queue or a message group.
     pub reordered: u64,
-    /// The number of repeated deliveries, including those that a consumer requested.
+    /// The number of repeated deliveries, including the retries that a consumer requested.
     pub redeliveries: usize,
     /// The number of send requests that failed or timed out, even if a retry succeeded.
     pub failed_sends: usize,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raftmq_env::net::LinkQuality;
+use raftmq_env::net::{self, LinkQuality};
 use raftmq_env::{Process, draw, trace};
 use tokio::time::sleep;
 
@@ -17,7 +17,7 @@ use crate::operator::recovery::{read_backup, restore_backup};
 use crate::plan::GrayFault;
 use crate::random::pick;
 
-/// The index of the first test copy, whose hosts follow those of the name servers and tools.
+/// The index of the first test copy, whose hosts follow the hosts of the name servers and tools.
 const FIRST_COPY: usize = 30;
 
 pub fn partition(cluster: &Cluster, group: &BrokerGroup) {
@@ -55,6 +55,12 @@ pub async fn kill_name_servers(cluster: &Cluster, downtime: impl Future<Output =
     hosts.iter().for_each(|host| cluster.kill_name_server(*host));
     downtime.await;
     hosts.iter().for_each(|host| cluster.start_name_server(*host));
+}
+
+/// Restarts a broker group at new addresses, while the name servers still list the old ones.
+pub async fn change_addresses(group: &BrokerGroup) {
+    group.while_stopped(async { group.hosts().into_iter().for_each(net::rename) }).await;
+    wait_for_rejoin(group).await;
 }
 
 /// Restores a backup as a test copy, changes it, and then connects it to the name servers.
@@ -99,7 +105,7 @@ pub async fn replace_isolated_owner(cluster: &Arc<Cluster>) {
     if diverges {
         vandalize(cluster, old).await;
     }
-    // Clients would make it create the topics that the others create meanwhile.
+    // Clients would make it create the topics that the others create during the partition.
     old.is_reachable.store(false, Ordering::Relaxed);
     set_cut(&old.hosts(), &NAME_SERVERS, true);
     catalog::replace_owner(cluster, old).await;

@@ -257,6 +257,7 @@ pub async fn inject(operator: &Operator, fault: Fault) {
             between_groups::kill_name_servers(cluster, wait_fault_duration(group)).await
         }
         Fault::TransferCatalog => catalog::transfer(cluster, group).await,
+        Fault::ChangeAddresses => between_groups::change_addresses(group).await,
         Fault::TestCopy => Box::pin(between_groups::connect_test_copy(cluster, group)).await,
         Fault::IsolatedOwner => Box::pin(between_groups::replace_isolated_owner(cluster)).await,
         Fault::Replace => operator.replace(node_id).await,

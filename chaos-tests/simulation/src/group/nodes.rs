@@ -40,6 +40,7 @@ const SPARE_NODES: u64 = 3;
 
 /// The hosts of the name servers.
 pub const NAME_SERVERS: [u64; 2] = [91, 92];
+const FOUNDER: &str = "broker-0";
 
 /// The nodes of one broker group.
 pub struct BrokerGroup {
@@ -501,7 +502,7 @@ async fn start(
 pub fn config(group: &BrokerGroup, process: &Process, node_id: u64) -> Config {
     let plan = &group.plan;
     let host = process.node_id();
-    let address = |host: u64, port: u16| format!("node-{host}:{port}");
+    let address = |host: u64, port: u16| format!("{}:{port}", net::host_name(host));
     let host_of = |member: u64| if member == node_id { host } else { group.host(member) };
     let members = group
         .ids()
@@ -511,6 +512,7 @@ pub fn config(group: &BrokerGroup, process: &Process, node_id: u64) -> Config {
         if group.has_name_servers.load(Ordering::Relaxed) { &NAME_SERVERS } else { &[] };
     Config {
         broker_group: group.name.clone(),
+        founder: FOUNDER.to_owned(),
         name_servers: name_servers.iter().map(|host| address(*host, 9876)).collect(),
         auto_create_topics: true,
         node_id,
@@ -529,8 +531,10 @@ pub fn config(group: &BrokerGroup, process: &Process, node_id: u64) -> Config {
         },
         flush: plan.flush,
         segment_bytes: plan.segment_bytes,
-        retention: plan.retention,
-        retention_bytes: plan.retention_bytes,
+        // The cluster must ignore the retention of the other broker groups, even while one is the owner.
+        retention: if group.name == FOUNDER { plan.retention } else { Duration::from_secs(1) },
+        retention_bytes: if plan.has(Feature::Tiering) { 0 } else { plan.retention_bytes },
+        local_retention_bytes: if plan.has(Feature::Tiering) { plan.retention_bytes } else { 0 },
         tiered_storage_url: group.tiered_storage_url(),
         local_retention: plan.tier_after,
         retention_interval: plan.retention_interval,

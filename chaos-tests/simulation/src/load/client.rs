@@ -178,7 +178,7 @@ impl Client {
             self.id, self.via, response.status
         ));
         let mut history = history.lock();
-        // If the operator has deleted the topic meanwhile, a new topic may have stored the messages.
+        // If the operator has deleted the topic since, a new topic may have stored the messages.
         let is_same_topic =
             history.topics.get(&self.topic).is_some_and(|current| Arc::ptr_eq(current, &topic));
         let phase =

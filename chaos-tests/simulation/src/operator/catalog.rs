@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use anyhow::{bail, ensure};
 use raftmq_broker::simulation::SimulatedBroker;
@@ -10,13 +11,33 @@ use raftmq_state::catalog::Kind;
 
 use crate::cluster::{Cluster, admin};
 use crate::group::nodes::{BrokerGroup, NAME_SERVERS};
-use crate::plan::Feature;
+use crate::plan::{Fault, Feature};
 use crate::wait::{retry, wait_until_resolved};
 
 /// Waits until all broker groups are registered, all nodes have the same definitions, and no topic
 /// is moving.
 pub async fn wait_for_convergence(cluster: &Cluster) {
     wait_until_resolved(|| divergence(cluster)).await;
+}
+
+/// Describes a broker group that is detached or has quarantined a topic, although no operator has
+/// restored, recovered or replaced one.
+pub fn false_alarm(cluster: &Cluster) -> Option<String> {
+    let disasters = [Fault::Recover, Fault::Restore, Fault::IsolatedOwner];
+    let had_disaster =
+        || disasters.iter().any(|fault| cluster.count(&format!("fault {fault:?}")) > 0);
+    cluster.groups.iter().find_map(|group| {
+        let (_, leader) = group.leader_node()?;
+        let state = leader.state().read();
+        // The operator keeps the clients away from a broker group until it is admitted.
+        if state.catalog.stored_state == wire::CatalogState::Detached
+            && group.is_reachable.load(Ordering::Relaxed)
+        {
+            return Some(format!("{} was detached without a reason", group.name));
+        }
+        let topic = state.quarantined().filter(|_| !had_disaster())?;
+        Some(format!("{} has quarantined {} without a reason", group.name, topic.record.name))
+    })
 }
 
 /// Returns the reason why the cluster has not converged yet, if any.
@@ -109,7 +130,7 @@ pub fn owner(cluster: &Cluster) -> Option<&Arc<BrokerGroup>> {
     cluster.groups.iter().find(|group| group.name == name)
 }
 
-/// Asks the owner to transfer the catalog to a random broker group.
+/// Transfers the catalog to a random broker group.
 pub async fn transfer(cluster: &Cluster, via: &BrokerGroup) {
     let name = cluster.any_group().name.clone();
     let _may_fail = admin!(via, transfer_catalog, wire::TransferCatalogRequest { name });

@@ -267,7 +267,7 @@ impl Operator {
         self.healthy_leader().await.map(|raft| raft.broker_group_id())
     }
 
-    /// Lets the other broker groups continue without this one, which has stopped.
+    /// Lets the other broker groups continue without this broker group, which has stopped.
     async fn leave_cluster(&self) {
         let cluster = &self.cluster;
         if !cluster.plan.has_several_groups() {

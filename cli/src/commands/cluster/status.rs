@@ -114,11 +114,11 @@ fn leader_zone_text(broker_group: &ClusterStatusResponse) -> Option<String> {
 
 fn catalog_text(copy: &CatalogStatus, newest_revision: u64) -> String {
     let CatalogStatus { owner, epoch, revision, .. } = copy;
-    if owner.is_empty() {
+    if copy.state() == raftmq_proto::raftmq::CatalogState::New {
         return "catalog: none, because the broker group has not joined a cluster".to_owned();
     }
     let note = match newest_revision.saturating_sub(*revision) {
-        _ if !copy.is_member => " (not a member)".to_owned(),
+        _ if !copy.is_member => " (detached)".to_owned(),
         0 => String::new(),
         lag => format!(" ({lag} behind)"),
     };

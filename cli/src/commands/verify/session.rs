@@ -122,7 +122,7 @@ impl Session<'_> {
         for name in self.workloads.iter().flat_map(Workload::groups) {
             let request = wire::DescribeGroupRequest { name: name.clone(), local: false };
             let group = self.context.admin.call(request, rpc::DESCRIBE_GROUP).await?;
-            // The topic has one broker group. If that one reports progress, the others do not matter.
+            // The topic has one broker group. If it reports progress, the others do not matter.
             if group.progress.is_empty() {
                 Failure::check_complete(&group.missing_broker_groups)?;
             }
