@@ -269,7 +269,7 @@ pub enum RegisterError {
     #[error(
         "this broker group is already running elsewhere, led by {leader}, so one of the two \
          uses a copy of the data; stop the unwanted broker group, and the other gets the \
-         routes within seconds"
+         routes within seconds; after an address change, just wait"
     )]
     DuplicateGroup {
         /// The leader of the registered group.

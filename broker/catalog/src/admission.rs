@@ -166,7 +166,8 @@ async fn find_applicant(node: &Node, name: &str) -> Result<Report> {
             }
             [] => format!(
                 "no broker group {name} is waiting to be admitted; unless it is already a member, \
-                 start it with this cluster's `cluster` and `name_servers` settings"
+                 start it with this cluster's `cluster` and `name_servers` settings; after a restore \
+                 of the whole cluster, wait 30 s for the name servers to accept the new owner"
             ),
             _ => format!("several broker groups are called {name}; stop all but one"),
         };

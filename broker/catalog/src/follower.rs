@@ -25,6 +25,8 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time after which a round tries no further relay. A running fetch is not interrupted.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which a cluster keeps its name after its last heartbeat (rule 3).
+const CLUSTER_NAME_TTL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which a new leader tries to fetch before retention follows the local copy (rule 6).
 const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,12 +91,13 @@ async fn run_rounds(node: &Node, term: u64) {
     let shared = shared(node);
     let mut requested = shared.requested_round.subscribe();
     let mut succeeded_at = Instant::now();
+    let mut members_seen_at = None;
 
     resume_adding_queues(node).await;
     loop {
         let number = *requested.borrow_and_update();
         let rejection = apply_to_other_cluster(node).await;
-        let error = round(node).await.err();
+        let error = round(node, &mut members_seen_at).await.err();
         if error.is_none() {
             succeeded_at = Instant::now();
             // Only a name server can tell an owner that a promotion has replaced it.
@@ -131,10 +134,10 @@ async fn resume_adding_queues(node: &Node) {
 }
 
 /// Makes the local copy current. Succeeds only if the broker group is then a member.
-async fn round(node: &Node) -> Result<()> {
+async fn round(node: &Node, members_seen_at: &mut Option<Instant>) -> Result<()> {
     if node.is_duplicate() {
-        let text =
-            "a name server lists this broker group at other addresses; stop the unwanted copy";
+        let text = "a name server lists this broker group at other addresses; after an address \
+                    change, wait a few seconds, and otherwise stop the unwanted copy";
         return Err(CatalogError::Unavailable(text.to_owned()));
     }
     let listing = node.refresh_listing().await;
@@ -142,7 +145,12 @@ async fn round(node: &Node) -> Result<()> {
     if own.state() == wire::CatalogState::Member {
         return follow(node, &own, listing).await;
     }
-    match rules::entry(&node.config, &own, &node.catalog(), listing.as_ref())? {
+    if listing.iter().flat_map(|listing| &listing.broker_groups).any(|other| other.name != own.name)
+    {
+        *members_seen_at = Some(Instant::now());
+    }
+    let saw_members = members_seen_at.is_some_and(|at| at.elapsed() < CLUSTER_NAME_TTL);
+    match rules::entry(&node.config, &own, &node.catalog(), listing.as_ref(), saw_members)? {
         Entry::Found => Writer::acquire_at(node, own.version()).await?.found_cluster().await,
         Entry::Apply(owner_id) => match fetch(node, owner_id).await {
             _ if node.is_in_cluster() => Ok(()),

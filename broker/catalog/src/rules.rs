@@ -92,12 +92,14 @@ pub(crate) enum Entry {
 }
 
 /// Decides what a broker group does that is not a member (rules 2 and 5). `listing` is `None` if no name
-/// server responds. The error states what the broker group waits for.
+/// server responds. `saw_members` is whether one has recently listed another broker group, which a
+/// restarted name server has forgotten. The error states what the broker group waits for.
 pub(crate) fn entry(
     config: &Config,
     own: &Report,
     catalog: &wire::CatalogHeader,
     listing: Option<&wire::ListClusterResponse>,
+    saw_members: bool,
 ) -> Result<Entry> {
     let name = shell_quote(&own.name);
     let wait = |reason: String| {
@@ -120,7 +122,7 @@ pub(crate) fn entry(
         Ok(Entry::Apply(owner.broker_group_id))
     } else if own.state() == CatalogState::Detached {
         Err(detached(own))
-    } else if !running.is_empty() || own.is_partial {
+    } else if !running.is_empty() || saw_members || own.is_partial {
         wait("the catalog owner is not running; start it, or if it is lost, run `raftmq catalog promote` for a member".to_owned())
     } else if is_standalone || config.founder == own.name {
         Ok(Entry::Found)
@@ -173,7 +175,8 @@ pub(crate) fn check_join(
         ),
         _ if applicant.version().cluster_id == catalog.version().cluster_id => format!(
             "it is detached, because it was restored, recovered or forgotten, or has changes that a \
-             promotion has discarded; preview its admission with `raftmq catalog admit {name}`"
+             promotion has discarded; preview its admission with `raftmq catalog admit {name}`, or \
+             stop its nodes if it was drained"
         ),
         _ => format!(
             "its data belongs to another cluster; preview its admission with `raftmq catalog admit \

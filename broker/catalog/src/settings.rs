@@ -50,7 +50,10 @@ pub(crate) fn ignored(config: &Config, catalog: &wire::CatalogHeader) -> Vec<Str
         let value = cluster_setting_text(&effective, key).unwrap_or_default();
         let set = format!("raftmq config set {key} {}", shell_quote(&stated));
         let (cause, command) = if cluster_setting_text(&catalog.pinned(), key).is_some() {
-            ("it is pinned".to_owned(), format!("raftmq config unset {key}"))
+            let base =
+                catalog.base_settings.as_ref().and_then(|base| cluster_setting_text(base, key));
+            let unset = format!("raftmq config unset {key}");
+            ("it is pinned".to_owned(), if base.as_ref() == Some(&stated) { unset } else { set })
         } else if key == REQUIRE_AUTH {
             ("only the owner's configuration enables it, and none disables it".to_owned(), set)
         } else {
@@ -146,6 +149,7 @@ mod tests {
             ("broker-a", Some(1), Some(5), "5h", Source::Pinned, Some("config unset retention")),
             ("broker-a", Some(5), Some(5), "5h", Source::Pinned, None),
             ("broker-b", Some(1), None, "24h", Source::Catalog, Some("config set retention 1h")),
+            ("broker-b", Some(1), Some(5), "5h", Source::Pinned, Some("config set retention 1h")),
             ("broker-b", None, None, "24h", Source::Catalog, None),
         ] {
             let config = config(owner, stated);

@@ -268,9 +268,9 @@ fn list_text(nodes: &[NodeSettings]) -> String {
     let rows: Vec<_> = rows.into_values().collect();
     let table = Table::new(&rows)
         .column("SETTING", |(setting, _)| &setting.key)
-        .column("NODES", |(_, nodes)| nodes.join(","))
         .column("VALUE", |(setting, _)| &setting.value)
         .column("FROM", |(setting, _)| source_name(setting.source()))
+        .column("NODES", |(_, nodes)| nodes.join(","))
         .column("AFTER A RESTART", |(setting, _)| setting.after_restart.as_deref().unwrap_or(""));
     match output::lines(problems) {
         problems if problems.is_empty() => table.to_string(),
@@ -297,10 +297,10 @@ mod tests {
         };
         let text = list_text(&[node(1, "async"), node(2, "sync"), node(3, "async")]);
         let expected = [
-            "SETTING  NODES  VALUE  FROM  AFTER A RESTART",
-            "flush    1,3    async  file  sync",
-            "flush    2      sync   file  sync",
-            "group    1,2,3  a      file",
+            "SETTING  VALUE  FROM  NODES  AFTER A RESTART",
+            "flush    async  file  1,3    sync",
+            "flush    sync   file  2      sync",
+            "group    a      file  1,2,3",
         ];
         assert_eq!(text.lines().collect::<Vec<_>>(), expected);
     }

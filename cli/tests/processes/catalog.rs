@@ -311,8 +311,8 @@ fn settings_apply_to_all_broker_groups_and_survive_restarts() {
     wait_for_topic(a, "fresh");
     let shown = printed(b, "config show");
     for setting in [
-        "auto_create_topics 1 true config set",
-        "retention_size 1 0 catalog",
+        "auto_create_topics true config set",
+        "retention_size 0 catalog",
         "node 1 configures amqp_plaintext_passwords = true, which is ignored",
     ] {
         assert!(shown.contains(setting), "{shown}");
@@ -558,13 +558,13 @@ fn edited_configuration_of_the_founder_applies_unless_the_setting_is_pinned() {
     };
     a.options.push("--retention=2h".to_owned());
     restart(a);
-    shows(a, " retention 1 2h flag");
-    shows(b, " retention 1 2h catalog");
+    shows(a, " retention 2h flag");
+    shows(b, " retention 2h catalog");
     b.ok("config set retention 5h");
     wait_for_warning(a, "raftmq config unset retention");
     assert_fails(b, "config unset retention", 6, "--execute");
     b.ok("config unset retention --execute");
-    shows(a, " retention 1 2h flag");
+    shows(a, " retention 2h flag");
 }
 
 #[test]

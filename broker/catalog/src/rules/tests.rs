@@ -148,9 +148,15 @@ fn only_the_founder_or_a_restored_only_member_founds_a_cluster() {
             cluster_id: CLUSTER,
             ..Default::default()
         });
-        assert_outcome(&entry(&config, &report(id, state, copy), copy, listing.as_ref()), expected);
+        assert_outcome(
+            &entry(&config, &report(id, state, copy), copy, listing.as_ref(), false),
+            expected,
+        );
     }
-    let without_name_servers = entry(&Config::default(), &report(B, New, &none), &none, None);
+    let forgetful = entry(&config, &report(A, New, &none), &none, Some(&Default::default()), true);
+    assert_outcome(&forgetful, "owner is not running");
+    let without_name_servers =
+        entry(&Config::default(), &report(B, New, &none), &none, None, false);
     assert_eq!(without_name_servers, Ok(Entry::Found));
 }
 

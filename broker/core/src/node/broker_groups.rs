@@ -180,6 +180,11 @@ impl Node {
                 let text = "with require_auth, communication between broker groups requires tls_ca";
                 return Err(Status::failed_precondition(text));
             }
+            if !self.is_in_cluster() {
+                return Err(Status::unavailable(
+                    "this node cannot ask it, because its own broker group is not a member",
+                ));
+            }
             let address = &other.route.leader_peer_address;
             let channel = self.peers.leader_channel(&other.route).filter(|_| !address.is_empty());
             let channel =
