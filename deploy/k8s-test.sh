@@ -96,7 +96,7 @@ YAML
     # A pod is ready before its broker group has joined the cluster.
     await "broker-a has joined" has_joined broker-a
     await "broker-b has joined" has_joined broker-b
-    raftmq topic create early --type fifo --broker-group broker-a > /dev/null
+    raftmq topic create early --type fifo --broker-groups broker-a > /dev/null
     raftmq group create late > /dev/null
     await "a message is stored" raftmq message send early "sent before the backup" --message-group one
     k create job backup --from cronjob/raftmq-backup > /dev/null

@@ -47,6 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.type_attribute(".raftmq.v1.ClaimId", "#[derive(PartialOrd, Ord)]");
     // Raft compares members, but prost derives no `Eq` for a message that has a list of messages.
     config.type_attribute(".raftmq.v1.MemberNode", "#[derive(Eq, Hash)]");
+    config.type_attribute(".raftmq.v1.OutboxStream", "#[derive(PartialOrd, Ord)]");
     config.bytes(["."]);
     config.service_generator(Box::new(UsedServices));
     config.compile_fds(descriptors)?;

@@ -4,10 +4,6 @@
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"
 
-two_broker_groups() {
-    SECOND_BROKER_GROUP=1 cargo_workspace test --test clients classic-
-}
-
 scripts/setup.sh test
 step "building the client drivers" "5 min the first time, then seconds" build_client_drivers
 step "building the broker" "10 min the first time, then under 2 min" build_debug
@@ -15,5 +11,4 @@ step "building the broker" "10 min the first time, then under 2 min" build_debug
 # The run stops at the first test binary that fails, so that the errors are at the end of the output.
 step "running the client tests" "5 min" cargo_workspace test --test clients --test sign_in --test examples -- --skip jms::
 step "running the AMQP clients" "2 min" cargo_workspace test --test clients -- --test-threads 2 jms::
-step "running the remoting clients against two broker groups" "2 min" two_broker_groups
 echo "make compat passed in $SECONDS s"

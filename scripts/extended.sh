@@ -89,6 +89,13 @@ run_shard() {
         # The copies of the backlog are too large to keep after a successful run.
         rm -rf "$CARGO_TARGET_DIR"/chaos/drills/move-*/{source,target}-[1-3]
         ;;
+    broker-groups) ## the client scenarios of `make compat`, including JMS, while their topics move between three broker groups
+        build_client_drivers
+        build_release
+        MOVE_TOPICS=1 cargo_workspace test --test clients -- --skip jms::
+        # The two skipped tests need their own kinds of cluster.
+        MOVE_TOPICS=1 cargo_workspace test --test clients -- --test-threads 1 --skip jms::broker_groups --skip jms::security jms::
+        ;;
     jms) ## the JORAM conformance tests; transacted JMS consumers move messages between queues while nodes are killed
         scripts/setup.sh java
         build_debug

@@ -21,6 +21,7 @@ quick)
     "${sim[@]}" run --seeds 1..2 --plan catalog
     "${sim[@]}" run --seeds 1..2 --plan moves
     "${sim[@]}" run --seeds 1..2 --plan transactions
+    "${sim[@]}" run --seeds 1..2 --plan outbox
     "${sim[@]}" run --seeds 1..2 --plan gray
     "${sim[@]}" run --seeds 1 --plan latency
     ;;

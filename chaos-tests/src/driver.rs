@@ -212,6 +212,31 @@ struct Output {
     /// The running producers and consumers, and whether each must be polled for messages.
     running: HashMap<String, bool>,
     has_exited: bool,
+    /// If present, the duplicates that it finds are not recorded.
+    route_duplicates: Option<RouteDuplicates>,
+}
+
+/// Finds the deliveries that remoting consumers repeat because a queue has moved. A repetition
+/// under the broker group of the first delivery is not among them.
+#[derive(Default)]
+pub struct RouteDuplicates {
+    first_broker_groups: HashMap<String, String>,
+}
+
+impl RouteDuplicates {
+    /// Returns whether the first event with the same `fields` came from another broker group.
+    pub fn is_duplicate(&mut self, event: &Value, fields: &[&str]) -> bool {
+        let Some((broker_group, _)) = split_broker_group(&event["queue"]) else { return false };
+        let key: Value = fields.iter().map(|field| event[*field].clone()).collect();
+        let first = self.first_broker_groups.entry(key.to_string());
+        first.or_insert_with(|| broker_group.to_owned()).as_str() != broker_group
+    }
+}
+
+/// Splits the name of a remoting broker or queue, such as `broker-a.1-0`, into its broker group and
+/// the part that a move keeps.
+pub fn split_broker_group(name: &Value) -> Option<(&str, &str)> {
+    name.as_str()?.split_once('.')
 }
 
 impl Output {
@@ -266,6 +291,12 @@ impl Driver {
             name_server,
             error_log,
         })
+    }
+
+    /// Omits the events that a remoting consumer repeats after a route change.
+    pub fn ignore_route_duplicates(&self) {
+        self.output.lock().route_duplicates =
+            self.client.is_remoting().then(RouteDuplicates::default);
     }
 
     /// Executes a command on the client `id` and returns the response. `params` holds the command's
@@ -498,6 +529,11 @@ fn read_output(stdout: ChildStdout, output: &Mutex<Output>) {
                 let _ = sender.send(line);
             }
         } else if let Some(id) = line["id"].as_str().map(str::to_owned) {
+            let fields = ["id", "message_id", "offset", "attempt"];
+            let duplicates = output.route_duplicates.as_mut();
+            if duplicates.is_some_and(|duplicates| duplicates.is_duplicate(&line, &fields)) {
+                continue;
+            }
             output.record_event(&id, line);
         }
     }

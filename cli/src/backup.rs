@@ -5,6 +5,7 @@
 //! manifest is written, and is never modified afterwards.
 //!
 //! - `create` copies a snapshot and the log from a running node.
+//! - `passes` repeats that for all broker groups, until the copies form a complete `set`.
 //! - `restore` selects the snapshot and the log parts for a point in time, and `recovery` merges
 //!   them into the data directory of a new single-node broker group.
 //! - `prune` deletes old backups, and `lock` keeps it from running during a backup.
@@ -14,17 +15,20 @@ mod create;
 mod lock;
 pub mod manifest;
 mod meter;
+mod passes;
 mod prune;
 pub mod recovery;
 mod restore;
+mod set;
 mod store;
 
 use raftmq_raft_store::offline::{Recovery, Target};
 
-pub(crate) use self::create::create;
 pub use self::meter::TransferMeter;
+pub(crate) use self::passes::create;
 pub use self::prune::{KeepRules, PrunePlan};
 pub use self::restore::RestorePlan;
+pub use self::set::BackupSet;
 pub use self::store::BackupStore;
 use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;

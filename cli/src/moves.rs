@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use futures::future::join_all;
 use raftmq_client::{Admin, AdminError};
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, ListMovesRequest, ListMovesResponse, ListTopicsRequest, MovePhase,
     MovePlan, TopicMove,
@@ -62,7 +63,7 @@ pub fn plan_text(plan: &MovePlan) -> String {
         })
         .column("TO", |planned| &planned.target)
         .column(">SIZE", |planned| output::bytes(planned.bytes))
-        .text_or("no move is planned (a rebalance skips pinned topics)\n");
+        .text_or("no move is planned (a rebalance skips pinned and spread topics)\n");
     text += &output::lines(omitted_text(plan.move_count, plan.moves.len()));
     if !plan.loads.is_empty() {
         let rate = |bytes: u64| format!("{}/s", output::bytes(bytes));
@@ -74,6 +75,13 @@ pub fn plan_text(plan: &MovePlan) -> String {
             .column(">TRAFFIC AFTER", |load| rate(load.planned_bytes_per_second));
         text += &format!("\n{loads}");
     }
+    text += &output::lines(plan.hot_topics.iter().map(|topic| {
+        format!(
+            "note: topic {topic} exceeds one broker group's share of the traffic; if that broker \
+             group is overloaded, spread the topic with `raftmq topic move {} --to NAME,NAME`",
+            shell_quote(topic)
+        )
+    }));
     text += &output::lines(warnings(&plan.moves));
     text + &confirm::missing_text(&plan.missing_broker_groups)
 }
@@ -96,11 +104,9 @@ pub fn warnings(moves: &[TopicMove]) -> Vec<String> {
         ));
     }
     if moves.iter().any(|planned| !planned.source.is_empty()) {
-        let note = "note: broadcasting remoting consumers keep their offsets locally, and treat \
-                    moved queues as new queues, so they can repeat or skip messages";
-        lines.push(note.to_owned());
-        let note = "note: a JMS transaction or CommitTransaction needs all of its topics in one \
-                    broker group, and is rolled back while they are apart";
+        let note = "note: broadcasting remoting consumers have no offsets for moved queues; for 24 \
+                    hours, they start at the oldest message and receive duplicates, and later they \
+                    can skip their backlog";
         lines.push(note.to_owned());
     }
     lines

@@ -105,7 +105,11 @@ impl<'a> GroupTopic<'a> {
         Placement { is_unreachable: !self.is_live, ..Placement::new(self.route, self.topic) }
     }
 
-    /// Returns whether the topic is FIFO or compacted, so that only one group stores it.
+    fn can_be_spread(self) -> bool {
+        route::can_be_spread(&self.topic.message_types, self.topic.compacted)
+    }
+
+    /// Returns whether the topic is FIFO or compacted.
     fn is_ordered(self) -> bool {
         route::is_ordered(&self.topic.message_types, self.topic.compacted)
     }
@@ -515,16 +519,16 @@ impl RouteTable {
         if placements.is_empty() { Err(self.no_route(topic, now)) } else { Ok(placements) }
     }
 
-    /// Returns the placements of a topic that a live group has. Unless the topic is ordered and
-    /// thus in only one group, they include the unreachable groups of the same cluster.
+    /// Returns the placements of a topic that a live group has. If the topic can be spread,
+    /// they include the unreachable groups of the same cluster.
     fn existing_placements(&self, topic: &str, now: Instant) -> Vec<Placement<'_>> {
         let mut groups = self.routed_groups(topic, now);
         let first = groups.iter().copied().min_by_key(|listed| listed.route.broker_group.as_str());
-        if let Some(first) = first.filter(|first| !first.is_ordered()) {
+        if let Some(first) = first.filter(|first| first.can_be_spread()) {
             groups.extend(self.unreachable_with_topic(topic, now).into_iter().filter(|listed| {
                 listed.route.cluster == first.route.cluster
                     && listed.topic.id == first.topic.id
-                    && !listed.is_ordered()
+                    && listed.can_be_spread()
             }));
         }
         let mut placements: Vec<_> = groups.into_iter().map(GroupTopic::placement).collect();
@@ -719,7 +723,7 @@ impl RouteTable {
 
     /// Returns the live groups that the route of `topic` lists.
     ///
-    /// The source and the target of a move briefly both register an ordered topic. Listing both
+    /// The source and the target of a move briefly both register an ordered or lite topic. Listing both
     /// would double its queues, so a queue selector would reorder messages. The route lists the
     /// group that registered the topic last. After a restart of the name server, that may be the
     /// source, which forwards requests to the target.
@@ -728,7 +732,7 @@ impl RouteTable {
         let mut clusters = BTreeSet::new();
         groups.reverse();
         groups.retain(|listed| {
-            !listed.is_ordered() || clusters.insert(listed.route.catalog().cluster_id)
+            listed.can_be_spread() || clusters.insert(listed.route.catalog().cluster_id)
         });
         groups
     }

@@ -126,8 +126,29 @@ impl CatalogEntry {
         placed.chain(self.moves().iter().map(|planned| planned.target_member_id)).collect()
     }
 
-    /// Adds a member to the placement of a topic.
+    /// Returns the member for each slot of a topic. The slots of a lost member fall to the others.
+    pub fn slots(&self) -> Vec<u64> {
+        let stored = self.topic().map(|topic| &topic.slots).filter(|slots| !slots.is_empty());
+        let pairs = stored.unwrap_or(&self.placement).iter().zip(self.placement.iter().cycle());
+        pairs
+            .map(
+                |(&member_id, &other)| if self.is_placed_in(member_id) { member_id } else { other },
+            )
+            .collect()
+    }
+
+    /// Gives the place and the slots of `source` in a topic to `target`.
+    pub fn replace_member(&mut self, source: u64, target: u64) {
+        self.place_in(target);
+        self.placement.retain(|placed| *placed != source);
+        for slot in self.topic_mut().slots.iter_mut().filter(|slot| **slot == source) {
+            *slot = target;
+        }
+    }
+
+    /// Adds a member to the placement of a topic. It gets no slot, so message groups stay in order.
     pub fn place_in(&mut self, member_id: u64) {
+        self.topic_mut().slots = self.slots();
         if let Err(position) = self.placement.binary_search(&member_id) {
             self.placement.insert(position, member_id);
         }
@@ -138,16 +159,25 @@ impl CatalogEntry {
     /// is deleted.
     pub fn without_member(&self, member_id: u64) -> Self {
         let mut entry = self.clone();
-        entry.placement.retain(|placed| *placed != member_id);
+        if self.is_placed_in(member_id) {
+            entry.topic_mut().slots = self.slots();
+        }
         if let Some(running) =
             self.moves().first().filter(|first| first.source_member_id == member_id)
         {
-            entry.place_in(running.target_member_id);
+            entry.replace_member(member_id, running.target_member_id);
         }
+        entry.placement.retain(|placed| *placed != member_id);
         entry.topic_mut().moves.retain(|planned| {
             planned.source_member_id != member_id && planned.target_member_id != member_id
         });
         if entry.placement.is_empty() { self.deleted() } else { entry }
+    }
+
+    /// Returns whether the entry is a topic that may have several broker groups.
+    pub fn can_be_spread(&self) -> bool {
+        self.topic()
+            .is_some_and(|topic| !topic.is_jms_destination && topic.settings().can_be_spread())
     }
 
     /// Returns the unfinished moves of a topic. Only the first one runs.

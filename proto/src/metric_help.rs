@@ -143,6 +143,14 @@ pub const ALL: &[(&str, &str)] = &[
     ("raftmq_raft_snapshot_index", "Index of the last log entry that the newest snapshot covers."),
     ("raftmq_raft_term", "Current Raft term of this node."),
     ("raftmq_raft_voters", "Voting members of the broker group."),
+    (
+        "raftmq_outbox_bytes",
+        "Size of the transactional sends that are kept for other broker groups.",
+    ),
+    (
+        "raftmq_outbox_discarded_messages_total",
+        "Transactional sends whose topic was deleted after the commit.",
+    ),
     ("raftmq_recalled_total", "Delayed messages recalled before their due time."),
     ("raftmq_deduplicated_messages_total", "Messages that were sent again and deduplicated."),
     (

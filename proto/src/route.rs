@@ -108,11 +108,14 @@ pub fn missing_name_servers(headers: &MetadataMap) -> Vec<String> {
 }
 
 /// Returns whether a topic is ordered, that is, FIFO-only or compacted.
-///
-/// An ordered topic exists in only one broker group. Otherwise its message groups and keys would
-/// move to other queues whenever a broker group is added or drained (emptied for removal).
 pub fn is_ordered(message_types: &[i32], compacted: bool) -> bool {
     compacted || message_types == [i32::from(MessageType::Fifo)]
+}
+
+/// Returns whether a topic of this type may have several broker groups. The order of a message
+/// group, key or lite topic would not survive a change of those broker groups.
+pub fn can_be_spread(message_types: &[i32], compacted: bool) -> bool {
+    !is_ordered(message_types, compacted) && !message_types.contains(&MessageType::Lite.into())
 }
 
 /// Returns the route entry that a topic will have once it is created automatically on first use.

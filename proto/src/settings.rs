@@ -74,7 +74,12 @@ impl TopicSettings {
         self.merged(&Self::default())
     }
 
-    /// Returns whether the topic is stored in only one broker group; see [`route::is_ordered`].
+    /// Returns whether the topic's type allows several broker groups.
+    pub fn can_be_spread(&self) -> bool {
+        route::can_be_spread(&self.message_types, self.compacted())
+    }
+
+    /// Returns whether the topic is FIFO-only or compacted.
     pub fn is_ordered(&self) -> bool {
         route::is_ordered(&self.message_types, self.compacted())
     }

@@ -27,6 +27,10 @@ pub enum Problem {
     IgnoredSettings,
     /// Retention keeps the consumed messages of topics whose other broker groups do not respond.
     HeldTopics,
+    /// The leader cannot forward the sends of committed transactions to their topic.
+    Outbox,
+    /// The leader has recently rejected a transaction that received from several broker groups.
+    SplitTransaction,
     /// A write is blocked because the disk is full.
     DiskFull,
     /// The log of this node conflicts with the log of a peer.
@@ -62,6 +66,8 @@ impl fmt::Display for Problem {
             Self::Quarantine => formatter.write_str("quarantine"),
             Self::IgnoredSettings => formatter.write_str("settings"),
             Self::HeldTopics => formatter.write_str("held topics"),
+            Self::Outbox => formatter.write_str("outbox"),
+            Self::SplitTransaction => formatter.write_str("transactions"),
             Self::DiskFull => formatter.write_str("disk"),
             Self::SpaceHolders => formatter.write_str("space"),
             Self::ConflictingHistory => formatter.write_str("history"),

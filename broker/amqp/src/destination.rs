@@ -186,7 +186,7 @@ async fn create_group(node: &Node, name: &str, binding: wire::Binding) -> Result
     .await
 }
 
-/// Creates a topic in the home broker group. It is pinned, since a rebalance would break transactions.
+/// Creates a topic in the home broker group, because a transaction receives from one broker group.
 async fn create_topic(node: &Node, name: &str, is_queue: bool) -> Result<(), Status> {
     // The retention of a queue waits for its consumer group even before the first consumer attaches.
     let consumers = Vec::from_iter(is_queue.then(|| names::queue_group(name)));
@@ -197,8 +197,8 @@ async fn create_topic(node: &Node, name: &str, is_queue: bool) -> Result<(), Sta
         queue_count: 1,
         settings: Some(topic_settings(is_queue)),
         consumers,
-        is_pinned: true,
-        moves: Vec::new(),
+        is_jms_destination: true,
+        ..Default::default()
     };
     let mut entry = raftmq_catalog::new_entry(node, name, Definition::Topic(topic));
     entry.placement = Vec::from_iter(node.catalog().home().map(|member| member.member_id));

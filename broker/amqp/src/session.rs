@@ -12,11 +12,10 @@ use futures::future::try_join_all;
 use raftmq_core::log::Record;
 use raftmq_core::produce::{SendMessages, SendOptions};
 use raftmq_core::request::BrokerRequest;
-use raftmq_core::service::{BrokerGroupId, Placement};
+use raftmq_core::service::BrokerGroupId;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::QueueId;
 use raftmq_proto::raftmq::MessageType;
-use raftmq_state::command::message_group_hash;
 use raftmq_transport::RequestPermit;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::task::TaskTracker;
@@ -97,21 +96,9 @@ impl Session {
     }
 }
 
-/// A send with one message, and the broker group that stores it outside a transaction.
-struct Routed {
-    send: SendMessages,
-    broker_group: BrokerGroupId,
-    /// Whether the message group has selected one of several broker groups, which a transaction must use too.
-    is_ordered: bool,
-    /// The number that has selected the broker group.
-    key: u32,
-}
-
 /// The messages for one topic in one broker group.
 struct Batch {
     send: SendMessages,
-    /// The `Routed::key` of the first message.
-    key: u32,
     transfers: Vec<(IncomingDelivery, RequestPermit, Ticket)>,
 }
 
@@ -282,24 +269,26 @@ impl Worker {
         ticket: Ticket,
     ) -> Result<(), Error> {
         let Transfer { delivery, transaction, payload, permit } = transfer;
-        let Routed { mut send, broker_group, is_ordered, key } =
-            self.to_send(link, &payload).await?;
+        let mut send = self.to_send(link, &payload).await?;
         permit.add(send.decoded_bytes());
         if let Some(id) = transaction {
-            self.transactions.get_mut(&id).ok_or_else(unknown_transaction)?.add_send(
-                send,
-                is_ordered.then_some(broker_group),
-                permit,
-            )?;
+            self.transactions
+                .get_mut(&id)
+                .ok_or_else(unknown_transaction)?
+                .add_send(send, permit)?;
             self.respond(delivery, Ok(()));
             return Ok(());
         }
+        let broker_group = self.client.service.broker_group_for(
+            &self.client.address,
+            &send.topic,
+            send.routing_key(),
+        );
         let messages = std::mem::take(&mut send.messages);
-        let batch = self.batches.entry((broker_group, send.topic.clone())).or_insert(Batch {
-            send,
-            key,
-            transfers: Vec::new(),
-        });
+        let batch = self
+            .batches
+            .entry((broker_group, send.topic.clone()))
+            .or_insert(Batch { send, transfers: Vec::new() });
         batch.send.messages.extend(messages);
         self.batch_bytes += permit.bytes();
         batch.transfers.push((delivery, permit, ticket));
@@ -307,7 +296,7 @@ impl Worker {
     }
 
     /// Converts and checks one message, so that an invalid message does not fail its batch.
-    async fn to_send(&self, link: LinkId, payload: &Bytes) -> Result<Routed, Error> {
+    async fn to_send(&self, link: LinkId, payload: &Bytes) -> Result<SendMessages, Error> {
         let client = &self.client;
         let sender = Sender {
             origin_hash: client.origin_hash,
@@ -328,12 +317,6 @@ impl Worker {
         message.topic.clone_from(&target.name);
         message.priority =
             (placement.message_type == Some(MessageType::Priority)).then_some(priority.into());
-        let key = match message_group_hash(message.message_group.as_deref()) {
-            0 => self.affinity,
-            hash => (hash >> 32) as u32,
-        };
-        let broker_group = select(&placement, key);
-        let is_ordered = message.message_group.is_some() && placement.current.len() > 1;
         let queue_id = QueueId(self.affinity >> 22);
         let mut send =
             SendMessages::new(target.name.clone(), vec![Record::new(message)], Some(queue_id));
@@ -343,40 +326,21 @@ impl Worker {
             ..Default::default()
         };
         client.service.validate(&send)?;
-        Ok(Routed { send, broker_group, is_ordered, key })
+        Ok(send)
     }
 
     async fn flush(&mut self) -> Result<(), Error> {
         self.batch_bytes = 0;
         let batches = std::mem::take(&mut self.batches);
-        let sends: Vec<_> = batches
-            .into_iter()
-            .map(|((broker_group, _), batch)| store(&self.client, broker_group, batch))
-            .collect();
+        let sends: Vec<_> = batches.into_values().map(|batch| store(&self.client, batch)).collect();
         try_join_all(sends).await.map(drop)
     }
 }
 
-fn select(placement: &Placement, key: u32) -> BrokerGroupId {
-    placement.current[key as usize % placement.current.len()]
-}
-
-/// Returns `selected`, or selects again if it has left the cluster. A restored broker group has a new ID.
-fn reselect(client: &Client, selected: BrokerGroupId, topic: &str, key: u32) -> BrokerGroupId {
-    let successor = client.service.successor(selected, topic);
-    if successor == selected {
-        return selected;
-    }
-    client.service.placement(topic).map_or(successor, |placement| select(&placement, key))
-}
-
-async fn store(client: &Client, broker_group: BrokerGroupId, batch: Batch) -> Result<(), Error> {
+async fn store(client: &Client, batch: Batch) -> Result<(), Error> {
     let send = &batch.send;
-    let key = batch.key;
-    let call = || {
-        let broker_group = reselect(client, broker_group, &send.topic, key);
-        async move { client.service.call_in(broker_group, &client.context(SEND), send).await.map(drop) }.boxed()
-    };
+    let call =
+        || async move { client.service.send(&client.context(SEND), send).await.map(drop) }.boxed();
     let outcome = client.retry("send_message", &call).await;
     if outcome.as_ref().is_err_and(|error| error.condition == Condition::ConnectionForced) {
         return outcome;

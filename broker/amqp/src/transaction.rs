@@ -17,7 +17,6 @@ use raftmq_core::commit::{self, Commit};
 use raftmq_core::consume::{Ack, Settlement};
 use raftmq_core::produce::SendMessages;
 use raftmq_core::request::{RequestError, RequestName};
-use raftmq_core::service::BrokerGroupId;
 use raftmq_transport::RequestPermit;
 use tokio::time::{Instant, sleep};
 
@@ -40,8 +39,6 @@ struct Input {
 pub(crate) struct Transaction {
     pub(crate) coordinator: LinkId,
     sends: BTreeMap<String, SendMessages>,
-    /// The entries of [`Commit::ordered_in`].
-    ordered_in: BTreeMap<BrokerGroupId, String>,
     settled: Vec<Settled>,
     inputs: BTreeMap<LinkId, Input>,
     /// Whether the transaction has consumed a recalled message.
@@ -58,7 +55,6 @@ impl Transaction {
         Self {
             coordinator,
             sends: BTreeMap::new(),
-            ordered_in: BTreeMap::new(),
             settled: Vec::new(),
             inputs: BTreeMap::new(),
             has_recalled: false,
@@ -68,19 +64,15 @@ impl Transaction {
         }
     }
 
-    /// Adds a send with one message. With `ordered_in`, only that broker group may store it.
+    /// Adds a send with one message.
     pub(crate) fn add_send(
         &mut self,
         send: SendMessages,
-        ordered_in: Option<BrokerGroupId>,
         permit: RequestPermit,
     ) -> Result<(), Error> {
         self.bytes += send.messages[0].bytes().len();
         self.check(1)?;
         self.permits.push(permit);
-        if let Some(broker_group) = ordered_in {
-            self.ordered_in.entry(broker_group).or_insert_with(|| send.topic.clone());
-        }
         match self.sends.get_mut(&send.topic) {
             Some(earlier) => earlier.messages.extend(send.messages),
             None => drop(self.sends.insert(send.topic.clone(), send)),
@@ -178,7 +170,6 @@ impl Transaction {
             id: String::new(),
             sends: std::mem::take(&mut self.sends).into_values().collect(),
             acks: acks.collect(),
-            ordered_in: self.ordered_in.iter().map(|(id, topic)| (id.0, topic.clone())).collect(),
         }
     }
 
@@ -225,10 +216,10 @@ async fn execute(client: &Client, mut commit: Commit) -> Result<Result<(), Reque
             {
                 sleep(RETRY_INTERVAL).await
             }
-            // This node has stored the receipt handles, so only their broker group can be wrong.
+            // This node has stored the receipt handles, so only a move or a restore invalidates them.
             Err(RequestError::ForeignReceipt) => {
-                let text = "the transaction has received from another broker group than the one that \
-                            commits it; place its topics in one broker group with `raftmq topic move`";
+                let text =
+                    "a topic of the transaction was moved or restored; repeat the transaction";
                 return Ok(Err(RequestError::Misplaced(text.to_owned())));
             }
             outcome => return Ok(outcome),

@@ -175,15 +175,13 @@ async fn find_applicant(node: &Node, name: &str) -> Result<Report> {
     }
 }
 
-/// Adds a new member to the placement of each unordered topic that it stores, as a forgotten broker
-/// group does. Returns the names of these topics.
+/// Adds a new member to the placement of each topic that it stores, as a forgotten broker group
+/// does, if the topic can be spread. Returns the names of these topics.
 fn adopt(items: &[Item], entries: &mut [Arc<wire::CatalogEntry>]) -> Vec<String> {
     let stored: BTreeMap<_, _> = items.iter().map(|item| (item.id, &item.name)).collect();
     let mut adopted = Vec::new();
     for entry in entries {
-        if entry.topic().is_some_and(|topic| !topic.settings().is_ordered())
-            && stored.get(&entry.id) == Some(&&entry.name)
-        {
+        if entry.can_be_spread() && stored.get(&entry.id) == Some(&&entry.name) {
             Arc::make_mut(entry).place_in(NEW_MEMBER_ID);
             adopted.push(entry.name.clone());
         }

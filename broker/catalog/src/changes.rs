@@ -34,20 +34,10 @@ const ATTEMPTS_MAX: usize = 16;
 type Edit<'a> =
     &'a (dyn Fn(Option<&wire::CatalogEntry>) -> Result<wire::CatalogEntry, Status> + Sync);
 
-/// Returns the entry of a new item. A topic is placed in the least loaded broker groups.
+/// Returns the entry of a new item. A topic is placed in the least loaded broker group.
 pub fn new_entry(node: &Node, name: &str, definition: Definition) -> wire::CatalogEntry {
-    placed_entry(node, name, definition, false)
-}
-
-/// Implements [`new_entry`]. See [`placement::choose`] for `includes_local`.
-fn placed_entry(
-    node: &Node,
-    name: &str,
-    definition: Definition,
-    includes_local: bool,
-) -> wire::CatalogEntry {
     let placement = match &definition {
-        Definition::Topic(topic) => placement::choose(node, topic.settings(), includes_local),
+        Definition::Topic(_) => Vec::from_iter(placement::choose(node)),
         _ => Vec::new(),
     };
     wire::CatalogEntry {
@@ -58,6 +48,7 @@ fn placed_entry(
         placement,
         definition: Some(definition),
         final_settings: None,
+        created_ms: 0,
     }
 }
 
@@ -219,7 +210,7 @@ pub fn publish(node: &Node) -> BoxFuture<'_, Missing> {
 /// Creates a topic or consumer group on its first use. See `raftmq_core::node::AutoCreateFn`.
 ///
 /// # Errors
-/// Fails if the catalog cannot be changed, or another broker group stores the topic.
+/// Fails if the catalog cannot be changed.
 pub fn auto_create<'a>(
     node: &'a Node,
     name: &'a str,
@@ -238,8 +229,7 @@ pub fn auto_create<'a>(
                 Some(_) => Err(Status::already_exists("")),
                 // The request was admitted under settings or users that were out of date.
                 None if is_stale() => Err(CatalogError::Conflict.into()),
-                // The client's route leads to this broker group.
-                None => Ok(placed_entry(node, name, definition.clone(), true)),
+                None => Ok(new_entry(node, name, definition.clone())),
             })
             .await
         };
@@ -260,17 +250,6 @@ pub fn auto_create<'a>(
                 return Err(RequestError::Unavailable(text).into());
             }
         }
-        // Clients get here with a synthesized route while the topic's only broker group is down.
-        let state = node.state.read();
-        let entry = state.catalog.get(kind, name);
-        match entry.filter(|entry| !entry.is_placed_in(state.catalog.local_member_id)) {
-            Some(entry) => Err(RequestError::Unavailable(format!(
-                "topic {name} exists only in broker group {}; connect through a name server, and \
-                 retry when it has a route to the topic",
-                state.catalog.header.names(&entry.placement).join(", ")
-            ))
-            .into()),
-            None => Ok(()),
-        }
+        Ok(())
     })
 }

@@ -58,7 +58,6 @@ pub use self::load::{LoadReport, TopicLoad, is_drained, measure_loads};
 pub use self::monitor::{describe_quarantine, report_ignored_settings};
 pub use self::moves::{MoveProgress, local_bytes, move_progress, return_dead_letters};
 pub use self::ownership::{admit, forget, promote, set_draining, status, topics, transfer};
-pub use self::placement::BROKER_GROUPS_DEFAULT;
 pub use self::writer::new_id;
 
 /// Registers the request types that broker groups send to each other.

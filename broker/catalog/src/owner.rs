@@ -127,6 +127,10 @@ async fn commit_pending(node: Node) {
         && let Some(PendingChange { replaces, mut entry, reply }) = next()
     {
         entry.revision = writer.header.version().revision + 1;
+        // One clock orders all creations, because start positions depend on their order.
+        if replaces == 0 && entry.created_ms == 0 {
+            entry.created_ms = node.to_wall(node.now_ms());
+        }
         let verdict = if changed.insert((entry.kind, entry.name.clone())) {
             validate(&node, replaces, &entry, &mut users)
         } else {

@@ -425,7 +425,7 @@ mod tests {
     #[test]
     fn every_admin_method_except_backups_has_a_route() {
         // Paginated routes replace the full lists of topics and consumer groups.
-        let excluded = ["ListTopics", "ListGroups", "RecordBackup"];
+        let excluded = ["ListTopics", "ListGroups", "GetBackupPosition", "RecordBackup"];
         for admin_method in method("Admin/ListUsers").parent_service().methods() {
             let name = format!("Admin/{}", admin_method.name());
             let is_excluded =

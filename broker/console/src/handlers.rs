@@ -83,23 +83,6 @@ impl ConsoleHandler {
     fn statistics(&self, timeout: Duration) -> Statistics {
         Statistics::new(self.service(), self.request_context(timeout), self.broker_group.clone())
     }
-
-    /// Rejects a request of a producer or consumer that this node's broker group cannot serve.
-    async fn check_local(&self, topic: &str) -> Result<(), Status> {
-        let service = self.service();
-        let is_other = |name: &String| !name.is_empty() && *name != service.config().broker_group;
-        let mut other = self.broker_group.clone().filter(is_other);
-        let is_unknown =
-            other.is_none() && service.topic_id(topic).is_err() && !service.has_moved(topic);
-        if is_unknown && service.is_authorized(&self.access, Resources::topic(topic)) {
-            other = Replica::new(service).remote_owner(topic);
-        }
-        other.map_or(Ok(()), |name| {
-            Err(Status::failed_precondition(format!(
-                "send this request for topic {topic} to a node of broker group {name}"
-            )))
-        })
-    }
 }
 
 #[tonic::async_trait]
@@ -217,7 +200,6 @@ impl wire::console_server::Console for ConsoleHandler {
     }
 
     async fn send(&self, request: Request<wire::SendRequest>) -> AdminResult<wire::SendResponse> {
-        self.check_local(&request.get_ref().topic).await?;
         let service = &self.console.service;
         let context = self.request_context(REQUEST_TIMEOUT);
         let topic = request.get_ref().topic.clone();
@@ -237,7 +219,6 @@ impl wire::console_server::Console for ConsoleHandler {
         &self,
         request: Request<wire::ReceiveRequest>,
     ) -> AdminResult<wire::ReceiveResponse> {
-        self.check_local(&request.get_ref().topic).await?;
         let service = &self.console.service;
         let context = self.request_context(REQUEST_TIMEOUT);
         let received = grpc::json_api::receive(service, &context, request.into_inner()).await;
@@ -268,11 +249,9 @@ impl wire::console_server::Console for ConsoleHandler {
         &self,
         request: Request<wire::AcknowledgeRequest>,
     ) -> AdminResult<wire::AcknowledgeResponse> {
-        self.check_local(&request.get_ref().topic).await?;
         let wire::AcknowledgeRequest { topic, group, receipt_handles } = request.into_inner();
         let ack = Ack { topic, group, receipt_handles };
-        let outcomes =
-            self.console.service.call(&self.request_context(REQUEST_TIMEOUT), &ack).await;
+        let outcomes = self.console.service.ack(&self.request_context(REQUEST_TIMEOUT), &ack).await;
         let outcomes = outcomes.map_err(|error| to_status(&error))?;
         let Some(first) = outcomes.iter().find_map(|outcome| outcome.as_ref().err()) else {
             return Ok(Response::new(wire::AcknowledgeResponse {}));

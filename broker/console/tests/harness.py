@@ -153,6 +153,9 @@ class Node:
 class Cluster:
     """A name server and three nodes with access control. The browser connects to the node `here`, which is never stopped."""
 
+    # The broker groups of the busy topics.
+    placement = []
+
     def __init__(self, raftmq, directory):
         self.raftmq, self.directory, self.processes, self.nodes = raftmq, directory, [], {}
         self.stopped = threading.Event()
@@ -217,7 +220,7 @@ class Cluster:
     def fill(self, topic_count):
         """Creates sample data for every page, and starts the load."""
         post = self.here.post
-        post("topics", {"name": "orders", "queue_count": 4})
+        post("topics", {"name": "orders", "queue_count": 4, "broker_groups": self.placement})
         post("topics", {"name": "reminders", "settings": {"message_types": ["DELAY"]}})
         post("topics", {"name": "transfers", "settings": {"message_types": ["TRANSACTION"]}})
         post("topics/reminders/messages?delay_ms=86400000", {"cart": 17})

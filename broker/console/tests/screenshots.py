@@ -24,6 +24,7 @@ class Shop(Cluster):
     """Two name servers and two broker groups of three nodes, without access control. `load` scales the message rates."""
 
     load = 1
+    placement = ["broker-a", "broker-b"]
 
     def start(self):
         # Broker groups share their users only if they have certificates.
@@ -44,8 +45,8 @@ class Shop(Cluster):
 
     def start_load(self):
         post, nodes = self.here.post, [self.here, self.there]
-        post("topics", {"name": "inventory", "queue_count": 4, "settings": {"retention_ms": 86_400_000}})
-        post("topics", {"name": "notifications", "queue_count": 2})
+        post("topics", {"name": "inventory", "queue_count": 4, "broker_groups": self.placement, "settings": {"retention_ms": 86_400_000}})
+        post("topics", {"name": "notifications", "queue_count": 2, "broker_groups": self.placement})
         post("topics", {"name": "account-ledger", "settings": {"message_types": ["FIFO"]}})
         post("topics", {"name": "product-catalog", "settings": {"compacted": True}})
         post("topics", {"name": "orders-2025", "settings": {"permission": "READ_ONLY"}})

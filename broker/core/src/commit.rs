@@ -1,7 +1,8 @@
 //! Local transactions, which acknowledge and send with one command. Unlike a half message, such a
-//! transaction stores nothing before its commit.
+//! transaction stores nothing before its commit. Its sends to other broker groups pass through `outbox`.
 
 use raftmq_env::time::Instant;
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::catalog::Kind;
 use raftmq_state::{ApplyError, command};
@@ -9,10 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::consume::{Ack, ack};
 use crate::node::Node;
+use crate::outbox;
 use crate::produce::SendMessages;
 use crate::request::{
-    BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError, Resources, TopicAccess,
+    BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError, Resources,
+    TopicAccess, handle,
 };
+use crate::service::{BrokerGroupId, Placement};
 
 /// The maximum number of messages and acknowledgements in a transaction.
 pub const OPERATIONS_MAX: usize = 4096;
@@ -30,9 +34,6 @@ pub struct Commit {
     pub sends: Vec<SendMessages>,
     /// The deliveries to acknowledge. The commit fails if any of them is no longer in flight.
     pub acks: Vec<Ack>,
-    /// The IDs of the broker groups that keep the order of the sent message groups, each with one affected
-    /// topic. The commit fails unless all of them are the broker group that executes it.
-    pub ordered_in: Vec<(u64, String)>,
 }
 
 /// Checks the number of operations of a transaction, and the size of its messages.
@@ -93,7 +94,15 @@ impl BrokerRequest for Commit {
                 id: caller.key_for(&self.id).to_string().into(),
                 ..Default::default()
             };
-            let error = match self.propose(node, caller, header.clone()).await {
+            let mut outcome = self.propose(node, caller, header.clone()).await;
+            if matches!(
+                outcome,
+                Err(HandleError::Rejected(RequestError::Rejected(ApplyError::TopicMoved)))
+            ) {
+                // The sends to a topic that a move has just fenced now go to the outbox.
+                outcome = self.propose(node, caller, header.clone()).await;
+            }
+            let error = match outcome {
                 Err(HandleError::Rejected(error)) => error,
                 outcome => return outcome.map(Ok),
             };
@@ -139,38 +148,55 @@ impl Commit {
         }
         RequestError::Misplaced(format!(
             "a topic of the transaction is moving to or from broker group {}; repeat the transaction \
-             after the move, and place its topics together with `raftmq topic move`",
+             after the move",
             node.config.broker_group
         ))
     }
 
-    /// Rejects a transaction with a topic that only other broker groups store.
-    fn check_placement(&self, node: &Node) -> Result<(), RequestError> {
-        for topic in self.topics().filter(|topic| node.topic_id(topic).is_err()) {
-            let Some(other) = node.state.read().catalog.remote_placement(topic).cloned() else {
-                continue;
-            };
-            return Err(RequestError::Misplaced(format!(
-                "a transaction cannot span the broker groups {} and {}, which stores topic {topic}; place \
-                 its topics together with `raftmq topic move`",
-                node.config.broker_group, other.name
-            )));
+    /// Decodes the receipt handles. Rejects a delivery that another broker group holds.
+    fn receipts(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+    ) -> Result<Vec<wire::Receipt>, RequestError> {
+        let mut receipts = Vec::new();
+        for part in &self.acks {
+            let ids = ack::resolve_ids(node, caller, &part.group, &part.topic);
+            for text in &part.receipt_handles {
+                let receipt = ids.clone().and_then(|ids| ack::decode_receipt(node, ids, text));
+                receipts.push(receipt.map_err(|error| {
+                    self.explain_split(node, &part.topic, text).unwrap_or(error)
+                })?);
+            }
         }
-        Ok(())
+        Ok(receipts)
     }
 
-    /// Rejects a transaction that would separate a message from the rest of its message group.
-    fn check_order(&self, node: &Node) -> Result<(), RequestError> {
-        let local_id = node.raft.broker_group_id();
-        let Some((_, topic)) = self.ordered_in.iter().find(|(id, _)| *id != local_id) else {
-            return Ok(());
-        };
-        Err(RequestError::Misplaced(format!(
-            "the transaction needs broker group {}, but sends to a message group of topic {topic} that \
-             is ordered in another broker group; place its topics in one broker group with \
-             `raftmq topic move`",
-            node.config.broker_group
-        )))
+    /// Returns the error for a delivery of `topic` that another broker group holds, and reports it.
+    fn explain_split(
+        &self,
+        node: &Node,
+        topic: &str,
+        receipt_handle: &str,
+    ) -> Option<RequestError> {
+        let catalog = node.catalog();
+        let issuer = catalog.find_member(handle::decode_with_issuer(receipt_handle)?.1)?;
+        let local = &node.config.broker_group;
+        let is_held_there =
+            Placement::of(node, topic)?.current.contains(&BrokerGroupId(issuer.broker_group_id));
+        if issuer.name == *local || !is_held_there {
+            return None;
+        }
+        let text = format!(
+            "a transaction can receive from only one broker group, but has received from topic {} in \
+             {local} and from topic {topic} in {}; place them together with `raftmq topic move {} --to \
+             {local}`",
+            self.acks[0].topic,
+            issuer.name,
+            shell_quote(topic)
+        );
+        outbox::report_split_transaction(node, text.clone());
+        Some(RequestError::Misplaced(text))
     }
 
     async fn propose(
@@ -180,17 +206,14 @@ impl Commit {
         mut header: wire::CommitHeader,
     ) -> Result<(), HandleError> {
         let started = Instant::now();
-        self.check_placement(node)?;
-        self.check_order(node)?;
-        for part in &self.acks {
-            let ids = ack::resolve_ids(node, caller, &part.group, &part.topic)?;
-            for receipt_handle in &part.receipt_handles {
-                header.receipts.push(ack::decode_receipt(node, ids, receipt_handle)?);
-            }
-        }
+        header.receipts = self.receipts(node, caller)?;
+        let (local, remote) = outbox::split(node, &self.sends)?;
+        let _outbox_permit = outbox::reserve(node, &remote)?;
+        let streams = remote.iter().filter_map(|record| record.stream.clone()).collect();
+        header.outbox = remote;
         let mut sends = Vec::new();
         let mut held_permits = Vec::new();
-        for part in &self.sends {
+        for part in &local {
             let (send, permits) = part.admit(node, caller, &part.sizes()).await?;
             sends.push(send);
             held_permits.push(permits);
@@ -203,10 +226,11 @@ impl Commit {
                 "an earlier attempt has rolled the transaction back; repeat it with a new id";
             return Err(RequestError::Invalid(text.to_owned()).into());
         }
+        outbox::wake(node, streams);
         for receipt in &receipts {
             ack::record_processed(node, caller, receipt.ids(), receipt);
         }
-        for (part, topic_id) in self.sends.iter().zip(topic_ids) {
+        for (part, topic_id) in local.iter().zip(topic_ids) {
             part.record_metrics(node, topic_id, &part.sizes(), 0, started);
         }
         Ok(())

@@ -267,6 +267,19 @@ pub enum Limit {
         /// The limit in bytes.
         max: u64,
     },
+    /// A transaction sends to another broker group, and the outbox has no room.
+    #[error(
+        "the outbox for topic {topic} is full: {bytes} bytes wait for other broker groups, and the \
+         limit is {max}; `raftmq cluster status` shows what blocks them"
+    )]
+    Outbox {
+        /// The topic to which the transaction sends.
+        topic: String,
+        /// The size of the topic's records, or of the whole outbox.
+        bytes: u64,
+        /// The limit in bytes.
+        max: u64,
+    },
     /// Too many receive requests of one group are long polling on one topic.
     #[error("long-polling limit reached for consumer group {group} on topic {topic} ({max})")]
     WaitingReceives {
@@ -361,6 +374,7 @@ impl Limit {
         match self {
             Self::SendRate { .. } => "send_rate",
             Self::TopicSize { .. } => "topic_size",
+            Self::Outbox { .. } => "outbox",
             Self::WaitingReceives { .. } => "waiting_receives",
             Self::Polls { .. } => "polls",
             Self::Requests { .. } => "requests",

@@ -35,6 +35,7 @@ mod layers_test;
 pub mod log;
 pub mod metrics;
 pub mod node;
+pub mod outbox;
 pub mod peers;
 pub mod produce;
 pub mod remote;

@@ -70,7 +70,6 @@ pub async fn commit(
         id: transaction_id,
         sends: sends_by_topic(service, caller, messages)?,
         acks: acknowledgements.into_iter().map(|ack| qualified_ack(caller, ack)).collect(),
-        ordered_in: Vec::new(),
     };
     service.commit(caller, &transaction).await??;
     Ok(wire::CommitTransactionResponse { status: Some(codes::ok()) })

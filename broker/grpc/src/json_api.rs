@@ -62,7 +62,7 @@ pub async fn receive(
     };
     let receive = parse_receive(service, &request, caller).await?;
     register_consumer(service, caller, &receive.group);
-    let received = service.call(caller, &receive).await?;
+    let received = service.receive(caller, &receive).await?;
     register_consumer(service, caller, &receive.group);
     let messages = convert(service, caller, received, topic, receive.invisible).await?;
     Ok(wire::ReceiveResponse { messages })

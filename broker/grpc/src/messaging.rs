@@ -184,7 +184,7 @@ impl MessagingService {
         self.service.measure_compressed(caller, &topic, &mut messages).await?;
         let options = message::send_options();
         let send = SendMessages { options, ..SendMessages::new(topic, messages, None) };
-        let stored = self.service.call(caller, &send).await?;
+        let stored = self.service.send(caller, &send).await?;
         let entry = |(message, stored): (&Record, Stored)| v2::SendResultEntry {
             status: Some(codes::ok()),
             message_id: message.message_id.clone(),
@@ -212,7 +212,7 @@ impl MessagingService {
             group: qualified_name(&caller, request.group.as_ref()),
             receipt_handles: request.entries.iter().map(handle).collect(),
         };
-        let outcomes = self.service.call(&caller, &ack).await.map_err(map_delivery_error)?;
+        let outcomes = self.service.ack(&caller, &ack).await.map_err(map_delivery_error)?;
         let entry = |(entry, outcome): (v2::AckMessageEntry, Result<(), RequestError>)| {
             let status = outcome.map_or_else(|error| codes::status(&error), |()| codes::ok());
             v2::AckMessageResultEntry {
@@ -242,7 +242,7 @@ impl MessagingService {
         }
         self.service.try_catch_up().await;
         let group = self.service.route_on(listener)?;
-        let found = self.service.topic_route(&topic);
+        let found = self.service.any_topic_route(&topic);
         Ok((group, found.ok_or(RequestError::TopicNotFound(topic))?))
     }
 
@@ -416,8 +416,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 let broker = queue.broker.as_ref().map_or("", |broker| &broker.name);
                 lists_own_group |= route::broker_group_of(broker) == group.broker_group;
             }
-            let has_moved = !assignments.is_empty() && self.service.has_moved(&names[0]);
-            if !lists_own_group && !has_moved {
+            if !lists_own_group && (assignments.is_empty() || self.service.stores_topic(&names[0]))
+            {
                 assignments.extend(route::assignments(&group, &found, &topic, shape));
             }
             Ok(v2::QueryAssignmentResponse { status: Some(codes::ok()), assignments })
@@ -475,7 +475,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 if request.long_polling_timeout.is_none() {
                     caller.deadline -= receive::deadline_margin(caller.remaining(), receive.wait);
                 }
-                let messages = service.call(&caller, &receive).await?;
+                let messages = service.receive(&caller, &receive).await?;
                 delivered = Some((receive.receipt_handles(&messages), caller.deadline));
                 let queue = request.message_queue.as_ref();
                 let topic = queue.and_then(|queue| queue.topic.clone()).unwrap_or_default();

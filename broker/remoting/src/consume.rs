@@ -32,7 +32,7 @@ use crate::request::ClientRequest;
 use crate::send_back::SendBack;
 use crate::session::Session;
 use crate::{codes, message};
-use raftmq_core::clients::{ConsumeFrom, FilterLookup, TopicFilter};
+use raftmq_core::clients::{FilterLookup, TopicFilter};
 use raftmq_core::consume::{
     CommitOffset, GetOffset, Position, Pull, Pulled, QueryOffset, QueuedMessage,
 };
@@ -151,9 +151,8 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
             .map(QueueOffset),
         reader,
     };
-    if Box::pin(skips_new_queue(request, &pull)).await? {
+    if let Some(first) = Box::pin(skipped_start(request, &pull)).await? {
         // The client has not stored an offset yet, so it can simply continue at another one.
-        let first = QueueOffset(0);
         let end = QueueOffset(pull.offset as u64);
         return Ok(with_offsets(
             request.response(codes::PULL_RETRY_IMMEDIATELY),
@@ -223,30 +222,31 @@ pub(super) fn long_poll_context(caller: &RequestContext, wait: Duration) -> Requ
     RequestContext { deadline, ..caller.clone() }
 }
 
-/// Returns whether `pull` is the first of a broadcasting consumer that has just asked for the end
-/// of a queue, although all messages there were sent after it subscribed.
+/// Returns the offset at which a broadcasting consumer must start instead, if `pull` is its first
+/// one and would skip messages of a new or moved queue.
 ///
 /// These consumers never ask for a group's offset. The request for the end of a queue cannot be
 /// answered differently, because it names no group and may precede the connection's heartbeat.
-async fn skips_new_queue(request: &ClientRequest<'_>, pull: &Pull) -> Result<bool, RemotingError> {
+async fn skipped_start(
+    request: &ClientRequest<'_>,
+    pull: &Pull,
+) -> Result<Option<QueueOffset>, RemotingError> {
     let follows_query = pull
         .reader
         .is_some_and(|reader| reader.progress.is_none() && reader.queried_topic.is_some());
     if !follows_query || pull.offset <= 0 {
-        return Ok(false);
+        return Ok(None);
     }
-    let Some(client_id) = request.session.wait_for_member(&pull.group).await else {
-        return Ok(request.caller.is_unidentified()
-            && request.session.service.is_queue_new_to_client(request.caller, pull).await?);
+    let service = &request.session.service;
+    let (caller, start) = match request.session.wait_for_member(&pull.group).await {
+        Some(id) if service.is_broadcasting(&id, &pull.group) => {
+            (request.caller.with_client_id(id.id()), service.start_position(&id, &pull.group))
+        }
+        None if request.caller.is_unidentified() => (request.caller.clone(), None),
+        _ => return Ok(None),
     };
-    let service = request.service();
-    if !service.is_broadcasting(&client_id, &pull.group)
-        || service.start_position(&client_id, &pull.group) != Some(ConsumeFrom::Last)
-    {
-        return Ok(false);
-    }
-    let caller = request.caller.with_client_id(client_id.id());
-    Ok(request.session.service.is_queue_new_to_client(&caller, pull).await?)
+    let oldest = service.broadcasting_start(&caller, pull, start).await?;
+    Ok(oldest.filter(|oldest| oldest.get() < pull.offset as u64))
 }
 
 /// Builds the response that moves a consumer after an offset reset or the recreation of its topic.

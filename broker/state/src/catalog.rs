@@ -29,6 +29,8 @@ pub struct Published {
     pub stored_state: wire::CatalogState,
     /// The Raft group ID with which the copy lists its own broker group.
     pub broker_group_id: Option<u64>,
+    /// Whether the cluster has more than one broker group.
+    pub has_other_members: bool,
 }
 
 impl Published {
@@ -94,6 +96,7 @@ impl Catalog {
             settings: self.header.settings().map(Arc::new),
             stored_state: self.stored_state,
             broker_group_id: self.broker_group_id(),
+            has_other_members: self.header.members.len() > 1,
         }
     }
 

@@ -154,6 +154,7 @@ pub enum Command {
     AcceptLoss(wire::AcceptLoss),
     UpdateCatalog(Box<wire::UpdateCatalog>),
     Tick(wire::Tick),
+    Handover(wire::Handover),
     UndeleteTopic(wire::UndeleteTopic),
     PurgeTopic(wire::PurgeTopic),
     CountChecks(wire::CountChecks),
@@ -185,13 +186,14 @@ impl Command {
 
     /// Returns the total size of the message records in this command.
     pub fn record_bytes(&self) -> usize {
+        let messages = self.sends().iter().flat_map(|send| &send.messages);
+        let sent_bytes = || messages.map(|message| message.record.len()).sum::<usize>();
         match self {
-            Self::Send(_) | Self::Commit(_) => self
-                .sends()
-                .iter()
-                .flat_map(|send| &send.messages)
-                .map(|message| message.record.len())
-                .sum(),
+            Self::Send(_) => sent_bytes(),
+            Self::Commit(commit) => {
+                let outbox = commit.header.outbox.iter().flat_map(|record| &record.messages);
+                sent_bytes() + outbox.map(Bytes::len).sum::<usize>()
+            }
             Self::ImportTopic(import) => import.records.len(),
             Self::AppendMoved(append) => append.records.len(),
             Self::Relocate(relocate) => {
@@ -546,6 +548,7 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
         Command::CountChecks(message) => (40, message.encode_to_vec().into()),
         Command::LoadRetries(message) => (43, message.encode_to_vec().into()),
+        Command::Handover(message) => (50, message.encode_to_vec().into()),
         Command::Tick(message) => (42, message.encode_to_vec().into()),
     };
     EncodedCommand { kind, body, changes: estimate_changes(command) }
@@ -558,6 +561,7 @@ fn estimate_changes(command: &Command) -> usize {
         Command::Send(send) => send.messages.len(),
         Command::Commit(commit) => {
             commit.header.receipts.len()
+                + commit.header.outbox.len()
                 + commit.sends.iter().map(|send| send.messages.len()).sum::<usize>()
         }
         Command::Release(release) => release.unprocessed.len() + release.failed.len(),
@@ -573,7 +577,10 @@ fn estimate_changes(command: &Command) -> usize {
         Command::CommitOffsets(commit) => commit.queues.len(),
         Command::Trim(_) | Command::TrimQueues(_) | Command::ExpireLiteTopics(_) => CHANGES_MAX,
         Command::UpdateTopic(update) if update.queue_count.is_some() => CHANGES_MAX,
-        Command::ExportTopic(_) | Command::ImportTopic(_) | Command::AppendMoved(_) => CHANGES_MAX,
+        Command::ExportTopic(_)
+        | Command::ImportTopic(_)
+        | Command::AppendMoved(_)
+        | Command::Handover(_) => CHANGES_MAX,
         Command::SplitQueues(_) | Command::UndeleteTopic(_) => CHANGES_MAX,
         Command::ReleaseClaim(_)
         | Command::DeleteTopic(_)
@@ -784,6 +791,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
             append.records_offset = (end - append.records.len()) as u32;
             Command::AppendMoved(append)
         }
+        50 => Command::Handover(message(body)?),
         42 => Command::Tick(message(body)?),
         other => {
             let text = format!(

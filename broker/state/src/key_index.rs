@@ -100,9 +100,8 @@ pub(crate) fn relocated_id_hash(message_id: &[u8]) -> u64 {
 fn has_relocated(state: &SharedState, topic_id: TopicId) -> bool {
     let state = state.read();
     state.topics.get(&topic_id).is_some_and(|topic| {
-        // A move indexes messages as a relocation does. It appends to lite and local topics without a trace.
-        let may_have_moved =
-            !topic.record.origins.is_empty() || topic.is_lite() || topic.record.uid == 0;
+        // A move indexes messages as a relocation does. It appends to local topics without a trace.
+        let may_have_moved = !topic.record.origins.is_empty() || topic.record.uid == 0;
         may_have_moved || topic.queues.iter().any(crate::Queue::has_relocated)
     })
 }

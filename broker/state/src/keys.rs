@@ -106,6 +106,10 @@ pub(super) mod table {
     pub(crate) const PENDING_BYTES: u8 = 32;
     pub(crate) const IMPORT: u8 = 33;
     pub(crate) const CLAIM: u8 = 34;
+    /// The key is a sequence number and a position within its commit. The value is an `OutboxRecord`.
+    pub const OUTBOX: u8 = 35;
+    /// The key is a topic ID, a source ID and a slot. The value is an `OutboxSequence`.
+    pub const OUTBOX_SEQUENCE: u8 = 36;
 }
 
 /// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key

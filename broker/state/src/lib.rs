@@ -42,6 +42,7 @@ mod keys;
 mod lite;
 mod lookup_table;
 pub mod moves;
+pub mod outbox;
 mod pop_reader;
 mod proposal;
 mod queries;
@@ -191,6 +192,11 @@ pub struct State {
     pub next_due: NextDue,
     /// The most recently recorded complete backup.
     pub backup: wire::RecordBackup,
+    /// The sends of committed transactions to other broker groups.
+    pub outbox: outbox::Outbox,
+    /// Other broker groups have confirmed all data that this broker group has handed over to them
+    /// before it applied any entry after this index. A backup of the cluster must begin later.
+    pub handover_index: u64,
     /// The number of messages removed since the broker group was created because an operator
     /// accepted the loss of their log entries.
     pub lost_messages: u64,
@@ -762,6 +768,9 @@ impl State {
         if let Some(value) = store.get(&[table::COUNTERS, 3]) {
             self.backup = decode(&value);
         }
+        self.outbox = outbox::Outbox::load(store);
+        self.handover_index =
+            store.get(&[table::COUNTERS, 9]).map_or(0, |value| keys::u64_at(&value, 0));
         self.claims.last_ephemeral_id =
             store.get(&[table::COUNTERS, 8]).map_or(0, |value| keys::u32_at(&value, 0));
         self.lost_messages =

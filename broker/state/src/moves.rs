@@ -52,7 +52,7 @@ pub enum MoveRole {
     /// No move restricts the topic.
     #[default]
     None,
-    /// The topic is fenced or, in the copying phase, is appending its lite topics to the target.
+    /// The topic is fenced.
     Source(MovePhase),
     /// The topic is receiving queues.
     Target(MovePhase),
@@ -61,7 +61,7 @@ pub enum MoveRole {
 impl MoveRole {
     /// Returns whether the topic is leaving this broker group, and accepts no sends.
     pub fn is_fenced(self) -> bool {
-        matches!(self, Self::Source(phase) if phase >= MovePhase::Fenced)
+        matches!(self, Self::Source(_))
     }
 
     /// Returns whether consumers must not change their state in the topic.
@@ -106,7 +106,7 @@ impl Moves {
     /// Returns whether a trim could change a consumer state that is being copied.
     pub fn suspends_retention(&self) -> bool {
         let mut exports = self.fenced.iter().map(|topic| &self.exports[topic]);
-        exports.any(|export| !export.appends && export.phase() < MovePhase::Readable)
+        exports.any(|export| export.phase() < MovePhase::Readable)
             || self.imports.values().any(|import| import.phase() == MovePhase::Writable)
     }
 }
@@ -115,12 +115,6 @@ impl State {
     /// Returns the part that a topic plays in a move.
     pub fn move_role(&self, topic_id: TopicId) -> MoveRole {
         self.topics.get(&topic_id).map_or(MoveRole::None, |topic| topic.move_role)
-    }
-
-    /// Returns whether consumers settle the deliveries of a moving topic here, since they do not move.
-    pub fn keeps_deliveries(&self, topic_id: TopicId) -> bool {
-        let export = self.moves.exported_name(topic_id).and_then(|name| self.moves.export(name));
-        export.is_some_and(|export| export.appends)
     }
 
     /// Returns the commands that recreate the leases and the ephemeral consumer groups of a topic's
@@ -170,9 +164,7 @@ impl State {
     }
 
     pub(crate) fn insert_import(&mut self, import: wire::ImportRecord) {
-        if let Some(topic) = self.topics.get_mut(&TopicId(import.topic_id))
-            && (!import.appends || import.phase() == MovePhase::Copying)
-        {
+        if let Some(topic) = self.topics.get_mut(&TopicId(import.topic_id)) {
             topic.move_role = MoveRole::Target(import.phase());
             if import.phase() == MovePhase::Copying {
                 let count = import.source.as_ref().map_or(0, |source| source.queue_count);

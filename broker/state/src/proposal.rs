@@ -108,6 +108,7 @@ proposals! {
     wire::DeleteGroup -> () { CommandReply::Done => () }
     wire::ExportTopic -> () { CommandReply::Done => () }
     wire::ImportTopic -> wire::ImportRecord { CommandReply::Imported(import) => *import }
+    wire::Handover -> () { CommandReply::Done => () }
     wire::AppendMoved -> () { CommandReply::Done => () }
     wire::UpdateCatalog -> () { CommandReply::Done => () }
     wire::PutUser -> () { CommandReply::Done => () }

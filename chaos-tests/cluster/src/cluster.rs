@@ -34,8 +34,6 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const PEEK_COUNT: u32 = 100;
-/// The largest number of broker groups that a topic gets by default.
-const DEFAULT_PLACEMENT_MAX: usize = 4;
 
 /// The environment variable that holds the broker group at a lower feature level (format version).
 /// Servers inherit it.
@@ -607,12 +605,7 @@ impl Cluster {
             eventually("routes of the new topics", CLUSTER_TIMEOUT, async || {
                 let routes = server.routes().await?;
                 let missing = topics.iter().find(|topic| {
-                    let is_ordered = topic.settings().is_ordered();
-                    let expected = match topic.broker_groups.len() {
-                        0 if is_ordered => 1,
-                        0 => self.broker_group_count().min(DEFAULT_PLACEMENT_MAX),
-                        count => count,
-                    };
+                    let expected = topic.broker_groups.len().max(1);
                     routes.iter().filter(|route| has_topic(route, &topic.name)).count() < expected
                 });
                 ensure!(missing.is_none(), "{missing:?} is not known to {}", server.name);
@@ -669,13 +662,19 @@ impl Cluster {
         let mut admin = self.admin().await?;
         let request = wire::DescribeTopicRequest { name: topic.into(), ..Default::default() };
         for queue in admin.describe_topic(request).await?.into_inner().queues {
-            ensure!(queue.min_offset == 0, "retention has trimmed queue {}", queue.queue_id);
+            // Dead letters leave their queue when their topic moves.
+            let may_be_trimmed = topic.starts_with(DEAD_LETTER_PREFIX);
+            ensure!(
+                queue.min_offset == 0 || may_be_trimmed,
+                "retention has trimmed queue {}",
+                queue.queue_id
+            );
             let request = wire::PeekMessagesRequest {
                 topic: topic.into(),
                 queue_id: Some(queue.queue_id),
                 ..Default::default()
             };
-            let offsets = 0..queue.max_offset;
+            let offsets = queue.min_offset..queue.max_offset;
             stored.extend(read_queue(&mut admin, &queue.broker_group, request, offsets).await?);
         }
         Ok(stored)

@@ -32,8 +32,6 @@ pub struct Sent {
     pub topic: Arc<Topic>,
     /// The key in a compacted topic.
     pub key: Option<String>,
-    /// Distinguishes the messages of one queue that have no defined order among each other.
-    pub sequence: String,
     /// Whether the producer of a half message rolls it back.
     pub rolls_back: bool,
     pub is_acknowledged: bool,
@@ -98,14 +96,7 @@ impl History {
         let topic = self.topics[topic].clone();
         self.messages.insert(
             id.clone(),
-            Sent {
-                topic,
-                key: None,
-                sequence: String::new(),
-                rolls_back: false,
-                is_acknowledged: false,
-                is_lost: false,
-            },
+            Sent { topic, key: None, rolls_back: false, is_acknowledged: false, is_lost: false },
         );
         id
     }

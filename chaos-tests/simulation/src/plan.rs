@@ -402,7 +402,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
             "move-without-fence",
             "move-drops-deliveries",
             "move-skips-cursors",
-            "merge-reverses-batch",
             "cancelled-copy-quarantined",
         ],
         apply: |plan| {
@@ -700,6 +699,17 @@ pub const DIRECTED: &[DirectedPlan] = &[
         apply: |plan| {
             plan.swarm();
             plan.features.push(Feature::Transactions);
+        },
+    },
+    DirectedPlan {
+        name: "outbox",
+        property: "each input has one output in another broker group, in order, while that topic moves",
+        is_known_failure: false,
+        group_counts: &[2, 3],
+        bugs: &["outbox-skips-failed-batch", "outbox-reverses-batch"],
+        apply: |plan| {
+            plan.features.extend([Feature::Transactions, Feature::Moves]);
+            plan.faults.extend(Fault::BETWEEN_GROUPS);
         },
     },
     DirectedPlan {

@@ -131,8 +131,8 @@ fn complete_history(cluster: &Cluster, replicas: &[Replica<'_>]) -> Events {
     let history = cluster.history.lock();
     let mut events = history.events.clone();
     events.observe(Action::Mark { what: "drained".to_owned() });
-    // Each ordered sequence of a spread topic is a queue of its own in the history.
-    let mut sequences = BTreeMap::new();
+    // The queues of a spread topic get distinct IDs in the history.
+    let mut queue_ids = BTreeMap::new();
     for Replica { group, node_id, messages } in replicas {
         let node = format!("host {}", group.host(*node_id));
         events.push(
@@ -160,10 +160,8 @@ fn complete_history(cluster: &Cluster, replicas: &[Replica<'_>]) -> Events {
             };
             let mut queue_id = message.queue_id.0;
             if is_spread {
-                let next = sequences.len() as u32;
-                queue_id = *sequences
-                    .entry((group.index, queue_id, sent.map(|sent| &sent.sequence)))
-                    .or_insert(next);
+                let next = queue_ids.len() as u32;
+                queue_id = *queue_ids.entry((group.index, queue_id)).or_insert(next);
             }
             if let Some(key) = sent.and_then(|sent| sent.key.as_ref())
                 && !keys.insert(key)

@@ -51,7 +51,7 @@ async fn run(context: &Context) -> Result<()> {
     let nodes = Admin::discover(context.endpoints.clone()).nodes().await?;
     let members = nodes.iter().filter(|node| node.broker_group != FIRST_BROKER_GROUP);
     // The cluster needs one super user that is never deleted.
-    execute(&context.admin, &("user", "root".to_owned()), "create").await?;
+    execute(context, &context.admin, &("user", "root".to_owned()), "create").await?;
     let results = join_all(members.map(|node| change(context, node))).await;
     let listed = wait_for_agreement(context).await?;
     let process = context.recorder.new_process();
@@ -86,7 +86,7 @@ async fn change(context: &Context, node: &wire::DiscoveredNode) -> (Vec<Item>, V
             let action = action(&item, verb, None);
             let operation =
                 context.recorder.invoke(context.recorder.new_process(), action.clone(), None);
-            let result = execute(&admin, &item, verb).await;
+            let result = execute(context, &admin, &item, verb).await;
             has_succeeded = result.is_ok();
             match result {
                 Ok(()) => operation.ok(action, None),
@@ -106,11 +106,23 @@ fn action((kind, name): &Item, verb: &str, existed: Option<bool>) -> Action {
     Action::Admin { kind: (*kind).to_owned(), name: name.clone(), verb: verb.to_owned(), existed }
 }
 
-async fn execute(admin: &Admin, (kind, name): &Item, verb: &str) -> Result<(), AdminError> {
+async fn execute(
+    context: &Context,
+    admin: &Admin,
+    (kind, name): &Item,
+    verb: &str,
+) -> Result<(), AdminError> {
     let name = name.clone();
     match (*kind, verb) {
         ("topic", "create") => {
-            let request = wire::CreateTopicRequest { name, queue_count: 1, ..Default::default() };
+            // A broker group lists only the topics that it stores.
+            let broker_groups = context.broker_groups.keys().cloned().collect();
+            let request = wire::CreateTopicRequest {
+                name,
+                queue_count: 1,
+                broker_groups,
+                ..Default::default()
+            };
             admin.call(request, rpc::CREATE_TOPIC).await.map(drop)
         }
         ("topic", _) => admin

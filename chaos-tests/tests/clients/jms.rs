@@ -18,6 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use crate::BROKER_OPTIONS;
+use crate::moves::{self, Mover};
 
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
 const AUTO_CREATE: &str = "--auto-create-topics=true";
@@ -66,12 +67,18 @@ async fn run(name: &str, setup: Setup, program: &str, filter: Option<&str>) -> R
     driver::build_program(program)?;
     let directory = paths::scratch(&format!("jms-{name}"))?;
     let mut command = driver::program_command("run", program)?;
-    let mut cluster = Box::pin(start_cluster(setup, &directory, &mut command)).await?;
+    let (mut cluster, mover) = Box::pin(start_cluster(setup, &directory, &mut command)).await?;
+    // The failover scenarios kill the nodes to which they connect, which must be replicas.
+    let addresses = if mover.is_some() && !matches!(setup, Setup::Failover) {
+        cluster.broker_groups().map(|nodes| nodes.client_addresses().swap_remove(0)).collect()
+    } else {
+        cluster.client_addresses()
+    };
     let control = TcpListener::bind("127.0.0.1:0").await?;
     command
         .args(filter)
         .current_dir(&directory)
-        .env("AMQP_ADDRESSES", cluster.client_addresses().join(","))
+        .env("AMQP_ADDRESSES", addresses.join(","))
         .env("CONTROL_PORT", control.local_addr()?.port().to_string())
         .env("SERVER_BINARY", paths::binary()?)
         .env("RAFTMQ_ENDPOINT", cluster.endpoint())
@@ -90,6 +97,9 @@ async fn run(name: &str, setup: Setup, program: &str, filter: Option<&str>) -> R
     }
     let failures: Vec<_> = output.lines().filter(|line| line.starts_with("FAIL")).collect();
     ensure!(exit?.success(), "{}\n{}", failures.join("\n"), process.log_tail());
+    if let Some(mover) = mover {
+        Box::pin(mover.finish()).await?;
+    }
     if cluster.size() > 1 {
         cluster.wait_for_convergence().await?;
     }
@@ -97,10 +107,14 @@ async fn run(name: &str, setup: Setup, program: &str, filter: Option<&str>) -> R
 }
 
 /// Starts a cluster, and sets the variables of `program` that only this setup has.
-async fn start_cluster(setup: Setup, directory: &Path, program: &mut Command) -> Result<Cluster> {
+async fn start_cluster(
+    setup: Setup,
+    directory: &Path,
+    program: &mut Command,
+) -> Result<(Cluster, Option<Mover>)> {
     let stable = [BROKER_OPTIONS.as_slice(), &[AUTO_CREATE]].concat();
     let (size, options) = match setup {
-        Setup::Secure => return start_secure(directory, program).await,
+        Setup::Secure => return Ok((start_secure(directory, program).await?, None)),
         Setup::OneNode | Setup::TwoBrokerGroups => (ONE_NODE, stable),
         Setup::ThreeNodes => (ClusterSize::default(), stable),
         Setup::Failover => (ClusterSize::default(), vec![AUTO_CREATE]),
@@ -109,11 +123,14 @@ async fn start_cluster(setup: Setup, directory: &Path, program: &mut Command) ->
     let mut cluster = Cluster::start_at(directory, size, &options, site_for).await?;
     // After this change, the first broker group has founded the cluster and registered its route.
     cluster.create_topics_and_groups(&["first".to_owned()], &[]).await?;
+    let mut mover = None;
     if matches!(setup, Setup::TwoBrokerGroups) {
         cluster.add_broker_group(directory, "broker-b", 1, &options).await?;
         program.env("AMQP_SECOND_GROUP", &cluster.broker_group(1).client_addresses()[0]);
+    } else if moves::is_enabled() {
+        mover = Some(Mover::start(&mut cluster, directory, &options).await?);
     }
-    Ok(cluster)
+    Ok((cluster, mover))
 }
 
 async fn start_secure(directory: &Path, program: &mut Command) -> Result<Cluster> {

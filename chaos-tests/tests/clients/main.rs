@@ -8,8 +8,8 @@
 //! and groups. Most clients use one driver process for all scenarios.
 //! `docs/reference/compatibility.md` must have a table row for each scenario, which a test checks.
 //!
-//! If `SECOND_BROKER_GROUP` is set, the shared cluster has a second broker group. The remoting
-//! scenarios must pass with both kinds of cluster (`make compat` runs both).
+//! If `MOVE_TOPICS` is set, the cluster has three broker groups, between which `moves` moves the
+//! topics. The scenarios must pass with both kinds of cluster.
 //!
 //! The tests of AMQP clients, in `jms`, have their own clusters.
 
@@ -19,6 +19,7 @@ mod failover;
 mod jms;
 mod lite;
 mod members;
+mod moves;
 mod order;
 mod produce;
 mod queues;
@@ -33,7 +34,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use libtest_mimic::{Arguments, Trial};
 use raftmq_chaos_tests::driver::{Client, Driver, EVENT_TIMEOUT, sorted_bodies};
-use raftmq_proto::v2::{DeadLetterQueue, MessageType};
+use raftmq_proto::v2::{DeadLetterQueue, Message, MessageType};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
 use raftmq_test_cluster::site::ServerPlacement;
@@ -42,6 +43,8 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::timeout;
+
+use crate::moves::Mover;
 
 /// Broker flags that start transaction checks within seconds, and create consumer groups
 /// automatically, as remoting clients expect. No node of the shared cluster fails, so its election
@@ -54,6 +57,8 @@ const BROKER_OPTIONS: [&str; 5] = [
     "--election-timeout-max=4s",
 ];
 
+/// The prefix of the topics that only load the classes of a client.
+const WARM_UP_PREFIX: &str = "first-";
 /// The default number of concurrent scenarios. Most scenarios spend most of their time waiting.
 const CONCURRENT_SCENARIOS: usize = 8;
 /// The time after which a scenario counts as hung. The longest one takes a minute, but some
@@ -130,6 +135,7 @@ struct Fixture {
     directory: PathBuf,
     /// The shared cluster. The first scenario starts it, and it stops after the last one.
     cluster: OnceCell<Cluster>,
+    mover: Mutex<Option<Mover>>,
     drivers: HashMap<Client, OnceCell<Driver>>,
 }
 
@@ -166,6 +172,7 @@ fn main() -> anyhow::Result<()> {
         measurement_lock: Mutex::default(),
         directory: paths::scratch("clients")?,
         cluster: OnceCell::new(),
+        mover: Mutex::default(),
         drivers: all.iter().map(|client| (*client, OnceCell::new())).collect(),
     });
     let grpc_scenarios = scenarios![grpc =>
@@ -256,6 +263,10 @@ fn main() -> anyhow::Result<()> {
     }));
     trials.extend(jms::trials());
     let conclusion = libtest_mimic::run(&arguments, trials);
+    let mover = fixture.mover.blocking_lock().take();
+    if let Some(mover) = mover {
+        fixture.runtime.block_on(mover.finish())?;
+    }
     // The scenario threads have finished, so this is the last reference, and dropping it stops the
     // cluster.
     drop(Arc::into_inner(fixture));
@@ -292,7 +303,7 @@ impl Fixture {
             let driver = self.drivers[&client].get_or_try_init(async || {
                 client.build()?;
                 let driver = start_driver(client, cluster, &self.directory.join(client.name()))?;
-                warm_up(cluster, &driver, format!("first-{}", client.name())).await?;
+                warm_up(cluster, &driver, format!("{WARM_UP_PREFIX}{}", client.name())).await?;
                 anyhow::Ok(driver)
             });
             let shared = driver.await?;
@@ -321,8 +332,9 @@ impl Fixture {
         let site_for = |name: &str| ServerPlacement::loopback(directory, name);
         let mut cluster =
             Cluster::start_at(directory, ClusterSize::default(), &BROKER_OPTIONS, site_for).await?;
-        if std::env::var_os("SECOND_BROKER_GROUP").is_some() {
-            cluster.add_broker_group(directory, "broker-b", 1, &BROKER_OPTIONS).await?;
+        if moves::is_enabled() {
+            let mover = Mover::start(&mut cluster, directory, &BROKER_OPTIONS).await?;
+            *self.mover.lock().await = Some(mover);
         }
         Ok(cluster)
     }
@@ -336,7 +348,11 @@ fn start_driver(client: Client, cluster: &Cluster, directory: &Path) -> anyhow::
         Client::Rust => cluster.client_addresses().swap_remove(0),
         _ => cluster.endpoint(),
     };
-    Driver::start(client, &endpoint, directory)
+    let driver = Driver::start(client, &endpoint, directory)?;
+    if moves::is_enabled() {
+        driver.ignore_route_duplicates();
+    }
+    Ok(driver)
 }
 
 /// Retries a send until one message is stored. On a busy machine, a Java client takes longer to
@@ -412,7 +428,7 @@ impl TestContext<'_> {
     async fn another_driver(&self, name: &str) -> anyhow::Result<Driver> {
         let name = self.name(name);
         let driver = start_driver(self.client, self.cluster, &self.directory.join(&name))?;
-        warm_up(self.cluster, &driver, format!("first-{name}")).await?;
+        warm_up(self.cluster, &driver, format!("{WARM_UP_PREFIX}{name}")).await?;
         Ok(driver)
     }
 
@@ -432,6 +448,17 @@ impl TestContext<'_> {
             let unacked = self.cluster.unconsumed(group).await?;
             ensure!(unacked == 0, "{unacked} messages are left");
             Ok(())
+        })
+        .await
+    }
+
+    /// Waits until `topic` has exactly `count` messages, and returns them. A single read can overlap
+    /// a move.
+    async fn wait_for_stored(&self, topic: &str, count: usize) -> anyhow::Result<Vec<Message>> {
+        eventually("each message to be stored once", EVENT_TIMEOUT, async || {
+            let stored = self.cluster.messages(topic).await?;
+            ensure!(stored.len() == count, "{topic} has {} messages, not {count}", stored.len());
+            Ok(stored)
         })
         .await
     }
@@ -466,7 +493,7 @@ impl TestContext<'_> {
         }
         // Clients do not expose the original topic and message ID of a dead letter, so read them
         // from the broker.
-        let stored = self.cluster.messages(&dead_letter_topic).await?;
+        let stored = self.wait_for_stored(&dead_letter_topic, 1).await?;
         let origins: Vec<_> = stored
             .into_iter()
             .filter_map(|message| message.system_properties)

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
+use raftmq_chaos_tests::driver::{
+    Client, EVENT_TIMEOUT, RouteDuplicates, bodies_in_order, sorted_bodies, split_broker_group,
+};
 use raftmq_chaos_tests::driver_workload::ensure_one_reader;
 use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, GroupSettings};
 use raftmq_proto::v2::MessageType;
@@ -271,13 +273,20 @@ pub async fn orderly_consumers_keep_queue_order(ctx: &TestContext<'_>) -> anyhow
     }
     // A message that fails once is delivered twice, possibly to different consumers if its queue is
     // rebalanced in between.
-    let events = eventually("all messages", EVENT_TIMEOUT, async || {
+    let mut events = eventually("all messages", EVENT_TIMEOUT, async || {
         let all = merged_events(driver, &[&consumers[0], &consumers[1]]);
         let seen: BTreeSet<_> = sorted_bodies(&all).into_iter().map(str::to_owned).collect();
         ensure!(seen.len() == COUNT, "received {} of {COUNT} messages", seen.len());
         Ok(all)
     })
     .await?;
+    // A move renames a queue, whose new reader may repeat messages of the previous one.
+    let mut duplicates = RouteDuplicates::default();
+    events.retain(|event| !duplicates.is_duplicate(event, &["body"]));
+    for event in &mut events {
+        let queue = split_broker_group(&event["queue"]).context("no queue")?.1.to_owned();
+        event["queue"] = queue.into();
+    }
     ensure_order_of_queues(&events)
 }
 

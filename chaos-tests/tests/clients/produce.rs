@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
-use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
+use raftmq_chaos_tests::driver::{
+    Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies, split_broker_group,
+};
 use raftmq_proto::names;
 use raftmq_proto::v2::MessageType;
 use raftmq_test_cluster::{eventually, report_measurement};
@@ -60,17 +62,15 @@ pub async fn every_send_mode_stores_exactly_once(ctx: &TestContext<'_>) -> anyho
     ensure!((&received["tag"], &received["keys"]) == (&json!("red"), &json!("k1")), "{received}");
     ensure!(received["properties"]["size"] == "7" && received["attempt"] == 1, "{received}");
     if ctx.client.is_remoting() {
-        let broker = sent["broker"].as_str().unwrap_or_default();
+        let (_, broker) = split_broker_group(&sent["broker"]).context("no broker name")?;
+        let (_, queue) = split_broker_group(&received["queue"]).context("no queue")?;
         ensure!(sent["status"] == "SEND_OK", "{sent}");
         ensure!(
-            received["queue"] == format!("{broker}-{}", sent["queue_id"]),
+            queue == format!("{broker}-{}", sent["queue_id"]),
             "received {received}, sent {sent}"
         );
     }
-    ensure!(
-        ctx.cluster.stored_messages(&topic).await?.len() == expected.len(),
-        "a message was stored twice"
-    );
+    ctx.wait_for_stored(&topic, expected.len()).await?;
     // The shutdown of the Rust client fails unless the name server accepts its termination
     // notification.
     if ctx.client == Client::Rust {

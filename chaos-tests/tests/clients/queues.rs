@@ -67,7 +67,7 @@ pub async fn consumers_read_manually_assigned_queues(ctx: &TestContext<'_>) -> a
         let mut expected = sent.to_vec();
         poll_until(ctx, &consumer, &expected).await?;
         if kind == "assign" {
-            driver.request("rewind", &consumer, json!({ "topic": topic })).await?;
+            driver.request("rewind", &consumer, json!({})).await?;
             expected = sent.iter().flat_map(|body| [*body; 2]).collect();
             poll_until(ctx, &consumer, &expected).await?;
         }

@@ -16,7 +16,7 @@ impl TestContext<'_> {
 }
 
 fn is_queue_row(line: &str) -> bool {
-    line.contains("broker-a.") || line.contains("broker-b.")
+    ["broker-a.", "broker-b.", "broker-c."].iter().any(|name| line.contains(name))
 }
 
 /// Sums a zero-based column over the queue rows of an `mqadmin` table.

@@ -2,19 +2,19 @@
 //! earlier backup contains. The node serves entries in tiered storage like local ones.
 
 use std::cmp::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    BackupSource, BeginBackupRequest, ReadLogRequest, ReadSnapshotFileRequest, RecordBackupRequest,
+    BackupPosition, BackupSource, BeginBackupRequest, GetBackupPositionRequest, ReadLogRequest,
+    ReadSnapshotFileRequest,
 };
 use raftmq_proto::rpc;
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::commit_log::format::{Frame, FrameKind};
 use tonic::{Status, Streaming};
 
-use super::lock::{Lock, Purpose};
 use super::manifest;
 use super::manifest::{LogPart, Manifest, SnapshotFile, aborted};
 use super::meter::TransferMeter;
@@ -26,26 +26,24 @@ use crate::parse;
 const PART_BYTES: usize = 64 << 20;
 /// The request timeout. It exceeds the one minute that a node allows for building a snapshot.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
+/// The time for which a backup waits until a follower has applied what its leader has.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Backs up one broker group.
-pub(crate) async fn create(
-    admin: &Admin,
-    broker_group: &str,
-    store: &BackupStore,
-    skip_tiered: bool,
-    meter: TransferMeter,
-) -> Result<Manifest, Failure> {
-    let work = |lock| create_locked(admin, broker_group, store, skip_tiered, meter, lock);
-    Lock::hold(store, Purpose::Backup, work).await
+/// Reads the position of the broker group that `admin` selects from its leader.
+pub(super) async fn position(admin: &Admin) -> Result<BackupPosition, Failure> {
+    Ok(admin.call(GetBackupPositionRequest {}, rpc::GET_BACKUP_POSITION).await?)
 }
 
-async fn create_locked(
+/// Copies one broker group, with all writes that were acknowledged before the call, and returns the
+/// unwritten manifest. The caller must hold the location's lock.
+pub(super) async fn copy(
     admin: &Admin,
     broker_group: &str,
     store: &BackupStore,
     skip_tiered: bool,
     mut meter: TransferMeter,
-    lock: Lock,
+    previous_pass: Option<&Manifest>,
 ) -> Result<Manifest, Failure> {
     let begun_ms = parse::now_ms();
     // The node retains the snapshot and the log after it while this stream is open.
@@ -60,7 +58,11 @@ async fn create_locked(
     let mut transfer = Transfer { node, store, meter, earlier_end: None, has_diverged: false };
     let snapshot = transfer.snapshot(&source).await?;
     let broker_group_id = format!("{:016x}", source.broker_group_id);
-    let earlier = manifest::newest_for_group(store, &broker_group_id).await?;
+    let previous_pass = previous_pass.filter(|part| part.broker_group_id == broker_group_id);
+    let earlier = match previous_pass {
+        Some(part) => Some(part.clone()),
+        None => manifest::newest_for_group(store, &broker_group_id).await?,
+    };
     transfer.earlier_end = earlier.as_ref().map(Manifest::last);
     let mut timeline = earlier.as_ref().map_or(0, |earlier| earlier.timeline);
     let mut log = earlier.map_or_else(Vec::new, |earlier| earlier.log);
@@ -71,7 +73,10 @@ async fn create_locked(
         log.clear();
     }
     let mut intact_count = 0;
-    while intact_count < log.len() && store.has(&log[intact_count].content).await? {
+    // A repeated pass must be short, so it does not check the files again.
+    while intact_count < log.len()
+        && (previous_pass.is_some() || store.has(&log[intact_count].content).await?)
+    {
         transfer.meter.advance(log[intact_count].content.bytes);
         intact_count += 1;
     }
@@ -81,13 +86,13 @@ async fn create_locked(
         );
         log.truncate(intact_count);
     }
-    let log = transfer.log(log, first_index).await?;
+    let (log, end) = transfer.log(log, first_index).await?;
     drop(guard);
     if transfer.has_diverged {
         tracing::warn!("the log does not continue the previous backup, which pruning will keep");
         timeline += 1;
     }
-    let manifest = Manifest {
+    Ok(Manifest {
         cluster: source.cluster,
         broker_group: source.broker_group,
         broker_group_id,
@@ -98,20 +103,10 @@ async fn create_locked(
         timeline,
         snapshot_id: source.snapshot_id,
         snapshot,
+        catalog_epoch: end.catalog_epoch,
+        catalog_revision: end.catalog_revision,
         ..Manifest::new()
-    };
-    lock.check()?;
-    manifest.write(store).await?;
-    if let Err(failure) = lock.check() {
-        // The write has stalled for so long that a prune may have deleted files of this backup.
-        store.delete_manifest(&manifest.name()).await?;
-        return Err(failure);
-    }
-    let request = RecordBackupRequest { begun_ms };
-    if let Err(error) = transfer.node.call(request, rpc::RECORD_BACKUP).await {
-        tracing::warn!(%error, "backup complete, but failed to update raftmq_backup_age_seconds");
-    }
-    Ok(manifest)
+    })
 }
 
 /// Requests a snapshot from the first reachable follower, falling back to the leader.
@@ -190,21 +185,34 @@ impl Transfer<'_> {
     }
 
     /// Copies the committed entries that follow `parts`, or that start at `first_index` if `parts`
-    /// is empty.
+    /// is empty. The copy ends at the leader's current position, which is also returned.
     async fn log(
         &mut self,
         mut parts: Vec<LogPart>,
         mut first_index: u64,
-    ) -> Result<Vec<LogPart>, Failure> {
-        while let Some(restart_index) = self.copy_log(&mut parts, first_index).await? {
-            parts.clear();
-            first_index = restart_index;
+    ) -> Result<(Vec<LogPart>, BackupPosition), Failure> {
+        let mut target = position(&self.node).await?;
+        let mut waiting_since = None;
+        loop {
+            let last_index = target.applied_index;
+            if let Some(restart_index) = self.copy_log(&mut parts, first_index, last_index).await? {
+                parts.clear();
+                first_index = restart_index;
+                target = position(&self.node).await?;
+                waiting_since = None;
+            } else if parts.last().is_some_and(|part| part.last_index >= last_index) {
+                break;
+            } else if waiting_since.get_or_insert_with(Instant::now).elapsed() < CATCH_UP_TIMEOUT {
+                tokio::time::sleep(CATCH_UP_INTERVAL).await;
+            } else {
+                return Err(interrupted(&format!("the node has not applied entry {last_index}")));
+            }
         }
         let last = parts.last().ok_or_else(|| interrupted("the node has no log entries"))?;
         if self.earlier_end.as_ref().is_some_and(|end| last.last_index < end.last_index) {
             self.has_diverged = true;
         }
-        Ok(parts)
+        Ok((parts, target))
     }
 
     /// Makes one attempt to copy the log. Returns `Some(index)` if the copy must restart from that
@@ -213,11 +221,12 @@ impl Transfer<'_> {
         &mut self,
         parts: &mut Vec<LogPart>,
         first_index: u64,
+        last_index: u64,
     ) -> Result<Option<u64>, Failure> {
         let previous = parts.last().cloned();
         let mut next = previous.as_ref().map_or(first_index, |part| part.last_index);
         let request =
-            ReadLogRequest { first_index: next, next_index: u64::MAX, ..Default::default() };
+            ReadLogRequest { first_index: next, next_index: last_index + 1, ..Default::default() };
         let read = self.node.open_stream(request, AdminClient::read_backup_log);
         let mut chunks = read.await?;
         let mut is_behind = previous.is_some();

@@ -6,6 +6,7 @@ use raftmq_raft_store::commit_log::format::{Frame, FrameKind};
 use raftmq_state::command;
 use serde::{Deserialize, Serialize};
 
+use super::set::BackupSet;
 use super::store::{BackupStore, Content, md5};
 use crate::exit::{Exit, Failure};
 use crate::output;
@@ -37,6 +38,11 @@ pub struct Manifest {
     /// The number of times that the log has diverged from the previous backup, for example on older disks. A backup
     /// does not replace one of another timeline.
     pub timeline: u32,
+    /// The names of all parts of the backup's set, or none if it belongs to no set.
+    pub set: Vec<String>,
+    /// The epoch and the revision of the broker group's catalog at the end of the backup.
+    pub catalog_epoch: u64,
+    pub catalog_revision: u64,
     /// The snapshot's id on the source node.
     pub snapshot_id: String,
     pub snapshot: Vec<SnapshotFile>,
@@ -92,6 +98,13 @@ impl Manifest {
     /// Returns the last log part.
     pub fn last(&self) -> LogPart {
         self.log.last().cloned().unwrap_or_default()
+    }
+
+    /// Returns the key that sorts the backups of one broker group, oldest first. The start time only
+    /// breaks ties, because it may come from different clocks, and backups may run concurrently.
+    pub fn log_order(&self) -> (u64, u64, u64) {
+        let last = self.last();
+        (last.last_term, last.last_index, self.begun_ms)
     }
 
     pub fn bytes(&self) -> u64 {
@@ -196,16 +209,6 @@ pub(crate) async fn all(store: &BackupStore) -> Result<Vec<Manifest>, Failure> {
     Ok(all)
 }
 
-/// Returns the backups of the broker group with the given name or ID, or else all, oldest first.
-pub(crate) async fn all_of(
-    store: &BackupStore,
-    broker_group: Option<&str>,
-) -> Result<Vec<Manifest>, Failure> {
-    let mut all = all(store).await?;
-    all.retain(|backup| broker_group.is_none_or(|key| backup.belongs_to(key)));
-    Ok(all)
-}
-
 /// Returns the newest readable backup of a broker group.
 pub(crate) async fn newest_for_group(
     store: &BackupStore,
@@ -226,15 +229,25 @@ pub(crate) async fn newest_for_group(
     Ok(None)
 }
 
-/// Returns the backups of one broker group in log order, ending with the backup `name`, or with the
-/// latest one. `broker_group` restricts the choice to the broker group with that name or ID.
-pub(crate) async fn list_for_restore(
-    store: &BackupStore,
+/// Returns the backups of one broker group in log order, ending with the selected one.
+///
+/// `broker_group` restricts the choice to the broker group with that name or ID. `name` selects a
+/// backup, or that broker group's part of its set. The default is the part of the newest set if
+/// `prefers_set` is true and there is one, and otherwise the latest backup.
+pub(crate) fn list_for_restore(
+    stored: &[Manifest],
     name: Option<&str>,
     broker_group: Option<&str>,
+    prefers_set: bool,
 ) -> Result<Vec<Manifest>, Failure> {
-    let mut all = all_of(store, broker_group).await?;
-    let is_selected = |manifest: &Manifest| name.is_none_or(|name| manifest.name() == name);
+    let mut all = stored.to_vec();
+    all.retain(|backup| broker_group.is_none_or(|key| backup.belongs_to(key)));
+    let is_selected = |backup: &Manifest| {
+        name.is_none_or(|name| {
+            backup.name() == name
+                || (broker_group.is_some() && backup.set.iter().any(|part| part == name))
+        })
+    };
     let Some(selected) = all.iter().rfind(|manifest| is_selected(manifest)) else {
         let text = name.map(|name| format!("there is no backup {name}"));
         let text = text.as_deref().unwrap_or("there are no backups");
@@ -254,10 +267,19 @@ pub(crate) async fn list_for_restore(
         ));
     }
     all.retain(|manifest| !is_other(manifest));
-    // Do not sort by start time, which comes from the clocks of different machines; also, two
-    // backups may have run concurrently.
-    all.sort_by_key(|manifest| (manifest.last().last_term, manifest.last().last_index));
+    all.sort_by_key(Manifest::log_order);
     all.truncate(all.iter().rposition(is_selected).map_or(0, |index| index + 1));
+    if prefers_set
+        && name.is_none()
+        && let Some(set) = BackupSet::newest(stored, |backup| !is_other(backup))
+        && let Some(index) = all.iter().rposition(|backup| backup.set == set.parts[0].set)
+        && let Some(newer) = all.split_off(index + 1).pop()
+    {
+        tracing::warn!(
+            backup = %newer.name(),
+            "ignoring a later backup that is not in the newest complete set; --backup selects it"
+        );
+    }
     Ok(all)
 }
 
@@ -314,14 +336,15 @@ mod tests {
     async fn restore_uses_only_the_backups_of_one_group() {
         let directory = tempfile::tempdir().unwrap();
         let store = BackupStore::open(directory.path().to_str().unwrap()).unwrap();
-        assert!(list_for_restore(&store, None, None).await.is_err());
+        assert!(list_for_restore(&all(&store).await.unwrap(), None, None, true).is_err());
         let backups = [manifest("1", 1000), manifest("2", 2000), manifest("1", 3000)];
         for backup in &backups {
             backup.write(&store).await.unwrap();
         }
-        assert!(list_for_restore(&store, None, None).await.is_err());
+        assert!(list_for_restore(&all(&store).await.unwrap(), None, None, true).is_err());
         let start_times = async |name: &str| {
-            let backups = list_for_restore(&store, Some(name), None).await.unwrap();
+            let stored = all(&store).await.unwrap();
+            let backups = list_for_restore(&stored, Some(name), None, true).unwrap();
             backups.iter().map(|backup| backup.begun_ms).collect::<Vec<_>>()
         };
         assert_eq!(start_times(&backups[2].name()).await, [1000, 3000]);

@@ -15,7 +15,7 @@ use super::recovery::until_interrupted;
 use super::store::{BackupStore, Content};
 use crate::exit::Failure;
 
-/// The backups to keep. A backup is kept if any rule selects it.
+/// The backups to keep. A backup is kept if any rule selects it or another part of its set.
 pub struct KeepRules<'a> {
     /// The number of newest backups to keep of each broker group. The newest is always kept.
     pub count: usize,
@@ -84,12 +84,37 @@ impl PrunePlan {
         let mut plan = Self::default();
         let mut needed = BTreeSet::<String>::new();
         let mut sizes = BTreeMap::<String, u64>::new();
-        for backups in by_timeline(store).await?.values() {
-            // A backup without the tiered messages does not replace one that has them.
-            let newest_complete = backups.iter().position(|(_, backup)| backup.with_tiered);
-            for (position, (name, backup)) in backups.iter().enumerate() {
-                let is_kept = rules.keeps(backup, position) || newest_complete == Some(position);
-                if is_kept || !may_delete(name) {
+        let timelines = by_timeline(store).await?;
+        let stored: BTreeSet<_> = timelines.values().flatten().map(|(name, _)| name).collect();
+        let is_in_set = |backup: &Manifest| {
+            !backup.set.is_empty() && backup.set.iter().all(|name| stored.contains(name))
+        };
+        let mut selected = BTreeSet::<&String>::new();
+        // The backups that replace the deleted ones.
+        let mut newest = BTreeSet::<&String>::new();
+        for backups in timelines.values() {
+            // A backup outside a set does not replace a set, so sets are also counted separately.
+            for only_sets in [false, true] {
+                let counted =
+                    || backups.iter().filter(|(_, backup)| !only_sets || is_in_set(backup));
+                // A backup without the tiered messages does not replace one that has them.
+                let newest_complete = counted().position(|(_, backup)| backup.with_tiered);
+                for (position, (name, backup)) in counted().enumerate() {
+                    if position == 0 || newest_complete == Some(position) {
+                        newest.insert(name);
+                    }
+                    if newest.contains(name) || rules.keeps(backup, position) || !may_delete(name) {
+                        selected.insert(name);
+                        if only_sets {
+                            selected.extend(&backup.set);
+                        }
+                    }
+                }
+            }
+        }
+        for backups in timelines.values() {
+            for (name, backup) in backups {
+                if selected.contains(name) {
                     needed.extend(backup.contents().map(Content::name));
                     plan.kept.insert(name.clone());
                 } else {
@@ -98,9 +123,10 @@ impl PrunePlan {
                 }
             }
             if backups.iter().any(|(name, _)| plan.deleted.contains(name)) {
-                check_files(store, &backups[0].1).await?;
-                if let Some(position @ 1..) = newest_complete {
-                    check_files(store, &backups[position].1).await?;
+                for (name, backup) in backups {
+                    if newest.contains(name) {
+                        check_files(store, backup).await?;
+                    }
                 }
             }
         }
@@ -145,10 +171,7 @@ async fn by_timeline(store: &BackupStore) -> Result<BTreeMap<(String, u32), Back
             .push((name, backup));
     }
     for backups in all.values_mut() {
-        backups.sort_by_key(|(_, backup)| {
-            let last = backup.last();
-            Reverse((last.last_term, last.last_index, backup.begun_ms))
-        });
+        backups.sort_by_key(|(_, backup)| Reverse(backup.log_order()));
     }
     Ok(all)
 }
@@ -219,6 +242,30 @@ mod tests {
         }
         assert_eq!(store.names().await.unwrap().len(), 3);
         assert_eq!(store.list("files").await.unwrap().len(), 5);
+    }
+
+    #[tokio::test]
+    async fn sets_are_deleted_whole_and_replaced_only_by_sets() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = BackupStore::open(directory.path().to_str().unwrap()).unwrap();
+        for number in [1, 3] {
+            let mut parts =
+                [back_up(&store, "a", number).await, back_up(&store, "b", number + 1).await];
+            crate::backup::set::link(&mut parts);
+            for part in parts {
+                part.write(&store).await.unwrap();
+            }
+        }
+        back_up(&store, "a", 5).await;
+        back_up(&store, "b", 6).await;
+        for (rules, count) in [
+            (NEWEST, 2),
+            (KeepRules { count: 2, ..NEWEST }, 0),
+            (KeepRules { since_ms: 2, ..NEWEST }, 0),
+            (KeepRules { broker_group: Some("a"), ..NEWEST }, 0),
+        ] {
+            assert_eq!(PrunePlan::preview(&store, &rules).await.unwrap().deleted.len(), count);
+        }
     }
 
     #[tokio::test]

@@ -1,19 +1,18 @@
 //! `raftmq backup`: creates, lists, verifies, prunes and restores backups.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
-use raftmq_client::Admin;
-use raftmq_proto::raftmq::MissingBrokerGroup;
 use raftmq_raft_store::offline::{Recovery, Report};
 use serde::Serialize;
 
 use super::AdminArgs;
 use crate::backup::manifest::Manifest;
 use crate::backup::recovery::{MissingView, ScratchDir, next_steps, until_interrupted};
-use crate::backup::{BackupStore, KeepRules, PrunePlan, RestorePlan, TransferMeter, manifest};
+use crate::backup::{
+    BackupSet, BackupStore, KeepRules, PrunePlan, RestorePlan, TransferMeter, manifest,
+};
 use crate::config::units::RateSetting;
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, Failure};
@@ -30,7 +29,7 @@ Examples:
   raftmq backup restore /backups --data-dir ./restored
   raftmq backup restore /backups --data-dir ./restored --until 2026-01-31T10:00:00Z
 
-`create` makes one backup of each broker group. Later backups in the same location are incremental.
+`create` makes a set, with one backup of each broker group. Later sets in a location are incremental.
 A restore creates a new broker group with one node, to which you add the others; select the broker
 group with --broker-group if the location has several. See docs/guides/backup.md.";
 
@@ -58,7 +57,7 @@ struct BackupLocation {
 
 #[derive(Args)]
 struct BackupSelection {
-    /// Name of the backup, as shown by `backup list` [default: the newest]
+    /// Name of the backup or set, as shown by `backup list` [default: the newest complete set]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
 }
@@ -66,7 +65,7 @@ struct BackupSelection {
 #[derive(Args)]
 #[group(required = true, multiple = true)]
 struct KeepArgs {
-    /// Keep this many of the newest backups of each broker group
+    /// Keep this many of the newest sets, and of the newest backups of each broker group
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep_last: Option<u32>,
     /// Keep the backups that began within this time, such as 30d
@@ -76,7 +75,7 @@ struct KeepArgs {
 
 #[derive(Subcommand)]
 enum BackupCommand {
-    /// Back up every broker group, reading from a follower if one is reachable
+    /// Back up all broker groups as one set, reading from a follower if one is reachable
     Create {
         #[command(flatten)]
         location: BackupLocation,
@@ -90,8 +89,7 @@ enum BackupCommand {
         #[command(flatten)]
         location: BackupLocation,
     },
-    /// Verify the newest backup of each broker group by rebuilding its state in a temporary
-    /// directory
+    /// Verify the newest complete set by rebuilding its state in a temporary directory
     Verify {
         #[command(flatten)]
         location: BackupLocation,
@@ -153,26 +151,32 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
     match args.command {
         BackupCommand::Create { location, skip_tiered } => {
             let store = BackupStore::open(&location.place)?;
-            create(&args.admin.admin(), &store, skip_tiered, meter, output).await
+            let report = |backup: &Manifest| {
+                output.report(&BackupView::new(backup, backup.set.first().cloned()), |view| {
+                    let BackupView { name, broker_group, last_index, .. } = view;
+                    format!(
+                        "{name}: backed up broker group {broker_group} up to entry {last_index}"
+                    )
+                })
+            };
+            Box::pin(backup::create(&args.admin.admin(), &store, skip_tiered, &meter, report)).await
         }
         BackupCommand::List { location } => {
-            let backups =
-                manifest::all_of(&BackupStore::open(&location.place)?, broker_group).await?;
-            let backups: Vec<_> = backups.into_iter().map(BackupView::from).collect();
+            let all = manifest::all(&BackupStore::open(&location.place)?).await?;
+            let backups: Vec<_> = (all.iter())
+                .filter(|backup| broker_group.is_none_or(|key| backup.belongs_to(key)))
+                .map(|backup| {
+                    BackupView::new(backup, BackupSet::of(backup, &all).map(|set| set.name()))
+                })
+                .collect();
             output.print(&backups[..], text)
         }
         BackupCommand::Verify { location, selection, scratch, tiered_storage_url } => {
             let store = BackupStore::open(&location.place)?;
             let tier = tiered_storage_url.as_deref().map(BackupStore::open).transpose()?;
             let name = selection.backup.as_deref();
-            let all = manifest::all_of(&store, broker_group).await?;
-            let mut scopes: BTreeSet<_> =
-                all.iter().map(|backup| Some(&*backup.broker_group_id)).collect();
-            if name.is_some() || scopes.is_empty() {
-                scopes = [broker_group].into();
-            }
-            for scope in scopes {
-                let backups = manifest::list_for_restore(&store, name, scope).await?;
+            let all = manifest::all(&store).await?;
+            for backups in select_for_verify(&all, name, broker_group)? {
                 let verify = async {
                     let plan = RestorePlan::new(&backups, u64::MAX)?;
                     let scratch = ScratchDir::new(scratch.clone())?;
@@ -183,7 +187,7 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
                     until_interrupted(verify).await.map_err(|failure| failure.about(&subject))?;
                 let count = report.objects.len();
                 let view = VerifiedView {
-                    restored: RestoredView::new(&backups, &report, None),
+                    restored: RestoredView::new(&all, &backups, &report, None),
                     tiered_objects: count,
                     unchecked_objects: if tier.is_some() { 0 } else { count },
                 };
@@ -209,9 +213,9 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
             allow_data_loss,
         } => {
             let store = BackupStore::open(&location.place)?;
-            let backups =
-                manifest::list_for_restore(&store, selection.backup.as_deref(), broker_group)
-                    .await?;
+            let all = manifest::all(&store).await?;
+            let name = selection.backup.as_deref();
+            let backups = manifest::list_for_restore(&all, name, broker_group, until.is_none())?;
             let until_ms = until.map(parse::unix_time_ms).transpose()?.unwrap_or(u64::MAX);
             let plan = RestorePlan::new(&backups, until_ms)?;
             let mut recovery = Recovery::default();
@@ -222,13 +226,16 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
             }
             let report =
                 plan.restore(&store, recovery, &data_dir, allow_data_loss, meter()).await?;
-            output.print(&RestoredView::new(&backups, &report, Some(data_dir)), |view| {
+            // The state at a point in time is not a part of any set.
+            let all = if until.is_none() { &all[..] } else { &[] };
+            output.print(&RestoredView::new(all, &backups, &report, Some(data_dir)), |view| {
                 let directory = view.data_dir.as_deref().unwrap_or_default();
                 format!(
-                    "{}{directory} contains broker group {} as it was at {}\n{}",
+                    "{}{directory} contains broker group {} as it was at {}\n{}{}",
                     view.missing.text(),
                     view.broker_group,
                     view.last_written,
+                    view.set_text(),
                     next_steps(&view.broker_group, directory)
                 )
             })
@@ -236,42 +243,27 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
     }
 }
 
-/// Backs up the selected broker group, or one broker group after another, and prints each backup. A
-/// broker group that fails does not keep the others from being backed up.
-async fn create(
-    admin: &Admin,
-    store: &BackupStore,
-    skip_tiered: bool,
-    meter: impl Fn() -> TransferMeter,
-    output: OutputArgs,
-) -> Result<(), Failure> {
-    let (names, incomplete) = match admin.broker_group() {
-        Some(name) => ([name.to_owned()].into(), String::new()),
-        None => admin.broker_group_names().await?,
+/// Returns the result of [`manifest::list_for_restore`] for each backup to verify: for all parts of
+/// a set, unless `broker_group` or a backup outside a set is selected.
+fn select_for_verify(
+    all: &[Manifest],
+    name: Option<&str>,
+    broker_group: Option<&str>,
+) -> Result<Vec<Vec<Manifest>>, Failure> {
+    let is_single = |backup: &Manifest| backup.set.is_empty() && name == Some(&*backup.name());
+    if broker_group.is_some() || all.is_empty() || all.iter().any(is_single) {
+        return Ok(vec![manifest::list_for_restore(all, name, broker_group, true)?]);
+    }
+    let is_selected = |backup: &Manifest| name.is_none_or(|name| backup.name() == name);
+    let Some(set) = BackupSet::newest(all, is_selected) else {
+        let text =
+            format!("there is no complete backup set {}", name.unwrap_or("in this location"));
+        return Err(Failure::new(Exit::NotFound, text)
+            .hint("run `raftmq backup create`, or verify one broker group with --broker-group"));
     };
-    let mut missing = Vec::new();
-    for name in &names {
-        match backup::create(admin, name, store, skip_tiered, meter()).await {
-            Ok(backup) => output.report(&BackupView::from(backup), |view| {
-                let BackupView { name, broker_group, last_index, .. } = view;
-                format!("{name}: backed up broker group {broker_group} up to entry {last_index}")
-            })?,
-            Err(failure) if names.len() == 1 => {
-                return Err(failure.about(&format!("broker group {name} was not backed up")));
-            }
-            Err(failure) => {
-                let reason = failure.message().to_owned();
-                missing.push(MissingBrokerGroup { name: name.clone(), reason });
-            }
-        }
-    }
-    Failure::check_complete(&missing)?;
-    if names.is_empty() || !incomplete.is_empty() {
-        let text = format!("the backup may lack a broker group: {incomplete}");
-        let text = if names.is_empty() { "no broker group has formed yet" } else { &text };
-        return Err(Failure::new(Exit::Unavailable, text).hint("check `raftmq cluster status`"));
-    }
-    Ok(())
+    (set.parts.iter())
+        .map(|part| manifest::list_for_restore(all, name, Some(&part.broker_group_id), true))
+        .collect()
 }
 
 async fn prune(
@@ -302,6 +294,8 @@ fn prune_text(plan: &PrunePlan) -> String {
 #[derive(Serialize)]
 struct BackupView {
     name: String,
+    /// The name of the complete set that the backup belongs to.
+    set: Option<String>,
     cluster: String,
     broker_group: String,
     broker_group_id: String,
@@ -314,18 +308,19 @@ struct BackupView {
     bytes: u64,
 }
 
-impl From<Manifest> for BackupView {
-    fn from(backup: Manifest) -> Self {
+impl BackupView {
+    fn new(backup: &Manifest, set: Option<String>) -> Self {
         let last = backup.last();
         Self {
             name: backup.name(),
+            set,
             begun: output::time_ms(backup.begun_ms),
             last_written: output::time_ms(last.last_written_ms),
             last_index: last.last_index,
             bytes: backup.bytes(),
-            cluster: backup.cluster,
-            broker_group: backup.broker_group,
-            broker_group_id: backup.broker_group_id,
+            cluster: backup.cluster.clone(),
+            broker_group: backup.broker_group.clone(),
+            broker_group_id: backup.broker_group_id.clone(),
             node_id: backup.node_id,
         }
     }
@@ -334,6 +329,10 @@ impl From<Manifest> for BackupView {
 #[derive(Serialize)]
 struct RestoredView {
     backup: String,
+    /// The name of the complete set that the backup belongs to.
+    set: Option<String>,
+    /// The broker group with the newest catalog, if the set has several.
+    newest_catalog: Option<String>,
     broker_group: String,
     last_index: u64,
     last_written: String,
@@ -343,8 +342,16 @@ struct RestoredView {
 }
 
 impl RestoredView {
-    fn new(backups: &[Manifest], restored: &Report, data_dir: Option<PathBuf>) -> Self {
+    fn new(
+        all: &[Manifest],
+        backups: &[Manifest],
+        restored: &Report,
+        data_dir: Option<PathBuf>,
+    ) -> Self {
+        let set = backups.last().and_then(|backup| BackupSet::of(backup, all));
         Self {
+            set: set.as_ref().map(BackupSet::name),
+            newest_catalog: set.as_ref().and_then(BackupSet::newest_catalog),
             backup: backups.last().map_or_else(String::new, Manifest::name),
             broker_group: backups
                 .last()
@@ -354,6 +361,19 @@ impl RestoredView {
             last_written: output::time_ms(restored.last_written_ms),
             data_dir: data_dir.map(|directory| directory.display().to_string()),
             missing: restored.into(),
+        }
+    }
+
+    fn set_text(&self) -> String {
+        match (&self.set, &self.newest_catalog) {
+            (Some(set), Some(newest)) => format!(
+                "It is a part of the set {set}. If you restore the whole cluster, promote \
+                 {newest}, which has the newest catalog.\n"
+            ),
+            (Some(_), None) => String::new(),
+            (None, _) => "It is not a part of a complete set, so messages that moved between \
+                          broker groups may be missing.\n"
+                .to_owned(),
         }
     }
 }
@@ -385,6 +405,7 @@ impl VerifiedView {
 fn text(backups: &[BackupView]) -> String {
     Table::new(backups)
         .column("NAME", |backup| &backup.name)
+        .column("SET", |backup| backup.set.as_deref().unwrap_or("-"))
         .column("BROKER GROUP ID", |backup| &backup.broker_group_id)
         .column("LAST WRITTEN", |backup| &backup.last_written)
         .column(">LAST ENTRY", |backup| backup.last_index)

@@ -102,8 +102,8 @@ pub struct CreateArgs {
     #[arg(long, visible_alias = "partitions", default_value_t = 8, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..))]
     queues: u32,
-    /// Broker groups that store the topic, which a rebalance then does not change [default: up to
-    /// four of the least loaded; one for types fifo and compacted]
+    /// Broker groups that store the topic, which a rebalance then does not change [default: the
+    /// least loaded one]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     broker_groups: Vec<String>,
     /// Message type that the topic accepts; mixed accepts normal, fifo, delay and transaction
@@ -267,6 +267,7 @@ pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure>
                 name: create.name,
                 queue_count: create.queues,
                 validate_only: false,
+                per_broker_group: false,
                 broker_groups,
                 settings: Some(TopicSettings {
                     message_types: create

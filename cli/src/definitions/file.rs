@@ -245,6 +245,7 @@ impl TopicDefinition {
             queue_count: self.queues,
             broker_groups: self.broker_groups.clone(),
             validate_only,
+            per_broker_group: false,
             settings: Some(TopicSettings {
                 message_types: message_types.iter().copied().map(i32::from).collect(),
                 unconsumed_bytes_max: Some(self.max_size.0.0),

@@ -60,6 +60,10 @@ fn name_server_address_reaches_every_broker_group() {
     let partial = run(&format!("backup create {backups} {endpoint}"));
     assert_fails(&partial, 4, "broker group b is missing");
     assert!(partial.out().contains("backed up broker group a"), "{partial:?}");
+    // The later backup of `a` does not replace its part of the set.
+    succeeds(&format!("backup prune {backups} --keep-last 1 --execute"));
+    let restored = run(&format!("{restore}-a --broker-group a"));
+    assert!(restored.out().contains("has the newest catalog"), "{restored:?}");
 }
 
 #[test]

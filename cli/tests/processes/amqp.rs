@@ -29,7 +29,7 @@ async fn connect(cluster: &Cluster) -> Client {
 }
 
 #[tokio::test]
-async fn transaction_uses_the_broker_group_of_its_message_groups_or_is_rejected() {
+async fn transaction_sends_to_the_broker_group_of_each_message_group() {
     let BrokerGroups { a, .. } = &start();
     a.ok("topic create t --queues 1 --broker-groups a,b");
     let mut client = connect(a).await;
@@ -38,17 +38,22 @@ async fn transaction_uses_the_broker_group_of_its_message_groups_or_is_rejected(
         client.send(Some("t"), &grouped_message(key, key)).await.unwrap();
         client.commit("t", &[grouped_message(key, &format!("{key} committed"))]).await.unwrap();
     }
-    let mixed: Vec<_> = keys.iter().map(|key| grouped_message(key, "mixed")).collect();
-    let error = client.commit("t", &mixed).await.unwrap_err();
-    assert!(error.contains("topic t that is ordered in another broker group"), "{error}");
+    let mixed: Vec<_> =
+        keys.iter().map(|key| grouped_message(key, &format!("{key} mixed"))).collect();
+    client.commit("t", &mixed).await.unwrap();
 
-    let stored = ["a", "b"].map(|name| {
-        peeked_bodies(&a.ok(&format!("message peek t --count 100 --broker-group {name}")))
+    let stored = eventually("the outbox is forwarded", || {
+        let stored = ["a", "b"].map(|name| {
+            peeked_bodies(&a.ok(&format!("message peek t --count 100 --broker-group {name}")))
+        });
+        (stored[0].len() + stored[1].len() >= 3 * keys.len()).then_some(stored)
     });
-    assert_eq!(stored[0].len() + stored[1].len(), 2 * keys.len(), "{stored:?}");
+    assert_eq!(stored[0].len() + stored[1].len(), 3 * keys.len(), "{stored:?}");
     for key in &keys {
         let own = stored.iter().find(|bodies| bodies.contains(key)).unwrap();
-        assert!(own.contains(&format!("{key} committed")), "{key}: {stored:?}");
+        for suffix in ["committed", "mixed"] {
+            assert!(own.contains(&format!("{key} {suffix}")), "{key}: {stored:?}");
+        }
     }
 }
 
@@ -63,6 +68,9 @@ async fn misplaced_commit_costs_no_attempt_and_keeps_the_order_of_its_message_gr
     a.ok("topic create near --queues 1 --broker-groups a");
     a.ok("topic create far --queues 1 --broker-groups b");
     let mut client = connect(a).await;
+    client.send(Some("far"), &message("far", 0, b"input")).await.unwrap();
+    client.attach_reader("far", Reader::Consumer).await.unwrap();
+    expect_body(&mut client, 1, "input").await;
     client.attach_reader("near", Reader::Consumer).await.unwrap();
     a.ok("group update %QUEUE%near --max-attempts 1");
     for (credit, body) in [(1, "first"), (2, "second")] {
@@ -70,16 +78,20 @@ async fn misplaced_commit_costs_no_attempt_and_keeps_the_order_of_its_message_gr
         expect_body(&mut client, credit, body).await;
     }
 
-    let output = [message("far", 0, b"output")];
-    let error = client.accept_and_commit(&[0], "far", &output).await.unwrap_err();
+    // Deliveries 0 and 1 come from different broker groups.
+    let error = client.accept_and_commit(&[0, 1], "near", &[]).await.unwrap_err();
     assert!(error.contains("raftmq topic move"), "{error}");
-    let error = client.accept_and_commit(&[1], "near", &[]).await.unwrap_err();
+    let error = client.accept_and_commit(&[2], "near", &[]).await.unwrap_err();
     assert!(error.contains("prefetched before a rejected commit"), "{error}");
 
-    for (delivery, body) in [(2, "first"), (3, "second")] {
-        expect_body(&mut client, delivery + 1, body).await;
-        client.accept_and_commit(&[delivery], "near", &[]).await.unwrap();
+    for (delivery, body) in [(3, "first"), (4, "second")] {
+        expect_body(&mut client, delivery, body).await;
+        client.accept_and_commit(&[delivery], "far", &[grouped_message("k", body)]).await.unwrap();
     }
+    let stored = eventually("the outbox is forwarded", || {
+        Some(peeked_bodies(&a.ok("message peek far --count 9"))).filter(|bodies| bodies.len() >= 3)
+    });
+    assert_eq!(stored, ["input", "first", "second"]);
 }
 
 #[tokio::test]

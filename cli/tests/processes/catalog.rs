@@ -7,9 +7,7 @@ use std::process::Output;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually};
-use crate::groups::{
-    BrokerGroups, bodies, change_without_b, field_values, send, topics, wait_for_membership,
-};
+use crate::groups::{BrokerGroups, bodies, change_without_b, send, topics, wait_for_membership};
 use crate::security::Certificates;
 use crate::whole_cluster::printed;
 
@@ -17,7 +15,7 @@ use crate::whole_cluster::printed;
 fn start() -> BrokerGroups {
     let mut cluster = BrokerGroups::start();
     cluster.run_b();
-    cluster.a.ok("topic create t --queues 1");
+    cluster.a.ok("topic create t --queues 1 --broker-groups a,b");
     send("t", "in-a", &cluster.a.nodes[0].client());
     send("t", "in-b", &cluster.b.nodes[0].client());
     cluster
@@ -106,7 +104,9 @@ fn name_is_reused_only_after_every_broker_group_has_deleted_it() {
     assert!(a.cli("topic create ordered --type fifo").err().contains("exists in broker group b"));
 
     restart(b);
-    eventually("the name is free", || a.cli("topic create t").status.success().then_some(()));
+    eventually("the name is free", || {
+        a.cli("topic create t --broker-groups a,b").status.success().then_some(())
+    });
     let sent = send("t", "new", &b.nodes[0].client());
     assert_eq!(bodies(a, "t"), BTreeSet::from([sent]));
     assert!(a.cli("topic undelete t").err().contains("--as NAME"));
@@ -126,7 +126,12 @@ fn clients_work_without_the_owner_and_a_survivor_takes_over() {
     assert_eq!(b.cli("catalog promote b").preview()["absent"], json!(["a"]));
     assert_eq!(owner(b), "a");
     b.ok("catalog promote b --execute");
-    assert_fails(b, "topic create u", 4, "broker group a is missing: the change is stored");
+    assert_fails(
+        b,
+        "topic create u --broker-groups a,b",
+        4,
+        "broker group a is missing: the change is stored",
+    );
     a.run(0);
     wait_for_topic(a, "u");
     assert_eq!(owner(a), "b");
@@ -208,7 +213,7 @@ fn emptied_or_restored_member_needs_an_admission() {
     wipe(b);
     b.run(0);
     wait_for_warning(a, "it has empty data directories");
-    change_without_b(a, "topic create newer");
+    change_without_b(a, "topic create newer --broker-groups a,b");
 
     restore(&location, "b", b);
     wait_for_warning(a, "it is detached");
@@ -240,7 +245,7 @@ fn backup_from_before_the_second_broker_group_needs_an_admission() {
     let location = back_up(&cluster.a);
     cluster.run_b();
     let BrokerGroups { a, b, .. } = &mut cluster;
-    a.ok("topic create later");
+    a.ok("topic create later --broker-groups a,b");
     restore(&location, "a", a);
     wait_for_warning(a, "raftmq catalog promote");
     b.ok("catalog promote b --execute");
@@ -308,7 +313,7 @@ fn settings_apply_to_all_broker_groups_and_survive_restarts() {
     b.options.extend(options.map(str::to_owned));
     restart(b);
     send("fresh", "x", &b.nodes[0].client());
-    wait_for_topic(a, "fresh");
+    assert_eq!(bodies(a, "fresh").len(), 1);
     let shown = printed(b, "config show");
     for setting in [
         "auto_create_topics true config set",
@@ -502,8 +507,8 @@ fn new_leader_keeps_messages_for_the_consumers_of_other_broker_groups() {
     a.ok("topic update t --retention until-consumed --execute");
     a.ok("group create g");
     a.ok("group create h");
-    client("message receive t --group g --count 1", &b.nodes[0].client());
-    client("message receive t --group h --count 1", &a.nodes[0].client());
+    a.ok("group reset-offset g --topic t --to latest --broker-group b --execute");
+    a.ok("group reset-offset h --topic t --to latest --broker-group a --execute");
     b.options.push("--retention-check-interval=1s".to_owned());
     restart(b);
     wait_for_membership(b);
@@ -586,8 +591,8 @@ fn outage_holds_only_the_until_consumed_topics_that_the_missing_broker_group_sha
     a.ok("topic create own --queues 1 --retention until-consumed --broker-groups a");
     let endpoint = a.nodes[0].client();
     send("own", "x", &endpoint);
-    for topic in ["t", "own"] {
-        client(&format!("message receive {topic} --group g --count 1"), &endpoint);
+    for (topic, count) in [("t", 2), ("own", 1)] {
+        client(&format!("message receive {topic} --group g --count {count}"), &endpoint);
     }
     a.nodes[0].stop();
     b.nodes[0].kill();

@@ -220,7 +220,7 @@ fn purge_deletes_only_the_dead_letters_of_its_preview() {
 fn preview_sums_all_broker_groups_and_names_a_missing_one() {
     let mut groups = BrokerGroups::start();
     groups.run_b();
-    groups.a.ok("topic create orders --queues 1");
+    groups.a.ok("topic create orders --queues 1 --broker-groups a,b");
     groups.a.ok("group create billing");
     fill(&groups.a);
     fill(&groups.b);

@@ -103,7 +103,7 @@ fn metadata_propagates_to_every_broker_group() {
     // A change has reached the other groups by the time the command returns.
     move_topic(&broker_groups.a, "t", "a,b");
     assert!(topics(&broker_groups.b).contains("t"));
-    broker_groups.b.ok("topic create u");
+    broker_groups.b.ok("topic create u --broker-groups a,b");
     assert!(topics(&broker_groups.a).contains("u"));
     broker_groups.a.ok("group update readers --max-attempts 6");
     assert_eq!(
@@ -207,7 +207,7 @@ fn mirror_creates_no_topic_while_a_broker_group_is_missing() {
     let mut east = BrokerGroups::start();
     let mut west = BrokerGroups::start();
     east.run_b();
-    east.a.ok("topic create t --queues 2");
+    east.a.ok("topic create t --queues 2 --broker-groups a,b");
     let [one, other] = [&east, &west].map(|site| site.name_servers.nodes[0].client());
     let mirror = east.name_servers.add(0);
     let mirror = &mut east.name_servers.nodes[mirror];
@@ -230,7 +230,7 @@ fn every_broker_assigns_all_broker_groups_to_a_push_consumer() {
 
     let mut broker_groups = BrokerGroups::start();
     broker_groups.run_b();
-    broker_groups.a.ok("topic create t");
+    broker_groups.a.ok("topic create t --broker-groups a,b");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let assigned_by = |cluster: &Cluster| -> Result<Vec<String>, Code> {
         let named = |name: &str| Some(Resource { name: name.to_owned(), ..Default::default() });
@@ -264,7 +264,7 @@ fn every_broker_assigns_all_broker_groups_to_a_push_consumer() {
 fn follow_receives_from_every_broker_group_and_outlasts_a_frozen_one() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.run_b();
-    broker_groups.a.ok("topic create t");
+    broker_groups.a.ok("topic create t --broker-groups a,b");
     let name_server = broker_groups.name_servers.nodes[0].client();
     let mut follow = command(&["message", "receive", "t", "--follow", "--group", "g"]);
     let path = broker_groups.a.dir.path().join("follow.out");
@@ -314,7 +314,7 @@ fn fault_in_one_group_is_diagnosed_through_another_group() {
 fn broker_with_a_duplicate_group_name_cannot_delete_topics() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.run_b();
-    broker_groups.a.ok("topic create t");
+    broker_groups.a.ok("topic create t --broker-groups a,b");
     // An operator starts an experimental broker with a group name that is already in use.
     let mut stray = Cluster::new(1);
     stray.name_server = broker_groups.a.name_server.clone();
@@ -401,8 +401,8 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
         let numbered = brokers.iter().enumerate();
         numbered.map(|(index, broker)| send("orders", &format!("{name}-{index}"), broker)).collect()
     };
-    broker_groups.a.ok("topic create orders");
-    broker_groups.a.ok("topic create chats --type lite");
+    broker_groups.a.ok("topic create orders --broker-groups a,b");
+    broker_groups.a.ok("topic create chats --type lite --broker-groups b");
     broker_groups.a.ok("group create readers");
     let mut first = send_to_both("first");
     client("message send chats x --lite-topic session", &brokers[1]);
@@ -420,7 +420,12 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     change_without_b(&broker_groups.a, "topic undelete orders --as archive");
     broker_groups.run_b();
     eventually("the name is free", || {
-        broker_groups.a.cli("topic create orders").status.success().then_some(())
+        broker_groups
+            .a
+            .cli("topic create orders --broker-groups a,b")
+            .status
+            .success()
+            .then_some(())
     });
     let mut second = send_to_both("second");
 
@@ -521,7 +526,7 @@ fn restrictions_and_copied_offsets_reach_every_broker_group() {
 fn a_reset_fails_if_it_could_miss_a_broker_group() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.run_b();
-    broker_groups.a.ok("topic create t");
+    broker_groups.a.ok("topic create t --broker-groups a,b");
     broker_groups.a.ok("group create readers");
     let reset = "group reset-offset readers --topic t --to latest --execute";
     broker_groups.b.nodes[0].kill();

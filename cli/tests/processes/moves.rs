@@ -8,7 +8,7 @@ use raftmq_client::{Admin, OutgoingMessage, PullOptions, ReceiveOptions};
 use raftmq_proto::raftmq::{ListMovesRequest, MovePhase, TopicMove};
 use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::rpc;
-use raftmq_proto::v2::{ClientType, LiteSubscriptionAction, SystemProperties};
+use raftmq_proto::v2::{ClientType, SystemProperties};
 use raftmq_test_cluster::process::Process;
 use raftmq_workload::direct::{DirectConsumer, DirectProducer, Transaction};
 use serde_json::{Value, json};
@@ -144,12 +144,12 @@ fn topics_get_the_default_or_the_requested_placement() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &start();
     a.ok("topic create early");
     let others = ["c", "d", "e"].map(|name| join(a, name));
-    assert_eq!(placement(a, "early"), json!(["a", "b"]));
+    assert_eq!(placement(a, "early"), json!(["a"]));
     assert!(others.iter().all(|other| topics(other).is_empty()));
 
-    for (kind, count) in [("normal", 4), ("fifo", 1), ("compacted", 1)] {
+    for kind in ["normal", "fifo", "compacted", "lite"] {
         a.ok(&format!("topic create {kind} --type {kind}"));
-        assert_eq!(placement(a, kind).as_array().unwrap().len(), count, "{kind}");
+        assert_eq!(placement(a, kind).as_array().unwrap().len(), 1, "{kind}");
     }
     assert_ne!(placement(a, "fifo"), placement(a, "compacted"));
     assert_eq!(a.ok("topic describe normal")["topic"]["is_pinned"], false);
@@ -161,7 +161,11 @@ fn topics_get_the_default_or_the_requested_placement() {
     let sent = Value::Array(client("message send chosen x --count 8", &a.name_server));
     assert_eq!(json!(field_values(&sent, "broker_name")), json!(["b-1", "e-1"]));
 
-    for options in ["--broker-groups nowhere", "--type fifo --broker-groups a,b"] {
+    for options in [
+        "--broker-groups nowhere",
+        "--type fifo --broker-groups a,b",
+        "--type lite --broker-groups a,b",
+    ] {
         assert_ne!(a.cli(&format!("topic create invalid {options}")).code(), 0, "{options}");
         assert_eq!(a.cli("topic describe invalid").code(), 3, "{options}");
     }
@@ -200,11 +204,12 @@ fn move_keeps_the_order_of_split_queues_and_the_keys_of_a_compacted_topic() {
     assert_eq!(consume(b, "table", 2), ["kept", "new"]);
 }
 
-/// Moves a topic of each type that can have several broker groups from `initial` to `b`.
+/// Moves a topic of each unordered type from `initial` to `b`. The lite topic is never spread.
 async fn assert_messages_move(initial: &str) {
     let BrokerGroups { a, b, name_servers: _name_servers } = &start();
     let kinds = ["delay", "normal", "priority", "lite", "transaction"];
     for kind in kinds {
+        let initial = if kind == "lite" { "a" } else { initial };
         a.ok(&format!("topic create {kind} --type {kind} --broker-groups {initial}"));
     }
     message(a, "send normal x --key order-17 --tag red --property region=eu --count 9");
@@ -458,74 +463,6 @@ fn restored_former_source_quarantines_its_copy() {
 }
 
 #[test]
-fn merge_keeps_the_order_of_a_lite_topic_while_it_gets_messages() {
-    let BrokerGroups { a: target, b: source, name_servers: _name_servers } = &start();
-    target.ok("topic create t --type lite");
-    let send = |body: &str, count: usize| {
-        column(
-            &message(source, &format!("send t {body} --lite-topic s --count {count}")),
-            "message_id",
-        )
-    };
-    let mut ids = send(&"x".repeat(100_000), 40);
-    target.ok("topic move t --to a --rate 1MiB --no-wait --execute");
-    wait_for_move(source, |running| running.copied_bytes > 0);
-    ids.extend(send("during", 3));
-    wait_for_placement(target, "t", &["a"]);
-    let received = message(target, "receive t --lite-topic s -g g --wait 60s --count 43");
-    assert_eq!(column(&received, "message_id"), ids);
-}
-
-#[test]
-fn cancelled_merge_leaves_the_lite_topics_in_their_source() {
-    let BrokerGroups { a: target, b: source, name_servers: _name_servers } = &start();
-    target.ok("topic create t --type lite");
-    let body = "x".repeat(20_000);
-    let mut sent = message(source, &format!("send t {body} --lite-topic s --count 40"));
-    target.ok("topic move t --to a --rate 20KiB --no-wait --execute");
-    let running = wait_for_move(source, |running| running.copied_bytes > 0);
-    assert!(running.copied_bytes < running.bytes, "{running:?}");
-
-    target.ok("topic move t --cancel");
-    assert_eq!(placement(target, "t"), json!(["a", "b"]));
-    assert_eq!(target.ok("topic describe t --broker-group a")["topic"]["stored_bytes"], 0);
-    sent.extend(message(source, "send t later --lite-topic s"));
-    move_topic(target, "t", "a");
-    let received = message(target, "receive t --lite-topic s -g g --wait 60s --count 41");
-    assert_eq!(column(&received, "message_id"), column(&sent, "message_id"));
-}
-
-#[test]
-fn merge_that_switches_over_rejects_a_cancellation_and_keeps_attempt_counts() {
-    let BrokerGroups { a: target, b: source, name_servers: _name_servers } = &start();
-    target.ok("topic create t --type lite");
-    let runtime = Runtime::new().unwrap();
-    let (consumer, mut held) = runtime.block_on(async {
-        let broker = [source.nodes[0].client()];
-        let consumer =
-            DirectConsumer::start(&broker, "t", "g", ClientType::LiteSimpleConsumer).unwrap();
-        consumer
-            .subscribe_lite(LiteSubscriptionAction::PartialAdd, vec!["s".to_owned()])
-            .await
-            .unwrap();
-        message(source, "send t held --lite-topic s");
-        let held = expect_delivery(&consumer, "held").await;
-        (consumer, held)
-    });
-    target.ok("topic move t --to a --no-wait --execute");
-    wait_for_move(source, |running| running.phase() != MovePhase::Copying);
-    let output = target.cli("topic move t --cancel --no-wait");
-    assert!(output.code() == 1 && output.err().contains("cannot be cancelled"), "{output:?}");
-
-    message(source, "send t during --lite-topic s");
-    runtime.block_on(consumer.change_invisible(&mut held, Duration::from_secs(1))).unwrap();
-    wait_for_placement(target, "t", &["a"]);
-    let received = message(target, "receive t --lite-topic s -g g --wait 60s --count 2");
-    assert_eq!(column(&received, "body"), ["held", "during"]);
-    assert_eq!(received[0]["attempt"], 2);
-}
-
-#[test]
 fn rebalance_fills_a_new_broker_group_and_skips_pinned_topics() {
     let mut broker_groups = BrokerGroups::start();
     // Moving only the pinned topic would balance the cluster too.
@@ -548,7 +485,7 @@ fn rebalance_fills_a_new_broker_group_and_skips_pinned_topics() {
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_needs_no_consumer_and_keeps_dead_letters() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    a.ok("topic create t --queues 1");
+    a.ok("topic create t --queues 1 --broker-groups a,b");
     a.ok("topic create ordered --type fifo --broker-groups b");
     for arguments in ["t dead", "t unread", "ordered pinned --message-group k"] {
         message(b, &format!("send {arguments}"));

@@ -38,7 +38,7 @@ fn column(list: &Value, field: &str) -> Value {
 fn start() -> BrokerGroups {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.run_b();
-    broker_groups.a.ok("topic create t --queues 1");
+    broker_groups.a.ok("topic create t --queues 1 --broker-groups a,b");
     broker_groups.a.ok("group create g");
     let BrokerGroups { a, b, .. } = &broker_groups;
     client("message send t x --key in-a", &a.nodes[0].client());
@@ -104,7 +104,7 @@ fn any_node_reports_and_changes_the_whole_cluster() {
     assert_eq!(http(a, "DELETE /v1/topics/ordered?execute=true", "")["executed"], true);
 
     // Pages of delayed messages alternate between the broker groups.
-    a.ok("topic create later --type delay");
+    a.ok("topic create later --type delay --broker-groups a,b");
     for (hours, node) in (1..).zip([a, b, b, a, b]) {
         client(&format!("message send later x --delay {hours}h"), &node.nodes[0].client());
     }
@@ -364,13 +364,20 @@ fn lag_and_previews_cover_a_broker_group_without_a_receive() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.run_b();
     let BrokerGroups { a, b, .. } = &broker_groups;
-    for line in ["topic create t --queues 1", "group create g", "group create late --start latest"]
-    {
+    for line in [
+        "topic create t --queues 1 --broker-groups a,b",
+        "group create g",
+        "group create late --start latest",
+    ] {
         a.ok(line);
     }
     client("message send t x", &a.nodes[0].client());
-    client("message receive t --group g", &a.nodes[0].client());
-    http(a, "POST /v1/groups/late/topics/t/receive?wait_ms=1", "");
+    // A receive would start the consumer groups in both broker groups.
+    for group in ["g", "late"] {
+        a.ok(&format!(
+            "group reset-offset {group} --topic t --to latest --broker-group a --execute"
+        ));
+    }
     client("message send t x --count 3", &b.nodes[0].client());
     eventually("the lag includes broker group b", || {
         let listed = a.ok("group list");

@@ -38,6 +38,22 @@ pub async fn read_log(
     node.raft.read_backup_log(request)
 }
 
+pub(crate) async fn position(
+    node: &Node,
+    _: wire::GetBackupPositionRequest,
+) -> Result<wire::BackupPosition, Status> {
+    let catalog = node.catalog();
+    let applied_index = node.raft.applied().next_index().saturating_sub(1);
+    let handover_index = node.state.read().handover_index;
+    Ok(wire::BackupPosition {
+        broker_group_id: node.raft.broker_group_id(),
+        applied_index,
+        handover_index,
+        catalog_epoch: catalog.version().epoch,
+        catalog_revision: catalog.version().revision,
+    })
+}
+
 pub async fn record(
     node: &Node,
     request: wire::RecordBackupRequest,

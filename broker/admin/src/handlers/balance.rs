@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use raftmq_catalog::{BROKER_GROUPS_DEFAULT, LoadReport, TopicLoad};
+use raftmq_catalog::{LoadReport, TopicLoad};
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{self as wire, CatalogEntry, CatalogHeader};
@@ -43,6 +43,13 @@ struct PlacedTopic {
     consumers: BTreeSet<String>,
 }
 
+impl PlacedTopic {
+    /// Returns whether the topic is a JMS destination that no operator has placed.
+    fn belongs_at_home(&self) -> bool {
+        self.entry.topic().is_some_and(|topic| topic.is_jms_destination && !topic.is_pinned)
+    }
+}
+
 /// A model of the cluster, and the steps that have been planned in it.
 #[derive(Default)]
 pub(super) struct Cluster {
@@ -54,6 +61,7 @@ pub(super) struct Cluster {
     total: Load,
     missing: Vec<wire::MissingBrokerGroup>,
     steps: Vec<Step>,
+    hot_topics: BTreeSet<String>,
 }
 
 fn add(sum: &mut Load, load: Load, factor: f64) {
@@ -246,11 +254,30 @@ impl Cluster {
         targets.into_iter().min_by(|one, other| cost(one).total_cmp(&cost(other)))
     }
 
+    /// Plans to move the JMS destinations to the home broker group, unless it is down. With `drained`,
+    /// it moves only those of that broker group, which cannot be the home.
+    fn gather_destinations(&mut self, drained: Option<u64>) {
+        let mut catalog = CatalogHeader::clone(&self.catalog);
+        catalog.members.retain(|member| Some(member.member_id) != drained);
+        let home = catalog.home().map(|member| member.member_id);
+        let Some(home) = home.filter(|home| self.measured.contains_key(home)) else { return };
+        for (name, source, _) in self.movable_parts() {
+            let must_move = drained.map_or(source != home, |drained| source == drained);
+            if must_move && self.topics[&name].belongs_at_home() {
+                self.apply(&name, Some(source), home);
+            }
+        }
+    }
+
     /// Plans to move every topic out of `source`, and merges queues only where it must.
     pub(super) fn plan_drain(&mut self, source: u64) {
         let mut targets = self.targets();
         targets.retain(|target| *target != source);
+        self.gather_destinations(Some(source));
         for (name, _, load) in self.movable_parts().into_iter().filter(|part| part.1 == source) {
+            if self.topics[&name].belongs_at_home() {
+                continue;
+            }
             let target = self.best_new_target(&targets, &name, load);
             if let Some(target) = target.or_else(|| self.best_target(targets.clone(), load)) {
                 self.apply(&name, Some(source), target);
@@ -258,31 +285,31 @@ impl Cluster {
         }
     }
 
-    /// Plans the steps that even out the load. It merges no queues, and skips pinned topics.
+    /// Plans the moves of whole topics that even out the load, and finds the hot topics.
     pub(super) fn plan_rebalance(&mut self) {
+        self.gather_destinations(None);
         let targets = self.targets();
         let limit = self.total.map(|total| total / targets.len() as f64 * TOLERANCE);
         for (name, source, _) in self.movable_parts() {
             let topic = &self.topics[&name];
             let load = topic.parts[&source];
-            let Some(definition) = topic.entry.topic().filter(|topic| !topic.is_pinned) else {
+            let has_room = topic.entry.can_be_spread() && topic.parts.len() < targets.len();
+            if has_room && load[1] > limit[1].max(TOTAL_MIN[1]) {
+                self.hot_topics.insert(name.clone());
+            }
+            let is_pinned = topic.entry.topic().is_none_or(|topic| topic.is_pinned);
+            if is_pinned || topic.belongs_at_home() || topic.parts.len() > 1 {
                 continue;
-            };
+            }
             let Some(&source_load) = self.planned.get(&source) else { continue };
             if self.steps.len() >= LISTED_MAX || (0..2).all(|kind| source_load[kind] <= limit[kind])
             {
                 continue;
             }
             let Some(target) = self.best_new_target(&targets, &name, load) else { continue };
-            let may_spread =
-                !definition.settings().is_ordered() && topic.parts.len() < BROKER_GROUPS_DEFAULT;
             let mut target_load = self.planned[&target];
             add(&mut target_load, load, 1.0);
-            if may_spread && load[1] > limit[1].max(TOTAL_MIN[1]) {
-                // These queues alone have more traffic than one broker group should.
-                self.apply(&name, None, target);
-            } else if self.product(target_load, load) * TOLERANCE < self.product(source_load, load)
-            {
+            if self.product(target_load, load) * TOLERANCE < self.product(source_load, load) {
                 self.apply(&name, Some(source), target);
             }
         }
@@ -309,6 +336,7 @@ impl Cluster {
             move_count: self.steps.len() as u64,
             loads: loads.collect(),
             executed,
+            hot_topics: self.hot_topics.iter().take(LISTED_MAX).cloned().collect(),
             missing_broker_groups: self.missing.clone(),
         }
     }
@@ -372,10 +400,37 @@ mod tests {
     }
 
     #[test]
-    fn a_rebalance_spreads_a_busy_topic_and_leaves_one_that_fits_nowhere_better() {
+    fn a_rebalance_only_reports_a_hot_topic_and_leaves_one_that_fits_nowhere_better() {
         let mut cluster = cluster(&[(&[1], 0, 50), (&[3], 900, 0)]);
         cluster.plan_rebalance();
-        assert_eq!(steps(&cluster), [(None, 2, true)]);
+        assert!(cluster.steps.is_empty());
+        assert_eq!(cluster.to_plan(false).hot_topics, ["0"]);
+    }
+
+    #[test]
+    fn jms_destinations_stay_together_unless_they_are_pinned() {
+        for (member_id, is_pinned, drains, expected) in [
+            (1, false, false, &[][..]),
+            (1, false, true, &[2_u64, 2][..]),
+            (1, true, true, &[2, 3][..]),
+            (3, false, false, &[1, 1][..]),
+            (3, true, false, &[][..]),
+        ] {
+            let mut cluster = cluster(&[(&[member_id][..], 100, 50); 2]);
+            for topic in cluster.topics.values_mut() {
+                let definition = Arc::make_mut(&mut topic.entry).topic_mut();
+                definition.is_jms_destination = true;
+                definition.is_pinned = is_pinned;
+            }
+            if drains {
+                cluster.plan_drain(member_id);
+            } else {
+                cluster.plan_rebalance();
+            }
+            let targets: Vec<_> = cluster.steps.iter().map(|step| step.target).collect();
+            assert_eq!(targets, expected, "in {member_id}, pinned: {is_pinned}, drains: {drains}");
+            assert!(cluster.hot_topics.is_empty());
+        }
     }
 
     #[test]

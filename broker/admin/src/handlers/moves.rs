@@ -28,23 +28,21 @@ pub(super) fn member_id(catalog: &CatalogHeader, name: &str) -> Result<u64, Stat
 /// Returns the placement that consists of the broker groups `names`.
 pub(super) fn placement(
     catalog: &CatalogHeader,
-    topic: &wire::TopicSettings,
+    can_be_spread: bool,
     names: &[String],
 ) -> Result<Vec<u64>, Status> {
     let mut placement =
         names.iter().map(|name| member_id(catalog, name)).collect::<Result<Vec<_>, _>>()?;
     placement.sort_unstable();
     placement.dedup();
-    if topic.is_ordered() && placement.len() > 1 {
-        return Err(ordered_error());
+    if !can_be_spread && placement.len() > 1 {
+        return Err(Status::invalid_argument(format!(
+            "a FIFO, lite or compacted topic or a JMS destination is stored in one broker group; \
+             name only one of {}",
+            names.join(", ")
+        )));
     }
     Ok(placement)
-}
-
-fn ordered_error() -> Status {
-    Status::invalid_argument(
-        "a FIFO or compacted topic is stored in one broker group; name only one",
-    )
 }
 
 /// Rejects a change that must wait for the moves of a topic.
@@ -93,7 +91,9 @@ pub(crate) async fn move_topic(
         change_topics(node, vec![name], &|entry| {
             check_not_moving(entry)?;
             let topic = entry.topic_mut();
-            topic.is_pinned = request.is_pinned.unwrap_or(topic.is_pinned);
+            // A rebalance would return an unpinned JMS destination to the home broker group.
+            let needs_pin = topic.is_jms_destination && !cluster.steps().is_empty();
+            topic.is_pinned = request.is_pinned.unwrap_or(topic.is_pinned || needs_pin);
             cluster
                 .steps()
                 .iter()
@@ -110,8 +110,7 @@ fn requested_steps(
     entry: &CatalogEntry,
     request: &wire::MoveTopicRequest,
 ) -> Result<Vec<(Option<u64>, u64)>, Status> {
-    let settings = entry.topic().ok_or_else(|| topic_not_found(&entry.name))?.settings();
-    let targets = placement(catalog, settings, &request.targets)?;
+    let targets = placement(catalog, entry.can_be_spread(), &request.targets)?;
     match (request.source.as_str(), &targets[..]) {
         ("", []) => return Err(Status::invalid_argument("name at least one target broker group")),
         ("", _) => (),
@@ -138,10 +137,9 @@ fn add_step(
     bytes_per_second: Option<u64>,
 ) -> Result<(), Status> {
     let Some(source) = step.source else {
-        if entry.topic_mut().settings().is_ordered() {
-            return Err(ordered_error());
-        }
-        if entry.moves().iter().any(|planned| planned.target_member_id == step.target) {
+        if !entry.can_be_spread()
+            || entry.moves().iter().any(|planned| planned.target_member_id == step.target)
+        {
             return Err(CatalogError::Conflict.into());
         }
         entry.place_in(step.target);
@@ -230,12 +228,8 @@ pub(crate) async fn rebalance(
     }
     let catalog = node.catalog();
     for wanted in &request.moves {
-        let source = (!wanted.source.is_empty()).then(|| member_id(&catalog, &wanted.source));
-        cluster.add_step(
-            &wanted.topic,
-            source.transpose()?,
-            member_id(&catalog, &wanted.target)?,
-        )?;
+        let source = member_id(&catalog, &wanted.source)?;
+        cluster.add_step(&wanted.topic, Some(source), member_id(&catalog, &wanted.target)?)?;
     }
     if request.execute {
         start(node, &cluster, request.bytes_per_second).await?;
@@ -291,8 +285,6 @@ fn describe(node: &Node, state: &State, topic: &str) -> Vec<wire::TopicMove> {
         };
         if let Some(progress) = raftmq_catalog::move_progress(node, planned.id) {
             let phase = state.moves.committed_phase(topic, planned.id);
-            // A merge of lite topics starts to switch over before its fence.
-            let phase = phase.map(|phase| phase.max(wire::MovePhase::Fenced));
             listed.phase = Some(phase.unwrap_or(wire::MovePhase::Copying).into());
             listed.copied_bytes = progress.copied_bytes;
             listed.error = progress.error;

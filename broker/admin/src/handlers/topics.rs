@@ -17,6 +17,8 @@ use raftmq_state::Topic;
 
 /// The highest allowed lite topic limit. This many lite topics use 2 GB of memory on every node.
 const LITE_TOPICS_MAX: u32 = 10_000_000;
+/// The time in which a tool sends the creation of a topic to all of its broker groups.
+const CREATION_WINDOW_MS: u64 = 60_000;
 
 pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wire::Topic, Status> {
     names::validate_new_topic(&request.name).map_err(invalid_argument)?;
@@ -33,7 +35,8 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     let queue_count =
         validate_limit("queue_count", request.queue_count, QUEUES_DEFAULT, QUEUES_MAX)?;
     validate_limit("lite_topics_max", settings.lite_topics_max(), 0, LITE_TOPICS_MAX)?;
-    let placement = moves::placement(&node.catalog(), &settings, &request.broker_groups)?;
+    let placement =
+        moves::placement(&node.catalog(), settings.can_be_spread(), &request.broker_groups)?;
     if request.validate_only {
         return Ok(wire::Topic::default());
     }
@@ -49,8 +52,42 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     if is_pinned {
         entry.placement = placement;
     }
-    let entry = create_entry(node, entry).await?;
+    let is_draining = node.state.read().catalog.is_draining();
+    let entry = if request.per_broker_group && entry.can_be_spread() && !is_pinned && !is_draining {
+        Box::pin(create_here(node, entry)).await?
+    } else {
+        create_entry(node, entry).await?
+    };
     Ok(changed_topic_to_wire(node, &to_record(&entry)))
+}
+
+/// Creates a topic in this broker group, or adds this broker group to a creation that has just begun.
+async fn create_here(node: &Node, new: wire::CatalogEntry) -> Result<wire::CatalogEntry, Status> {
+    let member_id = node.state.read().catalog.local_member_id;
+    raftmq_catalog::change(node, Kind::Topic, &new.name, &|current| match current {
+        None => Ok(wire::CatalogEntry { placement: vec![member_id], ..new.clone() }),
+        Some(current)
+            if !current.is_placed_in(member_id)
+                && is_same_creation(current, &new, node.wall_ms()) =>
+        {
+            let mut entry = current.clone();
+            entry.place_in(member_id);
+            // This is still the first placement, so the added broker group gets message groups.
+            entry.topic_mut().slots.clear();
+            Ok(entry)
+        }
+        Some(_) => Err(Status::already_exists(format!("topic {} already exists", new.name))),
+    })
+    .await
+}
+
+/// Returns whether `new` repeats the request that has just created `current`. The tools update a topic
+/// with the same request, and an update must not spread it.
+fn is_same_creation(current: &wire::CatalogEntry, new: &wire::CatalogEntry, wall_ms: u64) -> bool {
+    wall_ms.saturating_sub(current.created_ms) < CREATION_WINDOW_MS
+        && to_record(current) == to_record(new)
+        && current.can_be_spread()
+        && current.topic().is_some_and(|topic| !topic.is_pinned && topic.moves.is_empty())
 }
 
 /// Returns whether a topic belongs in the catalog. Each broker group has its own system, retry and
@@ -358,6 +395,7 @@ pub(crate) async fn undelete(
     // Each of these broker groups restores the deleted topic that has this ID.
     let mut restored = wire::CatalogEntry {
         id: deleted.uid,
+        created_ms: node.to_wall(deleted.created_ms),
         placement,
         ..raftmq_catalog::new_entry(node, &name, Definition::Topic(topic))
     };
@@ -443,8 +481,7 @@ pub async fn describe(
 fn changed_topic_to_wire(node: &Node, topic: &wire::TopicRecord) -> wire::Topic {
     let state = node.state.read();
     let local = state.topic(&topic.name);
-    let created_ms = local.map_or(0, |local| node.to_wall(local.record.created_ms));
-    wire::Topic { created_ms, ..with_definition(&state, to_wire(node, topic, local)) }
+    with_definition(&state, to_wire(node, topic, local))
 }
 
 /// Converts a topic to its form in the admin API.
@@ -470,7 +507,7 @@ fn to_wire(node: &Node, topic: &wire::TopicRecord, local: Option<&Topic>) -> wir
     }
 }
 
-/// Adds the placement and the queue count that the catalog defines for a topic.
+/// Adds the placement, the creation time and the queue count that the catalog defines for a topic.
 pub(crate) fn with_definition(state: &state::State, mut topic: wire::Topic) -> wire::Topic {
     if let Some(entry) = state.catalog.get(Kind::Topic, &topic.name)
         && let Some(definition) = entry.topic()
@@ -478,6 +515,7 @@ pub(crate) fn with_definition(state: &state::State, mut topic: wire::Topic) -> w
         topic.queue_count = definition.queue_count.min(topic.queue_count);
         topic.broker_groups = state.catalog.header.names(&entry.placement);
         topic.is_pinned = definition.is_pinned;
+        topic.created_ms = entry.created_ms;
     }
     topic
 }

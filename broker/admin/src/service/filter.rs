@@ -43,7 +43,7 @@ unfiltered! {
     PromoteCatalogResponse, AdmitBrokerGroupResponse, DrainBrokerGroupResponse, MovePlan,
     TransferLeaderResult, ReadmitNodeResponse, RemoveNodeResponse, TriggerSnapshotResponse,
     AcceptClockJumpResponse, ListLossesResponse, AcceptLossResponse, User, DeleteUserResponse,
-    ListUsersResponse, RecordBackupResponse,
+    ListUsersResponse, BackupPosition, RecordBackupResponse,
 }
 
 impl<A: Filter> Filter for Option<A> {

@@ -280,6 +280,7 @@ admin_methods! {
     LIST_USERS: list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(local), reserves READ_BYTES }
     UPDATE_POLICIES: update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, changes Users }
 
+    GET_BACKUP_POSITION: get_backup_position(GetBackupPositionRequest) -> BackupPosition { backups::position, ConfirmedLeader }
     RECORD_BACKUP: record_backup(RecordBackupRequest) -> RecordBackupResponse { backups::record, Leader }
     // Server-streaming methods, which run on the node that receives the request.
     [

@@ -1,7 +1,7 @@
-//! Transfers messages whose queue also exists in the other broker group: dead letters, retries,
-//! traces, and the lite topics of a merge. Each batch is appended there, and then removed here.
+//! Transfers messages whose queue also exists in the other broker group: dead letters, retries
+//! and traces. Each batch is appended there, and then removed here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::{CHANGES_MAX, Command};
 use raftmq_state::moves::Page;
-use raftmq_state::{IndexEntry, Queue, QueueCursor};
+use raftmq_state::{IndexEntry, QueueCursor};
 use tokio::time::sleep;
 use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -39,7 +39,6 @@ pub(super) async fn finish_move(
         node,
         topic,
         destination: &destination,
-        copy: None,
         bytes_per_second: planned.bytes_per_second,
     };
 
@@ -52,84 +51,6 @@ pub(super) async fn finish_move(
         }
     }
     Ok(())
-}
-
-/// The records that the target of a merge of lite topics has stored, but that no client sees.
-pub(super) struct HiddenCopy {
-    pub(super) planned: wire::PlannedMove,
-    /// The offset up to which each queue has been copied.
-    pub(super) ends: BTreeMap<QueueId, QueueOffset>,
-}
-
-/// Adds the store time to each record of a hidden copy, because its message gets a new one later.
-pub(super) fn keep_store_times(batch: &mut Batch) {
-    let records = Bytes::from(std::mem::take(&mut batch.records));
-    for message in batch.queues.iter_mut().flat_map(|queue| &mut queue.messages) {
-        let record = decode_with_store_time(&record_bytes(&records, message), message);
-        encode(&mut batch.records, message, &record);
-    }
-}
-
-/// Appends the backlog of all lite topics to the target, and returns the reader for later messages. A lite
-/// topic waits until its deliveries are acknowledged or visible again.
-pub(super) async fn merge_backlog(
-    node: &Node,
-    topic: &Arc<wire::TopicRecord>,
-    copy: &HiddenCopy,
-) -> Result<QueueReader, Status> {
-    // The backlog has already passed the rate limit, unless the target has discarded its copy.
-    let has_copy = copy.ends.values().any(|end| *end > QueueOffset(0));
-    let bytes_per_second = if has_copy { 0 } else { copy.planned.bytes_per_second };
-    let mut reader = QueueReader::new(topic.clone(), Vec::new());
-    loop {
-        reader.skipped = queues_with_held_deliveries(node, topic);
-        if reader.skipped.is_empty() || has_messages_outside(node, topic.id(), &reader.skipped) {
-            merge_queues(node, topic, copy, bytes_per_second, &mut reader).await?;
-        }
-        if reader.skipped.is_empty() {
-            return Ok(reader);
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Appends the messages that `reader` has not read yet to the target.
-pub(super) async fn merge_queues(
-    node: &Node,
-    topic: &Arc<wire::TopicRecord>,
-    copy: &HiddenCopy,
-    bytes_per_second: u64,
-    reader: &mut QueueReader,
-) -> Result<(), Status> {
-    let transfer = Transfer {
-        node,
-        topic: topic.clone(),
-        destination: &|_| Some(copy.planned.target_member_id),
-        copy: Some(copy),
-        bytes_per_second,
-    };
-    Box::pin(transfer.transfer_queues(reader)).await
-}
-
-/// Returns whether a queue that is not `held` may have a message, without visiting those queues.
-fn has_messages_outside(node: &Node, topic_id: TopicId, held: &BTreeSet<QueueId>) -> bool {
-    let state = node.state.read();
-    state.topics.get(&topic_id).is_some_and(|topic| {
-        let held = held.iter().filter_map(|queue_id| topic.queue(*queue_id));
-        topic.queued_bytes > held.map(Queue::stored_bytes).sum::<u64>()
-    })
-}
-
-fn queues_with_held_deliveries(node: &Node, topic: &wire::TopicRecord) -> BTreeSet<QueueId> {
-    let at = |time_ms| (time_ms, QueueId(0), QueueOffset(0));
-    let now = at(node.now_ms());
-    let state = node.state.read();
-    let mut held = BTreeSet::new();
-    for (_, consumer) in state.consumer_states.for_topic(topic.id()) {
-        held.extend(consumer.owned.iter().map(|deadline| deadline.1));
-        held.extend(consumer.unowned(.., now..at(u64::MAX)).map(|deadline| deadline.1));
-    }
-    held
 }
 
 /// Returns the ID by which the target recognizes a repeated transfer of a record.
@@ -167,9 +88,7 @@ async fn empty_local_topics(node: &Node) -> Result<(), Status> {
     };
     let topics = node.spawn_blocking(nonempty_local_topics).await.unwrap_or_default();
     for (topic, _) in topics {
-        Transfer { node, topic, destination: &destination, copy: None, bytes_per_second: 0 }
-            .run()
-            .await?;
+        Transfer { node, topic, destination: &destination, bytes_per_second: 0 }.run().await?;
     }
     Ok(())
 }
@@ -189,17 +108,16 @@ pub fn return_dead_letters(node: &Node, topic_id: TopicId) -> BoxFuture<'_, Resu
                 state.catalog.remote_placement(origin).filter(|_| state.topic(origin).is_none());
             member.map(|member| member.member_id)
         };
-        Transfer { node, topic, destination: &destination, copy: None, bytes_per_second: 0 }
-            .run()
-            .await
+        Transfer { node, topic, destination: &destination, bytes_per_second: 0 }.run().await
     })
 }
 
-/// Returns the size of the topics that are not in the catalog, which is 0 only if they have no
-/// message. Blocks on the state store.
+/// Returns the size of the outbox and of the topics that are not in the catalog, which is 0 only if
+/// they have no message. Blocks on the state store.
 pub fn local_bytes(node: &Node) -> u64 {
     let quarantined = node.state.read().quarantined().map_or(0, raftmq_state::Topic::stored_bytes);
-    quarantined + nonempty_local_topics(node).iter().map(|(_, bytes)| bytes).sum::<u64>()
+    let outbox = node.state.read().outbox.bytes();
+    quarantined + outbox + nonempty_local_topics(node).iter().map(|(_, bytes)| bytes).sum::<u64>()
 }
 
 fn nonempty_local_topics(node: &Node) -> Vec<(Arc<wire::TopicRecord>, u64)> {
@@ -229,7 +147,6 @@ struct Transfer<'a> {
     topic: Arc<wire::TopicRecord>,
     /// Returns the member that gets a message that was sent to the given topic, or `None` if it stays.
     destination: &'a (dyn Fn(&str) -> Option<u64> + Sync),
-    copy: Option<&'a HiddenCopy>,
     bytes_per_second: u64,
 }
 
@@ -254,12 +171,12 @@ impl Transfer<'_> {
             next = page.next.take();
             Box::pin(self.transfer_delayed(page)).await?;
         }
-        let mut reader = QueueReader::new(self.topic.clone(), Vec::new());
-        self.transfer_queues(&mut reader).await
+        self.transfer_queues().await
     }
 
     /// Transfers the queued messages. New messages have no rate limit, or producers could outrun the transfer.
-    async fn transfer_queues(mut self, reader: &mut QueueReader) -> Result<(), Status> {
+    async fn transfer_queues(mut self) -> Result<(), Status> {
+        let mut reader = QueueReader::new(self.topic.clone(), Vec::new());
         let mut backlog_bytes = self
             .node
             .state
@@ -313,18 +230,6 @@ impl Transfer<'_> {
         self.send_and_remove(outgoing, removals).await
     }
 
-    async fn transfer_queued(&self, mut batch: Batch) -> Result<(), Status> {
-        let records = Bytes::from(batch.records);
-        self.set_source_ids(&mut batch.queues, &batch.entries, &records);
-        // The hidden copy may have lost a record. The target ignores the messages that it gets twice.
-        if self.copy.is_some()
-            && self.append(batch.queues.clone(), &records, self.copy).await.is_ok()
-        {
-            return Ok(());
-        }
-        self.append(batch.queues, &records, None).await
-    }
-
     fn set_source_ids(
         &self,
         queues: &mut [wire::MovedQueue],
@@ -342,22 +247,17 @@ impl Transfer<'_> {
         }
     }
 
-    /// Transfers the messages of `queues`, without the records that are in `copy`.
-    async fn append(
-        &self,
-        queues: Vec<wire::MovedQueue>,
-        records: &Bytes,
-        copy: Option<&HiddenCopy>,
-    ) -> Result<(), Status> {
+    async fn transfer_queued(&self, batch: Batch) -> Result<(), Status> {
+        let Batch { mut queues, entries, records, .. } = batch;
+        let records = Bytes::from(records);
+        self.set_source_ids(&mut queues, &entries, &records);
         let is_retry_topic = self.topic.name.starts_with(names::RETRY_PREFIX);
         let mut outgoing = BTreeMap::<u64, Batch>::new();
         let mut discard = wire::Discard { topic_id: self.topic.id, messages: Vec::new() };
         for mut queue in queues {
             let queue_id = QueueId(queue.queue_id);
-            let copied_end =
-                copy.and_then(|copy| copy.ends.get(&queue_id)).copied().unwrap_or_default();
             for mut message in std::mem::take(&mut queue.messages) {
-                let bytes = record_bytes(records, &message);
+                let bytes = record_bytes(&records, &message);
                 let record = decode_with_store_time(&bytes, &message);
                 let Some(member_id) = (self.destination)(&record.topic) else { continue };
                 discard
@@ -368,12 +268,7 @@ impl Transfer<'_> {
                     continue;
                 }
                 let batch = outgoing.entry(member_id).or_default();
-                message.is_copied = message.offset < copied_end.get();
-                if message.is_copied {
-                    message.record_length = record.encoded_len() as u32;
-                } else {
-                    encode(&mut batch.records, &mut message, &record);
-                }
+                encode(&mut batch.records, &mut message, &record);
                 batch.queues.push(wire::MovedQueue { messages: vec![message], ..queue.clone() });
             }
         }
@@ -381,8 +276,8 @@ impl Transfer<'_> {
         self.send_and_remove(outgoing, Vec::from_iter(removal)).await
     }
 
-    /// Restricts the recipients of a message, if any consumer group has consumed it, and adds its
-    /// deliveries in a lite topic. Returns the consumer groups that have a cursor in its queue.
+    /// Restricts the recipients of a message, if any consumer group has consumed it. Returns the
+    /// consumer groups that have a cursor in its queue.
     async fn add_consumer_progress(
         &self,
         queue_id: QueueId,
@@ -397,9 +292,6 @@ impl Transfer<'_> {
                 let Some(cursor) = consumer.cursor(queue_id) else { continue };
                 let name = &state.groups[&ids.group].name;
                 readers.push(name.clone());
-                if raftmq_state::is_lite(queue_id) {
-                    message.deliveries.extend(expired_delivery(name, cursor, offset));
-                }
                 if has_passed(cursor, offset) {
                     passed.push((
                         ids,
@@ -452,15 +344,12 @@ impl Transfer<'_> {
                 pending,
                 records: records.into(),
                 source_time_ms: node.now_ms(),
-                move_id: self.copy.map_or(0, |copy| copy.planned.id),
                 ..Default::default()
             };
-            let is_fenced = node.state.read().move_role(self.topic.id()).is_fenced();
             let request = Append {
                 sender_id: node.raft.broker_group_id(),
                 topic: Protobuf(wire::TopicRecord::clone(&self.topic)),
                 command: Protobuf(command),
-                is_urgent: is_fenced && self.copy.is_some(),
                 version: Protobuf(catalog.version()),
             };
             target::flatten(
@@ -468,26 +357,17 @@ impl Transfer<'_> {
                 peer::call(node, member.broker_group_id, &request, timeout).await,
             )?;
         }
+        if !removals.is_empty() {
+            let handover =
+                wire::Handover { confirmed_index: node.applied_index(), ..Default::default() };
+            let _infallible = node.proposer.execute(handover).await.map_err(CatalogError::from)?;
+        }
         let proposals: Vec<_> =
             removals.iter().map(|removal| node.proposer.propose(removal)).collect();
         // A delayed message that has become due cannot be recalled, and is transferred once more.
         futures::future::try_join_all(proposals).await.map_err(CatalogError::from)?;
         Ok(())
     }
-}
-
-fn expired_delivery(
-    group: &str,
-    cursor: &QueueCursor,
-    offset: QueueOffset,
-) -> Option<wire::ExpiredDelivery> {
-    let record = cursor.inflight.get(&offset)?.to_record();
-    (record.attempt > 0).then(|| wire::ExpiredDelivery {
-        consumer_group: group.to_owned(),
-        attempt: record.attempt,
-        suspended: record.suspended,
-        message_group_hash: record.message_group_hash,
-    })
 }
 
 /// Returns whether a message is consumed, unless it is a waiting retry.

@@ -1,6 +1,6 @@
 //! Reads the messages of a topic in the form in which a move carries them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -64,9 +64,7 @@ impl Batch {
 pub(super) struct QueueReader {
     topic: Arc<wire::TopicRecord>,
     /// The offset up to which each queue has been read.
-    pub(super) ends: BTreeMap<QueueId, QueueOffset>,
-    /// The queues that are not read for now.
-    pub(super) skipped: BTreeSet<QueueId>,
+    ends: BTreeMap<QueueId, QueueOffset>,
     /// The queue at which the search for unread messages continues.
     next_queue: QueueId,
 }
@@ -79,12 +77,7 @@ struct Backlog {
 
 impl QueueReader {
     pub(super) fn new(topic: Arc<wire::TopicRecord>, ends: Vec<(QueueId, QueueOffset)>) -> Self {
-        Self {
-            topic,
-            ends: ends.into_iter().collect(),
-            skipped: BTreeSet::new(),
-            next_queue: QueueId(0),
-        }
+        Self { topic, ends: ends.into_iter().collect(), next_queue: QueueId(0) }
     }
 
     /// Returns the next batch. After an error, the reader must not be used again.
@@ -133,7 +126,7 @@ impl QueueReader {
                     break;
                 }
                 let end = self.ends.get(&queue_id).copied();
-                if end < Some(queue.max) && !self.skipped.contains(&queue_id) {
+                if end < Some(queue.max) {
                     let name = topic.lite.get(queue_id).map_or("", |lite| &lite.name);
                     backlogs.push(Backlog {
                         queue: wire::MovedQueue {

@@ -81,11 +81,12 @@ pub(super) async fn run(
         };
         let mut entry = current.filter(is_running).ok_or(CatalogError::Conflict)?.clone();
         entry.topic_mut().moves.remove(0);
-        if outcome == Outcome::Target {
-            entry.placement.retain(|member_id| *member_id != planned.source_member_id);
-        }
-        if outcome != Outcome::Source {
-            entry.place_in(planned.target_member_id);
+        match outcome {
+            Outcome::Source => (),
+            Outcome::Target => {
+                entry.replace_member(planned.source_member_id, planned.target_member_id)
+            }
+            Outcome::Both => entry.place_in(planned.target_member_id),
         }
         Ok(entry)
     })
@@ -97,9 +98,7 @@ pub(super) async fn run(
 
 async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result<Outcome, Status> {
     let (mut attempt, ends) = Attempt::begin(node, name, planned).await?;
-    if attempt.import.appends {
-        Box::pin(attempt.merge_lite_topics(ends)).await?;
-    } else if attempt.import.phase() == MovePhase::Copying {
+    if attempt.import.phase() == MovePhase::Copying {
         attempt.copy_queues(ends).await?;
     } else if attempt.phase().is_none() {
         return attempt.resolve_lost_fence().await;
@@ -151,7 +150,7 @@ impl<'a> Attempt<'a> {
         let own = wire::QueueOrigin {
             broker_group_id: node.raft.broker_group_id(),
             topic_id: topic.id,
-            first_queue: 0,
+            ..Default::default()
         };
         let begin = wire::BeginImport {
             queue_count: topic.queue_count,
@@ -174,15 +173,16 @@ impl<'a> Attempt<'a> {
     }
 
     /// Ends a move whose target is open although this broker group lacks that fence, because it was
-    /// restored or recovered. Both copies stay, unless the topic is ordered.
+    /// restored or recovered. Both copies stay, if the topic can be spread.
     async fn resolve_lost_fence(&self) -> Result<Outcome, Status> {
         // A deposed leader also lacks the fence.
         let confirmed = self.node.raft.confirm_leadership().await;
         confirmed.map_err(|error| Status::unavailable(error.to_string()))?;
-        let (outcome, next) = if self.topic.settings().is_ordered() {
-            (Outcome::Target, "its copy is quarantined; see `raftmq cluster status`")
-        } else {
+        let entry = self.node.state.read().catalog.get(Kind::Topic, &self.topic.name).cloned();
+        let (outcome, next) = if entry.is_some_and(|entry| entry.can_be_spread()) {
             (Outcome::Both, "both copies stay, so consumers receive duplicates")
+        } else {
+            (Outcome::Target, "its copy is quarantined; see `raftmq cluster status`")
         };
         tracing::warn!(
             topic = self.topic.name,
@@ -194,29 +194,6 @@ impl<'a> Attempt<'a> {
 
     fn phase(&self) -> Option<MovePhase> {
         self.node.state.read().moves.committed_phase(&self.topic.name, self.planned.id)
-    }
-
-    /// Copies the lite topics, and then appends them to their namesakes in the target. Consumers switch to
-    /// the target first and producers last, so that no message overtakes another.
-    async fn merge_lite_topics(&mut self, ends: Vec<(QueueId, QueueOffset)>) -> Result<(), Status> {
-        let has_copy = self.import.phase() == MovePhase::Copying;
-        let mut copied = QueueReader::new(self.topic.clone(), ends);
-        if has_copy && self.phase().is_none() {
-            self.catch_up(&mut copied).await?;
-        }
-        // This is the commit point, at which the consumers switch.
-        self.enter(MovePhase::Copying).await?;
-        self.copy_leases().await?;
-        let copy = append::HiddenCopy { planned: self.planned, ends: copied.ends };
-        let mut reader = append::merge_backlog(self.node, &self.topic, &copy).await?;
-        self.enter(MovePhase::Fenced).await?;
-        append::merge_queues(self.node, &self.topic, &copy, 0, &mut reader).await?;
-        self.enter(MovePhase::Writable).await?;
-        if has_copy {
-            let phase = MovePhase::Readable.into();
-            self.call(wire::ImportTopic { phase, ..Default::default() }).await?;
-        }
-        Ok(())
     }
 
     fn stored_bytes(&self) -> u64 {
@@ -237,7 +214,6 @@ impl<'a> Attempt<'a> {
             topic_id: self.topic.id,
             queue_count: self.topic.queue_count,
             first_queue: self.import.first_queue,
-            appends: self.import.appends,
         };
         let applied = self.node.proposer.execute(command).await.map_err(CatalogError::from)?;
         applied.map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -285,10 +261,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Adds the messages of `batch` to `step`.
-    fn fill(&self, mut batch: Batch, step: wire::ImportTopic) -> wire::ImportTopic {
-        if step.phase() == MovePhase::Copying && self.import.appends {
-            append::keep_store_times(&mut batch);
-        }
+    fn fill(batch: Batch, step: wire::ImportTopic) -> wire::ImportTopic {
         let Batch { queues, pending, records, .. } = batch;
         wire::ImportTopic { queues, pending, records: records.into(), ..step }
     }
@@ -296,7 +269,7 @@ impl<'a> Attempt<'a> {
     /// Sends the messages of `batch` together with the other parts of `step`.
     async fn send(&mut self, batch: Batch, step: wire::ImportTopic) -> Result<(), Status> {
         let bytes = batch.records.len() as u64;
-        let step = self.fill(batch, step);
+        let step = Self::fill(batch, step);
         self.call(step).await?;
         progress::record_step(self.node, self.planned.id, bytes);
         Ok(())
@@ -305,7 +278,7 @@ impl<'a> Attempt<'a> {
     /// Sends a step of the copying phase without waiting for its response.
     fn start_sending(&mut self, batch: Batch) {
         let bytes = batch.records.len() as u64;
-        let step = self.fill(batch, Default::default());
+        let step = Self::fill(batch, Default::default());
         let request = self.request(step);
         self.import.step_id = next_step_id(self.import.step_id);
         let node = self.node.clone();
@@ -333,7 +306,12 @@ impl<'a> Attempt<'a> {
             self.catch_up(&mut reader).await?;
             self.enter(MovePhase::Fenced).await?;
         }
-        let open = wire::ImportTopic { phase: MovePhase::Writable.into(), ..Default::default() };
+        let sequences = self.node.state.read().outbox.received_by(self.topic.id());
+        let open = wire::ImportTopic {
+            sequences,
+            phase: MovePhase::Writable.into(),
+            ..Default::default()
+        };
         while self.import.phase() == MovePhase::Copying {
             let batch = reader.read(self.node, BATCH_MAX).await?;
             let step = if batch.is_last { open.clone() } else { Default::default() };

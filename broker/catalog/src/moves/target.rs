@@ -240,11 +240,10 @@ impl Import {
 /// Returns the queues that an import has added. It releases the state lock between steps.
 fn moved_queues(node: &Node, import: &wire::ImportRecord) -> Vec<(QueueId, Queue)> {
     let mut queues = Vec::new();
-    let has_own_queues = !import.appends || import.phase() == MovePhase::Copying;
     let mut from = QueueId(import.first_queue);
     loop {
         let state = node.state.read();
-        let topic = state.topics.get(&TopicId(import.topic_id)).filter(|_| has_own_queues);
+        let topic = state.topics.get(&TopicId(import.topic_id));
         let Some(topic) = topic else { return queues };
         let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
             from = queue_id.next();
@@ -278,8 +277,6 @@ pub(super) struct Append {
     /// The topic in the source.
     pub(super) topic: Protobuf<wire::TopicRecord>,
     pub(super) command: Protobuf<wire::AppendMoved>,
-    /// Whether sends wait for this batch, which may then exceed `retention_size`.
-    pub(super) is_urgent: bool,
     pub(super) version: Protobuf<wire::CatalogVersion>,
 }
 
@@ -310,8 +307,7 @@ impl Append {
             return Err(unavailable("it is being drained".to_owned()));
         }
         let bytes = prost::Message::encoded_len(command);
-        let _room =
-            if self.is_urgent { None } else { Some(size_limit::reserve(node, bytes).await?) };
+        let _room = size_limit::reserve(node, bytes).await?;
         let _reservation = node.reserve_disk(&[command.records.len()])?;
         if uid == 0 && node.topic_id(&name).is_err() {
             let create = wire::CreateTopic {

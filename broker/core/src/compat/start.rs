@@ -5,9 +5,12 @@
 //! the first message of the queue is in the page cache (`ConsumerManageProcessor`), and
 //! applications rely on that. RaftMQ does so while the queue is *young*, which means that it still
 //! has its first message and that this message was stored less than an hour ago.
+//!
+//! A broadcasting consumer stores its offsets by broker name, so it has none for a queue that has
+//! moved. For a day after the move, it starts at the oldest message instead of skipping its backlog.
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
-use raftmq_proto::names;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::StateStore;
 use raftmq_state as state;
 use raftmq_state::Queue;
@@ -20,6 +23,15 @@ use crate::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
 
 /// The age of its first message up to which a queue is young.
 const YOUNG_QUEUE_MS: u64 = 3_600_000;
+/// The time after a move in which a broadcasting consumer starts at the oldest message.
+const RECENT_MOVE_MS: u64 = 24 * 3_600_000;
+
+fn has_moved_recently(origins: &[wire::QueueOrigin], queue_id: QueueId, now_ms: u64) -> bool {
+    origins.iter().any(|origin| {
+        origin.first_queue <= queue_id.get()
+            && now_ms.saturating_sub(origin.arrived_ms) < RECENT_MOVE_MS
+    })
+}
 
 /// Returns the time at which the first message was stored, if the queue is young at `now_ms`.
 fn young_since_ms(
@@ -69,17 +81,25 @@ pub(crate) async fn starts_at_first(
     node.raft.query_state(look_up).await
 }
 
-/// A request for the time at which the first message of a young queue was stored, as Unix time in
-/// milliseconds. The response is `None` if the queue is empty or not young.
+/// The reason why a broadcasting consumer may have to read a queue from its oldest message.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct GetFirstStoreTime {
+pub(crate) enum NewQueue {
+    /// The queue is young. Its first message was stored at this Unix time in milliseconds.
+    Young(u64),
+    /// The queue has recently moved here. Its oldest message has this offset.
+    Moved(QueueOffset),
+}
+
+/// A request that tells whether a queue is new in this broker group.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CheckNewQueue {
     pub(crate) topic: String,
     pub(crate) queue_id: i64,
 }
 
-impl BrokerRequest for GetFirstStoreTime {
-    const NAME: &'static str = "first-store-time";
-    type Response = Option<u64>;
+impl BrokerRequest for CheckNewQueue {
+    const NAME: &'static str = "check-new-queue";
+    type Response = Option<NewQueue>;
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic(&self.topic)
@@ -89,15 +109,20 @@ impl BrokerRequest for GetFirstStoreTime {
         &'a self,
         node: &'a Node,
         _: &'a RequestContext,
-    ) -> HandlerFuture<'a, Option<u64>> {
+    ) -> HandlerFuture<'a, Option<NewQueue>> {
         Box::pin(async move {
             let ResolvedQueue { topic_id, queue_id, queue } =
                 find_queue(node, &self.topic, self.queue_id)?;
             let now_ms = node.now_ms();
+            let topic = node.state.read().topics.get(&topic_id).map(|topic| topic.record.clone());
+            if topic.is_some_and(|topic| has_moved_recently(&topic.origins, queue_id, now_ms)) {
+                return Ok(Some(NewQueue::Moved(queue.min)));
+            }
             let look_up = move |store: &StateStore| {
                 young_since_ms(store, topic_id, (queue_id, queue), now_ms)
             };
-            Ok(node.raft.query_state(look_up).await.map(|stored_ms| node.to_wall(stored_ms)))
+            let stored_ms = node.raft.query_state(look_up).await;
+            Ok(stored_ms.map(|stored_ms| NewQueue::Young(node.to_wall(stored_ms))))
         })
     }
 }
@@ -152,6 +177,17 @@ mod tests {
     use super::*;
     use crate::consume::fill;
     use crate::node::test_util::single_node_fixture;
+
+    #[test]
+    fn only_the_moved_queues_count_as_moved_and_only_for_a_day() {
+        let origins = [wire::QueueOrigin { first_queue: 2, arrived_ms: 5, ..Default::default() }];
+        for (queue_id, age_ms, expected) in
+            [(1, 0, false), (2, 0, true), (3, RECENT_MOVE_MS - 1, true), (3, RECENT_MOVE_MS, false)]
+        {
+            let actual = has_moved_recently(&origins, QueueId(queue_id), 5 + age_ms);
+            assert_eq!(actual, expected, "queue {queue_id} after {age_ms} ms");
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn queue_is_young_for_an_hour_unless_it_was_trimmed() {

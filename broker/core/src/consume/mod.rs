@@ -84,9 +84,7 @@ impl QueuedMessage {
         entry: &IndexEntry,
     ) -> Self {
         // A redrive or dead letter reuses the record of an appended message, but has its own time.
-        // A merge of lite topics enqueues records that it has copied earlier.
-        let is_appended = message.first_stored_ms > 0
-            && (entry.log_index >= entry.enqueued_index() || raftmq_state::is_lite(queue_id));
+        let is_appended = message.first_stored_ms > 0 && entry.log_index >= entry.enqueued_index();
         let stored_ms =
             if is_appended { message.first_stored_ms } else { node.to_wall(entry.stored_ms) };
         let is_dead_letter = entry.dead_letter;

@@ -96,6 +96,7 @@ fn write_broker_groups(node: &Node, page: &mut MetricsPage) {
         page.add_gauge("raftmq_catalog_revision", &[], catalog.version().revision);
         page.add_gauge("raftmq_catalog_is_owner", &[], is_owner.into());
     }
+    page.add_gauge("raftmq_outbox_bytes", &[], node.state.read().outbox.bytes());
     page.add_gauge("raftmq_catalog_is_member", &[], node.is_in_cluster().into());
     let others = node.cluster_view.is_group_up.lock().clone();
     for (name, is_up) in others.into_iter().chain([(node.config.broker_group.clone(), true)]) {

@@ -90,7 +90,7 @@ impl Node {
         self.cached_leader_of(broker_group_id)
     }
 
-    pub(super) fn cached_leader_of(&self, broker_group_id: u64) -> Option<wire::BrokerGroup> {
+    pub(crate) fn cached_leader_of(&self, broker_group_id: u64) -> Option<wire::BrokerGroup> {
         let leader = self.cluster_view.directory.lock().leaders.get(&broker_group_id).cloned();
         leader.filter(|_| self.trusts_broker_groups() && !self.is_duplicate())
     }

@@ -222,6 +222,11 @@ impl Node {
         }
     }
 
+    /// Returns the index of the last log entry that this node has applied.
+    pub fn applied_index(&self) -> u64 {
+        self.raft.applied().position.map_or(0, |position| position.index)
+    }
+
     /// Returns the labels that identify this node in `raftmq_` metrics.
     pub(crate) fn labels(&self) -> Vec<Label> {
         vec![

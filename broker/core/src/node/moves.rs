@@ -37,7 +37,7 @@ pub struct Forwarding {
 impl Forwarding {
     /// Returns the forwarding of a request that needs no translation.
     pub(crate) fn to(broker_group_id: u64) -> Self {
-        Self { broker_group_id, ..Self::default() }
+        Self { broker_group_id, queue_count: u32::MAX, ..Self::default() }
     }
 
     /// Returns the new ID of a queue, or -1, which no queue has, if it is unknown.
@@ -86,20 +86,7 @@ impl Node {
         let catalog = &state.catalog;
         if let Some(export) = state.moves.export(topic) {
             let first_phase = match access {
-                TopicAccess::Settle(issuer)
-                    if export.appends
-                        && export.phase() != MovePhase::Complete
-                        && issuer == self.raft.broker_group_id() =>
-                {
-                    return Some(Location::Local);
-                }
-                TopicAccess::Send if export.phase() == MovePhase::Copying => {
-                    return Some(Location::Local);
-                }
                 TopicAccess::Send => MovePhase::Writable,
-                TopicAccess::Consume | TopicAccess::Settle(_) if export.appends => {
-                    MovePhase::Copying
-                }
                 TopicAccess::Consume | TopicAccess::Settle(_) => MovePhase::Readable,
                 TopicAccess::Recall => MovePhase::Complete,
             };
@@ -132,7 +119,7 @@ fn forwarding(state: &State, export: &wire::ExportTopic) -> Forwarding {
         topic_id: TopicId(export.topic_id),
         ..Default::default()
     };
-    if target.is_some() && !export.appends {
+    if target.is_some() {
         forwarding.first_queue = export.first_queue;
         forwarding.queue_count = export.queue_count;
     }

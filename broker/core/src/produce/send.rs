@@ -29,8 +29,8 @@ use crate::node::topic_size::SizePermit;
 use crate::request::store::store;
 use crate::request::{
     AutoCreation, BrokerRequest, Forwarding, HandleError, HandlerFuture, InvalidLabel,
-    InvalidMessage, Limit, RequestContext, RequestError, Resources, Restriction, TopicAccess,
-    handle, has_control_chars, validate_label,
+    InvalidMessage, Limit, RequestContext, RequestError, Resources, Restriction, RoutingKey,
+    TopicAccess, handle, has_control_chars, validate_label,
 };
 use raftmq_state as state;
 use raftmq_state::command;
@@ -135,6 +135,10 @@ impl BrokerRequest for SendMessages {
         Some(TopicAccess::Send)
     }
 
+    fn routing_key(&self) -> RoutingKey {
+        self.messages.first().map_or(RoutingKey::Any, |first| self.routing_key_of(first))
+    }
+
     fn translate_response(response: &mut Vec<Stored>, forwarding: &Forwarding) {
         for stored in response {
             stored.topic_id = forwarding.topic_id;
@@ -232,6 +236,47 @@ impl SendMessages {
     /// Creates a send from the messages of a single client request, with the default options.
     pub fn new(topic: String, messages: Vec<Record>, queue_id: Option<QueueId>) -> Self {
         Self { topic, messages, queue_id, queue_ids: Vec::new(), options: SendOptions::default() }
+    }
+
+    /// Returns the key of one message. A remoting client chooses the broker group with its queue.
+    pub(crate) fn routing_key_of(&self, message: &Record) -> RoutingKey {
+        let has_chosen_queue = self.queue_id.is_some() || !self.queue_ids.is_empty();
+        match (&message.message_group, self.queue_id) {
+            _ if has_chosen_queue && !self.options.has_independent_fields => RoutingKey::Any,
+            (Some(name), _) => RoutingKey::MessageGroup(command::message_group_hash(Some(name))),
+            (None, Some(queue_id)) => RoutingKey::Affinity(queue_id.get()),
+            (None, None) => RoutingKey::Any,
+        }
+    }
+
+    /// Returns a send of other messages with the topic, the queue and the options of this send.
+    pub(crate) fn with_messages(&self, messages: Vec<Record>) -> Self {
+        Self { options: self.options, ..Self::new(self.topic.clone(), messages, self.queue_id) }
+    }
+
+    /// Checks that a topic with these settings accepts the messages.
+    pub(crate) fn check_settings(&self, topic: &wire::TopicSettings) -> Result<(), RequestError> {
+        if !topic.permission().is_writable() {
+            return Err(Restriction::TopicNotWritable(self.topic.clone()).into());
+        }
+        let accepts =
+            |message_type: MessageType| topic.message_types.contains(&message_type.into());
+        let mut types = self.messages.iter().map(|message| message.message_type());
+        let checks_type =
+            self.options.checks_message_type || accepts(MessageType::Lite) || topic.compacted();
+        if let Some(message_type) =
+            types.find(|message_type| checks_type && !accepts(*message_type))
+        {
+            return Err(RequestError::MessageType {
+                topic: self.topic.clone(),
+                message_type: message_type.as_str_name().to_owned(),
+                taken: type_names(&topic.message_types),
+            });
+        }
+        if !self.options.has_independent_fields || topic.compacted() {
+            self.messages.iter().try_for_each(|message| check_for_topic(topic, message))?;
+        }
+        Ok(())
     }
 
     /// Checks the send against its topic and the disk, and builds its command. `sizes` is [`Self::sizes`].
@@ -390,24 +435,7 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
     let name = send.topic.as_str();
     let state = node.state.read();
     let topic = state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
-    if !topic.record.settings().permission().is_writable() {
-        return Err(Restriction::TopicNotWritable(name.to_owned()).into());
-    }
-    let mut types = send.messages.iter().map(|message| message.message_type());
-    let checks_type =
-        send.options.checks_message_type || topic.is_lite() || topic.record.settings().compacted();
-    if let Some(message_type) =
-        types.find(|message_type| checks_type && !topic.accepts(*message_type))
-    {
-        return Err(RequestError::MessageType {
-            topic: name.to_owned(),
-            message_type: message_type.as_str_name().to_owned(),
-            taken: type_names(&topic.record.settings().message_types),
-        });
-    }
-    if !send.options.has_independent_fields || topic.record.settings().compacted() {
-        send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
-    }
+    send.check_settings(topic.record.settings())?;
     let topic_id = topic.id();
     let rate_max = topic.record.settings().send_rate_max();
     if send.options.charges_rate_limit
@@ -497,13 +525,13 @@ fn check_labels(message: &wire::Message) -> Result<(), InvalidMessage> {
 /// Returns `InvalidMessage::KeyCount` if a message for a compacted topic does not have exactly one
 /// key, or `InvalidMessage::NoBody` if a message for any other topic has an empty body.
 fn check_for_topic(
-    topic: &wire::TopicRecord,
+    topic: &wire::TopicSettings,
     message: &wire::Message,
 ) -> Result<(), InvalidMessage> {
     let key_count = message.keys.iter().filter(|key| !key.is_empty()).count();
-    match topic.settings().compacted() {
+    match topic.compacted() {
         true if key_count != 1 => {
-            Err(InvalidMessage::KeyCount { topic: topic.name.clone(), count: key_count })
+            Err(InvalidMessage::KeyCount { topic: message.topic.clone(), count: key_count })
         }
         false if message.body.is_empty() => Err(InvalidMessage::NoBody),
         _ => Ok(()),
@@ -631,7 +659,7 @@ mod tests {
             };
             let keys = keys.iter().map(|key| (*key).to_owned()).collect();
             let message = wire::Message { body: body.into(), keys, ..Default::default() };
-            check_for_topic(&topic, &message).err()
+            check_for_topic(topic.settings(), &message).err()
         };
         assert_eq!((violation(false, b"a", &[]), violation(true, b"", &["k", ""])), (None, None));
         assert_eq!(violation(false, b"", &["k"]), Some(InvalidMessage::NoBody));

@@ -51,6 +51,19 @@ impl AutoCreation {
     }
 }
 
+/// Selects one of the broker groups of a spread topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoutingKey {
+    /// Any broker group will do, and the local one saves a hop.
+    Any,
+    /// Requests with the same number go to the same broker group while the placement stays the same.
+    Affinity(u32),
+    /// The hash of a message group, which stays with its slot when the topic moves.
+    MessageGroup(u64),
+    /// The ID of the broker group that has issued a receipt handle.
+    Issuer(u64),
+}
+
 /// The node that may execute a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Receiver {
@@ -91,6 +104,11 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// transfers that data, and is forwarded to the new broker group afterwards.
     fn topic_access(&self) -> Option<TopicAccess> {
         None
+    }
+
+    /// Returns the key that selects one broker group of a spread topic.
+    fn routing_key(&self) -> RoutingKey {
+        RoutingKey::Any
     }
 
     /// Returns the request to forward to another broker group, if it differs from this one.

@@ -10,8 +10,9 @@
 
 use std::time::Duration;
 
-use raftmq_proto::raftmq::catalog_entry::Definition;
+use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::{names, raftmq as wire, route};
+use raftmq_state::State;
 use serde::{Deserialize, Serialize};
 
 use super::Service;
@@ -80,7 +81,7 @@ impl Service {
         self.call(context, &missing).await?;
         // Wait for the local apply, so that later responses from this node include the resources.
         let applied = self.node.wait_for_applied(|state| {
-            let topic = missing.topic.as_ref().is_none_or(|name| state.topic(name).is_some());
+            let topic = missing.topic.as_ref().is_none_or(|name| has_topic(state, name));
             let group = missing.group.as_ref().is_none_or(|name| state.group(name).is_some());
             (topic && group).then_some(())
         });
@@ -95,8 +96,7 @@ impl Service {
     /// topic has (`TopicConfigManager.createTopicInSendMessageMethod` in RocketMQ).
     ///
     /// # Errors
-    /// Fails if the client may not use the topic, if another broker group has it as a FIFO or
-    /// compacted topic, or if the topic cannot be created.
+    /// Fails if the client may not use the topic, or if the topic cannot be created.
     pub async fn create_from_template(
         &self,
         context: &RequestContext,
@@ -123,13 +123,16 @@ impl Service {
     }
 }
 
-/// Returns those of `resources` that do not exist on this node.
+/// Returns whether this broker group or another one stores a topic.
+fn has_topic(state: &State, name: &str) -> bool {
+    state.topic(name).is_some() || state.catalog.get(Kind::Topic, name).is_some()
+}
+
+/// Returns the part of `resources` that this node does not know.
 pub(super) fn missing_resources<'a>(node: &Node, resources: Resources<'a>) -> Resources<'a> {
     let state = node.state.read();
     Resources {
-        topic: resources
-            .topic
-            .filter(|name| state.topic(name).is_none() && state.moves.export(name).is_none()),
+        topic: resources.topic.filter(|name| !has_topic(&state, name)),
         group: resources.group.filter(|name| state.group(name).is_none()),
     }
 }
@@ -182,7 +185,7 @@ pub(super) async fn ensure_topic(
     name: &str,
     queue_count: Option<u32>,
 ) -> Result<(), HandleError> {
-    if node.state.read().topic(name).is_some() {
+    if has_topic(&node.state.read(), name) {
         return Ok(());
     }
     if is_system_topic(node, name) {

@@ -44,6 +44,10 @@ const CALLS_MAX: usize = 2 * REQUESTS_MAX;
 /// responded itself, its response arrives first, and the client ignores the second one.
 const ABANDON_DELAY: Duration = Duration::from_millis(200);
 
+/// The interval at which a request that waits for another broker group checks for a new leader.
+const LEADER_INTERVAL: Duration = Duration::from_millis(400);
+const LONG_POLL_LEADER_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Forwards a request to the leader at `peer_address`.
 ///
 /// # Errors
@@ -74,14 +78,14 @@ pub(super) async fn forward_to_broker_group(
         let leader = leader.filter(|_| node.is_in_cluster());
         let leader = leader.ok_or_else(|| Status::unavailable("the broker group has no leader"))?;
         let destination = Destination::leader_of(&leader);
-        forward(
-            node,
-            destination,
-            context,
-            request,
-            request.encode_for_other_broker_group(&forwarding)?,
-        )
-        .await
+        let encoded = request.encode_for_other_broker_group(&forwarding)?;
+        tokio::select! {
+            biased;
+            response = forward(node, destination, context, request, encoded) => response,
+            () = wait_for_next_leader(node, &leader, request.is_long_poll()) => {
+                Err(Status::unavailable("the broker group has elected another leader"))
+            }
+        }
     };
     let response = response.await;
     if matches!(response, Err(_) | Ok(Err(HandleError::RetryOnLeader(_)))) {
@@ -93,6 +97,25 @@ pub(super) async fn forward_to_broker_group(
     })??;
     request.translate_response(&mut response, &forwarding);
     Ok(response)
+}
+
+/// Waits until the name servers list a successor of `leader`, which never responds if it hangs. A long
+/// poll is expected to be slow, so it relies on the periodic refresh of the directory.
+async fn wait_for_next_leader(node: &Node, leader: &wire::BrokerGroup, is_long_poll: bool) {
+    loop {
+        if is_long_poll {
+            raftmq_raft_store::timer::sleep_aligned(LONG_POLL_LEADER_INTERVAL).await;
+        } else {
+            tokio::time::sleep(LEADER_INTERVAL).await;
+            node.refresh_listing().await;
+        }
+        if node
+            .cached_leader_of(leader.broker_group_id)
+            .is_some_and(|current| current.term > leader.term)
+        {
+            return;
+        }
+    }
 }
 
 /// Calls [`forward_to_broker_group`], and returns the response as its own type.

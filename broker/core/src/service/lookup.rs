@@ -77,11 +77,30 @@ impl Service {
         self.node.topic_id(name)
     }
 
-    /// Returns whether a topic has moved away, so that this broker group only forwards its requests.
+    /// Returns whether a topic has moved away from this broker group, which forwards its requests.
     pub fn has_moved(&self, topic: &str) -> bool {
-        let state = self.node.state.read();
-        state.moves.export(topic).is_some()
-            && state.topic(topic).is_none_or(|topic| !topic.is_local())
+        !self.stores_topic(topic) && self.node.state.read().moves.export(topic).is_some()
+    }
+
+    /// Like [`Self::topic_route`], for any topic of the cluster. It suits the clients whose requests this
+    /// node forwards to any broker group, which excludes remoting consumers.
+    pub fn any_topic_route(&self, name: &str) -> Option<RouteTopic> {
+        self.topic_route(name).or_else(|| {
+            let entry = self.node.state.read().catalog.get(Kind::Topic, name)?.clone();
+            let topic = entry.topic()?;
+            Some(route_topic(&raftmq_proto::raftmq::TopicRecord {
+                name: name.to_owned(),
+                uid: entry.id,
+                queue_count: topic.queue_count,
+                settings: topic.settings.clone(),
+                ..Default::default()
+            }))
+        })
+    }
+
+    /// Returns whether this broker group serves a topic without forwarding its requests.
+    pub fn stores_topic(&self, topic: &str) -> bool {
+        self.node.state.read().topic(topic).is_some_and(raftmq_state::Topic::is_local)
     }
 
     /// Returns the name of the topic in a receipt handle, if this broker group has issued it.

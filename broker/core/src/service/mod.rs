@@ -2,7 +2,7 @@
 //!
 //! Each protocol decodes a request into a [`BrokerRequest`] and passes it to [`Service`]. Any node
 //! accepts any request, and authorizes and validates it. The leader then executes the request, and
-//! a follower forwards it to the leader over the peer port.
+//! a follower forwards it to the leader over the peer port. `routing` selects the broker group.
 //!
 //! While there is no leader, a request waits until one is elected or its deadline is near. A
 //! request with an unknown outcome is retried, so handlers must tolerate duplicates. Retries stop
@@ -32,6 +32,8 @@ mod placement;
 mod pull;
 mod read_index;
 mod registry;
+pub(crate) mod routing;
+mod spread;
 pub mod throughput;
 
 use std::borrow::Cow;
@@ -113,7 +115,7 @@ impl Service {
         self.node.extension()
     }
 
-    /// Authorizes and validates a request, then executes it on the leader.
+    /// Authorizes and validates a request, then executes it on the leader of its topic's broker group.
     ///
     /// # Errors
     /// Returns the error of the checks or the handler, or [`RequestError::Unavailable`] if no
@@ -167,6 +169,9 @@ impl Service {
         let _memory_permit =
             self.node.memory.reserve_decoded(requester, request.decoded_bytes())?;
         let execute = || match broker_group {
+            None if routing::applies(&self.node, context, request) => {
+                Either::Right(self.execute_routed(context, request))
+            }
             None => Either::Left(retry_on_leader(&self.node, context, request)),
             Some(id) => Either::Right(placement::execute_in(&self.node, id, context, request)),
         };

@@ -37,6 +37,7 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<consume::Browse>();
     registry.register::<consume::Interrupt>();
     registry.register::<crate::commit::Commit>();
+    registry.register::<crate::outbox::Deliver>();
     registry.register::<super::claims::ClaimRequest>();
     registry.register::<consume::ChangeInvisible>();
     registry.register::<consume::ForwardToDeadLetter>();
@@ -47,7 +48,7 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<consume::GetOffset>();
     registry.register::<consume::CommitOffset>();
     registry.register::<consume::QueryOffset>();
-    registry.register::<start::GetFirstStoreTime>();
+    registry.register::<start::CheckNewQueue>();
     registry.register::<start::GetSubscriptionTime>();
     registry.register::<members::RegisterClient>();
     registry.register::<members::ClientListComplete>();

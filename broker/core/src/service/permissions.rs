@@ -125,7 +125,8 @@ impl RequestName {
             "accept_loss" | "accept_clock_jump" => SUPER_USER,
             "undelete_quarantined_topic" => SUPER_USER,
             // Backups expose all data, including the secret keys of all users.
-            "begin_backup" | "read_backup_file" | "read_backup_log" | "record_backup" => SUPER_USER,
+            "begin_backup" | "read_backup_file" | "read_backup_log" => SUPER_USER,
+            "get_backup_position" | "record_backup" => SUPER_USER,
 
             _ => return None,
         })

@@ -1,4 +1,4 @@
-//! Finds the broker groups of a topic, and executes requests there, for clients that have no routes.
+//! Finds the broker groups of a topic, and executes requests there.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,9 @@ use raftmq_state::catalog::Kind;
 use tokio::sync::watch;
 
 use super::registry::{AnyRequest, AnyResponse, downcast};
-use super::{BACKOFF_MAX, BACKOFF_MIN, Service, forward, reauthorize, retry_on_leader};
+use super::{
+    BACKOFF_MAX, BACKOFF_MIN, DEADLINE_MARGIN, Service, forward, reauthorize, retry_on_leader,
+};
 use crate::commit::Commit;
 use crate::node::Node;
 use crate::request::{
@@ -22,7 +24,7 @@ use crate::request::{
 pub struct BrokerGroupId(pub u64);
 
 impl BrokerGroupId {
-    pub(super) fn of(node: &Node) -> Self {
+    pub(crate) fn of(node: &Node) -> Self {
         Self(node.raft.broker_group_id())
     }
 
@@ -49,10 +51,48 @@ impl BrokerGroupId {
 pub struct Placement {
     /// The broker groups that store the topic. There is at least one.
     pub current: Vec<BrokerGroupId>,
+    /// The broker group of each slot, to which message groups are hashed. There is at least one.
+    pub slots: Vec<BrokerGroupId>,
     /// The targets of the topic's moves.
     pub planned: Vec<BrokerGroupId>,
     /// The type of the topic, if it accepts only one type of message.
     pub message_type: Option<wire::MessageType>,
+}
+
+impl Placement {
+    /// See [`Service::placement`].
+    pub(crate) fn of(node: &Node, topic: &str) -> Option<Self> {
+        let only = |id| Self { current: vec![id], slots: vec![id], ..Default::default() };
+        if let Some(id) = names::broker_group_of_ephemeral(topic).map(BrokerGroupId) {
+            return is_member(node, id).then(|| only(id));
+        }
+        let state = node.state.read();
+        // The dead letters of a queue or subscription are where its topic is.
+        let group = names::group_of_topic(topic).and_then(|group| state.group(group));
+        let origin = group
+            .and_then(|group| group.settings().binding.as_ref())
+            .map_or(topic, |binding| &binding.topic);
+        let Some(entry) = state.catalog.get(Kind::Topic, origin) else {
+            return state.topic(topic).map(|_| only(BrokerGroupId::of(node)));
+        };
+        let id_of = |member_id| {
+            Some(BrokerGroupId::of_member(node, state.catalog.header.member(member_id)?))
+        };
+        let placement = Self {
+            current: entry.placement.iter().copied().filter_map(id_of).collect(),
+            slots: entry.slots().into_iter().filter_map(id_of).collect(),
+            planned: entry
+                .moves()
+                .iter()
+                .filter_map(|planned| id_of(planned.target_member_id))
+                .collect(),
+            message_type: match entry.topic()?.settings().message_types[..] {
+                [only] => only.try_into().ok(),
+                _ => None,
+            },
+        };
+        (!placement.current.is_empty()).then_some(placement)
+    }
 }
 
 pub(super) fn is_member(node: &Node, id: BrokerGroupId) -> bool {
@@ -70,6 +110,7 @@ pub(super) fn execute_in<'a>(
     if broker_group == BrokerGroupId::of(node) {
         return Box::pin(retry_on_leader(node, context, request));
     }
+    let deadline = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
     let attempts = async move {
         let mut context = Cow::Borrowed(context);
         let mut backoff = BACKOFF_MIN;
@@ -96,7 +137,7 @@ pub(super) fn execute_in<'a>(
         }
     };
     Box::pin(
-        tokio::time::timeout_at(context.deadline, attempts)
+        tokio::time::timeout_at(deadline, attempts)
             .unwrap_or_else(move |_| Err(broker_group.unavailable(node))),
     )
 }
@@ -133,36 +174,7 @@ impl Service {
     /// Returns the broker groups of a topic, or `None` if this node knows of none. An ephemeral topic may not
     /// exist there.
     pub fn placement(&self, topic: &str) -> Option<Placement> {
-        let node = &self.node;
-        let only = |id| Placement { current: vec![id], ..Default::default() };
-        if let Some(id) = names::broker_group_of_ephemeral(topic).map(BrokerGroupId) {
-            return is_member(node, id).then(|| only(id));
-        }
-        let state = node.state.read();
-        // The dead letters of a queue or subscription are where its topic is.
-        let group = names::group_of_topic(topic).and_then(|group| state.group(group));
-        let origin = group
-            .and_then(|group| group.settings().binding.as_ref())
-            .map_or(topic, |binding| &binding.topic);
-        let Some(entry) = state.catalog.get(Kind::Topic, origin) else {
-            return state.topic(topic).map(|_| only(self.local_broker_group()));
-        };
-        let id_of = |member_id| {
-            Some(BrokerGroupId::of_member(node, state.catalog.header.member(member_id)?))
-        };
-        let placement = Placement {
-            current: entry.placement.iter().copied().filter_map(id_of).collect(),
-            planned: entry
-                .moves()
-                .iter()
-                .filter_map(|planned| id_of(planned.target_member_id))
-                .collect(),
-            message_type: match entry.topic()?.settings().message_types[..] {
-                [only] => only.try_into().ok(),
-                _ => None,
-            },
-        };
-        (!placement.current.is_empty()).then_some(placement)
+        Placement::of(&self.node, topic)
     }
 
     /// Returns the broker group to which a request for a delivery of `issuer` is sent. That is `issuer` for
@@ -174,7 +186,7 @@ impl Service {
         self.placement(topic).map_or(self.local_broker_group(), |placement| placement.current[0])
     }
 
-    /// Authorizes each part of a transaction, and commits it in a broker group that stores its topics.
+    /// Authorizes each part of a transaction, and commits it in the broker group of its input.
     ///
     /// # Errors
     /// After the inner error, the transaction is certainly not committed. After the outer error, this or an
@@ -210,15 +222,7 @@ impl Service {
         {
             return self.successor(BrokerGroupId(handle::issuer(first)), &ack.topic);
         }
-        if let Some((id, topic)) = commit.ordered_in.first() {
-            return self.successor(BrokerGroupId(*id), topic);
-        }
-        let placements: Vec<_> =
-            commit.topics().filter_map(|topic| self.placement(topic)).collect();
-        let candidates =
-            placements.first().into_iter().flat_map(|first| first.current.iter().copied());
-        let stores_all =
-            |id: &BrokerGroupId| placements.iter().all(|placement| placement.current.contains(id));
-        candidates.min_by_key(|id| !stores_all(id)).unwrap_or(self.local_broker_group())
+        let placement = commit.topics().next().and_then(|topic| self.placement(topic));
+        placement.map_or(self.local_broker_group(), |placement| placement.slots[0])
     }
 }

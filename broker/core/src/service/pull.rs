@@ -14,11 +14,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use raftmq_env::sync::Mutex;
-use raftmq_proto::ids::TopicId;
+use raftmq_proto::ids::{QueueOffset, TopicId};
 use tokio::time::Instant;
 
 use super::{Service, forward};
-use crate::compat::start::{GetFirstStoreTime, GetSubscriptionTime};
+use crate::clients::ConsumeFrom;
+use crate::compat::start::{CheckNewQueue, GetSubscriptionTime, NewQueue};
 use crate::consume::{Pull, Pulled, ReportPull};
 use crate::request::{BrokerRequest, RequestContext, RequestError};
 
@@ -60,19 +61,38 @@ impl Service {
         self.call(context, pull).await
     }
 
-    /// Returns whether the queue of `pull` is young and all its messages were stored after the
-    /// client subscribed to the topic, as in a queue that was added while the client was running.
+    /// Returns the oldest offset of the queue of `pull`, if a broadcasting consumer without an offset
+    /// must start there. That is the case after a move, and in a young queue whose messages were all
+    /// stored after the client subscribed. `start` is `None` if the client has sent no heartbeat.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub async fn is_queue_new_to_client(
+    pub async fn broadcasting_start(
         &self,
         context: &RequestContext,
         pull: &Pull,
+        start: Option<ConsumeFrom>,
+    ) -> Result<Option<QueueOffset>, RequestError> {
+        let check = CheckNewQueue { topic: pull.topic.clone(), queue_id: pull.queue_id };
+        let (oldest, first_ms) = match (self.call(context, &check).await?, start) {
+            (Some(NewQueue::Moved(oldest)), Some(_)) => return Ok(Some(oldest)),
+            // A subscription of any age shows that the client is a broadcasting consumer.
+            (Some(NewQueue::Moved(oldest)), None) => (oldest, u64::MAX),
+            (Some(NewQueue::Young(first_ms)), None | Some(ConsumeFrom::Last)) => {
+                (QueueOffset(0), first_ms)
+            }
+            _ => return Ok(None),
+        };
+        Ok(self.has_subscribed_before(context, pull, first_ms).await?.then_some(oldest))
+    }
+
+    async fn has_subscribed_before(
+        &self,
+        context: &RequestContext,
+        pull: &Pull,
+        first_ms: u64,
     ) -> Result<bool, RequestError> {
-        let Pull { topic, group, queue_id, .. } = pull;
-        let first = GetFirstStoreTime { topic: topic.clone(), queue_id: *queue_id };
-        let Some(first_ms) = self.call(context, &first).await? else { return Ok(false) };
+        let Pull { topic, group, .. } = pull;
         let is_earlier =
             |since_ms: Option<u64>| since_ms.is_some_and(|since_ms| since_ms < first_ms);
         let time = GetSubscriptionTime { topic: topic.clone(), group: group.clone() };

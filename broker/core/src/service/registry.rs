@@ -16,6 +16,7 @@ use crate::node::Node;
 use crate::remote::{self, EncodedRequest, Outcome};
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, Receiver, RequestContext, RequestError, Resources,
+    RoutingKey,
 };
 use crate::request::{Forwarding, TopicAccess};
 
@@ -89,6 +90,7 @@ pub(super) trait AnyRequest: Send + Sync {
     fn auto_creation(&self) -> AutoCreation;
     fn resources(&self) -> Resources<'_>;
     fn topic_access(&self) -> Option<TopicAccess>;
+    fn routing_key(&self) -> RoutingKey;
     fn validate(&self, node: &Node) -> Result<(), RequestError>;
     fn payload_bytes(&self) -> usize;
     fn decoded_bytes(&self) -> usize;
@@ -126,6 +128,10 @@ impl<C: BrokerRequest> AnyRequest for C {
 
     fn resources(&self) -> Resources<'_> {
         BrokerRequest::resources(self)
+    }
+
+    fn routing_key(&self) -> RoutingKey {
+        BrokerRequest::routing_key(self)
     }
 
     fn topic_access(&self) -> Option<TopicAccess> {

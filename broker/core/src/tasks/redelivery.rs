@@ -362,7 +362,7 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     ids.retain(|ids| seen.insert(*ids));
     let ids = node.state.flat_map_in_steps(&ids, |state, ids| {
         let is_held = state.move_role(ids.topic).holds_consumers();
-        (!is_held || state.keeps_deliveries(ids.topic)).then_some(*ids)
+        (!is_held).then_some(*ids)
     });
     let started = Instant::now();
     for batch in ids.chunks(SCAN_BATCH_SIZE) {

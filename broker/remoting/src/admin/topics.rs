@@ -37,7 +37,8 @@ const SUPPORTED_ATTRIBUTES: [&str; 4] =
 const DELETE_ATTRIBUTE: &str = "+cleanup.policy=DELETE";
 
 /// Handles `UPDATE_AND_CREATE_TOPIC` (`CreateTopicRequestHeader`). The tools send it to every
-/// broker name, and the first request creates or expands the topic for all of them.
+/// broker name, and the first request creates or expands the topic for all of them. Each broker
+/// group that gets the request for a new topic stores it, if its type can be spread.
 pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let name = request.field("topic").to_owned();
     let permission = parse_permission(request)?;
@@ -86,6 +87,7 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         name: name.clone(),
         queue_count: initial_count,
         broker_groups: broker_groups.map(str::to_owned).collect(),
+        per_broker_group: true,
         settings: Some(wire::TopicSettings {
             message_types: message_types.clone(),
             compacted: Some(compacted),

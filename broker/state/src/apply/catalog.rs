@@ -42,6 +42,15 @@ impl ApplyContext<'_> {
         self.state.catalog.put(entry);
     }
 
+    /// Returns the log time at which the cluster created an item, which may be long before this broker
+    /// group gets it. An item that is not in the catalog is created now.
+    pub(super) fn creation_time_ms(&self, kind: Kind, name: &str) -> u64 {
+        match self.state.catalog.get(kind, name).map_or(0, |entry| entry.created_ms) {
+            0 => self.time_ms,
+            wall_ms => self.state.clock.to_log(wall_ms).min(self.time_ms),
+        }
+    }
+
     /// Removes a limited number of entries. The next update removes more.
     fn remove_complete_deletions(&mut self) {
         let catalog = &self.state.catalog;

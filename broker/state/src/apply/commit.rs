@@ -14,6 +14,9 @@ const ABORTED: QueueId = QueueId(1);
 impl ApplyContext<'_> {
     pub(super) fn commit(&mut self, command: command::Commit) -> ApplyResult {
         let command::Commit { header, sends } = command;
+        if !header.sequences.is_empty() {
+            return self.store_forwarded(sends, &header.sequences);
+        }
         if let Some(ended) = self.find_duplicate(&key_index::message_id_name(COMMITS, &header.id)) {
             return Ok(if ended.to_duplicate().queue_id == ABORTED {
                 CommandReply::Aborted
@@ -42,6 +45,7 @@ impl ApplyContext<'_> {
         for send in sends {
             self.send(send).expect("a checked send must succeed");
         }
+        self.add_to_outbox(&header.outbox);
         self.record_commit(&header.id, COMMITTED);
         Ok(CommandReply::Done)
     }

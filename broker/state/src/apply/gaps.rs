@@ -189,6 +189,7 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             placement: vec![catalog.local_member_id],
             definition: Some(Definition::Topic(definition)),
             final_settings: None,
+            created_ms: self.state.clock.to_wall(topic.record.created_ms),
         };
         self.put_catalog_entry(entry);
     }

@@ -27,8 +27,8 @@ impl ApplyContext<'_> {
             became_fifo: false,
             id,
             settings: Some(command.settings().completed()),
+            created_ms: self.creation_time_ms(crate::catalog::Kind::ConsumerGroup, &command.name),
             name: command.name,
-            created_ms: self.time_ms,
         };
 
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());

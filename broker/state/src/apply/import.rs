@@ -236,15 +236,11 @@ impl ApplyContext<'_> {
             source_time_ms: command.source_time_ms,
             records_offset: command.records_offset,
         };
-        let entries =
-            command.queues.iter().map(|queue| self.entries_to_append(step, command.move_id, queue));
-        let entries: Option<Vec<_>> = entries.collect();
-        let entries = entries.ok_or_else(|| rejection("the hidden copy lacks a message"))?;
-        for (queue, entries) in command.queues.iter().zip(entries) {
-            let queue_id = self.queue_to_append_to(topic_id, queue);
-            for (message, entry) in queue.messages.iter().zip(entries) {
+        for queue in &command.queues {
+            self.start_cursors_of(topic_id, queue);
+            for message in &queue.messages {
                 if self.record_arrival(topic_id, message) {
-                    self.append_message(step, queue_id, message, entry);
+                    self.append_message(step, QueueId(queue.queue_id), message);
                 }
             }
         }
@@ -256,39 +252,9 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Done)
     }
 
-    /// Returns the index entry of each message, or `None` if the hidden copy of the move lacks a record.
-    fn entries_to_append(
-        &self,
-        step: Step,
-        move_id: u64,
-        queue: &wire::MovedQueue,
-    ) -> Option<Vec<IndexEntry>> {
-        let import = self.state.moves.import(&self.state.topics[&step.topic_id].record.name);
-        let import = import.filter(|import| {
-            import.move_id == move_id && import.phase() == wire::MovePhase::Copying
-        });
-        let entries = queue.messages.iter().map(|message| {
-            let entry = IndexEntry { stored_ms: self.time_ms, ..self.moved_entry(step, message) };
-            if !message.is_copied {
-                return Some(entry);
-            }
-            let copy_id = TopicId(import?.topic_id);
-            let copied =
-                self.index_entry(copy_id, QueueId(queue.queue_id), QueueOffset(message.offset))?;
-            let entry = IndexEntry { log_index: copied.log_index, offset: copied.offset, ..entry };
-            (copied.length == entry.length).then(|| self.requeued(entry))
-        });
-        entries.collect()
-    }
-
-    /// Returns the local queue for `moved`. A missing lite topic is created regardless of the limit.
-    fn queue_to_append_to(&mut self, topic_id: TopicId, moved: &wire::MovedQueue) -> QueueId {
-        let name = &moved.lite_topic;
-        if !name.is_empty() && self.state.topics[&topic_id].lite.id(name).is_none() {
-            self.add_lite(topic_id, &[name].into());
-        }
-        let queue_id =
-            self.state.topics[&topic_id].lite.id(name).unwrap_or(QueueId(moved.queue_id));
+    /// Gives each consumer group of `moved` a cursor in the local queue.
+    fn start_cursors_of(&mut self, topic_id: TopicId, moved: &wire::MovedQueue) {
+        let queue_id = QueueId(moved.queue_id);
         for group in &moved.consumers {
             // The start position of the consumer group could skip the appended messages.
             if let Some(ids) =
@@ -299,7 +265,6 @@ impl ApplyContext<'_> {
                 self.move_cursor(ids, queue_id, queue.min);
             }
         }
-        queue_id
     }
 
     /// Returns whether the topic has received the `source_id` of a message within the deduplication window.
@@ -319,89 +284,14 @@ impl ApplyContext<'_> {
         is_new
     }
 
-    fn append_message(
-        &mut self,
-        step: Step,
-        queue_id: QueueId,
-        message: &wire::MovedMessage,
-        entry: IndexEntry,
-    ) {
+    fn append_message(&mut self, step: Step, queue_id: QueueId, message: &wire::MovedMessage) {
+        let entry = IndexEntry { stored_ms: self.time_ms, ..self.moved_entry(step, message) };
         let mut hashes = message.key_hashes.clone();
-        let end = self.state.queue(step.topic_id, queue_id).map(|queue| queue.max);
-        if let Some(offset) = end.filter(|_| crate::is_lite(queue_id)) {
-            // After a merge, the source forwards the retries of this message's producer.
-            let sent = Sent { queue_id, offset, is_duplicate: false, timer: None };
-            self.index_moved(step.topic_id, message, &sent);
-        } else {
-            hashes.push(key_index::relocated_id_hash(&message.message_id));
-        }
-        if let Some(finished) = self.finished_at_end(step.topic_id, queue_id, message) {
-            // Unlike a list of recipients, this leaves the message to consumer groups that subscribe later.
-            self.enqueue(step.topic_id, queue_id, entry, &hashes);
-            self.keep_attempts(step.topic_id, queue_id, None, message);
-            for ids in finished {
-                self.state.consumer_state(ids).cursor_or_insert(queue_id).next_offset += 1;
-                self.put_cursor(ids, queue_id);
-            }
-            return;
-        }
+        hashes.push(key_index::relocated_id_hash(&message.message_id));
         for recipient in self.recipients(step.topic_id, message) {
             // Only the first entry is indexed, so that a search finds the message once.
             let hashes = std::mem::take(&mut hashes);
             self.enqueue(step.topic_id, queue_id, IndexEntry { recipient, ..entry }, &hashes);
-            self.keep_attempts(step.topic_id, queue_id, recipient, message);
         }
-    }
-
-    /// Restores the expired deliveries of the last message of a queue. A delivery must precede its cursor,
-    /// so a consumer group with a backlog in the queue starts again at the first attempt.
-    fn keep_attempts(
-        &mut self,
-        topic_id: TopicId,
-        queue_id: QueueId,
-        recipient: Option<GroupId>,
-        message: &wire::MovedMessage,
-    ) {
-        let end = self.state.queue(topic_id, queue_id).map(|queue| queue.max);
-        for delivery in &message.deliveries {
-            let Some(group) = self.state.group(&delivery.consumer_group) else { continue };
-            let ids = GroupTopic::new(group.id(), topic_id);
-            let Some(cursor) = self.state.cursor(ids, queue_id) else { continue };
-            let offset = cursor.next_offset;
-            if Some(offset + 1) != end || recipient.is_some_and(|only| only != ids.group) {
-                continue;
-            }
-            let record = wire::InflightRecord {
-                attempt: delivery.attempt,
-                suspended: delivery.suspended,
-                message_group_hash: delivery.message_group_hash,
-                visible_at_ms: self.time_ms,
-                delivered_ms: self.time_ms,
-                nonce: self.nonce(),
-                ..Default::default()
-            };
-            self.state.consumer_state(ids).cursor_or_insert(queue_id).next_offset += 1;
-            self.put_delivery(ids, queue_id, offset, record.into());
-            self.put_cursor(ids, queue_id);
-        }
-    }
-
-    /// Returns the consumer groups that have consumed a message of a lite topic, if all of them are at the
-    /// end of the local queue and can therefore skip it.
-    fn finished_at_end(
-        &self,
-        topic_id: TopicId,
-        queue_id: QueueId,
-        message: &wire::MovedMessage,
-    ) -> Option<Vec<GroupTopic>> {
-        if !crate::is_lite(queue_id) || message.finished_groups.is_empty() {
-            return None;
-        }
-        let end = self.state.queue(topic_id, queue_id)?.max;
-        let groups = message.finished_groups.iter().filter_map(|name| self.state.group(name));
-        let pairs = groups.map(|group| GroupTopic::new(group.id(), topic_id));
-        pairs
-            .map(|ids| (self.state.cursor(ids, queue_id)?.next_offset == end).then_some(ids))
-            .collect()
     }
 }

@@ -160,7 +160,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    pub(super) fn add_lite(&mut self, topic_id: TopicId, names: &BTreeSet<&String>) {
+    fn add_lite(&mut self, topic_id: TopicId, names: &BTreeSet<&String>) {
         for name in names {
             let Some(topic) = self.state.topics.get_mut(&topic_id) else { return };
             let queue_id = topic.lite.next_id(self.state.last_lite_id);
@@ -226,11 +226,8 @@ impl State {
         let idle = (min == max && idle_ms >= EMPTY_LITE_TOPIC_TTL_MS)
             || (expiration_ms > 0 && idle_ms >= expiration_ms);
         let mut groups = self.consumer_states.for_topic(topic.id());
-        // A move does not copy removals, and imports the subscribers after the messages. The catalog
-        // does not list the name of a hidden copy.
-        let is_moving = || {
-            topic.is_incoming(queue_id) || self.catalog.running_move(&topic.record.name).is_some()
-        };
+        // A move does not copy removals, and imports the subscribers after the messages.
+        let is_moving = || self.catalog.running_move(&topic.record.name).is_some();
         idle && !is_moving()
             && !groups.any(|(_, consumer_state)| {
                 consumer_state.lite.subscribers(queue_id).next().is_some()

@@ -30,6 +30,7 @@ mod locks;
 mod loss;
 mod moves;
 mod offsets;
+mod outbox;
 mod pop;
 mod relocation;
 mod reply;
@@ -368,6 +369,7 @@ impl ApplyContext<'_> {
             Command::RecordBackup(command) => Ok(self.record_backup(command)),
             Command::PutUser(command) => self.put_user(command),
             Command::DeleteUser(command) => self.delete_user(command.name),
+            Command::Handover(command) => Ok(self.handover(&command)),
             Command::Tick(command) => Ok(self.tick(command)),
             Command::ExportTopic(command) => self.export_topic(command),
             Command::ImportTopic(command) => self.import_topic(*command),

@@ -26,8 +26,7 @@ impl ApplyContext<'_> {
             Command::Ack(wire::Ack { receipt, .. })
             | Command::ChangeInvisible(wire::ChangeInvisible { receipt, .. })
             | Command::DeadLetter(wire::DeadLetter { receipt, .. }) => {
-                let topic_id = receipt.unwrap_or_default().topic_id;
-                is_held(topic_id) && !self.state.keeps_deliveries(TopicId(topic_id))
+                is_held(receipt.unwrap_or_default().topic_id)
             }
             Command::Release(release) => release
                 .unprocessed
@@ -58,7 +57,7 @@ impl ApplyContext<'_> {
             Some(phase) if phase >= command.phase() => return Ok(CommandReply::Done),
             Some(_) => (),
             None if running.is_cancelled => return Err(rejection("the move was cancelled")),
-            None if command.phase() > MovePhase::Fenced => {
+            None if command.phase() != MovePhase::Fenced => {
                 return Err(rejection("the source has not fenced the topic"));
             }
             None => (),
@@ -66,6 +65,7 @@ impl ApplyContext<'_> {
         let topic_id = self.state.topic(name).ok_or(ApplyError::TopicNotFound)?.id();
         self.interrupt_consumers(topic_id);
         if command.phase() == MovePhase::Complete {
+            self.record_handover(self.index.get() - 1);
             self.state.topic_ids.remove(name);
             self.state.hide_topic(topic_id);
             self.purge_topic(topic_id);
@@ -177,17 +177,13 @@ impl ApplyContext<'_> {
             self.admit_consumers(&import);
             return;
         }
-        let Some(copy) = self.state.topics.get_mut(&TopicId(import.topic_id)) else { return };
-        // In a merge of lite topics, the hidden copy borrows the name of the live topic.
-        name.clone_into(&mut Arc::make_mut(&mut copy.record).name);
-        let live_id = self.state.topic_ids.remove(name);
+        if !self.state.topics.contains_key(&TopicId(import.topic_id)) {
+            return;
+        }
         self.open_incoming(&import);
         let quarantine =
             wire::DeleteTopic { name: name.to_owned(), placement: Vec::new(), quarantines: true };
         self.delete_topic(&quarantine).expect("the copy has its name");
-        if let Some(live_id) = live_id {
-            self.state.topic_ids.insert(quarantine.name, live_id);
-        }
     }
 
     pub(super) fn end_export(&mut self, name: &str) {
@@ -289,12 +285,11 @@ impl ApplyContext<'_> {
             return Ok(import.clone());
         }
         let local = self.state.topic(name);
-        let appends = local.is_some_and(|topic| topic.is_lite());
-        if local.is_some_and(|topic| topic.is_ordered() || topic.move_role.is_fenced()) {
+        if local.is_some_and(|topic| {
+            !topic.record.settings().can_be_spread() || topic.move_role.is_fenced()
+        }) {
             return Err(rejection("the target has a conflicting copy of the topic"));
         }
-        // A merge of lite topics copies into a separate, hidden topic.
-        let local = local.filter(|_| !appends);
         let keeps_copy = self.has_lost_source(name) && self.has_incomplete_copy(name);
         let kept_count =
             local.filter(|_| keeps_copy).map_or(0, |topic| topic.incoming.len() as u32);
@@ -309,7 +304,7 @@ impl ApplyContext<'_> {
         let local_id = local.map(|topic| topic.record.id);
         let entry = self.state.catalog.get(Kind::Topic, name).ok_or(ApplyError::TopicNotFound)?;
         let without_queues = wire::TopicRecord {
-            name: if appends { format!("%COPY%{name}") } else { name.clone() },
+            name: name.clone(),
             uid: entry.id,
             settings: entry.topic().and_then(|topic| topic.settings.clone()),
             message_group_queue_count: source.message_group_queue_count,
@@ -327,7 +322,6 @@ impl ApplyContext<'_> {
             source: Some(source.clone()),
             topic_id: local_id.unwrap_or_else(|| self.add_topic(without_queues).id),
             first_queue,
-            appends,
             first_index: self.index.get(),
             ..Default::default()
         })
@@ -357,6 +351,9 @@ impl ApplyContext<'_> {
                 }
             }
         }
+        for sequence in &command.sequences {
+            self.record_sequence(step.topic_id, sequence);
+        }
         for lease in &command.leases {
             let _name_in_use = self.acquire_claim(lease.clone());
         }
@@ -371,10 +368,8 @@ impl ApplyContext<'_> {
         if phase <= import.phase().max(MovePhase::Fenced) {
             return;
         }
-        match import.phase() {
-            MovePhase::Copying if import.appends => self.purge_hidden_copy(import),
-            MovePhase::Copying => self.open_incoming(import),
-            _ => (),
+        if import.phase() == MovePhase::Copying {
+            self.open_incoming(import);
         }
         if import.phase() < MovePhase::Readable && phase >= MovePhase::Readable {
             self.admit_consumers(import);
@@ -383,21 +378,15 @@ impl ApplyContext<'_> {
         self.change_route(&import.topic);
     }
 
-    /// Removes the hidden copy of a merge of lite topics, whose messages have all been appended.
-    fn purge_hidden_copy(&mut self, import: &mut wire::ImportRecord) {
-        self.state.hide_topic(TopicId(import.topic_id));
-        self.purge_topic(TopicId(import.topic_id));
-        if let Some(topic) = self.state.topic(&import.topic) {
-            import.topic_id = topic.record.id;
-        }
-    }
-
     /// Adds the incoming queues to the queues that clients see.
     fn open_incoming(&mut self, import: &wire::ImportRecord) {
+        let created_ms = self.creation_time_ms(Kind::Topic, &import.topic);
+        let arrived_ms = self.time_ms;
         let topic = self.state.topics.get_mut(&TopicId(import.topic_id));
         let topic = topic.expect("the caller has checked the topic");
         topic.queues.append(&mut topic.incoming);
         let record = Arc::make_mut(&mut topic.record);
+        record.created_ms = record.created_ms.min(created_ms);
         record.queue_count = topic.queues.len() as u32;
         if record.message_group_queue_count == 0 {
             // The message groups of the older queues stay where they are.
@@ -406,6 +395,7 @@ impl ApplyContext<'_> {
         let origins = import.source.iter().flat_map(|source| &source.origins);
         let origins = origins.map(|origin| wire::QueueOrigin {
             first_queue: origin.first_queue.saturating_add(import.first_queue),
+            arrived_ms,
             ..*origin
         });
         record.origins.splice(..0, origins);

@@ -266,6 +266,7 @@ impl ApplyContext<'_> {
         assert!(!self.state.topics.contains_key(&id), "live topic {id} must not be purged");
         let queues = || topic.queues_from(QueueId(0));
         self.batch.delete(&keys::key(table::TOPIC, id));
+        self.purge_sequences(id);
 
         if topic.pending_bytes > 0 {
             self.batch.delete(&keys::key(table::PENDING_BYTES, id));

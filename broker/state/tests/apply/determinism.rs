@@ -157,6 +157,9 @@ pub fn commands() -> impl Strategy<Value = Command> {
                 simple::catalog_update(revision, confirmed, &name, is_deleted)
             }),
             1 => (1..4u32, 0..6u32).prop_map(|(topic_id, number)| move_steps::append(topic_id, number)),
+            1 => prop::sample::select(&["a", "b", "c"][..]).prop_map(crate::outbox::commit),
+            1 => (0..60u64).prop_map(crate::outbox::handover),
+            1 => (1..3u64, 1..6u64).prop_map(|(source_id, sequence)| crate::outbox::delivery(source_id, sequence)),
             1 => (1..4u32, 1..6u32).prop_map(|(topic_id, queue_count)| {
                 Command::SplitQueues(wire::SplitQueues { topic_id, queue_count })
             }),

@@ -29,6 +29,7 @@ mod locks;
 mod model;
 mod move_steps;
 mod moves;
+mod outbox;
 mod quarantine;
 mod released;
 #[path = "../replica/mod.rs"]

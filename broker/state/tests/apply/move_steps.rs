@@ -61,7 +61,7 @@ pub fn entry(name: &str, member_id: u64, moves: &[wire::PlannedMove]) -> wire::C
         revision: 1,
         placement: vec![member_id],
         definition: Some(Definition::Topic(definition)),
-        final_settings: None,
+        ..Default::default()
     }
 }
 

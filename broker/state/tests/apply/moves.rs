@@ -283,11 +283,9 @@ fn repeated_append_stores_the_message_once() {
 }
 
 #[test]
-fn merged_lite_message_deduplicates_the_retry_of_its_send() {
+fn lite_topics_are_never_merged() {
     let mut replica = Replica::new();
-    let Command::AppendMoved(mut append) = move_steps::append(1, 0) else { unreachable!() };
-    append.queues[0].lite_topic = "session".to_owned();
-    apply(&mut replica, [commands::lite_parent("t", 1), Command::AppendMoved(append)]);
-    let sent = setup::send(&mut replica, NOW_MS, &["moved-0"]);
-    assert!(sent[0].is_duplicate && raftmq_state::is_lite(sent[0].queue_id), "{sent:?}");
+    apply(&mut replica, [commands::lite_parent("t", 1), move_steps::plan("t", INBOUND)]);
+    let [begin, ..] = move_steps::import_steps("t");
+    assert_step_is_rejected(&mut replica, begin, "conflicting copy");
 }

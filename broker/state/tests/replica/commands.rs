@@ -320,7 +320,7 @@ pub fn release(unprocessed: &[Popped], failed: &[Popped]) -> Command {
 
 /// Acknowledges `receipts`, and sends one message for each topic ID and message ID in `outputs`.
 pub fn commit(id: &str, receipts: Vec<wire::Receipt>, outputs: &[(u32, &str)]) -> Command {
-    let header = wire::CommitHeader { id: id.to_owned().into(), receipts, aborts: false };
+    let header = wire::CommitHeader { id: id.to_owned().into(), receipts, ..Default::default() };
     let sends = outputs.iter().map(|(topic_id, message_id)| Send {
         topic_id: TopicId(*topic_id),
         messages: vec![message(message_id)],

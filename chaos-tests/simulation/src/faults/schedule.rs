@@ -36,7 +36,7 @@ async fn run_episode(cluster: &Arc<Cluster>, operators: &[Operator], fault: Faul
         let planned = Move::choose(cluster).await;
         let parties = [planned.source.index, planned.target.index];
         let disruption = hit(operators, fault, &parties);
-        // A drain would move the probes of a gray failure, and separate the topics of a transaction.
+        // A drain would move the probes of a gray failure, and the input away from its consumers.
         let may_drain = !matches!(fault, Fault::Gray(_)) && !plan.has(Feature::Transactions);
         if may_drain && draw().one_in(6) {
             planned.drain(disruption).await;

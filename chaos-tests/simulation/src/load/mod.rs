@@ -6,5 +6,5 @@ pub mod consumer;
 pub mod latency;
 pub mod producer;
 pub mod topics;
-mod transacted;
+pub mod transacted;
 pub mod transactions;

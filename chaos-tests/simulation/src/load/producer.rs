@@ -26,8 +26,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The number of requests after which the producers slow down, which bounds the cost of a long run.
 const FAST_REQUESTS: u64 = 800;
-/// The name under which the operator counts its finished moves and drains.
-pub const MOVES_ENDED: &str = "action Move or Drain";
 
 /// A producer of one topic, which sends one request at a time.
 pub struct Producer {
@@ -52,9 +50,6 @@ impl Producer {
                 client.message(&properties, draw().between(0, plan.body_bytes_max as u64) as usize)
             })
             .collect();
-        if client.topic == LITE && client.is_spread() {
-            self.assign_sequence(&messages);
-        }
         if properties.message_type() == MessageType::Transaction {
             transact(client, &messages).await;
         } else if !client.send(&messages).await {
@@ -81,20 +76,6 @@ impl Producer {
             _ => (),
         }
         properties
-    }
-
-    /// Each broker group has its own order of a spread lite topic, and a later move can give a former
-    /// source the messages of another one. A forwarded message has no defined order at all.
-    fn assign_sequence(&self, messages: &[v2::Message]) {
-        let Client { cluster, via, .. } = &self.client;
-        let sequence = if cluster.placement(LITE).contains(via) {
-            format!("{via}/{}", cluster.count(MOVES_ENDED))
-        } else {
-            id_of(&messages[0])
-        };
-        for message in messages {
-            cluster.history.lock().message(&id_of(message)).sequence.clone_from(&sequence);
-        }
     }
 }
 

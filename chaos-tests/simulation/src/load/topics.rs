@@ -51,8 +51,7 @@ pub async fn create_all(cluster: &Cluster) {
         create(cluster, COMPACTED, &[Normal], Retention::Compacted, &place(1)).await;
     }
     if plan.has(Feature::LiteTopics) {
-        let count = if plan.has(Feature::SpreadTopics) { 2 } else { 1 };
-        create(cluster, LITE, &[Lite], Retention::Cluster, &place(count)).await;
+        create(cluster, LITE, &[Lite], Retention::Cluster, &place(1)).await;
     }
     if plan.has(Feature::KeptTopics) {
         create(cluster, ARCHIVE, &[Normal], Retention::Forever, &place(1)).await;

@@ -276,6 +276,6 @@ impl Session {
             output_topic: OUTPUT_TOPIC.to_owned(),
             outputs,
         });
-        (Commit { id, sends: vec![send], acks: vec![ack], ordered_in: Vec::new() }, sends)
+        (Commit { id, sends: vec![send], acks: vec![ack] }, sends)
     }
 }

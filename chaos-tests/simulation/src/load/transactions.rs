@@ -2,7 +2,7 @@
 //!
 //! A producer sends inputs in a few message groups. Each consumer acknowledges inputs and sends their
 //! outputs in one commit. Every output has a new message ID, so the deduplication of sends cannot hide
-//! a second output. Both topics stay in one broker group, because a commit cannot span two.
+//! a second output. The output topic starts in the next broker group, and takes part in moves.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +31,7 @@ const MESSAGE_GROUP_COUNT: u64 = 4;
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct Transactions {
+    cluster: Arc<Cluster>,
     group: Arc<BrokerGroup>,
     producer: JoinHandle<()>,
     consumers: Vec<JoinHandle<()>>,
@@ -38,7 +39,7 @@ pub struct Transactions {
 }
 
 impl Transactions {
-    /// Creates the topics in a replicated broker group, and starts the clients.
+    /// Creates the input topic in a replicated broker group, and starts the clients.
     pub async fn start(cluster: &Arc<Cluster>) -> Self {
         let group = cluster
             .groups
@@ -46,9 +47,9 @@ impl Transactions {
             .find(|group| group.size > 1)
             .expect("one broker group is replicated")
             .clone();
-        for name in [INPUT_TOPIC, OUTPUT_TOPIC] {
-            topics::create(cluster, name, &[MessageType::Fifo], Retention::Forever, &[group.index])
-                .await;
+        let next = (group.index + 1) % cluster.groups.len();
+        for (name, index) in [(INPUT_TOPIC, group.index), (OUTPUT_TOPIC, next)] {
+            topics::create(cluster, name, &[MessageType::Fifo], Retention::Forever, &[index]).await;
         }
         retry("create the group of a queue", async || {
             let create = async |node: Arc<SimulatedBroker>| {
@@ -71,20 +72,28 @@ impl Transactions {
             ))
         };
         let consumers = (0..CONSUMER_COUNT).map(consumer).collect();
-        Self { group, producer: tokio::spawn(produce(cluster.clone())), consumers, is_closed }
+        Self {
+            cluster: cluster.clone(),
+            group,
+            producer: tokio::spawn(produce(cluster.clone())),
+            consumers,
+            is_closed,
+        }
     }
 
     /// Waits until every input has an output, stops the consumers, and checks the claims.
     pub async fn finish(self) -> anyhow::Result<()> {
         let group = &*self.group;
         self.producer.await?;
+        let output_count =
+            || self.cluster.groups.iter().find_map(|group| count(group, OUTPUT_TOPIC));
         let is_drained = || {
-            let counts = count(group, INPUT_TOPIC).zip(count(group, OUTPUT_TOPIC));
+            let counts = count(group, INPUT_TOPIC).zip(output_count());
             counts.is_some_and(|(inputs, outputs)| outputs >= inputs)
         };
         // After a timeout, the checker names an input that lacks its output.
         eventually(STEP_TIMEOUT, is_drained).await;
-        anyhow::ensure!(count(group, OUTPUT_TOPIC) != Some(0), "no transaction was committed");
+        anyhow::ensure!(output_count() != Some(0), "no transaction was committed");
         self.is_closed.store(true, Ordering::Relaxed);
         timeout(STEP_TIMEOUT, join_all(self.consumers))
             .await
@@ -93,6 +102,10 @@ impl Transactions {
             .await
             .context("the takeover of a claim did not end")??;
         wait_until_resolved(|| claims::leftover(group)).await;
+        let is_empty = || {
+            group.leader_node().is_some_and(|(_, leader)| leader.state().read().outbox.bytes() == 0)
+        };
+        anyhow::ensure!(eventually(STEP_TIMEOUT, is_empty).await, "the outbox is not empty");
         Ok(())
     }
 }

@@ -78,10 +78,18 @@ fn register(cluster: &Cluster, name: &str) {
     );
 }
 
-/// Creates a temporary topic, and returns whether that succeeded.
+/// Creates a temporary topic in all broker groups that `via` knows, and returns whether that succeeded.
 pub async fn create_topic(cluster: &Cluster, via: &BrokerGroup, name: &str) -> bool {
-    let request =
-        wire::CreateTopicRequest { name: name.to_owned(), queue_count: 2, ..Default::default() };
+    let catalog = via.leader_node().map(|(_, leader)| leader.state().read().catalog.header.clone());
+    let members = catalog.iter().flat_map(|catalog| &catalog.members);
+    let broker_groups =
+        members.filter(|member| !member.is_draining).map(|member| member.name.clone()).collect();
+    let request = wire::CreateTopicRequest {
+        name: name.to_owned(),
+        queue_count: 2,
+        broker_groups,
+        ..Default::default()
+    };
     let is_created = admin!(via, create_topic, request).is_ok();
     if is_created {
         register(cluster, name);

@@ -13,8 +13,9 @@ use tokio::time::{Instant, sleep};
 use super::catalog::wait_for_convergence;
 use crate::cluster::{Cluster, admin};
 use crate::group::nodes::BrokerGroup;
-use crate::load::producer::{MOVES_ENDED, Producer};
+use crate::load::producer::Producer;
 use crate::load::topics::{ARCHIVE, COMPACTED, LITE, MAIN, SPREAD};
+use crate::load::transacted::OUTPUT_TOPIC;
 use crate::random::{pick, random_duration};
 use crate::wait::{retry, wait_until_resolved};
 
@@ -38,14 +39,12 @@ impl<'a> Move<'a> {
     pub async fn choose(cluster: &'a Arc<Cluster>) -> Self {
         wait_for_convergence(cluster).await;
         let mut topics = vec![MAIN, MAIN, MAIN, SPREAD, LITE, LITE, COMPACTED, ARCHIVE];
+        topics.extend([OUTPUT_TOPIC; 6]);
         topics.retain(|name| cluster.history.lock().topics.contains_key(*name));
         let topic = pick(topics).unwrap_or(MAIN);
         let placement = cluster.placement(topic);
         let source = &cluster.groups[pick(placement.iter().copied()).unwrap_or_default()];
-        let mut targets = cluster.groups_except(source);
-        if topic == LITE && placement.len() > 1 {
-            targets.retain(|target| placement.contains(&target.index));
-        }
+        let targets = cluster.groups_except(source);
         Self {
             cluster,
             topic,
@@ -202,7 +201,6 @@ impl<'a> Move<'a> {
     async fn finish(&self, queue_count: Option<usize>) {
         wait_for_convergence(self.cluster).await;
         wait_until_resolved(|| self.misplaced_data(queue_count)).await;
-        self.cluster.record_coverage(MOVES_ENDED);
     }
 
     /// Describes data outside the topic's placement, or a change of its total number of queues.
@@ -214,18 +212,14 @@ impl<'a> Move<'a> {
                 return Some(format!("{} has no leader", group.name));
             };
             let state = leader.state().read();
-            if state.topics.values().any(|topic| topic.record.name.starts_with("%COPY%")) {
-                return Some(format!("{} still has a hidden copy", group.name));
-            }
             if !placement.contains(&group.index)
                 && state.topic(name).is_some_and(|topic| topic.stored_bytes() > 0)
             {
                 return Some(format!("{} still has data of topic {name}", group.name));
             }
         }
-        // A merge of lite topics adds no queues to its target.
         let actual = self.queue_count();
-        (name != LITE && actual != queue_count)
+        (actual != queue_count)
             .then(|| format!("topic {name} has {actual:?} queues instead of {queue_count:?}"))
     }
 }

@@ -219,6 +219,7 @@ fn admin_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
                 name: invalid_name(random),
                 queue_count: random.random(),
                 validate_only: false,
+                per_broker_group: false,
                 broker_groups: (0..random.random_range(0..2))
                     .map(|_| invalid_name(random))
                     .collect(),

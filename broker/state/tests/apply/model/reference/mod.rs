@@ -288,6 +288,7 @@ impl Model {
             Command::UpdateCatalog(_)
             | Command::ExportTopic(_)
             | Command::ImportTopic(_)
+            | Command::Handover(_)
             | Command::AppendMoved(_) => {
                 unreachable!("the model has only one broker group")
             }

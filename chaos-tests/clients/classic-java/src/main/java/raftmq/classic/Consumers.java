@@ -198,6 +198,8 @@ final class Consumers {
     private static final class Lite implements Client {
         private final String id;
         private final DefaultLitePullConsumer consumer;
+        /** The manually assigned queues, which a later route may not list. */
+        private List<MessageQueue> assigned = List.of();
 
         Lite(String id, JsonObject command) throws Exception {
             this.id = id;
@@ -209,7 +211,8 @@ final class Consumers {
             String topic = command.get("topic").getAsString();
             if ("assign".equals(Main.text(command, "kind", ""))) {
                 consumer.start();
-                consumer.assign(consumer.fetchMessageQueues(topic));
+                assigned = List.copyOf(consumer.fetchMessageQueues(topic));
+                consumer.assign(assigned);
             } else {
                 consumer.subscribe(topic, Main.text(command, "tags", "*"));
                 consumer.start();
@@ -219,7 +222,7 @@ final class Consumers {
         @Override
         public void carryOut(JsonObject command, JsonObject answer) throws Exception {
             if ("rewind".equals(command.get("do").getAsString())) {
-                for (MessageQueue queue : consumer.fetchMessageQueues(command.get("topic").getAsString())) {
+                for (MessageQueue queue : assigned) {
                     consumer.seekToBegin(queue);
                 }
                 return;

@@ -62,16 +62,34 @@ final class BrokerGroups {
         }
     }
 
-    public static void commitAcrossGroupsIsRolledBack(Fixture test) throws Exception {
+    public static void commitSendsToAnotherGroup(Fixture test) throws Exception {
         test.raftmq("topic create " + test.output.getQueueName() + " --queues 1 --broker-groups broker-b");
         test.connect().send(test.queue, 1);
         var client = test.connect(Session.SESSION_TRANSACTED);
         var inputs = client.consumer(test.queue);
         client.producer(test.output).send(next(inputs));
+        client.session().commit();
+        client.close();
+        expectOnly(test.connect().consumer(test.output), List.of(1));
+        expectEmpty(test.connect().consumer(test.queue));
+    }
+
+    public static void commitThatReceivesFromBothGroupsIsRolledBack(Fixture test) throws Exception {
+        test.raftmq("topic create " + test.output.getQueueName() + " --queues 1 --broker-groups broker-b");
+        test.connect().send(test.queue, 1);
+        test.connect().send(test.output, 1);
+        var client = test.connect(Session.SESSION_TRANSACTED);
+        var consumers = List.of(client.consumer(test.queue), client.consumer(test.output));
+        for (var consumer : consumers) {
+            next(consumer);
+        }
         var reason = fails(TransactionRolledBackException.class, client.session()::commit).getMessage();
-        check(reason.contains("broker-a") && reason.contains("broker-b"), "the error lacks a broker group: " + reason);
-        expectOnly(inputs, List.of(1));
-        expectEmpty(test.connect().consumer(test.output));
+        for (var part : List.of("broker-a", "broker-b", "raftmq topic move")) {
+            check(reason.contains(part), "the error lacks " + part + ": " + reason);
+        }
+        for (var consumer : consumers) {
+            expectOnly(consumer, List.of(1));
+        }
     }
 
     public static void queueMovesUnderTraffic(Fixture test) throws Exception {

@@ -1,0 +1,280 @@
+//! Forwards the outbox while this node is the leader. Each stream has its own task with one request in
+//! flight, so a blocked topic delays only its own messages.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use raftmq_env::sync::Mutex;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::Problem;
+use raftmq_raft_store::timer::sleep_aligned;
+use raftmq_state::catalog::Kind;
+use raftmq_state::command::CHANGES_MAX;
+use raftmq_state::outbox::{BYTES_MAX, Entry, STREAM_BYTES_MAX};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::deliver::Deliver;
+use crate::node::Node;
+use crate::remote::Protobuf;
+use crate::request::{RequestContext, RequestError};
+use crate::service::{BrokerGroupId, Placement, routing};
+
+/// The size at which a batch takes no further record.
+const BATCH_BYTES_MAX: u64 = 256 << 10;
+/// The timeout of a request, to which each byte adds a microsecond.
+const TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The time for which a forwarded record stays if there is room. A backup that has copied the target just
+/// before the record arrived then still finds it in the source.
+const REMOVAL_DELAY: Duration = Duration::from_secs(30);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
+/// The time for which a stream must fail before the status reports it. It covers an election.
+const REPORT_DELAY: Duration = Duration::from_secs(5);
+/// The time for which the status reports a rejected transaction.
+const SPLIT_REPORT_TIME: Duration = Duration::from_secs(120);
+
+/// The problems of transactions, for the leader's status.
+#[derive(Default)]
+struct Reports {
+    /// The time of the first failure and the last error of each stream that is blocked.
+    blocked: Mutex<BTreeMap<wire::OutboxStream, (Instant, String)>>,
+    split_at: Mutex<Option<Instant>>,
+}
+
+/// Shows in the status for two minutes that a transaction has received from several broker groups.
+pub(crate) fn report_split_transaction(node: &Node, text: String) {
+    *node.extension::<Reports>().split_at.lock() = Some(Instant::now());
+    node.raft.problems.set(Problem::SplitTransaction, text);
+}
+
+/// Forwards the outbox whenever this node is the leader, until `stop` is cancelled.
+pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        metrics::counter!("raftmq_outbox_discarded_messages_total").increment(0);
+        while let Some(term) = stop.run_until_cancelled(node.wait_for_leadership()).await {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                () = node.wait_for_leadership_loss(term) => (),
+                () = supervise(&node) => (),
+            }
+            node.extension::<Reports>().blocked.lock().clear();
+            node.raft.problems.clear(Problem::Outbox);
+            node.raft.problems.clear(Problem::SplitTransaction);
+        }
+    })
+}
+
+/// Runs one task for each stream, and wakes it for new records. Never returns.
+async fn supervise(node: &Node) {
+    let mut tasks = BTreeMap::new();
+    let mut maintenance = Box::pin(sleep_aligned(MAINTENANCE_INTERVAL));
+    let all = || node.state.read().outbox.streams().keys().cloned().collect();
+    let mut woken: BTreeSet<wire::OutboxStream> = all();
+    let wakeups = node.extension::<Wakeups>();
+    loop {
+        for stream in woken {
+            let (wake, _task) = tasks.entry(stream).or_insert_with_key(|stream| {
+                let (wake, wakes) = watch::channel(());
+                let forwarder = Forwarder {
+                    node: node.clone(),
+                    stream: stream.clone(),
+                    forwarded: 0,
+                    confirmations: VecDeque::new(),
+                };
+                (wake, AbortOnDropHandle::new(raftmq_env::task::spawn(forwarder.run(wakes))))
+            });
+            wake.send_replace(());
+        }
+        tokio::select! {
+            biased;
+            () = &mut maintenance => {
+                maintenance.set(sleep_aligned(MAINTENANCE_INTERVAL));
+                woken = all();
+                tasks.retain(|stream, _| woken.contains(stream));
+                report(node);
+            }
+            () = wakeups.notify.notified() => woken = std::mem::take(&mut *wakeups.streams.lock()),
+        }
+    }
+}
+
+/// The streams with new records. The maintenance finds the records of a commit whose request was cancelled.
+#[derive(Default)]
+struct Wakeups {
+    streams: Mutex<BTreeSet<wire::OutboxStream>>,
+    notify: Notify,
+}
+
+/// Makes the leader forward the records that a commit has just added to `streams`.
+pub(crate) fn wake(node: &Node, streams: Vec<wire::OutboxStream>) {
+    if !streams.is_empty() {
+        let wakeups = node.extension::<Wakeups>();
+        wakeups.streams.lock().extend(streams);
+        wakeups.notify.notify_one();
+    }
+}
+
+fn report(node: &Node) {
+    let reports = node.extension::<Reports>();
+    if reports.split_at.lock().take_if(|at| at.elapsed() >= SPLIT_REPORT_TIME).is_some() {
+        node.raft.problems.clear(Problem::SplitTransaction);
+    }
+    let blocked = reports.blocked.lock();
+    let first = blocked.iter().find(|(_, (since, _))| since.elapsed() >= REPORT_DELAY);
+    let text = first.map(|(stream, (_, error))| {
+        format!(
+            "the sends of committed transactions to topic {} wait in the outbox: {error}",
+            stream.topic
+        )
+    });
+    node.raft.problems.update(Problem::Outbox, text);
+}
+
+struct Forwarder {
+    node: Node,
+    stream: wire::OutboxStream,
+    /// The last sequence number that this leader has forwarded. A new leader starts again.
+    forwarded: u64,
+    /// The forwarded batches that are still in the outbox, oldest first.
+    confirmations: VecDeque<Confirmation>,
+}
+
+struct Confirmation {
+    sequence: u64,
+    count: usize,
+    applied_index: u64,
+    removable_at: Instant,
+}
+
+impl Forwarder {
+    async fn run(mut self, mut wakes: watch::Receiver<()>) {
+        let reports = self.node.extension::<Reports>();
+        loop {
+            self.remove_forwarded().await;
+            let batch = self.next_batch();
+            if batch.is_empty() || !self.node.is_in_cluster() {
+                if wakes.changed().await.is_err() {
+                    return;
+                }
+            } else if let Err(error) = self.forward(batch).await {
+                reports
+                    .blocked
+                    .lock()
+                    .entry(self.stream.clone())
+                    .or_insert((Instant::now(), String::new()))
+                    .1 = error.to_string();
+                sleep(RETRY_INTERVAL).await;
+            } else {
+                reports.blocked.lock().remove(&self.stream);
+            }
+        }
+    }
+
+    fn next_batch(&self) -> Vec<Entry> {
+        let state = self.node.state.read();
+        let Some(stream) = state.outbox.streams().get(&self.stream) else { return Vec::new() };
+        let first = stream.entries.partition_point(|entry| entry.sequence <= self.forwarded);
+        let mut bytes = 0;
+        let fitting = stream.entries.range(first..).take_while(|entry| {
+            bytes += entry.bytes;
+            bytes == entry.bytes || bytes <= BATCH_BYTES_MAX
+        });
+        fitting.copied().collect()
+    }
+
+    /// Returns the broker group of the stream, or `None` if its topic is deleted.
+    fn target(&self) -> Option<BrokerGroupId> {
+        let wire::OutboxStream { topic, uid, slot } = &self.stream;
+        let slots = Placement::of(&self.node, topic)?.slots;
+        let current_uid =
+            self.node.state.read().catalog.get(Kind::Topic, topic).map_or(0, |entry| entry.id);
+        (current_uid == *uid).then(|| slots[*slot as usize % slots.len()])
+    }
+
+    async fn forward(&mut self, batch: Vec<Entry>) -> Result<(), RequestError> {
+        let node = &self.node;
+        let count = batch.len();
+        let sequence = batch[count - 1].sequence;
+        let bytes = batch.iter().map(|entry| entry.bytes).sum();
+        let records = node.raft.query_state(move |store| {
+            batch
+                .iter()
+                .filter_map(|entry| Some((entry.sequence, Protobuf(entry.read(store)?))))
+                .collect()
+        });
+        let request = Deliver { stream: Protobuf(self.stream.clone()), records: records.await };
+        let context = RequestContext::internal(node, TIMEOUT + Duration::from_micros(bytes));
+        let target = self.target();
+        let is_deleted = match target {
+            None => true,
+            Some(target) => match routing::call_in(node, target, &context, &request).await {
+                // Only its broker group knows whether a topic outside the catalog exists.
+                Err(RequestError::TopicNotFound(_)) if self.stream.uid == 0 => true,
+                outcome => outcome.map(|()| false)?,
+            },
+        };
+        if is_deleted {
+            let messages: usize =
+                request.records.iter().map(|(_, record)| record.0.messages.len()).sum();
+            metrics::counter!("raftmq_outbox_discarded_messages_total").increment(messages as u64);
+            tracing::info!(
+                topic = self.stream.topic,
+                messages,
+                "discarded sends to a deleted topic"
+            );
+        }
+        // A backup needs only the records that another broker group keeps permanently.
+        let is_needed =
+            !is_deleted && self.stream.uid != 0 && target != Some(BrokerGroupId::of(node));
+        let (applied_index, delay) =
+            if is_needed { (node.applied_index(), REMOVAL_DELAY) } else { (0, Duration::ZERO) };
+        self.forwarded = sequence;
+        self.confirmations.push_back(Confirmation {
+            sequence,
+            count,
+            applied_index,
+            removable_at: Instant::now() + delay,
+        });
+        Ok(())
+    }
+
+    /// Removes the forwarded records whose delay has passed, or that hold up commits or a drain.
+    async fn remove_forwarded(&mut self) {
+        while self
+            .confirmations
+            .front()
+            .is_some_and(|first| first.removable_at <= Instant::now() || self.needs_room())
+        {
+            let needs_room = self.needs_room();
+            // Looking ahead saves a command for each batch.
+            let horizon = Instant::now() + MAINTENANCE_INTERVAL;
+            let mut command =
+                wire::Handover { stream: Some(self.stream.clone()), ..Default::default() };
+            let mut count = 0;
+            while let Some(first) = self.confirmations.front().filter(|first| {
+                count < CHANGES_MAX && (needs_room || first.removable_at <= horizon)
+            }) {
+                command.sequence = first.sequence;
+                command.confirmed_index = command.confirmed_index.max(first.applied_index);
+                count += first.count;
+                self.confirmations.pop_front();
+            }
+            while self.node.proposer.execute(command.clone()).await.is_err() {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    fn needs_room(&self) -> bool {
+        let state = self.node.state.read();
+        let bytes = state.outbox.streams().get(&self.stream).map_or(0, |stream| stream.bytes);
+        bytes > STREAM_BYTES_MAX / 2
+            || state.outbox.bytes() > BYTES_MAX / 2
+            || state.catalog.is_vacated()
+    }
+}

@@ -1,0 +1,13 @@
+//! Carries the sends of committed transactions to other broker groups (`docs/decisions/0039-outbox.md`).
+//!
+//! `admission` decides which sends of a commit enter the outbox, `forwarder` sends them on in order, and
+//! `deliver` stores them once in their topic.
+
+mod admission;
+mod deliver;
+mod forwarder;
+
+pub(crate) use self::admission::{reserve, split};
+pub(crate) use self::deliver::Deliver;
+pub use self::forwarder::run;
+pub(crate) use self::forwarder::{report_split_transaction, wake};

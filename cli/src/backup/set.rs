@@ -1,0 +1,104 @@
+//! Backup sets. A set has one backup, its part, of each broker group of a cluster, and contains
+//! every unconsumed message that was acknowledged before it began.
+//!
+//! Each part lists the names of all parts, so a set exists only while all its manifests do.
+
+use std::cmp::Ordering;
+
+use super::manifest::Manifest;
+
+/// A complete set.
+pub struct BackupSet<'a> {
+    pub parts: Vec<&'a Manifest>,
+}
+
+impl<'a> BackupSet<'a> {
+    /// Returns the set of `backup`, if it has one whose parts are all among `all`.
+    pub fn of(backup: &Manifest, all: &'a [Manifest]) -> Option<Self> {
+        let find =
+            |name: &String| all.iter().find(|part| part.set == backup.set && part.name() == *name);
+        let parts: Vec<_> = backup.set.iter().map(find).collect::<Option<_>>()?;
+        (!parts.is_empty()).then_some(Self { parts })
+    }
+
+    /// Returns the newest set that has a part that `is_selected` accepts.
+    pub fn newest(all: &'a [Manifest], is_selected: impl Fn(&Manifest) -> bool) -> Option<Self> {
+        let selected = all.iter().filter(|backup| is_selected(backup));
+        selected.filter_map(|backup| Self::of(backup, all)).max_by(Self::compare_age)
+    }
+
+    /// Returns the name of the set, which is the name of its first part.
+    pub fn name(&self) -> String {
+        self.parts[0].name()
+    }
+
+    /// Returns the part of the broker group with the given name or ID.
+    pub fn part(&self, broker_group: &str) -> Option<&'a Manifest> {
+        self.parts.iter().copied().find(|part| part.belongs_to(broker_group))
+    }
+
+    /// Returns the broker group with the newest catalog, if the set has several.
+    pub fn newest_catalog(&self) -> Option<String> {
+        let newest =
+            self.parts.iter().max_by_key(|part| (part.catalog_epoch, part.catalog_revision));
+        newest.filter(|_| self.parts.len() > 1).map(|part| part.broker_group.clone())
+    }
+
+    /// Orders two sets by the log of the first broker group that they share, or else by time. The
+    /// restores of all broker groups thus select the same one of two concurrent sets.
+    fn compare_age(&self, other: &Self) -> Ordering {
+        let by_log = self.parts.iter().find_map(|part| {
+            Some(part.log_order().cmp(&other.part(&part.broker_group_id)?.log_order()))
+        });
+        by_log.unwrap_or_else(|| self.parts[0].begun_ms.cmp(&other.parts[0].begun_ms))
+    }
+}
+
+/// Makes `parts` one set.
+pub(super) fn link(parts: &mut [Manifest]) {
+    let names: Vec<_> = parts.iter().map(Manifest::name).collect();
+    for part in parts {
+        part.set.clone_from(&names);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::manifest::{LogPart, list_for_restore};
+
+    fn part(broker_group: &str, last_index: u64) -> Manifest {
+        Manifest {
+            broker_group: broker_group.to_owned(),
+            broker_group_id: broker_group.to_owned(),
+            begun_ms: last_index,
+            catalog_revision: last_index,
+            log: vec![LogPart { last_index, ..LogPart::default() }],
+            ..Manifest::new()
+        }
+    }
+
+    #[test]
+    fn restore_selects_the_parts_of_one_complete_set() {
+        // The first two sets ran concurrently, and the third lacks a manifest.
+        let mut all = Vec::new();
+        for (a, b) in [(1, 4), (3, 2), (5, 6)] {
+            let mut parts = [part("a", a), part("b", b)];
+            link(&mut parts);
+            all.extend(parts);
+        }
+        all[5] = part("b", 7);
+        for (name, broker_group, prefers_set, expected) in [
+            (None, "a", true, 3),
+            (None, "b", true, 2),
+            (None, "b", false, 7),
+            (Some(all[0].name()), "b", true, 4),
+            (Some(all[5].name()), "b", true, 7),
+        ] {
+            let backups = list_for_restore(&all, name.as_deref(), Some(broker_group), prefers_set);
+            assert_eq!(backups.unwrap().pop().unwrap().begun_ms, expected);
+        }
+        assert_eq!(BackupSet::newest(&all, |_| true).unwrap().newest_catalog().unwrap(), "a");
+        assert!(BackupSet::newest(&all[4..], |_| true).is_none());
+    }
+}

@@ -1,0 +1,112 @@
+//! Tests of the rules for spreading a topic, and of the start positions after a move.
+
+use std::net::TcpStream;
+
+use raftmq_proto::remoting::{Frame, codes};
+use serde_json::{Value, json};
+
+use crate::binary::remoting_request;
+use crate::cluster::{Cluster, OutputExt, client, command};
+use crate::groups::BrokerGroups;
+use crate::moves::{move_topic, wait_for_placement};
+
+fn start() -> BrokerGroups {
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.run_b();
+    broker_groups
+}
+
+fn describe(cluster: &Cluster, topic: &str) -> Value {
+    cluster.ok(&format!("topic describe {topic}"))["topic"].clone()
+}
+
+#[test]
+fn ordered_and_lite_topics_cannot_be_spread() {
+    let BrokerGroups { a, b: _b, name_servers: _name_servers } = &start();
+    for kind in ["fifo", "lite", "compacted"] {
+        let created = a.cli(&format!("topic create {kind} --type {kind} --broker-groups a,b"));
+        a.ok(&format!("topic create {kind} --type {kind}"));
+        let moved = a.cli(&format!("topic move {kind} --to a,b --execute"));
+        for output in [created, moved] {
+            assert!(output.err().contains("name only one of a, b"), "{kind}: {output:?}");
+        }
+    }
+}
+
+#[test]
+fn mqadmin_spreads_a_new_topic_over_the_broker_groups_that_it_addresses() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &start();
+    let update = |cluster: &Cluster, topic: &str, attributes: &str| {
+        let connection = TcpStream::connect(cluster.nodes[0].client()).unwrap();
+        let request = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
+            .with("topic", topic)
+            .with("writeQueueNums", 1)
+            .with("attributes", attributes);
+        let response = remoting_request(&connection, &request);
+        assert_eq!(response.code, codes::SUCCESS, "{}", response.remark);
+    };
+    update(b, "single", "");
+    wait_for_placement(a, "single", &["b"]);
+
+    a.ok("topic create existing --queues 3");
+    for (topic, attributes, count) in
+        [("new", "", 2), ("lite", "+message.type=LITE", 1), ("existing", "", 1)]
+    {
+        update(a, topic, attributes);
+        update(b, topic, attributes);
+        let described = describe(a, topic);
+        assert_eq!(described["broker_groups"].as_array().unwrap().len(), count, "{topic}");
+        assert_eq!(described["is_pinned"], false, "{topic}");
+    }
+}
+
+#[test]
+fn move_to_a_new_broker_group_keeps_creation_times_and_start_positions() {
+    let mut broker_groups = BrokerGroups::start();
+    let a = &broker_groups.a;
+    a.ok("group create older --start latest");
+    a.ok("topic create t --queues 1");
+    client("message send t history", &a.nodes[0].client());
+    a.ok("group create newer --start latest");
+    let created_ms = describe(a, "t")["created_ms"].clone();
+
+    broker_groups.run_b();
+    let BrokerGroups { a, b, .. } = &broker_groups;
+    move_topic(a, "t", "b");
+    assert_eq!(describe(b, "t")["created_ms"], created_ms);
+    let broker = b.nodes[0].client();
+    assert_eq!(
+        client("message receive t -g older --wait 60s --count 1", &broker)[0]["body"],
+        "history"
+    );
+    let receive = ["message", "receive", "t", "-g", "newer", "--wait", "1s", "--endpoint", &broker];
+    assert_eq!(command(&receive).output().unwrap().code(), 3);
+}
+
+#[test]
+fn broadcasting_consumer_starts_a_moved_queue_at_its_oldest_message() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &start();
+    a.ok("topic create t --queues 1 --broker-groups a");
+    client("message send t backlog --count 3", &a.nodes[0].client());
+    move_topic(a, "t", "b");
+
+    for (model, expected) in [("BROADCASTING", "0"), ("CLUSTERING", "3")] {
+        a.ok(&format!("group create {model}"));
+        let connection = TcpStream::connect(b.nodes[0].client()).unwrap();
+        let member = json!({ "groupName": model, "messageModel": model });
+        let body = json!({ "clientID": model, "consumerDataSet": [member] }).to_string();
+        let heartbeat = Frame::request(codes::HEART_BEAT).with_body(body);
+        assert_eq!(remoting_request(&connection, &heartbeat).code, codes::SUCCESS);
+        let request =
+            |code| Frame::request(code).with("bname", "b.0").with("topic", "t").with("queueId", 0);
+        let end = remoting_request(&connection, &request(codes::GET_MAX_OFFSET));
+        assert_eq!(end.field("offset"), "3");
+        let pull = request(codes::PULL_MESSAGE)
+            .with("consumerGroup", model)
+            .with("queueOffset", 3)
+            .with("sysFlag", 4)
+            .with("subscription", "*");
+        let pulled = remoting_request(&connection, &pull);
+        assert_eq!(pulled.field("nextBeginOffset"), expected, "{model}: {}", pulled.remark);
+    }
+}

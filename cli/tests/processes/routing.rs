@@ -1,0 +1,101 @@
+//! Any node serves any topic, and transactions send across broker groups.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, NodeExt, client, eventually};
+use crate::groups::{BrokerGroups, bodies, send};
+
+/// Starts two broker groups, with the topic `of-a` in `a` and the topic `of-b` in `b`.
+fn start() -> BrokerGroups {
+    let mut cluster = BrokerGroups::start();
+    cluster.run_b();
+    cluster.a.ok("group create g");
+    for name in ["a", "b"] {
+        cluster.a.ok(&format!("topic create of-{name} --queues 1 --broker-groups {name}"));
+    }
+    cluster
+}
+
+fn post(via: &Cluster, path: &str, body: &Value) -> Value {
+    let response = via.nodes[0].http_request(&format!("POST /v1/{path}"), &body.to_string());
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+}
+
+fn receive(via: &Cluster, topic: &str) -> Value {
+    let received = post(
+        via,
+        &format!("groups/g/topics/{topic}/receive"),
+        &json!({ "count": 1, "wait_ms": 5000 }),
+    );
+    let handle = &received["messages"][0]["system_properties"]["receipt_handle"];
+    assert!(handle.is_string(), "{received}");
+    handle.clone()
+}
+
+/// Commits a transaction that acknowledges a new message of each of `inputs`, and sends to `of-b`.
+fn forward(via: &Cluster, id: &str, inputs: &[&str]) -> Value {
+    let ack = |topic: &&str| {
+        send(topic, "input", &via.nodes[0].client());
+        json!({ "topic": topic, "group": "g", "receipt_handles": [receive(via, topic)] })
+    };
+    let acknowledgements: Vec<_> = inputs.iter().map(ack).collect();
+    let messages = [json!({ "topic": "of-b", "message_id": id, "body": "eA==" })];
+    post(
+        via,
+        "transactions/commit",
+        &json!({ "transaction_id": id, "acknowledgements": acknowledgements, "messages": messages }),
+    )
+}
+
+#[test]
+fn spread_topic_keeps_a_message_group_together_and_is_consumed_through_one_node() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &start();
+    a.ok("topic create t --type mixed --broker-groups a,b");
+    for via in [a, b] {
+        send("t", "plain", &via.nodes[0].client());
+    }
+    let request = json!({ "receipt_handles": [receive(a, "t"), receive(a, "t")] });
+    assert_eq!(post(b, "groups/g/topics/t/ack", &request), json!({}));
+    assert_eq!(a.ok("group describe g")["total"]["lag_count"], 0);
+
+    let offsets = [a, b, a, b].map(|via| {
+        client("message send t x --message-group k", &via.nodes[0].client())[0]["offset"]
+            .as_u64()
+            .unwrap()
+    });
+    assert_eq!(offsets.map(|offset| offset - offsets[0]), [0, 1, 2, 3]);
+}
+
+#[test]
+fn committed_sends_wait_for_their_broker_group_unless_their_topic_is_deleted() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    b.nodes[0].kill();
+    assert_eq!(forward(a, "first", &["of-a"])["status"]["code"], "OK");
+    a.nodes[0].kill();
+    a.run(0);
+    a.wait_for_warning(0, "to topic of-b wait in the outbox");
+    b.run(0);
+    eventually("the output arrives", || {
+        b.cli("message find of-b --id first").status.success().then_some(())
+    });
+    assert_eq!(bodies(b, "of-b"), BTreeSet::from(["x".to_owned()]));
+
+    b.nodes[0].kill();
+    assert_eq!(forward(a, "second", &["of-a"])["status"]["code"], "OK");
+    a.cli("topic delete of-b --execute");
+    eventually("the output is discarded", || {
+        (a.nodes[0].counter("raftmq_outbox_discarded_messages_total") == 1).then_some(())
+    });
+}
+
+#[test]
+fn transaction_that_receives_from_two_broker_groups_is_rejected_and_reported() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &start();
+    let remedy = "raftmq topic move of-b --to a";
+    let rejected = forward(b, "split", &["of-a", "of-b"]);
+    assert!(rejected.to_string().contains(remedy), "{rejected}");
+    let doctor = crate::whole_cluster::printed(a, &format!("doctor --endpoint {}", a.name_server));
+    assert!(doctor.contains(remedy), "{doctor}");
+}
