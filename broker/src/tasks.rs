@@ -10,7 +10,7 @@ pub(crate) fn background_tasks(node: &Node) -> Vec<BoxFuture<'static, ()>> {
         redelivery::run,
         retention::run,
         timers::run,
-        raftmq_core::outbox::run,
+        raftmq_core::service::outbox::run,
         raftmq_catalog::run,
         raftmq_catalog::report_ignored_settings,
         registrar::run,

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::consume::{Ack, ack};
 use crate::node::Node;
+use crate::node::placement::{BrokerGroupId, Placement};
 use crate::outbox;
 use crate::produce::SendMessages;
 use crate::request::{
     BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError, Resources,
     TopicAccess, handle,
 };
-use crate::service::{BrokerGroupId, Placement};
 
 /// The maximum number of messages and acknowledgements in a transaction.
 pub const OPERATIONS_MAX: usize = 4096;

@@ -14,7 +14,7 @@
 //! | layer | modules | responsibility |
 //! |---|---|---|
 //! | service | `service` | authorizes requests and routes them to the leader |
-//! | handlers | `api_types`, `tasks`, `commit`, `produce`, `consume` | messaging logic |
+//! | handlers | `api_types`, `tasks`, `commit`, `outbox`, `produce`, `consume` | messaging logic |
 //! | compatibility | `compat` | rules for remoting clients, which the handlers apply |
 //! | context | `remote`, `request`, `gauges`, `node` | what a handler receives, and requests to other nodes |
 //! | components | `clients`, `peers`, `dispatch`, `admission`, `metrics` | node-local state |
@@ -35,7 +35,7 @@ mod layers_test;
 pub mod log;
 pub mod metrics;
 pub mod node;
-pub mod outbox;
+mod outbox;
 pub mod peers;
 pub mod produce;
 pub mod remote;

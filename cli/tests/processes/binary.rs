@@ -780,11 +780,17 @@ async fn log_replay_after_a_crash_does_not_keep_entries_in_memory() {
 pub(crate) fn remoting_request(mut client: &TcpStream, request: &Frame) -> Frame {
     client.set_read_timeout(Some(cluster::TEST_TIMEOUT)).unwrap();
     client.write_all(&request.encode()).unwrap();
-    let mut length = [0; 4];
-    client.read_exact(&mut length).unwrap();
-    let mut response = vec![0_u8; u32::from_be_bytes(length) as usize];
-    client.read_exact(&mut response).unwrap();
-    Frame::decode(response.into()).unwrap()
+    // The broker also sends requests, such as notifications to the members of a consumer group.
+    loop {
+        let mut length = [0; 4];
+        client.read_exact(&mut length).unwrap();
+        let mut response = vec![0_u8; u32::from_be_bytes(length) as usize];
+        client.read_exact(&mut response).unwrap();
+        let frame = Frame::decode(response.into()).unwrap();
+        if frame.is_response() {
+            return frame;
+        }
+    }
 }
 
 fn words(line: &str) -> Vec<&str> {

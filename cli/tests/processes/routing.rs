@@ -61,7 +61,7 @@ fn spread_topic_keeps_a_message_group_together_and_is_consumed_through_one_node(
     assert_eq!(a.ok("group describe g")["total"]["lag_count"], 0);
 
     let offsets = [a, b, a, b].map(|via| {
-        client("message send t x --message-group k", &via.nodes[0].client())[0]["offset"]
+        client("message send t x --message-group k", &via.nodes[0].client())[0]["queue_offset"]
             .as_u64()
             .unwrap()
     });

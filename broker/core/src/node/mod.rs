@@ -15,6 +15,7 @@ mod extensions;
 pub(crate) mod leases;
 pub(crate) mod moves;
 pub(crate) mod name_servers;
+pub(crate) mod placement;
 pub(crate) mod remote_consumers;
 mod reservations;
 #[cfg(any(test, feature = "test-util"))]

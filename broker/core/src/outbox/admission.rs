@@ -9,9 +9,9 @@ use raftmq_state::outbox::{BYTES_MAX, STREAM_BYTES_MAX};
 
 use crate::admission::disk::DiskReservation;
 use crate::node::Node;
+use crate::node::placement::{BrokerGroupId, Placement};
 use crate::produce::SendMessages;
 use crate::request::{Limit, RequestError, RoutingKey};
-use crate::service::{BrokerGroupId, Placement};
 
 /// Splits `sends`, which have distinct topics, into the local ones and the outbox records.
 ///

@@ -17,9 +17,9 @@ use crate::request::{
 /// Stores consecutive records of one stream, apart from the ones that the topic already has.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Deliver {
-    pub(super) stream: Protobuf<wire::OutboxStream>,
+    pub(crate) stream: Protobuf<wire::OutboxStream>,
     /// The records with their sequence numbers, in commit order.
-    pub(super) records: Vec<(u64, Protobuf<wire::OutboxRecord>)>,
+    pub(crate) records: Vec<(u64, Protobuf<wire::OutboxRecord>)>,
 }
 
 impl BrokerRequest for Deliver {

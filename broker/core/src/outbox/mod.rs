@@ -1,13 +1,12 @@
 //! Carries the sends of committed transactions to other broker groups (`docs/decisions/0039-outbox.md`).
 //!
-//! `admission` decides which sends of a commit enter the outbox, `forwarder` sends them on in order, and
+//! `admission` decides which sends of a commit enter the outbox, `service::outbox` sends them on in order, and
 //! `deliver` stores them once in their topic.
 
 mod admission;
 mod deliver;
-mod forwarder;
+mod signals;
 
 pub(crate) use self::admission::{reserve, split};
 pub(crate) use self::deliver::Deliver;
-pub use self::forwarder::run;
-pub(crate) use self::forwarder::{report_split_transaction, wake};
+pub(crate) use self::signals::{LastSplit, Wakeups, report_split_transaction, wake};

@@ -658,7 +658,8 @@ mod tests {
                 ..Default::default()
             };
             let keys = keys.iter().map(|key| (*key).to_owned()).collect();
-            let message = wire::Message { body: body.into(), keys, ..Default::default() };
+            let message =
+                wire::Message { topic: "t".into(), body: body.into(), keys, ..Default::default() };
             check_for_topic(topic.settings(), &message).err()
         };
         assert_eq!((violation(false, b"a", &[]), violation(true, b"", &["k", ""])), (None, None));

@@ -16,9 +16,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::Service;
-use super::placement::{BrokerGroupId, execute_in, is_member};
+use super::placement::execute_in;
 use crate::node::Node;
 use crate::node::leases::NODE_TTL;
+use crate::node::placement::{BrokerGroupId, is_member};
 use crate::remote::Protobuf;
 use crate::request::{BrokerRequest, HandlerFuture, RequestContext, RequestError, Resources};
 

@@ -26,13 +26,14 @@ pub mod discovery;
 mod forward;
 mod lookup;
 pub mod members;
+pub mod outbox;
 mod peer_port;
 mod permissions;
 mod placement;
 mod pull;
 mod read_index;
 mod registry;
-pub(crate) mod routing;
+mod routing;
 mod spread;
 pub mod throughput;
 
@@ -55,7 +56,6 @@ use tokio::time::Instant;
 pub use self::claims::ClaimGuard;
 use self::members::PendingRegistrations;
 pub use self::peer_port::{core_requests, peer_routes, with_peer_service};
-pub use self::placement::{BrokerGroupId, Placement};
 use self::pull::ReadLeases;
 pub use self::registry::RequestRegistry;
 use self::registry::{AnyRequest, AnyResponse};
@@ -63,6 +63,7 @@ use crate::admission::memory::response_budget_exceeded;
 use crate::log::proposer;
 use crate::node::Node;
 use crate::node::moves::{Location, TopicAccess};
+pub use crate::node::placement::{BrokerGroupId, Placement};
 use crate::request::{
     AuthContext, AutoCreation, BrokerRequest, HandleError, Limit, RequestContext, RequestError,
     Resources,

@@ -1,11 +1,9 @@
-//! Finds the broker groups of a topic, and executes requests there.
+//! Executes requests in the broker groups of a topic.
 
 use std::borrow::Cow;
 
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
-use raftmq_proto::{names, raftmq as wire};
-use raftmq_state::catalog::Kind;
 use tokio::sync::watch;
 
 use super::registry::{AnyRequest, AnyResponse, downcast};
@@ -14,91 +12,11 @@ use super::{
 };
 use crate::commit::Commit;
 use crate::node::Node;
+use crate::node::placement::{BrokerGroupId, Placement, is_member};
 use crate::request::{
     AuthContext, BrokerRequest, Forwarding, HandleError, RequestContext, RequestError, RequestName,
     handle,
 };
-
-/// The ID of the Raft group of a broker group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BrokerGroupId(pub u64);
-
-impl BrokerGroupId {
-    pub(crate) fn of(node: &Node) -> Self {
-        Self(node.raft.broker_group_id())
-    }
-
-    fn of_member(node: &Node, member: &wire::CatalogMember) -> Self {
-        if member.name == node.config.broker_group {
-            Self::of(node)
-        } else {
-            Self(member.broker_group_id)
-        }
-    }
-
-    pub(super) fn unavailable(self, node: &Node) -> RequestError {
-        let catalog = node.catalog();
-        let member = catalog.members.iter().find(|member| member.broker_group_id == self.0);
-        let name = member.map_or_else(|| format!("{:016x}", self.0), |member| member.name.clone());
-        RequestError::Unavailable(format!(
-            "timed out waiting for the leader of broker group {name}; retry"
-        ))
-    }
-}
-
-/// The broker groups of a topic, according to this node's copy of the catalog.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Placement {
-    /// The broker groups that store the topic. There is at least one.
-    pub current: Vec<BrokerGroupId>,
-    /// The broker group of each slot, to which message groups are hashed. There is at least one.
-    pub slots: Vec<BrokerGroupId>,
-    /// The targets of the topic's moves.
-    pub planned: Vec<BrokerGroupId>,
-    /// The type of the topic, if it accepts only one type of message.
-    pub message_type: Option<wire::MessageType>,
-}
-
-impl Placement {
-    /// See [`Service::placement`].
-    pub(crate) fn of(node: &Node, topic: &str) -> Option<Self> {
-        let only = |id| Self { current: vec![id], slots: vec![id], ..Default::default() };
-        if let Some(id) = names::broker_group_of_ephemeral(topic).map(BrokerGroupId) {
-            return is_member(node, id).then(|| only(id));
-        }
-        let state = node.state.read();
-        // The dead letters of a queue or subscription are where its topic is.
-        let group = names::group_of_topic(topic).and_then(|group| state.group(group));
-        let origin = group
-            .and_then(|group| group.settings().binding.as_ref())
-            .map_or(topic, |binding| &binding.topic);
-        let Some(entry) = state.catalog.get(Kind::Topic, origin) else {
-            return state.topic(topic).map(|_| only(BrokerGroupId::of(node)));
-        };
-        let id_of = |member_id| {
-            Some(BrokerGroupId::of_member(node, state.catalog.header.member(member_id)?))
-        };
-        let placement = Self {
-            current: entry.placement.iter().copied().filter_map(id_of).collect(),
-            slots: entry.slots().into_iter().filter_map(id_of).collect(),
-            planned: entry
-                .moves()
-                .iter()
-                .filter_map(|planned| id_of(planned.target_member_id))
-                .collect(),
-            message_type: match entry.topic()?.settings().message_types[..] {
-                [only] => only.try_into().ok(),
-                _ => None,
-            },
-        };
-        (!placement.current.is_empty()).then_some(placement)
-    }
-}
-
-pub(super) fn is_member(node: &Node, id: BrokerGroupId) -> bool {
-    id == BrokerGroupId::of(node)
-        || node.catalog().members.iter().any(|member| member.broker_group_id == id.0)
-}
 
 /// Executes an authorized request on the leader of any broker group, and retries it until its deadline.
 pub(super) fn execute_in<'a>(
@@ -158,7 +76,7 @@ impl Service {
         BrokerGroupId::of(&self.node)
     }
 
-    /// Returns the broker group of [`wire::CatalogHeader::home`], or the local one if there is no catalog.
+    /// Returns the broker group of [`raftmq_proto::raftmq::CatalogHeader::home`], or the local one if there is no catalog.
     pub fn home_broker_group(&self) -> BrokerGroupId {
         let catalog = self.node.catalog();
         catalog.home().map_or(self.local_broker_group(), |member| {

@@ -7,20 +7,16 @@ use futures::future::BoxFuture;
 use raftmq_proto::names;
 use raftmq_state::catalog::Kind;
 
-use super::placement::{BrokerGroupId, Placement, execute_in, is_member};
+use super::placement::execute_in;
 use super::registry::{AnyRequest, AnyResponse, downcast};
 use super::{BACKOFF_MAX, BACKOFF_MIN, Service};
 use crate::node::Node;
+use crate::node::placement::{BrokerGroupId, Placement, is_member};
 use crate::request::{
     BrokerRequest, RequestContext, RequestError, RequestName, RoutingKey, TopicAccess,
 };
 
 impl Placement {
-    /// Returns the slot of a message group. The hash's lower half selects its queue.
-    pub(crate) fn slot_of(&self, message_group_hash: u64) -> usize {
-        (message_group_hash >> 32) as usize % self.slots.len()
-    }
-
     /// Selects a broker group. `local` is the node's own one if it stores or forwards the topic.
     fn select(
         &self,
@@ -65,7 +61,7 @@ pub(super) fn applies(node: &Node, context: &RequestContext, request: &dyn AnyRe
 }
 
 /// Executes a request of this node in any broker group, and retries it until its deadline.
-pub(crate) async fn call_in<C: BrokerRequest>(
+pub(super) async fn call_in<C: BrokerRequest>(
     node: &Node,
     broker_group: BrokerGroupId,
     context: &RequestContext,

@@ -12,16 +12,16 @@ use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_state::catalog::Kind;
 use raftmq_state::command::CHANGES_MAX;
 use raftmq_state::outbox::{BYTES_MAX, Entry, STREAM_BYTES_MAX};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::deliver::Deliver;
+use super::{BrokerGroupId, Placement, routing};
 use crate::node::Node;
+use crate::outbox::{Deliver, LastSplit, Wakeups};
 use crate::remote::Protobuf;
 use crate::request::{RequestContext, RequestError};
-use crate::service::{BrokerGroupId, Placement, routing};
 
 /// The size at which a batch takes no further record.
 const BATCH_BYTES_MAX: u64 = 256 << 10;
@@ -37,18 +37,11 @@ const REPORT_DELAY: Duration = Duration::from_secs(5);
 /// The time for which the status reports a rejected transaction.
 const SPLIT_REPORT_TIME: Duration = Duration::from_secs(120);
 
-/// The problems of transactions, for the leader's status.
+/// The problems of the outbox, for the leader's status.
 #[derive(Default)]
 struct Reports {
     /// The time of the first failure and the last error of each stream that is blocked.
     blocked: Mutex<BTreeMap<wire::OutboxStream, (Instant, String)>>,
-    split_at: Mutex<Option<Instant>>,
-}
-
-/// Shows in the status for two minutes that a transaction has received from several broker groups.
-pub(crate) fn report_split_transaction(node: &Node, text: String) {
-    *node.extension::<Reports>().split_at.lock() = Some(Instant::now());
-    node.raft.problems.set(Problem::SplitTransaction, text);
 }
 
 /// Forwards the outbox whenever this node is the leader, until `stop` is cancelled.
@@ -103,25 +96,15 @@ async fn supervise(node: &Node) {
     }
 }
 
-/// The streams with new records. The maintenance finds the records of a commit whose request was cancelled.
-#[derive(Default)]
-struct Wakeups {
-    streams: Mutex<BTreeSet<wire::OutboxStream>>,
-    notify: Notify,
-}
-
-/// Makes the leader forward the records that a commit has just added to `streams`.
-pub(crate) fn wake(node: &Node, streams: Vec<wire::OutboxStream>) {
-    if !streams.is_empty() {
-        let wakeups = node.extension::<Wakeups>();
-        wakeups.streams.lock().extend(streams);
-        wakeups.notify.notify_one();
-    }
-}
-
 fn report(node: &Node) {
     let reports = node.extension::<Reports>();
-    if reports.split_at.lock().take_if(|at| at.elapsed() >= SPLIT_REPORT_TIME).is_some() {
+    if node
+        .extension::<LastSplit>()
+        .0
+        .lock()
+        .take_if(|at| at.elapsed() >= SPLIT_REPORT_TIME)
+        .is_some()
+    {
         node.raft.problems.clear(Problem::SplitTransaction);
     }
     let blocked = reports.blocked.lock();
