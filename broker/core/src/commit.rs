@@ -189,8 +189,8 @@ impl Commit {
         }
         let text = format!(
             "a transaction can receive from only one broker group, but has received from topic {} in \
-             {local} and from topic {topic} in {}; place them together with `raftmq topic move {} --to \
-             {local}`",
+             {local} and from topic {topic} in {}; move all its queues with `raftmq topic move {} \
+             --to {local}`",
             self.acks[0].topic,
             issuer.name,
             shell_quote(topic)

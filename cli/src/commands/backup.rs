@@ -403,9 +403,16 @@ impl VerifiedView {
 }
 
 fn text(backups: &[BackupView]) -> String {
+    // The table numbers the sets, because a second name would make its rows too long.
+    let sets: std::collections::BTreeSet<_> =
+        backups.iter().flat_map(|backup| &backup.set).collect();
+    let number = |backup: &BackupView| {
+        let position = sets.iter().position(|set| Some(*set) == backup.set.as_ref());
+        position.map_or("-".to_owned(), |position| (position + 1).to_string())
+    };
     Table::new(backups)
         .column("NAME", |backup| &backup.name)
-        .column("SET", |backup| backup.set.as_deref().unwrap_or("-"))
+        .column("SET", number)
         .column("BROKER GROUP ID", |backup| &backup.broker_group_id)
         .column("LAST WRITTEN", |backup| &backup.last_written)
         .column(">LAST ENTRY", |backup| backup.last_index)

@@ -90,6 +90,13 @@ impl Node {
         self.cached_leader_of(broker_group_id)
     }
 
+    /// Returns whether a name server currently lists a leader of the Raft group `broker_group_id`.
+    pub(crate) fn is_listed(&self, broker_group_id: u64) -> bool {
+        let directory = self.cluster_view.directory.lock();
+        let mut all = directory.listings.values().flat_map(|listing| &listing.broker_groups);
+        all.any(|listed| listed.broker_group_id == broker_group_id)
+    }
+
     pub(crate) fn cached_leader_of(&self, broker_group_id: u64) -> Option<wire::BrokerGroup> {
         let leader = self.cluster_view.directory.lock().leaders.get(&broker_group_id).cloned();
         leader.filter(|_| self.trusts_broker_groups() && !self.is_duplicate())

@@ -136,7 +136,6 @@ struct Confirmation {
 
 impl Forwarder {
     async fn run(mut self, mut wakes: watch::Receiver<()>) {
-        let reports = self.node.extension::<Reports>();
         loop {
             self.remove_forwarded().await;
             let batch = self.next_batch();
@@ -145,15 +144,10 @@ impl Forwarder {
                     return;
                 }
             } else if let Err(error) = self.forward(batch).await {
-                reports
-                    .blocked
-                    .lock()
-                    .entry(self.stream.clone())
-                    .or_insert((Instant::now(), String::new()))
-                    .1 = error.to_string();
+                self.report_failure(error.to_string());
                 sleep(RETRY_INTERVAL).await;
             } else {
-                reports.blocked.lock().remove(&self.stream);
+                self.report_success();
             }
         }
     }
@@ -247,10 +241,23 @@ impl Forwarder {
                 count += first.count;
                 self.confirmations.pop_front();
             }
-            while self.node.proposer.execute(command.clone()).await.is_err() {
+            while let Err(error) = self.node.proposer.execute(command.clone()).await {
+                self.report_failure(format!("failed to remove forwarded records: {error}"));
                 sleep(RETRY_INTERVAL).await;
             }
+            self.report_success();
         }
+    }
+
+    fn report_failure(&self, error: String) {
+        let reports = self.node.extension::<Reports>();
+        let mut blocked = reports.blocked.lock();
+        let since = blocked.get(&self.stream).map_or_else(Instant::now, |(since, _)| *since);
+        blocked.insert(self.stream.clone(), (since, error));
+    }
+
+    fn report_success(&self) {
+        self.node.extension::<Reports>().blocked.lock().remove(&self.stream);
     }
 
     fn needs_room(&self) -> bool {

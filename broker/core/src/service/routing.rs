@@ -23,11 +23,16 @@ impl Placement {
         key: RoutingKey,
         local: Option<BrokerGroupId>,
         client_hash: u64,
+        is_up: impl Fn(BrokerGroupId) -> bool,
     ) -> BrokerGroupId {
         let nth = |number: u64| self.current[number as usize % self.current.len()];
         match key {
             _ if self.current.len() == 1 => local.unwrap_or(self.current[0]),
-            RoutingKey::Any => local.unwrap_or(nth(client_hash)),
+            RoutingKey::Any => {
+                let mut candidates =
+                    (0..self.current.len() as u64).map(|step| nth(client_hash.wrapping_add(step)));
+                local.or_else(|| candidates.find(|id| is_up(*id))).unwrap_or(nth(client_hash))
+            }
             RoutingKey::Affinity(number) => nth(number.into()),
             RoutingKey::MessageGroup(hash) => self.slots[self.slot_of(hash)],
             RoutingKey::Issuer(id) => BrokerGroupId(id),
@@ -89,8 +94,9 @@ impl Service {
         let is_local = placement.current.contains(&local)
             || state.topic(topic).is_some()
             || state.moves.export(topic).is_some();
+        drop(state);
         let client_hash = raftmq_state::command::message_group_hash(Some(client_key));
-        placement.select(key, is_local.then_some(local), client_hash)
+        placement.select(key, is_local.then_some(local), client_hash, |id| node.is_listed(id.0))
     }
 
     /// Executes an authorized request in the broker group of its topic. It selects again while that
@@ -147,7 +153,14 @@ mod tests {
             (&spread, RoutingKey::MessageGroup(3 << 32), Some(c), b),
             (&spread, RoutingKey::Issuer(1), Some(b), a),
         ] {
-            assert_eq!(placement.select(key, local, 0), expected, "{placement:?} {key:?}");
+            assert_eq!(
+                placement.select(key, local, 0, |_| true),
+                expected,
+                "{placement:?} {key:?}"
+            );
         }
+        // Only a request without a key avoids a broker group that is down.
+        assert_eq!(spread.select(RoutingKey::Any, None, 0, |id| id != b), c);
+        assert_eq!(spread.select(RoutingKey::MessageGroup(1 << 32), None, 0, |id| id != b), b);
     }
 }
