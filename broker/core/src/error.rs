@@ -521,6 +521,7 @@ impl RequestError {
                 | Self::NoQueue { .. }
                 | Self::OffsetOutside { .. }
                 | Self::Restricted(_)
+                | Self::ForeignReceipt
         )
     }
 

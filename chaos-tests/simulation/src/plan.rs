@@ -705,10 +705,15 @@ pub const DIRECTED: &[DirectedPlan] = &[
         name: "outbox",
         property: "each input has one output in another broker group, in order, while that topic moves",
         is_known_failure: false,
-        group_counts: &[2, 3],
+        group_counts: &[2, 2, 3],
         bugs: &["outbox-skips-failed-batch", "outbox-reverses-batch"],
         apply: |plan| {
             plan.features.extend([Feature::Transactions, Feature::Moves]);
+            // The other clients only add a light load, which keeps a run short.
+            plan.fault_phase = Duration::from_secs(30);
+            plan.producers = 1;
+            plan.consumers = 1;
+            plan.think_ms = (500, 2000);
             plan.faults.extend(Fault::BETWEEN_GROUPS);
         },
     },

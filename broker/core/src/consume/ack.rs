@@ -15,6 +15,7 @@ use crate::node::Node;
 use crate::request::{
     BrokerRequest, HandlerFuture, RequestContext, RequestError, Resources, TopicAccess, handle,
 };
+use raftmq_raft_store::ProposeError;
 use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, Delivery, RELEASE_BATCH_MAX, State, command};
 
@@ -93,6 +94,12 @@ impl BrokerRequest for Ack {
                         outcome.map(drop).map_err(Into::into)
                     }
                 });
+            }
+            // A replaced leader may not know that the topic has moved to the issuer of a handle.
+            if outcomes.contains(&Err(RequestError::ForeignReceipt)) {
+                Box::pin(node.raft.confirm_leadership())
+                    .await
+                    .map_err(|_| ProposeError::NotLeader)?;
             }
             Ok(outcomes)
         })

@@ -170,14 +170,16 @@ impl<'a> Move<'a> {
             let phase =
                 pick([Copying, Fenced, Fenced, Writable, Readable, Complete]).unwrap_or(Fenced);
             wait_for(phase.min(Fenced)).await;
-            // The other producers rarely hit a short phase.
-            let mut producer = Producer::new(self.cluster, self.topic);
-            producer.client.via = self.source.index;
-            tokio::spawn(async move {
-                for _ in 0..4 {
-                    producer.send().await;
-                }
-            });
+            // The other producers rarely hit a short phase. Only transactions send outputs.
+            if self.topic != OUTPUT_TOPIC {
+                let mut producer = Producer::new(self.cluster, self.topic);
+                producer.client.via = self.source.index;
+                tokio::spawn(async move {
+                    for _ in 0..4 {
+                        producer.send().await;
+                    }
+                });
+            }
             wait_for(phase).await;
             sleep(random_duration(0, 5)).await;
         }
