@@ -776,6 +776,10 @@ pub async fn read_queue(
         let header = raftmq_proto::route::BROKER_GROUP_HEADER;
         page.metadata_mut().insert(header, broker_group.parse()?);
         let messages = node.peek_messages(page).await?.into_inner().messages;
+        // Dead letters leave a gap when they follow their topic to another broker group.
+        if messages.is_empty() && request.topic.starts_with(DEAD_LETTER_PREFIX) {
+            break;
+        }
         must!(!messages.is_empty(), "a queue of {} has a gap at offset {next}", request.topic);
         for message in messages {
             let offset =

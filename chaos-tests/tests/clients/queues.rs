@@ -5,7 +5,7 @@ use anyhow::ensure;
 use raftmq_chaos_tests::driver::{EVENT_TIMEOUT, sorted_bodies};
 use raftmq_test_cluster::eventually;
 use raftmq_workload::now_ms;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::TestContext;
 
@@ -106,19 +106,22 @@ pub async fn pop_consumers_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Res
     ctx.send_each(&topic, &sent).await?;
     // Each consumer fails message 07 the first time that it receives it, so 07 is redelivered once
     // or twice.
-    let redeliveries =
-        |events: &[Value]| events.iter().filter(|event| event["attempt"] != 1).count();
     let events = eventually("all messages", EVENT_TIMEOUT, async || {
         let all: Vec<_> = consumers.iter().flat_map(|consumer| driver.events(consumer)).collect();
-        let done = all.len() - redeliveries(&all) == COUNT && redeliveries(&all) > 0;
+        let done = sent.iter().all(|body| all.iter().any(|event| event["body"] == *body))
+            && all.iter().any(|event| event["body"] == "07" && event["attempt"] != 1);
         ensure!(done, "received {} of {COUNT} messages: {:?}", all.len(), sorted_bodies(&all));
         let unacked = ctx.cluster.unconsumed(&group).await?;
         ensure!(unacked == 0, "{unacked} messages are not acknowledged");
         Ok(all)
     })
     .await?;
-    let retried = events.iter().filter(|event| event["attempt"] != 1);
-    ensure!(retried.clone().all(|event| event["body"] == "07"), "{events:?}");
+    // A route change makes the client drop the messages that it has popped, which are then redelivered.
+    if !crate::moves::is_enabled() {
+        let mut retried = events.iter().filter(|event| event["attempt"] != 1);
+        ensure!(events.len() - retried.clone().count() == COUNT, "{events:?}");
+        ensure!(retried.all(|event| event["body"] == "07"), "{events:?}");
+    }
     // A client first polls one second after it starts, so the first consumer may have received all
     // messages so far. Send more until both have received one.
     eventually("a message for each consumer", EVENT_TIMEOUT, async || {

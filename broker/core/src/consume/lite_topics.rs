@@ -342,7 +342,7 @@ fn split_into_commands(change: &wire::SubscribeLite) -> Vec<wire::SubscribeLite>
 async fn notify_displaced(node: Node, displaced: Vec<(Arc<str>, String)>) {
     for (client_id, lite_topic) in displaced {
         let recipient = Recipient::Client(client_id.to_string());
-        node.notify(&recipient, &Notification::LiteTopicTaken(lite_topic)).await;
+        node.notify_in_cluster(&recipient, &Notification::LiteTopicTaken(lite_topic)).await;
     }
 }
 

@@ -169,7 +169,10 @@ impl Node {
             let unreachable =
                 reachable.split_off(reachable.partition_point(|peer| !peer.unreachable));
             self.notify_peers(reachable, recipient, notification, excluded).await.is_some()
-                || self.notify_other_broker_groups(recipient, notification).await
+                || self
+                    .notify_other_broker_groups(recipient, notification, excluded)
+                    .await
+                    .is_some()
                 || self.notify_peers(unreachable, recipient, notification, excluded).await.is_some()
         })
     }
@@ -204,23 +207,24 @@ impl Node {
         None
     }
 
-    /// Returns whether another broker group has passed the notification to its recipient.
-    async fn notify_other_broker_groups(
+    /// Returns the ID of the client to which another broker group has passed the notification.
+    pub(crate) async fn notify_other_broker_groups(
         &self,
         recipient: &Recipient,
         notification: &Notification,
-    ) -> bool {
+        excluded: &BTreeSet<String>,
+    ) -> Option<String> {
         let request = Notify {
             recipient: recipient.clone(),
             notification: notification.clone(),
             tries_peers: true,
-            excluded: BTreeSet::new(),
+            excluded: excluded.clone(),
             applied_index: None,
         };
         for group in self.running_broker_groups().await.iter() {
             let leader = Destination::leader_of(group);
             match self.call_peer(leader, &request, BROKER_GROUP_NOTIFY_TIMEOUT).await {
-                Ok(Some(_)) => return true,
+                Ok(Some(client_id)) => return Some(client_id),
                 Ok(None) => (),
                 Err(status) => {
                     let broker_group = &group.name;
@@ -228,7 +232,7 @@ impl Node {
                 }
             }
         }
-        false
+        None
     }
 
     /// Queues a notification for a recipient on this node. Returns `None` if no recipient is

@@ -21,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::clients::notification::{Notification, Recipient};
 use crate::log::Record;
 use crate::node::Node;
+use crate::node::placement::Placement;
 use crate::produce::check_queue::{
     OUTSTANDING_MAX, QueuedChecks, SILENT_OUTSTANDING_MAX, SentCheck, SharedQueue,
 };
@@ -156,6 +157,11 @@ impl Sender {
             Some(group) => Recipient::ProducerIn(group.clone()),
             None => Recipient::ProducerOf(message.topic.clone()),
         };
+        // A gRPC producer can stay connected to another broker group, which forwards its response. That
+        // broker group could not tell where a spread topic stores the half message.
+        let may_be_elsewhere = producers.group.is_none()
+            && Placement::of(node, &message.topic)
+                .is_some_and(|placement| placement.current.len() == 1);
         let bytes = message.bytes().len();
         let check = Notification::CheckTransaction {
             transaction_id: String::from_utf8_lossy(&transaction_id).into_owned(),
@@ -165,7 +171,11 @@ impl Sender {
         let count_max =
             if producers.group.is_some() { OUTSTANDING_MAX } else { SILENT_OUTSTANDING_MAX };
         let busy = shared.queue.lock().busy_producers(count_max);
-        let Some(client_id) = node.notify_except(&recipient, &check, &busy).await else {
+        let mut client_id = node.notify_except(&recipient, &check, &busy).await;
+        if client_id.is_none() && may_be_elsewhere {
+            client_id = node.notify_other_broker_groups(&recipient, &check, &busy).await;
+        }
+        let Some(client_id) = client_id else {
             count_outcome(if busy.is_empty() { "no_producer" } else { "producer_busy" });
             shared.queue.lock().push(transaction_id, checks);
             return Err(RETRY_INTERVAL * (1 + bytes / RETRY_BYTES_PER_INTERVAL) as u32);
