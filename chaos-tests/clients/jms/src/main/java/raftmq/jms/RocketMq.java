@@ -140,6 +140,8 @@ interface RocketMq {
             var consumer = new DefaultMQPushConsumer(test.name);
             // The client drops a heartbeat that overlaps another one, and cannot pull until the next.
             consumer.setHeartbeatBrokerInterval(1000);
+            // An orderly consumer cannot lock a moved queue until it has the new route.
+            consumer.setPollNameServerInterval(1000);
             consumer.setNamesrvAddr(Fixture.variable("RAFTMQ_ENDPOINT"));
             consumer.setMqClientApiTimeout((int) TIMEOUT_MS);
             consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
