@@ -49,6 +49,9 @@ const DEPARTED_CLIENTS_MAX: usize = 256;
 /// The time that a new leader waits before it removes subscriptions, because it does not yet know
 /// every live client.
 const NEW_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// The time for which subscribers may be unknown after a move. A client refreshes its routes every
+/// 30 s, and only then registers in the new broker group.
+const MOVE_GRACE_PERIOD_MS: u64 = 60_000;
 
 /// Returns the queue ids of the named lite topics, and creates any that do not exist.
 ///
@@ -373,7 +376,15 @@ pub async fn sweep(node: &Node, leading_for: Duration) {
     }
 }
 
+fn has_just_arrived(state: &State, topic_id: TopicId, now_ms: u64) -> bool {
+    let mut origins =
+        state.topics.get(&topic_id).into_iter().flat_map(|topic| &topic.record.origins);
+    state.move_role(topic_id).holds_consumers()
+        || origins.any(|origin| now_ms < origin.arrived_ms + MOVE_GRACE_PERIOD_MS)
+}
+
 fn find_departed_clients(node: &Node) -> Vec<(GroupTopic, String)> {
+    let now_ms = node.now_ms();
     let mut departed = Vec::new();
     let mut last = Arc::<str>::default();
     loop {
@@ -383,7 +394,10 @@ fn find_departed_clients(node: &Node) -> Vec<(GroupTopic, String)> {
             if node.clients.is_alive(client_id) {
                 return;
             }
-            let subscribed = |ids: &&GroupTopic| subscriptions(&state, **ids, client_id).is_some();
+            let subscribed = |ids: &&GroupTopic| {
+                subscriptions(&state, **ids, client_id).is_some()
+                    && !has_just_arrived(&state, ids.topic, now_ms)
+            };
             departed.extend(all.iter().filter(subscribed).map(|ids| (*ids, client_id.to_string())));
         });
         if is_done || departed.len() >= DEPARTED_CLIENTS_MAX {
