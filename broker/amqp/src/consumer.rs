@@ -223,7 +223,9 @@ async fn serve_in(
         match fetcher.stop.run_until_cancelled(claimed).await {
             None => return Ok(()),
             Some(Ok(claim)) => membership.claim = Some(claim),
-            Some(Err(_)) => sleep(RETRY_INTERVAL).await,
+            Some(Err(_)) => {
+                fetcher.stop.run_until_cancelled(sleep(RETRY_INTERVAL)).await;
+            }
         }
     };
     if !fetcher.broker_groups.contains(&broker_group) {

@@ -208,22 +208,25 @@ pub(crate) async fn find(
 /// Deletes a durable subscription, unless it has a consumer.
 pub(crate) async fn unsubscribe(client: &Client, group: &str, topic: &str) -> Result<(), Error> {
     let service = &client.service;
-    let broker_group = service
-        .placement(topic)
-        .map_or(service.local_broker_group(), |placement| placement.current[0]);
-    let claim = wire::Claim { group: group.to_owned(), is_exclusive: true, ..Default::default() };
-    let claimed = service
-        .claim(
-            broker_group,
-            &client.context(OPEN),
-            wire::AcquireClaim { claim: Some(claim), ..Default::default() },
-        )
-        .await;
-    let claim = claimed.map_err(|error| failure("delete", group, error))?;
+    // A consumer's node may already know that a move has ended, and hold its claim only in the target.
+    let broker_groups =
+        service.placement(topic).map_or(vec![service.local_broker_group()], |placement| {
+            [&placement.current[..1], &placement.planned].concat()
+        });
+    let mut claims = Vec::new();
+    for broker_group in std::collections::BTreeSet::from_iter(broker_groups) {
+        let claim =
+            wire::Claim { group: group.to_owned(), is_exclusive: true, ..Default::default() };
+        let command = wire::AcquireClaim { claim: Some(claim), ..Default::default() };
+        let claimed = service.claim(broker_group, &client.context(OPEN), command).await;
+        claims.push(claimed.map_err(|error| failure("delete", group, error))?);
+    }
     Define::DeleteGroup(group.to_owned()).execute(client).await?;
     if service.may_audit(&client.access) {
         tracing::info!(target: "audit", user = client.key.user(), from = %client.access.from, group, "unsubscribed");
     }
-    claim.release(false).await;
+    for claim in claims {
+        claim.release(false).await;
+    }
     Ok(())
 }
