@@ -19,7 +19,7 @@ mod passes;
 mod prune;
 pub mod recovery;
 mod restore;
-mod set;
+pub mod set;
 mod store;
 
 use raftmq_raft_store::offline::{Recovery, Target};

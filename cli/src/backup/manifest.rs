@@ -1,12 +1,9 @@
 //! The backup manifest: a checksummed JSON file that lists a backup's snapshot files and log parts.
 
-use std::collections::BTreeSet;
-
 use raftmq_raft_store::commit_log::format::{Frame, FrameKind};
 use raftmq_state::command;
 use serde::{Deserialize, Serialize};
 
-use super::set::BackupSet;
 use super::store::{BackupStore, Content, md5};
 use crate::exit::{Exit, Failure};
 use crate::output;
@@ -229,60 +226,6 @@ pub(crate) async fn newest_for_group(
     Ok(None)
 }
 
-/// Returns the backups of one broker group in log order, ending with the selected one.
-///
-/// `broker_group` restricts the choice to the broker group with that name or ID. `name` selects a
-/// backup, or that broker group's part of its set. The default is the part of the newest set if
-/// `prefers_set` is true and there is one, and otherwise the latest backup.
-pub(crate) fn list_for_restore(
-    stored: &[Manifest],
-    name: Option<&str>,
-    broker_group: Option<&str>,
-    prefers_set: bool,
-) -> Result<Vec<Manifest>, Failure> {
-    let mut all = stored.to_vec();
-    all.retain(|backup| broker_group.is_none_or(|key| backup.belongs_to(key)));
-    let is_selected = |backup: &Manifest| {
-        name.is_none_or(|name| {
-            backup.name() == name
-                || (broker_group.is_some() && backup.set.iter().any(|part| part == name))
-        })
-    };
-    let Some(selected) = all.iter().rfind(|manifest| is_selected(manifest)) else {
-        let text = name.map(|name| format!("there is no backup {name}"));
-        let text = text.as_deref().unwrap_or("there are no backups");
-        let scope = broker_group.map(|name| format!(" of broker group {name}")).unwrap_or_default();
-        return Err(Failure::new(Exit::NotFound, format!("{text}{scope}")));
-    };
-    let broker_group_id = selected.broker_group_id.clone();
-    let is_other = |manifest: &Manifest| manifest.broker_group_id != broker_group_id;
-    if name.is_none() && all.iter().any(is_other) {
-        let describe = |backup: &Manifest| {
-            format!("  {} (ID {})", backup.broker_group, backup.broker_group_id)
-        };
-        let candidates: BTreeSet<_> = all.iter().map(describe).collect();
-        let failure = Failure::usage("this location has backups of more than one broker group:");
-        return Err(failure.details(candidates).hint(
-            "select one with --broker-group and its name or ID, or select a backup with --backup",
-        ));
-    }
-    all.retain(|manifest| !is_other(manifest));
-    all.sort_by_key(Manifest::log_order);
-    all.truncate(all.iter().rposition(is_selected).map_or(0, |index| index + 1));
-    if prefers_set
-        && name.is_none()
-        && let Some(set) = BackupSet::newest(stored, |backup| !is_other(backup))
-        && let Some(index) = all.iter().rposition(|backup| backup.set == set.parts[0].set)
-        && let Some(newer) = all.split_off(index + 1).pop()
-    {
-        tracing::warn!(
-            backup = %newer.name(),
-            "ignoring a later backup that is not in the newest complete set; --backup selects it"
-        );
-    }
-    Ok(all)
-}
-
 /// Returns the timestamp that the leader gave to an entry, or `None` for an entry without commands.
 pub fn written_ms(frame: &Frame) -> Option<u64> {
     if frame.kind != FrameKind::Normal {
@@ -294,6 +237,7 @@ pub fn written_ms(frame: &Frame) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backup::set::list_for_restore;
 
     fn manifest(broker_group_id: &str, begun_ms: u64) -> Manifest {
         let broker_group = "broker-a".to_owned();

@@ -4,8 +4,10 @@
 //! Each part lists the names of all parts, so a set exists only while all its manifests do.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 use super::manifest::Manifest;
+use crate::exit::{Exit, Failure};
 
 /// A complete set.
 pub struct BackupSet<'a> {
@@ -54,6 +56,60 @@ impl<'a> BackupSet<'a> {
     }
 }
 
+/// Returns the backups of one broker group in log order, ending with the selected one.
+///
+/// `broker_group` restricts the choice to the broker group with that name or ID. `name` selects a
+/// backup, or that broker group's part of its set. The default is the part of the newest set if
+/// `prefers_set` is true and there is one, and otherwise the latest backup.
+pub(crate) fn list_for_restore(
+    stored: &[Manifest],
+    name: Option<&str>,
+    broker_group: Option<&str>,
+    prefers_set: bool,
+) -> Result<Vec<Manifest>, Failure> {
+    let mut all = stored.to_vec();
+    all.retain(|backup| broker_group.is_none_or(|key| backup.belongs_to(key)));
+    let is_selected = |backup: &Manifest| {
+        name.is_none_or(|name| {
+            backup.name() == name
+                || (broker_group.is_some() && backup.set.iter().any(|part| part == name))
+        })
+    };
+    let Some(selected) = all.iter().rfind(|manifest| is_selected(manifest)) else {
+        let text = name.map(|name| format!("there is no backup {name}"));
+        let text = text.as_deref().unwrap_or("there are no backups");
+        let scope = broker_group.map(|name| format!(" of broker group {name}")).unwrap_or_default();
+        return Err(Failure::new(Exit::NotFound, format!("{text}{scope}")));
+    };
+    let broker_group_id = selected.broker_group_id.clone();
+    let is_other = |manifest: &Manifest| manifest.broker_group_id != broker_group_id;
+    if name.is_none() && all.iter().any(is_other) {
+        let describe = |backup: &Manifest| {
+            format!("  {} (ID {})", backup.broker_group, backup.broker_group_id)
+        };
+        let candidates: BTreeSet<_> = all.iter().map(describe).collect();
+        let failure = Failure::usage("this location has backups of more than one broker group:");
+        return Err(failure.details(candidates).hint(
+            "select one with --broker-group and its name or ID, or select a backup with --backup",
+        ));
+    }
+    all.retain(|manifest| !is_other(manifest));
+    all.sort_by_key(Manifest::log_order);
+    all.truncate(all.iter().rposition(is_selected).map_or(0, |index| index + 1));
+    if prefers_set
+        && name.is_none()
+        && let Some(set) = BackupSet::newest(stored, |backup| !is_other(backup))
+        && let Some(index) = all.iter().rposition(|backup| backup.set == set.parts[0].set)
+        && let Some(newer) = all.split_off(index + 1).pop()
+    {
+        tracing::warn!(
+            backup = %newer.name(),
+            "ignoring a later backup that is not in the newest complete set; --backup selects it"
+        );
+    }
+    Ok(all)
+}
+
 /// Makes `parts` one set.
 pub(super) fn link(parts: &mut [Manifest]) {
     let names: Vec<_> = parts.iter().map(Manifest::name).collect();
@@ -65,7 +121,7 @@ pub(super) fn link(parts: &mut [Manifest]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::manifest::{LogPart, list_for_restore};
+    use crate::backup::manifest::LogPart;
 
     fn part(broker_group: &str, last_index: u64) -> Manifest {
         Manifest {

@@ -11,7 +11,7 @@ use super::AdminArgs;
 use crate::backup::manifest::Manifest;
 use crate::backup::recovery::{MissingView, ScratchDir, next_steps, until_interrupted};
 use crate::backup::{
-    BackupSet, BackupStore, KeepRules, PrunePlan, RestorePlan, TransferMeter, manifest,
+    BackupSet, BackupStore, KeepRules, PrunePlan, RestorePlan, TransferMeter, manifest, set,
 };
 use crate::config::units::RateSetting;
 use crate::confirm::ConfirmArgs;
@@ -215,7 +215,7 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
             let store = BackupStore::open(&location.place)?;
             let all = manifest::all(&store).await?;
             let name = selection.backup.as_deref();
-            let backups = manifest::list_for_restore(&all, name, broker_group, until.is_none())?;
+            let backups = set::list_for_restore(&all, name, broker_group, until.is_none())?;
             let until_ms = until.map(parse::unix_time_ms).transpose()?.unwrap_or(u64::MAX);
             let plan = RestorePlan::new(&backups, until_ms)?;
             let mut recovery = Recovery::default();
@@ -243,7 +243,7 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
     }
 }
 
-/// Returns the result of [`manifest::list_for_restore`] for each backup to verify: for all parts of
+/// Returns the result of [`set::list_for_restore`] for each backup to verify: for all parts of
 /// a set, unless `broker_group` or a backup outside a set is selected.
 fn select_for_verify(
     all: &[Manifest],
@@ -252,7 +252,7 @@ fn select_for_verify(
 ) -> Result<Vec<Vec<Manifest>>, Failure> {
     let is_single = |backup: &Manifest| backup.set.is_empty() && name == Some(&*backup.name());
     if broker_group.is_some() || all.is_empty() || all.iter().any(is_single) {
-        return Ok(vec![manifest::list_for_restore(all, name, broker_group, true)?]);
+        return Ok(vec![set::list_for_restore(all, name, broker_group, true)?]);
     }
     let is_selected = |backup: &Manifest| name.is_none_or(|name| backup.name() == name);
     let Some(set) = BackupSet::newest(all, is_selected) else {
@@ -262,7 +262,7 @@ fn select_for_verify(
             .hint("run `raftmq backup create`, or verify one broker group with --broker-group"));
     };
     (set.parts.iter())
-        .map(|part| manifest::list_for_restore(all, name, Some(&part.broker_group_id), true))
+        .map(|part| set::list_for_restore(all, name, Some(&part.broker_group_id), true))
         .collect()
 }
 

@@ -21,12 +21,10 @@ use tokio::time::Instant;
 
 use super::Node;
 use super::directory::Directory;
+use super::name_servers::NAME_SERVER_TIMEOUT;
 use super::remote_consumers::RemoteConsumers;
 use crate::error::RequestError;
 use crate::peers::request_with_timeout;
-
-/// The timeout for a request to a name server.
-pub const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Node-local state about the other broker groups of the cluster.
 #[derive(Default)]

@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use raftmq_proto::raftmq as wire;
 
 use super::Node;
-use super::cluster_view::NAME_SERVER_TIMEOUT;
+use super::name_servers::NAME_SERVER_TIMEOUT;
 use crate::peers::request_with_timeout;
 
 /// The time for which a caller waits for the name servers before it uses their previous responses.

@@ -8,6 +8,9 @@ use tokio::sync::watch;
 
 use super::Node;
 
+/// The timeout for a request to a name server.
+pub(crate) const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The last attempt to register with each name server, by `host:port`. `tasks::registrar` writes it.
 pub(crate) type NameServers = watch::Sender<BTreeMap<String, Attempt>>;
 

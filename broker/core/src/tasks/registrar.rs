@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Response, Status};
 
-use crate::node::name_servers::Attempt;
-use crate::node::{Node, cluster_view};
+use crate::node::Node;
+use crate::node::name_servers::{Attempt, NAME_SERVER_TIMEOUT};
 use crate::peers::{CONNECT_TIMEOUT, request_with_timeout};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
@@ -199,7 +199,7 @@ async fn announce(node: &Node, name_server: &str, last: &mut Option<(DiscoveredN
     }
     *last = Some((announcement.clone(), Instant::now()));
     if let Some(mut client) = node.peers.name_server_client(name_server) {
-        let request = request_with_timeout(cluster_view::NAME_SERVER_TIMEOUT, announcement);
+        let request = request_with_timeout(NAME_SERVER_TIMEOUT, announcement);
         let _failed = client.announce_node(request).await;
     }
 }
@@ -254,8 +254,7 @@ async fn send_route(
     route: GroupRoute,
 ) -> Result<RegisterResponse, RegistrationError> {
     let request = RegisterRequest { route: Some(route), ttl_ms: TTL.as_millis() as u64 };
-    let response =
-        client.register(request_with_timeout(cluster_view::NAME_SERVER_TIMEOUT, request)).await;
+    let response = client.register(request_with_timeout(NAME_SERVER_TIMEOUT, request)).await;
     response
         .map(Response::into_inner)
         .map_err(|status| RegistrationError::Request(Box::new(status)))
