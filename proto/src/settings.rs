@@ -141,6 +141,25 @@ impl From<wire::Retention> for TopicSettings {
     }
 }
 
+impl Backoff {
+    /// Returns the backoff of the gRPC push consumers of a group that sets none, which is RocketMQ's
+    /// `CustomizedRetryPolicy`.
+    pub fn of_push_consumers() -> Self {
+        let delays_s =
+            [1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200];
+        Self { delays_ms: delays_s.map(|seconds| seconds * 1000).into(), ..Default::default() }
+    }
+
+    /// Returns the delay in milliseconds after the failure of an attempt. Attempts count from 1.
+    pub fn delay_ms(&self, attempt: u32) -> u64 {
+        let attempt = attempt.max(1);
+        let exponential =
+            self.initial_ms as f64 * f64::from(self.multiplier).powi(attempt as i32 - 1);
+        let listed = self.delays_ms.iter().take(attempt as usize).next_back();
+        listed.copied().unwrap_or(self.max_ms.min(exponential as u64))
+    }
+}
+
 impl GroupSettings {
     /// The default of `processing_time_max_ms`, which is RocketMQ's `renewMaxTimeMillis`.
     pub const PROCESSING_TIME_DEFAULT_MS: u64 = 3 * 3_600_000;
@@ -198,6 +217,7 @@ impl GroupSettings {
                 update.consume_timeout_minutes,
             ),
             lite_bind_topic: merge(self.lite_bind_topic.clone(), update.lite_bind_topic.clone()),
+            fallback_filter: merge(self.fallback_filter.clone(), update.fallback_filter.clone()),
             broadcasts: merge(self.broadcasts, update.broadcasts),
             binding: self.binding.clone(),
             dead_letter_retention: update.dead_letter_retention.or(self.dead_letter_retention),

@@ -332,7 +332,9 @@ impl ConnectionInfo {
 
     /// Returns a watch for one response, or `None` unless the connection uses HTTP/2.
     pub fn watch_arrival(&self) -> Option<ArrivalWatch> {
-        self.streams().written.get().cloned().map(ArrivalWatch::new)
+        let streams = self.streams();
+        let is_only_stream = streams.open.load(Ordering::Relaxed) <= 1;
+        Some(ArrivalWatch::new(streams.written.get()?.clone(), is_only_stream))
     }
 
     /// The header in which a name server forwards its client's address as `host:port`. It must not

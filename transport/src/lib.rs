@@ -68,7 +68,7 @@ pub use inspect::fetch_certificate_expiry;
 pub use ipnet::IpNet;
 pub use limits::{ConnectionBudget, Limits, TRANSFER_TIMEOUT};
 pub use named_listener::NamedListener;
-pub use pings::ArrivalWatch;
+pub use pings::{ArrivalWatch, confirm_arrival};
 pub use quota::{BytesByOwner, Quota, QuotaPermit, Requester, Tenant, UserId, is_fair_share};
 pub use requests::{MemoryUsage, RequestBudget, RequestPermit};
 pub use response_body::{hold_data_until_sent, hold_until_sent};

@@ -17,7 +17,6 @@ use crate::barrier::Barrier;
 use crate::dispositions::Dispositions;
 use crate::error::{classify, is_transient};
 use crate::protocol::{Condition, Connection, Error, LinkId, Open};
-use crate::turns::Turns;
 
 pub(crate) const OPEN: RequestName = RequestName::Method("open_connection");
 pub(crate) const SEND: RequestName = RequestName::Method("send_message");
@@ -61,7 +60,6 @@ pub(crate) struct Client {
     /// The sends and transactions that are not committed yet.
     pub(crate) operations: Barrier,
     dispositions: Mutex<BTreeMap<BrokerGroupId, Arc<Dispositions>>>,
-    pub(crate) turns: Turns,
     /// The temporary destinations that this connection has created.
     pub(crate) temporaries: Mutex<BTreeSet<String>>,
     /// The links that the connection's task must remove from its table.
@@ -96,7 +94,6 @@ impl Client {
             origin_hash,
             operations: Barrier::default(),
             dispositions: Mutex::default(),
-            turns: Turns::default(),
             temporaries: Mutex::default(),
             detached: Mutex::default(),
             groups: Mutex::default(),

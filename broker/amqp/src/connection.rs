@@ -170,7 +170,10 @@ impl Router {
             self.is_paused |= client.operations.bytes() > PENDING_BYTES_MAX;
             tokio::select! {
                 biased;
-                error = &mut eviction => client.endpoint.close(error),
+                error = &mut eviction => {
+                    self.end_consumers(Ending::Evicted);
+                    client.endpoint.close(error);
+                }
                 () = client.operations.wait(), if self.is_paused => self.is_paused = false,
                 exchanged = socket.exchange(!self.is_paused) => exchanged?,
                 () = client.endpoint.changed.notified() => (),
@@ -333,14 +336,23 @@ impl Router {
         }
     }
 
-    /// Finishes the operations that have arrived, and fails the deliveries of the remaining consumers.
+    /// Ends the consumers that have not ended yet.
+    fn end_consumers(&self, ending: Ending) {
+        self.links
+            .values()
+            .flat_map(|link| &link.consumer)
+            .for_each(|consumer| consumer.end(ending));
+    }
+
+    /// Ends the remaining consumers, and finishes the operations that have arrived.
     async fn shut_down(self) {
+        let is_forced = |error: &Error| error.condition == Condition::ConnectionForced;
+        let is_evicted = self.client.endpoint.connection.lock().error().is_some_and(is_forced);
+        self.end_consumers(if is_evicted { Ending::Evicted } else { Ending::Failed });
         self.client
             .endpoint
             .close(Error::new(Condition::ConnectionForced, "the connection has broken"));
-        for consumer in self.links.into_values().filter_map(|link| link.consumer) {
-            consumer.end(Ending::Failed);
-        }
+        drop(self.links);
         self.tasks.close();
         self.tasks.wait().await;
     }

@@ -17,6 +17,7 @@ use crate::client::{REQUEST_TIMEOUT, RETRY_INTERVAL};
 use crate::destination::Temporary;
 use crate::fetcher::{Consumer, Ending, Fetcher};
 use crate::protocol::{Attach, Condition, Connection, Error, Source};
+use crate::settlement;
 use crate::subscription::{self, Subscription};
 
 /// Sends the response to an attach.
@@ -99,9 +100,13 @@ async fn serve(
 
     client.operations.wait().await;
     consumer.wait_for_dispositions().await;
-    let ending = consumer.ending().unwrap_or(Ending::Failed);
+    let ending = consumer.ending().unwrap_or(Ending::Evicted);
+    if ending == Ending::Failed {
+        settlement::commit(client, consumer.fail_started()).await;
+    }
+    let is_abrupt = matches!(ending, Ending::Failed | Ending::Evicted);
     let claims = memberships.into_values().filter_map(|membership| membership.claim);
-    let releases: Vec<_> = claims.map(|claim| claim.release(ending == Ending::Failed)).collect();
+    let releases: Vec<_> = claims.map(|claim| claim.release(is_abrupt)).collect();
     let _late = timeout(REQUEST_TIMEOUT, join_all(releases)).await;
     if is_listed {
         client.count_consumer(&subscription.group, -1);

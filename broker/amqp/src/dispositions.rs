@@ -22,6 +22,7 @@ pub(crate) struct Origin {
 pub(crate) struct Generation(pub(crate) u64);
 
 /// A delivery and its outcome.
+#[derive(Clone)]
 pub(crate) struct Settled {
     pub(crate) origin: Arc<Origin>,
     pub(crate) receipt_handle: String,

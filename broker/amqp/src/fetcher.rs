@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::OptionFuture;
 use raftmq_core::admission::memory::ResponsePermit;
-use raftmq_core::consume::{Browse, Delivered, Interrupt, Receive, Settlement};
+use raftmq_core::consume::{Browse, Delivered, Holder, Interrupt, Receive, Settlement};
 use raftmq_core::log::Record;
 use raftmq_core::request::compression::Conversion;
 use raftmq_core::request::{RequestContext, RequestError};
@@ -29,7 +28,6 @@ use crate::protocol::{Connection, Demand, Error, LinkId, Outcome, Source};
 use crate::settlement;
 use crate::stale_prefetch::StalePrefetch;
 use crate::subscription::Subscription;
-use crate::turns::Turn;
 
 const MESSAGES_MAX: usize = 256;
 /// The lowest prefetch with which Qpid JMS grants more credit while it still has one.
@@ -40,14 +38,16 @@ const INTERRUPT_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval at which a paused or blocked consumer tries again.
 const BLOCKED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The way in which the client has ended a link.
+/// The way in which a link has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
     Detached,
     /// The client also deletes the link's durable subscription.
     Closed,
-    /// The link or its connection has broken, so its unsettled deliveries count as attempts.
+    /// The link or its connection has broken, perhaps because a message has crashed the application.
     Failed,
+    /// The node has ended the link, for example because it is stopping. No message is to blame.
+    Evicted,
 }
 
 #[derive(Clone)]
@@ -76,9 +76,8 @@ struct Deliveries {
     generation: Generation,
     /// Whether no commit has succeeded since the last recall. The link then prefetches only one message.
     is_recovering: bool,
-    /// Whether the link has received a message group. It then takes no turns, because no competitor could
-    /// continue that group.
-    has_message_groups: bool,
+    /// The deliveries that an open transaction has consumed.
+    transacted: Vec<Settled>,
     /// The broker groups from which the link has received.
     origins: BTreeSet<BrokerGroupId>,
 }
@@ -218,11 +217,29 @@ impl Consumer {
         }
     }
 
-    fn record_received(&self, broker_group: BrokerGroupId, messages: &[Delivered]) {
+    pub(crate) fn record_transacted(&self, settled: &[Settled]) {
+        self.deliveries.lock().transacted.extend_from_slice(settled);
+    }
+
+    /// Forgets the deliveries of a transaction, unless it has ended only because the link has.
+    pub(crate) fn leave_transaction(&self) {
+        if self.ending().is_none() {
+            self.deliveries.lock().transacted.clear();
+        }
+    }
+
+    /// Returns a failure for each delivery that the application of a broken link was processing: those of
+    /// the open transaction, or else the oldest unsettled one. The others were only prefetched.
+    pub(crate) fn fail_started(&self) -> Vec<Settled> {
         let mut deliveries = self.deliveries.lock();
-        deliveries.has_message_groups |=
-            messages.iter().any(|delivered| delivered.placed.message.message_group.is_some());
-        deliveries.origins.insert(broker_group);
+        let mut started = std::mem::take(&mut deliveries.transacted);
+        started.iter_mut().for_each(|settled| settled.settlement = Settlement::Fail);
+        if started.is_empty()
+            && let Some((_, oldest)) = deliveries.unsettled.pop_first()
+        {
+            started.push(oldest.settle(Settlement::Fail));
+        }
+        started
     }
 
     /// Transfers a message and returns its delivery tag, or `None` if the link has no credit.
@@ -281,8 +298,6 @@ impl Fetcher<'_> {
             group: self.subscription.group.clone(),
         });
         let is_wanted = |demand: Demand| self.is_wanted(broker_group, demand);
-        let competitors = (broker_group, origin.group.clone(), self.subscription.filter.hash());
-        let mut waiting_since = None;
         while let Some(demand) =
             self.stop.run_until_cancelled(self.consumer.wait_for(&is_wanted)).await
         {
@@ -291,29 +306,13 @@ impl Fetcher<'_> {
                 self.record_drained(broker_group, demand);
                 continue;
             }
-            let rank = (*waiting_since.get_or_insert_with(Instant::now), self.consumer.link);
-            let takes_turns =
-                demand.drain.is_none() && !self.consumer.deliveries.lock().has_message_groups;
-            let turn = takes_turns.then(|| client.turns.join(&competitors, rank));
-            if let Some(turn) = &turn {
-                tokio::select! {
-                    biased;
-                    () = turn.wait_until(true) => (),
-                    () = self.wait_until_unwanted() => continue,
-                }
-            }
             self.wait_for_earlier(broker_group, demand).await;
             let context = client.context(CONSUME);
-            let received =
-                self.receive(&origin, &context, demand, *attempt_hash, turn.as_ref()).await;
-            match received {
+            match self.receive(&origin, &context, demand, *attempt_hash).await {
                 Ok(messages) if messages.is_empty() => self.record_drained(broker_group, demand),
                 Ok(messages) => {
                     *attempt_hash = rand::random();
-                    waiting_since = None;
-                    let has_turn = turn.is_none_or(|turn| turn.is_first());
-                    Box::pin(self.deliver(&origin, &context, messages, has_turn, generation))
-                        .await?;
+                    Box::pin(self.deliver(&origin, &context, messages, generation)).await?;
                 }
                 Err(error) => self.back_off(broker_group, demand, error).await?,
             }
@@ -356,7 +355,6 @@ impl Fetcher<'_> {
         context: &RequestContext,
         demand: Demand,
         attempt_hash: u64,
-        turn: Option<&Turn<'_>>,
     ) -> Result<Vec<Delivered>, RequestError> {
         let client = &self.consumer.client;
         let count_max = if self.consumer.is_recovering() { 1 } else { MESSAGES_MAX };
@@ -367,35 +365,25 @@ impl Fetcher<'_> {
             count: (demand.credit as usize).div_ceil(self.broker_groups.len()).min(count_max),
             wait: if demand.drain.is_some() { Duration::ZERO } else { POLL_TIME },
             invisible: Duration::from_millis(RENEWAL_MS),
-            renew: true,
-            prefetches: false,
+            holder: Holder::Claim(self.subscription.owner.clone()),
             attempt_hash,
             one_per_message_group: false,
             message_bytes_max: None,
-            owner: Some(self.subscription.owner.clone()),
         };
         let started = Instant::now();
         let received = tokio::select! {
             biased;
             received = client.service.call_in(origin.broker_group, context, &request) => received,
-            never = self.interrupt(origin, attempt_hash, turn), if demand.drain.is_none() => match never {},
+            never = self.interrupt(origin, attempt_hash), if demand.drain.is_none() => match never {},
         };
         client.record("receive_message", received.as_ref().err(), started);
         received
     }
 
     /// Interrupts a long poll once the link no longer waits for it.
-    async fn interrupt(
-        &self,
-        origin: &Origin,
-        attempt_hash: u64,
-        turn: Option<&Turn<'_>>,
-    ) -> Infallible {
+    async fn interrupt(&self, origin: &Origin, attempt_hash: u64) -> Infallible {
         let client = &self.consumer.client;
-        tokio::select! {
-            () = self.wait_until_unwanted() => (),
-            Some(()) = OptionFuture::from(turn.map(|turn| turn.wait_until(false))) => (),
-        }
+        self.wait_until_unwanted().await;
         let request = Interrupt { topic: origin.topic.clone(), attempt_hash };
         loop {
             let _failed = client
@@ -440,13 +428,12 @@ impl Fetcher<'_> {
         origin: &Arc<Origin>,
         context: &RequestContext,
         messages: Vec<Delivered>,
-        has_turn: bool,
         generation: Generation,
     ) -> Result<(), Error> {
-        self.consumer.record_received(origin.broker_group, &messages);
+        self.consumer.deliveries.lock().origins.insert(origin.broker_group);
         let mut pending = VecDeque::new();
         let mut records = Vec::new();
-        for Delivered { placed, receipt_handle, attempt } in messages {
+        for Delivered { placed, receipt_handle, attempt, is_redelivered } in messages {
             let expires_at_ms =
                 placed.message.extension.as_ref().map_or(0, |extension| extension.expires_at_ms);
             pending.push_back(Unsettled {
@@ -455,9 +442,9 @@ impl Fetcher<'_> {
                 expires_at_ms,
                 generation: placed.message.message_group.is_some().then_some(generation),
             });
-            records.push((placed.message, attempt - 1));
+            records.push((placed.message, attempt - 1 + u32::from(is_redelivered)));
         }
-        let payloads = if has_turn { self.encode(context, records).await? } else { Vec::new() };
+        let payloads = self.encode(context, records).await?;
         let mut settled = Vec::new();
         for payload in payloads {
             // The lock keeps the client's disposition from overtaking the entry of its delivery.

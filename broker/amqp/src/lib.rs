@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `connection`, `handshake`, `socket` | the task of a connection |
 //! | `session`, `transaction`, `stale_prefetch`, `settlement` | sends, transactions and the outcomes of deliveries |
-//! | `consumer`, `fetcher`, `turns`, `subscription` | receiving and browsing |
+//! | `consumer`, `fetcher`, `subscription` | receiving and browsing |
 //! | `destination` | topics and consumer groups that are created on first use |
 //! | `client`, `dispositions`, `barrier`, `error` | the state that the tasks of a connection share |
 //! | `protocol`, `message` | state machines and codecs, which do no I/O |
@@ -37,7 +37,6 @@ mod socket;
 mod stale_prefetch;
 mod subscription;
 mod transaction;
-mod turns;
 
 use raftmq_core::service::RequestRegistry;
 

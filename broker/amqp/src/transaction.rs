@@ -36,6 +36,12 @@ struct Input {
     is_ordered: bool,
 }
 
+impl Drop for Input {
+    fn drop(&mut self) {
+        self.consumer.leave_transaction();
+    }
+}
+
 pub(crate) struct Transaction {
     pub(crate) coordinator: LinkId,
     sends: BTreeMap<String, SendMessages>,
@@ -87,8 +93,11 @@ impl Transaction {
         settled: Vec<Settled>,
     ) {
         let current = consumer.generation();
-        let input =
-            self.inputs.entry(consumer.link).or_insert(Input { consumer, is_ordered: false });
+        consumer.record_transacted(&settled);
+        let input = self
+            .inputs
+            .entry(consumer.link)
+            .or_insert_with(|| Input { consumer, is_ordered: false });
         for generation in settled.iter().filter_map(|settled| settled.generation) {
             input.is_ordered |= generation == current;
             self.has_recalled |= generation != current;

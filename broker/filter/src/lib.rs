@@ -148,6 +148,19 @@ impl Filter {
         wire::Subscription { filter_type: filter_type.into(), expression }
     }
 
+    /// Returns whether `text` is an expression for this filter, in the filter's own dialect.
+    pub fn has_expression(&self, text: &str) -> bool {
+        match self {
+            Self::Sql(condition) => condition.source() == text.trim_matches(sql::WHITESPACE),
+            Self::All | Self::Tags(_) => Self::parse_tags(text).is_ok_and(|other| other == *self),
+        }
+    }
+
+    /// Returns the ID if the filter is a short selector of the form `JMSCorrelationID = 'ID'`.
+    pub fn correlation_id(&self) -> Option<&str> {
+        if let Self::Sql(condition) = self { condition.correlation_id() } else { None }
+    }
+
     /// Returns the length of the SQL92 condition or selector in bytes, or 0 for other filters.
     pub fn condition_bytes(&self) -> usize {
         if let Self::Sql(condition) = self { condition.source().len() } else { 0 }

@@ -15,7 +15,7 @@ use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
 use raftmq_transport::{
-    AdmissionError, ArrivalWatch, BudgetedService, ConnectionInfo, UserId, hold_until_sent,
+    AdmissionError, BudgetedService, ConnectionInfo, UserId, confirm_arrival, hold_until_sent,
     read_ahead, track_response,
 };
 use tonic::Status;
@@ -145,7 +145,7 @@ impl Service<http::Request<Body>> for AdmissionLayer {
                 // budget. The others take less memory than their requests.
                 let is_counted = response.extensions().get::<Arc<ResponsePermit>>().is_some();
                 let response = hold_until_sent::<ResponsePermit>(response);
-                let response = hold_until_sent::<ArrivalWatch>(response);
+                let response = confirm_arrival(response);
                 let Some(mut call) = call else { return response };
                 if !is_streaming {
                     call.complete();

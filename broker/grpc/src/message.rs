@@ -101,7 +101,7 @@ pub(super) fn delivered(
     topic: &v2::Resource,
     invisible: Duration,
 ) -> v2::Message {
-    let Delivered { placed, receipt_handle, attempt } = delivered;
+    let Delivered { placed, receipt_handle, attempt, .. } = delivered;
     let mut message = api_types::queued(placed, topic);
     let properties = message.system_properties.get_or_insert_default();
     properties.receipt_handle = Some(receipt_handle);

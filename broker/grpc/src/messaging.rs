@@ -487,11 +487,14 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let delivered = delivered.filter(|_| received.is_ok());
             let responses = receive::receive_responses(received, empty_code);
             // The broker extends the invisible time only of messages that the client has received.
-            let mut confirm = delivered
-                .filter(|(handles, _)| !handles.is_empty())
-                .map(|(handles, deadline)| move || service.confirm_response(&handles, deadline));
+            // After its deadline, the client discards the response, for example because this node was frozen.
+            let mut delivered = delivered.filter(|(handles, _)| !handles.is_empty());
             let sent = std::iter::from_fn(move || {
-                let confirm = confirm.take()?;
+                let (handles, _) = delivered
+                    .take()
+                    .filter(|(_, deadline)| tokio::time::Instant::now() < *deadline)?;
+                let service = service.clone();
+                let confirm = move || service.confirm_deliveries(&handles);
                 match &body_watch {
                     Some(watch) => watch.on_arrival(confirm),
                     None => confirm(),

@@ -13,7 +13,7 @@ use raftmq_proto::{names, v2};
 use crate::message::duration;
 use crate::{codes, message};
 use raftmq_core::api_types;
-use raftmq_core::consume::{Delivered, Pull, Pulled, RESPONSE_MARGIN, Receive};
+use raftmq_core::consume::{Delivered, Holder, Pull, Pulled, RESPONSE_MARGIN, Receive};
 use raftmq_core::request::compression::Conversion;
 use raftmq_core::request::{RequestContext, RequestError};
 use raftmq_core::service::Service;
@@ -69,11 +69,9 @@ pub(super) async fn parse_receive(
             }
         },
         invisible,
-        renew: request.auto_renew,
-        prefetches: request.auto_renew,
+        holder: if request.auto_renew { Holder::Renewed } else { Holder::Simple },
         attempt_hash: message_group_hash(request.attempt_id.as_deref()),
         one_per_message_group,
-        owner: None,
         message_bytes_max: LIMITED_LANGUAGES
             .contains(&caller.language.as_str())
             .then_some(LIMITED_MESSAGE_BYTES_MAX),

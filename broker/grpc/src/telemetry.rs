@@ -32,9 +32,6 @@ use raftmq_core::request::{RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
 use raftmq_state as state;
 
-/// The default retry delays of a push consumer in seconds, indexed by attempt.
-const RETRY_DELAYS_S: [i64; 18] =
-    [1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200];
 /// The time that clients wait for the response to their settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of queued notifications per client. Further ones are dropped, which is safe
@@ -330,12 +327,11 @@ fn send_policy(language: &str) -> v2::RetryPolicy {
 
 /// Returns the backoff that the group's push consumers apply after a failed delivery attempt.
 fn retry_policy(group: &wire::GroupRecord) -> v2::RetryPolicy {
-    let strategy = match &group.settings().backoff {
-        None => customized(RETRY_DELAYS_S.iter().map(|seconds| seconds * 1000)),
-        Some(backoff) if !backoff.delays_ms.is_empty() => {
-            customized(backoff.delays_ms.iter().map(|delay_ms| *delay_ms as i64))
-        }
-        Some(backoff) => exponential(backoff.initial_ms, backoff.max_ms, backoff.multiplier),
+    let backoff = group.settings().backoff.clone().unwrap_or_else(wire::Backoff::of_push_consumers);
+    let strategy = if backoff.delays_ms.is_empty() {
+        exponential(backoff.initial_ms, backoff.max_ms, backoff.multiplier)
+    } else {
+        customized(backoff.delays_ms.iter().map(|delay_ms| *delay_ms as i64))
     };
     v2::RetryPolicy {
         max_attempts: group.settings().max_attempts() as i32,

@@ -26,7 +26,7 @@ use crate::consume::{LONG_POLL_MAX, SQL, long_poll_context, parse_filter, to_rec
 use crate::request::ClientRequest;
 use crate::{codes, members, message};
 use raftmq_core::api_types::resource;
-use raftmq_core::consume::{Ack, ChangeInvisible, Delivered, Receive};
+use raftmq_core::consume::{Ack, ChangeInvisible, Delivered, Holder, Receive};
 use raftmq_core::request::{Resources, handle};
 use raftmq_core::service::Service;
 use raftmq_raft_store::clock;
@@ -127,6 +127,9 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
         .unsigned_field("invisibleTime")
         .unwrap_or(INVISIBLE_DEFAULT_MS)
         .min(INVISIBLE_MAX_MS);
+    // A client that pops without a heartbeat is not a push consumer.
+    let is_push =
+        request.service().is_member(&request.caller.client_key, request.field("consumerGroup"));
     let receive = Receive {
         topic: request.field("topic").to_owned(),
         group: request.field("consumerGroup").to_owned(),
@@ -135,14 +138,9 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
         count: (request.unsigned_field("maxMsgNums").unwrap_or(1) as usize).clamp(1, MESSAGES_MAX),
         wait,
         invisible: Duration::from_millis(invisible_ms),
-        renew: false,
-        // A client that pops without a heartbeat is not a push consumer.
-        prefetches: request
-            .service()
-            .is_member(&request.caller.client_key, request.field("consumerGroup")),
+        holder: if is_push { Holder::Prefetching } else { Holder::Simple },
         attempt_hash: 0,
         one_per_message_group: true,
-        owner: None,
         message_bytes_max: None,
     };
     let service = request.service();
@@ -161,7 +159,7 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
     let mut body = Vec::with_capacity(messages.iter().map(bytes).sum());
     let broker_index = request.broker_index().unwrap_or(0);
     let broker = broker_name(&request.service().config().broker_group, broker_index);
-    for Delivered { placed, receipt_handle, attempt } in &messages {
+    for Delivered { placed, receipt_handle, attempt, .. } in &messages {
         let topic_id =
             handle::decode(receipt_handle).map_or(TopicId(0), |receipt| receipt.topic_id());
         let mut record = to_record(request.session, &receive.topic, topic_id, placed);

@@ -7,15 +7,27 @@
 //!
 //! - A name with an exclusive claim has no other claim.
 //! - An ephemeral topic or consumer group exists only while it has a claim.
+//! - A message group is assigned only to a stored claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq::{Claim, ClaimId};
+
+use crate::consumer_state::remove_from_index;
 
 /// The lowest ID of an ephemeral topic or consumer group. These IDs wrap around.
 pub const FIRST_EPHEMERAL_ID: u32 = 1 << 31;
 /// The owner in a claim is the key of its client, this separator and a unique suffix.
 pub const OWNER_SEPARATOR: &str = "#claim-";
+
+/// The number of assigned message groups at which a new assignment replaces the claim's oldest one.
+const ASSIGNMENTS_MAX: usize = 200_000;
+/// The number of message groups that a claim keeps even at that limit.
+const ASSIGNMENTS_PER_CLAIM_MIN: usize = 16;
+
+/// A message group in a subscription: the consumer group, the topic and the hash of the message group.
+pub(crate) type MessageGroup = (GroupTopic, u64);
 
 /// The field of a claim that holds a name.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +57,10 @@ pub struct Claims {
     by_id: BTreeMap<ClaimId, Claim>,
     /// The claims on each name, indexed by [`Field`].
     by_name: [BTreeMap<String, BTreeSet<ClaimId>>; 4],
+    /// The claim that gets the messages of each message group, and the nonce of the pop that assigned it.
+    assignees: BTreeMap<MessageGroup, (ClaimId, u64)>,
+    /// The message groups of each claim, with those nonces.
+    assignments: BTreeMap<ClaimId, BTreeSet<(u64, MessageGroup)>>,
     /// The ID that was last assigned to an ephemeral topic or consumer group.
     pub(crate) last_ephemeral_id: u32,
 }
@@ -81,6 +97,40 @@ impl Claims {
     /// Returns whether a claim keeps the deliveries of `owner` in flight.
     pub fn has_owner(&self, owner: &str) -> bool {
         self.first(Field::Owner, owner).is_some()
+    }
+
+    /// Returns the owner of the claim to which a message group is assigned.
+    pub fn assignee(&self, ids: GroupTopic, message_group_hash: u64) -> Option<&str> {
+        let (id, _) = self.assignees.get(&(ids, message_group_hash))?;
+        Some(&self.by_id.get(id)?.owner)
+    }
+
+    /// Returns whether any message group is assigned to the claim of `owner`.
+    pub fn has_message_groups(&self, owner: &str) -> bool {
+        self.first(Field::Owner, owner).is_some_and(|id| self.assignments.contains_key(&id))
+    }
+
+    /// Iterates over the message groups of a claim, starting with the oldest assignment.
+    pub(crate) fn message_groups(&self, id: ClaimId) -> impl Iterator<Item = MessageGroup> {
+        self.assignments.get(&id).into_iter().flatten().map(|(_, message_group)| *message_group)
+    }
+
+    /// Returns the message group that a claim must give up for a new one, if there is no room.
+    pub(crate) fn evicted_message_group(&self, id: ClaimId) -> Option<MessageGroup> {
+        let is_full = self.assignees.len() >= ASSIGNMENTS_MAX
+            && self.assignments.get(&id)?.len() >= ASSIGNMENTS_PER_CLAIM_MIN;
+        if is_full { self.message_groups(id).next() } else { None }
+    }
+
+    pub(crate) fn assign(&mut self, message_group: MessageGroup, id: ClaimId, nonce: u64) {
+        self.assignees.insert(message_group, (id, nonce));
+        self.assignments.entry(id).or_default().insert((nonce, message_group));
+    }
+
+    pub(crate) fn unassign(&mut self, message_group: MessageGroup) {
+        if let Some((id, nonce)) = self.assignees.remove(&message_group) {
+            remove_from_index(&mut self.assignments, &id, &(nonce, message_group));
+        }
     }
 
     pub(crate) fn first(&self, field: Field, name: &str) -> Option<ClaimId> {

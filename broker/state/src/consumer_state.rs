@@ -10,7 +10,8 @@
 //! Invariants:
 //!
 //! - `ConsumerState::unowned`, `ConsumerState::owned`, `ConsumerState::by_owner`,
-//!   `ConsumerState::ready`, `ConsumerState::by_attempt_id` and `QueueCursor::message_groups` are
+//!   `ConsumerState::ready`, `ConsumerState::returned`, `ConsumerState::by_attempt_id` and
+//!   `QueueCursor::message_groups` are
 //!   secondary indexes that can be derived from the deliveries.
 //! - After an offset reset, all these indexes except `message_groups` contain stale entries until
 //!   `ConsumerStates::sweep` removes them.
@@ -66,6 +67,8 @@ pub struct ConsumerState {
     retries_by_due: BTreeSet<(u64, QueueId)>,
     /// Deferred messages that can now be delivered.
     pub ready: ReadySet,
+    /// The messages that were returned to their queues, and that are visible at once.
+    pub(super) returned: ReadySet,
     /// The (queue ID, offset) of messages delivered to a receive request with an attempt ID, by the
     /// hash of that ID.
     pub by_attempt_id: BTreeMap<u64, BTreeSet<(QueueId, QueueOffset)>>,
@@ -127,6 +130,32 @@ impl ReadySet {
             self.by_sequence.len(),
             "both orders must list the same ready messages"
         );
+    }
+
+    /// Gives a position the next sequence number, if it is present.
+    fn renumber(&mut self, position: (QueueId, QueueOffset)) {
+        if self.by_position.contains_key(&position) {
+            self.remove(&position);
+            self.insert(position);
+        }
+    }
+
+    /// Returns the number of positions.
+    pub fn count(&self) -> usize {
+        self.by_position.len()
+    }
+
+    /// Returns the sequence number that the next position gets.
+    pub(crate) fn end(&self) -> u64 {
+        self.last_sequence + 1
+    }
+
+    pub(crate) fn get(&self, sequence: u64) -> Option<(QueueId, QueueOffset)> {
+        self.by_sequence.get(&sequence).copied()
+    }
+
+    pub(crate) fn sequence(&self, position: &(QueueId, QueueOffset)) -> Option<u64> {
+        self.by_position.get(position).copied()
     }
 
     /// Iterates over the positions, ordered by queue ID and offset.
@@ -518,6 +547,21 @@ impl ConsumerState {
             self.unowned.entry(inflight.counted_attempts()).or_default()
         };
         positions.insert(position);
+        if inflight.visible_at_ms == 0 {
+            self.returned.insert((queue_id, offset));
+        }
+    }
+
+    /// Makes the members that have skipped a message group examine its first message again.
+    pub(super) fn offer_again(&mut self, message_group_hash: u64) {
+        for (queue_id, cursor) in &self.queues {
+            if let Some(first) =
+                cursor.message_groups.get(&message_group_hash).and_then(BTreeSet::first)
+            {
+                self.ready.renumber((*queue_id, *first));
+                self.returned.renumber((*queue_id, *first));
+            }
+        }
     }
 
     fn unschedule(&mut self, queue_id: QueueId, offset: QueueOffset, inflight: &Inflight) {
@@ -526,6 +570,9 @@ impl ConsumerState {
             self.owned.remove(&position);
         } else {
             remove_from_index(&mut self.unowned, &inflight.counted_attempts(), &position);
+        }
+        if inflight.visible_at_ms == 0 {
+            self.returned.remove(&(queue_id, offset));
         }
     }
 

@@ -70,6 +70,8 @@ pub struct Inflight {
     pub user_hash: u64,
     /// The [`client_hash`] of the client that received the message, or 0 without access control.
     pub client_hash: u32,
+    /// Whether an earlier delivery may have reached an application without costing an attempt.
+    pub is_redelivered: bool,
 }
 
 /// The leader's decision about a delivery that it renews for a client.
@@ -146,6 +148,7 @@ impl<'a> PopContext<'a> {
             filter_hash: self.command.filter_hash,
             user_hash: self.user_hash,
             client_hash: self.client_hash,
+            is_redelivered: false,
         }
     }
 
@@ -156,10 +159,10 @@ impl<'a> PopContext<'a> {
         match delivery {
             _ if !delivery.is_visible(self.time_ms) => None,
             Delivery::Deferred { .. } => Some(first),
-            Delivery::Inflight(last) => Some(match last.state {
-                InflightState::Suspended => Inflight { attempt: last.attempt, ..first },
-                _ => Inflight { attempt: last.attempt + 1, ..first },
-            }),
+            Delivery::Inflight(last) => {
+                let attempt = last.attempt + u32::from(last.state != InflightState::Suspended);
+                Some(Inflight { attempt, is_redelivered: last.is_redelivered, ..first })
+            }
         }
     }
 
@@ -170,8 +173,13 @@ impl<'a> PopContext<'a> {
         let last = delivery
             .inflight()
             .filter(|inflight| attempt_hash != 0 && inflight.attempt_hash == attempt_hash)?;
-        let Inflight { attempt, message_group_hash, filter_hash, .. } = *last;
-        Some(Inflight { attempt, filter_hash, ..self.first_delivery(message_group_hash) })
+        let Inflight { attempt, message_group_hash, filter_hash, is_redelivered, .. } = *last;
+        Some(Inflight {
+            attempt,
+            filter_hash,
+            is_redelivered,
+            ..self.first_delivery(message_group_hash)
+        })
     }
 }
 
@@ -185,7 +193,7 @@ impl Inflight {
     }
 
     /// Returns whether the leader auto-renews the delivery for its client.
-    pub(crate) fn is_owned(&self) -> bool {
+    pub fn is_owned(&self) -> bool {
         matches!(self.state, InflightState::Owned(_))
     }
 
@@ -354,6 +362,13 @@ impl Delivery {
         Some(Inflight { state, visible_at_ms: 0, attempt_hash: 0, ..*self.inflight()? })
     }
 
+    /// Returns the message to its queue because its claim has ended, which costs no attempt.
+    pub fn release_claim(&self, command: &wire::ReleaseClaim) -> Option<Inflight> {
+        let mut returned = self.return_to_queue(false)?;
+        returned.is_redelivered |= command.is_abrupt;
+        Some(returned)
+    }
+
     /// Converts the delivery to its state store record.
     pub fn to_record(&self) -> wire::InflightRecord {
         let message_group_hash = self.message_group_hash();
@@ -374,6 +389,7 @@ impl Delivery {
             filter_hash: inflight.filter_hash,
             user_hash: inflight.user_hash,
             client_hash: inflight.client_hash,
+            is_redelivered: inflight.is_redelivered,
         }
     }
 }
@@ -407,6 +423,7 @@ impl From<wire::InflightRecord> for Delivery {
             filter_hash: record.filter_hash,
             user_hash: record.user_hash,
             client_hash: record.client_hash,
+            is_redelivered: record.is_redelivered,
         })
     }
 }

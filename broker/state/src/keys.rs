@@ -46,6 +46,7 @@
 //! | 32 pending bytes | topic ID (4) | size of the delayed and half messages (8), if nonzero |
 //! | 33 import | topic name | `ImportRecord` |
 //! | 34 claim | lease ID (8), claim number (8) | `Claim` |
+//! | 37 assignment | group ID (4), topic ID (4), message group hash (8) | lease ID (8), claim number (8), nonce of the assigning pop (8) |
 //!
 //! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed or relocated.
 //!
@@ -110,6 +111,7 @@ pub(super) mod table {
     pub const OUTBOX: u8 = 35;
     /// The key is a topic ID, a source ID and a slot. The value is an `OutboxSequence`.
     pub const OUTBOX_SEQUENCE: u8 = 36;
+    pub(crate) const ASSIGNMENT: u8 = 37;
 }
 
 /// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key

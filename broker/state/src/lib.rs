@@ -86,7 +86,7 @@ pub use self::lite::{
 pub use self::lookup_table::set_deduplication_bytes_max;
 use self::lookup_table::{Kind, LookupTable};
 use self::moves::{MoveRole, Moves};
-pub use self::pop_reader::{Candidate, CursorSnapshot, DeliveryStatus, PopReader};
+pub use self::pop_reader::{Assignee, Candidate, CursorSnapshot, DeliveryStatus, PopReader};
 pub use self::proposal::{Completion, Proposal};
 use self::queries::{RequeuedEntry, decode_timer_record, requeued_before};
 pub use self::queries::{
@@ -679,6 +679,12 @@ impl State {
             Arc::make_mut(&mut state.acl).put(decode(value));
         });
         scan(store, table::CLAIM, |_, value| state.claims.insert(decode(value)));
+        scan(store, table::ASSIGNMENT, |key, value| {
+            let ids = GroupTopic::new(GroupId(keys::u32_at(key, 1)), TopicId(keys::u32_at(key, 5)));
+            let id =
+                wire::ClaimId { lease_id: keys::u64_at(value, 0), number: keys::u64_at(value, 8) };
+            state.claims.assign((ids, keys::u64_at(key, 9)), id, keys::u64_at(value, 16));
+        });
         state.catalog = Catalog::load(store);
         state.route_changes = RouteChanges::new(state.revision);
 

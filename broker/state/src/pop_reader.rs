@@ -27,6 +27,8 @@ pub struct PopReader<'a> {
     pub state: &'a SharedState,
     /// The consumer group and the topic.
     pub ids: GroupTopic,
+    /// The key of the requesting client, or the owner of its claim.
+    pub client_id: &'a str,
     /// The time against which invisible times are compared, as Unix time in milliseconds.
     pub now_ms: u64,
     /// The consumer group's limit on delivery attempts.
@@ -52,6 +54,21 @@ pub struct CursorSnapshot {
     pub has_retry_backlog: bool,
     /// Whether a message that matches no filter stays for later consumers.
     pub keeps_unmatched: bool,
+    /// The hash of the group's fallback filter.
+    pub fallback_hash: u64,
+    /// The sequence number of the next message that is returned to its queue.
+    pub returned_end: u64,
+}
+
+/// The claim to which a message group is assigned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Assignee {
+    /// Any member may take the message.
+    None,
+    /// The claim of the request.
+    Requester,
+    /// The claim of another member.
+    Other,
 }
 
 /// The offsets `next_offset..max` of the new messages in a queue that the group can receive now.
@@ -77,6 +94,8 @@ pub struct Candidate {
     /// The offset of the nearest earlier message in the same message group that is in flight or
     /// deferred.
     pub previous: Option<QueueOffset>,
+    /// The assignment of the message's message group, if that group is known.
+    pub assignee: Assignee,
     /// The index entry, if it is cached or was already read. On `None`, the caller must consult the
     /// state store.
     pub entry: Option<IndexEntry>,
@@ -130,10 +149,13 @@ impl PopReader<'_> {
             let max = if waits { next_offset } else { queue.max };
             AvailableRange { next_offset, max, is_contiguous: queue.is_contiguous() }
         });
-        let binding = state.groups.get(&self.ids.group)?.settings().binding.as_ref();
+        let settings = state.groups.get(&self.ids.group)?.settings();
+        let is_jms_queue = settings.binding.as_ref().is_some_and(|binding| binding.keeps_unmatched);
         Some(CursorSnapshot {
             queues: queues.collect(),
-            keeps_unmatched: binding.is_some_and(|binding| binding.keeps_unmatched),
+            keeps_unmatched: is_jms_queue || !settings.fallback_filter().is_empty(),
+            fallback_hash: crate::command::key_hash(settings.fallback_filter()),
+            returned_end: consumer_state.returned.end(),
             has_retry_backlog: consumer_state.has_due_retry(self.now_ms),
             last_reset_index: consumer_state.last_reset_index,
             subscription_count: consumer_state.subscriptions.len(),
@@ -213,6 +235,34 @@ impl PopReader<'_> {
         self.read(|state| state.ready.since(start).take(count).collect())
     }
 
+    /// Like [`Self::ready`], for the messages with these sequence numbers that are still ready.
+    pub fn ready_among(
+        self,
+        sequences: impl Iterator<Item = u64>,
+        count: usize,
+    ) -> Vec<(u64, (QueueId, QueueOffset))> {
+        self.read(|state| {
+            let ready =
+                sequences.filter_map(|sequence| Some((sequence, state.ready.get(sequence)?)));
+            ready.take(count).collect()
+        })
+    }
+
+    /// Returns `positions` without the messages that were returned to their queues before the sequence
+    /// number `start`.
+    pub fn omit_returned(
+        self,
+        positions: impl Iterator<Item = (QueueId, QueueOffset)>,
+        start: u64,
+    ) -> Vec<(QueueId, QueueOffset)> {
+        self.read(|state| {
+            let is_kept = |position: &(QueueId, QueueOffset)| {
+                state.returned.sequence(position).is_none_or(|sequence| sequence >= start)
+            };
+            positions.filter(is_kept).collect()
+        })
+    }
+
     /// Returns the offsets of up to `self.count` in-flight or deferred messages that follow a
     /// message in its message group, and whether any message group in the queue has blocked
     /// messages. Returns `None` if the message group has no in-flight or deferred message.
@@ -290,7 +340,13 @@ impl PopReader<'_> {
             let status = delivery.map(|delivery| {
                 DeliveryStatus::from_delivery(delivery, self.now_ms, self.max_attempts)
             });
+            let assignee = match state.claims.assignee(self.ids, hash) {
+                None => Assignee::None,
+                Some(owner) if owner == self.client_id => Assignee::Requester,
+                Some(_) => Assignee::Other,
+            };
             Candidate {
+                assignee,
                 queue_id,
                 offset,
                 status: status.unwrap_or(DeliveryStatus::None),

@@ -77,6 +77,7 @@ pub enum GroupCommand {
         ArgGroup::new("change")
             .args(["max_receive_rate", "max_attempts", "backoff", "max_lite_subscriptions", "paused"])
             .args(["keep_locks", "broadcasting", "fifo", "prefetch", "max_processing_time", "mode"])
+            .arg("fallback_filter")
             .required(true)
             .multiple(true)
     ))]
@@ -117,6 +118,10 @@ pub enum GroupCommand {
         /// Time after which a message is taken from a push consumer that has not finished it, 30s to 7d
         #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
         max_processing_time: Option<Duration>,
+        /// Tag expression or SQL92 condition whose members also get the messages that no live member wants;
+        /// '' removes it
+        #[arg(long, value_name = "FILTER")]
+        fallback_filter: Option<String>,
         /// Whether gRPC consumers share the messages, or each receives all of them
         #[arg(long)]
         mode: Option<GroupMode>,
@@ -163,6 +168,7 @@ pub(crate) async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure>
             fifo,
             prefetch,
             max_processing_time,
+            fallback_filter,
             mode,
         } => {
             let request = UpdateGroupRequest {
@@ -179,6 +185,7 @@ pub(crate) async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure>
                     fifo: fifo.map(|mode| mode == FifoMode::True),
                     concurrent: fifo.map(|mode| mode == FifoMode::False),
                     prefetch,
+                    fallback_filter,
                     processing_time_max_ms: max_processing_time.map(|time| time.as_millis() as u64),
                     ..Default::default()
                 }),

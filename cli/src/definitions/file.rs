@@ -63,6 +63,7 @@ pub struct GroupDefinition {
     pub concurrent: bool,
     pub prefetch: u32,
     pub max_processing_time: Text<Millis>,
+    pub fallback_filter: String,
     pub start: Text<Start>,
     pub max_attempts: u32,
     pub backoff: Text<Backoff>,
@@ -279,6 +280,7 @@ impl From<ConsumerGroup> for GroupDefinition {
             concurrent: group.settings().concurrent(),
             prefetch: group.settings().prefetch(),
             max_processing_time: Text(Millis(group.settings().processing_time_max_ms())),
+            fallback_filter: group.settings().fallback_filter().to_owned(),
             start: Text(group.settings().start.unwrap_or_default()),
             max_attempts: group.settings().max_attempts(),
             backoff: Text(group.settings().backoff.clone().unwrap_or_default()),
@@ -317,6 +319,7 @@ impl GroupDefinition {
                 fifo: Some(self.fifo),
                 concurrent: Some(self.concurrent),
                 prefetch: Some(self.prefetch),
+                fallback_filter: Some(self.fallback_filter.clone()),
                 processing_time_max_ms: Some(self.max_processing_time.0.0),
                 start: Some(self.start.0),
                 backoff: Some(self.backoff.0.clone())

@@ -352,6 +352,7 @@ async fn plan_group(
                 fifo: changed(from.fifo, to.fifo),
                 concurrent: changed(from.concurrent, to.concurrent),
                 prefetch: changed(from.prefetch, to.prefetch),
+                fallback_filter: changed(&from.fallback_filter, &to.fallback_filter).cloned(),
                 processing_time_max_ms: changed(
                     from.max_processing_time.0.0,
                     to.max_processing_time.0.0,

@@ -138,6 +138,20 @@ fn check_delivery_settings(settings: &wire::GroupSettings) -> Result<(), Status>
             "fifo and concurrent exclude each other; set only one",
         ));
     }
+    let fallback = settings.fallback_filter();
+    if fallback.len() > raftmq_filter::SHORT_BYTES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "the fallback filter has {} bytes, and the limit is {}; use a shorter expression",
+            fallback.len(),
+            raftmq_filter::SHORT_BYTES_MAX
+        )));
+    }
+    if !fallback.is_empty() && raftmq_filter::Filter::All.has_expression(fallback) {
+        return Err(Status::invalid_argument(format!(
+            "the fallback filter {fallback:?} matches every message, including those of other \
+             members; use the filter of the stable members, such as a tag"
+        )));
+    }
     if !settings.lite_bind_topic().is_empty() {
         names::validate_topic(settings.lite_bind_topic()).map_err(invalid_argument)?;
     }

@@ -145,7 +145,8 @@ pub struct ChangeInvisible {
     pub group: String,
     /// The handle of the delivery. The response contains the handle that replaces it.
     pub receipt_handle: String,
-    /// The new invisible time, counted from when the leader handles the request.
+    /// The new invisible time, counted from when the leader handles the request. If a push consumer has
+    /// failed the message, the leader extends it to the consumer group's backoff.
     pub invisible: Duration,
     /// Whether the consumer did not process the message, so that the next delivery does not count
     /// as another attempt.
@@ -178,9 +179,14 @@ impl BrokerRequest for ChangeInvisible {
             let ids = resolve_ids(node, caller, &self.group, &self.topic)?;
             let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
             let now_ms = node.now_ms();
+            let mut invisible_ms = self.invisible.as_millis() as u64;
+            if !self.suspend {
+                invisible_ms =
+                    invisible_ms.max(backoff_ms(&node.state.read(), &receipt).unwrap_or(0));
+            }
             let command = wire::ChangeInvisible {
                 receipt: Some(receipt),
-                visible_at_ms: now_ms + self.invisible.as_millis() as u64,
+                visible_at_ms: now_ms + invisible_ms,
                 suspended: self.suspend,
             };
             let nonce = node.proposer.execute(command).await??;
@@ -188,6 +194,19 @@ impl BrokerRequest for ChangeInvisible {
             Ok(handle::encode(&wire::Receipt { nonce, ..receipt }, node.raft.broker_group_id()))
         })
     }
+}
+
+/// Returns the backoff after a push consumer has failed a delivery that is not the last attempt. Some clients
+/// ignore the backoff in their settings, and would use up all attempts within seconds.
+fn backoff_ms(state: &State, receipt: &wire::Receipt) -> Option<u64> {
+    let settings = state.groups.get(&receipt.group_id())?.settings();
+    let delivery = state.delivery(receipt)?.inflight()?;
+    if delivery.client_id().is_none() || delivery.attempt >= settings.max_attempts() {
+        return None;
+    }
+    // A remoting push consumer has its own default, which the application can override.
+    let default = || delivery.is_owned().then(wire::Backoff::of_push_consumers);
+    Some(settings.backoff.clone().or_else(default)?.delay_ms(delivery.attempt))
 }
 
 /// A request to move an in-flight message to its group's dead-letter topic.

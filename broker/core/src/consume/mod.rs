@@ -45,9 +45,10 @@ pub use self::pull::{Pull, Pulled};
 pub use self::receive::interrupt::Interrupt;
 #[cfg(test)]
 pub(crate) use self::receive::tests::{fill, recreate_topic};
-pub use self::receive::{Delivered, Receive, confirm_response};
+pub use self::receive::{Delivered, Receive};
 pub(crate) use self::receive::{confirm_deliveries, record_forwarded_deliveries};
 pub use self::settle::{Settle, Settlement};
+pub use crate::dispatch::Holder;
 use crate::log::Record;
 use crate::metrics::SeriesKey;
 use crate::node::Node;

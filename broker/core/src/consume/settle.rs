@@ -103,14 +103,10 @@ fn postponement(node: &Node, receipt: wire::Receipt) -> Option<wire::ChangeInvis
     let state = node.state.read();
     let settings = state.groups.get(&receipt.group_id())?.settings();
     let backoff = settings.backoff.as_ref()?;
-    let attempt = state.delivery(&receipt)?.attempt().max(1);
-    let exponential =
-        backoff.initial_ms as f64 * f64::from(backoff.multiplier).powi(attempt as i32 - 1);
-    let listed = backoff.delays_ms.iter().take(attempt as usize).next_back();
-    let delay_ms = listed.copied().unwrap_or(backoff.max_ms.min(exponential as u64));
+    let attempt = state.delivery(&receipt)?.attempt();
     let change = wire::ChangeInvisible {
         receipt: Some(receipt),
-        visible_at_ms: now_ms + delay_ms,
+        visible_at_ms: now_ms + backoff.delay_ms(attempt),
         suspended: false,
     };
     (attempt < settings.max_attempts()).then_some(change)

@@ -48,17 +48,15 @@ async fn populate(node: &Node) {
 
 fn receive(group: u32) -> Receive {
     Receive {
-        prefetches: false,
         topic: "t".to_owned(),
         group: format!("g{group}"),
         filter: Filter::All,
         count: 1,
         wait: Duration::ZERO,
         invisible: Duration::from_secs(600),
-        renew: false,
+        holder: crate::consume::Holder::Simple,
         attempt_hash: 0,
         one_per_message_group: false,
-        owner: None,
         message_bytes_max: None,
     }
 }

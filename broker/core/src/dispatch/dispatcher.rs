@@ -11,19 +11,21 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_env::sync::Mutex;
+use raftmq_filter::Filter;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::holder::Holder;
 use super::index_cache::IndexCache;
-use super::lite::LiteSelector;
-use super::queues::QueueSelector;
+use super::lite::{LiteSelector, LiteWaiter};
+use super::queues::{QueueSelector, QueueWaiter};
 use super::selection::{IndexEntries, PendingPop, SelectOutcome, SelectQuery};
+use super::waiter::Waiter;
 use crate::error::RequestError;
 use crate::log::proposer::Slot;
 use raftmq_state::{CommandReply, SharedState};
@@ -146,28 +148,15 @@ pub(crate) enum Selector {
 }
 
 impl Selector {
-    /// Marks a receive request's subscription or client as active, and returns the notifier that
-    /// wakes the request when there may be messages for it.
-    pub(crate) fn register(
-        &self,
-        client_id: &str,
-        subscription: &wire::Subscription,
-    ) -> Arc<Notify> {
+    /// Registers a receive request.
+    pub(crate) fn register(&self, client_id: &str, holder: &Holder, filter: &Filter) -> Waiter {
         match self {
             Self::Queues(queues) => {
-                queues.touch_subscription(subscription);
-                queues.notifier(subscription)
+                let waiter =
+                    QueueWaiter::register(queues.clone(), client_id, holder, filter.hash());
+                Waiter::Queues(waiter)
             }
-            Self::Lite(lite) => lite.notifier(client_id),
-        }
-    }
-
-    /// Returns whether a receive request that was not woken should look for messages anyway. In a
-    /// regular topic, only one of the requests that share `notifier` does so per `interval`.
-    pub(crate) fn should_poll(&self, notifier: &Arc<Notify>, interval: Duration) -> bool {
-        match self {
-            Self::Queues(queues) => queues.should_poll(notifier, interval),
-            Self::Lite(_) => true,
+            Self::Lite(lite) => Waiter::Lite(LiteWaiter::register(lite.clone(), client_id)),
         }
     }
 
@@ -232,7 +221,7 @@ impl Selector {
         SpawnOnDrop { future: Some(Box::pin(complete)), runtime }.await
     }
 
-    /// Wakes waiting requests that can pop from other queues while a FIFO pop is pending.
+    /// Wakes the next waiting requests, which can pop other messages while this pop is pending.
     pub(crate) fn wake_concurrent(&self) {
         if let Self::Queues(queues) = self {
             queues.wake();
@@ -244,32 +233,15 @@ impl Selector {
     pub(crate) fn wake_next(&self, client_id: &str) {
         match self {
             Self::Queues(queues) => queues.wake(),
-            Self::Lite(lite) => lite.notifier(client_id).notify_one(),
+            Self::Lite(lite) => lite.wake(client_id),
         }
     }
 
-    /// Passes the wakeup of a request that cannot poll now to another waiting request.
-    pub(crate) fn forward_wakeup(&self, client_id: &str, notifier: &Notify) {
-        match self {
-            Self::Queues(_) => notifier.notify_one(),
-            Self::Lite(lite) => lite.forward_wakeups(client_id),
-        }
-    }
-
-    /// Wakes other requests when one gives up before it has selected, so that the messages it was
-    /// woken for do not wait.
-    pub(crate) fn abandon_selection(&self, client_id: &str) {
+    /// Wakes other requests when one cannot select, so that the messages it was woken for do not wait.
+    pub(crate) fn forward_wakeup(&self, client_id: &str) {
         match self {
             Self::Queues(queues) => queues.wake(),
             Self::Lite(lite) => lite.forward_wakeups(client_id),
-        }
-    }
-
-    /// Wakes another subscriber of each lite topic that an ending request was woken for but has not
-    /// polled.
-    pub(crate) fn end_request(&self, client_id: &str) {
-        if let Self::Lite(lite) = self {
-            lite.forward_wakeups(client_id);
         }
     }
 }

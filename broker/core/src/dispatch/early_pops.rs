@@ -21,12 +21,13 @@ use raftmq_env::sync::Mutex;
 use raftmq_filter::Filter;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_state::claims::Claims;
 use raftmq_state::command::{self, Command, EncodedCommand, NewMessage, Visibility};
 use raftmq_state::{ConsumerState, QueueCursor, SharedState, State};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
-use super::queues::{INFLIGHT_MAX, QueueSelector};
+use super::holder::Holder;
+use super::queues::{INFLIGHT_MAX, Place, QueueSelector};
 use super::selection::RESPONSE_BYTES_MAX;
 use crate::admission::memory::ResponsePermit;
 use crate::admission::state::may_add_deliveries;
@@ -45,8 +46,8 @@ pub(crate) enum Demand {
     /// The request has submitted a regular pop that takes the message at this position, and has
     /// room for more. It is served only by the entry with that pop, so its response is not delayed.
     AfterPop(QueueId, QueueOffset),
-    /// The request, which arrived at this time, has found no message and is long-polling.
-    Waiting(Instant),
+    /// The request has found no message, and is long-polling at this place in its line.
+    Waiting(Place),
 }
 
 /// The parameters of a receive request that an early pop needs.
@@ -58,9 +59,7 @@ pub(crate) struct EarlyRequest {
     pub(crate) taken_bytes: usize,
     pub(crate) invisible_ms: u64,
     pub(crate) client_id: String,
-    /// Whether the broker keeps the messages invisible while the client is alive.
-    pub(crate) renew: bool,
-    pub(crate) prefetches: bool,
+    pub(crate) holder: Holder,
     /// The hash of the attempt id, or 0 if the request has none.
     pub(crate) attempt_hash: u64,
     pub(crate) one_per_message_group: bool,
@@ -180,12 +179,18 @@ impl EarlyPops {
                 continue;
             };
             let requests = registry.requests[&(ids.topic, ids.group)].iter().take(REQUESTS_MAX);
-            let pops = requests.filter_map(|(key, (request, _))| {
+            let pops = requests.clone().enumerate().filter_map(|(index, (key, (request, _)))| {
                 let capacity = request.delivery_capacity;
                 if !may_add_deliveries(&state, capacity, ids.group, &request.client_id) {
                     return None;
                 }
-                let pop = tails.assign(key.0, request, entry.time_ms, changes_max)?;
+                let later = requests.clone().skip(index + 1);
+                let competitors = later.filter(|(_, (other, _))| {
+                    other.client_id != request.client_id && other.filter == request.filter
+                });
+                let competitor_count = competitors.count();
+                let pop =
+                    tails.assign(key.0, request, competitor_count, entry.time_ms, changes_max)?;
                 changes_max -= pop.queues.iter().map(|part| part.taken.len()).sum::<usize>();
                 Some((*key, pop))
             });
@@ -272,13 +277,14 @@ impl<'a> Tail<'a> {
     }
 
     /// Assigns up to `count` leading messages to `request`, and adds their decoded size to `bytes`.
-    /// Returns `None` if the request may not have the first one.
+    /// Returns `None` if the request may not have the first one. `may_take` decides about each message group.
     fn take(
         &mut self,
         request: &EarlyRequest,
         count: usize,
         bytes: &mut u64,
         fifo: bool,
+        may_take: &mut dyn FnMut(u64) -> bool,
     ) -> Option<wire::QueuePop> {
         let queue_id = self.queue_id.get();
         let from_offset = self.offset.get();
@@ -289,7 +295,8 @@ impl<'a> Tail<'a> {
                 && hash != 0
                 && (self.cursor.before_in_message_group(hash, self.offset).next().is_some()
                     || self.assigned_groups.contains(&hash)
-                    || request.one_per_message_group && part.taken_message_groups.contains(&hash));
+                    || request.one_per_message_group && part.taken_message_groups.contains(&hash)
+                    || !may_take(hash));
             let is_full = *bytes >= RESPONSE_BYTES_MAX;
             if is_blocked || is_full || !request.filter.may_match(message.tag_hash) {
                 break;
@@ -312,6 +319,7 @@ struct Tails<'a> {
     ids: GroupTopic,
     fifo: bool,
     consumer: &'a ConsumerState,
+    claims: &'a Claims,
     queues: Vec<Tail<'a>>,
     /// The group's regular pops from the topic in this entry.
     regular_pops: Vec<&'a wire::Pop>,
@@ -357,14 +365,25 @@ impl<'a> Tails<'a> {
         });
         let queues: Vec<_> = queues.collect();
         let attempts = pops.iter().map(|pop| pop.attempt_hash).collect();
-        (!queues.is_empty()).then_some(Self { ids, fifo, consumer, queues, regular_pops, attempts })
+        let claims = &state.claims;
+        (!queues.is_empty()).then_some(Self {
+            ids,
+            fifo,
+            consumer,
+            claims,
+            queues,
+            regular_pops,
+            attempts,
+        })
     }
 
-    /// Assigns up to `count_max` messages to a request, and returns their pop.
+    /// Assigns up to `count_max` messages to a request, and returns their pop. It leaves an equal share
+    /// for each of the later requests that compete with it.
     fn assign(
         &mut self,
         demand: Demand,
         request: &EarlyRequest,
+        competitor_count: usize,
         time_ms: u64,
         count_max: usize,
     ) -> Option<wire::Pop> {
@@ -373,7 +392,8 @@ impl<'a> Tails<'a> {
             return None;
         }
         // As in a regular pop, only FIFO and auto-renewed deliveries record the attempt id.
-        let attempt_hash = if self.fifo || request.renew { request.attempt_hash } else { 0 };
+        let attempt_hash =
+            if self.fifo || request.holder.is_renewed() { request.attempt_hash } else { 0 };
         let is_eligible = match demand {
             Demand::AfterPop(queue_id, offset) => {
                 let mut parts = self.regular_pops.iter().flat_map(|pop| &pop.queues);
@@ -390,10 +410,18 @@ impl<'a> Tails<'a> {
             return None;
         }
         let mut queues = Vec::new();
-        let mut count = request.count.min(count_max);
+        let available: usize = self.queues.iter().map(|tail| tail.messages.len()).sum();
+        let mut count = request.count.min(count_max).min(available.div_ceil(competitor_count + 1));
+        // A claim keeps its message groups, so it takes only one new one while others wait.
+        let takes_one_group = competitor_count > 0 && request.holder.owner().is_some();
+        let mut first_group = None;
+        let mut may_take = |hash| match self.claims.assignee(self.ids, hash) {
+            Some(owner) => owner == request.client_id,
+            None => !takes_one_group || *first_group.get_or_insert(hash) == hash,
+        };
         let mut bytes = request.taken_bytes as u64;
         for tail in &mut self.queues {
-            if let Some(part) = tail.take(request, count, &mut bytes, self.fifo) {
+            if let Some(part) = tail.take(request, count, &mut bytes, self.fifo, &mut may_take) {
                 count -= part.taken.len();
                 queues.push(part);
             }
@@ -407,12 +435,9 @@ impl<'a> Tails<'a> {
             topic_id: self.ids.topic.get(),
             queues,
             visible_at_ms: time_ms + request.invisible_ms,
-            prefetches: request.prefetches,
-            renew_client_id: if request.renew { request.client_id.clone() } else { String::new() },
-            client_id: request.client_id.clone(),
             attempt_hash,
             filter_hash: request.filter.hash(),
-            imported_attempts: 0,
+            ..request.holder.new_pop(&request.client_id)
         })
     }
 }
@@ -449,12 +474,11 @@ mod tests {
 
     fn request(node: &Node, count: usize) -> EarlyRequest {
         EarlyRequest {
-            prefetches: false,
             filter: Filter::All,
             count,
             invisible_ms: 30_000,
             client_id: "c".to_owned(),
-            renew: true,
+            holder: Holder::Renewed,
             attempt_hash: 0,
             one_per_message_group: false,
             taken_bytes: 0,
@@ -506,7 +530,7 @@ mod tests {
     }
 
     fn waiting() -> Demand {
-        Demand::Waiting(Instant::now())
+        Demand::Waiting(Place::FIRST)
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -12,8 +12,9 @@ use raftmq_proto::ids::{QueueId, QueueOffset};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::log::Record;
-use raftmq_filter::Filter;
+use raftmq_filter::{Filter, jms};
 use raftmq_state::IndexEntry;
+use raftmq_state::command::key_hash;
 
 /// The maximum number of messages that one evaluation round reads.
 pub(super) const ROUND_MESSAGES_MAX: usize = 256;
@@ -82,6 +83,8 @@ pub(crate) struct FilterResults {
     pub(super) other_filters: Vec<Filter>,
     /// The results, by (queue id, offset).
     pub(super) matches: HashMap<(QueueId, QueueOffset), FilterMatch>,
+    /// The hash of each evaluated message's correlation ID, if the request's filter selects by that ID.
+    pub(super) correlations: HashMap<(QueueId, QueueOffset), Option<u64>>,
     /// Messages that could not be read and so were not evaluated. They count as matches during
     /// selection, but must not be delivered, because the filter may not match them.
     pub(crate) unreadable: HashSet<(QueueId, QueueOffset)>,
@@ -138,8 +141,13 @@ impl FilterResults {
         // Evaluate at least one filter, so that the receive makes progress.
         let mut has_evaluated = false;
         for ((position, entry), message) in pending.entries.iter().zip(messages) {
-            if message.is_none() {
-                self.unreadable.insert(*position);
+            match message {
+                None => drop(self.unreadable.insert(*position)),
+                Some(record) if own_filter.correlation_id().is_some() => {
+                    let id = jms::property(record, jms::CORRELATION_ID);
+                    self.correlations.insert(*position, id.map(key_hash));
+                }
+                Some(_) => (),
             }
             let resumed = self.unfinished.filter(|(at, _)| at == position);
             let filters = std::iter::once(own_filter).chain(&self.other_filters).enumerate();

@@ -22,6 +22,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftmq_env::time::Instant;
@@ -88,9 +89,12 @@ struct Member {
     first: QueueId,
     /// The time of the last full scan of the client's subscriptions.
     last_full_scan: Option<Instant>,
-    /// Wakes the client's receive requests. Each request holds a strong reference, and also a weak
-    /// one while it waits for messages.
+    /// Wakes the client's receive requests.
     notifier: Arc<Notify>,
+    /// The number of the client's registered receive requests.
+    request_count: usize,
+    /// The number of these requests that wait for messages.
+    waiting_count: usize,
     /// Lite topics for which this client is the only subscriber that was woken.
     woken_for: BTreeSet<QueueId>,
 }
@@ -105,14 +109,53 @@ impl Member {
     }
 }
 
-impl LiteSelector {
-    /// Returns the notifier that wakes this client's receive requests.
-    pub(super) fn notifier(&self, client_id: &str) -> Arc<Notify> {
-        let mut members = self.0.lock();
-        if let Some(member) = members.by_client.get(client_id) {
-            return member.notifier.clone();
+/// The registration of a receive request, which ends on drop.
+pub(crate) struct LiteWaiter {
+    selector: Arc<LiteSelector>,
+    client_id: String,
+    pub(super) notifier: Arc<Notify>,
+    is_waiting: AtomicBool,
+}
+
+impl LiteWaiter {
+    pub(super) fn register(selector: Arc<LiteSelector>, client_id: &str) -> Self {
+        let mut members = selector.0.lock();
+        let member = members.by_client.entry(client_id.to_owned()).or_default();
+        member.request_count += 1;
+        let notifier = member.notifier.clone();
+        drop(members);
+        Self { selector, client_id: client_id.to_owned(), notifier, is_waiting: false.into() }
+    }
+
+    pub(super) fn set_waiting(&self, is_waiting: bool) {
+        if self.is_waiting.swap(is_waiting, Ordering::Relaxed) == is_waiting {
+            return;
         }
-        members.by_client.entry(client_id.to_owned()).or_default().notifier.clone()
+        let mut members = self.selector.0.lock();
+        let member = members.registered(&self.client_id);
+        if is_waiting {
+            member.waiting_count += 1;
+        } else {
+            member.waiting_count -= 1;
+        }
+    }
+}
+
+impl Drop for LiteWaiter {
+    fn drop(&mut self) {
+        self.set_waiting(false);
+        let mut members = self.selector.0.lock();
+        members.registered(&self.client_id).request_count -= 1;
+        members.forward_wakeups(&self.client_id);
+    }
+}
+
+impl LiteSelector {
+    /// Wakes one receive request of this client.
+    pub(super) fn wake(&self, client_id: &str) {
+        if let Some(member) = self.0.lock().by_client.get(client_id) {
+            member.notifier.notify_one();
+        }
     }
 
     /// Wakes a subscriber of a lite topic that may have deliverable messages.
@@ -195,7 +238,7 @@ impl LiteSelector {
 
     /// Removes clients that have neither subscriptions nor an active receive request.
     pub(super) fn remove_inactive(&self, state: &SharedState, ids: GroupTopic) {
-        let is_receiving = |member: &Member| Arc::strong_count(&member.notifier) > 1;
+        let is_receiving = |member: &Member| member.request_count > 0;
         let idle = {
             let members = self.0.lock();
             let idle = members.by_client.iter().filter(|(_, member)| !is_receiving(member));
@@ -220,6 +263,10 @@ impl LiteSelector {
 }
 
 impl Members {
+    fn registered(&mut self, client_id: &str) -> &mut Member {
+        self.by_client.get_mut(client_id).expect("a registered request keeps its member")
+    }
+
     /// Marks a lite topic as ready for one subscriber after another, and stops at the first one
     /// that is waiting for messages.
     fn wake_one(&mut self, queue_id: QueueId) {
@@ -228,7 +275,7 @@ impl Members {
             let Some(member) = self.by_client.get_mut(&*client_id) else { continue };
             member.ready.insert(queue_id);
             member.notifier.notify_one();
-            if Arc::weak_count(&member.notifier) > 0 {
+            if member.waiting_count > 0 {
                 member.woken_for.insert(queue_id);
                 break;
             }
@@ -467,7 +514,6 @@ mod tests {
         let filter_results = FilterResults::default();
         let index_cache = IndexCache::default();
         let request = SelectQuery {
-            prefetches: false,
             ids,
             filter: &Filter::All,
             filter_hash: 0,
@@ -475,7 +521,10 @@ mod tests {
             now_ms: 50_000,
             visible_at_ms: 80_000,
             client_id: "another",
-            renew: true,
+            holder: &crate::dispatch::Holder::Renewed,
+            is_fallback: false,
+            competitor_count: 0,
+            share: usize::MAX,
             max_attempts: 2,
             fifo: true,
             attempt_hash: 0,
@@ -534,7 +583,7 @@ mod tests {
 
     #[test]
     fn message_wakes_one_subscriber_which_can_forward_the_wakeup() {
-        let selector = LiteSelector::default();
+        let selector = Arc::<LiteSelector>::default();
         let ids = GroupTopic::new(GroupId(1), TopicId(2));
         let state = SharedState::default();
         let client_ids = ["a", "b", "c"];
@@ -544,31 +593,31 @@ mod tests {
             changed.consumer_states.subscribe_lite(ids, client_id, QueueId(9));
         }
         drop(changed);
-        let notifiers = client_ids.map(|client_id| selector.notifier(client_id));
+        let waiters = client_ids.map(|client_id| LiteWaiter::register(selector.clone(), client_id));
         let woken =
-            || notifiers.each_ref().map(|notifier| notifier.notified().now_or_never().is_some());
-        let waiting = notifiers.each_ref().map(Arc::downgrade);
+            || waiters.each_ref().map(|waiter| waiter.notifier.notified().now_or_never().is_some());
+        waiters.iter().for_each(|waiter| waiter.set_waiting(true));
         selector.notify_ready(&state, ids, QueueId(9));
         assert_eq!(woken(), [true, false, false]);
         selector.forward_wakeups("a");
         assert_eq!(woken(), [false, true, false]);
-        drop(waiting);
+        waiters.iter().for_each(|waiter| waiter.set_waiting(false));
         selector.notify_ready(&state, ids, QueueId(9));
         assert_eq!(woken(), [false, false, true], "the other subscribers were already notified");
     }
 
     #[test]
     fn subscribers_are_woken_and_inactive_clients_are_removed() {
-        let selector = LiteSelector::default();
+        let selector = Arc::<LiteSelector>::default();
         let ids = GroupTopic::new(GroupId(1), TopicId(2));
         let state = SharedState::default();
         let mut changed = state.write();
         changed.consumer_states.get_or_insert(ids);
         changed.consumer_states.subscribe_lite(ids, "a", QueueId(9));
         drop(changed);
-        drop(selector.notifier("a"));
-        drop(selector.notifier("b"));
-        let waiting = selector.notifier("c");
+        drop(LiteWaiter::register(selector.clone(), "a"));
+        drop(LiteWaiter::register(selector.clone(), "b"));
+        let waiting = LiteWaiter::register(selector.clone(), "c");
         selector.notify_ready(&state, ids, QueueId(9));
         assert!(selector.0.lock().by_client["a"].ready.contains(&QueueId(9)));
         assert!(selector.0.lock().by_client["b"].ready.is_empty());

@@ -8,6 +8,7 @@
 //! - [`Dispatchers`] holds every `Dispatcher` and the budgets that they share.
 //! - `Selector` is a receive request's interface to its dispatcher. It hides whether messages come
 //!   from regular queues (module `queues`) or from lite topics (module `lite`).
+//! - `Waiter` registers a receive request, so that the requests get messages in turn.
 //! - `SelectQuery` describes a selection, and `SelectOutcome` is its outcome.
 //! - `IndexCache` and `FilterResults` cache index entries and filter results for one request.
 //! - `EarlyPops` delivers messages in the log entry that stores them, without a selection.
@@ -22,6 +23,7 @@
 mod dispatcher;
 mod early_pops;
 mod filter_eval;
+mod holder;
 mod index_cache;
 mod lite;
 mod prefetch;
@@ -29,13 +31,17 @@ pub mod pulls;
 mod queues;
 mod registry;
 mod selection;
+mod waiter;
 
 pub(crate) use self::dispatcher::{DeliveryProgress, Dispatcher, Selector};
 pub(crate) use self::early_pops::{Demand, EarlyRequest, Registration};
 pub(crate) use self::filter_eval::{FilterResults, PendingFilter, evaluate_all, is_quick};
+pub use self::holder::Holder;
 pub(crate) use self::index_cache::IndexCache;
 pub(crate) use self::prefetch::{Window, WindowPermit, WindowRequest};
+pub(crate) use self::queues::Turn;
 #[cfg(test)]
 pub(crate) use self::queues::tests::{new_pop, take_new};
 pub use self::registry::Dispatchers;
 pub(crate) use self::selection::{IndexEntries, PendingPop, SelectOutcome, SelectQuery};
+pub(crate) use self::waiter::Waiter;

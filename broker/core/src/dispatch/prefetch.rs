@@ -4,6 +4,7 @@
 //! has started all earlier responses. The later deliveries are its *window*. The window may hold
 //! [`WINDOW_MIN`] messages, plus as many as the consumer has acknowledged in the last ten seconds.
 //! A fast consumer's window thus doubles with each round trip, and a blocked consumer gets no more.
+//! If its jobs take longer, both periods follow their duration, so the window doubles with each round of jobs.
 //! A delivery that expires in the window shrinks it, because the consumer had too many messages.
 //!
 //! The group setting `prefetch` replaces this rule with a fixed bound on unacknowledged messages.
@@ -22,9 +23,9 @@ use tokio::sync::Notify;
 /// The size of a window without recent acknowledgements. It is one full response, and exceeds the
 /// 20 threads that RocketMQ's clients have by default.
 const WINDOW_MIN: usize = 32;
-/// The number of seconds for which an acknowledgement enlarges the window.
+/// The minimum number of seconds for which an acknowledgement enlarges the window.
 const RATE_PERIOD_S: u64 = 10;
-/// The time without an acknowledgement after which a consumer's rate no longer counts.
+/// The minimum time without an acknowledgement after which a consumer's rate no longer counts.
 const BLOCKED_AFTER_MS: u64 = 100;
 /// The number of acknowledgements that restore the capacity that one expired delivery has cost.
 const ACKS_PER_EXPIRY: usize = 8;
@@ -102,6 +103,11 @@ struct WindowState {
     /// The number of acknowledgements in each recent second of log time, oldest first.
     acks: VecDeque<(u64, usize)>,
     last_ack_ms: u64,
+    /// The duration of a job: the shortest time from a delivery to its acknowledgement, since the last
+    /// response that entered an empty window. Longer times include a wait in the client's buffer.
+    job_ms: u64,
+    /// The nonce of that response, until its first acknowledgement.
+    unqueued_nonce: Option<u64>,
     is_closed: bool,
 }
 
@@ -142,8 +148,11 @@ pub(crate) struct WindowPermit<'a> {
 
 impl WindowPermit<'_> {
     pub(crate) fn record_deliveries(self, receipts: impl Iterator<Item = wire::Receipt>) {
-        let unstarted = &mut self.window.state.lock().unstarted;
+        let WindowState { unstarted, unqueued_nonce, .. } = &mut *self.window.state.lock();
         for receipt in receipts {
+            if unstarted.is_empty() {
+                *unqueued_nonce = Some(receipt.nonce);
+            }
             let position = unstarted.partition_point(|(other, _)| other.nonce <= receipt.nonce);
             unstarted.insert(position, (receipt, self.grant));
         }
@@ -235,7 +244,7 @@ impl WindowState {
     }
 
     fn limit(&self, now_ms: u64) -> usize {
-        let is_blocked = now_ms >= self.last_ack_ms + BLOCKED_AFTER_MS;
+        let is_blocked = now_ms >= self.last_ack_ms + BLOCKED_AFTER_MS.max(self.job_ms);
         self.base() + if is_blocked { 0 } else { self.acks.iter().map(|(_, count)| count).sum() }
     }
 
@@ -286,28 +295,33 @@ impl WindowState {
         }
     }
 
-    /// Removes a delivery, and the responses that the consumer must have started before it.
-    fn remove_started(&mut self, acked: &wire::Receipt) {
+    /// Removes a delivery, and the responses that the consumer must have started before it. Returns
+    /// the circumstances of the delivery if it was in the window.
+    fn remove_started(&mut self, acked: &wire::Receipt) -> Option<Grant> {
         let first = self.unstarted.partition_point(|(receipt, _)| receipt.nonce < acked.nonce);
         let mut response =
             self.unstarted.range(first..).take_while(|(receipt, _)| receipt.nonce == acked.nonce);
-        let position = response.position(|(receipt, _)| receipt == acked);
-        let Some((_, own)) = position.and_then(|position| self.unstarted.remove(first + position))
-        else {
-            return;
-        };
+        let position = response.position(|(receipt, _)| receipt == acked)?;
+        let (_, own) = self.unstarted.remove(first + position)?;
         let arrived_earlier = |(receipt, grant): &mut (wire::Receipt, Grant)| {
             receipt.nonce < acked.nonce
                 && (grant.connection == own.connection
                     || grant.granted_ms + REORDERING_MS <= own.granted_ms)
         };
         while self.unstarted.pop_front_if(arrived_earlier).is_some() {}
+        Some(own)
     }
 
     fn record_ack(&mut self, acked: &wire::Receipt, now_ms: u64) {
-        self.remove_started(acked);
+        if let Some(grant) = self.remove_started(acked) {
+            let elapsed_ms = now_ms.saturating_sub(grant.granted_ms);
+            let is_unqueued = self.unqueued_nonce.take_if(|nonce| *nonce == acked.nonce).is_some();
+            self.job_ms = if is_unqueued { elapsed_ms } else { self.job_ms.min(elapsed_ms) };
+        }
+        // The period covers the current and the previous round of jobs.
+        let period_s = RATE_PERIOD_S.max(self.job_ms * 3 / 2 / 1000);
         let now_s = now_ms / 1000;
-        while self.acks.pop_front_if(|(second, _)| *second + RATE_PERIOD_S < now_s).is_some() {}
+        while self.acks.pop_front_if(|(second, _)| *second + period_s < now_s).is_some() {}
         match self.acks.back_mut() {
             Some((second, count)) if *second >= now_s => *count += 1,
             _ => self.acks.push_back((now_s, 1)),
@@ -356,6 +370,35 @@ mod tests {
             window.record_ack(&receipt, granted_ms);
             assert_eq!(window.unstarted.len(), remaining);
         }
+    }
+
+    /// Returns the number of messages that a consumer with a backlog of 20 s jobs holds in each round.
+    fn held_per_round(thread_count: usize, round_count: u64) -> Vec<usize> {
+        let window = Window::default();
+        let mut nonces = 0..;
+        let mut held = VecDeque::new();
+        let mut counts = Vec::new();
+        for now_ms in (0..round_count).map(|round| round * 20_000) {
+            for receipt in held.drain(..held.len().min(thread_count)) {
+                window.record_ack(&receipt, now_ms);
+            }
+            let limit = window.state.lock().limit(now_ms + 500);
+            for nonce in nonces.by_ref().take(limit.saturating_sub(held.len())) {
+                let receipt = wire::Receipt { nonce, ..Default::default() };
+                let grant = Grant { connection: 1, granted_ms: now_ms, deadline_ms: u64::MAX };
+                WindowPermit { window: &window, grant, count: 0 }
+                    .record_deliveries([receipt].into_iter());
+                held.push_back(receipt);
+            }
+            counts.push(held.len());
+        }
+        counts
+    }
+
+    #[test]
+    fn window_grows_to_the_threads_of_a_consumer_with_long_jobs() {
+        assert_eq!(held_per_round(200, 4), [32, 64, 128, 224]);
+        assert_eq!(held_per_round(4, 30).into_iter().max(), Some(40));
     }
 
     #[test]

@@ -10,11 +10,12 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 
 use super::filter_eval::{FilterResults, PendingFilter, ROUND_BYTES_MAX, ROUND_MESSAGES_MAX};
+use super::holder::Holder;
 use super::index_cache::{CacheMiss, IndexCache};
 use crate::log::proposer::{Slot, Submitted};
 use raftmq_filter::Filter;
 use raftmq_state::command::Command;
-use raftmq_state::{IndexEntry, PopReader, SharedState};
+use raftmq_state::{Assignee, IndexEntry, PopReader, SharedState};
 
 /// The decoded size in bytes at which no more messages are added to a response. Clients buffer the
 /// whole response, and some accept little more than 4 MiB.
@@ -37,10 +38,13 @@ pub(crate) struct SelectQuery<'a> {
     pub now_ms: u64,
     pub(crate) visible_at_ms: u64,
     pub client_id: &'a str,
-    /// Whether the broker keeps the messages invisible while the client is alive.
-    pub renew: bool,
-    /// Whether the client owns the deliveries even without `renew`.
-    pub prefetches: bool,
+    pub holder: &'a Holder,
+    /// Whether the request also gets the messages that match no filter of the consumer group.
+    pub(crate) is_fallback: bool,
+    /// The number of other clients' requests that wait with the same filter.
+    pub(crate) competitor_count: usize,
+    /// The number of units at which the selection is full; see [`Selection::share`].
+    pub(crate) share: usize,
     /// Whether `client_id` is the owner of a claim. It then gets returned messages strictly before others,
     /// and may continue the message groups that it holds.
     pub(crate) is_claimed: bool,
@@ -68,9 +72,9 @@ pub(crate) struct SelectQuery<'a> {
 
 impl SelectQuery<'_> {
     /// Returns a view of the messages that this request may receive.
-    pub(super) fn receivable<'a>(&self, state: &'a SharedState) -> PopReader<'a> {
-        let Self { ids, now_ms, max_attempts, count, fifo, .. } = *self;
-        PopReader { state, ids, now_ms, max_attempts, count, fifo }
+    pub(super) fn receivable<'a>(&'a self, state: &'a SharedState) -> PopReader<'a> {
+        let Self { ids, client_id, now_ms, max_attempts, count, fifo, .. } = *self;
+        PopReader { state, ids, client_id, now_ms, max_attempts, count, fifo }
     }
 }
 
@@ -80,7 +84,8 @@ pub(crate) enum SelectOutcome {
     Submitted(PendingPop),
     /// No message is available.
     Empty,
-    /// The exhaustive request must select again, because a pop is pending or a scan has stopped early.
+    /// The request of a claim must select again, because its scan has stopped early, or because it is
+    /// exhaustive and a pop is pending.
     Inconclusive,
     /// The caller must evaluate filters on these messages and select again.
     NeedsFilterResults(Slot, PendingFilter),
@@ -136,15 +141,60 @@ pub(super) struct Selection {
     /// The (expiry time, queue id, offset) at which the next scan of expired deliveries resumes, or
     /// `None` to leave that position unchanged.
     pub(super) expired_from: Option<(u64, QueueId, QueueOffset)>,
-    /// The sequence number at which the next scan of deliverable deferred messages with this
-    /// request's filter resumes, or `None` to leave that position unchanged.
+    /// The sequence number at which the requester's next scan of ready messages resumes, or `None` to
+    /// leave that position unchanged.
     pub(super) ready_from: Option<u64>,
+    /// Like `ready_from`, for the messages that were returned to their queues.
+    pub(super) returned_from: Option<u64>,
+    /// The additions to the index of correlation IDs.
+    pub(super) correlations: Vec<(u64, Option<u64>)>,
+    /// The number of selected messages without a message group, if the request has competitors.
+    ungrouped_count: usize,
+    /// The selected message groups that a competitor could have got instead.
+    free_message_groups: HashSet<u64>,
 }
 
 impl Selection {
-    /// Returns whether the selection has reached the requested count or the response size limit.
+    /// Returns whether the selection has reached the requested count, the requester's share or the
+    /// response size limit.
     pub(super) fn is_full(&self, request: &SelectQuery<'_>) -> bool {
-        self.entries.len() >= request.count || self.bytes >= RESPONSE_BYTES_MAX
+        self.entries.len() >= request.count
+            || self.unit_count() >= request.share
+            || self.bytes >= RESPONSE_BYTES_MAX
+    }
+
+    fn unit_count(&self) -> usize {
+        self.ungrouped_count + self.free_message_groups.len()
+    }
+
+    /// Counts a selected message towards the requester's share.
+    pub(super) fn count_unit(
+        &mut self,
+        request: &SelectQuery<'_>,
+        message_group_hash: u64,
+        assignee: Assignee,
+    ) {
+        if request.competitor_count == 0 || assignee == Assignee::Requester {
+            return;
+        }
+        if message_group_hash == 0 {
+            self.ungrouped_count += 1;
+        } else {
+            self.free_message_groups.insert(message_group_hash);
+        }
+    }
+
+    /// Returns the number of units that the requester may take, if that is less than this selection has.
+    ///
+    /// The waiting requests get equal numbers of *units*. A unit is a message without a message group, or
+    /// a message group that is not assigned yet. `new_count` is the number of new messages in all queues.
+    pub(super) fn share(&self, request: &SelectQuery<'_>, new_count: usize) -> Option<usize> {
+        let unit_count = self.unit_count();
+        // The messages after the selected ones may all belong to the same message groups.
+        let has_more_units = self.has_more && self.free_message_groups.is_empty();
+        let available = if has_more_units { unit_count.max(new_count) } else { unit_count };
+        let share = available.div_ceil(request.competitor_count + 1);
+        (share < unit_count).then_some(share)
     }
 
     /// Returns whether the batch of messages to evaluate is full. Each must be read, so the first
@@ -221,7 +271,7 @@ impl Selection {
         let advanced = queues.iter().filter(|queue| queue.next_offset > queue.from_offset);
         // Only FIFO and auto-renewed deliveries need the attempt id. Otherwise the messages of a
         // lost response soon become visible again and block no others.
-        let needs_attempt_id = request.fifo || request.renew;
+        let needs_attempt_id = request.fifo || request.holder.is_renewed();
         let attempt_hash = if needs_attempt_id { request.attempt_hash } else { 0 };
         let reservation = Reservation {
             queue_ids: queues.iter().map(|queue| queue.queue_id()).collect(),
@@ -230,18 +280,14 @@ impl Selection {
             attempt_hash,
         };
         let new_count = queues.iter().map(|queue| queue.taken.len() + queue.held.len()).sum();
-        let renew_client_id = if request.renew { request.client_id } else { "" };
         let command = Command::Pop(wire::Pop {
             group_id: request.ids.group.get(),
             topic_id: request.ids.topic.get(),
             queues,
             visible_at_ms: request.visible_at_ms,
-            renew_client_id: renew_client_id.to_owned(),
-            client_id: request.client_id.to_owned(),
             attempt_hash,
             filter_hash: request.filter_hash,
-            imported_attempts: 0,
-            prefetches: request.prefetches,
+            ..request.holder.new_pop(request.client_id)
         });
         PendingPop {
             submitted: slot.submit(&command),

@@ -160,7 +160,7 @@ impl Lease {
     }
 }
 
-/// A claim that this node holds. Dropping it releases it in the background, and fails its deliveries.
+/// A claim that this node holds. Dropping it releases it abruptly, in the background.
 pub struct ClaimGuard {
     lease: Arc<Lease>,
     release: Option<wire::ReleaseClaim>,
@@ -174,12 +174,12 @@ impl ClaimGuard {
         &self.lease.lost
     }
 
-    /// Releases the claim, even if the returned future is dropped. With `has_failed`, its deliveries count
-    /// as attempts.
-    pub fn release(mut self, has_failed: bool) -> BoxFuture<'static, ()> {
+    /// Releases the claim, even if the returned future is dropped. With `is_abrupt`, its deliveries are
+    /// marked as redelivered.
+    pub fn release(mut self, is_abrupt: bool) -> BoxFuture<'static, ()> {
         let command = self.release.take().expect("a claim is released once");
         let released =
-            task::spawn(self.lease.clone().release(wire::ReleaseClaim { has_failed, ..command }));
+            task::spawn(self.lease.clone().release(wire::ReleaseClaim { is_abrupt, ..command }));
         Box::pin(async {
             let _stopping = released.await;
         })
@@ -225,7 +225,7 @@ impl Service {
             });
             // The guard also releases a claim whose outcome stays unknown.
             let release =
-                wire::ReleaseClaim { id: claim.id, has_failed: true, owner: claim.owner.clone() };
+                wire::ReleaseClaim { id: claim.id, is_abrupt: true, owner: claim.owner.clone() };
             let mut guard = ClaimGuard { lease, release: Some(release), is_in_doubt: true };
             let request = ClaimRequest::Acquire(Box::new(Protobuf(command)));
             let outcome = execute_in(&self.node, broker_group, context, &request).await;

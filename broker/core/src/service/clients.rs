@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use raftmq_proto::ClientKey;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
 use super::Service;
 use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
@@ -145,9 +144,9 @@ impl Service {
     }
 
     /// Records that the client has received the response with these deliveries, so that the broker
-    /// keeps renewing them. It does nothing after `deadline`, when the client no longer waits.
-    pub fn confirm_response(&self, receipt_handles: &[String], deadline: Instant) {
-        consume::confirm_response(&self.node, receipt_handles, deadline);
+    /// keeps renewing them.
+    pub fn confirm_deliveries(&self, receipt_handles: &[String]) {
+        consume::confirm_deliveries(&self.node, receipt_handles);
     }
 
     /// Sends a notification to a client on any node of the cluster, and returns whether one took it.

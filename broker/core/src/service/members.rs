@@ -704,12 +704,6 @@ mod tests {
             )
         };
         forward();
-        // The client does not read a response that is sent after its deadline.
-        consume::confirm_response(
-            &node,
-            &[handle::encode(&receipt, node.raft.broker_group_id())],
-            Instant::now(),
-        );
         report_unrenewed(&service, Duration::ZERO).await;
         assert_eq!(progress(), Some(Forwarded));
         // A node that is not the leader only queues its confirmations.

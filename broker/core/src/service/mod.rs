@@ -551,17 +551,15 @@ mod tests {
         let service = Service::new(Node { leadership, ..node });
         let wait = Duration::from_secs(9);
         let receive = Receive {
-            prefetches: false,
             topic: "t".to_owned(),
             group: "g".to_owned(),
             filter: Filter::All,
             count: 1,
             wait,
             invisible: Duration::from_secs(30),
-            renew: false,
+            holder: crate::consume::Holder::Simple,
             attempt_hash: 0,
             one_per_message_group: false,
-            owner: None,
             message_bytes_max: None,
         };
         let pull = Pull::for_test(7, wait);

@@ -48,7 +48,7 @@ async fn expire(node: &Node, lease_id: u64) -> Result<(), HandleError> {
     }
     let release = |claim: &wire::Claim| wire::ReleaseClaim {
         id: claim.id,
-        has_failed: true,
+        is_abrupt: true,
         owner: claim.owner.clone(),
     };
     loop {

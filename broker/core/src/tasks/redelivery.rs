@@ -67,6 +67,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// The time for which messages are deferred (kept for later delivery) for a filter that no consumer
 /// uses. A long poll lasts up to 20 s, and a busy consumer may need a while to poll again.
 const SUBSCRIPTION_TTL: Duration = Duration::from_secs(120);
+/// The time after which the fallback members of a consumer group get the messages of an unused filter.
+const LANE_TTL: Duration = Duration::from_secs(20);
 /// The maximum time for which an unconfirmed delivery stays reserved for its owner, if an earlier
 /// leader or a follower may have sent it. If that node failed before it sent the response, the
 /// message and the rest of its message group are delayed for this long.
@@ -326,7 +328,13 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
             continue;
         }
         dispatcher.prune(&node.state, ids);
-        let unseen = dispatcher.queues.idle_subscriptions(SUBSCRIPTION_TTL, &node.state, ids);
+        let settings =
+            node.state.read().groups.get(&ids.group).map(|group| group.settings().clone());
+        let has_fallback = settings.is_some_and(|settings| !settings.fallback_filter().is_empty());
+        // With a fallback filter, removing a filter skips no message, so it need not wait for a dead member.
+        let ttl = if has_fallback { LANE_TTL } else { SUBSCRIPTION_TTL };
+        let may_return = |client_id: &str| !has_fallback || node.clients.is_alive(client_id);
+        let unseen = dispatcher.queues.idle_subscriptions(ttl, &may_return, &node.state, ids);
         unused.extend(unseen.into_iter().map(|subscription| wire::Unsubscribe {
             group_id: ids.group.get(),
             topic_id: ids.topic.get(),

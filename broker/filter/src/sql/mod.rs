@@ -149,6 +149,14 @@ impl Expression {
         }
     }
 
+    /// See [`crate::Filter::correlation_id`].
+    pub fn correlation_id(&self) -> Option<&str> {
+        match self.root.as_deref()? {
+            Tree::Selector(selector) => selector.correlation_id(),
+            Tree::Sql92(_) => None,
+        }
+    }
+
     /// Returns whether the condition evaluates to true for these properties. SQL's third truth
     /// value, `UNKNOWN`, does not match.
     pub fn matches(&self, properties: &impl Properties) -> bool {

@@ -1,15 +1,19 @@
 //! Commands that acquire and release claims, with their ephemeral topics and consumer groups.
 
 use prost::Message;
-use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, RELEASE_BATCH_MAX};
-use crate::claims::{FIRST_EPHEMERAL_ID, Field};
-use crate::keys::table;
+use crate::claims::{FIRST_EPHEMERAL_ID, Field, MessageGroup};
+use crate::keys::{self, table};
 
 fn claim_key(id: wire::ClaimId) -> Vec<u8> {
     [&[table::CLAIM][..], &id.lease_id.to_be_bytes(), &id.number.to_be_bytes()].concat()
+}
+
+fn assignment_key((ids, message_group_hash): MessageGroup) -> Vec<u8> {
+    [&keys::key(table::ASSIGNMENT, ids)[..], &message_group_hash.to_be_bytes()].concat()
 }
 
 impl ApplyContext<'_> {
@@ -81,10 +85,16 @@ impl ApplyContext<'_> {
         };
         let owned: Vec<_> = owned.filter(is_owned).take(RELEASE_BATCH_MAX + 1).collect();
         for receipt in &owned {
-            self.return_to_queue(receipt, command.has_failed);
+            self.return_to_queue(receipt, |delivery| delivery.release_claim(command));
         }
-        if owned.len() > RELEASE_BATCH_MAX {
-            return Ok(CommandReply::Processed { count: owned.len() as u64 });
+        let room = RELEASE_BATCH_MAX + 1 - owned.len();
+        let message_groups: Vec<_> = self.state.claims.message_groups(id).take(room).collect();
+        for message_group in &message_groups {
+            self.unassign_message_group(*message_group);
+        }
+        let count = owned.len() + message_groups.len();
+        if count > RELEASE_BATCH_MAX {
+            return Ok(CommandReply::Processed { count: count as u64 });
         }
 
         let claim = self.state.claims.remove(id).expect("the claim was found above");
@@ -97,6 +107,37 @@ impl ApplyContext<'_> {
                 self.delete_topic(&wire::DeleteTopic { name: claim.topic, ..Default::default() });
         }
         Ok(CommandReply::Done)
+    }
+
+    /// Assigns a message group to the claim of `owner`, which has just received a message of it. It does
+    /// nothing if the message group is assigned, or if its subscription cannot have several consumers.
+    pub(super) fn assign_message_group(&mut self, message_group: MessageGroup, owner: &str) {
+        let (ids, message_group_hash) = message_group;
+        let Some(id) = self.state.claims.first(Field::Owner, owner) else { return };
+        let group = self.state.groups.get(&ids.group);
+        let binding = group.and_then(|group| group.settings().binding.as_ref());
+        let is_shared = binding.is_some_and(|binding| binding.keeps_unmatched || binding.is_shared);
+        if !is_shared || self.state.claims.assignee(ids, message_group_hash).is_some() {
+            return;
+        }
+        if let Some(evicted) = self.state.claims.evicted_message_group(id) {
+            self.unassign_message_group(evicted);
+        }
+        let nonce = self.nonce();
+        self.state.claims.assign(message_group, id, nonce);
+        let value = [id.lease_id, id.number, nonce].map(u64::to_be_bytes).concat();
+        self.batch.put(&assignment_key(message_group), &value);
+    }
+
+    fn unassign_message_group(&mut self, message_group: MessageGroup) {
+        let (ids, message_group_hash) = message_group;
+        self.state.claims.unassign(message_group);
+        self.batch.delete(&assignment_key(message_group));
+        if let Some(consumer_state) = self.state.consumer_states.get_mut(&ids) {
+            consumer_state.offer_again(message_group_hash);
+            // Any queue wakes all receive requests for its topic.
+            self.queues_to_wake.push(TopicQueue::new(ids.topic, QueueId(0)));
+        }
     }
 
     fn is_abandoned(&self, field: Field, name: &str) -> bool {

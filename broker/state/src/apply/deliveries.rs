@@ -5,7 +5,7 @@ use raftmq_proto::ids::TopicQueue;
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply};
-use crate::Renewal;
+use crate::{Delivery, Inflight, Renewal};
 
 /// The maximum number of deliveries (records of unconsumed messages) and lite topic subscriptions
 /// that one command releases or removes. Log entries are applied one at a time, so a larger command
@@ -89,17 +89,19 @@ impl ApplyContext<'_> {
     pub(super) fn release(&mut self, command: &wire::Release) -> ApplyResult {
         for (receipt, has_failed) in command.outcomes() {
             if self.check_receipt(receipt) == Ok(true) {
-                self.return_to_queue(receipt, has_failed);
+                self.return_to_queue(receipt, |delivery| delivery.return_to_queue(has_failed));
             }
         }
         Ok(CommandReply::Done)
     }
 
-    /// Makes the message at the position in `receipt` visible, and wakes its consumers.
-    pub(super) fn return_to_queue(&mut self, receipt: &wire::Receipt, has_failed: bool) {
-        let record =
-            self.state.delivery(receipt).and_then(|delivery| delivery.return_to_queue(has_failed));
-        let Some(record) = record else { return };
+    /// Makes the message at the position in `receipt` visible with `transition`, and wakes its consumers.
+    pub(super) fn return_to_queue(
+        &mut self,
+        receipt: &wire::Receipt,
+        transition: impl FnOnce(&Delivery) -> Option<Inflight>,
+    ) {
+        let Some(record) = self.state.delivery(receipt).and_then(transition) else { return };
         self.put_delivery(receipt.ids(), receipt.queue_id(), receipt.offset(), record.into());
         self.queues_to_wake.push(TopicQueue::new(receipt.topic_id(), receipt.queue_id()));
     }

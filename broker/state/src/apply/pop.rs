@@ -194,7 +194,7 @@ impl ApplyContext<'_> {
     }
 
     /// Returns whether all earlier messages of the message group are consumed or delivered by this
-    /// same pop. The leader's own check is not sufficient, because other consumer commands may have
+    /// same pop, and no other claim has that message group. The leader's own check is not sufficient, because other consumer commands may have
     /// been applied since.
     fn is_next_in_order(
         &self,
@@ -204,6 +204,10 @@ impl ApplyContext<'_> {
         message_group_hash: u64,
     ) -> bool {
         let Some(cursor) = self.state.cursor(context.ids(), queue_id) else { return true };
+        let assignee = self.state.claims.assignee(context.ids(), message_group_hash);
+        if assignee.is_some_and(|owner| owner != context.owner()) {
+            return false;
+        }
         // The owner of a claim processes its deliveries in order, so it may continue a message group.
         let previous = cursor.before_in_message_group(message_group_hash, offset).next_back();
         if previous.is_some_and(|previous| cursor.is_held_by(previous, context.owner()))
@@ -234,6 +238,11 @@ impl ApplyContext<'_> {
         let previous = self.state.consumer_state(ids).delivery(queue_id, offset);
         let was_deferred = previous.is_some_and(Delivery::is_deferred);
         let message_group_hash = record.message_group_hash;
+        if message_group_hash != 0
+            && let Some(owner) = record.client_id()
+        {
+            self.assign_message_group((ids, message_group_hash), owner);
+        }
         self.put_delivery(ids, queue_id, offset, record.into());
         if was_deferred {
             self.promote_blocked(ids, (queue_id, offset), message_group_hash);

@@ -157,15 +157,18 @@ fn claim_with_another_binding_is_rejected() {
 
 #[test]
 fn released_claim_returns_only_its_own_deliveries() {
-    for (has_failed, attempt) in [(false, 1), (true, 2)] {
+    for is_abrupt in [false, true] {
         let mut replica = replica_with_leases();
         let owned = acquire_owner(&mut replica, 1, "one");
         setup::send(&mut replica, NOW_MS, &["a", "b"]);
         let popped = pop_for(&mut replica, "one", commands::new_messages(0, 1, &[0]));
         pop_for(&mut replica, "two", commands::new_messages(1, 2, &[1]));
-        accept(&mut replica, release_claim(&owned, has_failed));
+        accept(&mut replica, release_claim(&owned, is_abrupt));
         assert_eq!(reject(&mut replica, commands::ack(&popped[0])), ApplyError::ReceiptExpired);
-        assert_eq!(redeliver(&mut replica, &[0, 1]), [(0, attempt)]);
+        assert_eq!(redeliver(&mut replica, &[0, 1]), [(0, 1)]);
+        let state = replica.state.read();
+        let delivery = state.delivery(&commands::receipt(&popped[0])).unwrap();
+        assert_eq!(delivery.inflight().unwrap().is_redelivered, is_abrupt);
     }
 }
 
@@ -226,4 +229,33 @@ fn only_a_claimed_holder_continues_a_message_group() {
         assert_eq!(pop_for(&mut replica, holder, part(0)).len(), 1);
         assert_eq!(pop_for(&mut replica, receiver, part(1)).len(), count, "{receiver}");
     }
+}
+
+#[test]
+fn assignment_of_a_message_group_is_stored_until_its_claim_ends() {
+    let binding = wire::Binding { keeps_unmatched: true, ..Default::default() };
+    let settings = wire::GroupSettings {
+        fifo: Some(true),
+        binding: Some(Box::new(binding)),
+        ..Default::default()
+    };
+    let group = wire::CreateGroup { name: "g".to_owned(), settings: Some(settings) };
+    let mut replica = setup::replica_with_group(Command::CreateGroup(group));
+    for lease_id in [1, 2] {
+        accept(&mut replica, acquire_claim(&claim(lease_id, 0)));
+    }
+    let one = acquire_owner(&mut replica, 1, "one");
+    acquire_owner(&mut replica, 2, "two");
+    setup::send_fifo(&mut replica, NOW_MS, &["a1", "a2"]);
+    let part = |offset: u64| wire::QueuePop {
+        taken_message_groups: vec![setup::message_group_hash("a")],
+        ..commands::new_messages(offset, offset + 1, &[offset])
+    };
+    let first = pop_for(&mut replica, "one", part(0));
+    accept(&mut replica, commands::ack(&first[0]));
+    replica.reload();
+    assert_eq!(pop_for(&mut replica, "two", part(1)).len(), 0);
+    accept(&mut replica, release_claim(&one, false));
+    replica.reload();
+    assert_eq!(pop_for(&mut replica, "two", commands::redeliveries(&[1])).len(), 1);
 }

@@ -302,10 +302,10 @@ pub fn acquire_claim(claim: &wire::Claim) -> Command {
     Command::AcquireClaim(Box::new(command))
 }
 
-pub fn release_claim(claim: &wire::Claim, has_failed: bool) -> Command {
+pub fn release_claim(claim: &wire::Claim, is_abrupt: bool) -> Command {
     Command::ReleaseClaim(wire::ReleaseClaim {
         id: claim.id,
-        has_failed,
+        is_abrupt,
         owner: claim.owner.clone(),
     })
 }

@@ -123,6 +123,9 @@ pub async fn try_create_group(cluster: &Cluster, name: &str, fifo: bool) -> anyh
     let mut request = wire::CreateGroupRequest { name: name.to_owned(), ..Default::default() };
     request.settings_mut().fifo = Some(fifo);
     request.settings_mut().max_attempts = Some(MAX_ATTEMPTS);
+    // The default backoff of push consumers would outlast the run.
+    let backoff = wire::Backoff { delays_ms: vec![1_000], ..Default::default() };
+    request.settings_mut().backoff = Some(backoff);
     exists(admin!(cluster.any_group(), create_group, request))?;
     cluster.history.lock().events.observe(Action::Group {
         group: name.to_owned(),

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftmq_core::commit::Commit;
-use raftmq_core::consume::{Ack, Delivered, Interrupt, Receive, Settle, Settlement};
+use raftmq_core::consume::{Ack, Delivered, Holder, Interrupt, Receive, Settle, Settlement};
 use raftmq_core::log::Record;
 use raftmq_core::produce::{SendMessages, SendOptions};
 use raftmq_core::request::{BrokerRequest, RequestContext, RequestError};
@@ -158,12 +158,10 @@ impl Session {
             count: draw().between(1, 8) as usize,
             wait,
             invisible: Duration::from_millis(RENEWAL_MS),
-            renew: true,
-            prefetches: false,
             attempt_hash: self.attempt_hash,
             one_per_message_group: false,
             message_bytes_max: None,
-            owner: Some(self.owner.clone()),
+            holder: Holder::Claim(self.owner.clone()),
         };
         let interrupts = self.misbehaves(4);
         let inputs = tokio::select! {

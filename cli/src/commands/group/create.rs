@@ -41,6 +41,9 @@ pub struct CreateArgs {
     /// [default: 3h]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     max_processing_time: Option<Duration>,
+    /// Tag expression or SQL92 condition whose members also get the messages that no live member wants
+    #[arg(long, value_name = "FILTER")]
+    fallback_filter: Option<String>,
 
     /// Delay before each retry: a list such as 1s,5s,30s, whose last delay repeats, or
     /// exponential:initial=5s,max=2h,multiplier=2 [default: the client API's backoff]
@@ -89,6 +92,7 @@ pub(crate) async fn run(
             fifo: Some(args.fifo),
             concurrent: Some(args.concurrent),
             prefetch: args.prefetch,
+            fallback_filter: args.fallback_filter,
             processing_time_max_ms: args.max_processing_time.map(|time| time.as_millis() as u64),
             start: Some(args.start),
             backoff: args.backoff,

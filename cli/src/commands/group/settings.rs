@@ -43,14 +43,18 @@ pub fn binding_text(binding: &Binding) -> String {
     output::lines(lines)
 }
 
-/// Formats the limits on the deliveries of one push consumer.
+/// Formats the settings that determine which messages one consumer gets, and for how long.
 pub fn prefetch_text(settings: &GroupSettings) -> String {
     let count = match settings.prefetch() {
         0 => "adaptive".to_owned(),
         count => count.to_string(),
     };
+    let fallback = match settings.fallback_filter() {
+        "" => String::new(),
+        filter => format!(", fallback filter {filter:?}"),
+    };
     format!(
-        "prefetch {count}, max processing time {}",
+        "prefetch {count}, max processing time {}{fallback}",
         output::duration_ms(settings.processing_time_limit_ms())
     )
 }

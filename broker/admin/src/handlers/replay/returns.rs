@@ -59,7 +59,7 @@ impl History {
         let owned = states.filter(|(_, state)| state.delivery.as_ref().is_some_and(is_owned));
         let owned: Vec<_> = owned.map(|(key, _)| *key).collect();
         for (index, group_id) in owned {
-            self.return_delivery(index, group_id, release.has_failed, Kind::Released);
+            self.return_delivery(index, group_id, false, Kind::Released);
         }
     }
 

@@ -18,7 +18,7 @@ use crate::dispatch::{FilterResults, IndexEntries};
 use crate::log::Record;
 use crate::request::{RequestError, handle};
 use raftmq_state::command::Command;
-use raftmq_state::{IndexEntry, Popped};
+use raftmq_state::{Delivery, IndexEntry, Popped};
 
 /// The delay before a message that could not be read or filtered is delivered again.
 const POSTPONE_DELAY: Duration = Duration::from_secs(2);
@@ -77,6 +77,7 @@ impl PopAttempt<'_> {
                     ),
                     receipt_handle: handle::encode(&receipt, issuer),
                     attempt: grant.attempt,
+                    is_redelivered: self.is_redelivered(&receipt),
                 }),
                 // The message does not match the filter, so it counts as consumed.
                 Ok(None) => {
@@ -110,6 +111,18 @@ impl PopAttempt<'_> {
             Some(request_error) if messages.is_empty() && !is_wait_over => Err(request_error),
             _ => Ok(messages),
         }
+    }
+
+    /// See [`Delivered::is_redelivered`].
+    fn is_redelivered(&self, receipt: &wire::Receipt) -> bool {
+        if self.receive.holder.owner().is_none() {
+            return false;
+        }
+        let state = self.node.state.read();
+        state
+            .delivery(receipt)
+            .and_then(Delivery::inflight)
+            .is_some_and(|record| record.is_redelivered)
     }
 
     /// Reads the messages, leaving enough time to postpone them if the read times out. Also returns
@@ -163,7 +176,10 @@ impl PopAttempt<'_> {
         }
         // SQL92 filters were already evaluated before the pop, on a blocking thread.
         let is_evaluated = receive.filter.needs_properties();
-        if !is_evaluated && !receive.filter.matches_message(&message, entry.dead_letter) {
+        let is_wanted = is_evaluated
+            || self.target.is_fallback
+            || receive.filter.matches_message(&message, entry.dead_letter);
+        if !is_wanted {
             return Ok(None);
         }
         if self.is_too_large(&message) {

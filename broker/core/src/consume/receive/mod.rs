@@ -29,7 +29,7 @@ use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use self::interrupt::Interruption;
@@ -38,22 +38,19 @@ use super::broadcast;
 use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
 use crate::clients::LiteSupport;
 use crate::dispatch::{
-    DeliveryProgress, Demand, Dispatcher, FilterResults, Selector, Window, WindowPermit,
-    WindowRequest,
+    DeliveryProgress, Dispatcher, FilterResults, Holder, Selector, Turn, Waiter, Window,
+    WindowPermit, WindowRequest,
 };
 use crate::node::{Node, remote_consumers};
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError,
-    Resources, TopicAccess, handle,
+    RequestName, Resources, TopicAccess, handle,
 };
 use raftmq_filter::Filter;
 use raftmq_state::command::{self, Command};
 
 /// The maximum interval between polls of a waiting receive request. New messages wake it earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A waiting request skips its periodic poll if another request with the same filter has polled
-/// within this window.
-const POLL_DEDUP_WINDOW: Duration = Duration::from_millis(250);
 /// The minimum pause of a request that has hit its group's rate limit or the memory budget. The
 /// rate limiter accumulates up to one second of tokens, so the group still reaches its allowed
 /// rate.
@@ -79,11 +76,8 @@ pub struct Receive {
     pub wait: Duration,
     /// The time for which the popped messages are hidden from the rest of the group.
     pub invisible: Duration,
-    /// Whether the broker keeps the messages invisible while the caller is alive.
-    pub renew: bool,
-    /// Whether the caller buffers messages before it processes them, as a push consumer does. The broker
-    /// then bounds that buffer, and releases it when the caller shuts down.
-    pub prefetches: bool,
+    /// The kind of consumer that holds the deliveries.
+    pub holder: Holder,
     /// The hash of the attempt id, which identifies retries of this request, or 0 if there is none.
     pub attempt_hash: u64,
     /// Whether the response may hold only one message per message group, because the client
@@ -94,10 +88,6 @@ pub struct Receive {
     /// counts as uncompressed unless its codec is gzip. A larger message is never delivered, and is
     /// dead-lettered after its last attempt.
     pub message_bytes_max: Option<usize>,
-    /// The owner of the claim that holds the deliveries, instead of the client. Such a request can be
-    /// interrupted, and without `wait`, it is empty only if the whole backlog has no message for it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub owner: Option<String>,
 }
 
 /// A message that was delivered to a consumer.
@@ -109,6 +99,9 @@ pub struct Delivered {
     pub receipt_handle: String,
     /// The delivery attempt number, starting at 1.
     pub attempt: u32,
+    /// Whether an earlier delivery may have reached an application without costing an attempt. It is
+    /// set only for claims.
+    pub is_redelivered: bool,
 }
 
 impl BrokerRequest for Receive {
@@ -133,7 +126,7 @@ impl BrokerRequest for Receive {
     }
 
     fn receipt_handles(&self, response: &Vec<Delivered>) -> Vec<String> {
-        let response = response.iter().filter(|_| self.renew && self.owner.is_none());
+        let response = response.iter().filter(|_| self.holder == Holder::Renewed);
         response.map(|delivered| delivered.receipt_handle.clone()).collect()
     }
 
@@ -145,7 +138,7 @@ impl BrokerRequest for Receive {
         Box::pin(async move {
             let mut receive = Cow::Borrowed(self);
             let mut caller = Cow::Borrowed(caller);
-            if let Some(owner) = &self.owner {
+            if let Some(owner) = self.holder.owner() {
                 caller.to_mut().client_key = ClientKey::from_encoded(owner);
             } else if let Some(group) = self.broadcast_group(node, &caller) {
                 Box::pin(broadcast::join(node, &caller, &self.group, &group)).await?;
@@ -162,7 +155,7 @@ impl Receive {
     }
 
     fn is_exhaustive(&self) -> bool {
-        self.owner.is_some() && self.wait.is_zero()
+        self.holder.owner().is_some() && self.wait.is_zero()
     }
 
     async fn long_poll(
@@ -170,62 +163,57 @@ impl Receive {
         node: &Node,
         caller: &RequestContext,
     ) -> Result<Vec<Delivered>, HandleError> {
-        let interruption =
-            self.owner.as_ref().map(|_| Interruption::register(node, self.attempt_hash));
+        let owner = self.holder.owner();
+        let interruption = owner.map(|_| Interruption::register(node, self.attempt_hash));
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
-        let started = Instant::now();
-        let poll_deadline = started + long_poll_timeout(caller, self.wait);
+        let poll_deadline = Instant::now() + long_poll_timeout(caller, self.wait);
         let subscription = self.filter.subscription();
-        let mut waiter_permit = None;
-        let mut guard = EndGuard { client_id: &caller.client_key, selector: None };
-        let mut filter_results = FilterResults::default();
-        // Whether the last poll found nothing and no wakeup has arrived since.
-        let mut is_idle = false;
-        let mut window: Option<Arc<Window>> = None;
+        let mut session: Option<Session> = None;
         loop {
-            if window.is_some_and(|window| window.is_closed())
+            if session.as_ref().is_some_and(Session::is_closed)
                 || interruption.as_ref().is_some_and(Interruption::is_requested)
             {
                 // This request may have been woken for the messages that its client has released.
-                guard
-                    .selector
-                    .iter()
-                    .for_each(|selector| selector.abandon_selection(&caller.client_key));
+                session.iter().for_each(|ended| ended.selector.forward_wakeup(&caller.client_key));
                 return Ok(Vec::new());
             }
             self.check_delivery(node, caller)?;
             let target = &self.resolve_target(node, caller, &subscription)?;
             let ids = target.ids;
-            if waiter_permit.as_ref().is_some_and(|(permit_ids, _)| *permit_ids != ids) {
-                // The topic was recreated, so the cached results refer to other messages.
-                filter_results = FilterResults::default();
-            }
             if !target.is_subscribed {
                 // The consumers of a claim record no filter, so this only creates the cursors.
-                let filter = if self.owner.is_some() { &Filter::All } else { &self.filter };
+                let filter = if owner.is_some() { &Filter::All } else { &self.filter };
                 subscribe(node, caller, ids, &filter.subscription(), target.is_newer_topic).await?;
             }
-            let dispatcher = &*node.dispatchers.get_or_create(term, ids);
-            let selector = &*guard.selector.insert(dispatcher.selector(target.is_lite));
-            let notifier = selector.register(&caller.client_key, &subscription);
-            let arrived = notifier.notified();
-            let should_poll = !is_idle
-                || target.is_retry
-                || self.owner.is_some()
-                || selector.should_poll(&notifier, POLL_DEDUP_WINDOW);
-            window = self
-                .prefetches
-                .then(|| node.dispatchers.windows.get_or_create(&caller.client_key, ids));
+            let dispatcher = node.dispatchers.get_or_create(term, ids);
+            dispatcher.queues.touch_subscription(&subscription, &caller.client_key);
+            // A recreated topic or consumer group has another dispatcher.
+            session.take_if(|session| !Arc::ptr_eq(&session.dispatcher, &dispatcher));
+            let Session { dispatcher, selector, waiter, window, permit, filter_results, is_idle } =
+                session.get_or_insert_with(|| Session::new(node, caller, self, target, dispatcher));
+            let turn = waiter.begin_poll(*is_idle && !target.is_retry);
             let window = window.as_deref();
+            let woken = waiter.woken();
             let closed = OptionFuture::from(window.map(|window| window.closed.notified()));
-            let attempt =
-                PopAttempt { node, caller, receive: self, target, dispatcher, selector, window };
-            let polled = attempt.poll(should_poll, &notifier, &mut filter_results).await?;
+            let attempt = PopAttempt {
+                node,
+                caller,
+                receive: self,
+                target,
+                dispatcher,
+                selector,
+                window,
+                turn,
+            };
+            let polled = attempt.poll(filter_results).await?;
             let full_window = window.filter(|_| matches!(polled, Polled::WindowFull));
             let freed = OptionFuture::from(full_window.map(|window| window.freed.notified()));
             let pause = match polled {
                 Polled::WindowFull => Some(POLL_INTERVAL),
-                Polled::Messages(messages) => return Ok(messages),
+                Polled::Messages(messages) => {
+                    waiter.end_turn();
+                    return Ok(messages);
+                }
                 Polled::Empty => None,
                 Polled::Throttled(pause) => Some(pause),
             };
@@ -233,23 +221,16 @@ impl Receive {
             if now >= poll_deadline {
                 return Ok(Vec::new());
             }
-            if waiter_permit.as_ref().is_none_or(|(permit_ids, _)| *permit_ids != ids)
-                && let Some(permit) = selector.acquire_waiter_permit(&self.group, &self.topic)?
-            {
-                waiter_permit = Some((ids, permit));
+            if permit.is_none() {
+                *permit = selector.acquire_waiter_permit(&self.group, &self.topic)?;
             }
-            // A lite topic message wakes subscribers until it reaches one with a waiting request.
-            // The dispatcher recognizes such a subscriber by the weak count of its notifier.
-            let _waiting_marker = pause.is_none().then(|| Arc::downgrade(&notifier));
             let next_poll = poll_deadline.min(now + pause.unwrap_or(POLL_INTERVAL));
-            // The final poll before the timeout is never skipped.
-            let may_skip_poll = pause.is_none() && next_poll < poll_deadline;
             let interrupted =
                 OptionFuture::from(interruption.as_ref().map(Interruption::requested));
             let event = async {
                 tokio::select! {
                     // A throttled request ignores wakeups, because it cannot take the message.
-                    () = arrived, if pause.is_none() => Wakeup::Notified,
+                    () = woken, if pause.is_none() => Wakeup::Notified,
                     Some(()) = freed => Wakeup::Timer,
                     Some(()) = closed => Wakeup::Timer,
                     Some(()) = interrupted => Wakeup::Timer,
@@ -257,32 +238,65 @@ impl Receive {
                     () = node.wait_for_leadership_loss(term) => Wakeup::LeadershipLost,
                 }
             };
-            let demand = pause.is_none().then_some(Demand::Waiting(started));
-            is_idle = match attempt.wait(demand, &notifier, event).await? {
-                (_, messages) if !messages.is_empty() => return Ok(messages),
-                (Wakeup::Notified, _) => false,
-                (Wakeup::Timer, _) => may_skip_poll,
-                (Wakeup::LeadershipLost, _) => {
-                    return Err(HandleError::RetryOnLeader(ProposeError::NotLeader));
-                }
+            let (wakeup, messages) = match pause {
+                None => attempt.wait(waiter, event).await?,
+                Some(_) => (event.await, Vec::new()),
             };
+            if !messages.is_empty() {
+                waiter.end_turn();
+                return Ok(messages);
+            }
+            if wakeup == Wakeup::LeadershipLost {
+                return Err(HandleError::RetryOnLeader(ProposeError::NotLeader));
+            }
+            // The final poll before the timeout is never skipped.
+            *is_idle = wakeup == Wakeup::Timer && pause.is_none() && next_poll < poll_deadline;
         }
     }
 }
 
-/// Passes a receive request's unhandled lite topic wakeups to other subscribers when the request
-/// ends, even if it is cancelled because its client disconnected.
-struct EndGuard<'a> {
-    client_id: &'a str,
-    /// The handle to the dispatcher (which assigns messages to requests) used by the latest poll.
-    selector: Option<Selector>,
+/// The state of a receive request between its polls of one dispatcher.
+struct Session {
+    dispatcher: Arc<Dispatcher>,
+    selector: Selector,
+    waiter: Waiter,
+    /// The client's prefetch window, if it has one.
+    window: Option<Arc<Window>>,
+    /// The permit to long-poll, once the request has had to wait.
+    permit: Option<OwnedSemaphorePermit>,
+    filter_results: FilterResults,
+    /// Whether the last poll found nothing and only a timer has ended the wait since.
+    is_idle: bool,
 }
 
-impl Drop for EndGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(selector) = &self.selector {
-            selector.end_request(self.client_id);
+impl Session {
+    fn new(
+        node: &Node,
+        caller: &RequestContext,
+        receive: &Receive,
+        target: &ReceiveTarget,
+        dispatcher: Arc<Dispatcher>,
+    ) -> Self {
+        let client_id = &caller.client_key;
+        let selector = dispatcher.selector(target.is_lite);
+        let windows = &node.dispatchers.windows;
+        Self {
+            waiter: selector.register(client_id, &receive.holder, &receive.filter),
+            window: receive
+                .holder
+                .has_window()
+                .then(|| windows.get_or_create(client_id, target.ids)),
+            dispatcher,
+            selector,
+            permit: None,
+            filter_results: FilterResults::default(),
+            is_idle: false,
         }
+    }
+
+    /// Returns whether the client has left the consumer group.
+    fn is_closed(&self) -> bool {
+        self.window.as_ref().is_some_and(|window| window.is_closed())
     }
 }
 
@@ -306,6 +320,8 @@ struct ReceiveTarget {
     is_retry: bool,
     /// Whether the response may contain messages of only one lite topic.
     one_lite_topic: bool,
+    /// Whether the request has the group's fallback filter.
+    is_fallback: bool,
 }
 
 impl Receive {
@@ -341,14 +357,21 @@ impl Receive {
         let one_lite_topic = is_lite
             && self.check_lite_consumer(node, caller)? != Some(LiteSupport::ManyPerResponse);
         let retry_topic = state.topic(&names::retry_topic(&self.group)).filter(|_| !is_lite);
+        // A remoting client discards the messages whose tag it has not subscribed to.
+        let checks_tags = matches!(caller.access.request, RequestName::Code(..))
+            && !self.filter.needs_properties();
+        let fallback = group.settings().fallback_filter();
         Ok(ReceiveTarget {
             ids,
+            is_fallback: !fallback.is_empty()
+                && !checks_tags
+                && self.filter.has_expression(fallback),
             retry_ids: retry_topic.map(|retries| GroupTopic::new(ids.group, retries.id())),
             rate_max: group.settings().receive_rate_max(),
             is_lite,
             is_subscribed: is_lite
                 || consumer.is_some_and(|consumer| {
-                    self.owner.is_some() || consumer.subscriptions.contains(subscription)
+                    self.holder.owner().is_some() || consumer.subscriptions.contains(subscription)
                 }),
             is_newer_topic: remote_consumers::is_newer_topic(group, &topic.record),
             is_retry: consumer
@@ -412,6 +435,7 @@ struct PopAttempt<'a> {
     selector: &'a Selector,
     /// The client's prefetch window, if it prefetches.
     window: Option<&'a Window>,
+    turn: Turn,
 }
 
 /// The outcome of one poll.
@@ -447,20 +471,16 @@ impl PopAttempt<'_> {
             is_sequential: !receive.one_per_message_group
                 && (target.is_lite || state.keeps_order(target.ids)),
             is_waiting,
-            invisible_ms: (!receive.renew).then_some(receive.invisible.as_millis() as u64),
+            invisible_ms: (!receive.holder.is_renewed())
+                .then_some(receive.invisible.as_millis() as u64),
             now_ms,
         };
         Some(window.acquire(&state, request))
     }
 
     /// Pops as many available messages as the group's rate limit and the memory budget allow. If
-    /// `should_poll` is `false`, it checks those limits but pops nothing.
-    async fn poll(
-        &self,
-        should_poll: bool,
-        notifier: &Notify,
-        filter_results: &mut FilterResults,
-    ) -> Result<Polled, HandleError> {
+    /// the turn needs no poll, it checks those limits but pops nothing.
+    async fn poll(&self, filter_results: &mut FilterResults) -> Result<Polled, HandleError> {
         let Self { node, caller, receive, selector, .. } = *self;
         let ReceiveTarget { ids: GroupTopic { group: group_id, .. }, rate_max, .. } = *self.target;
         let permit = self.acquire_window(false);
@@ -470,7 +490,7 @@ impl PopAttempt<'_> {
             .filter(|_| !self.target.is_retry)
             .map_or(receive.count, |permit| permit.count);
         if count == 0 {
-            selector.forward_wakeup(&caller.client_key, notifier);
+            selector.forward_wakeup(&caller.client_key);
             return Ok(Polled::WindowFull);
         }
         let allowed = match node.rate_limiter.try_acquire_receive(group_id, rate_max, count) {
@@ -480,11 +500,14 @@ impl PopAttempt<'_> {
         if !caller.response_permit.has_capacity() {
             node.rate_limiter.refund_receive(group_id, rate_max, allowed, 0);
             // Another client may have the memory to take the message.
-            selector.forward_wakeup(&caller.client_key, notifier);
+            selector.forward_wakeup(&caller.client_key);
             return Ok(Polled::Throttled(THROTTLE_PAUSE_MIN));
         }
-        let popped =
-            if should_poll { self.pop_any(allowed, filter_results).await } else { Ok(Vec::new()) };
+        let popped = if self.turn.should_poll {
+            self.pop_any(allowed, filter_results).await
+        } else {
+            Ok(Vec::new())
+        };
         let count = popped.as_ref().map_or(0, Vec::len);
         node.rate_limiter.refund_receive(group_id, rate_max, allowed, count);
         let messages = popped?;
@@ -518,15 +541,6 @@ impl PopAttempt<'_> {
     }
 }
 
-/// Confirms the deliveries of a response that the client has just received, unless the
-/// request's `deadline` has passed. The client has then given up and discards the response, for
-/// example because this node was frozen.
-pub fn confirm_response(node: &Node, receipt_handles: &[String], deadline: Instant) {
-    if Instant::now() < deadline {
-        confirm_deliveries(node, receipt_handles);
-    }
-}
-
 /// Records that these deliveries have reached their client, so that the broker renews them while
 /// the client is alive. The leader does not renew an unconfirmed delivery.
 pub(crate) fn confirm_deliveries(node: &Node, receipt_handles: &[String]) {
@@ -553,5 +567,7 @@ pub(crate) fn record_forwarded_deliveries(node: &Node, receipt_handles: &[String
     }
 }
 
+#[cfg(test)]
+mod dealing_tests;
 #[cfg(test)]
 pub(super) mod tests;

@@ -23,7 +23,7 @@ use crate::node::Node;
 use crate::request::HandleError;
 use raftmq_state::{IndexEntry, Popped};
 
-/// The pause of an exhaustive request after an inconclusive selection.
+/// The pause of a request after an inconclusive selection.
 const RESELECT_DELAY: Duration = Duration::from_millis(1);
 
 impl PopAttempt<'_> {
@@ -57,7 +57,7 @@ impl PopAttempt<'_> {
         let bytes = pending.entries.values().map(IndexEntry::decoded_bytes).sum();
         caller.response_permit.resize(bytes);
         let PendingPop { has_more, fifo, priority_levels, .. } = pending;
-        if has_more && fifo {
+        if has_more && (fifo || self.turn.competitor_count > 0) {
             selector.wake_concurrent();
         }
         // A response that has room also takes the messages that are sent in the entry of its pop.
@@ -106,7 +106,7 @@ impl PopAttempt<'_> {
         loop {
             if !caller.response_permit.has_capacity() {
                 // Other requests exhausted the memory budget while this request was waiting.
-                selector.abandon_selection(&caller.client_key);
+                selector.forward_wakeup(&caller.client_key);
                 return Ok(None);
             }
             let selected = match self.query(count, filter_hash, filter_results, &index_cache) {
@@ -181,10 +181,12 @@ impl PopAttempt<'_> {
             now_ms,
             visible_at_ms: now_ms + receive.invisible.as_millis() as u64,
             client_id: &caller.client_key,
-            renew: receive.renew,
+            holder: &receive.holder,
+            is_fallback: target.is_fallback,
+            competitor_count: self.turn.competitor_count,
+            share: usize::MAX,
             max_attempts: group.settings().max_attempts(),
             fifo: state.keeps_order(target.ids),
-            prefetches: receive.prefetches,
             is_claimed: state.claims.has_owner(&caller.client_key),
             is_exhaustive: receive.is_exhaustive(),
             attempt_hash: receive.attempt_hash,

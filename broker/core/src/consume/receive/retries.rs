@@ -144,15 +144,8 @@ impl PopAttempt<'_> {
             topic_id: ids.topic.get(),
             queues: vec![wire::QueuePop { queue_id: QUEUE.get(), again, ..Default::default() }],
             visible_at_ms: now_ms + receive.invisible.as_millis() as u64,
-            renew_client_id: if receive.renew {
-                caller.client_key.to_string()
-            } else {
-                String::new()
-            },
-            client_id: caller.client_key.to_string(),
             filter_hash: origin,
-            prefetches: receive.prefetches,
-            ..Default::default()
+            ..receive.holder.new_pop(&caller.client_key)
         });
         let popped = self.granted(node.proposer.propose(&pop).await)?;
         drop(permit);

@@ -45,19 +45,17 @@ pub(crate) async fn recreate_topic(node: &Node, messages: Vec<NewMessage>) {
     }
 }
 
-fn receive(count: usize) -> Receive {
+pub(super) fn receive(count: usize) -> Receive {
     Receive {
-        prefetches: false,
         topic: "t".to_owned(),
         group: "g".to_owned(),
         filter: Filter::All,
         count,
         wait: Duration::ZERO,
         invisible: Duration::from_secs(30),
-        renew: false,
+        holder: Holder::Simple,
         attempt_hash: 0,
         one_per_message_group: false,
-        owner: None,
         message_bytes_max: None,
     }
 }
@@ -120,7 +118,7 @@ async fn oversized_message_does_not_block_the_rest_of_the_response() {
 async fn push_consumer_gets_the_messages_of_a_lost_response_again() {
     let (node, raft, _directory) = single_node_fixture().await;
     fill(&node, false, vec![NewMessage { message_id: "1".into(), ..Default::default() }]).await;
-    let receive = Receive { renew: true, attempt_hash: 7, ..receive(1) };
+    let receive = Receive { holder: Holder::Renewed, attempt_hash: 7, ..receive(1) };
     for _ in 0..2 {
         let received = receive.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
         assert_eq!(received.iter().map(|delivered| delivered.attempt).collect::<Vec<_>>(), [1]);
@@ -486,9 +484,11 @@ async fn subscribe_two(node: &Node) -> Arc<Dispatcher> {
         .get_or_create(node.wait_for_leadership().await, GroupTopic::new(GroupId(1), TopicId(2)))
 }
 
-/// Returns the notifiers of clients `c` and `d`.
-fn register_two(selector: &Selector) -> [Arc<Notify>; 2] {
-    ["c", "d"].map(|client_id| selector.register(client_id, &Filter::All.subscription()))
+/// Returns a receive request of this client that waits for messages.
+fn waiting(selector: &Selector, client_id: &str) -> Waiter {
+    let waiter = selector.register(client_id, &Holder::Simple, &Filter::All);
+    waiter.begin_wait(false);
+    waiter
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -496,8 +496,7 @@ async fn client_over_its_memory_budget_forwards_lite_wakeups() {
     let (node, raft, _directory) = single_node_fixture().await;
     let dispatcher = subscribe_two(&node).await;
     let selector = dispatcher.selector(true);
-    let notifiers = register_two(&selector);
-    let _waiting = notifiers.each_ref().map(Arc::downgrade);
+    let waiters = ["c", "d"].map(|client_id| waiting(&selector, client_id));
     node.dispatchers.wake_lite(&node.state, &[TopicQueue::new(TopicId(2), QueueId(9))]);
 
     let receive = Receive { topic: "lite".to_owned(), ..receive(1) };
@@ -512,9 +511,10 @@ async fn client_over_its_memory_budget_forwards_lite_wakeups() {
         target: &target,
         dispatcher: &dispatcher,
         selector: &selector,
+        turn: Turn { should_poll: true, competitor_count: 0 },
     };
     assert!(attempt.try_pop(1, &mut FilterResults::default()).await.unwrap().is_empty());
-    assert!(notifiers[1].notified().now_or_never().is_some());
+    assert!(waiters[1].woken().now_or_never().is_some());
     raft.shutdown().await;
 }
 
@@ -522,25 +522,17 @@ async fn client_over_its_memory_budget_forwards_lite_wakeups() {
 async fn cancelled_receive_forwards_lite_wakeups() {
     let (node, raft, _directory) = single_node_fixture().await;
     let dispatcher = subscribe_two(&node).await;
-    let [going, staying] = register_two(&dispatcher.selector(true));
-    let _waiting = Arc::downgrade(&staying);
+    let staying = waiting(&dispatcher.selector(true), "d");
     let wait = Duration::from_secs(5);
     let receive = Receive { topic: "lite".to_owned(), wait, ..receive(1) };
     let caller = RequestContext::for_test(&node);
     let mut receiving = Box::pin(receive.handle(&node, &caller));
-    let waits = async {
-        while Arc::weak_count(&going) == 0 {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::select! {
-        received = &mut receiving => panic!("there is no message: {received:?}"),
-        () = waits => (),
-    }
+    // The first poll needs no I/O, so the request is waiting afterwards.
+    assert!((&mut receiving).now_or_never().is_none(), "there is no message");
     node.dispatchers.wake_lite(&node.state, &[TopicQueue::new(TopicId(2), QueueId(9))]);
-    assert!(staying.notified().now_or_never().is_none(), "only one subscriber is woken");
+    assert!(staying.woken().now_or_never().is_none(), "only one subscriber is woken");
     drop(receiving);
-    assert!(staying.notified().now_or_never().is_some());
+    assert!(staying.woken().now_or_never().is_some());
     raft.shutdown().await;
 }
 

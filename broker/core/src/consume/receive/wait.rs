@@ -4,10 +4,9 @@
 
 use futures::future::OptionFuture;
 use raftmq_state::{IndexEntry, Popped};
-use tokio::sync::Notify;
 
 use super::{Delivered, PopAttempt, record_prefetched};
-use crate::dispatch::{Demand, EarlyRequest, FilterResults, IndexEntries, Registration};
+use crate::dispatch::{Demand, EarlyRequest, FilterResults, IndexEntries, Registration, Waiter};
 use crate::log::proposer::ProposeResult;
 use crate::request::HandleError;
 
@@ -22,23 +21,25 @@ pub(super) enum Wakeup {
 }
 
 impl PopAttempt<'_> {
-    /// Waits for `event` or, if `demand` is set, for an early pop. Returns the messages of that
-    /// pop, if any. `notifier` is the source of [`Wakeup::Notified`].
+    /// Waits in the request's line for `event` or an early pop. Returns the messages of that pop, if any.
     pub(super) async fn wait(
         &self,
-        demand: Option<Demand>,
-        notifier: &Notify,
+        waiter: &Waiter,
         event: impl Future<Output = Wakeup>,
     ) -> Result<(Wakeup, Vec<Delivered>), HandleError> {
-        let permit = demand.and_then(|_| self.acquire_window(true));
+        let owner = self.receive.holder.owner();
+        let has_message_groups =
+            owner.is_some_and(|owner| self.node.state.read().claims.has_message_groups(owner));
+        waiter.begin_wait(has_message_groups);
+        let permit = self.acquire_window(true);
         let count = permit.as_ref().map_or(self.receive.count, |permit| permit.count);
+        let place = waiter.place().filter(|_| count > 0);
         let mut registration =
-            demand.filter(|_| count > 0).and_then(|demand| self.register(demand, count, 0));
+            place.and_then(|place| self.register(Demand::Waiting(place), count, 0));
         let permit = permit.filter(|_| registration.is_some());
         let outcome = OptionFuture::from(registration.as_mut().map(Registration::outcome));
         let (wakeup, mut outcome) = tokio::select! {
             biased;
-            // Dropping `event` passes a notification that it has not reported to another request.
             Some(outcome) = outcome => (Wakeup::Notified, Some(outcome)),
             wakeup = event => (wakeup, None),
         };
@@ -46,13 +47,12 @@ impl PopAttempt<'_> {
             && outcome.is_none()
             && !registration.withdraw()
         {
-            if wakeup == Wakeup::Notified {
-                // The notification may concern messages that the early pop does not take.
-                self.selector.forward_wakeup(&self.caller.client_key, notifier);
-            }
+            // A wakeup may concern messages that the early pop does not take.
+            waiter.end_wait();
             outcome = Some(registration.outcome().await);
         }
         let Some(outcome) = outcome else { return Ok((wakeup, Vec::new())) };
+        waiter.end_wait();
         let mut entries = IndexEntries::default();
         let popped = self.complete_early_pop(outcome, &mut entries).await?;
         let messages = self.deliver(&popped, &entries, &FilterResults::default()).await?;
@@ -79,8 +79,7 @@ impl PopAttempt<'_> {
             taken_bytes,
             invisible_ms: receive.invisible.as_millis() as u64,
             client_id: caller.client_key.to_string(),
-            renew: receive.renew,
-            prefetches: receive.prefetches,
+            holder: receive.holder.clone(),
             attempt_hash: receive.attempt_hash,
             one_per_message_group: receive.one_per_message_group,
             delivery_capacity: node.memory.state.delivery_capacity(),

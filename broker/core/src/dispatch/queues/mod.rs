@@ -3,7 +3,8 @@
 //! A request selects messages (see `select`) and proposes a *pop*, the Raft command that delivers
 //! them and advances the group's cursor (next offset to read) in each queue. Until the pop is
 //! applied, it is *pending* and its messages are *reserved*, so that no other request selects them.
-//! This module tracks pending pops, waiting requests, and the filters of the group's subscriptions.
+//! This module tracks pending pops and the filters of the group's subscriptions, and `waiters` the
+//! waiting requests.
 //!
 //! Lock order: `reservations` first, then the state.
 //!
@@ -16,8 +17,10 @@
 //! - A FIFO group has at most one pending pop per queue. This preserves order because a message
 //!   group is stored in a single queue.
 
+mod correlations;
 mod hidden;
 mod select;
+mod waiters;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,10 +29,12 @@ use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub(super) use self::select::INFLIGHT_MAX;
 use self::select::{Reservations, SelectContext};
+use self::waiters::Waiters;
+pub(crate) use self::waiters::{Place, QueueWaiter, Turn};
 use super::filter_eval::PendingFilter;
 use super::index_cache::IndexCache;
 use super::selection::{Reservation, SelectOutcome, SelectQuery};
@@ -45,7 +50,7 @@ const WAITING_MAX: usize = 1024;
 /// The leader's local state for delivering one regular topic to one consumer group.
 pub(crate) struct QueueSelector {
     reservations: Mutex<Reservations>,
-    waiters: Mutex<Vec<Waiters>>,
+    waiters: Mutex<Waiters>,
     waiter_permits: Arc<Semaphore>,
     filters: Mutex<SubscriptionFilters>,
     /// The queue and the end offset of each part of the pending early pops. The proposer changes this list, and must
@@ -62,21 +67,6 @@ impl Default for QueueSelector {
             filters: Mutex::default(),
             hidden: Mutex::default(),
         }
-    }
-}
-
-/// The long-polling receive requests that share a subscription.
-struct Waiters {
-    subscription: wire::Subscription,
-    /// Wakes one waiting request.
-    notifier: Arc<Notify>,
-    /// The last time that a waiting request polled without being woken.
-    last_poll: Option<Instant>,
-}
-
-impl Waiters {
-    fn is_used(&self) -> bool {
-        Arc::strong_count(&self.notifier) > 1
     }
 }
 
@@ -100,8 +90,12 @@ impl SubscriptionFilters {
         for subscription in subscriptions {
             if !self.entries.iter().any(|entry| entry.subscription == subscription) {
                 let filter = Filter::from_subscription(&subscription);
-                let last_used = Instant::now();
-                self.entries.push(SubscriptionFilter { subscription, filter, last_used });
+                self.entries.push(SubscriptionFilter {
+                    subscription,
+                    filter,
+                    last_used: Instant::now(),
+                    last_client_id: String::new(),
+                });
             }
         }
     }
@@ -115,6 +109,8 @@ struct SubscriptionFilter {
     /// The last time that a consumer received with this subscription or had messages in flight with
     /// it.
     last_used: Instant,
+    /// The client that last received with this subscription.
+    last_client_id: String,
 }
 
 impl QueueSelector {
@@ -134,7 +130,14 @@ impl QueueSelector {
         reservations.sync_cursors(&cursors);
         let view =
             SelectContext { state, cursors: &cursors, request, other_filters: &other_filters };
-        let selection = reservations.select(&view);
+        let mut selection = reservations.select(&view);
+        if let Some(share) = selection.share(request, reservations.new_count(&cursors))
+            && !selection.has_misses()
+        {
+            let request = &SelectQuery { share, ..*request };
+            selection = reservations.select(&SelectContext { request, ..view });
+            selection.has_more = true;
+        }
         if selection.has_misses() {
             return SelectOutcome::NeedsIndexEntries(slot, selection.misses);
         }
@@ -146,13 +149,14 @@ impl QueueSelector {
         }
         reservations.advance(&selection, request);
         if selection.queues.is_empty() {
-            if request.is_exhaustive
-                && (selection.scan_incomplete || has_hidden || reservations.has_pending_pops())
-            {
+            let may_miss = has_hidden || reservations.has_pending_pops();
+            // No other request can continue the scan of a claim.
+            let must_continue = request.is_claimed || request.is_exhaustive;
+            if must_continue && selection.scan_incomplete || request.is_exhaustive && may_miss {
                 return SelectOutcome::Inconclusive;
             }
             if selection.scan_incomplete {
-                self.notifier(&request.filter.subscription()).notify_one();
+                self.waiters.lock().wake_line(request.filter_hash);
             }
             return SelectOutcome::Empty;
         }
@@ -188,37 +192,9 @@ impl QueueSelector {
         }
     }
 
-    /// Returns the notifier that wakes a receive request with this subscription.
-    pub(super) fn notifier(&self, subscription: &wire::Subscription) -> Arc<Notify> {
-        let mut waiters = self.waiters.lock();
-        if let Some(entry) = waiters.iter().find(|entry| entry.subscription == *subscription) {
-            return entry.notifier.clone();
-        }
-        let subscription = subscription.clone();
-        let notifier = Arc::<Notify>::default();
-        waiters.push(Waiters { subscription, notifier: notifier.clone(), last_poll: None });
-        notifier
-    }
-
-    /// Returns whether a receive request that was not woken should poll for messages. A poll visits
-    /// every queue, so one poll per `interval` serves all requests that wait on `notifier`.
-    pub(super) fn should_poll(&self, notifier: &Arc<Notify>, interval: Duration) -> bool {
-        let mut waiters = self.waiters.lock();
-        let matching = waiters.iter_mut().find(|entry| Arc::ptr_eq(&entry.notifier, notifier));
-        let Some(matching) = matching else { return true };
-        let is_due = matching.last_poll.is_none_or(|at| at.elapsed() >= interval);
-        if is_due {
-            matching.last_poll = Some(Instant::now());
-        }
-        is_due
-    }
-
-    /// Wakes one waiting receive request per subscription, because a message may match only some of
-    /// the filters.
+    /// Wakes the next waiting receive request of each filter.
     pub(super) fn wake(&self) {
-        let mut waiters = self.waiters.lock();
-        waiters.retain(Waiters::is_used);
-        waiters.iter().for_each(|entry| entry.notifier.notify_one());
+        self.waiters.lock().wake();
     }
 
     /// Acquires the permit that a receive request holds while it long-polls.
@@ -273,20 +249,22 @@ impl QueueSelector {
     }
 
     /// Marks the subscription as in use, which postpones its expiry.
-    pub(super) fn touch_subscription(&self, subscription: &wire::Subscription) {
+    pub(crate) fn touch_subscription(&self, subscription: &wire::Subscription, client_id: &str) {
         let entries = &mut self.filters.lock().entries;
         if let Some(entry) = entries.iter_mut().find(|entry| entry.subscription == *subscription) {
             entry.last_used = Instant::now();
+            client_id.clone_into(&mut entry.last_client_id);
         }
     }
 
     /// Returns the group's subscriptions that no receive request has used for `duration`. A
-    /// subscription with messages in flight counts as in use, because its consumer will receive
-    /// again. So does every subscription while delivery is restricted, because no consumer can use
+    /// subscription with messages in flight counts as in use if `may_return` is true for its last
+    /// client. So does every subscription while delivery is restricted, because no consumer can use
     /// it then.
     pub(crate) fn idle_subscriptions(
         &self,
         duration: Duration,
+        may_return: &dyn Fn(&str) -> bool,
         state: &SharedState,
         ids: GroupTopic,
     ) -> Vec<wire::Subscription> {
@@ -302,37 +280,48 @@ impl QueueSelector {
             let entries = &self.filters.lock().entries;
             let idle = entries.iter().filter(|entry| entry.last_used.elapsed() > duration);
             let with_hash = |entry: &SubscriptionFilter| {
-                (entry.subscription.clone(), entry.filter.as_ref().map(Filter::hash))
+                let hash = entry.filter.as_ref().map(Filter::hash);
+                (entry.subscription.clone(), hash, entry.last_client_id.clone())
             };
             idle.map(with_hash).collect()
         };
         // Check against the state, because the cache may still hold subscriptions that were removed
         // since the last receive request.
-        let idle = state.flat_map_in_steps(&idle, |state, (subscription, hash)| {
+        let idle = state.flat_map_in_steps(&idle, |state, (subscription, hash, client_id)| {
             let consumer = state.consumer_states.get(&ids)?;
             let has_inflight =
                 hash.is_some_and(|hash| consumer.has_inflight_for_filter(hash, state.time_ms));
             let is_subscribed = consumer.subscriptions.contains(subscription);
-            is_subscribed.then(|| (subscription.clone(), has_inflight))
+            is_subscribed.then(|| (subscription.clone(), has_inflight, client_id.clone()))
         });
-        let (used, unused): (Vec<_>, Vec<_>) =
-            idle.into_iter().partition(|(_, has_inflight)| *has_inflight);
-        used.iter().for_each(|(subscription, _)| self.touch_subscription(subscription));
-        unused.into_iter().map(|(subscription, _)| subscription).collect()
+        let mut unused = Vec::new();
+        for (subscription, has_inflight, client_id) in idle {
+            if has_inflight && may_return(&client_id) {
+                self.touch_subscription(&subscription, &client_id);
+            } else {
+                unused.push(subscription);
+            }
+        }
+        unused
     }
 
-    /// Drops the read-ahead entries, unused notifiers and the cached filters of removed
-    /// subscriptions. Selection also drops such filters, but an idle group runs no selection.
+    /// Drops the read-ahead entries, the positions and turns of ended claims, and the cached filters of
+    /// removed subscriptions. Selection also drops such filters, but an idle group runs no selection.
     pub(super) fn prune(&self, state: &SharedState, ids: GroupTopic) {
         self.reservations.lock().read_ahead.clear();
-        self.waiters.lock().retain(Waiters::is_used);
+        let owners: Vec<_> = self.waiters.lock().turns.keys().cloned().collect();
+        let ended = state.flat_map_in_steps(&owners, |state, owner| {
+            (!state.claims.has_owner(owner)).then(|| owner.clone())
+        });
+        for owner in ended {
+            self.waiters.lock().turns.remove(&owner);
+        }
         let mut reservations = self.reservations.lock();
         let mut filters = self.filters.lock();
         let state = state.read();
         let Some(consumer) = state.consumer_states.get(&ids) else { return };
-        if reservations.ready_as_of != consumer.subscriptions_revision {
-            reservations.ready_from.clear();
-        }
+        reservations.claim_positions.retain(|owner, _| state.claims.has_owner(owner));
+        reservations.correlations.prune(consumer.ready.count());
         if filters.changed_at != Some(consumer.subscriptions_revision) {
             filters.entries.retain(|known| consumer.subscriptions.contains(&known.subscription));
         }
@@ -347,7 +336,7 @@ pub(crate) mod tests {
     use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId};
 
     use super::*;
-    use crate::dispatch::{FilterResults, PendingPop, Selector};
+    use crate::dispatch::{FilterResults, Holder, PendingPop, Selector};
     use crate::node::Node;
     use crate::node::test_util::single_node_fixture;
     use raftmq_raft_store::clock;
@@ -407,6 +396,21 @@ pub(crate) mod tests {
         Arc::default()
     }
 
+    /// Returns a request with this filter that is waiting for messages.
+    fn waiting(selector: &Arc<QueueSelector>, filter: &Filter) -> QueueWaiter {
+        let waiter = QueueWaiter::register(selector.clone(), "c", &Holder::Simple, filter.hash());
+        waiter.begin_wait(false);
+        waiter
+    }
+
+    /// Returns whether the request was woken, and lets it wait again.
+    fn take_wakeup(waiter: &mut QueueWaiter) -> bool {
+        let is_woken = waiter.notifier.notified().now_or_never().is_some();
+        waiter.begin_poll(false);
+        waiter.begin_wait(false);
+        is_woken
+    }
+
     async fn complete(selector: &Arc<QueueSelector>, pending: PendingPop) {
         Selector::Queues(selector.clone()).wait_for_outcome(pending).await.1.unwrap();
     }
@@ -442,7 +446,6 @@ pub(crate) mod tests {
         let slot = node.proposer.slot().await.unwrap();
         let now_ms = clock::system_ms();
         let request = SelectQuery {
-            prefetches: false,
             ids: GroupTopic::new(GroupId(1), TopicId(1)),
             filter,
             filter_hash: filter.hash(),
@@ -450,7 +453,10 @@ pub(crate) mod tests {
             now_ms,
             visible_at_ms: now_ms + 30_000,
             client_id: "c",
-            renew: false,
+            holder: &Holder::Simple,
+            is_fallback: false,
+            competitor_count: 0,
+            share: usize::MAX,
             max_attempts: 16,
             fifo,
             attempt_hash: 0,
@@ -548,8 +554,8 @@ pub(crate) mod tests {
         node.proposer.propose(&subscribe(&Filter::All)).await.unwrap();
         let selector = new_selector();
         let mut polls = 0;
-        let notifier = selector.notifier(&changed.subscription());
-        while polls == 0 || notifier.notified().now_or_never().is_some() {
+        let mut waiter = waiting(&selector, &changed);
+        while polls == 0 || take_wakeup(&mut waiter) {
             let outcome = select_and_pop_with(
                 &node,
                 &selector,
@@ -564,7 +570,7 @@ pub(crate) mod tests {
                 // The pop only advances the cursors past new messages that the filter does not
                 // match.
                 complete(&selector, pending).await;
-                notifier.notify_one();
+                selector.wake();
             }
             polls += 1;
             assert!(polls < 9, "the receive never starts to wait");
@@ -660,6 +666,7 @@ pub(crate) mod tests {
         let idle = || {
             selector.idle_subscriptions(
                 Duration::ZERO,
+                &|_| true,
                 &node.state,
                 GroupTopic::new(GroupId(1), TopicId(1)),
             )
@@ -767,21 +774,10 @@ pub(crate) mod tests {
         };
         // Make the outcome differ from the selection, as after a concurrent offset reset.
         pending.entries.clear();
-        let notifier = selector.notifier(&Filter::All.subscription());
+        let mut waiter = waiting(&selector, &Filter::All);
         complete(&selector, pending).await;
-        assert!(notifier.notified().now_or_never().is_some());
+        assert!(take_wakeup(&mut waiter));
         raft.shutdown().await;
-    }
-
-    #[test]
-    fn one_waiting_receive_polls_for_all_with_the_same_filter() {
-        const INTERVAL: Duration = Duration::from_secs(60);
-        let selector = new_selector();
-        let other = Filter::parse(wire::FilterType::Tag, "a").unwrap();
-        let [one, same, other] = [Filter::All, Filter::All, other]
-            .map(|filter| selector.notifier(&filter.subscription()));
-        let polls = [one, same, other].map(|notifier| selector.should_poll(&notifier, INTERVAL));
-        assert_eq!(polls, [true, false, true]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -817,11 +813,11 @@ pub(crate) mod tests {
         }
         let selector = new_selector();
         let index_cache = IndexCache::default();
-        let notifier = selector.notifier(&Filter::All.subscription());
+        let mut waiter = waiting(&selector, &Filter::All);
         let pending = loop {
             match select_and_pop(&node, &selector, &index_cache, 1, true).await {
                 SelectOutcome::Submitted(pending) => break pending,
-                _ => notifier.notified().now_or_never().expect("the receive would wait"),
+                _ => assert!(take_wakeup(&mut waiter), "the receive would wait"),
             }
         };
         assert_eq!(

@@ -23,11 +23,15 @@ use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::correlations::CorrelationIndex;
 use crate::dispatch::filter_eval::FilterMatch;
 use crate::dispatch::index_cache::{CacheMiss, NewEntries, SCANNED_MAX, new_candidates};
 use crate::dispatch::selection::{Reservation, SelectQuery, Selection};
 use raftmq_filter::Filter;
-use raftmq_state::{Candidate, CursorSnapshot, DeliveryStatus, IndexEntry, PopReader, QueueCursor};
+use raftmq_state::command::key_hash;
+use raftmq_state::{
+    Assignee, Candidate, CursorSnapshot, DeliveryStatus, IndexEntry, PopReader, QueueCursor,
+};
 
 /// The maximum number of in-flight messages per queue, consumer group and filter. Expired
 /// deliveries do not count.
@@ -39,8 +43,6 @@ pub(crate) const INFLIGHT_MAX: usize = 20_000;
 const UNCONSUMED_MAX: usize = 500_000;
 /// The maximum number of expired deliveries that one selection scans.
 const EXPIRED_SCANNED_MAX: usize = 512;
-/// The number of filters whose position among the deferred messages is cached. A queue can have any number.
-const READY_POSITIONS_MAX: usize = 256;
 /// The minimum pause between two passes over all expired deliveries. Within a pass, a waiting
 /// request selects again immediately; during the pause, it does not. This avoids a busy loop when
 /// most deliveries belong to other filters or wait for an earlier message of their message group.
@@ -72,6 +74,13 @@ pub(super) struct QueueReservation {
     stale: bool,
 }
 
+/// The sequence numbers at which the scans of one member resume. No earlier message is for that member.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ScanPosition {
+    ready: u64,
+    returned: u64,
+}
+
 /// The reservations of the pending pops of one consumer group in one topic, and the positions at
 /// which scans resume.
 #[derive(Default)]
@@ -88,11 +97,14 @@ pub(super) struct Reservations {
     pub(super) attempts: Vec<u64>,
     /// The queue to scan first. It rotates for fairness.
     pub(super) first_queue: usize,
-    /// For each filter, the sequence number in the list of ready deferred messages at which its
-    /// scan resumes. The filter matches no earlier entry.
-    pub(super) ready_from: Vec<(Filter, u64)>,
-    /// The log index of the subscription change for which `ready_from` is valid.
-    pub(super) ready_as_of: u64,
+    /// The position of each claim, by owner.
+    pub(super) claim_positions: BTreeMap<String, ScanPosition>,
+    /// The position that the other members with the same filter share, by filter hash.
+    filter_positions: BTreeMap<u64, ScanPosition>,
+    /// The revision of the group's filters and the hash of its fallback filter, for which
+    /// `filter_positions` is valid.
+    filters_as_of: (u64, u64),
+    pub(super) correlations: CorrelationIndex,
     /// The number of selections since the last pass over the expired deliveries ended.
     pass_selections: u64,
     /// Whether expired deliveries come first in the next selection despite a backlog of retries.
@@ -116,13 +128,42 @@ impl SelectContext<'_> {
 
     /// Returns the result for a message that matches no known filter.
     fn unmatched(&self) -> FilterMatch {
-        if self.cursors.keeps_unmatched { FilterMatch::OtherMember } else { FilterMatch::Unmatched }
+        if self.request.is_fallback {
+            FilterMatch::Requester
+        } else if self.cursors.keeps_unmatched {
+            FilterMatch::OtherMember
+        } else {
+            FilterMatch::Unmatched
+        }
+    }
+
+    /// Returns the hash of the only correlation ID that the request's filter matches, if the other
+    /// messages stay in the queue and thus need no evaluation.
+    fn correlation_hash(&self) -> Option<u64> {
+        let id = self.request.filter.correlation_id()?;
+        (self.request.is_claimed && self.cursors.keeps_unmatched).then(|| key_hash(id))
     }
 
     /// Returns whether the requester holds a message, and may therefore continue its message group.
     fn continues(&self, queue_id: QueueId, offset: QueueOffset) -> bool {
         let is_held = |cursor: &QueueCursor| cursor.is_held_by(offset, self.request.client_id);
         self.request.is_claimed && self.state.with_cursor(queue_id, is_held) == Some(true)
+    }
+
+    /// Returns who gets a message, which also depends on the assignment of its message group. See
+    /// [`Self::match_filters`] for `None`.
+    fn recipient(
+        &self,
+        selection: &mut Selection,
+        candidate: &Candidate,
+        entry: &IndexEntry,
+    ) -> Option<FilterMatch> {
+        match self.match_filters(selection, candidate.position(), entry)? {
+            FilterMatch::Requester if candidate.assignee == Assignee::Other => {
+                Some(FilterMatch::OtherMember)
+            }
+            filter_match => Some(filter_match),
+        }
     }
 
     /// Returns whose filter matches the message. Returns `None` if a SQL92 filter must be evaluated
@@ -162,21 +203,21 @@ impl SelectContext<'_> {
         cached.map(|found| if *found == FilterMatch::Unmatched { self.unmatched() } else { *found })
     }
 
-    /// Like [`Self::match_filters`], for an expired or deferred message. A requester with a tag
+    /// Like [`Self::recipient`], for an expired or deferred message. A requester with a tag
     /// filter leaves such a message to the members with SQL92 filters without evaluating them,
     /// because no cursor waits for the result. Those members drop the message if no filter matches.
     fn match_passed(
         &self,
         selection: &mut Selection,
-        position: (QueueId, QueueOffset),
+        candidate: &Candidate,
         entry: &IndexEntry,
     ) -> Option<FilterMatch> {
         let own_filter = self.request.filter;
-        let is_ruled_out = !own_filter.needs_properties() && !own_filter.may_match(entry.tag_hash);
+        let is_ruled_out = !self.request.is_fallback && !own_filter.may_match(entry.tag_hash);
         if is_ruled_out && self.other_filters.iter().any(Filter::needs_properties) {
             return Some(FilterMatch::OtherMember);
         }
-        self.match_filters(selection, position, entry)
+        self.recipient(selection, candidate, entry)
     }
 
     /// Returns whether all earlier messages of the candidate's message group are consumed or
@@ -249,11 +290,23 @@ impl Reservations {
             // An early pop, which has no reservation, may have moved the cursor further.
             reservation.next = reservation.next.max(queue.next_offset);
         }
-        if self.ready_as_of != cursors.subscriptions_revision {
+        let filters_as_of = (cursors.subscriptions_revision, cursors.fallback_hash);
+        if std::mem::replace(&mut self.filters_as_of, filters_as_of) != filters_as_of {
             // A message that was skipped for another filter may now match no filter.
-            self.ready_as_of = cursors.subscriptions_revision;
-            self.ready_from.clear();
+            self.filter_positions.clear();
         }
+        if is_reset {
+            self.claim_positions.clear();
+            self.correlations = CorrelationIndex::default();
+        }
+    }
+
+    /// Returns the number of messages after the reserved offsets.
+    pub(super) fn new_count(&self, cursors: &CursorSnapshot) -> usize {
+        let queues = cursors.queues.iter().zip(&self.queues);
+        let counts =
+            queues.map(|(queue, reserved)| queue.max.get().saturating_sub(reserved.next.get()));
+        counts.sum::<u64>() as usize
     }
 
     /// Returns whether selection must skip the queue. A FIFO group skips a queue with a pending
@@ -313,22 +366,29 @@ impl Reservations {
         }
     }
 
-    /// Like [`Self::select_expired`], but always starts at the oldest message.
+    /// Like [`Self::select_expired`], but always starts at the oldest message, and omits the returned
+    /// messages that the requester has already examined.
     fn select_returned(&self, view: &SelectContext<'_>, selection: &mut Selection) {
-        let mut from = Default::default();
+        let start = self.position(view.request).returned;
+        let end = view.cursors.returned_end;
+        // Returned messages have the visible time 0.
+        let mut from = (u64::from(start == end), QueueId(0), QueueOffset(0));
+        let mut only_others = true;
         loop {
             let mut due = view.state.due(from, EXPIRED_SCANNED_MAX);
             due.retain(|key| *key >= from);
-            let Some(&(time_ms, queue_id, offset)) = due.last() else { return };
-            for candidate in view.state.candidates(due.iter().map(|key| (key.1, key.2))) {
+            let Some(&(time_ms, queue_id, offset)) = due.last() else { break };
+            let positions = due.iter().map(|key| (key.1, key.2));
+            for candidate in view.state.candidates(view.state.omit_returned(positions, start)) {
                 if selection.should_stop(view.request) {
                     selection.has_more = true;
                     return;
                 }
-                self.select_expired_candidate(view, &candidate, selection);
+                only_others &= self.select_expired_candidate(view, &candidate, selection);
             }
             from = (time_ms, queue_id, offset + 1);
         }
+        selection.returned_from = only_others.then_some(end);
     }
 
     /// Selects the deferred messages that wait only for the requester's own deliveries.
@@ -373,20 +433,16 @@ impl Reservations {
             }
             self.expired_from = next;
         }
-        if let Some(next) = selection.ready_from {
-            self.set_ready_from(request.filter, next);
-        }
-    }
-
-    /// Stores the scan position of a filter, and makes it the most recently used one.
-    fn set_ready_from(&mut self, filter: &Filter, next: u64) {
-        if let Some(index) = self.ready_from.iter().position(|(known, _)| known == filter) {
-            self.ready_from[index].1 = next;
-            self.ready_from[..=index].rotate_right(1);
+        self.correlations.extend(&selection.correlations);
+        let position = if !request.is_claimed {
+            self.filter_positions.entry(request.filter_hash).or_default()
+        } else if let Some(position) = self.claim_positions.get_mut(request.client_id) {
+            position
         } else {
-            self.ready_from.truncate(READY_POSITIONS_MAX - 1);
-            self.ready_from.insert(0, (filter.clone(), next));
-        }
+            self.claim_positions.entry(request.client_id.to_owned()).or_default()
+        };
+        position.ready = selection.ready_from.unwrap_or(position.ready);
+        position.returned = selection.returned_from.unwrap_or(position.returned);
     }
 
     /// Records the reservation of a submitted pop.
@@ -432,10 +488,13 @@ impl Reservations {
         }
     }
 
-    /// Returns the sequence number at which this filter's scan of ready deferred messages resumes.
-    fn ready_from(&self, filter: &Filter) -> u64 {
-        let found = self.ready_from.iter().find(|(known, _)| known == filter);
-        found.map_or(0, |(_, sequence)| *sequence)
+    fn position(&self, request: &SelectQuery<'_>) -> ScanPosition {
+        let position = if request.is_claimed {
+            self.claim_positions.get(request.client_id)
+        } else {
+            self.filter_positions.get(&request.filter_hash)
+        };
+        position.copied().unwrap_or_default()
     }
 
     /// Returns the queue ids in scan order.
@@ -483,37 +542,50 @@ impl Reservations {
         }
     }
 
-    /// Selects one expired delivery if it is eligible.
+    /// Selects one expired delivery if it is eligible. Returns whether it is for another member.
     fn select_expired_candidate(
         &self,
         view: &SelectContext<'_>,
         candidate: &Candidate,
         selection: &mut Selection,
-    ) {
-        let Candidate { queue_id, offset, message_group_hash, .. } = *candidate;
+    ) -> bool {
+        let Candidate { queue_id, offset, .. } = *candidate;
         if !self.can_redeliver(view.request, candidate)
             || !view.is_next_in_order(selection, candidate)
             || selection.entries.contains_key(&(queue_id, offset))
         {
-            return;
+            return false;
         }
         let Some(entry) = view.request.index_cache.entry(&mut selection.misses, candidate) else {
-            return;
+            return false;
         };
         let Some(entry) = entry else {
             // A newer message with the same key replaced this one in a compacted topic.
             selection.queue(queue_id).dropped.push(offset.get());
-            return;
+            return false;
         };
-        match view.match_passed(selection, (queue_id, offset), &entry) {
-            Some(FilterMatch::Requester) => {
-                selection.add_redelivery((queue_id, offset), entry);
-                self.select_successors(view, (queue_id, offset), message_group_hash, selection);
-            }
+        let filter_match = view.match_passed(selection, candidate, &entry);
+        match filter_match {
+            Some(FilterMatch::Requester) => self.take_passed(view, candidate, entry, selection),
             // The message was delivered with a filter that no longer exists.
             Some(FilterMatch::Unmatched) => selection.queue(queue_id).dropped.push(offset.get()),
             Some(FilterMatch::OtherMember) | None => (),
         }
+        filter_match == Some(FilterMatch::OtherMember)
+    }
+
+    /// Selects an expired or deferred message, and the messages that follow it in its message group.
+    fn take_passed(
+        &self,
+        view: &SelectContext<'_>,
+        candidate: &Candidate,
+        entry: IndexEntry,
+        selection: &mut Selection,
+    ) {
+        let Candidate { message_group_hash, assignee, .. } = *candidate;
+        selection.add_redelivery(candidate.position(), entry);
+        self.select_successors(view, candidate.position(), message_group_hash, selection);
+        selection.count_unit(view.request, message_group_hash, assignee);
     }
 
     /// Returns whether a previously delivered message may be redelivered now.
@@ -571,7 +643,7 @@ impl Reservations {
                 continue;
             }
             let Some(entry) = entry.flatten() else { break };
-            let filter_match = view.match_passed(selection, candidate.position(), &entry);
+            let filter_match = view.match_passed(selection, &candidate, &entry);
             if filter_match != Some(FilterMatch::Requester) {
                 break;
             }
@@ -579,32 +651,48 @@ impl Reservations {
         }
     }
 
-    /// Selects deferred messages in the order in which they became ready. Later scans with this
-    /// filter start after any leading messages that match only other filters, because there may be
-    /// many.
+    /// Selects deferred messages in the order in which they became ready. The requester's later scans
+    /// start after any leading messages that are for other members, because there may be many.
     fn select_ready(&self, view: &SelectContext<'_>, selection: &mut Selection) {
-        let from = self.ready_from(view.request.filter);
-        let mut next = from;
+        let from = self.position(view.request).ready;
+        let correlation_hash = view.correlation_hash();
+        let ready = match correlation_hash {
+            None => view.state.ready(from, SCANNED_MAX + 1),
+            Some(hash) => {
+                let indexed = self.correlations.sequences(hash, from);
+                let mut ready = view.state.ready_among(indexed, SCANNED_MAX + 1);
+                ready.extend(view.state.ready(self.correlations.end, SCANNED_MAX + 1));
+                ready
+            }
+        };
+        let mut next = ready.first().map_or(from, |(sequence, _)| *sequence);
         let mut only_others = true;
-        let ready = view.state.ready(from, SCANNED_MAX + 1);
+        let mut is_indexing = correlation_hash.is_some();
         let candidates = view.state.candidates(ready.iter().map(|(_, position)| *position));
         for (index, candidate) in candidates.enumerate() {
             let (sequence, _) = ready[index];
             if selection.should_stop(view.request) || index >= SCANNED_MAX {
                 selection.has_more = true;
-                selection.scan_incomplete |= next > from;
+                selection.scan_incomplete |= next > from || !selection.correlations.is_empty();
                 break;
             }
             only_others &= self.select_ready_candidate(view, &candidate, selection);
             if only_others {
                 next = sequence + 1;
             }
+            if is_indexing && sequence >= self.correlations.end {
+                let hash = view.request.filter_results.correlations.get(&candidate.position());
+                is_indexing = hash.is_some() || candidate.status == DeliveryStatus::None;
+                if is_indexing {
+                    selection.correlations.push((sequence, hash.copied().flatten()));
+                }
+            }
         }
         selection.ready_from = Some(next);
     }
 
-    /// Selects one ready deferred message if it is eligible. Returns whether later scans with the
-    /// request's filter may skip the message.
+    /// Selects one ready deferred message if it is eligible. Returns whether the requester's later
+    /// scans may skip the message.
     fn select_ready_candidate(
         &self,
         view: &SelectContext<'_>,
@@ -617,7 +705,7 @@ impl Reservations {
             return true;
         }
         let reserved = self.is_reserved(view.request, candidate);
-        if reserved && !view.keeps_others() {
+        if reserved && !view.keeps_others() && candidate.assignee != Assignee::Other {
             // With a single filter, the request that reserved the message will take it.
             return false;
         }
@@ -631,14 +719,12 @@ impl Reservations {
             }
             return false;
         };
-        let filter_match = view.match_passed(selection, (queue_id, offset), &entry);
+        let filter_match = view.match_passed(selection, candidate, &entry);
         match filter_match {
             Some(FilterMatch::Requester)
                 if !reserved && !selection.entries.contains_key(&(queue_id, offset)) =>
             {
-                let message_group_hash = candidate.message_group_hash;
-                selection.add_redelivery((queue_id, offset), entry);
-                self.select_successors(view, (queue_id, offset), message_group_hash, selection);
+                self.take_passed(view, candidate, entry, selection);
             }
             // The message was deferred for a filter that no longer exists.
             Some(FilterMatch::Unmatched) if !reserved => {
@@ -757,7 +843,7 @@ impl QueueScan {
                 stopped_at = Some(offset);
                 break;
             }
-            match view.match_filters(selection, (queue_id, offset), &entry) {
+            match view.recipient(selection, &candidate, &entry) {
                 None => stopped_at = Some(offset),
                 Some(FilterMatch::Unmatched) => (),
                 Some(matched) => self.take_or_defer(view, &candidate, entry, matched, selection),
@@ -791,6 +877,7 @@ impl QueueScan {
                 self.pop.taken_message_groups.push(message_group_hash);
             }
             selection.add((queue_id, offset), entry);
+            selection.count_unit(request, message_group_hash, candidate.assignee);
             if request.one_per_message_group && message_group_hash != 0 {
                 selection.blocked.insert((queue_id, message_group_hash));
             }

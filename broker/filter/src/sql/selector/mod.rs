@@ -21,6 +21,7 @@ use self::number::{Number, Operator};
 use super::WHITESPACE;
 use super::ast::Comparison;
 use super::lexer::ParseError;
+use crate::jms;
 
 /// The start of a selector that excludes an origin. No selector of the standard starts this way.
 const ORIGIN_PREFIX: &str = "NOLOCAL:";
@@ -55,6 +56,17 @@ impl Selector {
             }
         };
         Ok(Self { excluded_origin: origin.map(|(hash, _)| hash), condition })
+    }
+
+    /// Returns the text with which the whole condition compares `JMSCorrelationID` for equality.
+    pub(super) fn correlation_id(&self) -> Option<&str> {
+        let Node::Compare(Comparison::Equal, operands) = &self.condition else { return None };
+        let ([Node::Identifier(name), Node::Text(id)] | [Node::Text(id), Node::Identifier(name)]) =
+            &**operands
+        else {
+            return None;
+        };
+        (name.strip_prefix(jms::ESCAPE_PREFIX) == Some(jms::CORRELATION_ID)).then_some(&**id)
     }
 
     pub(super) fn matches(&self, message: &Message) -> bool {
