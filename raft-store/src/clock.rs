@@ -5,7 +5,8 @@
 //! disagrees with the wall time, the leader *steps* the offset and leaves the log time alone.
 //!
 //! Only the system clocks can measure the time for which the whole group was down. That downtime is
-//! added to the log time if it is short or if several clocks confirm it. Otherwise it is a step.
+//! added to the log time. If it is long and only one clock has measured it, it is *unconfirmed*, and
+//! the state machine must not delete data because of it.
 
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
@@ -15,7 +16,7 @@ use raftmq_env::time;
 
 use crate::types::NodeId;
 
-/// The longest downtime that is accepted on the evidence of one clock. It is half of the broker's
+/// The longest downtime that one clock can confirm. It is half of the broker's
 /// deduplication window.
 pub const UNCONFIRMED_DOWNTIME_MAX_MS: u64 = 300_000;
 /// The difference up to which two clocks agree. The log time slews to absorb it.
@@ -48,12 +49,14 @@ pub struct Time {
     pub log_ms: u64,
     /// The wall time minus the log time, which is the sum of all steps.
     pub offset_ms: i64,
+    /// The sum of the unconfirmed downtimes, which the log time includes.
+    pub downtime_ms: u64,
 }
 
 impl Time {
     /// Returns the reading of a clock that has never been stepped.
     pub fn unstepped(log_ms: u64) -> Self {
-        Self { log_ms, offset_ms: 0 }
+        Self { log_ms, offset_ms: 0, downtime_ms: 0 }
     }
 
     /// Returns the wall time, as Unix time in milliseconds.
@@ -61,15 +64,19 @@ impl Time {
         self.log_ms.saturating_add_signed(self.offset_ms)
     }
 
-    /// Returns the part of a downtime that counts as log time, if the group stopped at this time and
-    /// `quorum` clocks have since reached the Unix time `wall_ms`.
-    pub(crate) fn downtime_ms(self, wall_ms: u64, quorum: usize) -> u64 {
-        match wall_ms.saturating_sub(self.wall_ms()) {
-            gap_ms @ ..=UNCONFIRMED_DOWNTIME_MAX_MS => gap_ms,
-            // The gap may only undo earlier steps backward.
-            gap_ms if quorum > 1 => gap_ms.saturating_add_signed(self.offset_ms.min(0)),
-            _ => 0,
+    /// Returns the time after a downtime, if the group stopped at this time and `quorum` clocks have
+    /// since reached the Unix time `wall_ms`.
+    pub(crate) fn after_downtime(self, wall_ms: u64, quorum: usize) -> Self {
+        let gap_ms = wall_ms.saturating_sub(self.wall_ms());
+        if gap_ms <= UNCONFIRMED_DOWNTIME_MAX_MS {
+            return Self { log_ms: self.log_ms + gap_ms, ..self };
         }
+        // The gap may only undo earlier steps backward. A step that has itself undone an unconfirmed
+        // downtime was the correction of a clock that was ahead.
+        let behind_ms = self.offset_ms.saturating_add_unsigned(self.downtime_ms).min(0);
+        let elapsed_ms = gap_ms.saturating_add_signed(behind_ms);
+        let downtime_ms = self.downtime_ms + if quorum > 1 { 0 } else { elapsed_ms };
+        Self { log_ms: self.log_ms + elapsed_ms, downtime_ms, ..self }
     }
 }
 
@@ -89,6 +96,7 @@ struct State {
     /// The log time minus the monotonic clock.
     base_us: i64,
     offset_ms: i64,
+    downtime_ms: u64,
     /// The last log time that was read, below which a slew must not move the clock.
     floor_ms: u64,
     /// Whether this process has led or followed. Until then, the log time is only a lower bound.
@@ -157,12 +165,13 @@ fn quorum(others: &[NodeId]) -> usize {
 impl State {
     fn read(&mut self, now_us: i64) -> Time {
         self.floor_ms = self.floor_ms.max(((now_us + self.base_us).max(0) / 1000) as u64);
-        Time { log_ms: self.floor_ms, offset_ms: self.offset_ms }
+        Time { log_ms: self.floor_ms, offset_ms: self.offset_ms, downtime_ms: self.downtime_ms }
     }
 
     fn set(&mut self, time: Time, now_us: i64) {
         self.base_us = (time.log_ms as i64).saturating_mul(1000).saturating_sub(now_us);
         self.offset_ms = time.offset_ms;
+        self.downtime_ms = time.downtime_ms;
         self.floor_ms = time.log_ms;
     }
 
@@ -207,8 +216,13 @@ impl State {
         if !std::mem::replace(&mut self.is_synchronized, true) {
             let wall_ms = applied.wall_ms().saturating_add_signed(correction_us / 1000);
             let is_new_group = applied.log_ms == 0;
-            let elapsed_ms =
-                if is_new_group { wall_ms } else { applied.downtime_ms(wall_ms, quorum(others)) };
+            let resumed = if is_new_group {
+                Time::unstepped(wall_ms)
+            } else {
+                applied.after_downtime(wall_ms, quorum(others))
+            };
+            let elapsed_ms = resumed.log_ms - applied.log_ms;
+            self.downtime_ms = resumed.downtime_ms;
             self.base_us += elapsed_ms as i64 * 1000;
             correction_us -= elapsed_ms as i64 * 1000;
         }
@@ -255,7 +269,8 @@ mod tests {
         fn restart(voters: u64, offset_s: i64, clocks_s: &[i64]) -> Self {
             let mut group =
                 Self { state: State::default(), others: (1..voters).collect(), now_us: 0 };
-            let applied = Time { log_ms: ORIGIN_S as u64 * 1000, offset_ms: offset_s * 1000 };
+            let applied =
+                Time { log_ms: ORIGIN_S as u64 * 1000, offset_ms: offset_s * 1000, downtime_ms: 0 };
             let system_us = group.sample(clocks_s);
             assert!(group.state.start_term(applied, &group.others, system_us, 0));
             group
@@ -298,15 +313,31 @@ mod tests {
     }
 
     #[test]
-    fn downtime_counts_if_it_is_short_or_confirmed() {
-        assert_eq!(Group::restart(1, 0, &[200]).jumps(), [200, 200]);
-        assert_eq!(Group::restart(1, 0, &[DAY_S]).jumps(), [0, DAY_S]);
-        assert_eq!(Group::restart(3, 0, &[9 * DAY_S, DAY_S]).jumps(), [DAY_S, DAY_S]);
+    fn downtime_counts_but_is_confirmed_only_if_it_is_short_or_several_clocks_agree() {
+        for (mut group, elapsed_s, unconfirmed_s) in [
+            (Group::restart(1, 0, &[200]), 200, 0),
+            (Group::restart(1, 0, &[DAY_S]), DAY_S, DAY_S),
+            (Group::restart(3, 0, &[9 * DAY_S, DAY_S]), DAY_S, 0),
+        ] {
+            assert_eq!(group.jumps(), [elapsed_s; 2]);
+            assert_eq!(group.state.downtime_ms as i64, unconfirmed_s * 1000);
+        }
     }
 
     #[test]
     fn correction_of_clocks_that_were_behind_is_not_downtime() {
         assert_eq!(Group::restart(3, -4 * DAY_S, &[7, 7, 7]).jumps(), [7, 7]);
+        assert_eq!(Group::restart(1, -4 * DAY_S, &[7]).jumps(), [7, 7]);
+    }
+
+    #[test]
+    fn downtime_counts_after_the_correction_of_a_clock_that_was_ahead() {
+        let error_ms = 400 * DAY_S as u64 * 1000;
+        let wrong = Time::unstepped(1000).after_downtime(1000 + error_ms, 1);
+        let corrected = Time { offset_ms: -(error_ms as i64), ..wrong };
+        let resumed = corrected.after_downtime(1000 + 3_600_000, 1);
+        assert_eq!(resumed.log_ms - corrected.log_ms, 3_600_000);
+        assert_eq!(resumed.downtime_ms, error_ms + 3_600_000);
     }
 
     #[test]

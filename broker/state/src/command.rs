@@ -3,15 +3,16 @@
 //! One entry holds a batch of commands that were proposed at about the same time. All integers are
 //! little-endian. `docs/internals/formats.md` also documents these layouts.
 //!
-//! An entry body is a 24-byte header followed by the commands:
+//! An entry body is a 32-byte header followed by the commands:
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 1 | version, 5 |
+//! | 0 | 1 | version, 6 |
 //! | 1 | 3 | zero |
 //! | 4 | 4 | number of commands |
 //! | 8 | 8 | log time in milliseconds |
 //! | 16 | 8 | wall time minus log time in milliseconds, signed |
+//! | 24 | 8 | sum of the unconfirmed downtimes in milliseconds |
 //!
 //! A command is an 8-byte header followed by its body. The header holds the kind (1 byte), zeros
 //! (3) and the body length (4). Send commands and relocate commands, which copy records to the tail
@@ -63,7 +64,7 @@ use self::records::{
     decode_commit, decode_relocate, decode_send, encode_commit, encode_relocate, encode_send,
 };
 
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
 /// group has reached the command's level (docs/internals/formats.md).
@@ -91,7 +92,7 @@ const COMMIT_OFFSETS: u8 = 32;
 pub const COMMIT: u8 = 45;
 const RELEASE: u8 = 46;
 /// The size of the header of an entry body.
-const ENTRY_HEADER_BYTES: usize = 24;
+const ENTRY_HEADER_BYTES: usize = 32;
 const COMMAND_HEADER_BYTES: usize = 8;
 /// The bytes that a relocate command needs for each record, in addition to the record itself.
 pub const RELOCATED_HEADER_BYTES: usize = 32;
@@ -633,6 +634,7 @@ pub fn encode_entry_parts(time: Time, commands: &[EncodedCommand]) -> Vec<Bytes>
     header.put_u32_le(commands.len() as u32);
     header.put_u64_le(time.log_ms);
     header.put_i64_le(time.offset_ms);
+    header.put_u64_le(time.downtime_ms);
     for EncodedCommand { kind, body, .. } in commands {
         parts.buffer.put_slice(&[*kind, 0, 0, 0]);
         parts.buffer.put_u32_le(body.len() as u32);
@@ -646,7 +648,11 @@ pub fn encode_entry_parts(time: Time, commands: &[EncodedCommand]) -> Vec<Bytes>
 pub fn entry_time(body: &[u8]) -> Option<Time> {
     let header = body.first_chunk::<ENTRY_HEADER_BYTES>()?;
     let mut time = &header[8..];
-    (header[0] == VERSION).then(|| Time { log_ms: time.get_u64_le(), offset_ms: time.get_i64_le() })
+    (header[0] == VERSION).then(|| Time {
+        log_ms: time.get_u64_le(),
+        offset_ms: time.get_i64_le(),
+        downtime_ms: time.get_u64_le(),
+    })
 }
 
 /// Returns whether an entry body has only the frequent commands that send and consume messages.
@@ -707,7 +713,7 @@ pub fn decode_entry_filtered(
     rest.advance(3);
     let count = rest.get_u32_le() as usize;
     let time_ms = rest.get_u64_le();
-    rest.advance(8);
+    rest.advance(16);
     let mut commands = Vec::with_capacity(count.min(COMMANDS_MAX));
     for ordinal in 0..count {
         if rest.len() < COMMAND_HEADER_BYTES {

@@ -484,7 +484,11 @@ impl State {
 
     /// Returns the timestamp of the last applied entry.
     pub fn time(&self) -> command::Time {
-        command::Time { log_ms: self.time_ms, offset_ms: self.clock.offset_ms() }
+        command::Time {
+            log_ms: self.time_ms,
+            offset_ms: self.clock.offset_ms(),
+            downtime_ms: self.clock.downtime_ms(),
+        }
     }
 
     /// Returns a lower bound on the log time at which the next timer fires, or `u64::MAX` if none does.

@@ -152,7 +152,7 @@ impl State {
                 (self.unconsumed_offsets(ids).start, age_max_ms)
             }
         };
-        Some(Kept { queue, from, stored_since_ms: time_ms.saturating_sub(age_max_ms) })
+        Some(Kept { queue, from, stored_since_ms: self.clock.cutoff_ms(time_ms, age_max_ms) })
     }
 
     /// Returns whether `topic` is the retry topic of a group that consumes an `until_consumed` or

@@ -3,6 +3,9 @@
 //! Every time in the state is a log time, except for the times that a client has chosen: the
 //! delivery time of a message, and the start time of a consumer group. A response converts log times
 //! with the [`ClockHistory`].
+//!
+//! The log time includes the unconfirmed downtimes of a single node, which a wrong clock may have
+//! caused. Whatever deletes data by age must therefore use [`ClockHistory::cutoff_ms`].
 
 use std::ops::Range;
 
@@ -75,7 +78,7 @@ impl NextDue {
     }
 }
 
-/// The steps of a broker group's wall time.
+/// The steps of a broker group's wall time, and its unconfirmed downtimes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClockHistory(pub(crate) wire::ClockRecord);
 
@@ -85,12 +88,23 @@ impl ClockHistory {
         self.0.offset_ms
     }
 
-    /// Records that the offset is `offset_ms` from the log time `time_ms` on.
-    pub(crate) fn step(&mut self, time_ms: u64, offset_ms: i64) {
+    /// Returns the sum of all unconfirmed downtimes, including those that were accepted later.
+    pub fn downtime_ms(&self) -> u64 {
+        self.0.downtime_ms
+    }
+
+    /// Records the offset and the sum of the unconfirmed downtimes from the log time `time_ms` on.
+    pub(crate) fn step(&mut self, time_ms: u64, offset_ms: i64, downtime_ms: u64) {
         let size_ms = offset_ms - std::mem::replace(&mut self.0.offset_ms, offset_ms);
+        let downtime_ms =
+            downtime_ms.saturating_sub(std::mem::replace(&mut self.0.downtime_ms, downtime_ms));
         let steps = &mut self.0.steps;
-        steps.push(wire::ClockStep { time_ms, size_ms, is_accepted: false });
-        steps.drain(..steps.len().saturating_sub(STEPS_MAX));
+        steps.push(wire::ClockStep { time_ms, size_ms, is_accepted: false, downtime_ms });
+        if steps.len() > STEPS_MAX {
+            // A downtime that is forgotten counts as elapsed time, so other old steps go first.
+            let other = steps[..STEPS_MAX / 2].iter().position(|step| step.downtime_ms == 0);
+            steps.remove(other.unwrap_or(0));
+        }
     }
 
     fn steps_after(&self, time_ms: u64) -> impl Iterator<Item = &wire::ClockStep> {
@@ -138,31 +152,63 @@ impl ClockHistory {
         }
     }
 
-    /// Returns the sum of the steps after the log time `time_ms` that no operator has accepted, or 0
-    /// if it is negative.
+    /// Returns the sum of the steps and downtimes after the log time `time_ms` that no operator has
+    /// accepted, or 0 if it is negative.
     pub fn unconfirmed_ms(&self, time_ms: u64) -> u64 {
         let unconfirmed = self.steps_after(time_ms).filter(|step| !step.is_accepted);
-        unconfirmed.map(|step| step.size_ms).sum::<i64>().max(0) as u64
+        unconfirmed.map(jump_ms).sum::<i64>().max(0) as u64
     }
 
-    /// Returns the log time up to which data is at least `age_ms` old at the log time `now_ms`.
-    /// Accepted steps count as elapsed time, except for those that undo a step backward.
-    pub fn cutoff_ms(&self, now_ms: u64, age_ms: u64) -> u64 {
-        let plain_ms = now_ms.saturating_sub(age_ms);
-        let mut accepted: Vec<_> =
-            self.steps_after(plain_ms).filter(|step| step.is_accepted).collect();
-        let mut later_ms: i64 = accepted.iter().map(|step| step.size_ms).sum();
-        let mut cutoff_ms = plain_ms;
-        // Go from the oldest period to the newest, and stop at the first that has younger data.
-        while let Some(step) = accepted.pop() {
-            let expired_ms = plain_ms.saturating_add_signed(later_ms);
-            cutoff_ms = cutoff_ms.max(expired_ms.min(step.time_ms - 1));
-            if expired_ms < step.time_ms {
+    /// Returns the log time between `time_ms` and `now_ms`, without the unconfirmed downtimes.
+    pub fn age_ms(&self, time_ms: u64, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.without_downtimes(time_ms))
+    }
+
+    /// Moves a log time forward by the unconfirmed downtimes after it, as if they had not happened.
+    fn without_downtimes(&self, time_ms: u64) -> u64 {
+        let later = self.steps_after(time_ms);
+        time_ms + later.map(|step| step.downtime_ms.min(step.time_ms - time_ms)).sum::<u64>()
+    }
+
+    /// Reverses [`Self::without_downtimes`].
+    fn with_downtimes(&self, mut time_ms: u64) -> u64 {
+        for step in self.0.steps.iter().rev() {
+            if step.time_ms <= time_ms {
                 break;
             }
-            later_ms -= step.size_ms;
+            time_ms = time_ms.saturating_sub(step.downtime_ms);
+        }
+        time_ms
+    }
+
+    /// Returns the log time up to which data is at least `age_ms` old at the log time `now_ms`, and
+    /// may be deleted. Steps and unconfirmed downtimes count as elapsed time only after an operator
+    /// has accepted them, and only as far as they do not cancel each other.
+    pub fn cutoff_ms(&self, now_ms: u64, age_ms: u64) -> u64 {
+        let mut cutoff_ms = self.with_downtimes(now_ms.saturating_sub(age_ms));
+        let mut accepted: Vec<_> =
+            self.steps_after(cutoff_ms).filter(|step| step.is_accepted).collect();
+        let mut later_ms: i64 = accepted.iter().copied().map(jump_ms).sum();
+        // Go from the oldest period to the newest, and stop at the first that has younger data.
+        while let Some(step) = accepted.pop() {
+            // Both times are without the downtimes.
+            let step_ms = self.without_downtimes(step.time_ms);
+            let expired_ms = now_ms.saturating_add_signed(later_ms).saturating_sub(age_ms);
+            if expired_ms < step_ms {
+                return cutoff_ms.max(self.with_downtimes(expired_ms));
+            }
+            let stopped_ms = step.time_ms.saturating_sub(step.downtime_ms);
+            cutoff_ms = cutoff_ms.max((stopped_ms + (expired_ms - step_ms)).min(step.time_ms - 1));
+            later_ms -= jump_ms(step);
         }
         cutoff_ms
+    }
+
+    /// Returns the log time at which data from the log time `time_ms` will be `age_ms` old, or `None`
+    /// if it may already be deleted at `now_ms`.
+    pub(crate) fn kept_until_ms(&self, time_ms: u64, now_ms: u64, age_ms: u64) -> Option<u64> {
+        (now_ms < age_ms || time_ms > self.cutoff_ms(now_ms, age_ms))
+            .then(|| now_ms + age_ms.saturating_sub(self.age_ms(time_ms, now_ms)).max(1))
     }
 
     /// Marks the steps up to the log time `until_ms` as accepted.
@@ -173,6 +219,11 @@ impl ClockHistory {
     }
 }
 
+/// Returns the amount by which the wall time has jumped at `step`.
+fn jump_ms(step: &wire::ClockStep) -> i64 {
+    step.size_ms.saturating_add_unsigned(step.downtime_ms)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -180,8 +231,8 @@ mod tests {
     /// Returns a history whose wall time is wrong by `error_ms` between the log times 1000 and 1100.
     fn corrected(error_ms: i64) -> ClockHistory {
         let mut history = ClockHistory::default();
-        history.step(1000, error_ms);
-        history.step(1100, 0);
+        history.step(1000, error_ms, 0);
+        history.step(1100, 0, 0);
         history
     }
 
@@ -201,7 +252,7 @@ mod tests {
     #[test]
     fn step_moves_only_the_timers_on_the_wall_scale() {
         let mut history = ClockHistory::default();
-        history.step(1000, 300);
+        history.step(1000, 300, 0);
         assert_eq!(TimeScale::ALL.map(|scale| history.fires_at(scale.due_at(2000))), [2000, 1700]);
         assert_eq!(TimeScale::ALL.map(|scale| history.to_wall(scale.due_at(2000))), [2300, 2000]);
     }
@@ -209,11 +260,51 @@ mod tests {
     #[test]
     fn accepted_step_ages_only_the_data_before_it() {
         let mut history = ClockHistory::default();
-        history.step(1000, 500);
+        history.step(1000, 500, 0);
         assert_eq!(history.cutoff_ms(1200, 400), 800);
         history.accept(1200);
         assert_eq!(history.cutoff_ms(1200, 400), 999);
         assert_eq!(history.cutoff_ms(1200, 900), 800);
+    }
+
+    /// Returns a history with an unconfirmed downtime between the log times 1000 and 6000.
+    fn after_downtime() -> ClockHistory {
+        let mut history = ClockHistory::default();
+        history.step(6000, 0, 5000);
+        history
+    }
+
+    #[test]
+    fn unconfirmed_downtime_ages_data_only_after_it_is_accepted() {
+        let mut history = after_downtime();
+        assert_eq!(history.cutoff_ms(6200, 400), 800);
+        assert_eq!(history.cutoff_ms(6500, 400), 6100);
+        assert_eq!(history.kept_until_ms(900, 6200, 400), Some(6300));
+        assert_eq!(history.kept_until_ms(900, 6300, 400), None);
+        assert_eq!(history.unconfirmed_ms(900), 5000);
+        history.accept(6200);
+        assert_eq!(history.cutoff_ms(6200, 400), 5800);
+        assert_eq!(history.cutoff_ms(6200, u64::MAX), 0);
+        assert_eq!(history.cutoff_ms(6200, 5400), 800);
+    }
+
+    #[test]
+    fn downtime_that_a_correction_has_undone_ages_nothing() {
+        let mut history = after_downtime();
+        history.step(6100, -5000, 5000);
+        assert_eq!(history.unconfirmed_ms(900), 0);
+        assert_eq!([900, 6200].map(|time_ms| history.to_wall(time_ms)), [900, 1200]);
+        history.accept(6200);
+        assert_eq!(history.cutoff_ms(6200, 400), 800);
+    }
+
+    #[test]
+    fn many_steps_do_not_confirm_a_downtime() {
+        let mut history = after_downtime();
+        for number in 1..=300 {
+            history.step(6000 + number, number as i64 % 2, 5000);
+        }
+        assert_eq!(history.cutoff_ms(6300, 400), 900);
     }
 
     #[test]

@@ -260,7 +260,8 @@ async fn accept_clock_jump(
         return Ok(preview);
     }
     let text = format!(
-        "the time of the broker group is {}; if that is right, all messages up to {} have expired",
+        "the time of the broker group is {}; if that is right, all messages up to {} have expired, \
+         and the jump also counts for shorter retention times, deleted topics and lite topics",
         crate::output::time_ms(preview.time_ms),
         crate::output::time_ms(preview.expired_until_ms)
     );

@@ -44,6 +44,7 @@ impl Connection {
             append: Some(append),
             log_time_ms: time.log_ms,
             wall_offset_ms: time.offset_ms,
+            downtime_ms: time.downtime_ms,
             sent_us: crate::clock::monotonic_us(),
             trial_bytes: self.network.health.trial_bytes.load(Ordering::Relaxed),
             recovery_bytes_per_second: self

@@ -287,7 +287,9 @@ impl Recovery {
             if let Some(start_ms) = self.retention_start_ms
                 && segment.state() != State::Expired
             {
-                let time_ms = last_written.log_ms + last_written.downtime_ms(start_ms, 1);
+                // Retention does not count an unconfirmed downtime, so it needs no compensation.
+                let resumed = last_written.after_downtime(start_ms, 1);
+                let time_ms = resumed.log_ms - (resumed.downtime_ms - last_written.downtime_ms);
                 batch.manifest_changes.push(Change::Put(SegmentRecord { time_ms, ..segment }));
             }
             true

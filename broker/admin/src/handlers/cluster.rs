@@ -266,7 +266,7 @@ pub async fn accept_clock_jump(
     node: &Node,
     request: wire::AcceptClockJumpRequest,
 ) -> Result<wire::AcceptClockJumpResponse, Status> {
-    let now_ms = node.now_ms();
+    let now_ms = node.recorded_now_ms();
     let jump_ms = node.unconfirmed_jump_ms();
     let mut accepted = raftmq_state::ClockHistory::clone(&node.state.clock_history());
     accepted.accept(now_ms);

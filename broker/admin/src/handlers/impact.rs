@@ -62,13 +62,14 @@ pub(super) fn of_topic_update(
     update: &wire::UpdateTopic,
 ) -> Option<wire::Impact> {
     let topic_id = topic.id();
-    let now_ms = node.now_ms();
+    let now_ms = node.recorded_now_ms();
+    let clock = node.state.clock_history();
     let default_ms = node.settings().retention_ms();
     let settings = topic.settings().merged(update.settings());
     let exposure = of_exposure(node, topic.settings(), update);
     let mut impact = if settings.shortens_retention(topic.settings(), default_ms) {
         let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
-        let since_ms = now_ms.saturating_sub(settings.effective_retention_ms(default_ms));
+        let since_ms = clock.cutoff_ms(now_ms, settings.effective_retention_ms(default_ms));
         let first_kept = |(queue_id, queue)| {
             state::offset_at(node.raft.store(), topic_id, queue_id, queue, since_ms)
         };
@@ -82,11 +83,11 @@ pub(super) fn of_topic_update(
             }
         })
     } else if settings.shortens_lite_expiration(topic.settings()) {
-        let expiration_ms = settings.lite_expiration_ms();
+        let cutoff_ms = clock.cutoff_ms(now_ms, settings.lite_expiration_ms());
         of_messages(node, topic_id, &|state, topic, queue_id, queue| {
             let touched_ms = topic.lite.get(queue_id).map_or(now_ms, |lite| lite.touched_ms);
             let mut consumers = state.consumer_states.for_topic(topic_id);
-            let expires = now_ms.saturating_sub(touched_ms) >= expiration_ms
+            let expires = touched_ms <= cutoff_ms
                 && consumers.all(|(_, consumer)| consumer.lite.subscriber_count(queue_id) == 0);
             if expires { queue.max } else { queue.min }
         })

@@ -110,7 +110,7 @@ fn transaction(
         topic: topic.unwrap_or_default(),
         transaction_id: String::from_utf8_lossy(transaction_id).into_owned(),
         stored_ms: node.to_wall(*stored_ms),
-        pending_ms: now_ms.saturating_sub(*stored_ms),
+        pending_ms: node.age_ms(*stored_ms, now_ms),
         checks: half.checks,
         is_expired: half.is_expired,
         next_check_ms: half.timer.map_or(0, |timer| node.to_wall(timer.due_ms)),

@@ -261,7 +261,7 @@ impl PartHandler {
             let state = node.state.read();
             (state.oldest_message_ms(), cluster_topic_count(&state), state.groups.len() as u64)
         };
-        let log_age_ms = if oldest_ms == 0 { 0 } else { node.now_ms().saturating_sub(oldest_ms) };
+        let log_age_ms = if oldest_ms == 0 { 0 } else { node.age_ms(oldest_ms, node.now_ms()) };
         let local_bytes = node
             .config
             .tiered_storage_url

@@ -430,7 +430,7 @@ fn find_idle_in_topic(node: &Node, topic_id: TopicId) -> Vec<QueueId> {
     loop {
         let state = node.state.read();
         let Some(topic) = state.topics.get(&topic_id) else { return idle };
-        let now_ms = node.now_ms();
+        let now_ms = node.recorded_now_ms();
         let is_done = state.step(topic.lite.iter_from(from), |(queue_id, _)| {
             idle.extend(state.is_idle_lite(topic, queue_id, now_ms).then_some(queue_id));
             from = queue_id.next();

@@ -110,7 +110,7 @@ fn max_age_ms(
         let next = || state::first_index_entry(store, topic_id, queue_id, offset, QueueOffset::MAX);
         state::index_entry(store, topic_id, queue_id, offset).or_else(|| Some(next()?.1))
     });
-    entries.map(|entry| now_ms.saturating_sub(entry.stored_ms)).max().unwrap_or(0)
+    entries.map(|entry| node.age_ms(entry.stored_ms, now_ms)).max().unwrap_or(0)
 }
 
 /// Writes the lag gauges for at most [`SERIES_MAX`] group and topic pairs. If there are more pairs,

@@ -127,7 +127,7 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     let local = [("storage_type", "local"), ("storage_medium", "disk")];
     let unapplied_bytes = log.bytes_after(status.applied_index) as u64;
     page.add_gauge("raftmq_clock_jump_seconds", &[], node.unconfirmed_jump_ms() / 1000);
-    let age_ms = if oldest_ms > 0 { node.now_ms().saturating_sub(oldest_ms) } else { 0 };
+    let age_ms = if oldest_ms > 0 { node.age_ms(oldest_ms, node.now_ms()) } else { 0 };
     page.add_gauge("rocketmq_storage_size_bytes", &local, status.log_bytes);
     page.add_gauge("rocketmq_storage_flush_behind_bytes", &local, log.unflushed_bytes() as u64);
     page.add_gauge("rocketmq_storage_dispatch_behind_bytes", &local, unapplied_bytes);

@@ -59,7 +59,7 @@ pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage
         let labels = [("topic", topic.name.as_str())];
         page.add_gauge("rocketmq_timing_messages", &labels, pending.delayed);
         page.add_gauge("rocketmq_half_messages", &labels, pending.half_messages);
-        let age_s = now_ms.saturating_sub(pending.oldest_half_ms) / 1000;
+        let age_s = node.age_ms(pending.oldest_half_ms, now_ms) / 1000;
         page.add_gauge("raftmq_half_message_age_seconds", &labels, age_s);
     }
 }

@@ -220,7 +220,7 @@ async fn sweep(node: &Node) {
             lite_topics::sweep(node, since.elapsed()).await;
             // An outdated catalog may lack the restore of a deleted topic.
             if node.may_expire_messages() {
-                purge_topics(node, node.now_ms()).await;
+                purge_topics(node, node.recorded_now_ms()).await;
             }
         }
     }
@@ -228,7 +228,7 @@ async fn sweep(node: &Node) {
 
 /// Purges the deleted topics whose grace period has ended at `now_ms`.
 async fn purge_topics(node: &Node, now_ms: u64) {
-    let until_ms = now_ms.saturating_sub(DELETED_TOPIC_TTL_MS);
+    let until_ms = node.state.clock_history().cutoff_ms(now_ms, DELETED_TOPIC_TTL_MS);
     loop {
         let expired = {
             let state = node.state.read();

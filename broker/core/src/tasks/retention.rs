@@ -116,7 +116,7 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
 /// Runs one retention round on the leader. Returns whether more can be deleted as soon as this
 /// round's segments are gone.
 async fn run_round(node: &Node) -> bool {
-    let now_ms = node.now_ms();
+    let now_ms = node.recorded_now_ms();
     let retention_ms = node.settings().retention_ms();
     let has_time_limit = retention_ms > 0;
     let age_limit_ms =

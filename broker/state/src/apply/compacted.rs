@@ -42,12 +42,38 @@ impl ApplyContext<'_> {
             ..Default::default()
         };
         let due_ms = if is_tombstone { self.time_ms + TOMBSTONE_TTL_MS } else { u64::MAX };
-        let timer = self.set_timer(due_ms, &entry, &record);
-        let mut value = Vec::with_capacity(keys::TIMER_BYTES);
-        keys::put_timer(&mut value, &timer);
-        self.set(key, value);
+        self.set_compacted_timer(key_hash, due_ms, &entry, &record);
         self.update_compacted_stats(&record, true);
         Some((queue_id, offset))
+    }
+
+    /// Sets the timer of a key's latest message, and points the key at it.
+    fn set_compacted_timer(
+        &mut self,
+        key_hash: u64,
+        due_ms: u64,
+        entry: &IndexEntry,
+        record: &wire::TimerRecord,
+    ) {
+        let timer = self.set_timer(due_ms, entry, record);
+        let mut value = Vec::with_capacity(keys::TIMER_BYTES);
+        keys::put_timer(&mut value, &timer);
+        self.set(
+            keys::compacted_key(record.topic_id(), [entry.message_group_hash, key_hash]),
+            value,
+        );
+    }
+
+    /// Handles the timer of a tombstone. Sets it again if an unconfirmed downtime has made it fire early.
+    pub(super) fn expire_tombstone(&mut self, record: &wire::TimerRecord, entry: &IndexEntry) {
+        let Some(newest) = record.newest else { return };
+        let has_topic = self.state.topic_including_deleted(record.topic_id()).is_some();
+        match self.state.clock.kept_until_ms(entry.stored_ms, self.time_ms, TOMBSTONE_TTL_MS) {
+            Some(due_ms) if has_topic => {
+                self.set_compacted_timer(newest.key_hash, due_ms, entry, record)
+            }
+            _ => self.remove_compacted_key(record),
+        }
     }
 
     /// Removes a key and its latest message, for example when its tombstone expires. Does nothing

@@ -163,6 +163,9 @@ impl ApplyContext<'_> {
             half.stored_ms = entry.stored_ms;
             half.checks = moved.checks;
             half.is_expired = moved.is_expired;
+            if moved.is_expired {
+                half.expired_ms = due_ms.saturating_sub(crate::EXPIRED_HALF_MESSAGE_TTL_MS);
+            }
             self.set(keys::half_message_key(topic_id, &moved.message_id), half.encode_to_vec());
         }
         self.index_moved(topic_id, moved, &sent);

@@ -221,10 +221,11 @@ impl State {
     pub fn is_idle_lite(&self, topic: &Topic, queue_id: QueueId, time_ms: u64) -> bool {
         let Some(lite) = topic.lite.get(queue_id) else { return false };
         let Queue { min, max, .. } = lite.queue;
-        let idle_ms = time_ms.saturating_sub(lite.touched_ms);
+        let is_idle_for =
+            |age_ms| self.clock.kept_until_ms(lite.touched_ms, time_ms, age_ms).is_none();
         let expiration_ms = topic.record.settings().lite_expiration_ms();
-        let idle = (min == max && idle_ms >= EMPTY_LITE_TOPIC_TTL_MS)
-            || (expiration_ms > 0 && idle_ms >= expiration_ms);
+        let idle = (min == max && is_idle_for(EMPTY_LITE_TOPIC_TTL_MS))
+            || (expiration_ms > 0 && is_idle_for(expiration_ms));
         let mut groups = self.consumer_states.for_topic(topic.id());
         // A move does not copy removals, and imports the subscribers after the messages.
         let is_moving = || self.catalog.running_move(&topic.record.name).is_some();

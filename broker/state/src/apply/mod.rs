@@ -181,11 +181,11 @@ impl Apply for Applier {
         }
         let mut state = self.state.write();
         let previous_time_ms = state.time_ms;
-        let offset_ms = self.entry_time(body).offset_ms;
-        if offset_ms != state.clock.offset_ms() {
+        let command::Time { offset_ms, downtime_ms, .. } = self.entry_time(body);
+        if offset_ms != state.clock.offset_ms() || downtime_ms != state.clock.downtime_ms() {
             // Earlier entries may have the same log time, and must keep their wall time.
             time_ms = time_ms.max(state.time_ms + 1);
-            Arc::make_mut(&mut state.clock).step(time_ms, offset_ms);
+            Arc::make_mut(&mut state.clock).step(time_ms, offset_ms, downtime_ms);
             batch.put(&[table::COUNTERS, 7], &state.clock.0.encode_to_vec());
         }
         [state.messages_in, state.messages_out] = state.totals(time_ms);

@@ -555,7 +555,8 @@ impl TrimCandidate {
         // The source may keep an expired message of an incoming queue for a delivery.
         let topic = state.topics.get(&topic_id).filter(|topic| !topic.is_incoming(queue_id))?;
         let queue = *topic.queue(queue_id)?;
-        let stored_before_ms = time_ms.saturating_sub(topic.record.settings().retention_ms());
+        let stored_before_ms =
+            state.clock.cutoff_ms(time_ms, topic.record.settings().retention_ms());
         let candidate = Self { topic_id, queue_id, queue, stored_before_ms };
         let is_old = queue.min < queue.max && queue.head.stored_ms < stored_before_ms;
         (is_old

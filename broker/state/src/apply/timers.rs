@@ -133,7 +133,7 @@ impl ApplyContext<'_> {
             let entry = IndexEntry::decode(&record.entry);
             self.remove_timer(timer, &entry);
             if record.newest.is_some() {
-                self.remove_compacted_key(&record);
+                self.expire_tombstone(&record, &entry);
             } else if record.check {
                 self.check_transaction(command, &record, entry, &mut fired);
             } else if self.enqueue_delayed(&record, entry) {

@@ -40,6 +40,7 @@ impl ApplyContext<'_> {
             stored_ms: self.time_ms,
             checks: 0,
             is_expired: false,
+            expired_ms: 0,
             timer: Some(timer),
             key_hashes: message.key_hashes.clone(),
         };
@@ -172,7 +173,13 @@ impl ApplyContext<'_> {
             entry,
             checks: half.checks,
         };
-        if !is_paused && half.is_expired {
+        // An unconfirmed downtime can make the timer of an expired half message fire early.
+        let kept_until_ms = self
+            .state
+            .clock
+            .kept_until_ms(half.expired_ms, self.time_ms, EXPIRED_HALF_MESSAGE_TTL_MS)
+            .filter(|_| half.is_expired);
+        if !is_paused && half.is_expired && kept_until_ms.is_none() {
             let mut ended =
                 wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
             ended.set_outcome(Outcome::ChecksExhausted);
@@ -185,8 +192,11 @@ impl ApplyContext<'_> {
         // so that all waiting transactions share a few log entries per interval.
         let mut next_ms =
             (self.time_ms + interval_ms + interval_ms / 2) / interval_ms * interval_ms;
-        if !is_paused && half.checks >= command.check_max {
+        if let Some(until_ms) = kept_until_ms {
+            next_ms = until_ms;
+        } else if !is_paused && half.checks >= command.check_max {
             half.is_expired = true;
+            half.expired_ms = self.time_ms;
             next_ms = self.time_ms + EXPIRED_HALF_MESSAGE_TTL_MS;
             fired.expired.push(check);
         } else if !is_paused {

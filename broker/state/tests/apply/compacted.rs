@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::{
-    Command, NewMessage, Reference, Relocate, RelocatedRecord, Visibility,
+    Command, NewMessage, Reference, Relocate, RelocatedRecord, Time, Visibility,
 };
 use raftmq_state::{ApplyError, CommandReply, FiredTimers, TOMBSTONE_TTL_MS};
 
@@ -61,6 +61,20 @@ fn relocate_all(replica: &mut Replica, time_ms: u64) {
 
 fn readable(replica: &Replica) -> Vec<(u64, String)> {
     setup::readable(replica, 1)
+}
+
+#[test]
+fn unconfirmed_downtime_does_not_expire_a_tombstone() {
+    let mut replica = compacted_replica(commands::group("g", 3));
+    setup::apply_one(&mut replica, 2, send(&["a1-"]));
+    let downtime_ms = 100 * TOMBSTONE_TTL_MS;
+    let end_ms = 2 + downtime_ms + TOMBSTONE_TTL_MS;
+    for (log_ms, count) in [(10 + downtime_ms, 1), (end_ms - 1, 1), (end_ms, 0)] {
+        let time = Time { log_ms, offset_ms: 0, downtime_ms };
+        replica.apply_at(time, &[commands::fire_timers(log_ms)]);
+        replica.reload();
+        assert_eq!(readable(&replica).len(), count);
+    }
 }
 
 #[test]

@@ -321,10 +321,36 @@ fn step_of_the_wall_time_moves_delivery_times_but_not_durations() {
         for (log_ms, count) in
             [(first_ms - 1, 0), (first_ms, 1), (first_ms + 399, 1), (first_ms + 400, 2)]
         {
-            replica.apply_at(Time { log_ms, offset_ms }, &[commands::fire_timers(log_ms)]);
+            replica.apply_at(
+                Time { log_ms, offset_ms, downtime_ms: 0 },
+                &[commands::fire_timers(log_ms)],
+            );
             replica.reload();
             assert_eq!(delivered_ids(&replica), expected[..count]);
         }
         assert_eq!(next_due_ms(&replica), u64::MAX);
     }
+}
+
+#[test]
+fn unconfirmed_downtime_counts_for_delays_but_for_retention_only_when_accepted() {
+    let settings = wire::TopicSettings { retention_ms: Some(3_600_000), ..Default::default() };
+    let topic = wire::CreateTopic {
+        name: "t".to_owned(),
+        queue_count: 1,
+        settings: Some(settings),
+        ..Default::default()
+    };
+    let mut replica = Replica::new();
+    replica.apply(1, &[Command::CreateTopic(topic)]);
+    setup::apply_one(&mut replica, 10, commands::send(vec![commands::message("old")]));
+    send_delayed(&mut replica, 10, "delayed", TimeScale::Log.due_at(1_800_000));
+    let time = Time { log_ms: 86_400_020, offset_ms: 0, downtime_ms: 86_400_000 };
+    replica.apply_at(time, &[commands::fire_timers(time.log_ms)]);
+    replica.reload();
+    replica.apply_at(time, &[commands::trim(0)]);
+    assert_eq!(delivered_ids(&replica), ["old", "delayed"]);
+    replica.apply_at(time, &[Command::Tick(wire::Tick { accepted_until_ms: time.log_ms })]);
+    replica.apply_at(time, &[commands::trim(0)]);
+    assert_eq!(delivered_ids(&replica), ["delayed"]);
 }

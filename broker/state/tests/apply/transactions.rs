@@ -160,6 +160,19 @@ fn expired_half_message_is_rolled_back_after_a_week() {
 }
 
 #[test]
+fn unconfirmed_downtime_does_not_roll_back_an_expired_half_message() {
+    let mut replica = replica_with_expired_half_message();
+    let downtime_ms = 50 * EXPIRED_HALF_MESSAGE_TTL_MS;
+    let end_ms = 1_200 + downtime_ms + EXPIRED_HALF_MESSAGE_TTL_MS;
+    for (log_ms, count) in [(2_000 + downtime_ms, 1), (end_ms - 1, 1), (end_ms, 0)] {
+        let time = raftmq_state::command::Time { log_ms, offset_ms: 0, downtime_ms };
+        replica.apply_at(time, &[commands::fire_timers(log_ms)]);
+        replica.reload();
+        assert_eq!(pending_count(&replica), count);
+    }
+}
+
+#[test]
 fn checks_that_reach_no_producer_do_not_count() {
     let mut replica = replica_with_half_message();
     for time_ms in (1_000..2_000).step_by(100) {

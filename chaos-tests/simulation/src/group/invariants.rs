@@ -134,7 +134,10 @@ impl Model {
         let is_wrong = |time_ms| {
             !(true_ms - TIME_BEHIND_MAX_MS..true_ms + TIME_AHEAD_MAX_MS).contains(&time_ms)
         };
-        if is_wrong(time.log_ms) || is_wrong(time.wall_ms()) && !self.is_wall_time_wrong {
+        // A single node cannot tell a wrong clock from a downtime.
+        if is_wrong(time.log_ms - time.downtime_ms)
+            || is_wrong(time.wall_ms()) && !self.is_wall_time_wrong
+        {
             trace::violation(format_args!("an entry has {time:?} at the true time {true_ms}"));
         }
     }

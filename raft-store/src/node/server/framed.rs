@@ -264,6 +264,7 @@ impl PeerService {
             self.member.clock.follow(Time {
                 log_ms: heartbeat.log_time_ms,
                 offset_ms: heartbeat.wall_offset_ms,
+                downtime_ms: heartbeat.downtime_ms,
             });
         }
         let rate = heartbeat.recovery_bytes_per_second;
