@@ -237,6 +237,12 @@ pub fn in_namespace(namespace: &str, name: &str) -> String {
     }
 }
 
+/// Returns the namespace in the full name of a consumer group or producer group, if it has one.
+pub fn namespace_of_group(group: &str) -> Option<&str> {
+    let (namespace, _) = group.split_once(NAMESPACE_SEPARATOR)?;
+    (!namespace.is_empty()).then_some(namespace)
+}
+
 /// Returns the namespace-qualified name of a gRPC resource.
 pub fn qualified_name(resource: &Resource) -> String {
     in_namespace(&resource.resource_namespace, &resource.name)
@@ -451,6 +457,8 @@ mod tests {
             assert_eq!(in_namespace("staging", name), qualified);
             assert_eq!(in_namespace("", name), name);
         }
+        assert_eq!(namespace_of_group("staging%readers"), Some("staging"));
+        assert_eq!(["readers", "%TMP%readers"].map(namespace_of_group), [None, None]);
         assert_eq!(without_namespace("staging", "staging%orders"), "orders");
         assert_eq!(without_namespace("staging", "prod%orders"), "prod%orders");
         assert_eq!(without_namespace("", "%DLQ%readers"), "%DLQ%readers");

@@ -516,14 +516,19 @@ impl Session {
     /// Handles a request and returns its response, or `None` if no response must be sent.
     async fn handle(
         &self,
-        request: Frame,
+        mut request: Frame,
         mut ticket: Ticket,
         deadline: Instant,
     ) -> Option<PendingResponse> {
         let started = std::time::Instant::now();
         let mut caller = self.context(deadline);
         ticket.wait().await;
-        let mut result = match self.admit(&mut caller, &request).await {
+        let mut admitted = self.authenticate(&mut caller, &request).await;
+        if admitted.is_ok() {
+            request = crate::namespace::qualify(&self.service, request);
+            admitted = self.authorize_and_reserve(&caller, &request).await;
+        }
+        let mut result = match admitted {
             Ok(()) if produce::stores_messages(&request) => {
                 produce::send(&ClientRequest { session: self, caller: &caller, frame: &request })
                     .await
@@ -599,9 +604,18 @@ impl Session {
         })
     }
 
-    /// Validates, authenticates and authorizes a request. If the response may be large, also waits
-    /// to reserve memory for it, unless the handler does that itself.
+    /// Validates, authenticates and authorizes a send, whose header always has the full topic name.
     async fn admit(
+        &self,
+        caller: &mut RequestContext,
+        request: &Frame,
+    ) -> Result<(), RemotingError> {
+        self.authenticate(caller, request).await?;
+        self.authorize_and_reserve(caller, request).await
+    }
+
+    /// Validates and authenticates a request.
+    async fn authenticate(
         &self,
         caller: &mut RequestContext,
         request: &Frame,
@@ -623,8 +637,17 @@ impl Session {
         if is_served_without_leader(request.code) {
             self.service.confirm_users(&mut caller.access).await?;
         }
-        // `END_TRANSACTION` may name its topic without the namespace, so the half message's topic
-        // is authorized later instead.
+        Ok(())
+    }
+
+    /// Authorizes a request. If the response may be large, also waits to reserve memory for it, unless
+    /// the handler does that itself.
+    async fn authorize_and_reserve(
+        &self,
+        caller: &RequestContext,
+        request: &Frame,
+    ) -> Result<(), RemotingError> {
+        // The handler of `END_TRANSACTION` looks up the topic of the half message, and authorizes it.
         if caller.access.user.is_some() && request.code != codes::END_TRANSACTION {
             self.authorize_fields(&caller.access, request)?;
         }

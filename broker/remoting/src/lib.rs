@@ -39,6 +39,7 @@ mod held;
 mod locks;
 mod members;
 mod message;
+mod namespace;
 mod ordering;
 mod permissions;
 mod physical_offset;

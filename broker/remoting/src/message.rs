@@ -46,6 +46,8 @@ pub(super) const DEFAULT_REGION: &str = "DefaultRegion";
 /// reply. The broker adds the requester's user to it, so that no other user can get the reply by
 /// reporting the same client ID.
 pub(super) const REPLY_TO_CLIENT: &str = "REPLY_TO_CLIENT";
+/// The property that names the original topic of a retry (`MessageConst.PROPERTY_RETRY_TOPIC`).
+pub(super) const RETRY_TOPIC: &str = "RETRY_TOPIC";
 /// The property that is `true` for a transactional message.
 const TRANSACTION: &str = "TRAN_MSG";
 /// The properties that delay a message: by a level, by seconds, by milliseconds, and until a Unix
@@ -71,7 +73,7 @@ const BROKER_PROPERTIES: [&str; 11] = [
     "ORIGIN_MESSAGE_ID",
     "DLQ_ORIGIN_MESSAGE_ID",
     "DLQ_ORIGIN_TOPIC",
-    "RETRY_TOPIC",
+    RETRY_TOPIC,
 ];
 
 /// A message as received from a producer.
@@ -132,8 +134,7 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     // `RETRY_TOPIC` is honored only when a client sends a message to a retry topic itself.
     // Elsewhere it could name a topic that the client may not write to. If the message were
     // dead-lettered and then redriven (returned to its original topic), it would end up there.
-    let original_topic =
-        take("RETRY_TOPIC").filter(|_| sent.topic.starts_with(names::RETRY_PREFIX));
+    let original_topic = take(RETRY_TOPIC).filter(|_| sent.topic.starts_with(names::RETRY_PREFIX));
     let topic = original_topic.unwrap_or(sent.topic).to_owned();
     let keys = take("KEYS").unwrap_or_default();
     let keys = keys.split(' ').filter(|key| !key.is_empty()).map(str::to_owned).collect();
@@ -383,7 +384,7 @@ fn encode_properties(queued: &QueuedMessage, location: &ClientLocation<'_>) -> S
     }
     // Applications and the Dashboard read the origin of both retries and dead letters from these.
     if message.topic != location.topic {
-        all.insert("RETRY_TOPIC", &message.topic);
+        all.insert(RETRY_TOPIC, &message.topic);
         all.insert("ORIGIN_MESSAGE_ID", &message.message_id);
     }
     // The properties always fit without the broker's additions, because their size was checked on

@@ -470,8 +470,7 @@ pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame
         // The producer does not know the outcome yet, so the transaction stays pending.
         _ => return Ok(request.response(codes::SUCCESS)),
     };
-    // Derive the topic from the physical offset: clients before 5.0 send no topic, and Java clients
-    // omit its namespace.
+    // Derive the topic from the physical offset, because clients before 5.0 send no topic.
     let position = request.int_field("commitLogOffset").and_then(PhysicalOffset::decode);
     let mut topics =
         position.map_or_else(Vec::new, |position| position.candidate_topics(request.service()));

@@ -326,6 +326,32 @@ async fn sending_a_retry_requires_read_access_to_its_original_topic() {
     wait_for("the retry from t is allowed", async || retry(from_t).await == codes::SUCCESS).await;
 }
 
+/// Java consumers remove the namespace from the topic of a message before they send it back or
+/// acknowledge it.
+#[tokio::test(flavor = "multi_thread")]
+async fn topic_without_its_namespace_is_authorized_under_its_full_name() {
+    let cluster = start().await;
+    let create = wire::CreateTopicRequest { name: "uat%t".to_owned(), ..Default::default() };
+    cluster.admin(0).await.create_topic(signed_by("admin", create)).await.unwrap();
+    let mut connection = TcpStream::connect(cluster.address(0)).await.unwrap();
+    let mut call = async |request: Frame| {
+        let request = credentials("app").sign_frame(request.with("bname", "broker-a.0"));
+        connection.write_all(&request.encode()).await.unwrap();
+        read_frame(&mut connection, |_| true).await.unwrap().unwrap().code
+    };
+    let retry = || {
+        let request = Frame::request(codes::SEND_MESSAGE).with("topic", "%RETRY%uat%g");
+        request.with("properties", "RETRY_TOPIC\u{1}t\u{2}").with_body("x")
+    };
+    allow(&cluster, "app", "Group:uat%*", Some("Sub")).await;
+    allow(&cluster, "app", "Topic:uat%*", Some("Sub")).await;
+    wait_for("the retry is allowed", async || call(retry()).await == codes::SUCCESS).await;
+    for code in [codes::ACK_MESSAGE, codes::CHANGE_MESSAGE_INVISIBLETIME] {
+        let request = Frame::request(code).with("consumerGroup", "uat%g").with("topic", "t");
+        assert_ne!(call(request).await, codes::NO_PERMISSION, "request {code}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deny_on_one_topic_hides_its_transactions() {
     let cluster = start_with(1, |_| ()).await;

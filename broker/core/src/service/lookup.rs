@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use raftmq_proto::ids::{GroupId, TopicId};
+use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use raftmq_proto::raftmq::{GroupRecord, GroupRoute, RouteTopic};
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
@@ -101,6 +101,14 @@ impl Service {
     /// Returns whether this broker group serves a topic without forwarding its requests.
     pub fn stores_topic(&self, topic: &str) -> bool {
         self.node.state.read().topic(topic).is_some_and(raftmq_state::Topic::is_local)
+    }
+
+    /// Returns whether a consumer group has consumed from a topic in this broker group.
+    pub fn has_consumed(&self, group: &str, topic: &str) -> bool {
+        let state = self.node.state.read();
+        state.group(group).zip(state.topic(topic)).is_some_and(|(group, topic)| {
+            state.consumer_states.get(&GroupTopic::new(group.id(), topic.id())).is_some()
+        })
     }
 
     /// Returns the name of the topic in a receipt handle, if this broker group has issued it.
