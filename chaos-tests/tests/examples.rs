@@ -74,6 +74,9 @@ async fn run_example(name: &str) -> anyhow::Result<()> {
     for command in setup {
         shell.run("setup", command).await?;
     }
+    if name == "python" {
+        run_idempotent_sends(&shell, &cluster).await?;
+    }
     let output = shell.run("producer", send).await?;
     let sent = messages(&output, "sent ");
     ensure!(sent.len() == MESSAGE_COUNT, "expected {MESSAGE_COUNT} sent messages:\n{output}");
@@ -84,6 +87,24 @@ async fn run_example(name: &str) -> anyhow::Result<()> {
         Ok(())
     })
     .await
+}
+
+/// Runs the README's section on idempotent sends, which reuses the Python example's installation.
+async fn run_idempotent_sends(shell: &Shell, cluster: &Cluster) -> anyhow::Result<()> {
+    let readme = fs::read_to_string(format!("{EXAMPLES}/README.md"))?;
+    let section = readme.lines().skip_while(|line| *line != "## Idempotent sends");
+    let block = section.skip_while(|line| *line != "```sh").skip(1);
+    let raftmq = format!("raftmq() {{ '{}' \"$@\"; }}", paths::binary()?.display());
+    let mut sent_count = 0;
+    for (number, command) in block.take_while(|line| *line != "```").enumerate() {
+        let name = format!("idempotent-{number}");
+        let output = shell.run(&name, &format!("{raftmq}; {command}")).await?;
+        sent_count += messages(&output, "sent ").len();
+    }
+    ensure!(sent_count == 2 * MESSAGE_COUNT, "the producers sent {sent_count} messages");
+    let stored_count = cluster.stored_messages("payments").await?.len();
+    ensure!(stored_count == MESSAGE_COUNT, "the topic stores {stored_count} messages");
+    Ok(())
 }
 
 /// Returns the lines of the README's code block that follow `cd examples/<name>`.

@@ -46,6 +46,10 @@ pub const PROPERTY_BYTES_MAX: usize = i16::MAX as usize;
 pub const MESSAGE_GROUP_BYTES_MAX: usize = 63;
 /// The maximum length of a message ID in bytes.
 pub const MESSAGE_ID_BYTES_MAX: usize = 1 << 10;
+/// The maximum length in bytes of the name of a topic's deduplication property.
+pub const DEDUPLICATION_NAME_BYTES_MAX: usize = 128;
+/// The maximum length in bytes of the value of a topic's deduplication property.
+pub const DEDUPLICATION_VALUE_BYTES_MAX: usize = 512;
 /// The maximum length of a filter expression in bytes.
 pub const EXPRESSION_BYTES_MAX: usize = 16 << 10;
 /// The maximum length of a lite topic name in bytes.

@@ -66,6 +66,10 @@ impl TopicSettings {
             lite_topics_max: merge(self.lite_topics_max, update.lite_topics_max),
             lite_expiration_ms: merge(self.lite_expiration_ms, update.lite_expiration_ms),
             permission: merge(self.permission, update.permission),
+            deduplication_property: merge(
+                self.deduplication_property.clone(),
+                update.deduplication_property.clone(),
+            ),
         }
     }
 
@@ -74,9 +78,11 @@ impl TopicSettings {
         self.merged(&Self::default())
     }
 
-    /// Returns whether the topic's type allows several broker groups.
+    /// Returns whether the settings allow several broker groups. Each broker group has its own
+    /// deduplication window, and remoting producers choose the broker group of a send.
     pub fn can_be_spread(&self) -> bool {
         route::can_be_spread(&self.message_types, self.compacted())
+            && self.deduplication_property().is_empty()
     }
 
     /// Returns whether the topic is FIFO-only or compacted.

@@ -70,7 +70,8 @@ function editTopic(topic) {
     if (unit === UNTIL_CONSUMED) return { until_consumed: ifChanged(true, topic.settings.until_consumed) };
     return { retention_ms: ifChanged(Math.round(retention * unit), topic.settings.until_consumed ? null : topic.settings.retention_ms) };
   };
-  const changes = ({ rate: limit, size, queues, retention, unit, permission }) => ({
+  const changes = ({ rate: limit, size, queues, retention, unit, permission, deduplication }) => ({
+    deduplication_property: ifChanged(deduplication.trim(), topic.settings.deduplication_property ?? ''),
     permission: ifChanged(permission, topic.settings.permission),
     send_rate_max: ifChanged(Number(limit), topic.settings.send_rate_max),
     queue_count: ifChanged(Number(queues), topic.queue_count),
@@ -105,6 +106,10 @@ function editTopic(topic) {
         hint: t('Applies to each broker group.'), half: true,
       },
       permission: { label: t('Permission'), value: topic.settings.permission, options: labels(PERMISSIONS), half: true },
+      deduplication: {
+        label: t('Deduplication property'), value: topic.settings.deduplication_property ?? '', optional: true,
+        hint: t('Each value of this message property is stored only once within 10 minutes.'),
+      },
       queues: {
         label: t('Queues'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count,
         hint: isKeyed ? t('Each new queue takes half of the message groups or keys of an older one. Double the number to spread them evenly.')
@@ -112,12 +117,13 @@ function editTopic(topic) {
       },
     },
     command: (values, execute) => {
-      const { send_rate_max, queue_count, retention_ms, until_consumed, unconsumed_bytes_max: size, permission } = changes(values);
+      const { send_rate_max, queue_count, retention_ms, until_consumed, unconsumed_bytes_max: size, permission, deduplication_property: property } = changes(values);
       const suffix = { [MINUTE_MS]: 'm', [HOUR_MS]: 'h', [DAY_MS]: 'd' }[values.unit];
       const retention = Number.isInteger(Number(values.retention)) ? `${Number(values.retention)}${suffix}` : `${retention_ms}ms`;
       return command('topic update', [topic.name], ...option('--max-send-rate', send_rate_max), ...option('--queues', queue_count),
         ...option('--max-size', size && (size % MIB ? `${size}B` : `${size / MIB}MiB`)), ...option('--retention', until_consumed && UNTIL_CONSUMED),
-        ...(retention_ms === undefined ? [] : ['--retention', retention]), ...option('--permission', PERMISSIONS[permission]?.[1]), execute);
+        ...(retention_ms === undefined ? [] : ['--retention', retention]), ...option('--permission', PERMISSIONS[permission]?.[1]),
+        ...(property === '' ? ['--deduplicate-by='] : option('--deduplicate-by', property)), execute);
     },
     changes,
     needsPreview: (values) => changes(values).unconsumed_bytes_max === 0
@@ -175,6 +181,7 @@ const configuration = ([{ topic }, stats]) => card({ title: t('Configuration') }
   topic.settings.message_types.includes('LITE') && [t('Lite topics'), t('{0} of at most {1}', number(topic.lite_topic_count), number(topic.settings.lite_topics_max))],
   [t('Send rate limit'), topic.settings.send_rate_max ? t('{0} per broker group', rate(topic.settings.send_rate_max)) : t('Unlimited')],
   [t('Unconsumed size limit'), topic.settings.unconsumed_bytes_max ? t('{0} per broker group', bytes(topic.settings.unconsumed_bytes_max)) : t('Unlimited')],
+  Boolean(topic.settings.deduplication_property) && [t('Deduplication property'), topic.settings.deduplication_property],
   [t('Log size limit'), stats.retention_bytes ? t('{0} for all topics of a broker group', bytes(stats.retention_bytes)) : t('Unlimited')],
   [t('Created'), time(topic.created_ms)],
 ]));

@@ -4,7 +4,10 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
-use raftmq_proto::limits::{KEYS_MAX, LABEL_BYTES_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX};
+use raftmq_proto::limits::{
+    DEDUPLICATION_VALUE_BYTES_MAX, KEYS_MAX, LABEL_BYTES_MAX, MESSAGE_ID_BYTES_MAX,
+    PROPERTY_BYTES_MAX,
+};
 use raftmq_proto::names::{NameError, shell_quote, topic_not_found_message};
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
@@ -416,6 +419,17 @@ pub enum InvalidMessage {
     /// The properties, whose total size in bytes is given, exceed [`PROPERTY_BYTES_MAX`].
     #[error("the message properties are {0} bytes; the limit is {PROPERTY_BYTES_MAX}")]
     LargeProperties(usize),
+    /// The property by which the topic deduplicates exceeds [`DEDUPLICATION_VALUE_BYTES_MAX`].
+    #[error(
+        "the topic deduplicates by the property {property}, whose value is {bytes} bytes long; the \
+         limit is {DEDUPLICATION_VALUE_BYTES_MAX}, so send a shorter identifier"
+    )]
+    LongDeduplicationValue {
+        /// The name of the property.
+        property: String,
+        /// The length of its value.
+        bytes: usize,
+    },
     /// The tag is not a valid label.
     #[error("a message tag {0}")]
     Tag(InvalidLabel),

@@ -132,6 +132,7 @@ impl BrokerRequest for SendBack {
                     visibility,
                     message_id,
                     id_rule: command::IdRule::Unique,
+                    deduplication_key: Default::default(),
                     expansion_bytes: record.expansion_bytes(),
                     record: record.bytes().clone(),
                     record_offset: 0,

@@ -36,6 +36,8 @@
 //! The visibility has 0x10 added for [`IdRule::MustBeNew`], and 0x20 for [`IdRule::Reused`], whose
 //! send ID (8) precedes the key hashes. It has 0x40 added if a nonzero
 //! [`NewMessage::expansion_bytes`] (4) directly precedes the key hashes.
+//! It has 0x80 added if a [`NewMessage::deduplication_key`] and, before it, its length (2) directly
+//! follow the number of key hashes.
 //!
 //! A timer is the schedule entry of a delayed or half message, and references the message's record.
 //! A relocate body holds the number of records (4), then for each: topic ID (4), queue ID (4), queue
@@ -261,6 +263,8 @@ pub struct NewMessage {
     pub message_id: Bytes,
     /// The way in which the message is deduplicated by its ID.
     pub id_rule: IdRule,
+    /// The key by which the topic also deduplicates the message, or empty; see [`deduplication_key`].
+    pub deduplication_key: Bytes,
     /// The memory in bytes that the decoded message needs beyond its record; see
     /// [`crate::IndexEntry::expansion_bytes`].
     pub expansion_bytes: u32,
@@ -288,6 +292,16 @@ pub enum IdRule {
 /// message. Consumers still see the message's own ID.
 pub fn replacement_id(message_id: &str, send_id: u64) -> String {
     format!("{message_id}-{send_id:x}")
+}
+
+/// Returns the key of a message whose topic deduplicates by `property`, if that has this `value`.
+///
+/// The message ID table lists the key like an ID. It cannot equal one, because IDs are UTF-8, which
+/// never contains the byte 0xff. The key is not hashed, so no collision can drop a message. It includes
+/// the property's name, so that the values of an earlier setting match nothing.
+pub fn deduplication_key(property: &str, value: &str) -> Bytes {
+    let parts: [&[u8]; 3] = [property.as_bytes(), &[0xff], value.as_bytes()];
+    parts.concat().into()
 }
 
 /// The condition under which a message becomes visible to consumers.

@@ -216,6 +216,9 @@ pub(crate) fn fill_filters(
     };
     for message in &send.messages {
         fill(&message.message_id[..]);
+        if !message.deduplication_key.is_empty() {
+            fill(&message.deduplication_key[..]);
+        }
         if let command::IdRule::Reused(send_id) = message.id_rule {
             let id = String::from_utf8_lossy(&message.message_id);
             fill(command::replacement_id(&id, send_id).as_bytes());

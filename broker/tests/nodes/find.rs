@@ -34,6 +34,7 @@ fn new_message(id: &str, keys: &[&str], release: Visibility) -> NewMessage {
         record_offset: 0,
         expansion_bytes: 0,
         id_rule: Default::default(),
+        deduplication_key: Default::default(),
     }
 }
 

@@ -32,6 +32,7 @@ Examples:
   raftmq topic update orders --max-send-rate 500   messages per second; 0 means no limit
   raftmq topic update orders --queues 32 --retention 12h
   raftmq topic update orders --permission read-only
+  raftmq topic update orders --deduplicate-by eventId
   raftmq topic describe orders
   raftmq topic undelete orders                 within 24 hours of its deletion
   raftmq topic list --output json";
@@ -44,7 +45,7 @@ pub enum TopicCommand {
     /// confirmation
     #[command(group(
         ArgGroup::new("change")
-            .args(["max_send_rate", "max_size", "queues", "retention", "max_lite_topics", "lite_expiration", "permission"])
+            .args(["max_send_rate", "max_size", "queues", "retention", "max_lite_topics", "lite_expiration", "deduplicate_by", "permission"])
             .required(true)
             .multiple(true)
     ))]
@@ -128,6 +129,9 @@ pub struct CreateArgs {
     /// such as 24h [default: as soon as it is empty]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     lite_expiration: Option<Duration>,
+    /// Message property, or KEYS, of which each value is stored only once within 10 minutes
+    #[arg(long, value_name = "PROPERTY")]
+    deduplicate_by: Option<String>,
 }
 
 #[derive(Args)]
@@ -156,6 +160,10 @@ pub struct UpdateArgs {
     /// such as 24h; 0s deletes it as soon as it is empty
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     lite_expiration: Option<Duration>,
+    /// Message property, or KEYS, of which each value is stored only once within 10 minutes; an
+    /// empty name removes the setting
+    #[arg(long, value_name = "PROPERTY")]
+    deduplicate_by: Option<String>,
     /// Permission of clients: read-write, read-only (sends are rejected), write-only (receives are
     /// rejected) or none
     #[arg(long, value_parser = parse_permission, value_name = "PERMISSION")]
@@ -282,6 +290,7 @@ pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure>
                     compacted: Some(create.kind == TopicType::Compacted),
                     lite_topics_max: Some(create.max_lite_topics.unwrap_or_default()),
                     lite_expiration_ms: Some(create.lite_expiration.map_or(0, ms)),
+                    deduplication_property: create.deduplicate_by,
                     ..create.retention.map(Retention::settings).unwrap_or_default()
                 }),
             };
@@ -298,6 +307,7 @@ pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure>
                     unconsumed_bytes_max: update.max_size,
                     lite_topics_max: update.max_lite_topics,
                     lite_expiration_ms: update.lite_expiration.map(ms),
+                    deduplication_property: update.deduplicate_by,
                     permission: update.permission.map(i32::from),
                     ..update.retention.map(Retention::settings).unwrap_or_default()
                 }),
@@ -443,6 +453,14 @@ fn size_limit_text(topic: &Topic) -> String {
     }
 }
 
+/// Returns a sentence fragment with the topic's deduplication property, or an empty string if it has none.
+fn deduplication_text(topic: &Topic) -> String {
+    match topic.settings().deduplication_property() {
+        "" => String::new(),
+        property => format!(", deduplicates by {property}"),
+    }
+}
+
 /// Returns the broker groups that store the topic, or `-` if each broker group manages its own.
 fn placement_text(topic: &Topic) -> String {
     if topic.broker_groups.is_empty() {
@@ -508,10 +526,11 @@ fn updated_text(topic: &Topic) -> String {
         output::plural(topic.total_queue_count, "queue")
     };
     format!(
-        "topic {name} now has {parts}, accepts {}{}{}, permission {}",
+        "topic {name} now has {parts}, accepts {}{}{}{}, permission {}",
         messages_per_second(topic.settings().send_rate_max()),
         retention_text(topic),
         size_limit_text(topic),
+        deduplication_text(topic),
         topic.settings().permission().name()
     )
 }
@@ -562,12 +581,13 @@ fn describe_text(description: &DescribeTopicResponse) -> String {
     let groups = groups_text(description);
     let size = size_text(description, topic);
     format!(
-        "topic {}\n  type {}{}, accepts {}{}, created {}\n  {size}\n  consumer groups: {groups}\n\n{table}",
+        "topic {}\n  type {}{}, accepts {}{}{}, created {}\n  {size}\n  consumer groups: {groups}\n\n{table}",
         topic.name,
         type_name(topic),
         restriction_text(topic),
         messages_per_second(topic.settings().send_rate_max()),
         retention_text(topic),
+        deduplication_text(topic),
         output::time_ms(topic.created_ms),
     )
 }
@@ -578,11 +598,12 @@ fn lite_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
         ms => format!("{} after the last send", output::duration_ms(ms)),
     };
     format!(
-        "topic {name}\n  type LITE{}, accepts {}, created {}\n  lite topics: {}, at most {}; a lite \
+        "topic {name}\n  type LITE{}, accepts {}{}, created {}\n  lite topics: {}, at most {}; a lite \
          topic without subscribers is deleted {expiration}\n  {size}\n  consumer groups: {}\n  list them: \
          raftmq lite-topic list {}",
         restriction_text(topic),
         messages_per_second(topic.settings().send_rate_max()),
+        deduplication_text(topic),
         output::time_ms(topic.created_ms),
         topic.lite_topic_count,
         topic.settings().lite_topics_max(),

@@ -54,6 +54,7 @@ pub struct TopicDefinition {
     pub permission: Text<TopicPermission>,
     pub max_lite_topics: u32,
     pub lite_expiration: Text<Millis>,
+    pub deduplicate_by: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -204,6 +205,7 @@ impl Default for TopicDefinition {
             permission: Text(TopicPermission::ReadWrite),
             max_lite_topics: raftmq_state::lite_topics_max(&TopicRecord::default()),
             lite_expiration: Text::default(),
+            deduplicate_by: String::new(),
         }
     }
 }
@@ -224,6 +226,7 @@ impl From<Topic> for TopicDefinition {
                 count => count,
             },
             lite_expiration: Text(Millis(topic.settings().lite_expiration_ms())),
+            deduplicate_by: topic.settings().deduplication_property().to_owned(),
         }
     }
 }
@@ -233,6 +236,10 @@ impl TopicDefinition {
         names::validate_new_topic(name).map_err(Failure::usage)?;
         if names::is_system_topic(name) {
             return Err(Failure::usage("the broker manages this topic; remove it from the file"));
+        }
+        if !self.deduplicate_by.is_empty() && self.broker_groups.len() > 1 {
+            let text = "deduplicate_by needs one broker group; name only one in broker_groups";
+            return Err(Failure::usage(text));
         }
         check_positive([("queues", self.queues), ("max_lite_topics", self.max_lite_topics)])
     }
@@ -253,6 +260,7 @@ impl TopicDefinition {
                 send_rate_max: Some(self.max_send_rate),
                 lite_topics_max: Some(if has_lite_limit { self.max_lite_topics } else { 0 }),
                 lite_expiration_ms: Some(self.lite_expiration.0.0),
+                deduplication_property: Some(self.deduplicate_by.clone()),
                 compacted: Some(*compacted),
                 permission: Some(self.permission.0.into()),
                 ..self.retention.0.settings()

@@ -294,6 +294,7 @@ async fn plan_topic(
             unconsumed_bytes_max: changed(from.max_size.0.0, to.max_size.0.0),
             lite_topics_max: changed(from.max_lite_topics, to.max_lite_topics),
             lite_expiration_ms: changed(from.lite_expiration.0.0, to.lite_expiration.0.0),
+            deduplication_property: changed(&from.deduplicate_by, &to.deduplicate_by).cloned(),
             permission: changed(from.permission.0, to.permission.0).map(i32::from),
             ..changed(from.retention.0, to.retention.0).map(Retention::settings).unwrap_or_default()
         }),

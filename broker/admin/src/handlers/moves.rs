@@ -37,8 +37,8 @@ pub(super) fn placement(
     placement.dedup();
     if !can_be_spread && placement.len() > 1 {
         return Err(Status::invalid_argument(format!(
-            "a FIFO, lite or compacted topic or a JMS destination is stored in one broker group; \
-             name only one of {}",
+            "a topic with a deduplication property, a FIFO, lite or compacted topic or a JMS \
+             destination is stored in one broker group; name only one of {}",
             names.join(", ")
         )));
     }

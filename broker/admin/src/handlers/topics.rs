@@ -1,5 +1,6 @@
 //! Creates, updates, deletes, restores and describes topics.
 
+use raftmq_proto::limits::DEDUPLICATION_NAME_BYTES_MAX;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::raftmq::{MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
@@ -11,7 +12,9 @@ use super::{
     check_not_ephemeral, create_entry, delete_item, execute, find_topic, impact, invalid_argument,
     moves, or_not_found, run_blocking, topic_not_found, validate_limit,
 };
+use raftmq_core::api_types::RESERVED_PROPERTIES;
 use raftmq_core::node::Node;
+use raftmq_core::produce::message::{KEYS, SHARDING_KEY};
 use raftmq_state as state;
 use raftmq_state::Topic;
 
@@ -30,6 +33,7 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     }
     check_retention(&settings, &settings)?;
     check_size_limit(&request.name, &settings)?;
+    check_deduplication(&request.name, &settings)?;
     check_lite(&settings, settings.lite_topics_max() > 0 || settings.lite_expiration_ms() > 0)?;
     check_permission(&request.name, settings.permission.unwrap_or_default())?;
     let queue_count =
@@ -139,6 +143,10 @@ async fn preview_update(
     let topic = find_topic(&node.state.read(), &update.name)?.record.clone();
     check_orphan_retention(node, &update)?;
     let queue_count = node.state.read().defined_queue_count(&topic);
+    let entry = node.state.read().catalog.get(Kind::Topic, &update.name).cloned();
+    if let Some(entry) = entry {
+        check_deduplication_placement(&entry, update.settings())?;
+    }
     check_update(&wire::TopicRecord { queue_count, ..wire::TopicRecord::clone(&topic) }, &update)?;
     node.refresh_remote_consumers().await;
     let unchanged = Some(changed_topic_to_wire(node, &topic));
@@ -154,6 +162,7 @@ async fn update_in_catalog(
     let entry = raftmq_catalog::change(node, Kind::Topic, &update.name, &|current| {
         let entry = current.ok_or_else(|| topic_not_found(&update.name))?;
         check_update(&to_record(entry), update)?;
+        check_deduplication_placement(entry, update.settings())?;
         let mut topic = entry.topic().cloned().unwrap_or_default();
         if update.queue_count.is_some_and(|count| count != topic.queue_count) {
             moves::check_not_moving(entry)?;
@@ -230,6 +239,7 @@ fn check_update(topic: &wire::TopicRecord, update: &wire::UpdateTopic) -> Result
     }
     check_retention(current, update)?;
     check_size_limit(name, update)?;
+    check_deduplication(name, update)?;
     check_lite(current, update.lite_topics_max.is_some() || update.lite_expiration_ms.is_some())?;
     check_permission(name, update.permission.unwrap_or_default())?;
     validate_limit("lite_topics_max", update.lite_topics_max(), 0, LITE_TOPICS_MAX).map(drop)
@@ -241,6 +251,61 @@ fn check_size_limit(topic: &str, requested: &wire::TopicSettings) -> Result<(), 
         return Err(Status::failed_precondition(format!(
             "topic {topic} holds retries or dead letters, and cannot have a size limit; set a \
              shorter retention instead"
+        )));
+    }
+    Ok(())
+}
+
+/// Validates the `requested` deduplication property.
+fn check_deduplication(topic: &str, requested: &wire::TopicSettings) -> Result<(), Status> {
+    let property = requested.deduplication_property();
+    if property.is_empty() {
+        return Ok(());
+    }
+    if !is_catalog_topic(topic) {
+        return Err(Status::failed_precondition(format!(
+            "topic {topic} is managed by the broker and cannot have a deduplication property; set \
+             it on the topic to which producers send"
+        )));
+    }
+    if property.len() > DEDUPLICATION_NAME_BYTES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "the name of the deduplication property is {} bytes long; the limit is \
+             {DEDUPLICATION_NAME_BYTES_MAX}",
+            property.len()
+        )));
+    }
+    if property.contains(|letter: char| letter.is_whitespace() || letter.is_control()) {
+        return Err(Status::invalid_argument(format!(
+            "the deduplication property {property:?} must not contain spaces or control characters"
+        )));
+    }
+    if property != KEYS && (property == SHARDING_KEY || RESERVED_PROPERTIES.contains(&property)) {
+        return Err(Status::invalid_argument(format!(
+            "a topic cannot deduplicate by the system property {property}; name a user property \
+             or {KEYS}"
+        )));
+    }
+    Ok(())
+}
+
+/// Rejects a new deduplication property unless one broker group sees all sends of the topic.
+fn check_deduplication_placement(
+    entry: &wire::CatalogEntry,
+    requested: &wire::TopicSettings,
+) -> Result<(), Status> {
+    let property = requested.deduplication_property();
+    let current = entry.topic().map_or("", |topic| topic.settings().deduplication_property());
+    if property.is_empty() || property == current {
+        return Ok(());
+    }
+    moves::check_not_moving(entry)?;
+    if entry.placement.len() > 1 {
+        return Err(Status::failed_precondition(format!(
+            "topic {} is spread over {} broker groups, but deduplication by a property needs one; \
+             first move the topic to one broker group with `raftmq topic move`",
+            entry.name,
+            entry.placement.len()
         )));
     }
     Ok(())

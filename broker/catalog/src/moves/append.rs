@@ -206,7 +206,7 @@ impl Transfer<'_> {
 
     async fn transfer_delayed(&self, page: Page) -> Result<(), Status> {
         let timers: Vec<_> = page.pending.iter().map(|pending| pending.timer).collect();
-        let batch = Batch::of_pending(self.node, page.pending).await?;
+        let batch = Batch::of_pending(self.node, self.topic.settings(), page.pending).await?;
         let records = Bytes::from(batch.records);
         let mut outgoing = BTreeMap::<u64, Batch>::new();
         let mut removals = Vec::new();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use raftmq_core::node::Node;
-use raftmq_core::produce::message::deletes_key;
+use raftmq_core::produce::message::{deduplication_key, deletes_key};
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::RecordLocation;
@@ -43,6 +43,7 @@ impl Batch {
     /// Reads the records of delayed or half messages.
     pub(super) async fn of_pending(
         node: &Node,
+        topic: &wire::TopicSettings,
         pending: Vec<PendingMessage>,
     ) -> Result<Self, Status> {
         let entries: Vec<_> = pending.iter().map(|one| one.entry).collect();
@@ -50,6 +51,7 @@ impl Batch {
         let messages = entries.iter().zip(&mut pending).collect();
         let recent_ms = node.wall_ms().saturating_sub(raftmq_state::DEDUP_WINDOW_MS);
         let describe = |moved: &mut wire::MovedMessage, record: wire::Message| {
+            moved.deduplication_key = deduplication_key(topic, &record);
             // A retry of this send may reach the target first. Remoting clients can reuse an ID.
             if record.send_id == 0 && moved.stored_ms >= recent_ms {
                 moved.source_id = record.message_id;
@@ -206,6 +208,7 @@ fn describe_queued(
         }
         None => moved.key_hashes = command::key_hashes(&record.keys),
     }
+    moved.deduplication_key = deduplication_key(topic, &record);
     moved.is_transactional = record.message_type() == wire::MessageType::Transaction;
     moved.message_id = record.message_id.into();
 }

@@ -391,7 +391,7 @@ impl<'a> Attempt<'a> {
                 })
             });
             let page = page.await.flatten().ok_or(CatalogError::Conflict)?;
-            let batch = Batch::of_pending(self.node, page.pending).await?;
+            let batch = Batch::of_pending(self.node, self.topic.settings(), page.pending).await?;
             let step = wire::ImportTopic {
                 consumer_rows: page.consumer_rows,
                 phase: if page.next.is_some() { phase } else { next }.into(),

@@ -60,7 +60,9 @@ fn invalid_message_code(error: &InvalidMessage) -> Code {
         InvalidMessage::ReservedProperty(_) | InvalidMessage::Property => {
             Code::IllegalMessagePropertyKey
         }
-        InvalidMessage::LargeProperties(_) => Code::MessagePropertiesTooLarge,
+        InvalidMessage::LargeProperties(_) | InvalidMessage::LongDeduplicationValue { .. } => {
+            Code::MessagePropertiesTooLarge
+        }
         InvalidMessage::Tag(_) => Code::IllegalMessageTag,
         InvalidMessage::Key | InvalidMessage::KeyCount { .. } => Code::IllegalMessageKey,
         InvalidMessage::NoId | InvalidMessage::LongId(_) => Code::IllegalMessageId,

@@ -1,7 +1,15 @@
 //! Derives a message's type and properties from its fields.
 
-use raftmq_proto::raftmq as wire;
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use raftmq_proto::limits::DEDUPLICATION_VALUE_BYTES_MAX;
 use raftmq_proto::raftmq::MessageType;
+use raftmq_proto::{names, raftmq as wire};
+use raftmq_state::command;
+
+/// The property in which remoting clients store the keys of a message, separated by spaces.
+pub const KEYS: &str = "KEYS";
 
 /// The property in which remoting clients store the message group.
 pub const SHARDING_KEY: &str = "__SHARDINGKEY";
@@ -17,6 +25,32 @@ pub const DELETE_KEY: &str = "DELETE_KEY";
 /// Returns whether the message is a tombstone that deletes its key from a compacted topic.
 pub fn deletes_key(message: &wire::Message) -> bool {
     message.body.is_empty() || message.properties.contains_key(DELETE_KEY)
+}
+
+/// Returns the value of the property by which `topic` deduplicates the message, unless it is empty.
+///
+/// A copy from `raftmq migrate` or `raftmq mirror` has none. Copying a backlog brings messages into one
+/// deduplication window that were sent far apart.
+pub(super) fn deduplication_value<'a>(
+    topic: &wire::TopicSettings,
+    message: &'a wire::Message,
+) -> Option<Cow<'a, str>> {
+    let value = match topic.deduplication_property() {
+        "" => return None,
+        KEYS => Cow::Owned(message.keys.join(" ")),
+        property => Cow::Borrowed(message.properties.get(property)?.as_str()),
+    };
+    let is_copy = message.properties.contains_key(names::COPY_OF);
+    (!value.trim().is_empty() && !is_copy).then_some(value)
+}
+
+/// Returns the key by which `topic` deduplicates the message, which is empty if there is none.
+pub fn deduplication_key(topic: &wire::TopicSettings, message: &wire::Message) -> Bytes {
+    // A message that was stored before the topic got the setting can have a longer value.
+    deduplication_value(topic, message)
+        .filter(|value| value.len() <= DEDUPLICATION_VALUE_BYTES_MAX)
+        .map(|value| command::deduplication_key(topic.deduplication_property(), &value))
+        .unwrap_or_default()
 }
 
 /// Returns the type of a message: transactional if it is a half message, otherwise the type that
@@ -48,7 +82,7 @@ pub fn properties<'a>(
     let fields = [
         ("UNIQ_KEY", Some(message.message_id.as_str())),
         ("TAGS", message.tag.as_deref()),
-        ("KEYS", Some(keys).filter(|keys| !keys.is_empty())),
+        (KEYS, Some(keys).filter(|keys| !keys.is_empty())),
         (SHARDING_KEY, message.message_group.as_deref()),
     ];
     user_properties.chain(fields.into_iter().filter_map(|(name, value)| Some((name, value?))))

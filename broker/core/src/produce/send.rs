@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
-use raftmq_proto::limits::{KEYS_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX, TIME_MS_MAX};
+use raftmq_proto::limits::{
+    DEDUPLICATION_VALUE_BYTES_MAX, KEYS_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX, TIME_MS_MAX,
+};
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::route::RemotingQueue;
 use raftmq_proto::{names, raftmq as wire};
@@ -46,7 +48,7 @@ static NEXT_QUEUE: AtomicU32 = AtomicU32::new(0);
 ///
 /// A message without a send ID is deduplicated by its message ID. One with a send ID is deduplicated
 /// only if it is a retry (see `compat::send_retries`). The messages are stored atomically unless one
-/// of them reuses a message ID.
+/// of them reuses a message ID. A topic can also deduplicate them by a property.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SendMessages {
     /// The topic that receives all messages of the request.
@@ -273,6 +275,7 @@ impl SendMessages {
                 taken: type_names(&topic.message_types),
             });
         }
+        self.messages.iter().try_for_each(|message| check_deduplication_value(topic, message))?;
         if !self.options.has_independent_fields || topic.compacted() {
             self.messages.iter().try_for_each(|message| check_for_topic(topic, message))?;
         }
@@ -389,6 +392,7 @@ async fn choose_queues(
             },
             message_id: record.message_id.clone().into(),
             id_rule: if record.send_id == 0 { IdRule::Unique } else { IdRule::MustBeNew },
+            deduplication_key: message::deduplication_key(topic.settings(), record),
             expansion_bytes: record.expansion_bytes(),
             record: record.bytes().clone(),
             record_offset: 0,
@@ -536,6 +540,19 @@ fn check_for_topic(
         false if message.body.is_empty() => Err(InvalidMessage::NoBody),
         _ => Ok(()),
     }
+}
+
+/// Rejects a message whose deduplication property is too long for the message ID table.
+fn check_deduplication_value(
+    topic: &wire::TopicSettings,
+    sent: &wire::Message,
+) -> Result<(), InvalidMessage> {
+    let bytes = message::deduplication_value(topic, sent).map_or(0, |value| value.len());
+    if bytes > DEDUPLICATION_VALUE_BYTES_MAX {
+        let property = topic.deduplication_property().to_owned();
+        return Err(InvalidMessage::LongDeduplicationValue { property, bytes });
+    }
+    Ok(())
 }
 
 fn check_tag(tag: &str) -> Result<(), InvalidLabel> {
@@ -715,6 +732,47 @@ mod tests {
             let stored = send.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
             assert_eq!(stored[0].queue_id, queue_id);
         }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn topic_deduplicates_by_its_property() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let topic = wire::CreateTopic {
+            name: "t".to_owned(),
+            queue_count: 1,
+            settings: Some(wire::TopicSettings {
+                deduplication_property: Some("order".to_owned()),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        node.proposer.propose(&command::Command::CreateTopic(topic)).await.unwrap();
+        // The messages have send IDs, like those of a remoting batch.
+        let batch = |first_id: u64, orders: &[&str]| {
+            let messages = (first_id..).zip(orders).map(|(send_id, order)| {
+                Record::new(wire::Message {
+                    topic: "t".to_owned(),
+                    message_id: send_id.to_string(),
+                    send_id,
+                    body: "x".into(),
+                    properties: [("order".to_owned(), (*order).to_owned())].into(),
+                    ..Default::default()
+                })
+            });
+            SendMessages::new("t".to_owned(), messages.collect(), None)
+        };
+        let caller = RequestContext::for_test(&node);
+        for (send, expected) in
+            [(batch(1, &["a", "a", ""]), [0, 0, 1]), (batch(4, &["", "a", "b"]), [2, 0, 3])]
+        {
+            let stored = send.handle(&node, &caller).await.unwrap();
+            let offsets: Vec<u64> = stored.iter().map(|stored| stored.offset.get()).collect();
+            assert_eq!(offsets, expected);
+        }
+        let long = "x".repeat(DEDUPLICATION_VALUE_BYTES_MAX + 1);
+        assert!(batch(7, &[long.as_str()]).handle(&node, &caller).await.is_err());
         raft.shutdown().await;
     }
 

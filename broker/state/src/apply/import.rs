@@ -77,6 +77,10 @@ impl ApplyContext<'_> {
             return self.index_keys(topic_id, &[key_index::relocated_id_hash(id)], sent);
         }
         self.record_message_id(topic_id, id, sent);
+        let is_half = message.is_transactional && sent.offset == NO_OFFSET;
+        if !is_half {
+            self.record_deduplication_key(topic_id, &message.deduplication_key, sent);
+        }
         if message.is_transactional && sent.offset != NO_OFFSET {
             let ended = wire::TransactionOutcomeRecord {
                 outcome: Outcome::Committed.into(),
@@ -153,6 +157,7 @@ impl ApplyContext<'_> {
             queue_id,
             key_hashes: moved.key_hashes.clone(),
             message_id: moved.message_id.clone(),
+            deduplication_key: moved.deduplication_key.clone(),
             ..Default::default()
         };
         let mut sent = Sent { queue_id, offset: NO_OFFSET, is_duplicate: false, timer: None };

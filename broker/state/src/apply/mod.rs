@@ -18,6 +18,7 @@ mod claims;
 mod commit;
 mod compacted;
 mod dead_letters;
+mod deduplication;
 mod deferred;
 mod deleted;
 mod deliveries;
@@ -414,7 +415,7 @@ impl ApplyContext<'_> {
         self.check_send(&send)?;
         let mut sent = Vec::with_capacity(send.messages.len());
         for message in send.messages {
-            let Some(outcome) = self.send_message(send.topic_id, message)? else { break };
+            let Some(outcome) = self.send_once(send.topic_id, message)? else { break };
             sent.push(outcome);
         }
         self.state.messages_in.current +=

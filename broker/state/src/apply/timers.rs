@@ -197,6 +197,18 @@ impl ApplyContext<'_> {
         scale.due_at(now_ms.saturating_sub(DEDUP_WINDOW_MS))
     }
 
+    /// Returns whether a recall of this timer would still have its marker. Results depend on this, and
+    /// not on whether retention has deleted the marker yet.
+    fn retains_recall(&self, timer: &wire::Timer) -> bool {
+        let cutoff_ms = self.recall_cutoff_ms(TimeScale::of(timer.due_ms));
+        timer.due_ms / keys::BUCKET_MS >= cutoff_ms / keys::BUCKET_MS
+    }
+
+    /// Returns whether the message of this timer was recalled, or that can no longer be determined.
+    pub(super) fn may_be_recalled(&self, timer: &wire::Timer) -> bool {
+        !self.retains_recall(timer) || self.get(&keys::recalled_key(timer)).is_some()
+    }
+
     pub(super) fn recall(&mut self, command: &wire::Recall) -> ApplyResult {
         let timer = command.timer.unwrap_or_default();
         let recalled = keys::recalled_key(&timer);
@@ -209,12 +221,10 @@ impl ApplyContext<'_> {
             self.set(recalled, record.message_id.to_vec());
             return Ok(CommandReply::Recalled { message_id: record.message_id });
         }
-        let hours = |ms: u64| ms / keys::BUCKET_MS;
-        // A repeated recall succeeds until the `recalled` marker expires. Check the expiry here, so
-        // that the result does not depend on whether retention has deleted the marker yet.
-        let is_retained =
-            hours(timer.due_ms) >= hours(self.recall_cutoff_ms(TimeScale::of(timer.due_ms)));
-        if is_retained && let Some(message_id) = self.get(&recalled) {
+        // A repeated recall succeeds until the `recalled` marker expires.
+        if self.retains_recall(&timer)
+            && let Some(message_id) = self.get(&recalled)
+        {
             return Ok(CommandReply::Recalled { message_id: message_id.into() });
         }
         let text = if self.state.clock.fires_at(timer.due_ms) <= self.time_ms {

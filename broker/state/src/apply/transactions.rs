@@ -43,6 +43,7 @@ impl ApplyContext<'_> {
             expired_ms: 0,
             timer: Some(timer),
             key_hashes: message.key_hashes.clone(),
+            deduplication_key: message.deduplication_key.clone(),
         };
         self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
         half
@@ -104,10 +105,18 @@ impl ApplyContext<'_> {
         let mut ended =
             wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
         if is_commit {
-            let entry = self.requeued(entry);
-            let sent = self.enqueue(topic_id, queue_id, entry, &half.key_hashes);
-            let sent = sent.ok_or(ApplyError::TopicNotFound)?;
-            self.record_message_id(topic_id, transaction_id, &sent);
+            let sent = match self.find_by_deduplication_key(topic_id, &half.deduplication_key) {
+                // The commit succeeds, but consumers get only the earlier message.
+                Some(original) => original,
+                None => {
+                    let entry = self.requeued(entry);
+                    let sent = self.enqueue(topic_id, queue_id, entry, &half.key_hashes);
+                    let sent = sent.ok_or(ApplyError::TopicNotFound)?;
+                    self.record_message_id(topic_id, transaction_id, &sent);
+                    self.record_deduplication_key(topic_id, &half.deduplication_key, &sent);
+                    sent
+                }
+            };
             ended.set_outcome(Outcome::Committed);
             ended.queue_id = sent.queue_id.get();
             ended.offset = sent.offset.get();

@@ -17,6 +17,8 @@ const MUST_BE_NEW: u8 = 0x10;
 const REUSED: u8 = 0x20;
 /// The bit of a message's visibility byte that is set if the message has expansion bytes.
 const EXPANDS: u8 = 0x40;
+/// The bit of a message's visibility byte that is set if the message has a deduplication key.
+const HAS_DEDUPLICATION_KEY: u8 = 0x80;
 
 pub(super) fn encode_send(send: &Send) -> Parts {
     let length: usize = send
@@ -26,7 +28,11 @@ pub(super) fn encode_send(send: &Send) -> Parts {
             let has_send_id = matches!(message.id_rule, IdRule::Reused(_));
             let keys = (message.key_hashes.len() + usize::from(has_send_id)) * 8;
             let header = MESSAGE_HEADER_BYTES + 4 * usize::from(message.expansion_bytes != 0);
-            header + keys + message.message_id.len()
+            let deduplication_key = match message.deduplication_key.len() {
+                0 => 0,
+                length => 2 + length,
+            };
+            header + keys + deduplication_key + message.message_id.len()
         })
         .sum();
     let mut parts =
@@ -50,6 +56,8 @@ pub(super) fn encode_send(send: &Send) -> Parts {
         bytes.put_u64_le(time_ms);
         bytes.put_u16_le(message.message_id.len() as u16);
         let visibility = visibility | if message.expansion_bytes == 0 { 0 } else { EXPANDS };
+        let has_key = !message.deduplication_key.is_empty();
+        let visibility = visibility | if has_key { HAS_DEDUPLICATION_KEY } else { 0 };
         bytes.put_u8(match message.id_rule {
             IdRule::Unique => visibility,
             IdRule::MustBeNew => visibility | MUST_BE_NEW,
@@ -57,6 +65,10 @@ pub(super) fn encode_send(send: &Send) -> Parts {
         });
         let key_hashes = &message.key_hashes;
         encode_varint(key_hashes.len() as u64, bytes);
+        if has_key {
+            bytes.put_u16_le(message.deduplication_key.len() as u16);
+            bytes.put_slice(&message.deduplication_key);
+        }
         if let IdRule::Reused(send_id) = message.id_rule {
             bytes.put_u64_le(send_id);
         }
@@ -90,7 +102,7 @@ pub(super) fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, Decode
         let time_ms = rest.get_u64_le();
         let id_length = rest.get_u16_le() as usize;
         let mode = rest.get_u8();
-        let visibility = match mode & !(MUST_BE_NEW | REUSED | EXPANDS) {
+        let visibility = match mode & !(MUST_BE_NEW | REUSED | EXPANDS | HAS_DEDUPLICATION_KEY) {
             0 => Visibility::Immediate,
             1 => Visibility::Delayed(time_ms),
             2 => Visibility::OnCommit(time_ms),
@@ -104,6 +116,15 @@ pub(super) fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, Decode
         };
         let key_count =
             decode_varint(&mut rest).map_err(|_| truncated())?.min(u32::MAX.into()) as usize;
+        let deduplication_key = if mode & HAS_DEDUPLICATION_KEY == 0 {
+            Bytes::new()
+        } else {
+            let length = usize::from(rest.try_get_u16_le().map_err(|_| truncated())?);
+            if rest.len() < length {
+                return Err(truncated());
+            }
+            rest.split_to(length)
+        };
         let id_rule = match mode & (MUST_BE_NEW | REUSED) {
             0 => IdRule::Unique,
             MUST_BE_NEW => IdRule::MustBeNew,
@@ -127,6 +148,7 @@ pub(super) fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, Decode
             visibility,
             message_id,
             id_rule,
+            deduplication_key,
             expansion_bytes,
             record,
             record_offset,

@@ -13,6 +13,7 @@ fn message(queue_id: QueueId, id: &str, record: &[u8]) -> NewMessage {
         visibility: Visibility::Delayed(7),
         message_id: Bytes::copy_from_slice(id.as_bytes()),
         id_rule: [IdRule::Unique, IdRule::MustBeNew, IdRule::Reused(9)][queue_id.index() % 3],
+        deduplication_key: vec![4; queue_id.index() % 2].into(),
         expansion_bytes: queue_id.get() << 20,
         record: Bytes::copy_from_slice(record),
         record_offset: 0,

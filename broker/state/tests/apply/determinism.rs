@@ -63,6 +63,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
         },
         message_id: format!("id-{id}").into(),
         record: format!("record {id}").into(),
+        deduplication_key: Default::default(),
         record_offset: 0,
         expansion_bytes: id % 4,
         id_rule: Default::default(),

@@ -15,6 +15,7 @@ mod claims;
 mod commits;
 mod compacted;
 mod dead_letters;
+mod deduplication;
 mod deletion;
 mod determinism;
 mod early_pops;

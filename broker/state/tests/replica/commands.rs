@@ -98,6 +98,7 @@ pub fn message(id: &str) -> NewMessage {
         record_offset: 0,
         expansion_bytes: 0,
         id_rule: Default::default(),
+        deduplication_key: Default::default(),
     }
 }
 

@@ -232,6 +232,7 @@ fn admin_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
                     compacted: Some(random.random()),
                     lite_topics_max: Some(random.random()),
                     lite_expiration_ms: Some(extreme_number(random)),
+                    deduplication_property: Some(invalid_name(random)),
                     permission: Some(random.random()),
                 }),
             };

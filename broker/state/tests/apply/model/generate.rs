@@ -153,6 +153,7 @@ fn send(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comma
             record_offset: 0,
             expansion_bytes: 0,
             id_rule: Default::default(),
+            deduplication_key: Default::default(),
         });
     }
     Some(Command::Send(Send { topic_id: TopicId(topic_id), messages }))
