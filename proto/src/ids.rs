@@ -224,7 +224,8 @@ macro_rules! group_topic_accessors {
 }
 
 group_topic_accessors! {
-    CommitOffsets, Pop, Receipt, SetOffsets, Subscribe, SubscribeLite, Unsubscribe
+    CommitOffsets, CreateSubscription, DeleteSubscription, Pop, Receipt, SetOffsets, Subscribe,
+    SubscribeLite, Unsubscribe
 }
 
 impl wire::Release {

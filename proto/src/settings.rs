@@ -166,6 +166,13 @@ impl Backoff {
     }
 }
 
+impl wire::Start {
+    /// Returns the position of the first message that is stored at or after a Unix time.
+    pub fn at(timestamp_ms: u64) -> Self {
+        Self { kind: wire::start::Kind::Timestamp.into(), timestamp_ms }
+    }
+}
+
 impl GroupSettings {
     /// The default of `processing_time_max_ms`, which is RocketMQ's `renewMaxTimeMillis`.
     pub const PROCESSING_TIME_DEFAULT_MS: u64 = 3 * 3_600_000;

@@ -274,8 +274,9 @@ impl MessagingService {
         self.service.record_client_host(&caller);
         if !is_producer {
             match self.service.ensure_exists(&caller, Resources::group(&group)).await {
+                Ok(()) => self.service.join_broadcast(&caller, &group).await,
                 // A missing group is reported when the client receives.
-                Ok(()) | Err(RequestError::GroupNotFound(_)) => (),
+                Err(RequestError::GroupNotFound(_)) => (),
                 Err(error) => return Err(error),
             }
         }

@@ -265,6 +265,7 @@ impl Session {
         self.service.record_request_timeout(&self.caller.client_key, timeout);
         if let Some(PubSub::Subscription(subscription)) = &settings.pub_sub {
             self.service.record_sequential(&self.caller.client_key, subscription.fifo());
+            self.service.join_broadcast(&self.caller, &group).await;
         }
         Ok(settings)
     }

@@ -134,6 +134,8 @@ pub enum Command {
     CommitOffsets(wire::CommitOffsets),
     Subscribe(wire::Subscribe),
     Unsubscribe(wire::Unsubscribe),
+    CreateSubscription(wire::CreateSubscription),
+    DeleteSubscription(wire::DeleteSubscription),
     FireTimers(wire::FireTimers),
     Recall(wire::Recall),
     EndTransaction(wire::EndTransaction),
@@ -535,6 +537,8 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::SetOffsets(message) => (13, message.encode_to_vec().into()),
         Command::Subscribe(message) => (14, message.encode_to_vec().into()),
         Command::Unsubscribe(message) => (15, message.encode_to_vec().into()),
+        Command::CreateSubscription(message) => (51, message.encode_to_vec().into()),
+        Command::DeleteSubscription(message) => (52, message.encode_to_vec().into()),
         Command::FireTimers(message) => (FIRE_TIMERS, message.encode_to_vec().into()),
         Command::Recall(message) => (17, message.encode_to_vec().into()),
         Command::EndTransaction(message) => (END_TRANSACTION, message.encode_to_vec().into()),
@@ -596,6 +600,7 @@ fn estimate_changes(command: &Command) -> usize {
         | Command::ImportTopic(_)
         | Command::AppendMoved(_)
         | Command::Handover(_) => CHANGES_MAX,
+        Command::CreateSubscription(_) | Command::DeleteSubscription(_) => CHANGES_MAX,
         Command::SplitQueues(_) | Command::UndeleteTopic(_) => CHANGES_MAX,
         Command::ReleaseClaim(_)
         | Command::DeleteTopic(_)
@@ -775,6 +780,8 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         13 => Command::SetOffsets(message(body)?),
         14 => Command::Subscribe(message(body)?),
         15 => Command::Unsubscribe(message(body)?),
+        51 => Command::CreateSubscription(message(body)?),
+        52 => Command::DeleteSubscription(message(body)?),
         FIRE_TIMERS => Command::FireTimers(message(body)?),
         17 => Command::Recall(message(body)?),
         END_TRANSACTION => Command::EndTransaction(message(body)?),

@@ -72,6 +72,8 @@ pub struct ConsumerState {
     /// The (queue ID, offset) of messages delivered to a receive request with an attempt ID, by the
     /// hash of that ID.
     pub by_attempt_id: BTreeMap<u64, BTreeSet<(QueueId, QueueOffset)>>,
+    /// The start position that all broker groups share, if one was set. It is never `Latest`.
+    pub start: Option<wire::Start>,
     /// The filters that members of the group use, in order of registration.
     pub subscriptions: Vec<wire::Subscription>,
     /// The log index of the last change to `subscriptions` that this process has applied.

@@ -198,6 +198,8 @@ impl ConsumerStates {
     /// Removes a consumer state. Dropping it may be expensive, so that is left to the caller.
     pub fn remove(&mut self, ids: GroupTopic) -> Option<ConsumerState> {
         let consumer_state = self.take(ids)?;
+        // A later sweep must not unlink these deliveries from a new state with the same IDs.
+        self.stale_cursors.retain(|(stale_ids, _), _| *stale_ids != ids);
         for client_id in consumer_state.clients() {
             remove_from_index(&mut self.by_client, client_id, &ids);
         }

@@ -726,7 +726,9 @@ impl State {
         });
         scan(store, table::SUBSCRIPTIONS, |key, value| {
             let record: wire::SubscriptionRecord = decode(value);
-            state.consumer_state(keys::group_topic(key)).subscriptions = record.subscriptions;
+            let consumer_state = state.consumer_state(keys::group_topic(key));
+            consumer_state.subscriptions = record.subscriptions;
+            consumer_state.start = record.start;
         });
         scan(store, table::LOCK, |key, value| {
             let ids = keys::group_topic(key);

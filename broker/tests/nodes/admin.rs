@@ -86,6 +86,65 @@ fn position(kind: Kind) -> To {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_subscription_counts_from_its_start_until_it_is_deleted() {
+    let cluster = start_with_one_queue().await;
+    let mut admin = cluster.admin(0).await;
+    let idle = wire::CreateGroupRequest { name: "idle".into(), ..Default::default() };
+    admin.create_group(idle).await.unwrap();
+    send(&cluster, vec![message("t", "before", "x")]).await;
+    let create = wire::CreateSubscriptionRequest {
+        group: "idle".into(),
+        topic: "t".into(),
+        start: Some(wire::Start { kind: Kind::Latest.into(), timestamp_ms: 0 }),
+    };
+    admin.create_subscription(create.clone()).await.unwrap();
+    let repeated = admin.create_subscription(create).await.unwrap_err();
+    assert_eq!(repeated.code(), Grpc::AlreadyExists);
+    send(&cluster, vec![message("t", "after", "x")]).await;
+    let received = receive(&cluster, "t").await;
+    cluster::ack(&mut cluster.client(0).await, "t", "g", &received).await;
+    let lags = async || -> Vec<(String, u64)> {
+        let request = wire::ListSubscriptionsRequest { topic: "t".into(), ..Default::default() };
+        let listed = cluster.admin(0).await.list_subscriptions(request).await.unwrap().into_inner();
+        listed.subscriptions.into_iter().map(|found| (found.group, found.lag_count)).collect()
+    };
+    assert_eq!(lags().await, [("g".to_owned(), 0), ("idle".to_owned(), 1)]);
+
+    let delete = |execute| wire::DeleteSubscriptionRequest {
+        group: "idle".into(),
+        topic: "t".into(),
+        execute,
+    };
+    let preview = admin.delete_subscription(delete(false)).await.unwrap().into_inner();
+    assert!(preview.freed_count == 1 && preview.freed_bytes > 0, "{preview:?}");
+    admin.delete_subscription(delete(true)).await.unwrap();
+    assert_eq!(lags().await, [("g".to_owned(), 0)]);
+    assert_eq!(admin.delete_subscription(delete(true)).await.unwrap_err().code(), Grpc::NotFound);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_dead_letters_one_message_without_a_replay() {
+    let cluster = start_with_one_queue().await;
+    let mut admin = cluster.admin(0).await;
+    send(&cluster, vec![message("t", "poison", "x"), message("t", "good", "x")]).await;
+    let received = receive(&cluster, "t").await;
+    cluster::ack(&mut cluster.client(0).await, "t", "g", &received[1..]).await;
+    let request = |offset| wire::DeadLetterMessageRequest {
+        group: "g".into(),
+        topic: "t".into(),
+        offset,
+        execute: true,
+        ..Default::default()
+    };
+    let consumed = admin.dead_letter_message(request(1)).await.unwrap_err();
+    assert_eq!(consumed.code(), Grpc::FailedPrecondition);
+    let moved = admin.dead_letter_message(request(0)).await.unwrap().into_inner();
+    assert_eq!(moved.message_id, "poison");
+    assert!(receive(&cluster, "t").await.is_empty());
+    assert_eq!(ids(&receive(&cluster, "%DLQ%g").await), ["poison"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_offset_reset_redelivers_or_skips_messages() {
     let cluster = start_with_one_queue().await;
     let mut admin = cluster.admin(0).await;

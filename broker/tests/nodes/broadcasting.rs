@@ -88,3 +88,27 @@ async fn each_client_of_a_broadcasting_group_receives_every_message() {
         assert_eq!(received, ids, "{}", consumer.id);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_starts_with_its_client_and_reports_its_lag_under_the_group() {
+    let cluster = Cluster::start(1).await;
+    cluster.create_topic_and_group("t", "all").await;
+    let mut admin = cluster.admin(0).await;
+    let mut update = wire::UpdateGroupRequest { name: "all".into(), settings: None };
+    update.settings_mut().broadcasts = Some(true);
+    admin.update_group(update).await.unwrap();
+    let mut consumer = Consumer { id: "member", client: cluster.client(0).await };
+    let heartbeat = consumer.request(v2::HeartbeatRequest {
+        group: Some(resource("all")),
+        client_type: v2::ClientType::SimpleConsumer.into(),
+    });
+    consumer.client.heartbeat(heartbeat).await.unwrap();
+    send(&mut cluster.client(0).await, vec![message("t", "first", "body")]).await;
+    assert_eq!(consumer.consume().await, ["first"]);
+
+    send(&mut cluster.client(0).await, vec![message("t", "second", "body")]).await;
+    let request = wire::DescribeGroupRequest { name: "all".into(), local: false };
+    let described = admin.describe_group(request).await.unwrap().into_inner();
+    assert_eq!(described.total.unwrap().lag_count, 1);
+    assert!(described.progress.iter().all(|queue| queue.client_id == "member"), "{described:?}");
+}

@@ -163,7 +163,7 @@ fn lite_subscriptions(value: u32) -> Result<u32, Status> {
     validate_limit("lite_subscriptions_max", value, LITE_SUBSCRIPTIONS_DEFAULT, max)
 }
 
-fn check_start(start: Option<&wire::Start>) -> Result<(), Status> {
+pub(super) fn check_start(start: Option<&wire::Start>) -> Result<(), Status> {
     let Some(start) = start else { return Ok(()) };
     match (Kind::try_from(start.kind), start.timestamp_ms) {
         (Ok(Kind::Timestamp), 1..) | (Ok(Kind::Earliest | Kind::Latest), 0) => Ok(()),
@@ -236,7 +236,10 @@ pub async fn list(
     });
     let shared_client_ids: Vec<_> = shared.collect();
     run_blocking(node, move |node| {
-        let mut groups = node.state.map_groups(|group| to_wire(node, group));
+        let groups = node.state.map_groups(|group| (group.id(), to_wire(node, group)));
+        // A broadcasting client is reported under its broadcasting group.
+        let groups = groups.into_iter().filter(|(id, _)| node.broadcast_member(*id).is_none());
+        let mut groups: Vec<_> = groups.map(|(_, group)| group).collect();
         groups.sort_by(|left, right| left.name.cmp(&right.name));
         let mut filter_conflicts = raftmq_core::compat::filter_conflicts(node);
         filter_conflicts.retain(|conflict| !names::is_derived_group(&conflict.group));
@@ -320,10 +323,13 @@ pub async fn describe(
             expressions: subscriptions.map(|filter| filter.expression.clone()).collect(),
         })
     });
-    let unreadable_topics = node.state.flat_map_in_steps(&consumed, |state, ids| {
+    consumed.extend(node.member_subscriptions(group_id));
+    let mut unreadable_topics = node.state.flat_map_in_steps(&consumed, |state, ids| {
         let topic = &state.topics.get(&ids.topic)?.record;
         (!topic.settings().permission().is_readable()).then(|| topic.name.clone())
     });
+    unreadable_topics.sort_unstable();
+    unreadable_topics.dedup();
     let now_ms = node.now_ms();
     let term = node.leading_term().unwrap_or_default();
     let expired = node.state.flat_map_in_steps(&consumed, |state, ids| {
@@ -334,8 +340,16 @@ pub async fn describe(
         Some(wire::ExpiredMessages { topic, count, last_ms_ago })
     });
     let progress = run_blocking(node, move |node| {
-        let progress = consumed.into_iter().flat_map(|ids| topic_progress(node, ids));
-        Ok(with_lag(node, now_ms, progress.collect()))
+        let mut progress = Vec::new();
+        for ids in consumed {
+            let member = node.broadcast_member(ids.group).filter(|_| ids.group != group_id);
+            let client_id = member.map(|(_, client_id)| client_id).unwrap_or_default();
+            for (topic_id, mut queue) in topic_progress(node, ids) {
+                queue.client_id.clone_from(&client_id);
+                progress.push((topic_id, queue));
+            }
+        }
+        Ok(with_lag(node, now_ms, progress))
     });
     let (progress, has_remote_backlog) = progress.await?;
     let clients = node.clients.clients_in_group(name);

@@ -54,6 +54,12 @@ pub(super) fn of_group_deletion(node: &Node, name: &str) -> Result<wire::Impact,
     Ok(impact)
 }
 
+/// Returns what the deletion of a subscription loses.
+pub(super) fn of_subscription_deletion(node: &Node, ids: GroupTopic) -> wire::Impact {
+    let consumers = of_consumers(node, vec![ids], &|_, _, _, queue| queue.max);
+    wire::Impact { consumers, ..Default::default() }
+}
+
 /// Returns the messages that expire immediately after `update`, or `None` if the update does not
 /// shorten the time for which messages are kept or reduce their protection.
 pub(super) fn of_topic_update(

@@ -26,6 +26,7 @@ pub(crate) mod offsets;
 pub(crate) mod purge;
 mod replay;
 pub(crate) mod scan;
+pub(crate) mod subscriptions;
 pub(crate) mod topics;
 pub(crate) mod transactions;
 pub(crate) mod users;

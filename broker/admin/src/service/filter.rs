@@ -34,7 +34,8 @@ macro_rules! unfiltered {
 unfiltered! {
     // These responses concern only the resources of their request, or the addresses of brokers.
     Topic, ResetOffsetResponse, DeadLettersResponse, ResolveTransactionResponse,
-    PeekMessagesResponse, ListClusterResponse,
+    PeekMessagesResponse, ListClusterResponse, CreateSubscriptionResponse,
+    DeleteSubscriptionResponse, DeadLetterMessageResponse,
     // The handler filters this response.
     ListTransactionsResponse,
     // These responses need a super user or a permission on the cluster.
@@ -115,6 +116,14 @@ impl Filter for wire::DescribeGroupResponse {
         self.expired.retain(|expired| visibility.sees_topic(&expired.topic));
         self.unreadable_topics.retain(|topic| visibility.sees_topic(topic));
         self.total = Some(wire::ConsumerLag::total(&self.progress));
+    }
+}
+
+impl Filter for wire::ListSubscriptionsResponse {
+    fn retain_visible(&mut self, visibility: &Visibility) {
+        self.subscriptions.retain(|found| {
+            visibility.sees_group(&found.group) && visibility.sees_topic(&found.topic)
+        });
     }
 }
 

@@ -78,9 +78,13 @@ pub(super) fn dead_letters_scope(request: &wire::DeadLettersRequest) -> Scope {
 
 pub(super) fn reset_scope(request: &wire::ResetOffsetRequest) -> Scope {
     match request.to {
-        Some(To::Offset(_)) => Scope::SingleIfShared("an offset is specific to a broker group"),
+        Some(To::Offset(_)) => offset_scope(request),
         _ => Scope::All,
     }
+}
+
+pub(super) fn offset_scope<R>(_: &R) -> Scope {
+    Scope::SingleIfShared("an offset is specific to a broker group")
 }
 
 pub(super) fn drain_scope(request: &wire::DrainBrokerGroupRequest) -> Scope {
@@ -349,6 +353,35 @@ merge! {
         sum.replayed_count += part.replayed_count;
         sum.skipped_count += part.skipped_count;
     },
+}
+
+merge! {
+    subscriptions(_: ListSubscriptionsRequest) -> ListSubscriptionsResponse,
+    add |sum, part| sum.subscriptions.extend(part.subscriptions),
+    finish |merged| combine(&mut merged.subscriptions, handlers::subscriptions::sort_key, |sum, part| {
+        sum.start = sum.start.into_iter().chain(part.start).min_by_key(|start| start.timestamp_ms);
+        sum.lag_count += part.lag_count;
+        sum.lag_ms = sum.lag_ms.max(part.lag_ms);
+    }),
+}
+
+merge! {
+    create_subscription(_: CreateSubscriptionRequest) -> CreateSubscriptionResponse,
+    add |_, _| (),
+}
+
+merge! {
+    delete_subscription(_: DeleteSubscriptionRequest) -> DeleteSubscriptionResponse,
+    add |sum, part| {
+        add_impact(&mut sum.impact, part.impact);
+        sum.freed_count += part.freed_count;
+        sum.freed_bytes += part.freed_bytes;
+    },
+}
+
+merge! {
+    dead_letter_message(_: DeadLetterMessageRequest) -> DeadLetterMessageResponse,
+    add |_, _| (),
 }
 
 merge! {

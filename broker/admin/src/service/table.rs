@@ -215,6 +215,17 @@ admin_methods! {
         { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group), also (source_group),
           previews if |asked| (!asked.execute), across reset_scope by reset }
 
+    LIST_SUBSCRIPTIONS: list_subscriptions(ListSubscriptionsRequest) -> ListSubscriptionsResponse
+        { subscriptions::list, ConfirmedLeader, across all by subscriptions }
+    CREATE_SUBSCRIPTION: create_subscription(CreateSubscriptionRequest) -> CreateSubscriptionResponse
+        { subscriptions::create, ConfirmedLeader, about topic_and_group(topic, group), across all by create_subscription }
+    DELETE_SUBSCRIPTION: delete_subscription(DeleteSubscriptionRequest) -> DeleteSubscriptionResponse
+        { subscriptions::delete, ConfirmedLeader, about topic_and_group(topic, group),
+          previews if |asked| (!asked.execute), across all by delete_subscription }
+    DEAD_LETTER_MESSAGE: dead_letter_message(DeadLetterMessageRequest) -> DeadLetterMessageResponse
+        { subscriptions::dead_letter, ConfirmedLeader, about topic_and_group(topic, group), reserves MESSAGE_BYTES_MAX,
+          previews if |asked| (!asked.execute), across offset_scope by dead_letter_message }
+
     LIST_DEAD_LETTERS: list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse
         { dead_letters::list, ConfirmedLeader, across all by dead_letter_queues }
     REDRIVE_DEAD_LETTERS: redrive_dead_letters(DeadLettersRequest) -> DeadLettersResponse

@@ -440,7 +440,7 @@ fn topic_consumers(
         let lag = Lag::compute(node, ids)?;
         let lag_ms = lag.oldest_age_ms(node, topic_id, node.now_ms());
         let state = node.state.read();
-        let group = state.groups.get(&ids.group)?;
+        let group = state.groups.get(&lag.group_id)?;
         Some(wire::TopicConsumer {
             name: group.name.clone(),
             lag_count: lag.total(),
@@ -450,7 +450,18 @@ fn topic_consumers(
             member_count: activity.map(|activity| activity.member_count(&group.name)),
         })
     };
-    all.into_iter().filter_map(consumer).collect()
+    let mut consumers: Vec<_> = all.into_iter().filter_map(consumer).collect();
+    // Each member of a broadcasting group has its own lag.
+    crate::service::fan_out::combine(
+        &mut consumers,
+        |found| found.name.clone(),
+        |sum, member| {
+            sum.lag_count += member.lag_count;
+            sum.lag_ms = sum.lag_ms.max(member.lag_ms);
+            sum.inflight_count += member.inflight_count;
+        },
+    );
+    consumers
 }
 
 /// Returns the timer at which a page of delayed messages starts, with its due time as Unix time.

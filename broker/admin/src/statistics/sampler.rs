@@ -288,6 +288,7 @@ fn read(node: &Node, subject: Subject, unstarted: &[GroupTopic]) -> Option<Readi
                 state.consumer_states.ids_for_group(group_id).collect()
             };
             all.extend(unstarted.iter().filter(|ids| ids.group == group_id));
+            all.extend(node.member_subscriptions(group_id));
             let time_ms = system_ms();
             let mut count = 0;
             let mut age_ms = 0;

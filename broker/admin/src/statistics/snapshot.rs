@@ -5,7 +5,7 @@
 //! and once a minute for rates and to find the busiest topics and groups. It reflects what this node
 //! has applied, even if it is not the leader.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -283,17 +283,20 @@ fn group_rows(
         (group.id(), Row { id: group.id(), total: 0, stats })
     }));
     let now_ms = node.now_ms();
+    // A broadcasting client counts for its broadcasting group.
+    groups.retain(|id, _| node.broadcast_member(*id).is_none());
+    let mut subscriptions = BTreeSet::new();
     let mut passed = HashMap::new();
     for ids in node.consumed_ids() {
         let Some(lag) = Lag::compute(node, ids) else { continue };
         passed.insert(ids, lag.passed);
-        let Some(row) = groups.get_mut(&ids.group) else { continue };
+        let Some(row) = groups.get_mut(&lag.group_id) else { continue };
         // Count nothing if the baseline lacks this group and topic: the group may have just started
         // at the end of the topic, skipping millions of messages.
         let previous = baseline.and_then(|baseline| baseline.passed.get(&ids));
         let new = previous.map_or(0, |previous| lag.passed.saturating_sub(*previous));
         row.stats.received_per_second += new as f64 / seconds;
-        row.stats.topic_count += 1;
+        row.stats.topic_count += u32::from(subscriptions.insert((lag.group_id, ids.topic)));
         row.stats.lag_count += lag.total();
         row.stats.inflight_count += lag.inflight;
         row.stats.lag_ms = row.stats.lag_ms.max(lag.oldest_age_ms(node, ids.topic, now_ms));

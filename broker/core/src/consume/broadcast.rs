@@ -1,11 +1,14 @@
 //! Broadcasting for consumers that pop. Each client of a broadcasting consumer group receives through an
-//! ephemeral consumer group, which starts at the newest message and ends with the client.
+//! ephemeral consumer group, which starts and ends with the client.
 
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::key_hash;
+use serde::{Deserialize, Serialize};
 
 use crate::node::Node;
-use crate::request::{HandleError, RequestContext, RequestError, Restriction};
+use crate::request::{
+    BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError, Resources, Restriction,
+};
 
 /// Returns the name of the caller's ephemeral consumer group, if `group` broadcasts.
 pub(super) fn own_group(caller: &RequestContext, group: &wire::GroupRecord) -> Option<String> {
@@ -13,8 +16,58 @@ pub(super) fn own_group(caller: &RequestContext, group: &wire::GroupRecord) -> O
     group.settings().broadcasts().then(name)
 }
 
-/// Renews the caller's consumer group `own`, or creates it with the settings of `group`.
+/// A request that makes the caller a member of a broadcasting group before its first receive, so that it
+/// gets every message that is sent from now on.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct JoinBroadcast {
+    group: String,
+}
+
+impl JoinBroadcast {
+    /// Returns the request, unless `group` does not broadcast or the caller is already a member.
+    pub(crate) fn if_needed(node: &Node, caller: &RequestContext, group: &str) -> Option<Self> {
+        let state = node.state.read();
+        let own = own_group(caller, state.group(group)?)?;
+        state.group(&own).is_none().then(|| Self { group: group.to_owned() })
+    }
+}
+
+impl BrokerRequest for JoinBroadcast {
+    const NAME: &'static str = "join-broadcast";
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::group(&self.group)
+    }
+
+    fn handle<'a>(&'a self, node: &'a Node, caller: &'a RequestContext) -> HandlerFuture<'a, ()> {
+        Box::pin(async move {
+            let own =
+                node.state.read().group(&self.group).and_then(|group| own_group(caller, group));
+            match own {
+                Some(own) => renew_or_create(node, caller, &self.group, &own).await,
+                None => Ok(()),
+            }
+        })
+    }
+}
+
+/// Prepares a receive through the caller's consumer group `own`. Fails if `group` is paused.
 pub(super) async fn join(
+    node: &Node,
+    caller: &RequestContext,
+    group: &str,
+    own: &str,
+) -> Result<(), HandleError> {
+    let is_paused = node.state.read().group(group).is_some_and(|group| group.settings().paused());
+    if is_paused {
+        return Err(RequestError::from(Restriction::GroupPaused(group.to_owned())).into());
+    }
+    renew_or_create(node, caller, group, own).await
+}
+
+/// Renews the caller's consumer group `own`, or creates it with the settings of `group`.
+async fn renew_or_create(
     node: &Node,
     caller: &RequestContext,
     group: &str,
@@ -22,25 +75,23 @@ pub(super) async fn join(
 ) -> Result<(), HandleError> {
     let settings = node.state.read().group(group).map(|group| group.settings().clone());
     let settings = settings.ok_or_else(|| RequestError::GroupNotFound(group.to_owned()))?;
-    if settings.paused() {
-        return Err(RequestError::from(Restriction::GroupPaused(group.to_owned())).into());
-    }
     let lease_id = key_hash(own);
     if node.renew_lease(lease_id) {
         return Ok(());
     }
-    let start = wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 };
     let command = wire::AcquireClaim {
         claim: Some(wire::Claim {
             id: Some(wire::ClaimId { lease_id, number: 0 }),
             group: own.to_owned(),
             renewed_by: caller.client_key.to_string(),
+            member_of: group.to_owned(),
             ..Default::default()
         }),
         group_settings: Some(wire::GroupSettings {
             broadcasts: None,
             binding: None,
-            start: Some(start),
+            paused: None,
+            start: Some(wire::Start::at(node.wall_ms())),
             ..settings
         }),
         topic_settings: None,

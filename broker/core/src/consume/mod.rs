@@ -23,6 +23,7 @@ mod offsets;
 mod pull;
 mod receive;
 mod settle;
+mod start;
 #[cfg(test)]
 mod state_budget_test;
 
@@ -35,6 +36,7 @@ use serde::{Deserialize, Serialize};
 pub use self::ack::{
     Ack, ChangeInvisible, ClientTermination, ForwardToDeadLetter, count_dead_letter,
 };
+pub(crate) use self::broadcast::JoinBroadcast;
 pub use self::browse::{Browse, Browsed};
 pub use self::internal_topic::ensure_internal_topic;
 pub use self::lite_topics::SubscribeLite;
@@ -48,6 +50,7 @@ pub(crate) use self::receive::tests::{fill, recreate_topic};
 pub use self::receive::{Delivered, Receive};
 pub(crate) use self::receive::{confirm_deliveries, record_forwarded_deliveries};
 pub use self::settle::{Settle, Settlement};
+pub(crate) use self::start::GetStart;
 pub use crate::dispatch::Holder;
 use crate::log::Record;
 use crate::metrics::SeriesKey;

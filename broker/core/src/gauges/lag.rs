@@ -5,7 +5,7 @@
 
 use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_state as state;
 use raftmq_state::{Queue, QueueCursor};
 
@@ -16,8 +16,12 @@ const LAGGING_QUEUES_MAX: usize = 256;
 /// The lag of a consumer group in one topic.
 #[derive(Default)]
 pub struct Lag {
-    /// The name of the consumer group.
+    /// The name of the consumer group. For a broadcasting client, this is the broadcasting group.
     pub group: String,
+    /// The ID of that consumer group.
+    pub group_id: GroupId,
+    /// The ID of the broadcasting client. It is empty if all members share the lag.
+    pub client_id: String,
     /// The name of the topic.
     pub topic: String,
     /// The number of messages that the cursors have not reached yet. This is an upper bound,
@@ -43,14 +47,16 @@ impl Lag {
     /// because a topic may have millions of lite topics, each with its own queue.
     /// A group that has not received in this broker group lags from its start position.
     pub fn compute(node: &Node, ids: GroupTopic) -> Option<Self> {
-        let mut lag = Self::default();
+        let (group_id, client_id) =
+            node.broadcast_member(ids.group).unwrap_or((ids.group, String::new()));
+        let mut lag = Self { group_id, client_id, ..Self::default() };
         let mut from = QueueId(0);
         if let Some(cursors) = node.start_cursors(ids) {
             for (queue_id, queue, cursor) in &cursors {
                 lag.add(*queue_id, cursor, queue);
             }
             let state = node.state.read();
-            lag.group = state.groups.get(&ids.group)?.name.clone();
+            lag.group = state.groups.get(&group_id)?.name.clone();
             lag.topic = state.topics.get(&ids.topic)?.record.name.clone();
             return Some(lag);
         }
@@ -67,7 +73,7 @@ impl Lag {
                     }
                 });
             if is_complete {
-                lag.group = state.groups.get(&ids.group)?.name.clone();
+                lag.group = state.groups.get(&group_id)?.name.clone();
                 lag.topic = topic.record.name.clone();
                 lag.expired = consumer_state.expired_count(term);
                 return Some(lag);
@@ -132,12 +138,15 @@ pub(super) fn write(node: &Node, page: &mut MetricsPage) {
         let lag_ms = lag.oldest_age_ms(node, ids.topic, now_ms);
         let oldest_ready = lag.queues.iter().map(|&(queue_id, _, next)| (queue_id, next));
         let queueing_ms = max_age_ms(node, ids.topic, oldest_ready, now_ms);
-        let labels = [
+        let mut labels = vec![
             ("consumer_group", lag.group.as_str()),
             ("topic", lag.topic.as_str()),
             ("is_retry", "false"),
             ("is_system", "false"),
         ];
+        if !lag.client_id.is_empty() {
+            labels.push(("client_id", lag.client_id.as_str()));
+        }
         page.add_gauge("rocketmq_consumer_lag_messages", &labels, lag.total());
         page.add_gauge("rocketmq_consumer_inflight_messages", &labels, lag.inflight);
         page.add_gauge("raftmq_consumer_retry_messages", &labels, lag.retrying);

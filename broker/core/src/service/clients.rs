@@ -14,11 +14,24 @@ use crate::clients::{ConsumeFrom, FilterLookup, Profile, QueuedNotification, Top
 use crate::consume;
 use crate::request::{RequestContext, RequestError};
 
+/// The maximum time for which a client's registration waits until it has joined a broadcasting group.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
+
 impl Service {
     /// Creates the context of an unauthenticated request from `address` that must complete within
     /// `timeout`.
     pub fn context(&self, id: ClientKey, address: String, timeout: Duration) -> RequestContext {
         RequestContext::new(&self.node, id, address, timeout)
+    }
+
+    /// If `group` broadcasts, fixes the start of the calling client, which consumes with pop. After a
+    /// failure, the client joins with its next heartbeat or its first receive.
+    pub async fn join_broadcast(&self, caller: &RequestContext, group: &str) {
+        let Some(join) = consume::JoinBroadcast::if_needed(&self.node, caller, group) else {
+            return;
+        };
+        let context = RequestContext { deadline: Instant::now() + JOIN_TIMEOUT, ..caller.clone() };
+        let _failed = self.call(&context, &join).await;
     }
 
     /// Refreshes the liveness of a client after a request.

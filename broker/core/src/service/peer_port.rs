@@ -35,6 +35,8 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<consume::Ack>();
     registry.register::<consume::Settle>();
     registry.register::<consume::Browse>();
+    registry.register::<consume::JoinBroadcast>();
+    registry.register::<consume::GetStart>();
     registry.register::<consume::Interrupt>();
     registry.register::<crate::commit::Commit>();
     registry.register::<crate::outbox::Deliver>();

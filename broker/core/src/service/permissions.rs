@@ -99,13 +99,17 @@ impl RequestName {
             "redrive_dead_letters" => RequiredPermission { topic: &[Pub], ..group(&[Update]) },
             "delete_group" => group(&[Delete]),
             "reset_offset" => both(&[Update]),
+            // These change only the consumer group's own progress, like its consumers.
+            "create_subscription" | "delete_subscription" | "dead_letter_message" => {
+                RequiredPermission { topic: &[Sub, Update], ..group(&[Update]) }
+            }
 
             "describe_topic" | "list_lite_topics" | "list_transactions" | "describe_group" => {
                 both(&[Get])
             }
             // These responses contain only what the caller's `Visibility` includes.
             "list_topics" | "list_groups" | "list_dead_letters" | "list_moves" | "list_clients"
-            | "get_overview" => ANY_USER,
+            | "list_subscriptions" | "get_overview" => ANY_USER,
             "list_all_configs" | "list_missing_topics" => cluster(&[List, Get]),
             "cluster_status"
             | "list_settings"

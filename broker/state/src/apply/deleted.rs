@@ -21,7 +21,7 @@ const MIN_KEYS_PER_STATE: usize = 5;
 /// slows later reads.
 const STATE_POINT_DELETES_MAX: usize = 2000;
 /// The tables whose keys start with a consumer group ID and a topic ID.
-const CONSUMER_STATE_TABLES: [u8; 9] = [
+pub(super) const CONSUMER_STATE_TABLES: [u8; 9] = [
     table::RETRY,
     table::RETRY_BY_TIME,
     table::RETRY_SUMMARY,

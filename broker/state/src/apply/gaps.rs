@@ -109,6 +109,8 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             | Command::Renew(_)
             | Command::LoadRetries(_)
             | Command::SetOffsets(_)
+            | Command::CreateSubscription(_)
+            | Command::DeleteSubscription(_)
             | Command::CommitOffsets(_)
             | Command::Redrive(_)
             | Command::Discard(_)

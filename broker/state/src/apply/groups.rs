@@ -4,6 +4,7 @@ use prost::Message;
 use raftmq_proto::ids::{GroupId, GroupTopic};
 use raftmq_proto::{names, raftmq as wire};
 
+use super::deleted::CONSUMER_STATE_TABLES;
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
 
 /// The maximum number of distinct filters per consumer group and topic. The limit bounds the cost
@@ -85,6 +86,39 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Done)
     }
 
+    pub(super) fn create_subscription(&mut self, command: wire::CreateSubscription) -> ApplyResult {
+        let ids = command.ids();
+        let topic = self.state.topics.get(&ids.topic).ok_or(ApplyError::TopicNotFound)?;
+        let group = self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
+        if self.state.consumer_states.get(&ids).is_some() {
+            return Err(ApplyError::Exists(format!(
+                "the subscription of consumer group {} to topic {}",
+                group.name, topic.record.name
+            )));
+        }
+        self.init_cursors_at(ids, command.start);
+        // A broker group that starts the subscription later needs the time, because its end has moved.
+        let now = wire::Start::at(self.state.time().wall_ms());
+        let is_latest = |start: &wire::Start| start.kind() == wire::start::Kind::Latest;
+        self.state.consumer_state(ids).start =
+            command.start.map(|start| if is_latest(&start) { now } else { start });
+        self.put_subscriptions(ids);
+        Ok(CommandReply::Done)
+    }
+
+    /// Unlike the state of a deleted group, this state is removed at once, because its IDs can recur.
+    pub(super) fn delete_subscription(&mut self, ids: GroupTopic) -> ApplyResult {
+        self.state.topics.get(&ids.topic).ok_or(ApplyError::TopicNotFound)?;
+        self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
+        if let Some(consumer_state) = self.state.consumer_states.remove(ids) {
+            self.state.pending_drops.push(Box::new(consumer_state));
+            for table in CONSUMER_STATE_TABLES {
+                self.unset_prefix(keys::key(table, ids));
+            }
+        }
+        Ok(CommandReply::Done)
+    }
+
     pub(super) fn subscribe(&mut self, command: wire::Subscribe) -> ApplyResult {
         let ids = command.ids();
         self.state.topics.get(&ids.topic).ok_or(ApplyError::TopicNotFound)?;
@@ -112,11 +146,11 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Done)
     }
 
-    fn put_subscriptions(&mut self, ids: GroupTopic) {
+    pub(super) fn put_subscriptions(&mut self, ids: GroupTopic) {
         let consumer_state = self.state.consumer_state(ids);
         consumer_state.subscriptions_revision = self.index.get();
         let subscriptions = consumer_state.subscriptions.clone();
-        let record = wire::SubscriptionRecord { subscriptions };
+        let record = wire::SubscriptionRecord { subscriptions, start: consumer_state.start };
         let key = keys::key(table::SUBSCRIPTIONS, ids);
         self.batch.put(&key, &record.encode_to_vec());
     }

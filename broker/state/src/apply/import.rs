@@ -213,6 +213,13 @@ impl ApplyContext<'_> {
                         wire::Subscribe { group_id, topic_id, subscription, from_first: true };
                     let _over_limit = self.subscribe(subscribe);
                 }
+                if let Some(consumer_state) = self.state.consumer_states.get_mut(&ids)
+                    && consumer_state.start.is_none()
+                    && record.start.is_some()
+                {
+                    consumer_state.start = record.start;
+                    self.put_subscriptions(ids);
+                }
             }
             Some(Value::LiteSubscriber(client_id)) if cursor.is_some() => {
                 self.state.consumer_states.subscribe_lite(ids, &client_id, queue_id);

@@ -353,6 +353,8 @@ impl ApplyContext<'_> {
             Command::CommitOffsets(command) => self.commit_offsets(&command),
             Command::Subscribe(command) => self.subscribe(command),
             Command::Unsubscribe(command) => self.unsubscribe(command),
+            Command::CreateSubscription(command) => self.create_subscription(command),
+            Command::DeleteSubscription(command) => self.delete_subscription(command.ids()),
             Command::FireTimers(command) => Ok(self.fire_timers(&command)),
             Command::Recall(command) => self.recall(&command),
             Command::EndTransaction(command) => self.end_transaction(&command),

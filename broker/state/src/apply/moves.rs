@@ -38,6 +38,8 @@ impl ApplyContext<'_> {
             | Command::SetOffsets(wire::SetOffsets { topic_id, .. })
             | Command::CommitOffsets(wire::CommitOffsets { topic_id, .. })
             | Command::Subscribe(wire::Subscribe { topic_id, .. })
+            | Command::CreateSubscription(wire::CreateSubscription { topic_id, .. })
+            | Command::DeleteSubscription(wire::DeleteSubscription { topic_id, .. })
             | Command::SubscribeLite(wire::SubscribeLite { topic_id, .. })
             | Command::Recall(wire::Recall { topic_id, .. })
             | Command::EndTransaction(wire::EndTransaction { topic_id, .. }) => is_held(*topic_id),

@@ -45,6 +45,11 @@ impl ApplyContext<'_> {
     /// with `from_first`, at the first message. The cursors are persisted immediately, so that
     /// later retention cannot change the start position.
     pub(super) fn init_cursors(&mut self, ids: GroupTopic, from_first: bool) {
+        self.init_cursors_at(ids, from_first.then(wire::Start::default));
+    }
+
+    /// Creates a group's missing cursors at `start`, or else at the group's configured start position.
+    pub(super) fn init_cursors_at(&mut self, ids: GroupTopic, start: Option<wire::Start>) {
         // A lite topic's cursor is created when a client subscribes to it.
         let topic = self.state.topics.get(&ids.topic).filter(|topic| !topic.is_lite());
         let queues = topic.map_or(&[][..], |topic| &topic.queues);
@@ -56,8 +61,8 @@ impl ApplyContext<'_> {
         if cursor_count == queues.len() {
             return;
         }
-        let start = self.state.groups.get(&ids.group).and_then(|group| group.settings().start);
-        let start = start.filter(|_| !from_first).unwrap_or_default();
+        let configured = self.state.groups.get(&ids.group).and_then(|group| group.settings().start);
+        let start = start.or(configured).unwrap_or_default();
         for (queue_id, queue) in QueueId::all().zip(queues.to_vec()) {
             if self.state.consumer_state(ids).cursor(queue_id).is_some() {
                 continue;

@@ -395,9 +395,13 @@ impl Writer {
         self.write_one(Command::RecordBackup(backup)).await;
         self.write_one(Command::Tick(wire::Tick { accepted_until_ms: self.time_ms })).await;
         let topic_id = self.create(simple::restorable_topic("gone", 7)).await;
+        let group_id = self.create(simple::group("subscriber", 3)).await;
+        let start = Some(wire::Start::at(self.time_ms));
         let name = || "gone".to_owned();
         let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id, name: name() });
         for command in [
+            Command::CreateSubscription(wire::CreateSubscription { group_id, topic_id, start }),
+            Command::DeleteSubscription(wire::DeleteSubscription { group_id, topic_id }),
             Command::DeleteTopic(wire::DeleteTopic { name: name(), ..Default::default() }),
             undelete,
             Command::DeleteTopic(wire::DeleteTopic { name: name(), ..Default::default() }),

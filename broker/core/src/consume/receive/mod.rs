@@ -411,6 +411,7 @@ async fn subscribe(
     is_newer_topic: bool,
 ) -> Result<(), HandleError> {
     node.memory.state.reserve_filter(&node.state.read(), &caller.client_key, ids, subscription)?;
+    Box::pin(super::start::share(node, caller, ids)).await?;
     let command = Command::Subscribe(wire::Subscribe {
         group_id: ids.group.get(),
         topic_id: ids.topic.get(),

@@ -284,6 +284,9 @@ impl Model {
             | Command::Release(_)
             | Command::AcquireClaim(_)
             | Command::ReleaseClaim(_) => unreachable!("claims and commits are tested separately"),
+            Command::CreateSubscription(_) | Command::DeleteSubscription(_) => {
+                unreachable!("the management of subscriptions is tested separately")
+            }
             Command::AcceptLoss(_) => unreachable!("the model never loses log entries"),
             Command::UpdateCatalog(_)
             | Command::ExportTopic(_)
