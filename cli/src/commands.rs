@@ -27,6 +27,7 @@ pub mod mirror;
 pub mod namesrv;
 pub mod policy;
 pub mod profile;
+pub mod subscription;
 pub mod topic;
 pub mod transaction;
 pub mod user;

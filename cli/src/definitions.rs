@@ -13,14 +13,15 @@ use std::collections::BTreeMap;
 use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
-    GetClusterSettingsRequest, ListGroupsRequest, ListTopicsRequest, ListUsersRequest,
-    MissingBrokerGroup,
+    GetClusterSettingsRequest, ListGroupsRequest, ListSubscriptionsRequest, ListTopicsRequest,
+    ListUsersRequest, MissingBrokerGroup,
 };
 use raftmq_proto::rpc;
 
 pub use self::file::Definitions;
-use self::file::UserDefinition;
+use self::file::{SubscriptionDefinition, UserDefinition};
 pub(crate) use self::plan::{Change, Unlisted, plan};
+use self::value::Text;
 use crate::exit::Failure;
 
 /// Reads all definitions of the cluster. Also returns the broker groups that did not respond, whose
@@ -29,13 +30,15 @@ pub(crate) async fn export(
     admin: &Admin,
 ) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
     let (mut definitions, missing) = read_topics_and_groups(admin).await?;
+    let unlisted = read_subscriptions(admin, &mut definitions).await?;
+    let missing = if missing.is_empty() { unlisted } else { missing };
     definitions.users = read_users(admin).await?;
     let settings = admin.call(GetClusterSettingsRequest {}, rpc::GET_CLUSTER_SETTINGS).await?;
     definitions.settings = crate::config::cluster::to_table(&settings);
     Ok((definitions, missing))
 }
 
-/// Like [`export`], without users and settings. Both omit the resources that brokers manage themselves.
+/// Like [`export`], without subscriptions, users and settings. Both omit the resources that brokers manage themselves.
 async fn read_topics_and_groups(
     admin: &Admin,
 ) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
@@ -54,6 +57,26 @@ async fn read_topics_and_groups(
         }
     }
     Ok((definitions, if missing.is_empty() { listed.missing_broker_groups } else { missing }))
+}
+
+/// Adds the subscriptions of the clustering groups in `definitions` to its topics, except lite ones.
+/// Returns the broker groups that did not respond.
+async fn read_subscriptions(
+    admin: &Admin,
+    definitions: &mut Definitions,
+) -> Result<Vec<MissingBrokerGroup>, Failure> {
+    let listed = admin.call(ListSubscriptionsRequest::default(), rpc::LIST_SUBSCRIPTIONS).await?;
+    for found in listed.subscriptions {
+        if found.client_id.is_empty()
+            && definitions.topics.get(&found.topic).is_some_and(|topic| !topic.is_lite())
+            && let Some(group) = definitions.groups.get_mut(&found.group)
+            && !group.mode.broadcasts()
+        {
+            let subscription = SubscriptionDefinition { start: found.start.map(Text) };
+            group.subscriptions.get_or_insert_default().insert(found.topic, subscription);
+        }
+    }
+    Ok(listed.missing_broker_groups)
 }
 
 async fn read_users(admin: &Admin) -> Result<BTreeMap<String, UserDefinition>, Failure> {

@@ -104,6 +104,9 @@ enum Command {
     /// Create, update, list and delete consumer groups, show their lag, and reset their offsets.
     #[command(after_help = commands::group::AFTER_HELP)]
     Group(AdminCommand<commands::group::GroupCommand>),
+    /// List, create and delete the subscriptions of consumer groups to topics.
+    #[command(after_help = commands::subscription::AFTER_HELP)]
+    Subscription(AdminCommand<commands::subscription::SubscriptionCommand>),
     Message(Box<commands::message::MessageArgs>),
     /// Show dead letters, send them back to their topics, or delete them.
     #[command(after_help = commands::dlq::AFTER_HELP)]
@@ -210,6 +213,7 @@ async fn dispatch(command: Command) -> Result<(), Failure> {
         Command::Broker(args) => Box::pin(commands::broker::run(*args)).await,
         Command::Topic(args) => Box::pin(commands::topic::run(args)).await,
         Command::Group(args) => Box::pin(commands::group::run(args)).await,
+        Command::Subscription(args) => Box::pin(commands::subscription::run(args)).await,
         Command::Message(args) => Box::pin(commands::message::run(*args)).await,
         Command::Dlq(args) => Box::pin(commands::dlq::run(args)).await,
         Command::LiteTopic(args) => Box::pin(commands::lite::run(args)).await,

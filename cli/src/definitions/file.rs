@@ -75,6 +75,21 @@ pub struct GroupDefinition {
     pub broadcasting: bool,
     pub mode: GroupMode,
     pub paused: bool,
+    /// The subscriptions, by topic. If a file omits the key, `--prune` keeps all subscriptions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subscriptions: Option<BTreeMap<String, SubscriptionDefinition>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(
+    default,
+    deny_unknown_fields,
+    expecting = "a table such as [groups.billing.subscriptions.orders]"
+)]
+pub struct SubscriptionDefinition {
+    /// The start position of a new subscription. The default is that of the consumer group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start: Option<Text<Start>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -244,6 +259,11 @@ impl TopicDefinition {
         check_positive([("queues", self.queues), ("max_lite_topics", self.max_lite_topics)])
     }
 
+    /// Returns whether the topic's consumers subscribe to lite topics instead of to the whole topic.
+    pub fn is_lite(&self) -> bool {
+        self.types.0.message_types.contains(&MessageType::Lite)
+    }
+
     pub fn create_request(&self, name: &str, validate_only: bool) -> CreateTopicRequest {
         let Types { message_types, compacted } = &self.types.0;
         let has_lite_limit = message_types.contains(&MessageType::Lite)
@@ -302,6 +322,7 @@ impl From<ConsumerGroup> for GroupDefinition {
             broadcasting: !group.settings().broadcasting_disabled(),
             mode: GroupMode::of(group.settings()),
             paused: group.settings().paused(),
+            subscriptions: None,
         }
     }
 }
@@ -312,10 +333,20 @@ impl GroupDefinition {
         if name == names::TOOLS_GROUP {
             return Err(Failure::usage("the broker manages this group; remove it from the file"));
         }
+        if self.mode.broadcasts() && self.subscriptions.iter().flatten().next().is_some() {
+            return Err(Failure::usage(
+                "each member of a broadcasting group subscribes itself; remove the subscriptions",
+            ));
+        }
         check_positive([
             ("max_attempts", self.max_attempts),
             ("max_lite_subscriptions", self.max_lite_subscriptions),
         ])
+    }
+
+    /// Returns the group's own settings. Its subscriptions are separate resources.
+    pub fn without_subscriptions(&self) -> Self {
+        Self { subscriptions: None, ..self.clone() }
     }
 
     pub fn create_request(&self, name: &str, validate_only: bool) -> CreateGroupRequest {
@@ -456,6 +487,7 @@ mod tests {
         let file = parse(
             "topics.t = { type = 'Delay, normal', retention = '5400s', max_send_rate = 0 }\n\
              groups.g = { start = 2021-01-01T08:00:00+08:00, backoff = 'exponential:max=120m' }\n\
+             groups.h.subscriptions = { t = { start = 'latest' }, u = {} }\n\
              users.u.policies = [{ resource = 'topic:b', actions = ['pub'] }]",
         );
         let text = file.as_ref().unwrap().to_table().to_string();

@@ -2,16 +2,18 @@
 //! the admin requests that apply it.
 
 mod prune;
+mod subscriptions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
-    ClusterSettings, CreateGroupRequest, CreateTopicRequest, CreateUserRequest, DeleteGroupRequest,
-    DeleteTopicRequest, DeleteUserRequest, GetClusterSettingsRequest, GroupSettings, Impact,
-    ListMovesRequest, MoveTopicRequest, TopicMove, TopicSettings, UpdateClusterSettingsRequest,
-    UpdateGroupRequest, UpdatePoliciesRequest, UpdateTopicRequest, UpdateUserRequest,
+    ClusterSettings, CreateGroupRequest, CreateSubscriptionRequest, CreateTopicRequest,
+    CreateUserRequest, DeleteGroupRequest, DeleteSubscriptionRequest, DeleteTopicRequest,
+    DeleteUserRequest, GetClusterSettingsRequest, GroupSettings, Impact, ListMovesRequest,
+    MoveTopicRequest, TopicMove, TopicSettings, UpdateClusterSettingsRequest, UpdateGroupRequest,
+    UpdatePoliciesRequest, UpdateTopicRequest, UpdateUserRequest,
 };
 use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
@@ -21,7 +23,7 @@ use toml::Value;
 use tonic::Code;
 
 use super::file::{GroupDefinition, PolicyDefinition, TopicDefinition, UserDefinition, settings};
-use super::{Definitions, read_topics_and_groups, read_users};
+use super::{Definitions, read_subscriptions, read_topics_and_groups, read_users};
 use crate::commands::impact;
 use crate::commands::topic::Retention;
 use crate::config::cluster;
@@ -45,6 +47,7 @@ enum ResourceKind {
     Cluster,
     Topic,
     Group,
+    Subscription,
     User,
 }
 
@@ -54,6 +57,7 @@ impl fmt::Display for ResourceKind {
             Self::Cluster => "cluster",
             Self::Topic => "topic",
             Self::Group => "consumer group",
+            Self::Subscription => "subscription",
             Self::User => "user",
         })
     }
@@ -128,6 +132,8 @@ enum Request {
     MoveTopic(MoveTopicRequest),
     CreateGroup(CreateGroupRequest),
     UpdateGroup(UpdateGroupRequest),
+    CreateSubscription(CreateSubscriptionRequest),
+    DeleteSubscription(DeleteSubscriptionRequest),
     CreateUser(CreateUserRequest),
     UpdateUser(UpdateUserRequest),
     UpdatePolicies(UpdatePoliciesRequest),
@@ -175,9 +181,14 @@ pub(crate) async fn plan(
     }
     changes.extend(settings);
     for (name, group) in &file.groups {
+        let group = &group.without_subscriptions();
         if cluster.groups.get(name) != Some(group) {
             changes.push(plan_group(admin, name, cluster.groups.get(name), group).await?);
         }
+    }
+    if file.groups.values().any(|group| group.subscriptions.is_some()) {
+        Failure::check_complete(&read_subscriptions(admin, &mut cluster).await?)?;
+        changes.extend(subscriptions::plan(admin, &cluster, file, unlisted).await?);
     }
     // Only super users may list users, so a file without users must not depend on it.
     if !file.users.is_empty() {
@@ -608,7 +619,9 @@ impl Change {
         let loss = self.loss.as_ref().map(|loss| {
             let count = output::plural(loss.message_count, "message");
             let summary = match self.requests.first() {
-                Some(Request::DeleteGroup(_)) => "    ! its offsets would be deleted".to_owned(),
+                Some(Request::DeleteGroup(_) | Request::DeleteSubscription(_)) => {
+                    "    ! its offsets would be deleted".to_owned()
+                }
                 Some(Request::DeleteTopic(_)) => format!("    ! {count} would be deleted"),
                 _ => format!("    ! {count} would expire immediately"),
             };
@@ -638,6 +651,19 @@ impl Change {
                 }
                 Request::UpdateGroup(request) => {
                     admin.call(request.clone(), rpc::UPDATE_GROUP).await?;
+                }
+                Request::CreateSubscription(request) => {
+                    let created = admin.call(request.clone(), rpc::CREATE_SUBSCRIPTION).await;
+                    // A consumer may have subscribed since the plan was made.
+                    if !matches!(
+                        created,
+                        Err(AdminError::Rejected { code: Code::AlreadyExists, .. })
+                    ) {
+                        created?;
+                    }
+                }
+                Request::DeleteSubscription(request) => {
+                    admin.call(request.clone(), rpc::DELETE_SUBSCRIPTION).await?;
                 }
                 Request::CreateUser(request) => {
                     admin.call(request.clone(), rpc::CREATE_USER).await?;

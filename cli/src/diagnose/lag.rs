@@ -101,6 +101,7 @@ pub fn diagnose(observations: &Observations) -> Finding {
             plural(inflight, "message")
         )
     }));
+    evidence.extend(slowest_member(&observations.after.progress));
     evidence.extend(filters(&observations.after));
     for ExpiredMessages { topic, count, .. } in &observations.after.expired {
         evidence.push(format!(
@@ -109,6 +110,17 @@ pub fn diagnose(observations: &Observations) -> Finding {
         ));
     }
     Finding { evidence, ..find_cause(observations, lag, &rates) }
+}
+
+/// Names the member of a broadcasting group that has the highest lag.
+fn slowest_member(progress: &[QueueProgress]) -> Option<String> {
+    let mut lags = BTreeMap::<&str, u64>::new();
+    for queue in progress.iter().filter(|queue| !queue.client_id.is_empty()) {
+        *lags.entry(&queue.client_id).or_default() += ConsumerLag::from(queue).lag_count;
+    }
+    let (member, count) = lags.into_iter().max_by_key(|(_, count)| *count)?;
+    (count > 0)
+        .then(|| format!("the slowest member, {member}, is {} behind", plural(count, "message")))
 }
 
 fn arrivals(rates: &Rates) -> String {

@@ -277,6 +277,12 @@ impl Fixture {
             [kind @ ("topic" | "group"), "create", name, ..] => {
                 self.run(&format!("raftmq {kind} delete {name} --execute"));
             }
+            ["subscription", "create", group, "--topic", topic, ..] => {
+                self.run(&format!("raftmq subscription delete {group} --topic {topic} --execute"));
+            }
+            ["subscription", "delete", group, "--topic", topic, ..] => {
+                self.run(&format!("raftmq subscription create {group} --topic {topic}"));
+            }
             ["topic", "undelete", name, ..] => {
                 self.setup(&format!("raftmq topic update {name} --permission read-write"));
                 self.setup(&format!("raftmq topic delete {name} --execute"));

@@ -93,17 +93,25 @@ fn positions(queue: &QueueProgress) -> [String; 3] {
 
 /// Lists the queues of each topic. A topic with several queues also gets a row with their total.
 fn progress_table(progress: &[QueueProgress]) -> String {
-    let mut topics = BTreeMap::<&str, Vec<&QueueProgress>>::new();
+    let mut topics = BTreeMap::<String, Vec<&QueueProgress>>::new();
     for queue in progress {
-        topics.entry(&queue.topic).or_default().push(queue);
+        let label = match queue.client_id.as_str() {
+            "" => queue.topic.clone(),
+            member => format!("{} (member {member})", queue.topic),
+        };
+        topics.entry(label).or_default().push(queue);
     }
     let mut rows = Vec::new();
-    for (topic, queues) in topics {
+    for (topic, queues) in &topics {
         rows.extend(
             queues.iter().map(|queue| (topic, positions(queue), ConsumerLag::from(*queue))),
         );
         if queues.len() > 1 {
-            rows.push((topic, ["all", "", ""].map(str::to_owned), ConsumerLag::total(queues)));
+            rows.push((
+                topic,
+                ["all", "", ""].map(str::to_owned),
+                ConsumerLag::total(queues.iter().copied()),
+            ));
         }
     }
     Table::new(&rows)

@@ -81,14 +81,19 @@ async fn plan_users(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Fa
 }
 
 /// Returns `None` if the caller lacks the permission, as for another team's topic that it consumes.
-fn if_allowed<T>(result: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
+pub(super) fn if_allowed<T>(result: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
     match result {
         Err(AdminError::Rejected { code: Code::PermissionDenied, .. }) => Ok(None),
         other => other.map(Some),
     }
 }
 
-fn deletion(kind: ResourceKind, name: &str, request: Request, loss: Option<Impact>) -> Change {
+pub(super) fn deletion(
+    kind: ResourceKind,
+    name: &str,
+    request: Request,
+    loss: Option<Impact>,
+) -> Change {
     Change {
         kind,
         name: name.to_owned(),
