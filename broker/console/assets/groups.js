@@ -5,7 +5,7 @@ import { COUNT, DURATION, historyCard } from './chart.js';
 import { command, commandIn, option } from './command.js';
 import { confirmDelete, formDialog, ifChanged, missingFromPreview } from './dialog.js';
 import { h, href, link } from './dom.js';
-import { ago, duration, ifKnown, NONE, number, queueName, rate, time, timeZone } from './format.js';
+import { ago, bytes, duration, ifKnown, NONE, number, queueName, rate, time, timeZone } from './format.js';
 import { groupStatus, lagScale, lagTone } from './health.js';
 import { t } from './i18n.js';
 import { impactPreview } from './impact.js';
@@ -28,6 +28,9 @@ const modeField = (value) => ({ label: t('Mode'), options: MODES, value, hint: t
 
 /** Returns whether the group exists only while its clients are connected. Such a group cannot be changed. */
 const isTemporary = (name) => name.startsWith('%TMP%');
+
+/** Returns whether the progress in a queue belongs to the whole group, instead of to a broadcasting member. */
+const isShared = (queue) => !queue.client_id;
 
 const createGroup = () => formDialog({
   title: t('Create consumer group'),
@@ -157,6 +160,41 @@ const deleteGroup = (name) => confirmDelete({
   },
 });
 
+function createSubscription(name) {
+  const position = ({ start, at }) => (start === 'time' ? at ? new Date(at).toISOString() : 'TIME' : start || undefined);
+  formDialog({
+    title: t('Create subscription'),
+    description: t('The lag of the consumer group counts from the start position, even before a consumer runs.'),
+    fields: {
+      topic: { label: t('Topic') },
+      start: {
+        label: t('Start position'), optional: true, half: true,
+        options: { '': t('That of the consumer group'), earliest: t('Earliest message'), latest: t('Latest (skip the backlog)'), time: t('Point in time') },
+      },
+      at: { label: t('Time ({0})', timeZone()), type: 'datetime-local', step: 1, half: true, when: ({ start }) => start === 'time' },
+    },
+    command: (values) => command('subscription create', [name], '--topic', values.topic || 'TOPIC', ...option('--start', position(values))),
+    success: t('Subscription created'),
+    run: async ({ topic, start, at }) => void await send('POST', path`v1/groups/${name}/topics/${topic}`, start ? {
+      start: start === 'time' ? { kind: 'TIMESTAMP', timestamp_ms: new Date(at).getTime() } : { kind: start.toUpperCase() },
+    } : {}),
+  });
+}
+
+const deleteSubscription = (name, topic) => confirmDelete({
+  title: t('Delete the subscription to {0}', topic),
+  submit: t('Delete subscription'),
+  name: topic,
+  command: command('subscription delete', [name], '--topic', topic, '--execute'),
+  preview: async () => {
+    const preview = await send('DELETE', path`v1/groups/${name}/topics/${topic}`);
+    return [impactPreview(preview, t('The offsets and pending retries in this topic will be deleted. A running consumer subscribes again.')),
+      h('p', {}, t('Messages that will no longer count for the size limit and retention: {0} ({1})', number(preview.freed_count), bytes(preview.freed_bytes)))];
+  },
+  success: t('Subscription deleted'),
+  run: async () => void await send('DELETE', path`v1/groups/${name}/topics/${topic}`, { execute: true }),
+});
+
 /** Returns the number of unconsumed messages in a queue. */
 const queueLag = (queue) => queue.ready_count + queue.inflight_count + queue.retry_count + queue.held_count;
 const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
@@ -222,16 +260,41 @@ const members = ({ clients }) => card({ title: t('Members'), flush: true }, tabl
   ],
 }));
 
+function subscriptions({ group, progress }) {
+  const byKey = new Map();
+  for (const queue of progress) {
+    const key = `${queue.topic} ${queue.client_id}`;
+    if (!byKey.has(key)) byKey.set(key, []);
+    byKey.get(key).push(queue);
+  }
+  const rows = [...byKey.values()].map((all) => ({ topic: all[0].topic, client_id: all[0].client_id, ...lagOf(all) }));
+  const mayDelete = (it) => isShared(it) && !group.settings.binding && !isTemporary(group.name);
+  return rows.length > 0 && card({ title: t('Subscriptions'), flush: true }, table({
+    label: t('Subscriptions'),
+    rows,
+    sort: { column: 0 },
+    pageSize: 10,
+    columns: [
+      { title: t('Topic'), cell: (it) => link(it.topic, 'topics', it.topic), sort: (it) => it.topic },
+      !rows.every(isShared) && { title: t('Client'), class: 'mono', cell: (it) => it.client_id || NONE, sort: (it) => it.client_id },
+      { title: t('Lag'), numeric: true, cell: (it) => number(it.lag_count), sort: (it) => it.lag_count },
+      { title: t('Time lag'), numeric: true, cell: oldest, sort: (it) => it.lag_ms },
+      { class: 'actions', cell: (it) => mayDelete(it) && menu(it.topic, [{ text: t('Delete subscription'), icon: 'trash', danger: true, onclick: () => deleteSubscription(group.name, it.topic) }]) },
+    ],
+  }));
+}
+
 function queues({ progress }) {
   const count = (title, field) => ({ title, numeric: true, class: 'wide-only', cell: (it) => number(it[field]), sort: (it) => it[field] });
   const lag = (most) => ({ title: t('Lag'), numeric: true, cell: (it) => meter(number(queueLag(it)), queueLag(it), most, lagTone(it)), sort: queueLag });
   return queuesCard(progress, {
     // The first page of a long table shows the queues that matter.
-    sort: progress.length > 16 ? { column: 2, descending: true } : { column: 0 },
+    sort: progress.length > 16 ? { column: progress.every(isShared) ? 2 : 3, descending: true } : { column: 0 },
     empty: t('This group has not consumed from any topic yet.'),
     columns: (place, rows) => [
       { title: t('Topic'), cell: (it) => link(it.topic, 'topics', it.topic), sort: (it) => `${it.topic} ${place.sort(it)}` },
       place,
+      !rows.every(isShared) && { title: t('Client'), class: 'mono', cell: (it) => it.client_id || NONE, sort: (it) => it.client_id },
       lag(lagScale(highest(rows, queueLag))),
       { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: oldest, sort: (it) => it.lag_ms },
       count(t('Ready'), 'ready_count'), count(t('In flight'), 'inflight_count'), count(t('Retrying'), 'retry_count'), count(t('Deferred'), 'held_count'),
@@ -248,9 +311,10 @@ function groupPage(name, query) {
     actions: group && !isTemporary(name) && [
       linkButton(t('Dead letters'), href(['dead-letters', name]), { icon: 'dead-letter' }),
       action(group.settings.paused ? t('Resume') : t('Pause'), () => setPaused(name, !group.settings.paused), { icon: group.settings.paused ? 'play' : 'pause' }),
-      progress.length > 0 && action(t('Reset offsets'), () => resetOffsets(name, progress), { kind: 'danger', icon: 'redo' }),
+      progress.some(isShared) && action(t('Reset offsets'), () => resetOffsets(name, progress.filter(isShared)), { kind: 'danger', icon: 'redo' }),
       menu(name, [
         { text: t('Edit'), icon: 'edit', onclick: () => editGroup(group) },
+        !group.settings.binding && !group.settings.broadcasts && { text: t('Create subscription'), icon: 'plus', onclick: () => createSubscription(name) },
         { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteGroup(name) },
       ], { small: false }),
     ],
@@ -262,7 +326,7 @@ function groupPage(name, query) {
   return livePage(() => get(path`v1/groups/${name}`), header, (slot) => [
     slot(summary),
     h('div', { class: 'split' }, historyCard({ title: t('Lag'), charts, query, load: (range) => get(path`v1/groups/${name}/lag`, range) }), slot(configuration)),
-    slot((data) => [members(data), queues(data)]),
+    slot((data) => [members(data), subscriptions(data), queues(data)]),
   ]);
 }
 

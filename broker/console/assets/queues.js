@@ -9,9 +9,9 @@ import { card, segmented } from './ui.js';
 /** Combines the queues of each topic and broker group. It adds up their counts, and keeps the highest time lag. */
 function subtotals(queues) {
   const totals = new Map();
-  for (const { topic, broker_group, lag_ms = 0, ...fields } of queues) {
-    const key = `${topic} ${broker_group}`;
-    const total = totals.get(key) ?? { topic, broker_group, lag_ms, queue_count: 0 };
+  for (const { topic, broker_group, client_id, lag_ms = 0, ...fields } of queues) {
+    const key = `${topic} ${broker_group} ${client_id}`;
+    const total = totals.get(key) ?? { topic, broker_group, client_id, lag_ms, queue_count: 0 };
     for (const name of Object.keys(fields).filter((it) => it.endsWith('_count'))) total[name] = (total[name] ?? 0) + fields[name];
     total.queue_count += fields.lite_topic_count || 1;
     total.lag_ms = Math.max(total.lag_ms, lag_ms);
