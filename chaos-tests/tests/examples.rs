@@ -75,7 +75,7 @@ async fn run_example(name: &str) -> anyhow::Result<()> {
         shell.run("setup", command).await?;
     }
     if name == "python" {
-        run_idempotent_sends(&shell, &cluster).await?;
+        run_features(&shell, &cluster).await?;
     }
     let output = shell.run("producer", send).await?;
     let sent = messages(&output, "sent ");
@@ -89,22 +89,29 @@ async fn run_example(name: &str) -> anyhow::Result<()> {
     .await
 }
 
-/// Runs the README's section on idempotent sends, which reuses the Python example's installation.
-async fn run_idempotent_sends(shell: &Shell, cluster: &Cluster) -> anyhow::Result<()> {
-    let readme = fs::read_to_string(format!("{EXAMPLES}/README.md"))?;
-    let section = readme.lines().skip_while(|line| *line != "## Idempotent sends");
-    let block = section.skip_while(|line| *line != "```sh").skip(1);
-    let raftmq = format!("raftmq() {{ '{}' \"$@\"; }}", paths::binary()?.display());
-    let mut sent_count = 0;
-    for (number, command) in block.take_while(|line| *line != "```").enumerate() {
-        let name = format!("idempotent-{number}");
-        let output = shell.run(&name, &format!("{raftmq}; {command}")).await?;
-        sent_count += messages(&output, "sent ").len();
-    }
-    ensure!(sent_count == 2 * MESSAGE_COUNT, "the producers sent {sent_count} messages");
+/// Runs the README's sections on single features, which reuse the Python example's installation.
+async fn run_features(shell: &Shell, cluster: &Cluster) -> anyhow::Result<()> {
+    let output = run_section(shell, "Idempotent sends").await?;
+    ensure!(messages(&output, "sent ").len() == 2 * MESSAGE_COUNT, "a send is missing:\n{output}");
     let stored_count = cluster.stored_messages("payments").await?.len();
     ensure!(stored_count == MESSAGE_COUNT, "the topic stores {stored_count} messages");
+    let output = run_section(shell, "Canary lanes").await?;
+    ensure!(messages(&output, "received ").len() == 2, "a message is missing:\n{output}");
     Ok(())
+}
+
+/// Runs the commands of the README's section with this title, and returns their output.
+async fn run_section(shell: &Shell, title: &str) -> anyhow::Result<String> {
+    let readme = fs::read_to_string(format!("{EXAMPLES}/README.md"))?;
+    let section = readme.lines().skip_while(|line| line.strip_prefix("## ") != Some(title));
+    let block = section.skip_while(|line| *line != "```sh").skip(1);
+    let raftmq = format!("raftmq() {{ '{}' \"$@\"; }}", paths::binary()?.display());
+    let mut output = String::new();
+    for (number, command) in block.take_while(|line| *line != "```").enumerate() {
+        let name = format!("{}-{number}", title.replace(' ', "-"));
+        output += &shell.run(&name, &format!("{raftmq}; {command}")).await?;
+    }
+    Ok(output)
 }
 
 /// Returns the lines of the README's code block that follow `cd examples/<name>`.

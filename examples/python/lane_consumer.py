@@ -8,7 +8,7 @@ from rocketmq import ClientConfiguration, Credentials, FilterExpression, SimpleC
 lane = sys.argv[1]
 endpoint = os.environ.get("RAFTMQ_ENDPOINT", "127.0.0.1:8081")
 configuration = ClientConfiguration(endpoint, Credentials())
-consumer = SimpleConsumer(configuration, "checkout", {"carts": FilterExpression(lane)}, await_duration=5)
+consumer = SimpleConsumer(configuration, "checkout", {"carts": FilterExpression(lane)}, 5)
 consumer.startup()
 try:
     while messages := consumer.receive(32, 30):

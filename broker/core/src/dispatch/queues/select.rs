@@ -101,8 +101,8 @@ pub(super) struct Reservations {
     pub(super) claim_positions: BTreeMap<String, ScanPosition>,
     /// The position that the other members with the same filter share, by filter hash.
     filter_positions: BTreeMap<u64, ScanPosition>,
-    /// The revision of the group's filters and the hash of its fallback filter, for which
-    /// `filter_positions` is valid.
+    /// The revision of the group's filters and the hash of its fallback filter, for which the
+    /// positions are valid.
     filters_as_of: (u64, u64),
     pub(super) correlations: CorrelationIndex,
     /// The number of selections since the last pass over the expired deliveries ended.
@@ -291,11 +291,10 @@ impl Reservations {
             reservation.next = reservation.next.max(queue.next_offset);
         }
         let filters_as_of = (cursors.subscriptions_revision, cursors.fallback_hash);
-        if std::mem::replace(&mut self.filters_as_of, filters_as_of) != filters_as_of {
-            // A message that was skipped for another filter may now match no filter.
+        if std::mem::replace(&mut self.filters_as_of, filters_as_of) != filters_as_of || is_reset {
+            // A skipped message may now match no filter, and a recreated subscription restarts its
+            // sequence numbers.
             self.filter_positions.clear();
-        }
-        if is_reset {
             self.claim_positions.clear();
             self.correlations = CorrelationIndex::default();
         }
