@@ -4,6 +4,7 @@
 //! - [`raftmq`]: the generated types of the peer, admin and name server protocols, and of stored
 //!   data.
 //! - [`ids`]: typed identifiers, and accessors that read them from the generated types.
+//! - [`time`]: the types of log time and wall time.
 //! - [`remoting`]: the codecs of the RocketMQ remoting protocol.
 //! - [`framed`]: the protocol for appends, heartbeats and forwarded requests between nodes.
 //! - [`json`]: the JSON form of responses, for the HTTP API and the command line.
@@ -38,6 +39,7 @@ pub mod route;
 pub mod rpc;
 mod settings;
 pub mod signature;
+pub mod time;
 
 use tonic::metadata::MetadataMap;
 

@@ -13,6 +13,7 @@ use std::time::UNIX_EPOCH;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time;
+use raftmq_proto::time::{LogTime, WallTime};
 
 use crate::types::NodeId;
 
@@ -45,8 +46,8 @@ pub(crate) fn monotonic_us() -> i64 {
 /// A reading of a broker group's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Time {
-    /// The log time in milliseconds. It starts at the Unix time of the group's creation.
-    pub log_ms: u64,
+    /// The log time. It starts at the Unix time of the group's creation.
+    pub log_ms: LogTime,
     /// The wall time minus the log time, which is the sum of all steps.
     pub offset_ms: i64,
     /// The sum of the unconfirmed downtimes, which the log time includes.
@@ -55,19 +56,19 @@ pub struct Time {
 
 impl Time {
     /// Returns the reading of a clock that has never been stepped.
-    pub fn unstepped(log_ms: u64) -> Self {
+    pub fn unstepped(log_ms: LogTime) -> Self {
         Self { log_ms, offset_ms: 0, downtime_ms: 0 }
     }
 
-    /// Returns the wall time, as Unix time in milliseconds.
-    pub fn wall_ms(self) -> u64 {
-        self.log_ms.saturating_add_signed(self.offset_ms)
+    /// Returns the wall time.
+    pub fn wall_time(self) -> WallTime {
+        WallTime(self.log_ms.get().saturating_add_signed(self.offset_ms))
     }
 
     /// Returns the time after a downtime, if the group stopped at this time and `quorum` clocks have
-    /// since reached the Unix time `wall_ms`.
-    pub(crate) fn after_downtime(self, wall_ms: u64, quorum: usize) -> Self {
-        let gap_ms = wall_ms.saturating_sub(self.wall_ms());
+    /// since reached `wall_time`.
+    pub(crate) fn after_downtime(self, wall_time: WallTime, quorum: usize) -> Self {
+        let gap_ms = wall_time.ms_since(self.wall_time());
         if gap_ms <= UNCONFIRMED_DOWNTIME_MAX_MS {
             return Self { log_ms: self.log_ms + gap_ms, ..self };
         }
@@ -98,7 +99,7 @@ struct State {
     offset_ms: i64,
     downtime_ms: u64,
     /// The last log time that was read, below which a slew must not move the clock.
-    floor_ms: u64,
+    floor_ms: LogTime,
     /// Whether this process has led or followed. Until then, the log time is only a lower bound.
     is_synchronized: bool,
     /// The system clock of each follower, and the monotonic time of that sample.
@@ -113,10 +114,9 @@ impl Clock {
         self.0.lock().read(monotonic_us())
     }
 
-    /// Returns the group's wall time, as Unix time in milliseconds. A node that has not had a leader
-    /// yet returns its system time.
-    pub fn wall_ms(&self) -> u64 {
-        self.synchronized().map_or_else(system_ms, Time::wall_ms)
+    /// Returns the group's wall time. A node that has not had a leader yet returns its system time.
+    pub fn wall_time(&self) -> WallTime {
+        self.synchronized().map_or_else(|| WallTime(system_ms()), Time::wall_time)
     }
 
     /// Returns the current time, unless this node has not had a leader yet.
@@ -164,12 +164,12 @@ fn quorum(others: &[NodeId]) -> usize {
 
 impl State {
     fn read(&mut self, now_us: i64) -> Time {
-        self.floor_ms = self.floor_ms.max(((now_us + self.base_us).max(0) / 1000) as u64);
+        self.floor_ms = self.floor_ms.max(LogTime(((now_us + self.base_us).max(0) / 1000) as u64));
         Time { log_ms: self.floor_ms, offset_ms: self.offset_ms, downtime_ms: self.downtime_ms }
     }
 
     fn set(&mut self, time: Time, now_us: i64) {
-        self.base_us = (time.log_ms as i64).saturating_mul(1000).saturating_sub(now_us);
+        self.base_us = (time.log_ms.get() as i64).saturating_mul(1000).saturating_sub(now_us);
         self.offset_ms = time.offset_ms;
         self.downtime_ms = time.downtime_ms;
         self.floor_ms = time.log_ms;
@@ -214,14 +214,14 @@ impl State {
             return self.is_synchronized;
         };
         if !std::mem::replace(&mut self.is_synchronized, true) {
-            let wall_ms = applied.wall_ms().saturating_add_signed(correction_us / 1000);
-            let is_new_group = applied.log_ms == 0;
+            let wall_ms = applied.wall_time().get().saturating_add_signed(correction_us / 1000);
+            let is_new_group = applied.log_ms == LogTime(0);
             let resumed = if is_new_group {
-                Time::unstepped(wall_ms)
+                Time::unstepped(LogTime(wall_ms))
             } else {
-                applied.after_downtime(wall_ms, quorum(others))
+                applied.after_downtime(WallTime(wall_ms), quorum(others))
             };
-            let elapsed_ms = resumed.log_ms - applied.log_ms;
+            let elapsed_ms = resumed.log_ms.ms_since(applied.log_ms);
             self.downtime_ms = resumed.downtime_ms;
             self.base_us += elapsed_ms as i64 * 1000;
             correction_us -= elapsed_ms as i64 * 1000;
@@ -269,8 +269,11 @@ mod tests {
         fn restart(voters: u64, offset_s: i64, clocks_s: &[i64]) -> Self {
             let mut group =
                 Self { state: State::default(), others: (1..voters).collect(), now_us: 0 };
-            let applied =
-                Time { log_ms: ORIGIN_S as u64 * 1000, offset_ms: offset_s * 1000, downtime_ms: 0 };
+            let applied = Time {
+                log_ms: LogTime(ORIGIN_S as u64 * 1000),
+                offset_ms: offset_s * 1000,
+                downtime_ms: 0,
+            };
             let system_us = group.sample(clocks_s);
             assert!(group.state.start_term(applied, &group.others, system_us, 0));
             group
@@ -298,7 +301,7 @@ mod tests {
         /// Returns the jumps of the log time and of the wall time, in rounded seconds.
         fn jumps(&mut self) -> [i64; 2] {
             let now = self.state.read(self.now_us);
-            [now.log_ms, now.wall_ms()]
+            [now.log_ms.get(), now.wall_time().get()]
                 .map(|time_ms| (time_ms as i64 - self.now_us / 1000 + 500) / 1000 - ORIGIN_S)
         }
     }
@@ -333,10 +336,10 @@ mod tests {
     #[test]
     fn downtime_counts_after_the_correction_of_a_clock_that_was_ahead() {
         let error_ms = 400 * DAY_S as u64 * 1000;
-        let wrong = Time::unstepped(1000).after_downtime(1000 + error_ms, 1);
+        let wrong = Time::unstepped(LogTime(1000)).after_downtime(WallTime(1000 + error_ms), 1);
         let corrected = Time { offset_ms: -(error_ms as i64), ..wrong };
-        let resumed = corrected.after_downtime(1000 + 3_600_000, 1);
-        assert_eq!(resumed.log_ms - corrected.log_ms, 3_600_000);
+        let resumed = corrected.after_downtime(WallTime(1000 + 3_600_000), 1);
+        assert_eq!(resumed.log_ms.ms_since(corrected.log_ms), 3_600_000);
         assert_eq!(resumed.downtime_ms, error_ms + 3_600_000);
     }
 
@@ -351,6 +354,6 @@ mod tests {
 
     #[test]
     fn restarted_leader_waits_for_a_quorum_of_clocks() {
-        assert!(!State::default().start_term(Time::unstepped(1), &[1, 2], 5_000_000, 0));
+        assert!(!State::default().start_term(Time::unstepped(LogTime(1)), &[1, 2], 5_000_000, 0));
     }
 }

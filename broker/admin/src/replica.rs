@@ -13,6 +13,7 @@ use raftmq_core::node::Node;
 use raftmq_core::request::RequestError;
 use raftmq_core::service::Service;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::StateStore;
 use raftmq_state as state;
@@ -131,7 +132,7 @@ impl Replica {
 
     /// Returns the wall time of the broker group, as Unix time in milliseconds.
     pub fn wall_ms(&self) -> u64 {
-        self.node.wall_ms()
+        self.node.wall_time().get()
     }
 
     /// Estimates the store time of the oldest message, as Unix time in milliseconds. Compacted
@@ -142,9 +143,10 @@ impl Replica {
             retention_ms => retention_ms,
         };
         let state = self.node.state.read();
-        let first = state.topics.first_key_value().map(|(_, topic)| topic.record.created_ms);
-        let now_ms = self.node.now_ms();
-        self.node.to_wall(first.unwrap_or(now_ms).max(now_ms.saturating_sub(retention_ms)))
+        let first =
+            state.topics.first_key_value().map(|(_, topic)| LogTime(topic.record.created_ms));
+        let now = self.node.log_time();
+        self.node.to_wall(first.unwrap_or(now).max(now.saturating_sub(retention_ms))).get()
     }
 
     /// Returns the users and policies.
@@ -256,7 +258,7 @@ impl Replica {
         let topic = self.topic(topic).ok()?;
         let queue = topic.queues.get(queue_id.index()).filter(|queue| queue.min < queue.max)?;
         let first = self.node.index_entry(topic.id, queue_id, queue.min).await?;
-        Some(self.node.to_wall(first.stored_ms))
+        Some(self.node.to_wall(first.stored_at()).get())
     }
 
     /// Returns the store time of the first message at or after `from` in the queue of `progress`,
@@ -266,7 +268,7 @@ impl Replica {
         let store = self.node.raft.store();
         let first =
             state::first_index_entry(store, topic_id, queue_id, from.max(queue.min), queue.max);
-        first.map(|(_, entry)| self.node.to_wall(entry.stored_ms))
+        first.map(|(_, entry)| self.node.to_wall(entry.stored_at()).get())
     }
 
     /// Returns the store time of the message before `offset` as Unix time in milliseconds, or 0 if
@@ -280,7 +282,7 @@ impl Replica {
         let store = self.node.raft.store();
         let last = offset.get().checked_sub(1).map(QueueOffset);
         let entry = last.and_then(|last| state::index_entry(store, topic_id, queue_id, last));
-        entry.map_or(0, |entry| self.node.to_wall(entry.stored_ms))
+        entry.map_or(0, |entry| self.node.to_wall(entry.stored_at()).get())
     }
 
     /// Counts the messages before offset `end` that were stored within the last `period`. It blocks.
@@ -292,9 +294,11 @@ impl Replica {
         end: QueueOffset,
         period: Duration,
     ) -> u64 {
-        let since_ms = self.node.now_ms().saturating_sub(period.as_millis() as u64);
+        let since_ms = self.node.log_time().get().saturating_sub(period.as_millis() as u64);
         // An idle queue costs only a single index lookup.
-        if self.store_time_before(topic_id, queue_id, queue.max) < self.node.to_wall(since_ms) {
+        if self.store_time_before(topic_id, queue_id, queue.max)
+            < self.node.to_wall(LogTime(since_ms)).get()
+        {
             return 0;
         }
         let begin = state::offset_at(self.node.raft.store(), topic_id, queue_id, queue, since_ms);
@@ -327,7 +331,7 @@ impl Replica {
         let Some((topic_id, queue)) = self.retry_queue(&names::retry_topic(group)) else {
             return 0;
         };
-        let since_ms = self.node.now_ms().saturating_sub(period.as_millis() as u64);
+        let since_ms = self.node.log_time().get().saturating_sub(period.as_millis() as u64);
         let read_entries = move |store: &StateStore| {
             let begin = state::offset_at(store, topic_id, QueueId(0), queue, since_ms);
             let mut entries = Vec::new();

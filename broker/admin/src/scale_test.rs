@@ -74,7 +74,7 @@ async fn state_lock_is_never_held_for_long() {
     }
     // The messages stay in flight until their invisible time ends. The broker does not extend it,
     // because the client `gone` is not connected.
-    let visible_at_ms = node.now_ms() + 9_000;
+    let visible_at_ms = node.log_time().get() + 9_000;
     for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
         let offsets = u64::from(begin)..u64::from(begin + BATCH_SIZE);
         let queue = wire::QueuePop {

@@ -167,7 +167,9 @@ impl Consumer {
                     Outcome::Accepted => Settlement::Ack,
                     Outcome::Released => Settlement::Release,
                     Outcome::Failed => Settlement::Fail,
-                    _ if (1..=self.client.service.wall_ms()).contains(&delivery.expires_at_ms) => {
+                    _ if (1..=self.client.service.wall_time().get())
+                        .contains(&delivery.expires_at_ms) =>
+                    {
                         Settlement::Ack
                     }
                     Outcome::Undeliverable | Outcome::Rejected => Settlement::DeadLetter,

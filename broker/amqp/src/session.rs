@@ -301,7 +301,7 @@ impl Worker {
         let sender = Sender {
             origin_hash: client.origin_hash,
             has_unique_ids: client.is_jms(),
-            now_ms: client.service.wall_ms(),
+            now_ms: client.service.wall_time().get(),
             born_host: &client.address,
             store_host: &client.service.config().client_advertise,
         };

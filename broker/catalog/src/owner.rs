@@ -129,7 +129,7 @@ async fn commit_pending(node: Node) {
         entry.revision = writer.header.version().revision + 1;
         // One clock orders all creations, because start positions depend on their order.
         if replaces == 0 && entry.created_ms == 0 {
-            entry.created_ms = node.to_wall(node.now_ms());
+            entry.created_ms = node.to_wall(node.log_time()).get();
         }
         let verdict = if changed.insert((entry.kind, entry.name.clone())) {
             validate(&node, replaces, &entry, &mut users)
@@ -174,7 +174,7 @@ fn validate(
         )));
     }
     if let Some(user) = entry.user() {
-        let now_ms = node.now_ms();
+        let now_ms = node.log_time().get();
         let stored = wire::UserRecord {
             revision: crate::effects::user_revision(user, entry.revision),
             created_ms: now_ms,

@@ -116,7 +116,9 @@ pub fn promote(node: &Node, execute: bool) -> BoxFuture<'_, Result<wire::Promote
             writer.found_cluster().await?;
         } else {
             // The clock orders two promotions that know nothing of each other, so that the later one wins.
-            writer.take_ownership((node.wall_ms() / 1000).max(own.version().epoch + 1)).await?;
+            writer
+                .take_ownership((node.wall_time().get() / 1000).max(own.version().epoch + 1))
+                .await?;
         }
         shared(node).request_round();
         // The other broker groups learn of the new owner from the name servers.

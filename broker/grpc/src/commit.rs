@@ -82,7 +82,7 @@ fn sends_by_topic(
     messages: Vec<wire::SendRequest>,
 ) -> Result<Vec<SendMessages>, RequestError> {
     let store_host = &service.config().client_advertise;
-    let now_ms = service.wall_ms();
+    let now_ms = service.wall_time().get();
     let mut by_topic = BTreeMap::<String, Vec<Record>>::new();
     for sent in messages {
         let topic = names::in_namespace(&caller.namespace, &sent.topic);

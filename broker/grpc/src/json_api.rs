@@ -27,7 +27,8 @@ pub async fn send(
     caller: &RequestContext,
     request: wire::SendRequest,
 ) -> Result<wire::SendResponse, RequestError> {
-    let request = v2::SendMessageRequest { messages: vec![message(request, service.wall_ms())] };
+    let request =
+        v2::SendMessageRequest { messages: vec![message(request, service.wall_time().get())] };
     let messaging = MessagingService::new(service.clone());
     let mut sent = messaging.send(caller, request).await?;
     let v2::SendResultEntry { message_id, offset, recall_handle, .. } =

@@ -110,7 +110,7 @@ impl BrokerRequest for SendBack {
                 None => names::dead_letter_topic(&self.group),
             };
             let target_topic_id = ensure_internal_topic(node, &target_topic).await?;
-            let now_ms = node.now_ms();
+            let now_ms = node.log_time().get();
             let visibility = delay.map_or(Visibility::Immediate, |delay| {
                 Visibility::Delayed(now_ms + delay.as_millis() as u64)
             });

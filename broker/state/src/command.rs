@@ -58,6 +58,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 pub use raftmq_raft_store::clock::Time;
 
@@ -651,7 +652,7 @@ pub fn encode_entry_parts(time: Time, commands: &[EncodedCommand]) -> Vec<Bytes>
     header.put_u8(VERSION);
     header.put_slice(&[0; 3]);
     header.put_u32_le(commands.len() as u32);
-    header.put_u64_le(time.log_ms);
+    header.put_u64_le(time.log_ms.get());
     header.put_i64_le(time.offset_ms);
     header.put_u64_le(time.downtime_ms);
     for EncodedCommand { kind, body, .. } in commands {
@@ -668,7 +669,7 @@ pub fn entry_time(body: &[u8]) -> Option<Time> {
     let header = body.first_chunk::<ENTRY_HEADER_BYTES>()?;
     let mut time = &header[8..];
     (header[0] == VERSION).then(|| Time {
-        log_ms: time.get_u64_le(),
+        log_ms: LogTime(time.get_u64_le()),
         offset_ms: time.get_i64_le(),
         downtime_ms: time.get_u64_le(),
     })

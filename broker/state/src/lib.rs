@@ -63,6 +63,7 @@ use prost::Message;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
@@ -473,11 +474,11 @@ impl State {
         defined.unwrap_or(u32::MAX).min(topic.queue_count)
     }
 
-    /// Returns the counters of sent and delivered messages, in that order, as of `now_ms`.
-    pub fn totals(&self, now_ms: u64) -> [MessageCounter; 2] {
+    /// Returns the counters of sent and delivered messages, in that order, as of `now`.
+    pub fn totals(&self, now: LogTime) -> [MessageCounter; 2] {
         [self.messages_in, self.messages_out].map(|total| {
             let [updated_ms, now_ms] =
-                [self.time_ms, now_ms].map(|time_ms| self.clock.to_wall(time_ms));
+                [LogTime(self.time_ms), now].map(|time| self.clock.to_wall(time).get());
             total.advanced(updated_ms, now_ms)
         })
     }
@@ -485,7 +486,7 @@ impl State {
     /// Returns the timestamp of the last applied entry.
     pub fn time(&self) -> command::Time {
         command::Time {
-            log_ms: self.time_ms,
+            log_ms: LogTime(self.time_ms),
             offset_ms: self.clock.offset_ms(),
             downtime_ms: self.clock.downtime_ms(),
         }

@@ -115,7 +115,7 @@ pub enum DeliveryStatus {
 }
 
 impl DeliveryStatus {
-    /// Returns the status of `delivery` at `now_ms` (Unix time in milliseconds), in a group that
+    /// Returns the status of `delivery` at the log time `now_ms`, in a group that
     /// allows `max_attempts` delivery attempts.
     pub fn from_delivery(delivery: &Delivery, now_ms: u64, max_attempts: u32) -> Self {
         match delivery {

@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use bytes::Buf;
 use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::{LogIndex, RecordLocation};
 
@@ -48,7 +49,7 @@ pub struct IndexEntry {
     pub tag_hash: u64,
     /// The hash of the FIFO message group, or 0; see [`crate::command::message_group_hash`].
     pub message_group_hash: u64,
-    /// The leader's timestamp when the message was enqueued, as Unix time in milliseconds.
+    /// The log time in milliseconds at which the message was enqueued.
     pub stored_ms: u64,
     /// Whether the message is a dead letter, in which case its record names the original topic.
     pub dead_letter: bool,
@@ -63,6 +64,12 @@ pub struct IndexEntry {
 }
 
 impl IndexEntry {
+    /// Returns `stored_ms` as a typed value.
+    #[inline]
+    pub const fn stored_at(&self) -> LogTime {
+        LogTime(self.stored_ms)
+    }
+
     /// Returns whether the message is meant for a consumer group. Any other group skips it.
     pub fn is_for(&self, group_id: GroupId) -> bool {
         self.recipient.is_none_or(|recipient| recipient == group_id)

@@ -14,6 +14,7 @@
 use std::ops::Range;
 
 use raftmq_proto::ids::{GroupTopic, QueueOffset, TopicQueue};
+use raftmq_proto::time::LogTime;
 use raftmq_proto::v2::MessageType;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
@@ -141,8 +142,8 @@ impl State {
             .is_some_and(|queue| Rule::of(self, topic, queue, default_ms).is_some())
     }
 
-    /// Returns what a queue keeps at the log time `time_ms`, or `None` if it has no [`Rule`].
-    pub fn kept(&self, ids: TopicQueue, default_ms: u64, time_ms: u64) -> Option<Kept> {
+    /// Returns what a queue keeps at `now`, or `None` if it has no [`Rule`].
+    pub fn kept(&self, ids: TopicQueue, default_ms: u64, now: LogTime) -> Option<Kept> {
         let topic = self.topics.get(&ids.topic)?;
         let queue = *topic.queue(ids.queue)?;
         let (from, age_max_ms) = match Rule::of(self, topic, &queue, default_ms)? {
@@ -152,7 +153,7 @@ impl State {
                 (self.unconsumed_offsets(ids).start, age_max_ms)
             }
         };
-        Some(Kept { queue, from, stored_since_ms: self.clock.cutoff_ms(time_ms, age_max_ms) })
+        Some(Kept { queue, from, stored_since_ms: self.clock.cutoff_ms(now, age_max_ms).get() })
     }
 
     /// Returns whether `topic` is the retry topic of a group that consumes an `until_consumed` or

@@ -18,6 +18,7 @@ use raftmq_env::time;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 
 use crate::{State, Topic};
 
@@ -65,8 +66,8 @@ impl SharedState {
     }
 
     /// Returns the log time of the last applied batch of entries. It never blocks.
-    pub fn time_ms(&self) -> u64 {
-        self.time_ms.load(Ordering::Acquire)
+    pub fn log_time(&self) -> LogTime {
+        LogTime(self.time_ms.load(Ordering::Acquire))
     }
 
     pub(crate) fn publish_time_ms(&self, time_ms: u64) {

@@ -10,6 +10,7 @@
 use std::ops::Range;
 
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::{LogTime, WallTime};
 
 use crate::keys::BUCKET_MS;
 
@@ -111,57 +112,62 @@ impl ClockHistory {
         self.0.steps.iter().rev().take_while(move |step| step.time_ms > time_ms)
     }
 
-    /// Converts a log time or a due time to Unix time in milliseconds. The values 0 and `u64::MAX`,
-    /// which mean none and never, stay the same.
-    pub fn to_wall(&self, time_ms: u64) -> u64 {
-        match time_ms {
+    /// Converts a log time to wall time. The values 0 and `u64::MAX`, which mean none and never, stay
+    /// the same.
+    pub fn to_wall(&self, time: LogTime) -> WallTime {
+        self.due_to_wall(time.get())
+    }
+
+    /// Like [`Self::to_wall`], but for a due time on either [`TimeScale`].
+    pub fn due_to_wall(&self, time_ms: u64) -> WallTime {
+        WallTime(match time_ms {
             0 | u64::MAX => time_ms,
             WALL_DUE_BASE_MS.. => time_ms - WALL_DUE_BASE_MS,
             _ => {
                 let later_ms: i64 = self.steps_after(time_ms).map(|step| step.size_ms).sum();
                 time_ms.saturating_add_signed(self.offset_ms() - later_ms)
             }
-        }
+        })
     }
 
-    /// Converts Unix time in milliseconds to log time. A time that has occurred twice maps to its
+    /// Converts a wall time to log time. A time that has occurred twice maps to its
     /// last occurrence, and a time that was skipped maps to the step over it.
-    pub fn to_log(&self, wall_ms: u64) -> u64 {
+    pub fn to_log(&self, time: WallTime) -> LogTime {
         let mut offset_ms = self.offset_ms();
         let mut end_ms = u64::MAX;
         let mut skipped_at = None;
         for step in self.0.steps.iter().rev().chain([&wire::ClockStep::default()]) {
-            let time_ms = wall_ms.saturating_add_signed(-offset_ms);
+            let time_ms = time.get().saturating_add_signed(-offset_ms);
             if time_ms >= end_ms {
                 skipped_at.get_or_insert(end_ms);
             } else if time_ms >= step.time_ms {
-                return time_ms;
+                return LogTime(time_ms);
             }
             offset_ms -= step.size_ms;
             end_ms = step.time_ms;
         }
-        skipped_at.unwrap_or(0)
+        LogTime(skipped_at.unwrap_or(0))
     }
 
     /// Returns the log time at which a timer fires, unless the wall time steps before then.
     pub fn fires_at(&self, due_ms: u64) -> u64 {
         if TimeScale::Wall.due_times().contains(&due_ms) {
-            self.to_wall(due_ms).saturating_add_signed(-self.offset_ms())
+            self.due_to_wall(due_ms).get().saturating_add_signed(-self.offset_ms())
         } else {
             due_ms
         }
     }
 
-    /// Returns the sum of the steps and downtimes after the log time `time_ms` that no operator has
+    /// Returns the sum of the steps and downtimes after `time` that no operator has
     /// accepted, or 0 if it is negative.
-    pub fn unconfirmed_ms(&self, time_ms: u64) -> u64 {
-        let unconfirmed = self.steps_after(time_ms).filter(|step| !step.is_accepted);
+    pub fn unconfirmed_ms(&self, time: LogTime) -> u64 {
+        let unconfirmed = self.steps_after(time.get()).filter(|step| !step.is_accepted);
         unconfirmed.map(jump_ms).sum::<i64>().max(0) as u64
     }
 
-    /// Returns the log time between `time_ms` and `now_ms`, without the unconfirmed downtimes.
-    pub fn age_ms(&self, time_ms: u64, now_ms: u64) -> u64 {
-        now_ms.saturating_sub(self.without_downtimes(time_ms))
+    /// Returns the log time between `time` and `now`, without the unconfirmed downtimes.
+    pub fn age_ms(&self, time: LogTime, now: LogTime) -> u64 {
+        now.get().saturating_sub(self.without_downtimes(time.get()))
     }
 
     /// Moves a log time forward by the unconfirmed downtimes after it, as if they had not happened.
@@ -181,10 +187,11 @@ impl ClockHistory {
         time_ms
     }
 
-    /// Returns the log time up to which data is at least `age_ms` old at the log time `now_ms`, and
+    /// Returns the log time up to which data is at least `age_ms` old at `now`, and
     /// may be deleted. Steps and unconfirmed downtimes count as elapsed time only after an operator
     /// has accepted them, and only as far as they do not cancel each other.
-    pub fn cutoff_ms(&self, now_ms: u64, age_ms: u64) -> u64 {
+    pub fn cutoff_ms(&self, now: LogTime, age_ms: u64) -> LogTime {
+        let now_ms = now.get();
         let mut cutoff_ms = self.with_downtimes(now_ms.saturating_sub(age_ms));
         let mut accepted: Vec<_> =
             self.steps_after(cutoff_ms).filter(|step| step.is_accepted).collect();
@@ -195,26 +202,31 @@ impl ClockHistory {
             let step_ms = self.without_downtimes(step.time_ms);
             let expired_ms = now_ms.saturating_add_signed(later_ms).saturating_sub(age_ms);
             if expired_ms < step_ms {
-                return cutoff_ms.max(self.with_downtimes(expired_ms));
+                return LogTime(cutoff_ms.max(self.with_downtimes(expired_ms)));
             }
             let stopped_ms = step.time_ms.saturating_sub(step.downtime_ms);
             cutoff_ms = cutoff_ms.max((stopped_ms + (expired_ms - step_ms)).min(step.time_ms - 1));
             later_ms -= jump_ms(step);
         }
-        cutoff_ms
+        LogTime(cutoff_ms)
     }
 
-    /// Returns the log time at which data from the log time `time_ms` will be `age_ms` old, or `None`
-    /// if it may already be deleted at `now_ms`.
-    pub(crate) fn kept_until_ms(&self, time_ms: u64, now_ms: u64, age_ms: u64) -> Option<u64> {
-        (now_ms < age_ms || time_ms > self.cutoff_ms(now_ms, age_ms))
-            .then(|| now_ms + age_ms.saturating_sub(self.age_ms(time_ms, now_ms)).max(1))
+    /// Returns the log time at which data from `time` will be `age_ms` old, or `None`
+    /// if it may already be deleted at `now`.
+    pub(crate) fn kept_until_ms(
+        &self,
+        time: LogTime,
+        now: LogTime,
+        age_ms: u64,
+    ) -> Option<LogTime> {
+        (now.get() < age_ms || time > self.cutoff_ms(now, age_ms))
+            .then(|| now + age_ms.saturating_sub(self.age_ms(time, now)).max(1))
     }
 
-    /// Marks the steps up to the log time `until_ms` as accepted.
-    pub fn accept(&mut self, until_ms: u64) {
+    /// Marks the steps up to `until` as accepted.
+    pub fn accept(&mut self, until: LogTime) {
         for step in &mut self.0.steps {
-            step.is_accepted |= step.time_ms <= until_ms;
+            step.is_accepted |= step.time_ms <= until.get();
         }
     }
 }
@@ -241,12 +253,13 @@ mod tests {
         for error_ms in [500, -500] {
             let history = corrected(error_ms);
             for time_ms in [999, 1100, 1550] {
-                assert_eq!([history.to_wall(time_ms), history.to_log(time_ms)], [time_ms; 2]);
+                assert_eq!(history.to_wall(LogTime(time_ms)), WallTime(time_ms));
+                assert_eq!(history.to_log(WallTime(time_ms)), LogTime(time_ms));
             }
-            assert_eq!(history.to_wall(1050) as i64, 1050 + error_ms);
-            assert_eq!(history.unconfirmed_ms(999), 0);
+            assert_eq!(history.to_wall(LogTime(1050)).get() as i64, 1050 + error_ms);
+            assert_eq!(history.unconfirmed_ms(LogTime(999)), 0);
         }
-        assert_eq!(corrected(500).to_log(1050), 1000);
+        assert_eq!(corrected(500).to_log(WallTime(1050)), LogTime(1000));
     }
 
     #[test]
@@ -254,17 +267,20 @@ mod tests {
         let mut history = ClockHistory::default();
         history.step(1000, 300, 0);
         assert_eq!(TimeScale::ALL.map(|scale| history.fires_at(scale.due_at(2000))), [2000, 1700]);
-        assert_eq!(TimeScale::ALL.map(|scale| history.to_wall(scale.due_at(2000))), [2300, 2000]);
+        assert_eq!(
+            TimeScale::ALL.map(|scale| history.due_to_wall(scale.due_at(2000)).get()),
+            [2300, 2000]
+        );
     }
 
     #[test]
     fn accepted_step_ages_only_the_data_before_it() {
         let mut history = ClockHistory::default();
         history.step(1000, 500, 0);
-        assert_eq!(history.cutoff_ms(1200, 400), 800);
-        history.accept(1200);
-        assert_eq!(history.cutoff_ms(1200, 400), 999);
-        assert_eq!(history.cutoff_ms(1200, 900), 800);
+        assert_eq!(history.cutoff_ms(LogTime(1200), 400), LogTime(800));
+        history.accept(LogTime(1200));
+        assert_eq!(history.cutoff_ms(LogTime(1200), 400), LogTime(999));
+        assert_eq!(history.cutoff_ms(LogTime(1200), 900), LogTime(800));
     }
 
     /// Returns a history with an unconfirmed downtime between the log times 1000 and 6000.
@@ -277,25 +293,25 @@ mod tests {
     #[test]
     fn unconfirmed_downtime_ages_data_only_after_it_is_accepted() {
         let mut history = after_downtime();
-        assert_eq!(history.cutoff_ms(6200, 400), 800);
-        assert_eq!(history.cutoff_ms(6500, 400), 6100);
-        assert_eq!(history.kept_until_ms(900, 6200, 400), Some(6300));
-        assert_eq!(history.kept_until_ms(900, 6300, 400), None);
-        assert_eq!(history.unconfirmed_ms(900), 5000);
-        history.accept(6200);
-        assert_eq!(history.cutoff_ms(6200, 400), 5800);
-        assert_eq!(history.cutoff_ms(6200, u64::MAX), 0);
-        assert_eq!(history.cutoff_ms(6200, 5400), 800);
+        assert_eq!(history.cutoff_ms(LogTime(6200), 400), LogTime(800));
+        assert_eq!(history.cutoff_ms(LogTime(6500), 400), LogTime(6100));
+        assert_eq!(history.kept_until_ms(LogTime(900), LogTime(6200), 400), Some(LogTime(6300)));
+        assert_eq!(history.kept_until_ms(LogTime(900), LogTime(6300), 400), None);
+        assert_eq!(history.unconfirmed_ms(LogTime(900)), 5000);
+        history.accept(LogTime(6200));
+        assert_eq!(history.cutoff_ms(LogTime(6200), 400), LogTime(5800));
+        assert_eq!(history.cutoff_ms(LogTime(6200), u64::MAX), LogTime(0));
+        assert_eq!(history.cutoff_ms(LogTime(6200), 5400), LogTime(800));
     }
 
     #[test]
     fn downtime_that_a_correction_has_undone_ages_nothing() {
         let mut history = after_downtime();
         history.step(6100, -5000, 5000);
-        assert_eq!(history.unconfirmed_ms(900), 0);
-        assert_eq!([900, 6200].map(|time_ms| history.to_wall(time_ms)), [900, 1200]);
-        history.accept(6200);
-        assert_eq!(history.cutoff_ms(6200, 400), 800);
+        assert_eq!(history.unconfirmed_ms(LogTime(900)), 0);
+        assert_eq!([900, 6200].map(|time_ms| history.to_wall(LogTime(time_ms)).get()), [900, 1200]);
+        history.accept(LogTime(6200));
+        assert_eq!(history.cutoff_ms(LogTime(6200), 400), LogTime(800));
     }
 
     #[test]
@@ -304,14 +320,14 @@ mod tests {
         for number in 1..=300 {
             history.step(6000 + number, number as i64 % 2, 5000);
         }
-        assert_eq!(history.cutoff_ms(6300, 400), 900);
+        assert_eq!(history.cutoff_ms(LogTime(6300), 400), LogTime(900));
     }
 
     #[test]
     fn accepted_correction_ages_nothing() {
         for mut history in [corrected(500), corrected(-500)] {
-            history.accept(1200);
-            assert_eq!(history.cutoff_ms(1200, 400), 800);
+            history.accept(LogTime(1200));
+            assert_eq!(history.cutoff_ms(LogTime(1200), 400), LogTime(800));
         }
     }
 }

@@ -231,7 +231,7 @@ pub fn written_ms(frame: &Frame) -> Option<u64> {
     if frame.kind != FrameKind::Normal {
         return None;
     }
-    command::entry_time(&frame.body).map(command::Time::wall_ms)
+    command::entry_time(&frame.body).map(|time| time.wall_time().get())
 }
 
 #[cfg(test)]

@@ -281,7 +281,8 @@ mod tests {
     async fn time_before_the_first_entry_is_rejected_with_the_earliest_time() {
         let scratch = tempfile::tempdir().unwrap();
         let store = BackupStore::open(scratch.path().join("backups").to_str().unwrap()).unwrap();
-        let entry = command::encode_entry(command::Time::unstepped(40), &[]);
+        let entry =
+            command::encode_entry(command::Time::unstepped(raftmq_proto::time::LogTime(40)), &[]);
         let entry = format::encode_frame(1, 0, format::FrameKind::Normal, &entry);
         let mut backup = backup(0, &[5]);
         backup.log[0].content = store.put(&entry).await.unwrap();

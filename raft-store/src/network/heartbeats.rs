@@ -42,7 +42,7 @@ impl Connection {
         let mut heartbeat = wire::Heartbeat {
             number: self.heartbeats.last_number,
             append: Some(append),
-            log_time_ms: time.log_ms,
+            log_time_ms: time.log_ms.get(),
             wall_offset_ms: time.offset_ms,
             downtime_ms: time.downtime_ms,
             sent_us: crate::clock::monotonic_us(),

@@ -29,7 +29,7 @@ pub(super) async fn run(member: Arc<Member>, leadership: watch::Receiver<Leaders
             member.clock.adjust(&member.other_voters());
         }
         let system_ms = clock::system_ms();
-        let wall_ms = member.clock.wall_ms();
+        let wall_ms = member.clock.wall_time().get();
         let skew_ms = system_ms.abs_diff(wall_ms);
         let text = (skew_ms > REPORTED_SKEW_MS).then(|| {
             format!(

@@ -23,6 +23,7 @@ use std::sync::atomic::AtomicU64;
 use bytes::Bytes;
 use raftmq_env::{KvStore, fs};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::WallTime;
 
 use self::merge::{LogWriter, Merge, Part, Source};
 pub use self::survivor::Survivor;
@@ -279,7 +280,7 @@ impl Recovery {
         let frame = frames.map_err(io::Error::other)?.remove(0);
         writer.append(frame.clone(), manifest.segment_range(last.index))?;
         let last_written = replica.machine.entry_time(&body);
-        report.last_written_ms = last_written.wall_ms();
+        report.last_written_ms = last_written.wall_time().get();
         replica.apply(types::entry_from_frame(frame)?)?;
         report.losses = replica.machine.losses(&shared.store, last.index);
         let mut batch = shared.batch();
@@ -288,8 +289,9 @@ impl Recovery {
                 && segment.state() != State::Expired
             {
                 // Retention does not count an unconfirmed downtime, so it needs no compensation.
-                let resumed = last_written.after_downtime(start_ms, 1);
-                let time_ms = resumed.log_ms - (resumed.downtime_ms - last_written.downtime_ms);
+                let resumed = last_written.after_downtime(WallTime(start_ms), 1);
+                let time_ms =
+                    resumed.log_ms.get() - (resumed.downtime_ms - last_written.downtime_ms);
                 batch.manifest_changes.push(Change::Put(SegmentRecord { time_ms, ..segment }));
             }
             true
@@ -335,7 +337,7 @@ impl Recovery {
             let applied_next = shared.applied().next_index();
             let is_late = |until_ms| {
                 frame.kind == FrameKind::Normal
-                    && replica.machine.entry_time(&frame.body).wall_ms() > until_ms
+                    && replica.machine.entry_time(&frame.body).wall_time().get() > until_ms
             };
             if frame.index >= applied_next && self.until_ms.is_some_and(is_late) {
                 self.expected_end = frame.index;

@@ -95,7 +95,7 @@ impl<M: Apply + ?Sized> Replica<M> {
             EntryPayload::Normal(Body::Stored { commands, seals, .. }) => {
                 let bytes = (FRAME_HEADER_BYTES + commands.len()) as u64;
                 shared.store.record_entry(bytes);
-                let seals_at_ms = seals.then(|| self.machine.entry_time(&commands).log_ms);
+                let seals_at_ms = seals.then(|| self.machine.entry_time(&commands).log_ms.get());
                 batch.add_entry(position.index, bytes, seals_at_ms);
                 let mut write = |batch| written = Some(shared.write(batch, position));
                 self.machine.apply(position, &commands, &shared.store, batch, &mut write)

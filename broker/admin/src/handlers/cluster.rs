@@ -266,20 +266,20 @@ pub async fn accept_clock_jump(
     node: &Node,
     request: wire::AcceptClockJumpRequest,
 ) -> Result<wire::AcceptClockJumpResponse, Status> {
-    let now_ms = node.recorded_now_ms();
+    let now = node.recorded_log_time();
     let jump_ms = node.unconfirmed_jump_ms();
     let mut accepted = raftmq_state::ClockHistory::clone(&node.state.clock_history());
-    accepted.accept(now_ms);
-    let cutoff_ms = accepted.cutoff_ms(now_ms, node.settings().retention_ms());
-    let expired_until_ms = if jump_ms > 0 { accepted.to_wall(cutoff_ms) } else { 0 };
+    accepted.accept(now);
+    let cutoff = accepted.cutoff_ms(now, node.settings().retention_ms());
+    let expired_until_ms = if jump_ms > 0 { accepted.to_wall(cutoff).get() } else { 0 };
     let executed = request.execute && jump_ms > 0;
     if executed {
-        let tick = wire::Tick { accepted_until_ms: now_ms };
+        let tick = wire::Tick { accepted_until_ms: now.get() };
         super::propose(node, &raftmq_state::command::Command::Tick(tick)).await?;
     }
     Ok(wire::AcceptClockJumpResponse {
         jump_ms,
-        time_ms: node.wall_ms(),
+        time_ms: node.wall_time().get(),
         expired_until_ms,
         executed,
     })

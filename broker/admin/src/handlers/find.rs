@@ -17,6 +17,7 @@ use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::group_state;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_proto::time::WallTime;
 use raftmq_raft_store::LogIndex;
 use tonic::Status;
 
@@ -58,7 +59,7 @@ pub async fn find(
         } else {
             lite::select_queues(topic, &request.lite_topic, queue_id)?
         };
-        let now_ms = node.wall_ms();
+        let now_ms = node.wall_time().get();
         (topic.record.clone(), topic.is_dead_letter_topic(), queues, now_ms)
     };
     let count = validate_limit("count", request.count, 1, COUNT_MAX)? as usize;
@@ -80,8 +81,8 @@ pub async fn find(
     let wire::FindMessagesRequest { omit_bodies, broker_name_index, .. } = request;
     let clock = node.state.clock_history();
     let until_ms = request.until_ms.filter(|until_ms| *until_ms < now_ms);
-    let times_ms = clock.to_log(request.since_ms)
-        ..=until_ms.map_or(u64::MAX, |until_ms| clock.to_log(until_ms));
+    let times_ms = clock.to_log(WallTime(request.since_ms)).get()
+        ..=until_ms.map_or(u64::MAX, |until_ms| clock.to_log(WallTime(until_ms)).get());
     let read_permit = permit.clone();
     let search = move |node: &Node| {
         // The search continues if the request is cancelled.
@@ -133,7 +134,7 @@ impl Found {
         let wire::FoundMessage { since_ms, next_ms, groups, .. } = &mut self.details;
         for time_ms in groups.iter_mut().map(|group| &mut group.until_ms).chain([since_ms, next_ms])
         {
-            *time_ms = node.to_wall(*time_ms);
+            *time_ms = node.due_to_wall(*time_ms).get();
         }
     }
 

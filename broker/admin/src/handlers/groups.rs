@@ -7,6 +7,7 @@ use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::limits::LITE_TOPICS_MAX;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind::ConsumerGroup};
 use raftmq_proto::raftmq::start::Kind;
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
@@ -330,7 +331,7 @@ pub async fn describe(
     });
     unreadable_topics.sort_unstable();
     unreadable_topics.dedup();
-    let now_ms = node.now_ms();
+    let now_ms = node.log_time().get();
     let term = node.leading_term().unwrap_or_default();
     let expired = node.state.flat_map_in_steps(&consumed, |state, ids| {
         let consumer_state = state.consumer_states.get(ids)?;
@@ -489,7 +490,7 @@ fn with_lag(
 fn to_wire(node: &Node, group: &wire::GroupRecord) -> wire::ConsumerGroup {
     wire::ConsumerGroup {
         name: group.name.clone(),
-        created_ms: node.to_wall(group.created_ms),
+        created_ms: node.to_wall(LogTime(group.created_ms)).get(),
         settings: group.settings.clone(),
     }
 }

@@ -63,7 +63,7 @@ pub async fn history(
     let times =
         response.events.iter_mut().flat_map(|event| [&mut event.time_ms, &mut event.until_ms]);
     for time_ms in times.chain([&mut response.read_until_ms]) {
-        *time_ms = node.to_wall(*time_ms);
+        *time_ms = node.due_to_wall(*time_ms).get();
     }
     Ok(response)
 }

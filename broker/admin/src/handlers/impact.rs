@@ -3,6 +3,7 @@
 //! The functions that count block, and release the state lock between steps.
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state as state;
 use raftmq_state::retention::{self, LimitsChange};
@@ -68,14 +69,14 @@ pub(super) fn of_topic_update(
     update: &wire::UpdateTopic,
 ) -> Option<wire::Impact> {
     let topic_id = topic.id();
-    let now_ms = node.recorded_now_ms();
+    let now = node.recorded_log_time();
     let clock = node.state.clock_history();
     let default_ms = node.settings().retention_ms();
     let settings = topic.settings().merged(update.settings());
     let exposure = of_exposure(node, topic.settings(), update);
     let mut impact = if settings.shortens_retention(topic.settings(), default_ms) {
         let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
-        let since_ms = clock.cutoff_ms(now_ms, settings.effective_retention_ms(default_ms));
+        let since_ms = clock.cutoff_ms(now, settings.effective_retention_ms(default_ms)).get();
         let first_kept = |(queue_id, queue)| {
             state::offset_at(node.raft.store(), topic_id, queue_id, queue, since_ms)
         };
@@ -89,11 +90,11 @@ pub(super) fn of_topic_update(
             }
         })
     } else if settings.shortens_lite_expiration(topic.settings()) {
-        let cutoff_ms = clock.cutoff_ms(now_ms, settings.lite_expiration_ms());
+        let cutoff = clock.cutoff_ms(now, settings.lite_expiration_ms());
         of_messages(node, topic_id, &|state, topic, queue_id, queue| {
-            let touched_ms = topic.lite.get(queue_id).map_or(now_ms, |lite| lite.touched_ms);
+            let touched = topic.lite.get(queue_id).map_or(now, |lite| LogTime(lite.touched_ms));
             let mut consumers = state.consumer_states.for_topic(topic_id);
-            let expires = touched_ms <= cutoff_ms
+            let expires = touched <= cutoff
                 && consumers.all(|(_, consumer)| consumer.lite.subscriber_count(queue_id) == 0);
             if expires { queue.max } else { queue.min }
         })

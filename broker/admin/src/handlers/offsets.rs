@@ -7,6 +7,7 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
+use raftmq_proto::time::WallTime;
 use tonic::Status;
 
 use super::{group_not_found, lite, propose, run_blocking, topic_not_found};
@@ -201,7 +202,7 @@ fn resolve_target(
                 ids.topic,
                 queue_id,
                 queue,
-                node.to_log(start.timestamp_ms),
+                node.to_log(WallTime(start.timestamp_ms)).get(),
             ),
             Err(_) => {
                 let text = format!("invalid position kind {}", start.kind);

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use raftmq_filter::Filter;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::WallTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_transport::Requester;
 use tonic::Status;
@@ -212,7 +213,7 @@ impl Scan {
                     scanned_bytes,
                     remaining_count: merge.remaining,
                     deleted_count: if merge.is_forward { deleted } else { 0 },
-                    next_ms: next.map_or(0, |(_, entry)| node.to_wall(entry.stored_ms)),
+                    next_ms: next.map_or(0, |(_, entry)| node.to_wall(entry.stored_at()).get()),
                     ..Default::default()
                 }
             };
@@ -333,7 +334,7 @@ impl<'a> Merge<'a> {
                 state::search_queue(queue, first, is_reached)
             };
             let at_time = |wall_ms| {
-                let time_ms = node.to_log(wall_ms);
+                let time_ms = node.to_log(WallTime(wall_ms)).get();
                 search(&|entry| entry.stored_ms >= time_ms)
             };
             let mut from = if from_ms == 0 { queue.min } else { at_time(from_ms) };

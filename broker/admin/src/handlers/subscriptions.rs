@@ -28,14 +28,14 @@ pub(crate) async fn list(
 ) -> Result<wire::ListSubscriptionsResponse, Status> {
     node.refresh_remote_consumers().await;
     run_blocking(node, move |node| {
-        let now_ms = node.now_ms();
+        let now = node.log_time();
         let describe = |ids: GroupTopic| {
             let lag = Lag::compute(node, ids)?;
             let start = node.state.read().consumer_states.get(&ids).and_then(|found| found.start);
             Some(wire::TopicSubscription {
                 start,
                 lag_count: lag.total(),
-                lag_ms: lag.oldest_age_ms(node, ids.topic, now_ms),
+                lag_ms: lag.oldest_age_ms(node, ids.topic, now),
                 group: lag.group,
                 topic: lag.topic,
                 client_id: lag.client_id,

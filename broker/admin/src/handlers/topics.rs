@@ -4,6 +4,7 @@ use raftmq_proto::limits::DEDUPLICATION_NAME_BYTES_MAX;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::raftmq::{MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::moves::QUEUES_MAX;
 use tonic::Status;
@@ -72,7 +73,7 @@ async fn create_here(node: &Node, new: wire::CatalogEntry) -> Result<wire::Catal
         None => Ok(wire::CatalogEntry { placement: vec![member_id], ..new.clone() }),
         Some(current)
             if !current.is_placed_in(member_id)
-                && is_same_creation(current, &new, node.wall_ms()) =>
+                && is_same_creation(current, &new, node.wall_time().get()) =>
         {
             let mut entry = current.clone();
             entry.place_in(member_id);
@@ -460,7 +461,7 @@ pub(crate) async fn undelete(
     // Each of these broker groups restores the deleted topic that has this ID.
     let mut restored = wire::CatalogEntry {
         id: deleted.uid,
-        created_ms: node.to_wall(deleted.created_ms),
+        created_ms: node.to_wall(LogTime(deleted.created_ms)).get(),
         placement,
         ..raftmq_catalog::new_entry(node, &name, Definition::Topic(topic))
     };
@@ -565,7 +566,7 @@ fn to_wire(node: &Node, topic: &wire::TopicRecord, local: Option<&Topic>) -> wir
         queue_count: topic.queue_count,
         total_queue_count: topic.queue_count,
         settings: Some(settings),
-        created_ms: node.to_wall(topic.created_ms),
+        created_ms: node.to_wall(LogTime(topic.created_ms)).get(),
         lite_topic_count: local.map_or(0, |local| local.lite.len() as u64),
         stored_bytes: local.map_or(0, Topic::stored_bytes),
         ..Default::default()

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::resolve_transaction_request::Resolution;
+use raftmq_proto::time::LogTime;
 use tonic::Status;
 
 use super::{find_topic, propose_error_status, run_blocking, validate_limit};
@@ -31,11 +32,11 @@ pub async fn list(
         "" => None,
         name => Some(find_topic(&node.state.read(), name)?.id()),
     };
-    let now_ms = node.now_ms();
+    let now = node.log_time();
     run_blocking(node, move |node| {
         let (oldest, total_count) = oldest_half_messages(node, topic_id, count, &visibility);
         let transactions =
-            oldest.iter().map(|(key, half)| transaction(node, now_ms, key, half)).collect();
+            oldest.iter().map(|(key, half)| transaction(node, now, key, half)).collect();
         Ok(wire::ListTransactionsResponse { transactions, total_count, ..Default::default() })
     })
     .await
@@ -101,7 +102,7 @@ fn oldest_half_messages(
 
 fn transaction(
     node: &Node,
-    now_ms: u64,
+    now: LogTime,
     (stored_ms, topic_id, transaction_id): &(u64, TopicId, Vec<u8>),
     half: &wire::HalfMessageRecord,
 ) -> wire::Transaction {
@@ -109,11 +110,11 @@ fn transaction(
     wire::Transaction {
         topic: topic.unwrap_or_default(),
         transaction_id: String::from_utf8_lossy(transaction_id).into_owned(),
-        stored_ms: node.to_wall(*stored_ms),
-        pending_ms: node.age_ms(*stored_ms, now_ms),
+        stored_ms: node.to_wall(LogTime(*stored_ms)).get(),
+        pending_ms: node.age_ms(LogTime(*stored_ms), now),
         checks: half.checks,
         is_expired: half.is_expired,
-        next_check_ms: half.timer.map_or(0, |timer| node.to_wall(timer.due_ms)),
+        next_check_ms: half.timer.map_or(0, |timer| node.due_to_wall(timer.due_ms).get()),
         born_host: born_host(node, half).unwrap_or_default(),
         ..Default::default()
     }

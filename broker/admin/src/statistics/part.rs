@@ -8,6 +8,7 @@ use raftmq_proto::ids::{GroupTopic, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::get_series_request::Subject as NamedSubject;
 use raftmq_proto::raftmq::topic_stats::RetentionSource;
+use raftmq_proto::time::{LogTime, WallTime};
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Request, Status};
 
@@ -261,7 +262,8 @@ impl PartHandler {
             let state = node.state.read();
             (state.oldest_message_ms(), cluster_topic_count(&state), state.groups.len() as u64)
         };
-        let log_age_ms = if oldest_ms == 0 { 0 } else { node.age_ms(oldest_ms, node.now_ms()) };
+        let log_age_ms =
+            if oldest_ms == 0 { 0 } else { node.age_ms(LogTime(oldest_ms), node.log_time()) };
         let local_bytes = node
             .config
             .tiered_storage_url
@@ -438,7 +440,7 @@ fn topic_consumers(
     all.extend(node.unstarted_ids(|ids| ids.topic == topic_id));
     let consumer = |ids: GroupTopic| {
         let lag = Lag::compute(node, ids)?;
-        let lag_ms = lag.oldest_age_ms(node, topic_id, node.now_ms());
+        let lag_ms = lag.oldest_age_ms(node, topic_id, node.log_time());
         let state = node.state.read();
         let group = state.groups.get(&lag.group_id)?;
         Some(wire::TopicConsumer {
@@ -488,7 +490,7 @@ fn scan_delayed(
 ) -> wire::ListDelayedResponse {
     let clock = node.state.clock_history();
     let due_ms = scale.due_at(if scale == TimeScale::Log {
-        clock.to_log(cursor.due_ms)
+        clock.to_log(WallTime(cursor.due_ms)).get()
     } else {
         cursor.due_ms
     });
@@ -508,7 +510,7 @@ fn scan_delayed(
         if found.len() >= count || scanned >= TIMERS_MAX {
             next = handle::encode_recall(
                 TopicId(0),
-                &wire::Timer { due_ms: clock.to_wall(timer.due_ms), ..timer },
+                &wire::Timer { due_ms: clock.due_to_wall(timer.due_ms).get(), ..timer },
             );
         }
         next.is_empty()
@@ -517,8 +519,8 @@ fn scan_delayed(
         Some(wire::DelayedMessage {
             topic: state.topics.get(&record.topic_id())?.record.name.clone(),
             message_id: String::from_utf8_lossy(&record.message_id).into_owned(),
-            stored_ms: clock.to_wall(*stored_ms),
-            due_ms: clock.to_wall(timer.due_ms),
+            stored_ms: clock.to_wall(LogTime(*stored_ms)).get(),
+            due_ms: clock.due_to_wall(timer.due_ms).get(),
             recall_handle: handle::encode_recall(record.topic_id(), timer),
             broker_group: String::new(),
         })

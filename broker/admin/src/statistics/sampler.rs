@@ -270,7 +270,7 @@ fn read(node: &Node, subject: Subject, unstarted: &[GroupTopic]) -> Option<Readi
     match subject {
         Subject::BrokerGroup => {
             let state = node.state.read();
-            let [sent, received] = state.totals(state.time_ms).map(|total| total.current);
+            let [sent, received] = state.totals(state.time().log_ms).map(|total| total.current);
             let received = [(GroupId(0), received)].into();
             Some(Reading::Totals { sent, received, is_reported: true })
         }
@@ -295,7 +295,7 @@ fn read(node: &Node, subject: Subject, unstarted: &[GroupTopic]) -> Option<Readi
             for ids in all {
                 let Some(lag) = Lag::compute(node, ids) else { continue };
                 count += lag.total();
-                age_ms = lag.oldest_age_ms(node, ids.topic, node.now_ms()).max(age_ms);
+                age_ms = lag.oldest_age_ms(node, ids.topic, node.log_time()).max(age_ms);
             }
             Some(Reading::Lag { count, oldest_ms: (age_ms > 0).then(|| time_ms - age_ms) })
         }

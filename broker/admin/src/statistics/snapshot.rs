@@ -282,7 +282,7 @@ fn group_rows(
         };
         (group.id(), Row { id: group.id(), total: 0, stats })
     }));
-    let now_ms = node.now_ms();
+    let now = node.log_time();
     // A broadcasting client counts for its broadcasting group.
     groups.retain(|id, _| node.broadcast_member(*id).is_none());
     let mut subscriptions = BTreeSet::new();
@@ -299,7 +299,7 @@ fn group_rows(
         row.stats.topic_count += u32::from(subscriptions.insert((lag.group_id, ids.topic)));
         row.stats.lag_count += lag.total();
         row.stats.inflight_count += lag.inflight;
-        row.stats.lag_ms = row.stats.lag_ms.max(lag.oldest_age_ms(node, ids.topic, now_ms));
+        row.stats.lag_ms = row.stats.lag_ms.max(lag.oldest_age_ms(node, ids.topic, now));
     }
     let mut groups: Vec<_> = groups.into_values().collect();
     groups.sort_by(|left, right| left.stats.name.cmp(&right.stats.name));

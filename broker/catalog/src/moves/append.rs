@@ -343,7 +343,7 @@ impl Transfer<'_> {
                 queues,
                 pending,
                 records: records.into(),
-                source_time_ms: node.now_ms(),
+                source_time_ms: node.log_time().get(),
                 ..Default::default()
             };
             let request = Append {

@@ -49,7 +49,7 @@ impl Batch {
         let entries: Vec<_> = pending.iter().map(|one| one.entry).collect();
         let mut pending: Vec<_> = pending.into_iter().map(|one| one.message).collect();
         let messages = entries.iter().zip(&mut pending).collect();
-        let recent_ms = node.wall_ms().saturating_sub(raftmq_state::DEDUP_WINDOW_MS);
+        let recent_ms = node.wall_time().get().saturating_sub(raftmq_state::DEDUP_WINDOW_MS);
         let describe = |moved: &mut wire::MovedMessage, record: wire::Message| {
             moved.deduplication_key = deduplication_key(topic, &record);
             // A retry of this send may reach the target first. Remoting clients can reuse an ID.
@@ -105,7 +105,7 @@ impl QueueReader {
             let clock = node.state.clock_history();
             let messages = batch.queues.iter_mut().flat_map(|queue| &mut queue.messages);
             for (entry, moved) in entries.iter().zip(messages) {
-                moved.stored_ms += clock.unconfirmed_ms(entry.stored_ms);
+                moved.stored_ms += clock.unconfirmed_ms(entry.stored_at());
             }
         }
         Ok(Batch { entries, ..batch })
@@ -245,7 +245,7 @@ async fn read_records(
                 moved.expansion_bytes = entry.expansion_bytes;
                 moved.tag_hash = entry.tag_hash;
                 moved.message_group_hash = entry.message_group_hash;
-                moved.stored_ms = clock.to_wall(entry.stored_ms);
+                moved.stored_ms = clock.to_wall(entry.stored_at()).get();
                 moved.recipients = entry.recipient.map(|group_id| {
                     let name =
                         node.state.read().groups.get(&group_id).map(|group| group.name.clone());

@@ -239,12 +239,12 @@ impl<'a> Attempt<'a> {
                 topic: self.topic.name.clone(),
                 move_id: self.planned.id,
                 previous_step_id: self.import.step_id,
-                source_time_ms: node.now_ms(),
+                source_time_ms: node.log_time().get(),
                 ..step
             }),
             version: Protobuf(node.catalog().version()),
             topic_bytes: self.stored_bytes(),
-            wall_ms: node.wall_ms(),
+            wall_ms: node.wall_time().get(),
             is_urgent: matches!(self.phase(), Some(MovePhase::Fenced | MovePhase::Writable)),
         };
         Box::pin(async move {

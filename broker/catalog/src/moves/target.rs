@@ -218,7 +218,7 @@ impl Import {
         if effects::next_queues(&node.state.read(), &step.topic).is_some() {
             return Err(unavailable("it is still adding queues to the topic".to_owned()));
         }
-        let difference_ms = self.wall_ms.abs_diff(node.wall_ms());
+        let difference_ms = self.wall_ms.abs_diff(node.wall_time().get());
         if difference_ms > CLOCK_DIFFERENCE_MAX_MS {
             return Err(unavailable(format!(
                 "its clock differs from the source's by {difference_ms} ms, and the limit is \

@@ -11,6 +11,7 @@
 //! that the group has not started on the current epoch.
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueOffset, TopicId};
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_state::CursorReset;
 use serde::{Deserialize, Serialize};
@@ -188,7 +189,7 @@ impl GroupPosition {
         let found = state.topics.get(&self.ids.topic).zip(state.groups.get(&self.ids.group));
         let Some((topic, group)) = found else { return false };
         let name = &topic.record.name;
-        let age_ms = node.now_ms().saturating_sub(topic.record.created_ms);
+        let age_ms = node.log_time().ms_since(LogTime(topic.record.created_ms));
         state.has_consumed_deleted(self.ids.group, name)
             || age_ms < RECREATION_WINDOW_MS
                 && state.last_deleted(|deleted| deleted.name == *name).is_some()

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::TopicId;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::state::StateStore;
 
 use crate::log::Record;
@@ -156,7 +157,7 @@ async fn examine(
             None => first,
         };
         let Some(stored) = stored.filter(is_equal) else { continue };
-        let age_ms = node.now_ms().saturating_sub(stored.applied_ms);
+        let age_ms = node.log_time().ms_since(LogTime(stored.applied_ms));
         let age = Duration::from_millis(age_ms);
         if age < RETRY_WINDOW
             && stored.responder_node_id != 0

@@ -47,7 +47,7 @@ pub(crate) fn awaited_filters(node: &Node, group: &str, topic: &str) -> Vec<wire
     if node.clients.uptime() >= RESTART_GRACE {
         return Vec::new();
     }
-    let started_ms = node.now_ms().saturating_sub(node.clients.uptime().as_millis() as u64);
+    let started_ms = node.log_time().get().saturating_sub(node.clients.uptime().as_millis() as u64);
     let state = node.state.read();
     let has_restarted =
         state.topic(topic).is_some_and(|topic| topic.record.created_ms < started_ms);

@@ -10,6 +10,7 @@
 //! moved. For a day after the move, it starts at the oldest message instead of skipping its backlog.
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::StateStore;
 use raftmq_state as state;
@@ -64,7 +65,7 @@ pub(crate) async fn starts_at_first(
             return vec![true; queues.len()];
         }
         let is_all_new = state.has_consumed_deleted(ids.group, name);
-        (is_all_new, topic.record.created_ms >= group.created_ms, node.now_ms())
+        (is_all_new, topic.record.created_ms >= group.created_ms, node.log_time().get())
     };
     // An explicit start time takes precedence, unlike in RocketMQ.
     if start == Some(ConsumeFrom::Timestamp) {
@@ -113,7 +114,7 @@ impl BrokerRequest for CheckNewQueue {
         Box::pin(async move {
             let ResolvedQueue { topic_id, queue_id, queue } =
                 find_queue(node, &self.topic, self.queue_id)?;
-            let now_ms = node.now_ms();
+            let now_ms = node.log_time().get();
             let topic = node.state.read().topics.get(&topic_id).map(|topic| topic.record.clone());
             if topic.is_some_and(|topic| has_moved_recently(&topic.origins, queue_id, now_ms)) {
                 return Ok(Some(NewQueue::Moved(queue.min)));
@@ -122,7 +123,7 @@ impl BrokerRequest for CheckNewQueue {
                 young_since_ms(store, topic_id, (queue_id, queue), now_ms)
             };
             let stored_ms = node.raft.query_state(look_up).await;
-            Ok(stored_ms.map(|stored_ms| NewQueue::Young(node.to_wall(stored_ms))))
+            Ok(stored_ms.map(|stored_ms| NewQueue::Young(node.to_wall(LogTime(stored_ms)).get())))
         })
     }
 }
@@ -198,7 +199,7 @@ mod tests {
         let ResolvedQueue { topic_id, queue_id, queue } = find_queue(&node, "t", 0).unwrap();
         let since =
             |queue, now_ms| young_since_ms(node.raft.store(), topic_id, (queue_id, queue), now_ms);
-        let stored_ms = since(queue, node.now_ms()).unwrap();
+        let stored_ms = since(queue, node.log_time().get()).unwrap();
         assert_eq!(since(queue, stored_ms + YOUNG_QUEUE_MS - 1), Some(stored_ms));
         assert_eq!(since(queue, stored_ms + YOUNG_QUEUE_MS), None);
         assert_eq!(since(Queue { min: QueueOffset(1), ..queue }, stored_ms), None);

@@ -132,7 +132,7 @@ pub(crate) fn record_processed(
     receipt: &wire::Receipt,
 ) {
     if let Some(window) = node.dispatchers.windows.get(&caller.client_key, ids) {
-        window.record_ack(receipt, node.now_ms());
+        window.record_ack(receipt, node.log_time().get());
     }
 }
 
@@ -178,7 +178,7 @@ impl BrokerRequest for ChangeInvisible {
         Box::pin(async move {
             let ids = resolve_ids(node, caller, &self.group, &self.topic)?;
             let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
-            let now_ms = node.now_ms();
+            let now_ms = node.log_time().get();
             let mut invisible_ms = self.invisible.as_millis() as u64;
             if !self.suspend {
                 invisible_ms =
@@ -273,7 +273,7 @@ impl BrokerRequest for ClientTermination {
             node.dispatchers.windows.close(client_id, group_id);
             let command = Command::ReleaseClient(wire::ReleaseClient {
                 client_id: client_id.to_string(),
-                visible_at_ms: node.now_ms(),
+                visible_at_ms: node.log_time().get(),
                 group_id: group_id.unwrap_or_default().get(),
             });
             loop {

@@ -91,7 +91,7 @@ async fn renew_or_create(
             broadcasts: None,
             binding: None,
             paused: None,
-            start: Some(wire::Start::at(node.wall_ms())),
+            start: Some(wire::Start::at(node.wall_time().get())),
             ..settings
         }),
         topic_settings: None,

@@ -146,7 +146,7 @@ fn read_page(
         offsets.end,
         add,
     );
-    let now_ms = node.now_ms();
+    let now_ms = node.log_time().get();
     let state = node.state.read();
     let cursor = state.cursor(ids, queue_id);
     entries.retain(|(offset, entry)| {

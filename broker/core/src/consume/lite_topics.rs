@@ -384,7 +384,7 @@ fn has_just_arrived(state: &State, topic_id: TopicId, now_ms: u64) -> bool {
 }
 
 fn find_departed_clients(node: &Node) -> Vec<(GroupTopic, String)> {
-    let now_ms = node.now_ms();
+    let now_ms = node.log_time().get();
     let mut departed = Vec::new();
     let mut last = Arc::<str>::default();
     loop {
@@ -430,9 +430,9 @@ fn find_idle_in_topic(node: &Node, topic_id: TopicId) -> Vec<QueueId> {
     loop {
         let state = node.state.read();
         let Some(topic) = state.topics.get(&topic_id) else { return idle };
-        let now_ms = node.recorded_now_ms();
+        let now = node.recorded_log_time();
         let is_done = state.step(topic.lite.iter_from(from), |(queue_id, _)| {
-            idle.extend(state.is_idle_lite(topic, queue_id, now_ms).then_some(queue_id));
+            idle.extend(state.is_idle_lite(topic, queue_id, now).then_some(queue_id));
             from = queue_id.next();
         });
         if is_done || idle.len() >= EXPIRED_MAX {

@@ -30,6 +30,7 @@ mod state_budget_test;
 use std::time::Duration;
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
+use raftmq_proto::time::WallTime;
 use raftmq_raft_store::commit_log::ReadError;
 use serde::{Deserialize, Serialize};
 
@@ -89,8 +90,11 @@ impl QueuedMessage {
     ) -> Self {
         // A redrive or dead letter reuses the record of an appended message, but has its own time.
         let is_appended = message.first_stored_ms > 0 && entry.log_index >= entry.enqueued_index();
-        let stored_ms =
-            if is_appended { message.first_stored_ms } else { node.to_wall(entry.stored_ms) };
+        let stored_ms = if is_appended {
+            message.first_stored_ms
+        } else {
+            node.to_wall(entry.stored_at()).get()
+        };
         let is_dead_letter = entry.dead_letter;
         Self { message, queue_id, offset, stored_ms, is_dead_letter }
     }
@@ -99,7 +103,7 @@ impl QueuedMessage {
 /// Returns whether a message must no longer be delivered. Dead letters do not expire.
 fn is_expired(node: &Node, message: &Record, entry: &IndexEntry) -> bool {
     let expires_at_ms = message.extension.as_ref().map_or(0, |extension| extension.expires_at_ms);
-    expires_at_ms != 0 && !entry.dead_letter && expires_at_ms <= node.wall_ms()
+    expires_at_ms != 0 && !entry.dead_letter && WallTime(expires_at_ms) <= node.wall_time()
 }
 
 /// Checks that the consumer group is not paused and that the topic is readable.

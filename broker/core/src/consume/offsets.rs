@@ -3,6 +3,7 @@
 use futures::future::join_all;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::{LogIndex, ProposeError};
 use serde::{Deserialize, Serialize};
@@ -237,7 +238,7 @@ impl CommitOffset {
         let consumer = find_consumer(&state, &self.group, &self.topic);
         let lock = consumer.and_then(|consumer| consumer.locks.get(&QueueId(self.queue_id as u32)));
         let is_locked = |lock: &wire::LockRecord| {
-            lock.client_id != *caller.client_key && lock.until_ms > node.now_ms()
+            lock.client_id != *caller.client_key && LogTime(lock.until_ms) > node.log_time()
         };
         if node.clients.is_member(&caller.client_key, &self.group) {
             return lock.is_some_and(is_locked);
@@ -433,7 +434,7 @@ impl BrokerRequest for QueryOffset {
             let ResolvedQueue { topic_id, queue_id, queue } =
                 find_queue(node, &self.topic, self.queue_id)?;
             let first_since = |wall_ms| {
-                let time_ms = node.to_log(wall_ms);
+                let time_ms = node.to_log(WallTime(wall_ms)).get();
                 node.raft.query_state(move |store: &StateStore| {
                     state::offset_at(store, topic_id, queue_id, queue, time_ms)
                 })

@@ -99,7 +99,7 @@ impl BrokerRequest for Settle {
 
 /// Returns the command that delays the next attempt, if there is one and an operator has set a backoff.
 fn postponement(node: &Node, receipt: wire::Receipt) -> Option<wire::ChangeInvisible> {
-    let now_ms = node.now_ms();
+    let now_ms = node.log_time().get();
     let state = node.state.read();
     let settings = state.groups.get(&receipt.group_id())?.settings();
     let backoff = settings.backoff.as_ref()?;

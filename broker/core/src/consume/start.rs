@@ -93,7 +93,7 @@ pub(super) async fn share(
     ids: GroupTopic,
 ) -> Result<(), HandleError> {
     let Some((request, names)) = question(node, ids) else { return Ok(()) };
-    let asked_ms = node.wall_ms();
+    let asked_ms = node.wall_time().get();
     let timeout = TIMEOUT.min(caller.remaining() / 2);
     let others = node.other_broker_groups().await;
     let mut queries = Vec::new();

@@ -6,6 +6,7 @@
 use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::time::LogTime;
 use raftmq_state as state;
 use raftmq_state::{Queue, QueueCursor};
 
@@ -97,9 +98,9 @@ impl Lag {
     }
 
     /// Returns the age of the oldest unconsumed message in milliseconds. Reads the state store.
-    pub fn oldest_age_ms(&self, node: &Node, topic_id: TopicId, now_ms: u64) -> u64 {
+    pub fn oldest_age_ms(&self, node: &Node, topic_id: TopicId, now: LogTime) -> u64 {
         let oldest = self.queues.iter().map(|&(queue_id, commit, _)| (queue_id, commit));
-        max_age_ms(node, topic_id, oldest, now_ms)
+        max_age_ms(node, topic_id, oldest, now)
     }
 }
 
@@ -108,7 +109,7 @@ fn max_age_ms(
     node: &Node,
     topic_id: TopicId,
     positions: impl Iterator<Item = (QueueId, QueueOffset)>,
-    now_ms: u64,
+    now: LogTime,
 ) -> u64 {
     let store = node.raft.store();
     let entries = positions.filter_map(|(queue_id, offset)| {
@@ -116,13 +117,13 @@ fn max_age_ms(
         let next = || state::first_index_entry(store, topic_id, queue_id, offset, QueueOffset::MAX);
         state::index_entry(store, topic_id, queue_id, offset).or_else(|| Some(next()?.1))
     });
-    entries.map(|entry| node.age_ms(entry.stored_ms, now_ms)).max().unwrap_or(0)
+    entries.map(|entry| node.age_ms(entry.stored_at(), now)).max().unwrap_or(0)
 }
 
 /// Writes the lag gauges for at most [`SERIES_MAX`] group and topic pairs. If there are more pairs,
 /// all those without lag are omitted.
 pub(super) fn write(node: &Node, page: &mut MetricsPage) {
-    let now_ms = node.now_ms();
+    let now = node.log_time();
     let all = node.consumed_ids();
     let is_within_limit = all.len() <= SERIES_MAX;
     let mut written = 0;
@@ -135,9 +136,9 @@ pub(super) fn write(node: &Node, page: &mut MetricsPage) {
             continue;
         }
         written += 1;
-        let lag_ms = lag.oldest_age_ms(node, ids.topic, now_ms);
+        let lag_ms = lag.oldest_age_ms(node, ids.topic, now);
         let oldest_ready = lag.queues.iter().map(|&(queue_id, _, next)| (queue_id, next));
-        let queueing_ms = max_age_ms(node, ids.topic, oldest_ready, now_ms);
+        let queueing_ms = max_age_ms(node, ids.topic, oldest_ready, now);
         let mut labels = vec![
             ("consumer_group", lag.group.as_str()),
             ("topic", lag.topic.as_str()),

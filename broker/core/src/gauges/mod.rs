@@ -10,6 +10,7 @@ mod lag;
 mod timers;
 
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::{LogTime, WallTime};
 
 pub use self::lag::Lag;
 pub use self::timers::TimerCache;
@@ -118,7 +119,7 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
         (state.topics.len(), state.groups.len(), state.oldest_message_ms())
     };
     if let Some(begun_ms) = node.backup_begun_ms() {
-        let age_s = node.wall_ms().saturating_sub(begun_ms) / 1000;
+        let age_s = node.wall_time().ms_since(WallTime(begun_ms)) / 1000;
         page.add_gauge("raftmq_backup_age_seconds", &[], age_s);
     }
     page.add_gauge("rocketmq_topic_number", &[], topic_count as u64);
@@ -127,7 +128,7 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     let local = [("storage_type", "local"), ("storage_medium", "disk")];
     let unapplied_bytes = log.bytes_after(status.applied_index) as u64;
     page.add_gauge("raftmq_clock_jump_seconds", &[], node.unconfirmed_jump_ms() / 1000);
-    let age_ms = if oldest_ms > 0 { node.age_ms(oldest_ms, node.now_ms()) } else { 0 };
+    let age_ms = if oldest_ms > 0 { node.age_ms(LogTime(oldest_ms), node.log_time()) } else { 0 };
     page.add_gauge("rocketmq_storage_size_bytes", &local, status.log_bytes);
     page.add_gauge("rocketmq_storage_flush_behind_bytes", &local, log.unflushed_bytes() as u64);
     page.add_gauge("rocketmq_storage_dispatch_behind_bytes", &local, unapplied_bytes);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::TopicId;
+use raftmq_proto::time::LogTime;
 
 use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
@@ -43,10 +44,10 @@ struct PendingCounts {
 }
 
 pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage) {
-    let now_ms = node.now_ms();
+    let now = node.log_time();
     let next_due_ms = node.state.read().next_due_ms();
     let next_due = node.state.read().next_due;
-    page.add_gauge("raftmq_timer_lag_seconds", &[], now_ms.saturating_sub(next_due_ms) / 1000);
+    page.add_gauge("raftmq_timer_lag_seconds", &[], now.ms_since(LogTime(next_due_ms)) / 1000);
     let cached = timers.0.take().filter(|counts| Instant::now() < counts.valid_until);
     let counts = timers.0.insert(cached.unwrap_or_else(|| scan_timers(node, next_due)));
     for metric in ["rocketmq_timing_messages", "rocketmq_half_messages"] {
@@ -59,7 +60,7 @@ pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage
         let labels = [("topic", topic.name.as_str())];
         page.add_gauge("rocketmq_timing_messages", &labels, pending.delayed);
         page.add_gauge("rocketmq_half_messages", &labels, pending.half_messages);
-        let age_s = node.age_ms(pending.oldest_half_ms, now_ms) / 1000;
+        let age_s = node.age_ms(LogTime(pending.oldest_half_ms), now) / 1000;
         page.add_gauge("raftmq_half_message_age_seconds", &labels, age_s);
     }
 }

@@ -402,7 +402,7 @@ async fn run(
         proposed += batch.urgent_count;
         let flush = (pacing == Pacing::AfterFlush).then(|| raft.next_flush());
         let now = raft.clock().now();
-        let time = Time { log_ms: now.log_ms.max(state.time_ms()), ..now };
+        let time = Time { log_ms: now.log_ms.max(state.log_time()), ..now };
         propose(&raft, &mut pipeline, time, batch, flush, &extend, clients.clone()).await;
     }
     while !pipeline.is_empty() {
@@ -673,7 +673,7 @@ async fn propose(
         let extensions = extend(&NewEntry {
             inflight: &inflight,
             commands: &commands,
-            time_ms: time.log_ms,
+            time_ms: time.log_ms.get(),
             changes_max,
         });
         let changes: usize = extensions.iter().map(|extension| extension.command.changes).sum();

@@ -11,6 +11,7 @@ use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::start::Kind as StartKind;
+use raftmq_proto::time::WallTime;
 use raftmq_state::{Queue, QueueCursor};
 use tokio::time::Instant;
 
@@ -85,7 +86,7 @@ impl Node {
                         ids.topic,
                         queue_id,
                         queue,
-                        self.to_log(start.timestamp_ms),
+                        self.to_log(WallTime(start.timestamp_ms)).get(),
                     )
                 }
             };

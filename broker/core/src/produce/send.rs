@@ -17,6 +17,7 @@ use raftmq_proto::limits::{
 };
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::route::RemotingQueue;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_proto::{names, raftmq as wire};
 use serde::{Deserialize, Serialize};
 
@@ -164,7 +165,7 @@ impl BrokerRequest for SendMessages {
     }
 
     fn validate(&self, node: &Node) -> Result<(), RequestError> {
-        let now_ms = LazyCell::new(|| node.wall_ms());
+        let now = LazyCell::new(|| node.wall_time());
         let keys = self.messages.iter().map(|message| message.keys.len()).sum();
         // The limit on properties bounds the keys of a single message.
         if keys > KEYS_MAX && self.messages.len() > 1 {
@@ -172,7 +173,7 @@ impl BrokerRequest for SendMessages {
         }
         let settings = node.settings();
         for message in &self.messages {
-            check_message(message, || *now_ms, &settings)?;
+            check_message(message, || *now, &settings)?;
             if !self.options.has_independent_fields {
                 check_one_kind(message)?;
             }
@@ -351,7 +352,7 @@ async fn choose_queues(
     let names: BTreeSet<String> =
         send.messages.iter().filter_map(|message| message.lite_topic.clone()).collect();
     let lite_ids = lite_topics::queue_ids(node, &caller.client_key, topic.id(), &names).await?;
-    let now_ms = LazyCell::new(|| node.now_ms());
+    let now = LazyCell::new(|| node.log_time());
     let priority_max = LazyCell::new(|| node.state.read().defined_queue_count(topic) - 1);
     let messages = send.messages.iter().enumerate().map(|(index, record)| {
         let key = record.keys.iter().find(|key| topic.settings().compacted() && !key.is_empty());
@@ -388,7 +389,7 @@ async fn choose_queues(
                     key_hash: command::second_key_hash(key),
                     is_tombstone: message::deletes_key(record),
                 },
-                None => visibility(node, record, || *now_ms),
+                None => visibility(node, record, || *now),
             },
             message_id: record.message_id.clone().into(),
             id_rule: if record.send_id == 0 { IdRule::Unique } else { IdRule::MustBeNew },
@@ -402,19 +403,19 @@ async fn choose_queues(
 }
 
 /// Returns when the message becomes visible to consumers.
-fn visibility(node: &Node, record: &Record, now_ms: impl FnOnce() -> u64) -> Visibility {
+fn visibility(node: &Node, record: &Record, now: impl FnOnce() -> LogTime) -> Visibility {
     if record.message_type() == MessageType::Transaction {
         let check_after_ms = match record.check_after_ms {
             0 => node.settings().transaction_timeout_ms(),
             requested_ms => requested_ms,
         };
-        return Visibility::OnCommit(now_ms() + check_after_ms);
+        return Visibility::OnCommit((now() + check_after_ms).get());
     }
     match record.deliver_after_ms {
         0 => record.deliver_at_ms.map_or(Visibility::Immediate, |at_ms| {
             Visibility::Delayed(raftmq_state::TimeScale::Wall.due_at(at_ms))
         }),
-        after_ms => Visibility::Delayed(now_ms().saturating_add(after_ms)),
+        after_ms => Visibility::Delayed(now().get().saturating_add(after_ms)),
     }
 }
 
@@ -458,13 +459,13 @@ fn type_names(numbers: &[i32]) -> String {
     numbers.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// Validates a message that arrives at `now_ms` against the limits in `settings`.
+/// Validates a message that arrives at `now` against the limits in `settings`.
 ///
 /// # Errors
 /// Returns the first violation found.
 fn check_message(
     message: &wire::Message,
-    now_ms: impl FnOnce() -> u64,
+    now: impl FnOnce() -> WallTime,
     settings: &wire::ClusterSettings,
 ) -> Result<(), InvalidMessage> {
     let bytes_max = settings.message_bytes_max() as usize;
@@ -489,7 +490,7 @@ fn check_message(
     }
     // The delivery time of a relative delay comes from the clock of whichever node received it.
     let delay_ms = |at_ms: u64| match message.deliver_after_ms {
-        0 => at_ms.saturating_sub(now_ms()),
+        0 => WallTime(at_ms).ms_since(now()),
         after_ms => after_ms,
     };
     if message
@@ -607,7 +608,7 @@ mod tests {
             ..Default::default()
         };
         check_labels(&message)
-            .and_then(|()| check_message(&message, || NOW_MS, &settings))
+            .and_then(|()| check_message(&message, || WallTime(NOW_MS), &settings))
             .and_then(|()| check_one_kind(&message))
             .err()
     }

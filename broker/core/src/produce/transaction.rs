@@ -7,6 +7,7 @@ use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::TransactionResolution;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
+use raftmq_proto::time::LogTime;
 use serde::{Deserialize, Serialize};
 
 use super::check_queue::QueuedChecks;
@@ -112,7 +113,7 @@ impl EndTransaction {
         Err(RequestError::TransactionEnded {
             transaction_id,
             how,
-            ended_ms: node.to_wall(ended.ended_ms),
+            ended_ms: node.to_wall(LogTime(ended.ended_ms)).get(),
         }
         .into())
     }

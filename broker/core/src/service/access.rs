@@ -119,7 +119,7 @@ impl Node {
             };
         let age_max = Duration::from_millis(self.settings().signature_age_max_ms());
         signed
-            .check_date(self.wall_ms(), age_max)
+            .check_date(self.wall_time().get(), age_max)
             .map_err(|error| RequestError::SignatureDate(error.to_string()))?;
         if let Some(connection) = unverified {
             connection.record_user(user_id);

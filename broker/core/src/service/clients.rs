@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raftmq_proto::ClientKey;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::Service;
 use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};

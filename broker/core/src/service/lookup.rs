@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use raftmq_proto::raftmq::{GroupRecord, GroupRoute, RouteTopic};
+use raftmq_proto::time::WallTime;
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_state::State;
@@ -22,9 +23,9 @@ use crate::request::RequestError;
 use crate::request::handle;
 
 impl Service {
-    /// Returns the wall time of the broker group, as Unix time in milliseconds.
-    pub fn wall_ms(&self) -> u64 {
-        self.node.wall_ms()
+    /// Returns the wall time of the broker group.
+    pub fn wall_time(&self) -> WallTime {
+        self.node.wall_time()
     }
 
     /// Returns the settings with which the node was started.

@@ -41,7 +41,7 @@ impl BrokerRequest for GetThroughput {
         Box::pin(async move {
             let [inbound, outbound] = {
                 let state = node.state.read();
-                state.totals(node.now_ms())
+                state.totals(node.log_time())
             };
             let rates = node.throughput.rates();
             let flow = |MessageCounter { current: total, at_day_start: day_begins }, per_second| {

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::Problem;
 use raftmq_raft_store::clock::UNCONFIRMED_DOWNTIME_MAX_MS;
 use raftmq_raft_store::timer::sleep_aligned;
@@ -31,8 +32,8 @@ pub(super) async fn run(node: &Node) {
             tracing::warn!(step_ms, "the wall time has stepped to follow the system clocks");
         }
         // The first entry of a new broker group can wait.
-        let is_idle =
-            (1..=now.log_ms.saturating_sub(TICK_INTERVAL_MS)).contains(&node.state.time_ms());
+        let is_idle = (LogTime(1)..=now.log_ms.saturating_sub(TICK_INTERVAL_MS))
+            .contains(&node.state.log_time());
         if step_ms != 0 || is_idle {
             // After a failure, this leader or the next one tries again.
             let _failed = node.proposer.propose(&Command::Tick(wire::Tick::default())).await;

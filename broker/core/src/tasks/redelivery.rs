@@ -18,6 +18,7 @@ use futures::future::join_all;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::timer::sleep_aligned;
 use tokio_util::sync::CancellationToken;
 
@@ -128,7 +129,7 @@ async fn wait_for_work(node: &Node) {
     let next_index = node.raft.applied().next_index();
     let has_work = {
         let state = node.state.read();
-        let until_ms = node.now_ms() + IDLE_INTERVAL.as_millis() as u64;
+        let until_ms = node.log_time().get() + IDLE_INTERVAL.as_millis() as u64;
         state.has_garbage() || state.consumer_states.ids_due_in(0..until_ms + 1).next().is_some()
     };
     if has_work || node.dispatchers.has_unrenewed() {
@@ -151,7 +152,7 @@ async fn renew_before_leader_transfers(node: &Node) {
         };
         let confirmed = node.spawn_blocking(take).await.unwrap_or_default();
         // Add 1 ms, so that a message delivered in this millisecond also counts as renewed.
-        let visible_at_ms = node.now_ms() + RENEWAL_MS + 1;
+        let visible_at_ms = node.log_time().get() + RENEWAL_MS + 1;
         renew(node, &DueActions { renew: confirmed, ..Default::default() }, visible_at_ms).await;
         flush_buffered_commits(node).await;
     }
@@ -199,7 +200,9 @@ async fn sweep(node: &Node) {
         node.clients.mark_changed(node.clients.sweep());
         node.throughput.sample();
         let _stopping = node
-            .spawn_blocking(|node| node.dispatchers.windows.prune(&node.state, node.now_ms()))
+            .spawn_blocking(|node| {
+                node.dispatchers.windows.prune(&node.state, node.log_time().get())
+            })
             .await;
         if let Some(term) = node.leading_term() {
             for member in node.raft.members().iter().filter(|member| member.unreachable) {
@@ -220,15 +223,15 @@ async fn sweep(node: &Node) {
             lite_topics::sweep(node, since.elapsed()).await;
             // An outdated catalog may lack the restore of a deleted topic.
             if node.may_expire_messages() {
-                purge_topics(node, node.recorded_now_ms()).await;
+                purge_topics(node, node.recorded_log_time()).await;
             }
         }
     }
 }
 
-/// Purges the deleted topics whose grace period has ended at `now_ms`.
-async fn purge_topics(node: &Node, now_ms: u64) {
-    let until_ms = node.state.clock_history().cutoff_ms(now_ms, DELETED_TOPIC_TTL_MS);
+/// Purges the deleted topics whose grace period has ended at `now`.
+async fn purge_topics(node: &Node, now: LogTime) {
+    let until_ms = node.state.clock_history().cutoff_ms(now, DELETED_TOPIC_TTL_MS).get();
     loop {
         let expired = {
             let state = node.state.read();
@@ -353,7 +356,7 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     let known = next.term.filter(|known| known.number == term);
     let term = known.unwrap_or(LeaderTerm { number: term, inherited_until_ms: time_ms });
     next.term = Some(term);
-    let now_ms = node.now_ms();
+    let now_ms = node.log_time().get();
     let mut due = DueActions::default();
     let is_full_scan = now_ms >= next.full_scan_ms;
     // Only a full scan finds a consumer group whose earliest owned delivery is kept long past its
@@ -677,6 +680,7 @@ pub(crate) mod tests {
             .queues
             .idle_subscriptions(
                 Duration::ZERO,
+                &|_| true,
                 &node.state,
                 GroupTopic::new(GroupId(1), TopicId(1)),
             );
@@ -718,7 +722,7 @@ pub(crate) mod tests {
         let term = create(&node, 2).await;
         let mut next = ScanSchedule::default();
         let count = DUE_MAX as u64 + 1;
-        deliver(&node, 0..count, "lives", node.now_ms() + RENEWAL_LEAD_MS).await;
+        deliver(&node, 0..count, "lives", node.log_time().get() + RENEWAL_LEAD_MS).await;
         for offset in (0..count).map(QueueOffset) {
             let state = node.state.read();
             let consumer_state =
@@ -749,7 +753,7 @@ pub(crate) mod tests {
         let term = create(&node, 2).await;
         deliver(&node, 0..MANY, "", 1).await;
         deliver(&node, MANY..2 * MANY, "gone", 1).await;
-        let soon_ms = node.now_ms() + RENEWAL_LEAD_MS / 2;
+        let soon_ms = node.log_time().get() + RENEWAL_LEAD_MS / 2;
         let receipt = deliver(&node, 2 * MANY..2 * MANY + 1, "lives", soon_ms).await;
         // Confirm only the live client's delivery.
         node.dispatchers
@@ -761,7 +765,7 @@ pub(crate) mod tests {
         let visible_at_ms = record.unwrap().visible_at_ms;
         assert!(visible_at_ms > soon_ms, "the delivery was not renewed");
 
-        let begin_ms = node.now_ms();
+        let begin_ms = node.log_time().get();
         let next = 2 * MANY + 1;
         let receipts = [
             deliver(&node, next..next + 1, "lives", begin_ms + RENEWAL_MS).await,
@@ -780,7 +784,7 @@ pub(crate) mod tests {
         tokio::time::sleep(Duration::from_millis(1_010)).await;
         assert_eq!(scan().await, [true, false], "only the confirmed delivery is renewed");
 
-        let soon_ms = node.now_ms() + RENEWAL_MS;
+        let soon_ms = node.log_time().get() + RENEWAL_MS;
         let receipt = deliver(&node, next + 2..next + 3, "lives", soon_ms).await;
         node.dispatchers.confirm(Some(term), receipt);
         // Confirm the delivery as if another node had been the leader at the time.
@@ -824,7 +828,7 @@ pub(crate) mod tests {
         assert_eq!(abandoned_after(UNCONFIRMED_LIMIT_MS), [inherited]);
 
         // An unconfirmed delivery of the current term is known not to have been sent.
-        while node.now_ms() <= term.inherited_until_ms {
+        while node.log_time().get() <= term.inherited_until_ms {
             tokio::task::yield_now().await;
         }
         let unsent = deliver(&node, 1..2, "lives", 1).await;
@@ -847,7 +851,7 @@ pub(crate) mod tests {
     async fn renewal_lost_in_a_leader_change_is_retried_by_the_next_leader() {
         let (node, raft, _directory) = single_node_fixture().await;
         let term = create(&node, 2).await;
-        let receipt = deliver(&node, 0..1, "lives", node.now_ms() + RENEWAL_MS).await;
+        let receipt = deliver(&node, 0..1, "lives", node.log_time().get() + RENEWAL_MS).await;
         node.dispatchers.confirm(Some(term), receipt);
         let take =
             || node.dispatchers.take_unrenewed(&node.raft, &node.state, Duration::ZERO, usize::MAX);
@@ -858,7 +862,7 @@ pub(crate) mod tests {
         assert_eq!(take(), [receipt]);
         let renew = wire::Renew {
             receipts: vec![receipt],
-            visible_at_ms: node.now_ms() + RENEWAL_MS + 1,
+            visible_at_ms: node.log_time().get() + RENEWAL_MS + 1,
             ..Default::default()
         };
         node.proposer.propose(&Command::Renew(renew)).await.unwrap();
@@ -881,7 +885,7 @@ pub(crate) mod tests {
         }
         let deleted_ms = node.state.read().deleted_topics[&TopicId(1)].record.deleted_ms;
         for (age_ms, count) in [(DELETED_TOPIC_TTL_MS - 1, 1), (DELETED_TOPIC_TTL_MS, 0)] {
-            purge_topics(&node, deleted_ms + age_ms).await;
+            purge_topics(&node, LogTime(deleted_ms + age_ms)).await;
             assert_eq!(node.state.read().deleted_topics.len(), count);
         }
         raft.shutdown().await;

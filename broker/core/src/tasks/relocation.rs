@@ -283,7 +283,7 @@ fn first_kept(node: &Node, ids: TopicQueue, retention_ms: u64) -> Option<(Queue,
     if node.is_held(ids.topic) {
         return None;
     }
-    let kept = node.state.read().kept(ids, retention_ms, node.recorded_now_ms())?;
+    let kept = node.state.read().kept(ids, retention_ms, node.recorded_log_time())?;
     let first =
         |from, to| state::first_index_entry(node.raft.store(), ids.topic, ids.queue, from, to);
     Some((kept.queue, kept.first_offset(first)))

@@ -116,11 +116,11 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
 /// Runs one retention round on the leader. Returns whether more can be deleted as soon as this
 /// round's segments are gone.
 async fn run_round(node: &Node) -> bool {
-    let now_ms = node.recorded_now_ms();
+    let now = node.recorded_log_time();
     let retention_ms = node.settings().retention_ms();
     let has_time_limit = retention_ms > 0;
     let age_limit_ms =
-        has_time_limit.then(|| node.state.clock_history().cutoff_ms(now_ms, retention_ms));
+        has_time_limit.then(|| node.state.clock_history().cutoff_ms(now, retention_ms).get());
     let expired_ms = age_limit_ms.unwrap_or(0);
     let computed = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms));
     let Some(cutoffs) = computed.await else { return false };
@@ -129,7 +129,7 @@ async fn run_round(node: &Node) -> bool {
     let before = cutoffs.overall.min(limit);
     // When deleting for space, abandoned messages are unpinned early. Otherwise a consumer group
     // that has disappeared would fill the disk.
-    let abandoned_ms = now_ms.saturating_sub(REDELIVERY_WINDOW.as_millis() as u64);
+    let abandoned_ms = now.saturating_sub(REDELIVERY_WINDOW.as_millis() as u64).get();
     let pinned_since_ms = if before > expired { abandoned_ms.max(expired_ms) } else { expired_ms };
     let trim = |before: LogIndex, stored_before_ms| wire::Trim {
         before_log_index: before.get(),
@@ -177,7 +177,7 @@ async fn run_round(node: &Node) -> bool {
     }
     for _ in 0..EXPIRING_TRIMS_MAX {
         // Use the round's start time. Under steady load, using the current time would never finish.
-        let expired = node.spawn_blocking(move |node| has_expired_queues(node, now_ms)).await;
+        let expired = node.spawn_blocking(move |node| has_expired_queues(node, now.get())).await;
         let command = Command::Trim(trim(LogIndex(0), 0));
         if expired != Some(true) || node.proposer.propose(&command).await.is_err() {
             break;
@@ -709,8 +709,8 @@ mod tests {
         for command in commands.into_iter().chain((0..10).map(send)) {
             node.proposer.propose(&command).await.unwrap();
         }
-        deliver(&node, 0..4, "", node.now_ms() - 31_000).await;
-        deliver(&node, 4..5, "", node.now_ms()).await;
+        deliver(&node, 0..4, "", node.log_time().get() - 31_000).await;
+        deliver(&node, 4..5, "", node.log_time().get()).await;
         run_round(&node).await;
         let first = node.state.read().topics[&TopicId(1)].queues[0].min;
         assert_eq!(first, QueueOffset(4), "a live consumer could still receive offset 4 again");
@@ -753,8 +753,8 @@ mod tests {
                 .propose(&Command::Send(Send { topic_id: TopicId(1), messages }))
                 .await
                 .unwrap();
-            until_ms = until_ms.min(node.now_ms() + retention_ms + 10);
-            if node.now_ms() > until_ms {
+            until_ms = until_ms.min(node.log_time().get() + retention_ms + 10);
+            if node.log_time().get() > until_ms {
                 break;
             }
         }

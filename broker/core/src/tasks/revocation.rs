@@ -152,7 +152,7 @@ fn find_releases(node: &Node, replaced_keys: &ReplacedKeys) -> Vec<Command> {
         restricted_clients
             .extend(clients.map(|key| ((user_hash(&user.name), client_hash(&key)), key)));
     }
-    let now_ms = node.now_ms();
+    let now_ms = node.log_time().get();
     let mut commands = Vec::new();
     for ids in node.state.consumer_state_ids() {
         let names = {

@@ -156,7 +156,7 @@ fn due_segments(node: &Node, first: u64, inherited: Vec<SegmentRecord>) -> Vec<S
     due.retain(|segment| !node.raft.is_damaged(segment));
     let mut usage = Usage::from_manifest(node, LogIndex(first));
     usage.local.retain(|segment| !node.raft.is_damaged(segment));
-    let now_ms = node.now_ms();
+    let now_ms = node.log_time().get();
     for segment in std::mem::take(&mut usage.local) {
         let is_old =
             Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.local_retention;

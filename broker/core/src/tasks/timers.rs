@@ -53,7 +53,7 @@ async fn fire_when_due(node: &Node, checks: &mpsc::Sender<TransactionCheck>) {
     loop {
         let term = node.wait_for_leadership().await;
         let next_due_ms = *next_due.borrow_and_update();
-        let now_ms = node.now_ms();
+        let now_ms = node.log_time().get();
         if next_due_ms > now_ms {
             tokio::select! {
                 changed = next_due.changed() => if changed.is_err() { return },
@@ -146,7 +146,7 @@ mod tests {
         node.wait_for_leadership().await;
         let topic = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
-        let release = Visibility::Delayed(node.now_ms() + 1000);
+        let release = Visibility::Delayed(node.log_time().get() + 1000);
         let message = |number: u32| {
             let message_id = number.to_be_bytes().to_vec().into();
             NewMessage { message_id, visibility: release, ..Default::default() }

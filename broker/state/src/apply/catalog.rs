@@ -3,6 +3,7 @@
 use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::WallTime;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys};
 use crate::catalog::Kind;
@@ -47,7 +48,7 @@ impl ApplyContext<'_> {
     pub(super) fn creation_time_ms(&self, kind: Kind, name: &str) -> u64 {
         match self.state.catalog.get(kind, name).map_or(0, |entry| entry.created_ms) {
             0 => self.time_ms,
-            wall_ms => self.state.clock.to_log(wall_ms).min(self.time_ms),
+            wall_ms => self.state.clock.to_log(WallTime(wall_ms)).get().min(self.time_ms),
         }
     }
 

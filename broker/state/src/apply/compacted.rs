@@ -12,6 +12,7 @@
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 
 use super::{ApplyContext, IndexEntry, keys};
 use crate::TOMBSTONE_TTL_MS;
@@ -68,9 +69,13 @@ impl ApplyContext<'_> {
     pub(super) fn expire_tombstone(&mut self, record: &wire::TimerRecord, entry: &IndexEntry) {
         let Some(newest) = record.newest else { return };
         let has_topic = self.state.topic_including_deleted(record.topic_id()).is_some();
-        match self.state.clock.kept_until_ms(entry.stored_ms, self.time_ms, TOMBSTONE_TTL_MS) {
-            Some(due_ms) if has_topic => {
-                self.set_compacted_timer(newest.key_hash, due_ms, entry, record)
+        match self.state.clock.kept_until_ms(
+            entry.stored_at(),
+            LogTime(self.time_ms),
+            TOMBSTONE_TTL_MS,
+        ) {
+            Some(until) if has_topic => {
+                self.set_compacted_timer(newest.key_hash, until.get(), entry, record)
             }
             _ => self.remove_compacted_key(record),
         }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::Message;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, State};
@@ -191,7 +192,7 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             placement: vec![catalog.local_member_id],
             definition: Some(Definition::Topic(definition)),
             final_settings: None,
-            created_ms: self.state.clock.to_wall(topic.record.created_ms),
+            created_ms: self.state.clock.to_wall(LogTime(topic.record.created_ms)).get(),
         };
         self.put_catalog_entry(entry);
     }

@@ -98,7 +98,7 @@ impl ApplyContext<'_> {
         }
         self.init_cursors_at(ids, command.start);
         // A broker group that starts the subscription later needs the time, because its end has moved.
-        let now = wire::Start::at(self.state.time().wall_ms());
+        let now = wire::Start::at(self.state.time().wall_time().get());
         let is_latest = |start: &wire::Start| start.kind() == wire::start::Kind::Latest;
         self.state.consumer_state(ids).start =
             command.start.map(|start| if is_latest(&start) { now } else { start });

@@ -7,6 +7,7 @@ use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, Topi
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::moved_consumer_row::Value;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
+use raftmq_proto::time::WallTime;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, Sent};
 use crate::command::NewMessage;
@@ -51,7 +52,7 @@ impl ApplyContext<'_> {
             expansion_bytes: message.expansion_bytes,
             tag_hash: message.tag_hash,
             message_group_hash: message.message_group_hash,
-            stored_ms: self.state.clock.to_log(message.stored_ms).min(self.time_ms),
+            stored_ms: self.state.clock.to_log(WallTime(message.stored_ms)).get().min(self.time_ms),
             dead_letter: self.state.topics[&step.topic_id].is_dead_letter_topic(),
             ..Default::default()
         }
@@ -73,7 +74,7 @@ impl ApplyContext<'_> {
     /// Indexes a message by its ID. Only a recent message deduplicates the retries of its producer.
     fn index_moved(&mut self, topic_id: TopicId, message: &wire::MovedMessage, sent: &Sent) {
         let id = &message.message_id;
-        if message.stored_ms < self.state.time().wall_ms().saturating_sub(DEDUP_WINDOW_MS) {
+        if message.stored_ms < self.state.time().wall_time().get().saturating_sub(DEDUP_WINDOW_MS) {
             return self.index_keys(topic_id, &[key_index::relocated_id_hash(id)], sent);
         }
         self.record_message_id(topic_id, id, sent);

@@ -7,6 +7,7 @@ use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start::From;
+use raftmq_proto::time::LogTime;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
 use crate::{EMPTY_LITE_TOPIC_TTL_MS, Queue, Topic, queue_index};
@@ -116,7 +117,7 @@ impl ApplyContext<'_> {
         let mut count = 0;
         for queue_id in command.queue_ids.iter().copied().map(QueueId) {
             let Some(topic) = self.state.topics.get(&command.topic_id()) else { break };
-            if !self.state.is_idle_lite(topic, queue_id, self.time_ms) {
+            if !self.state.is_idle_lite(topic, queue_id, LogTime(self.time_ms)) {
                 continue;
             }
             count += 1;
@@ -218,11 +219,11 @@ impl State {
     /// Returns whether a lite topic can expire. It must have no subscribers. In addition, the time
     /// since its creation or last message must have reached the parent topic's expiration time, if
     /// one is set, or one hour if the lite topic is empty.
-    pub fn is_idle_lite(&self, topic: &Topic, queue_id: QueueId, time_ms: u64) -> bool {
+    pub fn is_idle_lite(&self, topic: &Topic, queue_id: QueueId, now: LogTime) -> bool {
         let Some(lite) = topic.lite.get(queue_id) else { return false };
         let Queue { min, max, .. } = lite.queue;
         let is_idle_for =
-            |age_ms| self.clock.kept_until_ms(lite.touched_ms, time_ms, age_ms).is_none();
+            |age_ms| self.clock.kept_until_ms(LogTime(lite.touched_ms), now, age_ms).is_none();
         let expiration_ms = topic.record.settings().lite_expiration_ms();
         let idle = (min == max && is_idle_for(EMPTY_LITE_TOPIC_TTL_MS))
             || (expiration_ms > 0 && is_idle_for(expiration_ms));

@@ -91,7 +91,7 @@ impl ApplyContext<'_> {
         }
         let prefix = keys::log_index_key(table::LOSS, self.index);
         for (number, record) in
-            (0_u32..).zip(removed.records(self.state, self.state.time().wall_ms()))
+            (0_u32..).zip(removed.records(self.state, self.state.time().wall_time().get()))
         {
             self.state.lost_messages += record.count;
             self.batch.put(&[&prefix[..], &number.to_be_bytes()].concat(), &record.encode_to_vec());

@@ -52,6 +52,7 @@ use raftmq_env::task;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state::{Batch, StateStore};
 use raftmq_raft_store::state_machine::Apply;
@@ -189,7 +190,7 @@ impl Apply for Applier {
             Arc::make_mut(&mut state.clock).step(time_ms, offset_ms, downtime_ms);
             batch.put(&[table::COUNTERS, 7], &state.clock.0.encode_to_vec());
         }
-        [state.messages_in, state.messages_out] = state.totals(time_ms);
+        [state.messages_in, state.messages_out] = state.totals(LogTime(time_ms));
         state.time_ms = state.time_ms.max(time_ms);
         let revision = state.revision;
         let mut context = ApplyContext {
@@ -711,7 +712,7 @@ impl ApplyContext<'_> {
 
     fn tick(&mut self, command: wire::Tick) -> CommandReply {
         if command.accepted_until_ms > 0 {
-            Arc::make_mut(&mut self.state.clock).accept(command.accepted_until_ms);
+            Arc::make_mut(&mut self.state.clock).accept(LogTime(command.accepted_until_ms));
             self.batch.put(&[table::COUNTERS, 7], &self.state.clock.0.encode_to_vec());
         }
         CommandReply::Done

@@ -10,6 +10,7 @@ use std::iter;
 use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::WallTime;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, Popped, keys, table};
 use crate::{Delivery, Inflight, PopContext, Queue};
@@ -81,7 +82,7 @@ impl ApplyContext<'_> {
         queue: Queue,
         start: &wire::Start,
     ) -> QueueOffset {
-        let start_ms = self.state.clock.to_log(start.timestamp_ms);
+        let start_ms = self.state.clock.to_log(WallTime(start.timestamp_ms)).get();
         match start.kind() {
             wire::start::Kind::Earliest => queue.min,
             wire::start::Kind::Latest => queue.max,

@@ -13,6 +13,7 @@ use std::ops::Range;
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::{Batch, StateStore};
 
@@ -257,7 +258,7 @@ impl ApplyContext<'_> {
 
     /// Returns the first offset that a queue keeps beyond its segment, or `None` if it has no such rule.
     fn first_kept(&self, ids: TopicQueue, default_retention_ms: u64) -> Option<QueueOffset> {
-        let kept = self.state.kept(ids, default_retention_ms, self.time_ms)?;
+        let kept = self.state.kept(ids, default_retention_ms, LogTime(self.time_ms))?;
         Some(kept.first_offset(|from, to| self.first_index_entry(ids.topic, ids.queue, from, to)))
     }
 
@@ -556,7 +557,7 @@ impl TrimCandidate {
         let topic = state.topics.get(&topic_id).filter(|topic| !topic.is_incoming(queue_id))?;
         let queue = *topic.queue(queue_id)?;
         let stored_before_ms =
-            state.clock.cutoff_ms(time_ms, topic.record.settings().retention_ms());
+            state.clock.cutoff_ms(LogTime(time_ms), topic.record.settings().retention_ms()).get();
         let candidate = Self { topic_id, queue_id, queue, stored_before_ms };
         let is_old = queue.min < queue.max && queue.head.stored_ms < stored_before_ms;
         (is_old

@@ -192,7 +192,7 @@ impl ApplyContext<'_> {
     pub(super) fn recall_cutoff_ms(&self, scale: TimeScale) -> u64 {
         let now_ms = match scale {
             TimeScale::Log => self.time_ms,
-            TimeScale::Wall => self.state.time().wall_ms(),
+            TimeScale::Wall => self.state.time().wall_time().get(),
         };
         scale.due_at(now_ms.saturating_sub(DEDUP_WINDOW_MS))
     }

@@ -11,6 +11,7 @@ use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::TransactionResolution;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
+use raftmq_proto::time::LogTime;
 
 use super::{
     ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, TransactionCheck,
@@ -186,7 +187,12 @@ impl ApplyContext<'_> {
         let kept_until_ms = self
             .state
             .clock
-            .kept_until_ms(half.expired_ms, self.time_ms, EXPIRED_HALF_MESSAGE_TTL_MS)
+            .kept_until_ms(
+                LogTime(half.expired_ms),
+                LogTime(self.time_ms),
+                EXPIRED_HALF_MESSAGE_TTL_MS,
+            )
+            .map(LogTime::get)
             .filter(|_| half.is_expired);
         if !is_paused && half.is_expired && kept_until_ms.is_none() {
             let mut ended =

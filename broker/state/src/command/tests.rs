@@ -2,6 +2,8 @@
 
 use proptest::prelude::*;
 
+use raftmq_proto::time::{LogTime, WallTime};
+
 use super::*;
 
 fn message(queue_id: QueueId, id: &str, record: &[u8]) -> NewMessage {
@@ -37,9 +39,10 @@ fn decoded_send_offsets_point_to_the_records() {
         messages: vec![message(QueueId(0), "a", b"one"), message(QueueId(1), "bc", b"two!")],
     };
     let ack = Command::Ack(wire::Ack { receipt: None, filtered: false, expired: false });
-    let entry = encode_entry(Time::unstepped(77), &[encode(&ack), encode(&Command::Send(send))]);
+    let entry =
+        encode_entry(Time::unstepped(LogTime(77)), &[encode(&ack), encode(&Command::Send(send))]);
     let (time_ms, commands) = decode_entry(&entry).unwrap();
-    assert_eq!((time_ms, entry_time(&entry).map(Time::wall_ms)), (77, Some(77)));
+    assert_eq!((time_ms, entry_time(&entry).map(Time::wall_time)), (77, Some(WallTime(77))));
     assert_eq!(commands[0], ack);
     let Command::Send(send) = &commands[1] else { panic!("expected a send command") };
     for (message, record) in send.messages.iter().zip([&b"one"[..], b"two!"]) {
@@ -89,7 +92,8 @@ fn every_distinct_key_is_hashed() {
 fn filtered_decoding_skips_other_command_kinds() {
     let send = Send { topic_id: TopicId(3), messages: vec![message(QueueId(0), "a", b"one")] };
     let ack = Command::Ack(wire::Ack { receipt: None, filtered: false, expired: false });
-    let entry = encode_entry(Time::unstepped(77), &[encode(&Command::Send(send)), encode(&ack)]);
+    let entry =
+        encode_entry(Time::unstepped(LogTime(77)), &[encode(&Command::Send(send)), encode(&ack)]);
     let (_, commands) = decode_entry_filtered(&entry, |kind| kind != SEND).unwrap();
     assert_eq!(commands, [(1, ack)]);
 }
@@ -103,7 +107,7 @@ fn decoded_relocate_offsets_point_to_the_records() {
         record_offset: 0,
     };
     let relocate = Relocate { records: vec![relocated(b"one"), relocated(b"two!")] };
-    let entry = encode_entry(Time::unstepped(77), &[encode(&Command::Relocate(relocate))]);
+    let entry = encode_entry(Time::unstepped(LogTime(77)), &[encode(&Command::Relocate(relocate))]);
     let (_, commands) = decode_entry(&entry).unwrap();
     let Command::Relocate(relocate) = &commands[0] else { panic!("expected a relocate command") };
     for (relocated, record) in relocate.records.iter().zip([&b"one"[..], b"two!"]) {

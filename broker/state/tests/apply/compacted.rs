@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_state::command::{
     Command, NewMessage, Reference, Relocate, RelocatedRecord, Time, Visibility,
 };
@@ -70,7 +71,7 @@ fn unconfirmed_downtime_does_not_expire_a_tombstone() {
     let downtime_ms = 100 * TOMBSTONE_TTL_MS;
     let end_ms = 2 + downtime_ms + TOMBSTONE_TTL_MS;
     for (log_ms, count) in [(10 + downtime_ms, 1), (end_ms - 1, 1), (end_ms, 0)] {
-        let time = Time { log_ms, offset_ms: 0, downtime_ms };
+        let time = Time { log_ms: LogTime(log_ms), offset_ms: 0, downtime_ms };
         replica.apply_at(time, &[commands::fire_timers(log_ms)]);
         replica.reload();
         assert_eq!(readable(&replica).len(), count);

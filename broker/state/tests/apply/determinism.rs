@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_proto::v2::TransactionResolution;
 use raftmq_state::command::{Command, NewMessage, Send, Visibility};
 use raftmq_state::{CommandReply, FIRST_LITE_QUEUE_ID, command};
@@ -219,7 +220,7 @@ pub fn observe(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     let view = state.view(&replica.store);
     let queues: Vec<_> = view.topics().iter().map(|topic| view.queues(topic.id())).collect();
     let lite: Vec<_> = view.topics().iter().map(|topic| view.lite_topics(topic.id())).collect();
-    let totals = state.totals(view.time_ms());
+    let totals = state.totals(LogTime(view.time_ms()));
     let metadata = (view.topics(), view.groups(), view.users());
     let roles = state.topics.values().map(|topic| {
         let incoming: Vec<_> = topic.incoming.iter().map(|queue| queue.min..queue.max).collect();

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_proto::v2::{MessageType, TransactionResolution};
 use raftmq_raft_store::RaftHandle;
 use raftmq_state::command::{
@@ -24,7 +25,7 @@ const FAR_FUTURE_MS: u64 = 9_000_000;
 
 fn entry(time_ms: u64, commands: &[Command]) -> Bytes {
     command::encode_entry(
-        command::Time::unstepped(time_ms),
+        command::Time::unstepped(LogTime(time_ms)),
         &commands.iter().map(command::encode).collect::<Vec<_>>(),
     )
 }

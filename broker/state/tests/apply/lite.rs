@@ -11,6 +11,7 @@ use proptest::test_runner::FileFailurePersistence;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start::{Empty, From};
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state_machine::Apply;
 use raftmq_state::command::{Command, NewMessage, Visibility};
@@ -355,7 +356,8 @@ fn abandoned_message_wakes_subscribers() {
     let mut applier = Applier::new(replica.state.clone(), Box::new(wake));
     let abandoned = vec![commands::receipt(&popped[0])];
     let renew = Command::Renew(wire::Renew { abandoned, ..Default::default() });
-    let body = command::encode_entry(command::Time::unstepped(5_000), &[command::encode(&renew)]);
+    let body =
+        command::encode_entry(command::Time::unstepped(LogTime(5_000)), &[command::encode(&renew)]);
     let position = LogPosition { term: 1, index: replica.next_index() };
     let batch = replica.store.batch(replica.applied.state_hash);
     let mut write = |batch| {

@@ -3,6 +3,7 @@
 
 use raftmq_proto::ids::{QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_state::command::{
     Command, NewMessage, Reference, Relocate, RelocatedRecord, Time, Visibility,
@@ -322,7 +323,7 @@ fn step_of_the_wall_time_moves_delivery_times_but_not_durations() {
             [(first_ms - 1, 0), (first_ms, 1), (first_ms + 399, 1), (first_ms + 400, 2)]
         {
             replica.apply_at(
-                Time { log_ms, offset_ms, downtime_ms: 0 },
+                Time { log_ms: LogTime(log_ms), offset_ms, downtime_ms: 0 },
                 &[commands::fire_timers(log_ms)],
             );
             replica.reload();
@@ -345,12 +346,12 @@ fn unconfirmed_downtime_counts_for_delays_but_for_retention_only_when_accepted()
     replica.apply(1, &[Command::CreateTopic(topic)]);
     setup::apply_one(&mut replica, 10, commands::send(vec![commands::message("old")]));
     send_delayed(&mut replica, 10, "delayed", TimeScale::Log.due_at(1_800_000));
-    let time = Time { log_ms: 86_400_020, offset_ms: 0, downtime_ms: 86_400_000 };
-    replica.apply_at(time, &[commands::fire_timers(time.log_ms)]);
+    let time = Time { log_ms: LogTime(86_400_020), offset_ms: 0, downtime_ms: 86_400_000 };
+    replica.apply_at(time, &[commands::fire_timers(time.log_ms.get())]);
     replica.reload();
     replica.apply_at(time, &[commands::trim(0)]);
     assert_eq!(delivered_ids(&replica), ["old", "delayed"]);
-    replica.apply_at(time, &[Command::Tick(wire::Tick { accepted_until_ms: time.log_ms })]);
+    replica.apply_at(time, &[Command::Tick(wire::Tick { accepted_until_ms: time.log_ms.get() })]);
     replica.apply_at(time, &[commands::trim(0)]);
     assert_eq!(delivered_ids(&replica), ["delayed"]);
 }

@@ -4,6 +4,7 @@
 use raftmq_proto::ids::{QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
+use raftmq_proto::time::LogTime;
 use raftmq_proto::v2::TransactionResolution::{Commit, Rollback};
 use raftmq_raft_store::LogIndex;
 use raftmq_state::command::{Command, Reference, Relocate, RelocatedRecord};
@@ -165,7 +166,8 @@ fn unconfirmed_downtime_does_not_roll_back_an_expired_half_message() {
     let downtime_ms = 50 * EXPIRED_HALF_MESSAGE_TTL_MS;
     let end_ms = 1_200 + downtime_ms + EXPIRED_HALF_MESSAGE_TTL_MS;
     for (log_ms, count) in [(2_000 + downtime_ms, 1), (end_ms - 1, 1), (end_ms, 0)] {
-        let time = raftmq_state::command::Time { log_ms, offset_ms: 0, downtime_ms };
+        let time =
+            raftmq_state::command::Time { log_ms: LogTime(log_ms), offset_ms: 0, downtime_ms };
         replica.apply_at(time, &[commands::fire_timers(log_ms)]);
         replica.reload();
         assert_eq!(pending_count(&replica), count);

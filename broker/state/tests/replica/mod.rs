@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::offline::Recover;
 use raftmq_raft_store::state::{Applied, StateStore};
@@ -98,7 +99,7 @@ impl Replica {
     }
 
     pub fn apply(&mut self, time_ms: u64, commands: &[Command]) -> Vec<CommandReply> {
-        self.apply_at(command::Time::unstepped(time_ms), commands)
+        self.apply_at(command::Time::unstepped(LogTime(time_ms)), commands)
     }
 
     pub fn apply_at(&mut self, time: command::Time, commands: &[Command]) -> Vec<CommandReply> {
@@ -110,7 +111,7 @@ impl Replica {
     /// Returns whether an entry with this command would be applied on the blocking thread pool.
     pub fn may_block(&self, command: &Command) -> bool {
         self.applier.may_block(&command::encode_entry(
-            command::Time::unstepped(0),
+            command::Time::unstepped(LogTime(0)),
             &[command::encode(command)],
         ))
     }

@@ -247,6 +247,6 @@ async fn step_all_clocks(cluster: &Cluster) {
 fn has_wall_time_error(leader: &SimulatedBroker, error_ms: i64) -> bool {
     let expected_ms = time::true_wall_ms().saturating_add_signed(error_ms);
     let offset_ms = leader.state().clock_history().offset_ms();
-    let wall_ms = leader.raft().clock().now().log_ms.saturating_add_signed(offset_ms);
+    let wall_ms = leader.raft().clock().now().log_ms.get().saturating_add_signed(offset_ms);
     wall_ms.abs_diff(expected_ms) < 1000
 }

@@ -135,8 +135,8 @@ impl Model {
             !(true_ms - TIME_BEHIND_MAX_MS..true_ms + TIME_AHEAD_MAX_MS).contains(&time_ms)
         };
         // A single node cannot tell a wrong clock from a downtime.
-        if is_wrong(time.log_ms - time.downtime_ms)
-            || is_wrong(time.wall_ms()) && !self.is_wall_time_wrong
+        if is_wrong(time.log_ms.get() - time.downtime_ms)
+            || is_wrong(time.wall_time().get()) && !self.is_wall_time_wrong
         {
             trace::violation(format_args!("an entry has {time:?} at the true time {true_ms}"));
         }
@@ -187,7 +187,7 @@ pub struct StoredAt {
 
 impl Committed {
     fn new(position: LogPosition, body: &Bytes, state: u64) -> Self {
-        let time_ms = command::entry_time(body).unwrap_or_default().log_ms;
+        let time_ms = command::entry_time(body).unwrap_or_default().log_ms.get();
         Self { term: position.term, body: xxh3_64(body), state, time_ms }
     }
 }

@@ -248,7 +248,7 @@ impl From<&Survivor> for NodeView {
             last_term: survivor.last.term,
             gap_entries: gaps.map(entry_count).sum(),
             last_written: command::entry_time(&survivor.last_commands)
-                .map(command::Time::wall_ms)
+                .map(|time| time.wall_time().get())
                 .map_or_else(String::new, output::time_ms),
             damages: corruptions.map(corruption_text).collect(),
         }

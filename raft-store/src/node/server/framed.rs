@@ -20,6 +20,7 @@ use raftmq_env::{net, task};
 use raftmq_proto::framed::{FramedStream, PREAMBLE_BYTES, Purpose};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::append_response::Result as Outcome;
+use raftmq_proto::time::LogTime;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -262,7 +263,7 @@ impl PeerService {
         let term = self.member.log.vote().map_or(0, |vote| vote.term);
         if heartbeat.log_time_ms > 0 && request.vote.leader_id.term >= term {
             self.member.clock.follow(Time {
-                log_ms: heartbeat.log_time_ms,
+                log_ms: LogTime(heartbeat.log_time_ms),
                 offset_ms: heartbeat.wall_offset_ms,
                 downtime_ms: heartbeat.downtime_ms,
             });

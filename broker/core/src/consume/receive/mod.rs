@@ -462,7 +462,7 @@ impl PopAttempt<'_> {
     fn acquire_window(&self, is_waiting: bool) -> Option<WindowPermit<'_>> {
         let Self { node, caller, receive, target, .. } = *self;
         let window = self.window?;
-        let now_ms = node.now_ms();
+        let now_ms = node.log_time().get();
         let state = node.state.read();
         let request = WindowRequest {
             ids: target.ids,

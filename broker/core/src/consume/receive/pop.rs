@@ -170,7 +170,7 @@ impl PopAttempt<'_> {
     ) -> Option<SelectQuery<'a>> {
         let Self { node, caller, receive, target, .. } = *self;
         let state = node.state.read();
-        let now_ms = node.now_ms();
+        let now_ms = node.log_time().get();
         let group = state.groups.get(&target.ids.group)?;
         let capacity = node.memory.state.delivery_capacity();
         Some(SelectQuery {

@@ -98,7 +98,7 @@ impl PopAttempt<'_> {
     fn candidates(&self, state: &State, ids: GroupTopic) -> Option<(u64, Vec<Candidate>)> {
         let cursor = state.consumer_states.get(&ids)?.cursor(QUEUE)?;
         let max_attempts = state.groups.get(&ids.group)?.settings().max_attempts();
-        let now_ms = self.node.now_ms();
+        let now_ms = self.node.log_time().get();
         let hash = origin_hash(&self.receive.topic);
         let origins = if ids == self.target.ids { 0..=u64::MAX } else { hash..=hash };
         cursor.deadlines_by_filter.range(origins).find_map(|(origin, deadlines)| {
@@ -138,7 +138,7 @@ impl PopAttempt<'_> {
             .response_permit
             .resize(selected.iter().map(|(_, entry)| entry.decoded_bytes()).sum());
         let again = selected.iter().map(|(offset, _)| offset.get()).collect();
-        let now_ms = node.now_ms();
+        let now_ms = node.log_time().get();
         let pop = Command::Pop(wire::Pop {
             group_id: ids.group.get(),
             topic_id: ids.topic.get(),
@@ -252,7 +252,7 @@ async fn import_batch(node: &Node, ids: GroupTopic) -> Option<BTreeSet<String>> 
     let (offsets, max_attempts, now_ms) = {
         let state = node.state.read();
         let max_attempts = state.groups.get(&ids.group)?.settings().max_attempts();
-        (importable(&state, ids), max_attempts, node.now_ms())
+        (importable(&state, ids), max_attempts, node.log_time().get())
     };
     let Some(Range { start, end }) = offsets else { return Some(BTreeSet::new()) };
     let find = move |store: &StateStore| {
