@@ -18,7 +18,8 @@ brokerGroups:
   broker-a: {}
 
 # The broker group that founds the cluster and configures its cluster-wide settings. Empty selects
-# the first name in alphabetical order. A new founder restarts all brokers.
+# broker-a if it exists, and otherwise the first name. A new founder restarts all brokers, so set this
+# before you add or remove a broker group in a way that changes the default.
 founder: ""
 
 # Jobs that move data when `helm upgrade` changes `brokerGroups`. Helm waits for them, so pass a

@@ -51,7 +51,7 @@ impl CatalogHeader {
     }
 
     /// Returns the oldest member that is not draining. It gets the topics and the client IDs of clients
-    /// without routes, so that their transactions stay within one broker group.
+    /// without routes, so that a transaction can receive from all of these topics.
     pub fn home(&self) -> Option<&CatalogMember> {
         self.members
             .iter()

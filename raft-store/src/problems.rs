@@ -110,6 +110,11 @@ impl Problems {
         self.0.lock().entry(problem).or_insert(description);
     }
 
+    /// Returns whether `problem` is reported.
+    pub fn contains(&self, problem: Problem) -> bool {
+        self.0.lock().contains_key(&problem)
+    }
+
     /// Returns a copy of the current problems.
     pub(crate) fn current(&self) -> BTreeMap<Problem, String> {
         self.0.lock().clone()

@@ -81,6 +81,7 @@ impl Session {
             targets: BTreeMap::new(),
             temporaries: BTreeMap::new(),
             transactions: BTreeMap::new(),
+            commit_location: None,
             batches: BTreeMap::new(),
             batch_bytes: 0,
         };
@@ -110,6 +111,8 @@ struct Worker {
     targets: BTreeMap<LinkId, Destination>,
     temporaries: BTreeMap<LinkId, Temporary>,
     transactions: BTreeMap<TransactionId, Transaction>,
+    /// The broker group in which the last transaction was committed.
+    commit_location: Option<BrokerGroupId>,
     batches: BTreeMap<(BrokerGroupId, String), Batch>,
     batch_bytes: usize,
 }
@@ -255,7 +258,9 @@ impl Worker {
                 transaction.roll_back(&self.client).await;
                 Ok(())
             }
-            Some(transaction) => transaction.commit(&self.client).await?,
+            Some(transaction) => {
+                transaction.commit(&self.client, &mut self.commit_location).await?
+            }
         };
         self.respond(delivery, outcome);
         Ok(())

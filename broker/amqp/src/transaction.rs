@@ -17,6 +17,7 @@ use raftmq_core::commit::{self, Commit};
 use raftmq_core::consume::{Ack, Settlement};
 use raftmq_core::produce::SendMessages;
 use raftmq_core::request::{RequestError, RequestName};
+use raftmq_core::service::BrokerGroupId;
 use raftmq_transport::RequestPermit;
 use tokio::time::{Instant, sleep};
 
@@ -130,8 +131,12 @@ impl Transaction {
     }
 
     /// Commits the transaction. The inner error means that it was rolled back, and the outer error that its
-    /// outcome is unknown.
-    pub(crate) async fn commit(mut self, client: &Client) -> Result<Result<(), Error>, Error> {
+    /// outcome is unknown. `location` is the broker group of the session's last commit, which this updates.
+    pub(crate) async fn commit(
+        mut self,
+        client: &Client,
+        location: &mut Option<BrokerGroupId>,
+    ) -> Result<Result<(), Error>, Error> {
         let mut outcome = self.check(0);
         let mut settlement = Settlement::Fail;
         if self.has_recalled {
@@ -139,7 +144,7 @@ impl Transaction {
                         receive again to get its message group in order";
             outcome = Err(Error::new(Condition::NotAllowed, text));
         } else if outcome.is_ok() {
-            let executed = execute(client, self.take_request()).await?;
+            let executed = execute(client, self.take_request(), location).await?;
             let is_misplaced = matches!(executed, Err(RequestError::Misplaced(_)));
             outcome = executed.map_err(Error::from);
             if is_misplaced {
@@ -205,17 +210,25 @@ impl Transaction {
 }
 
 /// Executes a commit. While a limit rejects it, this repeats it under a new ID, since the old ID is aborted.
-async fn execute(client: &Client, mut commit: Commit) -> Result<Result<(), RequestError>, Error> {
+async fn execute(
+    client: &Client,
+    mut commit: Commit,
+    location: &mut Option<BrokerGroupId>,
+) -> Result<Result<(), RequestError>, Error> {
     if commit.sends.is_empty() && commit.acks.is_empty() {
         return Ok(Ok(()));
     }
+    // Every attempt must go to the same broker group, because only that one deduplicates it.
+    let previous = Some(client.service.commit_location(&commit, *location));
+    *location = previous;
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     loop {
         commit.id = format!("{:032x}", rand::random::<u128>());
         let request = &commit;
         let call = || {
             async move {
-                client.service.commit(&client.context(RequestName::COMMIT_DERIVED), request).await
+                let context = client.context(RequestName::COMMIT_DERIVED);
+                client.service.commit(&context, request, previous).await
             }
             .boxed()
         };

@@ -180,7 +180,8 @@ pub(crate) fn check_join(
         ),
         _ => format!(
             "its data belongs to another cluster; preview its admission with `raftmq catalog admit \
-             {name}`, or correct its `name_servers`"
+             {name}`, or correct its `name_servers`; stop it instead if it is a test copy, and stop \
+             the other cluster if that is the unwanted one"
         ),
     };
     Err(rejection(applicant, &reason))

@@ -66,8 +66,9 @@ pub(crate) fn ignored(config: &Config, catalog: &wire::CatalogHeader) -> Vec<Str
             )
         };
         texts.push(format!(
-"the cluster ignores the configured {key} = {stated} and uses {value}, because {cause}: \
-             correct the configuration, or run `{command}`"));
+            "the cluster ignores the configured {key} = {stated} and uses {value}, because {cause}: \
+             remove it from this node's configuration, or to apply it, run `{command}`"
+        ));
     }
     if config.tiered_storage_url.is_none() && config.local_retention_bytes > 0 {
         let text = "local_retention_size is ignored without tiered_storage_url: set that, or use \

@@ -71,7 +71,7 @@ pub async fn commit(
         sends: sends_by_topic(service, caller, messages)?,
         acks: acknowledgements.into_iter().map(|ack| qualified_ack(caller, ack)).collect(),
     };
-    service.commit(caller, &transaction).await??;
+    service.commit(caller, &transaction, None).await??;
     Ok(wire::CommitTransactionResponse { status: Some(codes::ok()) })
 }
 

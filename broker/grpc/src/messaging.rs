@@ -380,11 +380,21 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     ) -> GrpcResult<v2::QueryRouteResponse> {
         let shape = shape(&request);
         let listener = ConnectionInfo::listener_of(&request).map(str::to_owned);
+        let metadata = request.metadata().clone();
         self.handle_unary("query_route", request, async |caller, request| {
-            let topic = request.topic.unwrap_or_default();
+            let topic = request.topic.clone().unwrap_or_default();
             let (group, found) = self.route(&caller, &topic, listener.as_deref()).await?;
-            let queues = route::message_queues(&group, &found, &topic, shape).collect();
-            let message_queues = route::prefer_leaders(queues, shape);
+            // A client sends heartbeats only along its routes, and the topic's broker groups need them.
+            let name = qualified_name(&caller, Some(&topic));
+            let request = v2::QueryRouteRequest { endpoints: None, ..request };
+            let request = Request::from_parts(metadata, Default::default(), request);
+            let mut message_queues =
+                self.service.cluster_queues(&name, &request, listener.as_deref()).await?;
+            message_queues.iter_mut().for_each(|queue| queue.topic = Some(topic.clone()));
+            if message_queues.is_empty() {
+                let queues = route::message_queues(&group, &found, &topic, shape).collect();
+                message_queues = route::prefer_leaders(queues, shape);
+            }
             Ok(v2::QueryRouteResponse { status: Some(codes::ok()), message_queues })
         })
         .await
@@ -730,7 +740,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         self.handle_unary("recall_message", request, async |caller, request| {
             let topic = qualified_name(&caller, request.topic.as_ref());
             let recall = Recall { topic, recall_handle: request.recall_handle };
-            let message_id = self.service.call(&caller, &recall).await?;
+            let message_id = self.service.recall(&caller, &recall).await?;
             Ok(v2::RecallMessageResponse { status: Some(codes::ok()), message_id })
         })
         .await

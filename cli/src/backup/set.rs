@@ -41,8 +41,9 @@ impl<'a> BackupSet<'a> {
 
     /// Returns the broker group with the newest catalog, if the set has several.
     pub fn newest_catalog(&self) -> Option<String> {
+        // Among equal copies, the first name is usually the founder.
         let newest =
-            self.parts.iter().max_by_key(|part| (part.catalog_epoch, part.catalog_revision));
+            self.parts.iter().rev().max_by_key(|part| (part.catalog_epoch, part.catalog_revision));
         newest.filter(|_| self.parts.len() > 1).map(|part| part.broker_group.clone())
     }
 

@@ -415,7 +415,6 @@ fn text(backups: &[BackupView]) -> String {
         .column("SET", number)
         .column("BROKER GROUP ID", |backup| &backup.broker_group_id)
         .column("LAST WRITTEN", |backup| &backup.last_written)
-        .column(">LAST ENTRY", |backup| backup.last_index)
         .column(">SIZE", |backup| output::bytes(backup.bytes))
         .text_or("there are no backups")
 }

@@ -168,6 +168,10 @@ async fn set_cluster_wide(
     let mut change = UpdateClusterSettingsRequest::default();
     match value {
         Some(value) => cluster::set(change.settings.get_or_insert_default(), key, value)?,
+        None if key == "require_auth" => {
+            let failure = Failure::usage("require_auth is never pinned");
+            return Err(failure.hint("disable it with `raftmq config set require_auth false`"));
+        }
         None => change.unset.push(key.to_owned()),
     }
     let request = |execute| UpdateClusterSettingsRequest { execute, ..change.clone() };

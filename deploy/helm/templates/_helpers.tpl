@@ -283,9 +283,6 @@ volumes:
 {{/* The name of the broker group that founds the cluster. */}}
 {{- define "raftmq.founder" }}
 {{- $names := include "raftmq.brokerGroups" . | fromJson | keys | sortAlpha }}
-{{- $founder := .Values.founder | default (first $names) }}
-{{- if not (has $founder $names) }}
-{{- fail (printf "founder is %s, but must be one of brokerGroups: %s" $founder (join ", " $names)) }}
-{{- end }}
+{{- $founder := .Values.founder | default (ternary "broker-a" (first $names) (has "broker-a" $names)) }}
 {{- $founder }}
 {{- end }}

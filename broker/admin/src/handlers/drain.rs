@@ -130,7 +130,7 @@ async fn forget(
     topics.retain(|entry| entry.may_be_in(member_id));
     let lost_topics: Vec<_> =
         topics.iter().take(LISTED_MAX).map(|entry| entry.name.clone()).collect();
-    if !execute && !lost_topics.is_empty() {
+    if !execute {
         return Ok(wire::DrainBrokerGroupResponse { lost_topics, ..Default::default() });
     }
     raftmq_catalog::forget(node, name).await?;

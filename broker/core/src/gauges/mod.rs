@@ -44,7 +44,10 @@ fn write_process(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     page.add_gauge("raftmq_build_info", &[("version", &status.version)], 1);
     page.add_gauge("raftmq_uptime_seconds", &[], node.clients.uptime().as_secs());
     page.add_gauge("raftmq_time_seconds", &[], raftmq_raft_store::clock::system_ms() / 1000);
-    page.add_gauge("raftmq_healthy", &[], status.warnings.is_empty().into());
+    // An ignored setting affects no client, so it raises no alert.
+    let harmless_count =
+        usize::from(node.raft.problems.contains(raftmq_raft_store::Problem::IgnoredSettings));
+    page.add_gauge("raftmq_healthy", &[], (status.warnings.len() <= harmless_count).into());
     let components = [
         ("requests", node.memory.request_bytes() as u64),
         ("responses", node.memory.response_bytes() as u64),

@@ -41,6 +41,24 @@ pub struct ClusterView {
     pub(super) retention_term: AtomicU64,
 }
 
+/// Copies a client's query for a name server.
+fn name_server_query<T: Clone>(
+    request: &tonic::Request<T>,
+    listener: Option<&str>,
+) -> tonic::Request<T> {
+    let mut query = request_with_timeout(NAME_SERVER_TIMEOUT, request.get_ref().clone());
+    // These headers determine the topic and the layout of the addresses.
+    for name in [names::NAMESPACE_HEADER, "x-mq-language", "x-mq-client-version"] {
+        if let Some(value) = request.metadata().get(name) {
+            query.metadata_mut().insert(name, value.clone());
+        }
+    }
+    if let Some(Ok(name)) = listener.map(str::parse) {
+        query.metadata_mut().insert(LISTENER_HEADER, name);
+    }
+    query
+}
+
 impl Node {
     /// Returns the assignments of all broker groups, from the first name server that has some. The
     /// list is empty if the cluster has no other broker group, or the topic is not registered yet.
@@ -53,47 +71,69 @@ impl Node {
         request: &'a tonic::Request<v2::QueryAssignmentRequest>,
         listener: Option<&'a str>,
     ) -> BoxFuture<'a, Result<Vec<v2::Assignment>, RequestError>> {
-        Box::pin(async move {
-            let is_alone = self.other_members().is_empty();
-            if is_alone || self.config.name_servers.is_empty() {
-                return Ok(Vec::new());
+        let query = move |channel| {
+            let query = name_server_query(request, listener);
+            async move {
+                let mut client = MessagingServiceClient::new(channel);
+                let response = client.query_assignment(query).await.ok()?.into_inner();
+                Some((response.status, response.assignments))
             }
-            let mut responses = FuturesUnordered::new();
-            for address in &self.name_servers() {
-                let Some(channel) = self.peers.name_server_channel(address) else { continue };
-                let mut query =
-                    request_with_timeout(NAME_SERVER_TIMEOUT, request.get_ref().clone());
-                // These headers determine the topic and the layout of the addresses.
-                for name in [names::NAMESPACE_HEADER, "x-mq-language", "x-mq-client-version"] {
-                    if let Some(value) = request.metadata().get(name) {
-                        query.metadata_mut().insert(name, value.clone());
-                    }
-                }
-                if let Some(Ok(name)) = listener.map(str::parse) {
-                    query.metadata_mut().insert(LISTENER_HEADER, name);
-                }
-                responses.push(async move {
-                    MessagingServiceClient::new(channel).query_assignment(query).await
-                });
+        };
+        Box::pin(self.query_name_servers(query))
+    }
+
+    /// Like [`Self::cluster_assignments`], for the queues of a topic's route.
+    ///
+    /// # Errors
+    /// Fails if no name server has any route. Clients then keep their route.
+    pub fn cluster_queues<'a>(
+        &'a self,
+        request: &'a tonic::Request<v2::QueryRouteRequest>,
+        listener: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<Vec<v2::MessageQueue>, RequestError>> {
+        let query = move |channel| {
+            let query = name_server_query(request, listener);
+            async move {
+                let mut client = MessagingServiceClient::new(channel);
+                let response = client.query_route(query).await.ok()?.into_inner();
+                Some((response.status, response.message_queues))
             }
-            let mut is_unregistered = false;
-            let mut reason = String::new();
-            while let Some(response) = responses.next().await {
-                let Ok(response) = response.map(tonic::Response::into_inner) else { continue };
-                let status = response.status.unwrap_or_default();
-                match status.code() {
-                    v2::Code::Ok => return Ok(response.assignments),
-                    v2::Code::TopicNotFound => is_unregistered = true,
-                    _ => reason = format!(", which report: {}", status.message),
-                }
+        };
+        Box::pin(self.query_name_servers(query))
+    }
+
+    /// Returns the items of the first successful response. `query` returns `None` if its request fails.
+    async fn query_name_servers<T, F>(
+        &self,
+        query: impl Fn(raftmq_env::net::Channel) -> F,
+    ) -> Result<Vec<T>, RequestError>
+    where
+        F: Future<Output = Option<(Option<v2::Status>, Vec<T>)>>,
+    {
+        if self.other_members().is_empty() || self.config.name_servers.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut responses = FuturesUnordered::new();
+        for address in &self.name_servers() {
+            responses.extend(self.peers.name_server_channel(address).map(&query));
+        }
+        let mut is_unregistered = false;
+        let mut reason = String::new();
+        while let Some(response) = responses.next().await {
+            let Some((status, items)) = response else { continue };
+            let status = status.unwrap_or_default();
+            match status.code() {
+                v2::Code::Ok => return Ok(items),
+                v2::Code::TopicNotFound => is_unregistered = true,
+                _ => reason = format!(", which report: {}", status.message),
             }
-            is_unregistered.then(Vec::new).ok_or_else(|| {
-                RequestError::Unavailable(format!(
-                    "cannot assign the queues of all broker groups, because no name server \
-                     returned the topic's route; check the name servers at {}{reason}",
-                    self.config.name_servers.join(", ")
-                ))
-            })
+        }
+        is_unregistered.then(Vec::new).ok_or_else(|| {
+            RequestError::Unavailable(format!(
+                "cannot list the queues of all broker groups, because no name server \
+                 returned the topic's route; check the name servers at {}{reason}",
+                self.config.name_servers.join(", ")
+            ))
         })
     }
 

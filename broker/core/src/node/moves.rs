@@ -15,8 +15,10 @@ use super::Node;
 pub enum TopicAccess {
     /// The request appends to the queues.
     Send,
-    /// The request uses the consumers' state or the half messages.
+    /// The request uses the consumers' state.
     Consume,
+    /// The request uses the half messages, which move with that state.
+    EndTransaction,
     /// Like `Consume`, for a delivery that the broker group with this ID has issued.
     Settle(u64),
     /// The request uses the delayed messages.
@@ -87,7 +89,9 @@ impl Node {
         if let Some(export) = state.moves.export(topic) {
             let first_phase = match access {
                 TopicAccess::Send => MovePhase::Writable,
-                TopicAccess::Consume | TopicAccess::Settle(_) => MovePhase::Readable,
+                TopicAccess::Consume | TopicAccess::EndTransaction | TopicAccess::Settle(_) => {
+                    MovePhase::Readable
+                }
                 TopicAccess::Recall => MovePhase::Complete,
             };
             return (export.phase() >= first_phase)

@@ -47,7 +47,7 @@ impl BrokerRequest for EndTransaction {
     type Response = ();
 
     fn topic_access(&self) -> Option<TopicAccess> {
-        Some(TopicAccess::Consume)
+        Some(TopicAccess::EndTransaction)
     }
 
     fn resources(&self) -> Resources<'_> {

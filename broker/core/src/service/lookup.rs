@@ -173,6 +173,26 @@ impl Service {
         self.node.cluster_assignments(request, listener).await
     }
 
+    /// Returns the route of a topic from the name servers. It is empty if the topic is stored only here, or
+    /// is not registered yet.
+    ///
+    /// # Errors
+    /// Fails if no name server has any route, unless this broker group stores a part of the topic.
+    pub async fn cluster_queues(
+        &self,
+        topic: &str,
+        request: &tonic::Request<v2::QueryRouteRequest>,
+        listener: Option<&str>,
+    ) -> Result<Vec<v2::MessageQueue>, RequestError> {
+        let local = self.local_broker_group();
+        let current = self.placement(topic).map(|placement| placement.current).unwrap_or_default();
+        if current.iter().all(|id| *id == local) {
+            return Ok(Vec::new());
+        }
+        let queues = self.node.cluster_queues(request, listener).await;
+        if current.contains(&local) { Ok(queues.unwrap_or_default()) } else { queues }
+    }
+
     /// Sends an assignment query to the name server at `address`.
     ///
     /// # Errors

@@ -34,6 +34,8 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(30);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for which a stream must fail before the status reports it. It covers an election.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
+/// The maximum number of blocked streams that the status names. That many can fill the outbox.
+const REPORTED_STREAMS_MAX: usize = (BYTES_MAX / STREAM_BYTES_MAX) as usize;
 /// The time for which the status reports a rejected transaction.
 const SPLIT_REPORT_TIME: Duration = Duration::from_secs(120);
 
@@ -108,13 +110,17 @@ fn report(node: &Node) {
         node.raft.problems.clear(Problem::SplitTransaction);
     }
     let blocked = reports.blocked.lock();
-    let first = blocked.iter().find(|(_, (since, _))| since.elapsed() >= REPORT_DELAY);
-    let text = first.map(|(stream, (_, error))| {
-        format!(
-            "the sends of committed transactions to topic {} wait in the outbox: {error}",
-            stream.topic
-        )
-    });
+    let lasting = blocked.iter().filter(|(_, (since, _))| since.elapsed() >= REPORT_DELAY);
+    let texts: Vec<_> = lasting
+        .take(REPORTED_STREAMS_MAX)
+        .map(|(stream, (_, error))| {
+            format!(
+                "the sends of committed transactions to topic {} wait in the outbox: {error}",
+                stream.topic
+            )
+        })
+        .collect();
+    let text = (!texts.is_empty()).then(|| texts.join("; "));
     node.raft.problems.update(Problem::Outbox, text);
 }
 

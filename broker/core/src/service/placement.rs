@@ -104,7 +104,7 @@ impl Service {
         self.placement(topic).map_or(self.local_broker_group(), |placement| placement.current[0])
     }
 
-    /// Authorizes each part of a transaction, and commits it in the broker group of its input.
+    /// Authorizes each part of a transaction, and commits it at its [`Self::commit_location`].
     ///
     /// # Errors
     /// After the inner error, the transaction is certainly not committed. After the outer error, this or an
@@ -113,6 +113,7 @@ impl Service {
         &'a self,
         context: &'a RequestContext,
         commit: &'a Commit,
+        previous: Option<BrokerGroupId>,
     ) -> BoxFuture<'a, Result<Result<(), RequestError>, RequestError>> {
         Box::pin(async move {
             let access = |method| AuthContext {
@@ -129,16 +130,33 @@ impl Service {
                     ack,
                 )?;
             }
-            self.call_in(self.commit_location(commit), context, commit).await
+            self.call_in(self.commit_location(commit, previous), context, commit).await
         })
     }
 
     /// Returns the broker group for a transaction, which does not depend on the node that receives it.
-    fn commit_location(&self, commit: &Commit) -> BrokerGroupId {
+    ///
+    /// That is the broker group of its input. A transaction that only sends commits where the `previous` one
+    /// of its session did, so that it cannot overtake that outbox, or else in its first topic.
+    pub fn commit_location(
+        &self,
+        commit: &Commit,
+        previous: Option<BrokerGroupId>,
+    ) -> BrokerGroupId {
         if let Some(ack) = commit.acks.first()
             && let Some(first) = ack.receipt_handles.first()
         {
             return self.successor(BrokerGroupId(handle::issuer(first)), &ack.topic);
+        }
+        let catalog = self.node.catalog();
+        let is_usable = |id: &BrokerGroupId| {
+            catalog
+                .members
+                .iter()
+                .any(|member| member.broker_group_id == id.0 && !member.is_draining)
+        };
+        if let Some(previous) = previous.filter(is_usable) {
+            return previous;
         }
         let placement = commit.topics().next().and_then(|topic| self.placement(topic));
         placement.map_or(self.local_broker_group(), |placement| placement.slots[0])

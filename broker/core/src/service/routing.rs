@@ -61,8 +61,9 @@ pub(super) fn sources(node: &Node, topic: &str) -> Option<Placement> {
 /// queues of one broker group by its name.
 pub(super) fn applies(node: &Node, context: &RequestContext, request: &dyn AnyRequest) -> bool {
     let is_remoting = matches!(context.access.request, RequestName::Code(..));
+    let is_consumer = |access| matches!(access, TopicAccess::Consume | TopicAccess::Settle(_));
     node.published_catalog.borrow().has_other_members
-        && request.topic_access().is_some_and(|access| access == TopicAccess::Send || !is_remoting)
+        && request.topic_access().is_some_and(|access| !is_remoting || !is_consumer(access))
 }
 
 /// Executes a request of this node in any broker group, and retries it until its deadline.
@@ -91,9 +92,14 @@ impl Service {
             key => key,
         };
         let state = node.state.read();
-        let is_local = placement.current.contains(&local)
-            || state.topic(topic).is_some()
-            || state.moves.export(topic).is_some();
+        // After a second move, only a receipt handle needs the translation of the first move's target.
+        let is_forwarded = state.moves.export(topic).is_some_and(|export| {
+            let entry = state.catalog.get(Kind::Topic, topic);
+            matches!(key, RoutingKey::Issuer(_))
+                || entry.is_none_or(|entry| entry.may_be_in(export.target_member_id))
+        });
+        let is_local =
+            placement.current.contains(&local) || state.topic(topic).is_some() || is_forwarded;
         drop(state);
         let client_hash = raftmq_state::command::message_group_hash(Some(client_key));
         placement.select(key, is_local.then_some(local), client_hash, |id| node.is_listed(id.0))

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, Either, join_all};
+use futures::future::{BoxFuture, Either, join_all, select_ok};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::time::{Instant, timeout};
 
 use super::{BrokerGroupId, Service, routing};
 use crate::consume::{Ack, Delivered, RESPONSE_MARGIN, Receive};
-use crate::produce::{SendMessages, Stored};
+use crate::produce::{Recall, SendMessages, Stored};
 use crate::request::{RequestContext, RequestError, RoutingKey, handle};
 
 /// The time in which a waiting receive visits all broker groups of a spread topic.
@@ -104,6 +104,22 @@ impl Service {
             Ok(outcomes.into_values().collect())
         });
         Either::Right(merged.boxed())
+    }
+
+    /// Like [`Self::call`], but tries each broker group of the topic, because a recall handle names none.
+    pub fn recall<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        recall: &'a Recall,
+    ) -> BoxFuture<'a, Result<String, RequestError>> {
+        Box::pin(async move {
+            let Some(broker_groups) = self.spread_over(&recall.topic) else {
+                return self.call(context, recall).await;
+            };
+            let calls =
+                broker_groups.into_iter().map(|id| self.call_in(id, context, recall).boxed());
+            select_ok(calls).await.map(|(message_id, _)| message_id)
+        })
     }
 
     /// Like [`Self::call`], but serves a simple consumer from any broker group of its topic. A push consumer

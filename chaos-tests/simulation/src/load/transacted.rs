@@ -211,7 +211,7 @@ impl Session {
         let (commit, sends) = self.prepare(inputs);
         let deadline = Instant::now() + RETRY_TIME_MAX;
         loop {
-            let response = self.service.commit(&self.context(), &commit).await;
+            let response = self.service.commit(&self.context(), &commit, None).await;
             trace::record(format_args!("{} of {}: {response:?}", commit.id, self.owner));
             match response {
                 // Faults rarely hit a response, so the consumer also ignores some.

@@ -143,24 +143,24 @@ async fn run_forget(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     let name = &args.name;
-    let mut forgotten = forget(admin, name, false).await?;
-    if !forgotten.lost_topics.is_empty() {
-        let heading = format!(
+    let preview = forget(admin, name, false).await?;
+    let mut lines = vec![format!("any dead letters and outbox messages in {name} are lost")];
+    if !preview.lost_topics.is_empty() {
+        lines.push(format!(
             "these topics lose their messages in {name}, and are deleted if they are nowhere else:"
-        );
-        let topics = forgotten.lost_topics.iter().map(|topic| format!("  {topic}"));
-        let text = output::lines(std::iter::once(heading).chain(topics));
-        let question = format!("Forget broker group {name}?");
-        args.options.confirm.confirm_response(output, &forgotten, text, &question)?;
-        forgotten = forget(admin, name, true).await?;
+        ));
+        lines.extend(preview.lost_topics.iter().map(|topic| format!("  {topic}")));
     }
+    let question = format!("Forget broker group {name}?");
+    args.options.confirm.confirm_response(output, &preview, output::lines(lines), &question)?;
+    let forgotten = forget(admin, name, true).await?;
     output.print_response(&forgotten, |_| {
         format!("broker group {name} is no longer a member of the cluster")
     })?;
     Failure::check_complete(&forgotten.missing_broker_groups)
 }
 
-/// Removes the broker group `name` from the cluster. If that deletes topics, it needs `execute`.
+/// Removes the broker group `name` from the cluster. Without `execute`, it only lists the lost topics.
 async fn forget(
     admin: &Admin,
     name: &str,
@@ -182,7 +182,9 @@ fn blocker_text(remaining: &DrainBrokerGroupResponse, quiet_period: Duration) ->
     }
     if !remaining.is_empty {
         let size = output::bytes(remaining.local_bytes);
-        return format!("{size} of retries, dead letters and traces have not moved yet");
+        return format!(
+            "{size} of retries, dead letters, traces and outbox messages have not moved yet"
+        );
     }
     format!(
         "all data has moved, and clients must not use the broker group for {} (forwarded requests: \
