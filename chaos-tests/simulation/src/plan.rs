@@ -695,7 +695,12 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "each input of a transacted consumer has one output, and claims end with nodes",
         is_known_failure: false,
         group_counts: &[1, 1, 2, 3],
-        bugs: &["commit-accepts-stale-receipt", "commit-not-deduplicated", "lease-never-expires"],
+        bugs: &[
+            "commit-accepts-stale-receipt",
+            "commit-not-deduplicated",
+            "lease-never-expires",
+            "assignment-outlives-claim",
+        ],
         apply: |plan| {
             plan.swarm();
             plan.features.push(Feature::Transactions);
