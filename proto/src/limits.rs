@@ -137,6 +137,8 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("source_ips", 64, Code::BadRequest),
     ("name", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     ("lite_bind_topic", RESERVED_TOPIC_LEN_MAX, Code::IllegalTopic),
+    ("fallback_filter", EXPRESSION_BYTES_MAX, Code::IllegalFilterExpression),
+    ("deduplication_property", LABEL_BYTES_MAX, Code::BadRequest),
     ("binding.selector", EXPRESSION_BYTES_MAX, Code::IllegalFilterExpression),
     ("binding.client_id", LABEL_BYTES_MAX, Code::BadRequest),
     ("forget", LABEL_BYTES_MAX, Code::BadRequest),

@@ -122,6 +122,11 @@ impl Claims {
         if is_full { self.message_groups(id).next() } else { None }
     }
 
+    /// Returns the nonce of the pop that has assigned a message group.
+    pub(crate) fn assignment_nonce(&self, message_group: MessageGroup) -> Option<u64> {
+        self.assignees.get(&message_group).map(|(_, nonce)| *nonce)
+    }
+
     pub(crate) fn assign(&mut self, message_group: MessageGroup, id: ClaimId, nonce: u64) {
         self.assignees.insert(message_group, (id, nonce));
         self.assignments.entry(id).or_default().insert((nonce, message_group));

@@ -71,7 +71,7 @@ const VERSION: u8 = 6;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
 /// group has reached the command's level (docs/internals/formats.md).
-const LAST_KINDS: [u8; 1] = [50];
+const LAST_KINDS: [u8; 1] = [52];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// A level without features, which tests use to simulate the next release. Only builds with debug

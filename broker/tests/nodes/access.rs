@@ -333,6 +333,8 @@ async fn topic_without_its_namespace_is_authorized_under_its_full_name() {
     let cluster = start().await;
     let create = wire::CreateTopicRequest { name: "uat%t".to_owned(), ..Default::default() };
     cluster.admin(0).await.create_topic(signed_by("admin", create)).await.unwrap();
+    let create = wire::CreateGroupRequest { name: "uat%g".to_owned(), ..Default::default() };
+    cluster.admin(0).await.create_group(signed_by("admin", create)).await.unwrap();
     let mut connection = TcpStream::connect(cluster.address(0)).await.unwrap();
     let mut call = async |request: Frame| {
         let request = credentials("app").sign_frame(request.with("bname", "broker-a.0"));

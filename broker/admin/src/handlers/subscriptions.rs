@@ -12,7 +12,7 @@ use super::{
     find_topic, group_not_found, impact, lite, propose, read_if_present, run_blocking,
     topic_not_found,
 };
-use raftmq_core::consume::count_dead_letter;
+use raftmq_core::consume::{count_dead_letter, known_start};
 use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
 use raftmq_state as state;
@@ -107,6 +107,8 @@ pub(crate) async fn create(
     check_not_derived(&group)?;
     let ids = resolve(node, &group, &topic)?;
     check_subscribable(node, &group, &topic)?;
+    // An earlier request or a receive may have started the subscription in another broker group.
+    let start = known_start(node, ids).await.or(start);
     let command = wire::CreateSubscription {
         group_id: ids.group.get(),
         topic_id: ids.topic.get(),
@@ -143,6 +145,13 @@ pub(crate) async fn delete(
         node.refresh_remote_consumers().await;
     }
     let has_started = node.state.read().consumer_states.get(&ids).is_some();
+    if !has_started
+        && node.state.read().group(&group).is_some_and(|found| found.settings().broadcasts())
+    {
+        return Err(Status::failed_precondition(format!(
+            "consumer group {group} broadcasts, so each subscription ends with its member; stop that client"
+        )));
+    }
     if !has_started && node.unstarted_ids(|other| *other == ids).is_empty() {
         return Err(Status::not_found(format!(
             "consumer group {group} has no subscription to topic {topic}; list the subscriptions \
@@ -209,7 +218,8 @@ pub(crate) async fn dead_letter(
         let state = node.state.read();
         let selected = lite_topic.is_empty().then_some(QueueId(queue_id));
         let queues = lite::select_queues(find_topic(&state, &topic)?, &lite_topic, selected)?;
-        queues.first().ok_or_else(|| topic_not_found(&topic))?.0
+        let missing = || Status::invalid_argument(format!("topic {topic} has no queue {queue_id}"));
+        queues.first().ok_or_else(missing)?.0
     };
     let offset = QueueOffset(offset);
     let Some((attempt, mut nonce)) = find_delivery(node, ids, queue_id, offset).await? else {

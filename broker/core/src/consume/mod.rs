@@ -52,6 +52,7 @@ pub use self::receive::{Delivered, Receive};
 pub(crate) use self::receive::{confirm_deliveries, record_forwarded_deliveries};
 pub use self::settle::{Settle, Settlement};
 pub(crate) use self::start::GetStart;
+pub use self::start::known_start;
 pub use crate::dispatch::Holder;
 use crate::log::Record;
 use crate::metrics::SeriesKey;

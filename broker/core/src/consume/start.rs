@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::State;
@@ -85,16 +85,20 @@ fn question(node: &Node, ids: GroupTopic) -> Option<(GetStart, Vec<String>)> {
     (!others.is_empty()).then_some((GetStart { topic, group }, others))
 }
 
-/// Creates a missing subscription at the earliest start that any broker group knows. If none knows one,
-/// it records when a start at the latest message has taken place, so that the others can ask for it.
-pub(super) async fn share(
+/// Returns the earliest start that any broker group knows for a subscription that has not started here.
+pub fn known_start(node: &Node, ids: GroupTopic) -> BoxFuture<'_, Option<wire::Start>> {
+    Box::pin(async move {
+        let (request, names) = question(node, ids)?;
+        ask_all(node, &request, &names, TIMEOUT).await
+    })
+}
+
+async fn ask_all(
     node: &Node,
-    caller: &RequestContext,
-    ids: GroupTopic,
-) -> Result<(), HandleError> {
-    let Some((request, names)) = question(node, ids) else { return Ok(()) };
-    let asked_ms = node.wall_time().get();
-    let timeout = TIMEOUT.min(caller.remaining() / 2);
+    request: &GetStart,
+    names: &[String],
+    timeout: Duration,
+) -> Option<wire::Start> {
     let others = node.other_broker_groups().await;
     let mut queries = Vec::new();
     for other in others.iter().filter(|other| names.contains(&other.route.name)) {
@@ -102,12 +106,25 @@ pub(super) async fn share(
     }
     let responses = join_all(queries).await;
     let local = request.look_up(&node.state.read());
-    let known_ms = responses.into_iter().flatten().flatten().chain(local).min();
-    let start = match (known_ms, node.relative_start(ids).map(|start| start.kind())) {
+    let start_ms = responses.into_iter().flatten().flatten().chain(local).min()?;
+    Some(if start_ms == 0 { wire::Start::default() } else { wire::Start::at(start_ms) })
+}
+
+/// Creates a missing subscription at its [`known_start`]. Without one, it records when a start at the
+/// latest message has taken place, so that the others can ask for it.
+pub(super) async fn share(
+    node: &Node,
+    caller: &RequestContext,
+    ids: GroupTopic,
+) -> Result<(), HandleError> {
+    let Some((request, names)) = question(node, ids) else { return Ok(()) };
+    let asked_ms = node.wall_time().get();
+    let known = ask_all(node, &request, &names, TIMEOUT.min(caller.remaining() / 2)).await;
+    let start = match (known, node.relative_start(ids).map(|start| start.kind())) {
         (None, None) => return Ok(()),
-        (Some(start_ms @ 1..), _) => wire::Start::at(start_ms),
+        (Some(known), _) => known,
         (None, Some(wire::start::Kind::Latest)) => wire::Start::at(asked_ms),
-        (Some(0), _) | (None, Some(_)) => wire::Start::default(),
+        (None, Some(_)) => wire::Start::default(),
     };
     let command = Command::CreateSubscription(wire::CreateSubscription {
         group_id: ids.group.get(),

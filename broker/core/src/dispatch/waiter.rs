@@ -24,6 +24,11 @@ impl Waiter {
         }
     }
 
+    /// Wakes the requests that have waited longer, and returns whether there are any.
+    pub(crate) fn give_way(&self) -> bool {
+        matches!(self, Self::Queues(waiter) if waiter.give_way())
+    }
+
     /// Declares that the request can take messages. `has_message_groups` is whether any message group
     /// is assigned to its claim.
     pub(crate) fn begin_wait(&self, has_message_groups: bool) {

@@ -192,7 +192,6 @@ impl Node {
 mod tests {
     use std::time::Duration;
 
-    use super::*;
     use crate::node::test_util::single_node_fixture;
 
     #[tokio::test]

@@ -173,11 +173,11 @@ impl Service {
         self.node.cluster_assignments(request, listener).await
     }
 
-    /// Returns the route of a topic from the name servers. It is empty if the topic is stored only here, or
-    /// is not registered yet.
+    /// Returns the route of a topic from the name servers. It is empty if this broker group stores the topic,
+    /// or if the topic is not registered yet.
     ///
     /// # Errors
-    /// Fails if no name server has any route, unless this broker group stores a part of the topic.
+    /// Fails if no name server has any route.
     pub async fn cluster_queues(
         &self,
         topic: &str,
@@ -185,12 +185,10 @@ impl Service {
         listener: Option<&str>,
     ) -> Result<Vec<v2::MessageQueue>, RequestError> {
         let local = self.local_broker_group();
-        let current = self.placement(topic).map(|placement| placement.current).unwrap_or_default();
-        if current.iter().all(|id| *id == local) {
+        if self.placement(topic).is_none_or(|placement| placement.current.contains(&local)) {
             return Ok(Vec::new());
         }
-        let queues = self.node.cluster_queues(request, listener).await;
-        if current.contains(&local) { Ok(queues.unwrap_or_default()) } else { queues }
+        self.node.cluster_queues(request, listener).await
     }
 
     /// Sends an assignment query to the name server at `address`.

@@ -5,6 +5,7 @@ use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, RELEASE_BATCH_MAX};
+use crate::Delivery;
 use crate::claims::{FIRST_EPHEMERAL_ID, Field, MessageGroup};
 use crate::keys::{self, table};
 
@@ -127,6 +128,22 @@ impl ApplyContext<'_> {
         self.state.claims.assign(message_group, id, nonce);
         let value = [id.lease_id, id.number, nonce].map(u64::to_be_bytes).concat();
         self.batch.put(&assignment_key(message_group), &value);
+    }
+
+    /// Acknowledges an expired message, which any selector pops. If its pop has assigned the message group
+    /// and delivered nothing else of it, the assignment ends.
+    pub(super) fn ack_expired(&mut self, receipt: &wire::Receipt) -> ApplyResult {
+        let ids = receipt.ids();
+        let hash = self.state.delivery(receipt).map_or(0, Delivery::message_group_hash);
+        let reply = self.ack(receipt)?;
+        let is_delivered = self.state.cursor(ids, receipt.queue_id()).is_some_and(|cursor| {
+            let first = cursor.message_groups.get(&hash).and_then(|offsets| offsets.first());
+            first.is_some_and(|offset| !cursor.inflight[offset].is_deferred())
+        });
+        if !is_delivered && self.state.claims.assignment_nonce((ids, hash)) == Some(receipt.nonce) {
+            self.unassign_message_group((ids, hash));
+        }
+        Ok(reply)
     }
 
     fn unassign_message_group(&mut self, message_group: MessageGroup) {

@@ -342,6 +342,9 @@ impl ApplyContext<'_> {
             Command::CreateGroup(command) => self.create_group(command),
             Command::DeleteGroup(command) => self.delete_group(&command),
             Command::Pop(command) => self.pop(&command),
+            Command::Ack(wire::Ack { receipt: Some(receipt), expired: true, .. }) => {
+                self.ack_expired(&receipt)
+            }
             Command::Ack(command) => self.ack(&command.receipt.unwrap_or_default()),
             Command::ChangeInvisible(command) => self.change_invisible(&command),
             Command::DeadLetter(command) => self.dead_letter(&command),

@@ -215,10 +215,6 @@ fn release_skips_stale_receipts() {
 
 #[test]
 fn only_a_claimed_holder_continues_a_message_group() {
-    let part = |offset: u64| wire::QueuePop {
-        taken_message_groups: vec![setup::message_group_hash("a")],
-        ..commands::new_messages(offset, offset + 1, &[offset])
-    };
     for (holder, receiver, count) in
         [("one", "one", 1), ("one", "two", 0), ("unclaimed", "unclaimed", 0)]
     {
@@ -231,8 +227,9 @@ fn only_a_claimed_holder_continues_a_message_group() {
     }
 }
 
-#[test]
-fn assignment_of_a_message_group_is_stored_until_its_claim_ends() {
+/// Returns a JMS queue with the messages `a1` and `a2` of one message group, and the claim of the owner
+/// `one`. The owner `two` also has a claim.
+fn queue_with_two_claims() -> (Replica, wire::Claim) {
     let binding = wire::Binding { keeps_unmatched: true, ..Default::default() };
     let settings = wire::GroupSettings {
         fifo: Some(true),
@@ -247,10 +244,28 @@ fn assignment_of_a_message_group_is_stored_until_its_claim_ends() {
     let one = acquire_owner(&mut replica, 1, "one");
     acquire_owner(&mut replica, 2, "two");
     setup::send_fifo(&mut replica, NOW_MS, &["a1", "a2"]);
-    let part = |offset: u64| wire::QueuePop {
+    (replica, one)
+}
+
+/// Returns the part of a pop that takes one message of the message group `a`.
+fn part(offset: u64) -> wire::QueuePop {
+    wire::QueuePop {
         taken_message_groups: vec![setup::message_group_hash("a")],
         ..commands::new_messages(offset, offset + 1, &[offset])
-    };
+    }
+}
+
+#[test]
+fn expired_message_assigns_no_message_group() {
+    let (mut replica, _) = queue_with_two_claims();
+    let receipt = Some(commands::receipt(&pop_for(&mut replica, "one", part(0))[0]));
+    accept(&mut replica, Command::Ack(wire::Ack { receipt, filtered: false, expired: true }));
+    assert_eq!(pop_for(&mut replica, "two", part(1)).len(), 1);
+}
+
+#[test]
+fn assignment_of_a_message_group_is_stored_until_its_claim_ends() {
+    let (mut replica, one) = queue_with_two_claims();
     let first = pop_for(&mut replica, "one", part(0));
     accept(&mut replica, commands::ack(&first[0]));
     replica.reload();

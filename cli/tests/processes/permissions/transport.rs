@@ -209,6 +209,9 @@ async fn call_admin(
         "ListGroups" => {
             list_outcome::<wire::ListGroupsResponse>(call(channel, method, request).await)
         }
+        "ListSubscriptions" => {
+            list_outcome::<wire::ListSubscriptionsResponse>(call(channel, method, request).await)
+        }
         "ListDeadLetters" => {
             list_outcome::<wire::ListDeadLettersResponse>(call(channel, method, request).await)
         }

@@ -10,10 +10,19 @@ use crate::wait::wait_for;
 
 /// Returns whether any user may make the request, because its response is filtered.
 pub(super) fn is_list(request: &Request) -> bool {
-    let paths = ["overview", "topics", "groups", "dead-letters", "clients", "cluster/moves"];
+    let paths = [
+        "overview",
+        "topics",
+        "groups",
+        "dead-letters",
+        "clients",
+        "cluster/moves",
+        "subscriptions",
+    ];
     match request {
         Request::Admin { method, .. } => {
-            ["ListTopics", "ListGroups", "ListDeadLetters", "ListMoves"].contains(&method.name())
+            ["ListTopics", "ListGroups", "ListDeadLetters", "ListMoves", "ListSubscriptions"]
+                .contains(&method.name())
         }
         Request::Http { line, .. } => {
             paths.iter().any(|path| line.starts_with(&format!("GET /v1/{path}?")))

@@ -189,9 +189,14 @@ impl Receive {
             dispatcher.queues.touch_subscription(&subscription, &caller.client_key);
             // A recreated topic or consumer group has another dispatcher.
             session.take_if(|session| !Arc::ptr_eq(&session.dispatcher, &dispatcher));
+            let is_first_poll = session.is_none();
             let Session { dispatcher, selector, waiter, window, permit, filter_results, is_idle } =
                 session.get_or_insert_with(|| Session::new(node, caller, self, target, dispatcher));
-            let turn = waiter.begin_poll(*is_idle && !target.is_retry);
+            let mut turn = waiter.begin_poll(*is_idle && !target.is_retry);
+            // A link with much credit asks again at once, and would take a second share of a burst.
+            if is_first_poll && owner.is_some() && !self.wait.is_zero() && !target.is_retry {
+                turn.should_poll = !waiter.give_way();
+            }
             let window = window.as_deref();
             let woken = waiter.woken();
             let closed = OptionFuture::from(window.map(|window| window.closed.notified()));

@@ -174,6 +174,18 @@ impl QueueWaiter {
         Turn { should_poll, competitor_count: others.count() }
     }
 
+    /// Lets the requests that have waited longer poll first, if there are any, and returns whether there are.
+    /// The line then wakes this request if messages remain.
+    pub(in crate::dispatch) fn give_way(&self) -> bool {
+        let mut waiters = self.selector.waiters.lock();
+        let line = waiters.line(self.filter_hash);
+        let is_behind = line.waiting.range(..self.place).next().is_some();
+        if is_behind {
+            line.wake();
+        }
+        is_behind
+    }
+
     /// Enters the line after a poll that has found nothing.
     pub(in crate::dispatch) fn begin_wait(&self, has_message_groups: bool) {
         let entry = Entry {
@@ -269,6 +281,18 @@ mod tests {
         assignee.begin_poll(false);
         assignee.begin_wait(true);
         assert_eq!([&first, &plain, &assignee].map(is_woken), [false; 3]);
+    }
+
+    #[test]
+    fn new_request_gives_way_to_those_that_wait() {
+        let selector = Arc::<QueueSelector>::default();
+        let new = |owner: &str| {
+            QueueWaiter::register(selector.clone(), owner, &Holder::Claim(owner.to_owned()), 0)
+        };
+        assert!(!new("a").give_way());
+        let a = waiting_claim(&selector, "a", false);
+        assert!(new("b").give_way());
+        assert!(is_woken(&a));
     }
 
     #[test]
