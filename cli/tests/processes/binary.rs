@@ -782,15 +782,20 @@ pub(crate) fn remoting_request(mut client: &TcpStream, request: &Frame) -> Frame
     client.write_all(&request.encode()).unwrap();
     // The broker also sends requests, such as notifications to the members of a consumer group.
     loop {
-        let mut length = [0; 4];
-        client.read_exact(&mut length).unwrap();
-        let mut response = vec![0_u8; u32::from_be_bytes(length) as usize];
-        client.read_exact(&mut response).unwrap();
-        let frame = Frame::decode(response.into()).unwrap();
+        let frame = read_frame(client);
         if frame.is_response() {
             return frame;
         }
     }
+}
+
+/// Returns the next remoting frame, which is a response or a request of the broker.
+pub(crate) fn read_frame(mut client: &TcpStream) -> Frame {
+    let mut length = [0; 4];
+    client.read_exact(&mut length).unwrap();
+    let mut frame = vec![0_u8; u32::from_be_bytes(length) as usize];
+    client.read_exact(&mut frame).unwrap();
+    Frame::decode(frame.into()).unwrap()
 }
 
 fn words(line: &str) -> Vec<&str> {

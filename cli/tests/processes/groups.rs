@@ -9,7 +9,7 @@ use raftmq_proto::remoting::{Frame, codes};
 use raftmq_test_cluster::process::Process;
 use serde_json::Value;
 
-use crate::binary::remoting_request;
+use crate::binary::{read_frame, remoting_request};
 use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually};
 use crate::json::peeked_bodies;
 use crate::moves::{move_topic, wait_for_placement};
@@ -555,8 +555,7 @@ fn reply_reaches_a_requester_that_is_connected_to_another_broker_group() {
         .with_body("answer");
     let sent = remoting_request(&responder, &reply);
     assert_eq!(sent.code, codes::SUCCESS, "{}", sent.remark);
-    // A one-way request has no response, so the next frame is the reply.
-    let pushed = remoting_request(&requester, &heartbeat.one_way());
+    let pushed = read_frame(&requester);
     assert_eq!(
         (pushed.code, &pushed.body[..]),
         (codes::PUSH_REPLY_MESSAGE_TO_CLIENT, &b"answer"[..])
