@@ -106,6 +106,11 @@ pub(crate) struct PendingFilter {
 }
 
 impl FilterResults {
+    /// Returns the number of messages that have a result.
+    pub(crate) fn count(&self) -> usize {
+        self.matches.len()
+    }
+
     /// Runs one evaluation round, which blocks the thread. `messages` has one item per pending
     /// entry, `None` if it could not be read.
     pub(crate) fn evaluate(

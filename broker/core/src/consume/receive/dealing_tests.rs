@@ -71,6 +71,17 @@ fn claim_of(owner: &str) -> Receive {
     }
 }
 
+fn reply(number: u32) -> NewMessage {
+    let mut message = wire::Message::default();
+    message.properties.insert(jms::CORRELATION_ID.to_owned(), number.to_string());
+    NewMessage { record: Record::new(message).bytes().clone(), ..NewMessage::default() }
+}
+
+fn selecting(owner: &str, selector: &str) -> Receive {
+    let filter = Filter::parse(wire::FilterType::Selector, selector).unwrap();
+    Receive { filter, ..claim_of(owner) }
+}
+
 /// Starts a long poll for `client_id`, and returns it once it waits.
 fn start<'a>(node: &'a Node, client_id: &str, request: Receive) -> BoxFuture<'a, Vec<Delivered>> {
     let caller = RequestContext {
@@ -135,15 +146,6 @@ async fn message_group_stays_with_its_claim_until_that_ends() {
 async fn selectors_do_not_examine_a_message_again() {
     let (node, raft, _directory) = single_node_fixture().await;
     create_queue(&node, &["first", "other", "later", "gone"]).await;
-    let reply = |number: u32| {
-        let mut message = wire::Message::default();
-        message.properties.insert(jms::CORRELATION_ID.to_owned(), number.to_string());
-        NewMessage { record: Record::new(message).bytes().clone(), ..NewMessage::default() }
-    };
-    let selecting = |owner, text| Receive {
-        filter: Filter::parse(wire::FilterType::Selector, text).unwrap(),
-        ..claim_of(owner)
-    };
     send(&node, (0..600).map(reply)).await;
     assert_eq!(offsets(&take(&node, &selecting("gone", "JMSCorrelationID = '599'")).await), [599]);
     assert!(take(&node, &selecting("first", "JMSCorrelationID = 'x'")).await.is_empty());
@@ -166,6 +168,23 @@ async fn selectors_do_not_examine_a_message_again() {
     drop(permit);
     let returned = take(&node, &selecting("first", "JMSCorrelationID = '300'")).await;
     assert_eq!((returned[0].attempt, returned[0].is_redelivered), (1, true));
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn selector_continues_its_scan_after_its_request_runs_out_of_time() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    create_queue(&node, &["first", "slow"]).await;
+    send(&node, (0..600).map(reply)).await;
+    assert!(take(&node, &selecting("first", "device = 'd'")).await.is_empty());
+    let mut responses = Vec::new();
+    for _ in 0..3 {
+        let request = selecting("slow", "JMSCorrelationID LIKE '599'");
+        let request = Receive { wait: Duration::from_secs(8), ..request };
+        let caller = RequestContext { deadline: Instant::now(), ..RequestContext::for_test(&node) };
+        responses.push(offsets(&request.handle(&node, &caller).await.unwrap()));
+    }
+    assert_eq!(responses, [vec![], vec![], vec![599]]);
     raft.shutdown().await;
 }
 

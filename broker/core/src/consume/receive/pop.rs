@@ -12,8 +12,7 @@ use raftmq_raft_store::state::StateStore;
 
 use super::{Delivered, PopAttempt};
 use crate::admission::state::may_add_deliveries;
-use crate::consume::is_expired;
-use crate::consume::map_rejection;
+use crate::consume::{is_expired, long_poll_timeout, map_rejection};
 use crate::dispatch::{
     Demand, FilterResults, IndexCache, PendingFilter, PendingPop, SelectOutcome, SelectQuery,
     is_quick,
@@ -25,6 +24,9 @@ use raftmq_state::{IndexEntry, Popped};
 
 /// The pause of a request after an inconclusive selection.
 const RESELECT_DELAY: Duration = Duration::from_millis(1);
+/// The number of index entries or filter results above which a request discards them between two
+/// selections.
+const CACHED_MAX: usize = 8192;
 
 impl PopAttempt<'_> {
     /// Pops up to `count` messages that are available now, without waiting for new ones.
@@ -123,7 +125,17 @@ impl PopAttempt<'_> {
                 }
                 SelectOutcome::Empty => return Ok(None),
                 SelectOutcome::Inconclusive => {
+                    if !receive.is_exhaustive() && long_poll_timeout(caller, receive.wait).is_zero()
+                    {
+                        // The claim's next request continues the scan.
+                        return Ok(None);
+                    }
                     read_permit = None;
+                    // The scan has passed these messages, and the backlog may be much larger.
+                    if index_cache.count().max(filter_results.count()) > CACHED_MAX {
+                        index_cache = IndexCache::default();
+                        *filter_results = FilterResults::default();
+                    }
                     tokio::time::sleep(RESELECT_DELAY).await;
                 }
                 SelectOutcome::NeedsFilterResults(unused_slot, pending_filter) => {

@@ -24,7 +24,7 @@ use raftmq_raft_store::LogIndex;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::correlations::CorrelationIndex;
-use crate::dispatch::filter_eval::FilterMatch;
+use crate::dispatch::filter_eval::{FilterMatch, ROUND_MESSAGES_MAX};
 use crate::dispatch::index_cache::{CacheMiss, NewEntries, SCANNED_MAX, new_candidates};
 use crate::dispatch::selection::{Reservation, SelectQuery, Selection};
 use raftmq_filter::Filter;
@@ -142,6 +142,17 @@ impl SelectContext<'_> {
     fn correlation_hash(&self) -> Option<u64> {
         let id = self.request.filter.correlation_id()?;
         (self.request.is_claimed && self.cursors.keeps_unmatched).then(|| key_hash(id))
+    }
+
+    /// Returns the number of ready messages that one selection scans. A claim with a selector scans
+    /// one evaluation round at a time, so that its position records each round. Otherwise the requests
+    /// of many selectors could all time out before their first selection is complete.
+    fn ready_scanned_max(&self) -> usize {
+        if self.request.is_claimed && self.request.filter.needs_properties() {
+            ROUND_MESSAGES_MAX
+        } else {
+            SCANNED_MAX
+        }
     }
 
     /// Returns whether the requester holds a message, and may therefore continue its message group.
@@ -655,12 +666,13 @@ impl Reservations {
     fn select_ready(&self, view: &SelectContext<'_>, selection: &mut Selection) {
         let from = self.position(view.request).ready;
         let correlation_hash = view.correlation_hash();
+        let scanned_max = view.ready_scanned_max();
         let ready = match correlation_hash {
-            None => view.state.ready(from, SCANNED_MAX + 1),
+            None => view.state.ready(from, scanned_max + 1),
             Some(hash) => {
                 let indexed = self.correlations.sequences(hash, from);
-                let mut ready = view.state.ready_among(indexed, SCANNED_MAX + 1);
-                ready.extend(view.state.ready(self.correlations.end, SCANNED_MAX + 1));
+                let mut ready = view.state.ready_among(indexed, scanned_max + 1);
+                ready.extend(view.state.ready(self.correlations.end, scanned_max + 1));
                 ready
             }
         };
@@ -670,7 +682,7 @@ impl Reservations {
         let candidates = view.state.candidates(ready.iter().map(|(_, position)| *position));
         for (index, candidate) in candidates.enumerate() {
             let (sequence, _) = ready[index];
-            if selection.should_stop(view.request) || index >= SCANNED_MAX {
+            if selection.should_stop(view.request) || index >= scanned_max {
                 selection.has_more = true;
                 selection.scan_incomplete |= next > from || !selection.correlations.is_empty();
                 break;
