@@ -238,7 +238,10 @@ impl ApplyContext<'_> {
     }
 
     fn moved_delivery(&self, step: Step, mut record: wire::InflightRecord) -> Delivery {
-        record.visible_at_ms = self.local_deadline(step, record.visible_at_ms);
+        // Returned messages keep the visible time 0, which makes their offsets decide their order.
+        if record.visible_at_ms != 0 {
+            record.visible_at_ms = self.local_deadline(step, record.visible_at_ms);
+        }
         record.delivered_ms = self.local_deadline(step, record.delivered_ms);
         record.into()
     }

@@ -1,6 +1,6 @@
 //! Topic moves, in the state machines of the source and of the target.
 
-use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq::{self as wire, MovePhase};
 use raftmq_state::command::{Command, NewMessage, Send, Visibility};
 use raftmq_state::{ApplyError, CommandReply};
@@ -206,6 +206,23 @@ fn target_keeps_the_progress_of_a_broadcasting_client() {
         let cursor = state.cursor(ids, QueueId(queue_id)).unwrap();
         assert_eq!((cursor.commit_offset().get(), cursor.next_offset.get()), (2, 3));
     }
+}
+
+/// Otherwise the delay of each step would decide the order in which returned messages are redelivered.
+#[test]
+fn returned_message_keeps_its_visible_time() {
+    let mut steps = move_steps::import_steps("new");
+    let Command::ImportTopic(admit) = &mut steps[3] else { unreachable!() };
+    let returned = wire::InflightRecord { attempt: 1, suspended: true, ..Default::default() };
+    admit.consumer_rows[1].value = Some(wire::moved_consumer_row::Value::Delivery(returned));
+    let mut target = new_replica();
+    apply(&mut target, [move_steps::plan("new", INBOUND)]);
+    apply(&mut target, steps);
+
+    let state = target.state.read();
+    let ids = GroupTopic::new(state.group("g").unwrap().id(), state.topic("new").unwrap().id());
+    let delivery = state.delivery(&wire::Receipt::new(ids, QueueId(0), QueueOffset(2), 0));
+    assert_eq!(delivery.unwrap().to_record().visible_at_ms, 0);
 }
 
 #[test]
