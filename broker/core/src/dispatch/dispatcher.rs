@@ -222,8 +222,13 @@ impl Selector {
     }
 
     /// Wakes the next waiting requests, which can pop other messages while this pop is pending.
-    pub(crate) fn wake_concurrent(&self) {
-        if let Self::Queues(queues) = self {
+    ///
+    /// A `fifo` group can pop only in a queue without a pending pop. If it has none, a woken request
+    /// would find nothing, and the next request in line could overtake it.
+    pub(crate) fn wake_concurrent(&self, fifo: bool) {
+        if let Self::Queues(queues) = self
+            && (!fifo || queues.has_idle_queue())
+        {
             queues.wake();
         }
     }

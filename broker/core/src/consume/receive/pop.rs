@@ -60,7 +60,7 @@ impl PopAttempt<'_> {
         caller.response_permit.resize(bytes);
         let PendingPop { has_more, fifo, priority_levels, .. } = pending;
         if has_more && (fifo || self.turn.competitor_count > 0) {
-            selector.wake_concurrent();
+            selector.wake_concurrent(fifo);
         }
         // A response that has room also takes the messages that are sent in the entry of its pop.
         let room = count.saturating_sub(pending.entries.len());

@@ -192,6 +192,11 @@ impl QueueSelector {
         }
     }
 
+    /// Returns whether some queue has no pending pop.
+    pub(super) fn has_idle_queue(&self) -> bool {
+        self.reservations.lock().has_idle_queue()
+    }
+
     /// Wakes the next waiting receive request of each filter.
     pub(super) fn wake(&self) {
         self.waiters.lock().wake();

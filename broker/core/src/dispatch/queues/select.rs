@@ -410,6 +410,10 @@ impl Reservations {
         }
     }
 
+    pub(super) fn has_idle_queue(&self) -> bool {
+        self.queues.iter().any(|queue| queue.pending_pops == 0)
+    }
+
     pub(super) fn has_pending_pops(&self) -> bool {
         self.queues.iter().any(|queue| queue.pending_pops > 0)
     }
