@@ -244,6 +244,9 @@ pub async fn check_routes_follow_changes(cluster: &Cluster) {
         trace::violation(format_args!("concurrent creations of one topic returned {outcomes:?}"));
     }
     check(cluster.groups.len());
-    delete_topic(cluster.any_group(), name).await;
+    // A node may forward the first attempt on an idle connection that a power cut has broken.
+    if !delete_topic(cluster.any_group(), name).await {
+        delete_topic(cluster.any_group(), name).await;
+    }
     check(0);
 }
