@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, join, join_all};
+use raftmq_core::consume::ReleaseMoved;
 use raftmq_core::request::RequestError;
 use raftmq_core::service::{BrokerGroupId, ClaimGuard, Placement};
 use raftmq_proto::names;
 use raftmq_state::ApplyError;
 use tokio::time::{sleep, timeout};
 
-use crate::client::{REQUEST_TIMEOUT, RETRY_INTERVAL};
+use crate::client::{CONSUME, REQUEST_TIMEOUT, RETRY_INTERVAL};
 use crate::destination::Temporary;
 use crate::fetcher::{Consumer, Ending, Fetcher};
 use crate::protocol::{Attach, Condition, Connection, Error, Source};
@@ -108,6 +109,7 @@ async fn serve(
     let claims = memberships.into_values().filter_map(|membership| membership.claim);
     let releases: Vec<_> = claims.map(|claim| claim.release(is_abrupt)).collect();
     let _late = timeout(REQUEST_TIMEOUT, join_all(releases)).await;
+    Box::pin(link.release_moved(is_abrupt)).await;
     if is_listed {
         client.count_consumer(&subscription.group, -1);
     }
@@ -181,6 +183,22 @@ impl<'a> Link<'a> {
             outcomes.into_iter().collect::<Result<(), _>>()?;
         }
         Ok(())
+    }
+
+    /// Returns the deliveries that a move has taken from the link's claims, which must be released. After
+    /// a failure, the deliveries return when their invisible time ends.
+    async fn release_moved(self, is_abrupt: bool) {
+        let client = &self.consumer.client;
+        let request = ReleaseMoved {
+            topic: self.source.destination.name.clone(),
+            owner: self.subscription.owner.clone(),
+            is_abrupt,
+        };
+        let context = client.context(CONSUME);
+        for origin in self.consumer.origins() {
+            let broker_group = client.service.successor(origin, &request.topic);
+            let _failed = client.service.call_in(broker_group, &context, &request).await;
+        }
     }
 
     /// Waits until the link ends, or its topic has another placement.

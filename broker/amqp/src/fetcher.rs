@@ -211,10 +211,14 @@ impl Consumer {
         !deliveries.is_recovering || deliveries.unsettled.is_empty()
     }
 
+    /// Returns the broker groups from which the link has received.
+    pub(crate) fn origins(&self) -> BTreeSet<BrokerGroupId> {
+        self.deliveries.lock().origins.clone()
+    }
+
     /// Waits until the outcomes of the link's deliveries are committed.
     pub(crate) async fn wait_for_dispositions(&self) {
-        let origins = self.deliveries.lock().origins.clone();
-        for broker_group in origins {
+        for broker_group in self.origins() {
             self.client.dispositions(broker_group).all.wait().await;
         }
     }

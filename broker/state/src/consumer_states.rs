@@ -149,7 +149,7 @@ impl ConsumerStates {
 
     /// Iterates over the pairs in which a client has owned or abandoned deliveries, or lite
     /// subscriptions. May include deleted pairs.
-    pub(crate) fn ids_for_client(&self, client_id: &str) -> impl Iterator<Item = GroupTopic> + '_ {
+    pub fn ids_for_client(&self, client_id: &str) -> impl Iterator<Item = GroupTopic> + '_ {
         self.by_client.get(client_id).into_iter().flatten().copied()
     }
 

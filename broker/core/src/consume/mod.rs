@@ -50,7 +50,7 @@ pub use self::receive::interrupt::Interrupt;
 pub(crate) use self::receive::tests::{fill, recreate_topic};
 pub use self::receive::{Delivered, Receive};
 pub(crate) use self::receive::{confirm_deliveries, record_forwarded_deliveries};
-pub use self::settle::{Settle, Settlement};
+pub use self::settle::{ReleaseMoved, Settle, Settlement};
 pub(crate) use self::start::GetStart;
 pub use self::start::known_start;
 pub use crate::dispatch::Holder;

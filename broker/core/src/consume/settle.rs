@@ -97,6 +97,46 @@ impl BrokerRequest for Settle {
     }
 }
 
+/// A request to return the deliveries of an ended claim, if a move has carried them to another broker
+/// group. The release of the claim cannot do that, because a claim does not move with its topic.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReleaseMoved {
+    /// The topic from which the messages were received.
+    pub topic: String,
+    /// The owner of the claim.
+    pub owner: String,
+    /// Whether the messages are marked as redelivered.
+    pub is_abrupt: bool,
+}
+
+impl BrokerRequest for ReleaseMoved {
+    const NAME: &'static str = "release_moved";
+    type Response = ();
+
+    fn is_multiplexed(&self) -> bool {
+        true
+    }
+
+    fn topic_access(&self) -> Option<TopicAccess> {
+        Some(TopicAccess::Consume)
+    }
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic(&self.topic)
+    }
+
+    fn handle<'a>(&'a self, node: &'a Node, _: &'a RequestContext) -> HandlerFuture<'a, ()> {
+        Box::pin(async move {
+            if node.state.read().consumer_states.ids_for_client(&self.owner).next().is_none() {
+                return Ok(());
+            }
+            let owner = self.owner.clone();
+            node.release_claim(wire::ReleaseClaim { id: None, is_abrupt: self.is_abrupt, owner })
+                .await
+        })
+    }
+}
+
 /// Returns the command that delays the next attempt, if there is one and an operator has set a backoff.
 fn postponement(node: &Node, receipt: wire::Receipt) -> Option<wire::ChangeInvisible> {
     let now_ms = node.log_time().get();

@@ -34,6 +34,7 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<consume::Receive>();
     registry.register::<consume::Ack>();
     registry.register::<consume::Settle>();
+    registry.register::<consume::ReleaseMoved>();
     registry.register::<consume::Browse>();
     registry.register::<consume::JoinBroadcast>();
     registry.register::<consume::GetStart>();

@@ -70,30 +70,17 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn release_claim(&mut self, command: &wire::ReleaseClaim) -> ApplyResult {
-        let id = command.id.unwrap_or_default();
+        let Some(id) = command.id else { return self.release_moved(command) };
         if self.state.claims.get(id).is_none() {
             return Ok(CommandReply::Done);
         }
-        let all = &self.state.consumer_states;
-        let owned = all.ids_for_client(&command.owner).flat_map(|ids| {
-            let positions =
-                all.get(&ids).into_iter().flat_map(|consumer| consumer.owned_by(&command.owner));
-            positions.map(move |(queue_id, offset)| wire::Receipt::new(ids, queue_id, offset, 0))
-        });
-        let is_owned = |receipt: &wire::Receipt| {
-            let owner = self.state.delivery(receipt).and_then(|delivery| delivery.client_id());
-            owner.is_some_and(|owner| **owner == command.owner)
-        };
-        let owned: Vec<_> = owned.filter(is_owned).take(RELEASE_BATCH_MAX + 1).collect();
-        for receipt in &owned {
-            self.return_to_queue(receipt, |delivery| delivery.release_claim(command));
-        }
-        let room = RELEASE_BATCH_MAX + 1 - owned.len();
+        let delivery_count = self.return_deliveries(command);
+        let room = RELEASE_BATCH_MAX + 1 - delivery_count;
         let message_groups: Vec<_> = self.state.claims.message_groups(id).take(room).collect();
         for message_group in &message_groups {
             self.unassign_message_group(*message_group);
         }
-        let count = owned.len() + message_groups.len();
+        let count = delivery_count + message_groups.len();
         if count > RELEASE_BATCH_MAX {
             return Ok(CommandReply::Processed { count: count as u64 });
         }
@@ -108,6 +95,38 @@ impl ApplyContext<'_> {
                 self.delete_topic(&wire::DeleteTopic { name: claim.topic, ..Default::default() });
         }
         Ok(CommandReply::Done)
+    }
+
+    /// Returns the deliveries that a move has carried here for a claim of another broker group.
+    fn release_moved(&mut self, command: &wire::ReleaseClaim) -> ApplyResult {
+        let is_held = |ids: GroupTopic| self.state.move_role(ids.topic).holds_consumers();
+        if self.state.consumer_states.ids_for_client(&command.owner).any(is_held) {
+            return Err(ApplyError::TopicMoved);
+        }
+        Ok(match self.return_deliveries(command) {
+            ..=RELEASE_BATCH_MAX => CommandReply::Done,
+            count => CommandReply::Processed { count: count as u64 },
+        })
+    }
+
+    /// Returns an owner's deliveries to their queues, and returns their number. More may remain if that
+    /// number exceeds [`RELEASE_BATCH_MAX`].
+    fn return_deliveries(&mut self, command: &wire::ReleaseClaim) -> usize {
+        let all = &self.state.consumer_states;
+        let owned = all.ids_for_client(&command.owner).flat_map(|ids| {
+            let positions =
+                all.get(&ids).into_iter().flat_map(|consumer| consumer.owned_by(&command.owner));
+            positions.map(move |(queue_id, offset)| wire::Receipt::new(ids, queue_id, offset, 0))
+        });
+        let is_owned = |receipt: &wire::Receipt| {
+            let owner = self.state.delivery(receipt).and_then(|delivery| delivery.client_id());
+            owner.is_some_and(|owner| **owner == command.owner)
+        };
+        let owned: Vec<_> = owned.filter(is_owned).take(RELEASE_BATCH_MAX + 1).collect();
+        for receipt in &owned {
+            self.return_to_queue(receipt, |delivery| delivery.release_claim(command));
+        }
+        owned.len()
     }
 
     /// Assigns a message group to the claim of `owner`, which has just received a message of it. It does

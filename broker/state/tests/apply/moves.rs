@@ -226,6 +226,31 @@ fn returned_message_keeps_its_visible_time() {
 }
 
 #[test]
+fn moved_deliveries_of_an_ended_claim_return_after_the_import() {
+    let mut steps = move_steps::import_steps("new");
+    let Command::ImportTopic(admit) = &mut steps[3] else { unreachable!() };
+    let owner = "owner".to_owned();
+    let owned = wire::InflightRecord {
+        attempt: 1,
+        visible_at_ms: 30_000,
+        renew_client_id: owner.clone(),
+        ..Default::default()
+    };
+    admit.consumer_rows[1].value = Some(wire::moved_consumer_row::Value::Delivery(owned));
+    let mut target = new_replica();
+    apply(&mut target, [move_steps::plan("new", INBOUND)]);
+    apply(&mut target, steps);
+    let release = wire::ReleaseClaim { id: None, is_abrupt: false, owner };
+    apply(&mut target, [Command::ReleaseClaim(release)]);
+
+    let state = target.state.read();
+    let ids = GroupTopic::new(state.group("g").unwrap().id(), state.topic("new").unwrap().id());
+    let delivery = state.delivery(&wire::Receipt::new(ids, QueueId(0), QueueOffset(2), 0));
+    let record = delivery.unwrap().to_record();
+    assert_eq!((record.visible_at_ms, record.suspended), (0, true));
+}
+
+#[test]
 fn fence_suspends_only_the_timers_of_its_topic() {
     let [steady, restarted] = [false, true].map(|restarts| {
         let mut replica = new_replica();
