@@ -224,8 +224,8 @@ macro_rules! group_topic_accessors {
 }
 
 group_topic_accessors! {
-    CommitOffsets, CreateSubscription, DeleteSubscription, Pop, Receipt, SetOffsets, Subscribe,
-    SubscribeLite, Unsubscribe
+    AddFilter, CommitOffsets, CreateSubscription, DeleteSubscription, Pop, Receipt, RemoveFilter,
+    SetOffsets, SubscribeLite
 }
 
 impl wire::Release {

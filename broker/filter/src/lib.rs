@@ -138,14 +138,14 @@ impl Filter {
 
     /// Parses the filter of a stored subscription. Returns `None` if it does not parse, which can
     /// happen if a newer version accepted it.
-    pub fn from_subscription(subscription: &wire::Subscription) -> Option<Self> {
+    pub fn from_subscription(subscription: &wire::FilterExpression) -> Option<Self> {
         Self::parse(subscription.filter_type(), &subscription.expression).ok()
     }
 
     /// Returns the subscription that represents this filter.
-    pub fn subscription(&self) -> wire::Subscription {
+    pub fn subscription(&self) -> wire::FilterExpression {
         let (filter_type, expression) = self.text();
-        wire::Subscription { filter_type: filter_type.into(), expression }
+        wire::FilterExpression { filter_type: filter_type.into(), expression }
     }
 
     /// Returns whether `text` is an expression for this filter, in the filter's own dialect.

@@ -75,7 +75,7 @@ pub struct ConsumerState {
     /// The start position that all broker groups share, if one was set. It is never `Latest`.
     pub start: Option<wire::Start>,
     /// The filters that members of the group use, in order of registration.
-    pub subscriptions: Vec<wire::Subscription>,
+    pub subscriptions: Vec<wire::FilterExpression>,
     /// The log index of the last change to `subscriptions` that this process has applied.
     pub subscriptions_revision: u64,
     /// The exclusive queue locks held by clients, by queue ID.
@@ -549,7 +549,7 @@ impl ConsumerState {
             self.unowned.entry(inflight.counted_attempts()).or_default()
         };
         positions.insert(position);
-        if inflight.visible_at_ms == 0 {
+        if inflight.is_returned() {
             self.returned.insert((queue_id, offset));
         }
     }
@@ -573,7 +573,7 @@ impl ConsumerState {
         } else {
             remove_from_index(&mut self.unowned, &inflight.counted_attempts(), &position);
         }
-        if inflight.visible_at_ms == 0 {
+        if inflight.is_returned() {
             self.returned.remove(&(queue_id, offset));
         }
     }

@@ -17,6 +17,9 @@ use crate::acl::{client_hash, user_hash};
 /// its owner, the push consumer that received it, while that client is alive.
 pub const RENEWAL_MS: u64 = 30_000;
 
+/// The visible time of all returned messages, which leaves their order to their offsets.
+const RETURNED_MS: u64 = 0;
+
 /// An unconsumed message before the consumer group's cursor, which is the offset in the queue at
 /// which the group reads new messages.
 #[derive(Clone, Debug, PartialEq)]
@@ -202,6 +205,19 @@ impl Inflight {
         self.is_owned() || self.visible_at_ms > time_ms
     }
 
+    /// Returns whether the consumer has returned the message to its queue.
+    pub(crate) fn is_returned(&self) -> bool {
+        self.visible_at_ms == RETURNED_MS
+    }
+
+    /// Converts the times of the delivery to the log time of another broker group.
+    pub(crate) fn convert_times(&mut self, convert: impl Fn(u64) -> u64) {
+        if !self.is_returned() {
+            self.visible_at_ms = convert(self.visible_at_ms);
+        }
+        self.delivered_ms = convert(self.delivered_ms);
+    }
+
     /// Returns whether the consumer has set the invisible time, as it does to schedule a retry.
     pub fn is_postponed(&self) -> bool {
         self.previous_nonce != 0
@@ -355,11 +371,10 @@ impl Delivery {
         is_covered.then_some(Inflight { state, visible_at_ms, ..*inflight })
     }
 
-    /// Makes the message visible at once. All returned messages get the same visible time, so that they are
-    /// redelivered in the order of their offsets. Only a failed delivery costs an attempt.
+    /// Makes the message visible at once. Only a failed delivery costs an attempt.
     pub fn return_to_queue(&self, has_failed: bool) -> Option<Inflight> {
         let state = if has_failed { InflightState::Timed } else { InflightState::Suspended };
-        Some(Inflight { state, visible_at_ms: 0, attempt_hash: 0, ..*self.inflight()? })
+        Some(Inflight { state, visible_at_ms: RETURNED_MS, attempt_hash: 0, ..*self.inflight()? })
     }
 
     /// Returns the message to its queue because its claim has ended, which costs no attempt.

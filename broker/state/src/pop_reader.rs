@@ -164,7 +164,7 @@ impl PopReader<'_> {
     }
 
     /// Returns the filters that members of the group use, in order of registration.
-    pub fn subscriptions(self) -> Vec<wire::Subscription> {
+    pub fn subscriptions(self) -> Vec<wire::FilterExpression> {
         self.read(|state| state.subscriptions.clone())
     }
 

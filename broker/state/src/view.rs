@@ -68,7 +68,7 @@ pub struct ConsumerStateView {
     /// offset). A client repeats the attempt ID when it retries a request.
     pub attempts: Vec<(u64, QueueId, QueueOffset)>,
     /// The filters that members of the group use.
-    pub subscriptions: Vec<wire::Subscription>,
+    pub subscriptions: Vec<wire::FilterExpression>,
     /// The exclusive queue locks held by clients, by queue ID.
     pub locks: Vec<(QueueId, wire::LockRecord)>,
     /// The group's cursors in lite topics, by queue ID.

@@ -212,10 +212,9 @@ impl Collector {
         let worst = worst_broker_group(admin).await?;
         let admin = scoped(admin, &part_name);
         // A leaderless broker group could not respond, so assume that it has the topic too, unless
-        // the topic's type or placement rules that out.
-        let may_have_topic = status::leader(&worst).is_none()
-            && !before.is_in_one_broker_group()
-            && before.may_be_placed_in(&worst.broker_group);
+        // the topic's placement rules that out.
+        let may_have_topic =
+            status::leader(&worst).is_none() && before.may_be_placed_in(&worst.broker_group);
         let broker_group =
             if may_have_topic || part_name.is_empty() || worst.broker_group == part_name {
                 worst

@@ -66,15 +66,6 @@ impl From<Result<DescribeTopicResponse, AdminError>> for TopicSample {
 }
 
 impl TopicSample {
-    /// Returns whether the topic is ordered (FIFO-only or compacted), and therefore lives in a
-    /// single broker group.
-    pub fn is_in_one_broker_group(&self) -> bool {
-        let Self::Topic(DescribeTopicResponse { topic: Some(topic), .. }) = self else {
-            return false;
-        };
-        topic.settings().is_ordered()
-    }
-
     /// Returns whether the topic's placement is unknown or includes `broker_group`.
     pub fn may_be_placed_in(&self, broker_group: &str) -> bool {
         let Self::Topic(DescribeTopicResponse { topic: Some(topic), .. }) = self else {
@@ -426,22 +417,6 @@ mod tests {
             }),
             "raftmq topic describe orders"
         );
-    }
-
-    #[test]
-    fn only_ordered_topics_live_in_a_single_broker_group() {
-        let is_in_one_broker_group = |message_type: MessageType| {
-            let message_types = vec![message_type.into()];
-            let topic = Some(Topic {
-                settings: Some(TopicSettings { message_types, ..Default::default() }),
-                ..Topic::default()
-            });
-            TopicSample::Topic(DescribeTopicResponse { topic, ..described(0) })
-                .is_in_one_broker_group()
-        };
-        assert!(is_in_one_broker_group(MessageType::Fifo));
-        assert!(!is_in_one_broker_group(MessageType::Normal));
-        assert!(!TopicSample::Missing.is_in_one_broker_group());
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::{find_topic, validate_limit};
 use raftmq_core::node::Node;
 use raftmq_state::{LiteTopic, Queue, State, Topic};
 
-pub(crate) const PAGE_DEFAULT: u32 = 100;
+const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1000;
 /// The maximum number of subscribers listed for each consumer group and lite topic.
 const CLIENTS_MAX: usize = 10;

@@ -249,29 +249,12 @@ pub(super) fn topic(
 }
 
 merge! {
-    lite_topics(request: ListLiteTopicsRequest) -> ListLiteTopicsResponse, label lite_topics,
+    lite_topics(_: ListLiteTopicsRequest) -> ListLiteTopicsResponse, label lite_topics,
     add |sum, part| {
         sum.lite_topics.extend(part.lite_topics);
         sum.total_count += part.total_count;
-        if sum.next_name.is_empty() || !part.next_name.is_empty() && part.next_name < sum.next_name {
-            sum.next_name = part.next_name;
-        }
+        first_text(&mut sum.next_name, part.next_name);
     },
-    finish |merged| cut_lite_topics(merged, request.count),
-}
-
-/// Ends a page before the first name that a broker group has not listed, and after `count` items.
-/// The items of one name stay on one page, because the cursor is a name.
-fn cut_lite_topics(page: &mut wire::ListLiteTopicsResponse, count: u32) {
-    let wire::ListLiteTopicsResponse { lite_topics, next_name, .. } = page;
-    lite_topics.retain(|lite| next_name.is_empty() || lite.name < *next_name);
-    lite_topics.sort_by(|left, right| left.name.cmp(&right.name));
-    let count = if count == 0 { handlers::lite::PAGE_DEFAULT } else { count } as usize;
-    let starts_name = |index: &usize| lite_topics[*index].name != lite_topics[index - 1].name;
-    if let Some(end) = (count..lite_topics.len()).find(starts_name) {
-        next_name.clone_from(&lite_topics[end].name);
-        lite_topics.truncate(end);
-    }
 }
 
 merge! {
@@ -592,41 +575,4 @@ pub(super) fn moves(
 merge! {
     status(_: ClusterStatusRequest) -> ClusterStatusResponse,
     add |sum, part| sum.other_broker_groups.push(part),
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pages_of_lite_topics_list_every_item_once() {
-        let stored = [("a", vec!["1", "2", "3", "7"]), ("b", vec!["2", "4", "5", "6", "8"])];
-        let mut from_name = String::new();
-        let mut listed = Vec::new();
-        loop {
-            let part = |(broker_group, names): &(&str, Vec<&str>)| {
-                let mut rest = names.iter().filter(|name| **name >= from_name.as_str());
-                let lite = |name: &&str| wire::LiteTopic {
-                    name: (*name).to_owned(),
-                    ..Default::default()
-                };
-                let lite_topics = rest.by_ref().take(2).map(lite).collect();
-                let next_name = rest.next().map_or("", |name| *name).to_owned();
-                let page =
-                    wire::ListLiteTopicsResponse { lite_topics, next_name, ..Default::default() };
-                ((*broker_group).to_owned(), page)
-            };
-            let parts = Parts { found: stored.iter().map(part).collect(), missing: Vec::new() };
-            let request = wire::ListLiteTopicsRequest { count: 2, ..Default::default() };
-            let page = lite_topics(&request, parts).unwrap();
-            listed.extend(
-                page.lite_topics.into_iter().map(|conflict| conflict.broker_group + &conflict.name),
-            );
-            from_name = page.next_name;
-            if from_name.is_empty() {
-                break;
-            }
-        }
-        assert_eq!(listed, ["a1", "a2", "b2", "a3", "b4", "b5", "b6", "a7", "b8"]);
-    }
 }

@@ -103,7 +103,7 @@ impl Item {
 }
 
 /// Returns the length of a filter expression if it is long, and otherwise 0.
-fn long_filter_bytes(subscription: &wire::Subscription) -> usize {
+fn long_filter_bytes(subscription: &wire::FilterExpression) -> usize {
     Some(subscription.expression.len()).filter(|bytes| *bytes > SHORT_BYTES_MAX).unwrap_or(0)
 }
 
@@ -240,7 +240,7 @@ impl StateBudget {
         state: &State,
         client_key: &str,
         ids: GroupTopic,
-        subscription: &wire::Subscription,
+        subscription: &wire::FilterExpression,
     ) -> Result<(), RequestError> {
         let max_bytes = self.limits.filter_bytes;
         let user = user_hash_of_client(client_key);
@@ -314,7 +314,8 @@ mod tests {
         let budget = StateBudget::new(&limits);
         let state = State::default();
         let reserve = |user, group, bytes| {
-            let filter = wire::Subscription { expression: "a".repeat(bytes), ..Default::default() };
+            let filter =
+                wire::FilterExpression { expression: "a".repeat(bytes), ..Default::default() };
             let ids = GroupTopic::new(GroupId(group), TopicId(1));
             let client_key = raftmq_proto::ClientKey::new(Some(user), "c");
             budget.reserve_filter(&state, &client_key, ids, &filter)

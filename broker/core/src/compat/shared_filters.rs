@@ -31,19 +31,27 @@ const LISTED_FILTERS_MAX: usize = 4;
 /// The number of characters to which a listed filter is shortened.
 const LISTED_CHARS_MAX: usize = 100;
 
-fn to_subscription(filter: TopicFilter) -> wire::Subscription {
+fn to_subscription(filter: TopicFilter) -> wire::FilterExpression {
     let filter_type = if filter.is_sql { wire::FilterType::Sql } else { wire::FilterType::Tag };
-    wire::Subscription { filter_type: filter_type.into(), expression: filter.expression }
+    wire::FilterExpression { filter_type: filter_type.into(), expression: filter.expression }
 }
 
 /// Returns the filters of the live members that share the queues, or nothing if they are all equal.
-pub(crate) fn live_subscriptions(node: &Node, group: &str, topic: &str) -> Vec<wire::Subscription> {
+pub(crate) fn live_subscriptions(
+    node: &Node,
+    group: &str,
+    topic: &str,
+) -> Vec<wire::FilterExpression> {
     node.clients.differing_filters(group, topic).into_iter().map(to_subscription).collect()
 }
 
 /// Returns the stored filters of members that may not have sent a heartbeat since this node
 /// restarted.
-pub(crate) fn awaited_filters(node: &Node, group: &str, topic: &str) -> Vec<wire::Subscription> {
+pub(crate) fn awaited_filters(
+    node: &Node,
+    group: &str,
+    topic: &str,
+) -> Vec<wire::FilterExpression> {
     if node.clients.uptime() >= RESTART_GRACE {
         return Vec::new();
     }
@@ -59,7 +67,7 @@ pub(crate) fn awaited_filters(node: &Node, group: &str, topic: &str) -> Vec<wire
 /// have changed.
 #[derive(Default)]
 pub(crate) struct OtherFilters {
-    subscriptions: Vec<wire::Subscription>,
+    subscriptions: Vec<wire::FilterExpression>,
     parsed: Vec<Filter>,
 }
 
@@ -70,8 +78,8 @@ impl OtherFilters {
         node: &Node,
         requester: Requester,
         own: &Filter,
-        live: Vec<wire::Subscription>,
-        awaited: Vec<wire::Subscription>,
+        live: Vec<wire::FilterExpression>,
+        awaited: Vec<wire::FilterExpression>,
     ) {
         // If there are too many filters to evaluate, assume that every message is wanted.
         let mut subscriptions =
@@ -106,7 +114,7 @@ pub(crate) async fn store_filters(
     client_key: &str,
     ids: GroupTopic,
     (group, topic): (&str, &str),
-    known: &[wire::Subscription],
+    known: &[wire::FilterExpression],
 ) -> Result<(), HandleError> {
     let (stored, has_all_cursors) = {
         let state = node.state.read();
@@ -132,7 +140,11 @@ pub(crate) async fn store_filters(
     let mut commands = Vec::new();
     for removed in stored.iter().filter(|subscription| !live.contains(subscription)) {
         let subscription = Some(removed.clone());
-        commands.push(Command::Unsubscribe(wire::Unsubscribe { group_id, topic_id, subscription }));
+        commands.push(Command::RemoveFilter(wire::RemoveFilter {
+            group_id,
+            topic_id,
+            subscription,
+        }));
     }
     // Subscribing would create the missing cursors, whose offsets the members must choose.
     for added in live.into_iter().filter(|live| has_all_cursors && !stored.contains(live)) {
@@ -141,8 +153,8 @@ pub(crate) async fn store_filters(
             break;
         }
         let subscription = Some(added);
-        let subscribe = wire::Subscribe { group_id, topic_id, subscription, from_first: true };
-        commands.push(Command::Subscribe(subscribe));
+        let subscribe = wire::AddFilter { group_id, topic_id, subscription, from_first: true };
+        commands.push(Command::AddFilter(subscribe));
     }
     for command in &commands {
         node.proposer.propose(command).await?;

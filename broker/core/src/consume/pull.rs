@@ -535,7 +535,7 @@ impl Pull {
         caller: &RequestContext,
         position: &GroupPosition,
         found: &ResolvedQueue,
-        live: &[wire::Subscription],
+        live: &[wire::FilterExpression],
     ) -> Result<(), HandleError> {
         let ids = position.ids;
         if self.reader.is_some() {

@@ -221,18 +221,6 @@ impl Selector {
         SpawnOnDrop { future: Some(Box::pin(complete)), runtime }.await
     }
 
-    /// Wakes the next waiting requests, which can pop other messages while this pop is pending.
-    ///
-    /// A `fifo` group can pop only in a queue without a pending pop. If it has none, a woken request
-    /// would find nothing, and the next request in line could overtake it.
-    pub(crate) fn wake_concurrent(&self, fifo: bool) {
-        if let Self::Queues(queues) = self
-            && (!fifo || queues.has_idle_queue())
-        {
-            queues.wake();
-        }
-    }
-
     /// Wakes a waiting request after this client's pop has completed, because more messages may be
     /// available. For lite topics, the request is one of the same client.
     pub(crate) fn wake_next(&self, client_id: &str) {

@@ -462,11 +462,11 @@ mod tests {
         };
         let subscription = Some(Filter::All.subscription());
         let subscribe =
-            wire::Subscribe { group_id: 1, topic_id: 1, subscription, from_first: true };
+            wire::AddFilter { group_id: 1, topic_id: 1, subscription, from_first: true };
         for command in [
             Command::CreateTopic(topic),
             Command::CreateGroup(group),
-            Command::Subscribe(subscribe),
+            Command::AddFilter(subscribe),
         ] {
             node.proposer.propose(&command).await.unwrap().into_result().unwrap();
         }

@@ -218,7 +218,7 @@ async fn sweep(node: &Node) {
             let unused = node.spawn_blocking(move |node| sweep_dispatchers(node, term)).await;
             for unsubscribe in unused.unwrap_or_default() {
                 // On failure, the next sweep retries.
-                let _ = node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await;
+                let _ = node.proposer.propose(&Command::RemoveFilter(unsubscribe)).await;
             }
             lite_topics::sweep(node, since.elapsed()).await;
             // An outdated catalog may lack the restore of a deleted topic.
@@ -314,7 +314,7 @@ async fn report_messages_out(node: &Node, reported: &mut u64) {
 
 /// Drops stale dispatcher state. Returns the subscriptions that no consumer has used recently; they
 /// must be removed, so that their messages are not deferred forever.
-fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
+fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::RemoveFilter> {
     let subscribed =
         node.state.flat_map_in_steps(&node.state.consumer_state_ids(), |state, ids| {
             (state.consumer_states.get(ids)?.subscriptions.len() > 1).then_some(*ids)
@@ -338,7 +338,7 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
         let ttl = if has_fallback { LANE_TTL } else { SUBSCRIPTION_TTL };
         let may_return = |client_id: &str| !has_fallback || node.clients.is_alive(client_id);
         let unseen = dispatcher.queues.idle_subscriptions(ttl, &may_return, &node.state, ids);
-        unused.extend(unseen.into_iter().map(|subscription| wire::Unsubscribe {
+        unused.extend(unseen.into_iter().map(|subscription| wire::RemoveFilter {
             group_id: ids.group.get(),
             topic_id: ids.topic.get(),
             subscription: Some(subscription),
@@ -665,11 +665,11 @@ pub(crate) mod tests {
         let term = create(&node, 1).await;
         for tag in ["a", "b"] {
             let subscription =
-                wire::Subscription { expression: tag.repeat(1000), ..Default::default() };
+                wire::FilterExpression { expression: tag.repeat(1000), ..Default::default() };
             let subscription = Some(subscription);
             let subscribe =
-                wire::Subscribe { group_id: 1, topic_id: 1, subscription, from_first: false };
-            node.proposer.propose(&Command::Subscribe(subscribe)).await.unwrap();
+                wire::AddFilter { group_id: 1, topic_id: 1, subscription, from_first: false };
+            node.proposer.propose(&Command::AddFilter(subscribe)).await.unwrap();
         }
         assert!(sweep_dispatchers(&node, term).is_empty());
         node.memory.state.recount(&node.state);

@@ -162,7 +162,7 @@ fn start_command(node: &Node, ids: GroupTopic, retention_ms: u64) -> Option<Enco
         .topics
         .get(&ids.topic)
         .filter(|topic| keeps_unconsumed(&state, topic, retention_ms))?;
-    let subscribe = Command::Subscribe(wire::Subscribe {
+    let subscribe = Command::AddFilter(wire::AddFilter {
         group_id: ids.group.get(),
         topic_id: ids.topic.get(),
         subscription: None,

@@ -697,7 +697,7 @@ mod tests {
             })
         };
         // The second consumer group never receives a message.
-        let idle = wire::Subscribe { group_id: 2, topic_id: 1, ..Default::default() };
+        let idle = wire::AddFilter { group_id: 2, topic_id: 1, ..Default::default() };
         let send = |number: u8| {
             let message_id = vec![number].into();
             let record = vec![number; 50 << 10].into();
@@ -705,7 +705,7 @@ mod tests {
             Command::Send(Send { topic_id: TopicId(1), messages: vec![message] })
         };
         let commands =
-            [Command::CreateTopic(topic), group("g"), group("idle"), Command::Subscribe(idle)];
+            [Command::CreateTopic(topic), group("g"), group("idle"), Command::AddFilter(idle)];
         for command in commands.into_iter().chain((0..10).map(send)) {
             node.proposer.propose(&command).await.unwrap();
         }

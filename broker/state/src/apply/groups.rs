@@ -119,7 +119,7 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn subscribe(&mut self, command: wire::Subscribe) -> ApplyResult {
+    pub(super) fn subscribe(&mut self, command: wire::AddFilter) -> ApplyResult {
         let ids = command.ids();
         self.state.topics.get(&ids.topic).ok_or(ApplyError::TopicNotFound)?;
         self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
@@ -136,7 +136,7 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn unsubscribe(&mut self, command: wire::Unsubscribe) -> ApplyResult {
+    pub(super) fn unsubscribe(&mut self, command: wire::RemoveFilter) -> ApplyResult {
         let ids = command.ids();
         let removed = command.subscription.unwrap_or_default();
         if let Some(consumer_state) = self.state.consumer_states.get_mut(&ids) {

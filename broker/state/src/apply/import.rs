@@ -211,7 +211,7 @@ impl ApplyContext<'_> {
             Some(Value::Subscriptions(record)) => {
                 for subscription in record.subscriptions.into_iter().map(Some) {
                     let subscribe =
-                        wire::Subscribe { group_id, topic_id, subscription, from_first: true };
+                        wire::AddFilter { group_id, topic_id, subscription, from_first: true };
                     let _over_limit = self.subscribe(subscribe);
                 }
                 if let Some(consumer_state) = self.state.consumer_states.get_mut(&ids)
@@ -237,13 +237,12 @@ impl ApplyContext<'_> {
         }
     }
 
-    fn moved_delivery(&self, step: Step, mut record: wire::InflightRecord) -> Delivery {
-        // Returned messages keep the visible time 0, which makes their offsets decide their order.
-        if record.visible_at_ms != 0 {
-            record.visible_at_ms = self.local_deadline(step, record.visible_at_ms);
+    fn moved_delivery(&self, step: Step, record: wire::InflightRecord) -> Delivery {
+        let mut delivery = Delivery::from(record);
+        if let Delivery::Inflight(inflight) = &mut delivery {
+            inflight.convert_times(|time_ms| self.local_deadline(step, time_ms));
         }
-        record.delivered_ms = self.local_deadline(step, record.delivered_ms);
-        record.into()
+        delivery
     }
 
     pub(super) fn append_moved(&mut self, command: &wire::AppendMoved) -> ApplyResult {

@@ -37,7 +37,7 @@ impl ApplyContext<'_> {
             | Command::LoadRetries(wire::LoadRetries { topic_id, .. })
             | Command::SetOffsets(wire::SetOffsets { topic_id, .. })
             | Command::CommitOffsets(wire::CommitOffsets { topic_id, .. })
-            | Command::Subscribe(wire::Subscribe { topic_id, .. })
+            | Command::AddFilter(wire::AddFilter { topic_id, .. })
             | Command::CreateSubscription(wire::CreateSubscription { topic_id, .. })
             | Command::DeleteSubscription(wire::DeleteSubscription { topic_id, .. })
             | Command::SubscribeLite(wire::SubscribeLite { topic_id, .. })

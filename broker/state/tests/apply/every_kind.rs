@@ -221,14 +221,14 @@ impl Writer {
         let mut messages = ["f", "g", "h", "h"].map(message).to_vec();
         messages[2].id_rule = command::IdRule::MustBeNew;
         messages[3].id_rule = command::IdRule::Reused(7);
-        let filter = |tag: &str| wire::Subscription {
+        let filter = |tag: &str| wire::FilterExpression {
             filter_type: wire::FilterType::Tag.into(),
             expression: tag.to_owned(),
         };
         let subscribe = |tag: &str| {
             let subscription = Some(filter(tag));
             let from_first = true;
-            Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first })
+            Command::AddFilter(wire::AddFilter { group_id, topic_id, subscription, from_first })
         };
         let subscription = Some(filter("gone"));
         let queue_offsets = |offset: u64| vec![wire::QueueOffset { queue_id: 1, offset }];
@@ -246,7 +246,7 @@ impl Writer {
             Command::Send(command::Send { topic_id: TopicId(topic_id), messages }),
             subscribe("kept"),
             subscribe("gone"),
-            Command::Unsubscribe(wire::Unsubscribe { group_id, topic_id, subscription }),
+            Command::RemoveFilter(wire::RemoveFilter { group_id, topic_id, subscription }),
             Command::LockQueues(lock),
             Command::CommitOffsets(wire::CommitOffsets {
                 is_start: false,

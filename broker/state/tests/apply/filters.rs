@@ -9,14 +9,14 @@ use raftmq_state::{ApplyError, CommandReply};
 use crate::replica::{Replica, commands};
 use crate::setup;
 
-fn subscription(tag: &str) -> Option<wire::Subscription> {
-    Some(wire::Subscription { filter_type: 1, expression: tag.to_owned() })
+fn subscription(tag: &str) -> Option<wire::FilterExpression> {
+    Some(wire::FilterExpression { filter_type: 1, expression: tag.to_owned() })
 }
 
 fn subscribe(tag: &str) -> Command {
     let subscription = subscription(tag);
     let from_first = false;
-    Command::Subscribe(wire::Subscribe { group_id: 1, topic_id: 1, subscription, from_first })
+    Command::AddFilter(wire::AddFilter { group_id: 1, topic_id: 1, subscription, from_first })
 }
 
 fn subscriptions(replica: &Replica) -> Vec<String> {
@@ -83,8 +83,8 @@ fn subscriptions_are_deduplicated_and_persisted() {
     replica.reload();
     assert_eq!(subscriptions(&replica), ["red", "blue"]);
     let unsubscribe =
-        wire::Unsubscribe { group_id: 1, topic_id: 1, subscription: subscription("red") };
-    setup::apply_one(&mut replica, 3, Command::Unsubscribe(unsubscribe));
+        wire::RemoveFilter { group_id: 1, topic_id: 1, subscription: subscription("red") };
+    setup::apply_one(&mut replica, 3, Command::RemoveFilter(unsubscribe));
     replica.reload();
     assert_eq!(subscriptions(&replica), ["blue"]);
 }

@@ -136,8 +136,8 @@ fn relocated_message_is_found_after_its_original_hour_bucket_is_deleted() {
 #[test]
 fn until_consumed_waits_for_the_slowest_consumer_group() {
     let mut replica = replica_with(until_consumed());
-    let subscribe = wire::Subscribe { group_id: 2, topic_id: 1, ..Default::default() };
-    replica.apply(20, &[commands::group("slow", 3), Command::Subscribe(subscribe)]);
+    let subscribe = wire::AddFilter { group_id: 2, topic_id: 1, ..Default::default() };
+    replica.apply(20, &[commands::group("slow", 3), Command::AddFilter(subscribe)]);
     assert_eq!(trim_all(&mut replica, 500), 0);
     replica.apply(500, &[Command::DeleteGroup(wire::DeleteGroup { name: "slow".into() })]);
     assert_eq!(trim_all(&mut replica, 500), 1);

@@ -28,8 +28,8 @@ async fn create(node: &Node, settings: wire::GroupSettings, filters: &[&Filter])
     for filter in filters {
         let subscription = Some(filter.subscription());
         let subscribe =
-            wire::Subscribe { group_id: 1, topic_id: 1, subscription, from_first: true };
-        propose(node, Command::Subscribe(subscribe)).await;
+            wire::AddFilter { group_id: 1, topic_id: 1, subscription, from_first: true };
+        propose(node, Command::AddFilter(subscribe)).await;
     }
 }
 
@@ -214,7 +214,7 @@ async fn fallback_member_gets_the_messages_that_no_live_member_wants() {
     let subscription = Some(canary.subscription());
     propose(
         &node,
-        Command::Unsubscribe(wire::Unsubscribe { group_id: 1, topic_id: 1, subscription }),
+        Command::RemoveFilter(wire::RemoveFilter { group_id: 1, topic_id: 1, subscription }),
     )
     .await;
     assert_eq!(offsets(&take(&node, &stable_member).await), [3]);

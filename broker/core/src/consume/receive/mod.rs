@@ -348,7 +348,7 @@ impl Receive {
         &self,
         node: &Node,
         caller: &RequestContext,
-        subscription: &wire::Subscription,
+        subscription: &wire::FilterExpression,
     ) -> Result<ReceiveTarget, RequestError> {
         let topic = &self.topic;
         let group = &self.group;
@@ -412,12 +412,12 @@ async fn subscribe(
     node: &Node,
     caller: &RequestContext,
     ids: GroupTopic,
-    subscription: &wire::Subscription,
+    subscription: &wire::FilterExpression,
     is_newer_topic: bool,
 ) -> Result<(), HandleError> {
     node.memory.state.reserve_filter(&node.state.read(), &caller.client_key, ids, subscription)?;
     Box::pin(super::start::share(node, caller, ids)).await?;
-    let command = Command::Subscribe(wire::Subscribe {
+    let command = Command::AddFilter(wire::AddFilter {
         group_id: ids.group.get(),
         topic_id: ids.topic.get(),
         subscription: Some(subscription.clone()),

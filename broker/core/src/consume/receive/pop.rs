@@ -59,9 +59,6 @@ impl PopAttempt<'_> {
         let bytes = pending.entries.values().map(IndexEntry::decoded_bytes).sum();
         caller.response_permit.resize(bytes);
         let PendingPop { has_more, fifo, priority_levels, .. } = pending;
-        if has_more && (fifo || self.turn.competitor_count > 0) {
-            selector.wake_concurrent(fifo);
-        }
         // A response that has room also takes the messages that are sent in the entry of its pop.
         let room = count.saturating_sub(pending.entries.len());
         let first = pending.entries.keys().min().filter(|_| room > 0 && !has_more && !fifo);
@@ -125,18 +122,10 @@ impl PopAttempt<'_> {
                 }
                 SelectOutcome::Empty => return Ok(None),
                 SelectOutcome::Inconclusive => {
-                    if !receive.is_exhaustive() && long_poll_timeout(caller, receive.wait).is_zero()
-                    {
-                        // The claim's next request continues the scan.
+                    read_permit = None;
+                    if !self.prepare_reselection(&mut index_cache, filter_results).await {
                         return Ok(None);
                     }
-                    read_permit = None;
-                    // The scan has passed these messages, and the backlog may be much larger.
-                    if index_cache.count().max(filter_results.count()) > CACHED_MAX {
-                        index_cache = IndexCache::default();
-                        *filter_results = FilterResults::default();
-                    }
-                    tokio::time::sleep(RESELECT_DELAY).await;
                 }
                 SelectOutcome::NeedsFilterResults(unused_slot, pending_filter) => {
                     // Filter evaluation is slow, so release the slot in the proposal queue and the
@@ -169,6 +158,26 @@ impl PopAttempt<'_> {
             }
             slot = node.proposer.slot().await?;
         }
+    }
+
+    /// Pauses after an inconclusive selection. Returns `false` if the request has no time left, in which
+    /// case the claim's next request continues the scan.
+    async fn prepare_reselection(
+        &self,
+        index_cache: &mut IndexCache,
+        filter_results: &mut FilterResults,
+    ) -> bool {
+        let Self { caller, receive, .. } = *self;
+        if !receive.is_exhaustive() && long_poll_timeout(caller, receive.wait).is_zero() {
+            return false;
+        }
+        // The scan has passed these messages, and the backlog may be much larger.
+        if index_cache.count().max(filter_results.count()) > CACHED_MAX {
+            *index_cache = IndexCache::default();
+            *filter_results = FilterResults::default();
+        }
+        tokio::time::sleep(RESELECT_DELAY).await;
+        true
     }
 
     /// Builds the query for one selection from the current state. Returns `None` if the consumer

@@ -17,8 +17,10 @@
 //! - A FIFO group has at most one pending pop per queue. This preserves order because a message
 //!   group is stored in a single queue.
 
+mod context;
 mod correlations;
 mod hidden;
+mod scan;
 mod select;
 mod waiters;
 
@@ -31,8 +33,9 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-pub(super) use self::select::INFLIGHT_MAX;
-use self::select::{Reservations, SelectContext};
+use self::context::SelectContext;
+pub(super) use self::scan::INFLIGHT_MAX;
+use self::select::Reservations;
 use self::waiters::Waiters;
 pub(crate) use self::waiters::{Place, QueueWaiter, Turn};
 use super::filter_eval::PendingFilter;
@@ -81,7 +84,11 @@ struct SubscriptionFilters {
 impl SubscriptionFilters {
     /// Synchronizes the cache with the group's subscriptions, which last changed at log index
     /// `changed_at`.
-    fn update(&mut self, changed_at: u64, subscriptions: impl FnOnce() -> Vec<wire::Subscription>) {
+    fn update(
+        &mut self,
+        changed_at: u64,
+        subscriptions: impl FnOnce() -> Vec<wire::FilterExpression>,
+    ) {
         if self.changed_at.replace(changed_at) == Some(changed_at) {
             return;
         }
@@ -103,7 +110,7 @@ impl SubscriptionFilters {
 
 /// One subscription of the group and its parsed filter.
 struct SubscriptionFilter {
-    subscription: wire::Subscription,
+    subscription: wire::FilterExpression,
     /// `None` if the expression no longer parses, in which case it matches nothing.
     filter: Option<Filter>,
     /// The last time that a consumer received with this subscription or had messages in flight with
@@ -163,6 +170,14 @@ impl QueueSelector {
         // Submit under the lock, so that pops enter the log in reservation order.
         let pending = selection.submit(request, slot);
         reservations.begin(&pending.reservation);
+        // Other requests can pop while this pop is pending. In a FIFO group they need a queue without a
+        // pending pop; otherwise a woken request finds nothing, and the next one in line overtakes it.
+        let has_work_for_others =
+            if request.fifo { reservations.has_idle_queue() } else { request.competitor_count > 0 };
+        drop(reservations);
+        if pending.has_more && has_work_for_others {
+            self.wake();
+        }
         SelectOutcome::Submitted(pending)
     }
 
@@ -190,11 +205,6 @@ impl QueueSelector {
                 read_ahead.insert(queue_id, (new, permit));
             }
         }
-    }
-
-    /// Returns whether some queue has no pending pop.
-    pub(super) fn has_idle_queue(&self) -> bool {
-        self.reservations.lock().has_idle_queue()
     }
 
     /// Wakes the next waiting receive request of each filter.
@@ -254,7 +264,11 @@ impl QueueSelector {
     }
 
     /// Marks the subscription as in use, which postpones its expiry.
-    pub(crate) fn touch_subscription(&self, subscription: &wire::Subscription, client_id: &str) {
+    pub(crate) fn touch_subscription(
+        &self,
+        subscription: &wire::FilterExpression,
+        client_id: &str,
+    ) {
         let entries = &mut self.filters.lock().entries;
         if let Some(entry) = entries.iter_mut().find(|entry| entry.subscription == *subscription) {
             entry.last_used = Instant::now();
@@ -272,7 +286,7 @@ impl QueueSelector {
         may_return: &dyn Fn(&str) -> bool,
         state: &SharedState,
         ids: GroupTopic,
-    ) -> Vec<wire::Subscription> {
+    ) -> Vec<wire::FilterExpression> {
         if Restriction::of_delivery(&state.read(), ids).is_some() {
             self.filters
                 .lock()
@@ -378,7 +392,7 @@ pub(crate) mod tests {
         let group_id = 1;
         let topic_id = 1;
         let from_first = false;
-        Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first })
+        Command::AddFilter(wire::AddFilter { group_id, topic_id, subscription, from_first })
     }
 
     /// Returns the part of a pop that delivers these new messages of a queue.
@@ -690,8 +704,8 @@ pub(crate) mod tests {
             assert_eq!(idle().is_empty(), paused, "the filters of a paused group must not expire");
         }
         let subscription = Some(condition.subscription());
-        let unsubscribe = wire::Unsubscribe { group_id: 1, topic_id: 1, subscription };
-        node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await.unwrap();
+        let unsubscribe = wire::RemoveFilter { group_id: 1, topic_id: 1, subscription };
+        node.proposer.propose(&Command::RemoveFilter(unsubscribe)).await.unwrap();
         assert!(idle().is_empty(), "a removed subscription must not expire again");
         selector.prune(&node.state, GroupTopic::new(GroupId(1), TopicId(1)));
         assert_eq!(selector.filters.lock().entries.len(), 1, "the removed filter is still cached");
@@ -714,7 +728,7 @@ pub(crate) mod tests {
         for command in [
             subscribe(&own),
             subscribe(&condition),
-            Command::Unsubscribe(wire::Unsubscribe { group_id: 1, topic_id: 1, subscription }),
+            Command::RemoveFilter(wire::RemoveFilter { group_id: 1, topic_id: 1, subscription }),
             Command::Send(Send { topic_id: TopicId(1), messages: vec![message] }),
         ] {
             node.proposer.propose(&command).await.unwrap();

@@ -15,32 +15,21 @@
 //! entries that are not in memory, and the caller reads them and selects again. Reservations change
 //! only when a selection is used ([`Reservations::advance`]).
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::ops::Range;
+use std::collections::{BTreeMap, HashSet};
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
+use raftmq_state::{Assignee, Candidate, CursorSnapshot, DeliveryStatus, IndexEntry, QueueCursor};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::context::SelectContext;
 use super::correlations::CorrelationIndex;
-use crate::dispatch::filter_eval::{FilterMatch, ROUND_MESSAGES_MAX};
-use crate::dispatch::index_cache::{CacheMiss, NewEntries, SCANNED_MAX, new_candidates};
+use super::scan::{InflightCounts, QueueScan};
+use crate::dispatch::filter_eval::FilterMatch;
+use crate::dispatch::index_cache::{NewEntries, SCANNED_MAX};
 use crate::dispatch::selection::{Reservation, SelectQuery, Selection};
-use raftmq_filter::Filter;
-use raftmq_state::command::key_hash;
-use raftmq_state::{
-    Assignee, Candidate, CursorSnapshot, DeliveryStatus, IndexEntry, PopReader, QueueCursor,
-};
 
-/// The maximum number of in-flight messages per queue, consumer group and filter. Expired
-/// deliveries do not count.
-pub(crate) const INFLIGHT_MAX: usize = 20_000;
-/// The maximum number of in-flight, expired and deferred messages per queue and consumer group,
-/// across all filters. Only the first deferred message of each message group counts, because the
-/// others stay on disk. On every node, a deferred message takes about 100 bytes of memory, and any
-/// other about 300.
-const UNCONSUMED_MAX: usize = 500_000;
 /// The maximum number of expired deliveries that one selection scans.
 const EXPIRED_SCANNED_MAX: usize = 512;
 /// The minimum pause between two passes over all expired deliveries. Within a pass, a waiting
@@ -50,14 +39,6 @@ const EXPIRED_SCANNED_MAX: usize = 512;
 const PASS_PAUSE_MIN_MS: u64 = 1_000;
 const PASS_PAUSE_MAX_MS: u64 = 5_000;
 const PASS_PAUSE_PER_SELECTION_MS: u64 = 10;
-
-/// The read-only inputs of one selection.
-pub(super) struct SelectContext<'a> {
-    pub(super) state: PopReader<'a>,
-    pub(super) cursors: &'a CursorSnapshot,
-    pub(super) request: &'a SelectQuery<'a>,
-    pub(super) other_filters: &'a [Filter],
-}
 
 /// The reservation state of one queue.
 #[derive(Clone, Default)]
@@ -117,171 +98,6 @@ pub(super) struct Reservations {
     next_pass_ms: u64,
     /// The log index of the last offset reset that `queues` reflects.
     pub(super) reset_at: LogIndex,
-}
-
-impl SelectContext<'_> {
-    /// Returns whether the consumer group may keep messages that the request's filter does not match.
-    fn keeps_others(&self) -> bool {
-        !self.other_filters.is_empty()
-            || self.cursors.keeps_unmatched && *self.request.filter != Filter::All
-    }
-
-    /// Returns the result for a message that matches no known filter.
-    fn unmatched(&self) -> FilterMatch {
-        if self.request.is_fallback {
-            FilterMatch::Requester
-        } else if self.cursors.keeps_unmatched {
-            FilterMatch::OtherMember
-        } else {
-            FilterMatch::Unmatched
-        }
-    }
-
-    /// Returns the hash of the only correlation ID that the request's filter matches, if the other
-    /// messages stay in the queue and thus need no evaluation.
-    fn correlation_hash(&self) -> Option<u64> {
-        let id = self.request.filter.correlation_id()?;
-        (self.request.is_claimed && self.cursors.keeps_unmatched).then(|| key_hash(id))
-    }
-
-    /// Returns the number of ready messages that one selection scans. A claim with a selector scans
-    /// one evaluation round at a time, so that its position records each round. Otherwise the requests
-    /// of many selectors could all time out before their first selection is complete.
-    fn ready_scanned_max(&self) -> usize {
-        if self.request.is_claimed && self.request.filter.needs_properties() {
-            ROUND_MESSAGES_MAX
-        } else {
-            SCANNED_MAX
-        }
-    }
-
-    /// Returns whether the requester holds a message, and may therefore continue its message group.
-    fn continues(&self, queue_id: QueueId, offset: QueueOffset) -> bool {
-        let is_held = |cursor: &QueueCursor| cursor.is_held_by(offset, self.request.client_id);
-        self.request.is_claimed && self.state.with_cursor(queue_id, is_held) == Some(true)
-    }
-
-    /// Returns who gets a message, which also depends on the assignment of its message group. See
-    /// [`Self::match_filters`] for `None`.
-    fn recipient(
-        &self,
-        selection: &mut Selection,
-        candidate: &Candidate,
-        entry: &IndexEntry,
-    ) -> Option<FilterMatch> {
-        match self.match_filters(selection, candidate.position(), entry)? {
-            FilterMatch::Requester if candidate.assignee == Assignee::Other => {
-                Some(FilterMatch::OtherMember)
-            }
-            filter_match => Some(filter_match),
-        }
-    }
-
-    /// Returns whose filter matches the message. Returns `None` if a SQL92 filter must be evaluated
-    /// first, and queues the message for evaluation if the batch is not full.
-    fn match_filters(
-        &self,
-        selection: &mut Selection,
-        position: (QueueId, QueueOffset),
-        entry: &IndexEntry,
-    ) -> Option<FilterMatch> {
-        if !entry.is_for(self.request.ids.group) {
-            return Some(FilterMatch::Unmatched);
-        }
-        let own_filter = self.request.filter;
-        let other_filters = self.other_filters;
-        let matches_tag =
-            |filter: &Filter| !filter.needs_properties() && filter.may_match(entry.tag_hash);
-        // Other members' SQL92 filters need no evaluation if the tag hash already decides.
-        if matches_tag(own_filter) {
-            return Some(FilterMatch::Requester);
-        }
-        if !own_filter.needs_properties() {
-            if other_filters.iter().any(matches_tag) {
-                return Some(FilterMatch::OtherMember);
-            }
-            if !other_filters.iter().any(Filter::needs_properties) {
-                return Some(self.unmatched());
-            }
-        }
-        let results = self.request.filter_results;
-        let cached =
-            results.matches.get(&position).filter(|_| results.other_filters == other_filters);
-        if cached.is_none() && !selection.is_filter_batch_full(self.request) {
-            selection.pending_filter_bytes += u64::from(entry.length);
-            selection.pending_filter.push((position, *entry));
-        }
-        cached.map(|found| if *found == FilterMatch::Unmatched { self.unmatched() } else { *found })
-    }
-
-    /// Like [`Self::recipient`], for an expired or deferred message. A requester with a tag
-    /// filter leaves such a message to the members with SQL92 filters without evaluating them,
-    /// because no cursor waits for the result. Those members drop the message if no filter matches.
-    fn match_passed(
-        &self,
-        selection: &mut Selection,
-        candidate: &Candidate,
-        entry: &IndexEntry,
-    ) -> Option<FilterMatch> {
-        let own_filter = self.request.filter;
-        let is_ruled_out = !self.request.is_fallback && !own_filter.may_match(entry.tag_hash);
-        if is_ruled_out && self.other_filters.iter().any(Filter::needs_properties) {
-            return Some(FilterMatch::OtherMember);
-        }
-        self.recipient(selection, candidate, entry)
-    }
-
-    /// Returns whether all earlier messages of the candidate's message group are consumed or
-    /// selected. Checking the previous message is enough, because it was selected only if it passed
-    /// this check.
-    fn is_next_in_order(&self, selection: &Selection, candidate: &Candidate) -> bool {
-        let allows_batch = !self.request.one_per_message_group;
-        let is_selected = |offset| selection.entries.contains_key(&(candidate.queue_id, offset));
-        // A delivery keeps its order after the consumer group has been changed to concurrent.
-        let previous =
-            candidate.previous.filter(|_| self.request.fifo || candidate.message_group_hash != 0);
-        previous.is_none_or(|previous| {
-            allows_batch && is_selected(previous) || self.continues(candidate.queue_id, previous)
-        })
-    }
-}
-
-/// The numbers of in-flight and deferred messages of one consumer group in one queue.
-#[derive(Default)]
-struct InflightCounts {
-    /// The number of messages that count towards [`UNCONSUMED_MAX`].
-    unconsumed: usize,
-    /// The number of in-flight messages that were delivered with the request's filter.
-    filter_inflight: usize,
-    /// The number of expired deliveries with the request's filter, counted only until the limit
-    /// check is decided.
-    expired: usize,
-}
-
-impl InflightCounts {
-    /// Computes the counts, treating reserved offsets below `next` as in flight.
-    fn new(cursor: &QueueCursor, next: QueueOffset, now_ms: u64, filter_hash: u64) -> Self {
-        let reserved = next.distance_from(cursor.next_offset) as usize;
-        let unconsumed = cursor.inflight.len() + reserved;
-        let deadlines = cursor.deadlines_by_filter.get(&filter_hash);
-        let filter_inflight = deadlines.map_or(0, BTreeSet::len) + reserved;
-        // Stop counting early: there may be many expired deliveries, and every poll repeats this
-        // while the limit is reached.
-        let count_limit = (filter_inflight + 1).saturating_sub(INFLIGHT_MAX);
-        let now = (now_ms + 1, QueueOffset(0));
-        let expired = deadlines.map_or(0, |deadlines| {
-            if count_limit <= INFLIGHT_MAX {
-                deadlines.range(..now).take(count_limit).count()
-            } else {
-                deadlines.len() - deadlines.range(now..).take(INFLIGHT_MAX).count()
-            }
-        });
-        Self { unconsumed, filter_inflight, expired }
-    }
-
-    fn is_full(&self) -> bool {
-        self.filter_inflight - self.expired >= INFLIGHT_MAX || self.unconsumed >= UNCONSUMED_MAX
-    }
 }
 
 impl Reservations {
@@ -809,105 +625,6 @@ impl Reservations {
     }
 }
 
-/// A scan of the new messages in one queue.
-struct QueueScan {
-    /// The messages that the scan has taken or deferred so far.
-    pop: wire::QueuePop,
-    /// The queue's counts, including the messages in `pop`.
-    counts: InflightCounts,
-}
-
-impl QueueScan {
-    /// Scans `offsets` in order, and returns the queue's part of the pop. `scanned` counts the
-    /// index entries that the selection has scanned in all queues.
-    fn run(
-        mut self,
-        view: &SelectContext<'_>,
-        offsets: Range<QueueOffset>,
-        cached: Option<&NewEntries>,
-        scanned: &mut usize,
-        selection: &mut Selection,
-    ) -> wire::QueuePop {
-        let request = view.request;
-        let queue_id = self.pop.queue_id();
-        // The offset of the first message that the cursor cannot pass yet.
-        let mut stopped_at = None;
-        for candidate in new_candidates(view.state, queue_id, offsets.clone(), cached) {
-            let Candidate { offset, entry, .. } = candidate;
-            let should_stop =
-                selection.is_full(request) || *scanned >= SCANNED_MAX || self.counts.is_full();
-            let Some(entry) = entry else {
-                stopped_at.get_or_insert(offset);
-                if !should_stop && !selection.is_filter_batch_full(request) {
-                    let last_count = cached.map_or(0, NewEntries::count);
-                    selection.misses.push(CacheMiss::New(queue_id, offsets.clone(), last_count));
-                }
-                break;
-            };
-            *scanned += 1;
-            if stopped_at.is_some() {
-                // An earlier message awaits filter evaluation. Later messages cannot be selected
-                // before it, so they are only queued for evaluation.
-                view.match_filters(selection, (queue_id, offset), &entry);
-                if should_stop || selection.is_filter_batch_full(request) {
-                    break;
-                }
-                continue;
-            }
-            if should_stop {
-                stopped_at = Some(offset);
-                break;
-            }
-            match view.recipient(selection, &candidate, &entry) {
-                None => stopped_at = Some(offset),
-                Some(FilterMatch::Unmatched) => (),
-                Some(matched) => self.take_or_defer(view, &candidate, entry, matched, selection),
-            }
-        }
-        // Offsets without a candidate were removed from the queue, so the cursor passes them.
-        self.pop.next_offset = stopped_at.unwrap_or(offsets.end).get();
-        self.pop
-    }
-
-    /// Takes a message that the requester may receive now, and defers any other.
-    fn take_or_defer(
-        &mut self,
-        view: &SelectContext<'_>,
-        candidate: &Candidate,
-        entry: IndexEntry,
-        filter_match: FilterMatch,
-        selection: &mut Selection,
-    ) {
-        let request = view.request;
-        let (queue_id, offset) = candidate.position();
-        let message_group_hash = if request.fifo { entry.message_group_hash } else { 0 };
-        let in_order = !selection.blocked.contains(&(queue_id, message_group_hash))
-            && view.is_next_in_order(selection, candidate);
-        if in_order && filter_match == FilterMatch::Requester {
-            selection.overtakes_pending_filter |= !selection.pending_filter.is_empty();
-            self.counts.unconsumed += 1;
-            self.counts.filter_inflight += 1;
-            self.pop.taken.push(offset.get());
-            if request.fifo {
-                self.pop.taken_message_groups.push(message_group_hash);
-            }
-            selection.add((queue_id, offset), entry);
-            selection.count_unit(request, message_group_hash, candidate.assignee);
-            if request.one_per_message_group && message_group_hash != 0 {
-                selection.blocked.insert((queue_id, message_group_hash));
-            }
-        } else {
-            let is_first =
-                message_group_hash == 0 || selection.blocked.insert((queue_id, message_group_hash));
-            self.counts.unconsumed += usize::from(is_first);
-            self.pop.held.push(offset.get());
-            if request.fifo {
-                self.pop.held_message_groups.push(message_group_hash);
-            }
-        }
-    }
-}
-
 /// Selects the messages of an earlier request with the same attempt id, whose response was lost.
 fn select_reread(
     view: &SelectContext<'_>,
@@ -930,10 +647,6 @@ fn select_reread(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
-    use raftmq_state::ConsumerStates;
-
-    const IDS: GroupTopic = GroupTopic::new(GroupId(1), TopicId(2));
 
     #[test]
     fn continuous_redeliveries_do_not_block_new_messages() {
@@ -973,70 +686,5 @@ mod tests {
         cursors.queues[0].next_offset = QueueOffset(5);
         reservations.sync_cursors(&cursors);
         assert_eq!(reservations.queues[0].next, QueueOffset(5));
-    }
-
-    /// Adds `INFLIGHT_MAX` in-flight deliveries with this filter to queue 0.
-    fn fill_inflight(all: &mut ConsumerStates, from: u64, visible_at_ms: u64, filter_hash: u64) {
-        let attempt = 1;
-        let record =
-            wire::InflightRecord { attempt, visible_at_ms, filter_hash, ..Default::default() };
-        for offset in (from..from + INFLIGHT_MAX as u64).map(QueueOffset) {
-            all.insert_delivery(IDS, QueueId(0), offset, record.clone().into());
-        }
-    }
-
-    fn is_full(all: &ConsumerStates, now_ms: u64, filter_hash: u64) -> bool {
-        InflightCounts::new(
-            &all.get(&IDS).unwrap().queues[&QueueId(0)],
-            QueueOffset(0),
-            now_ms,
-            filter_hash,
-        )
-        .is_full()
-    }
-
-    #[test]
-    fn inflight_limit_applies_per_filter() {
-        let mut all = ConsumerStates::default();
-        all.get_or_insert(IDS);
-        fill_inflight(&mut all, 0, 100, 7);
-        assert_eq!([7, 8].map(|filter_hash| is_full(&all, 50, filter_hash)), [true, false]);
-        assert!(!is_full(&all, 100, 7));
-    }
-
-    #[test]
-    fn deliveries_of_dead_filters_block_another_filter_only_at_the_total_limit() {
-        let mut all = ConsumerStates::default();
-        all.get_or_insert(IDS);
-        for dead in 0..5 {
-            fill_inflight(&mut all, dead * INFLIGHT_MAX as u64, 100, dead);
-        }
-        assert_eq!([50, 100].map(|now_ms| is_full(&all, now_ms, 9)), [false, false]);
-        // Reserved offsets count like deliveries.
-        let cursor = &all.get(&IDS).unwrap().queues[&QueueId(0)];
-        let counts = InflightCounts::new(cursor, QueueOffset(1), 100, 9);
-        assert_eq!(counts.unconsumed, 5 * INFLIGHT_MAX + 1);
-        assert!(InflightCounts { unconsumed: UNCONSUMED_MAX, ..counts }.is_full());
-    }
-
-    #[test]
-    fn many_expired_deliveries_do_not_count_towards_the_inflight_limit() {
-        let mut all = ConsumerStates::default();
-        all.get_or_insert(IDS);
-        for (batch, visible_at_ms) in (0..).zip([10, 10, 100]) {
-            fill_inflight(&mut all, batch * INFLIGHT_MAX as u64, visible_at_ms, 7);
-        }
-        assert_eq!([5, 50, 100].map(|now_ms| is_full(&all, now_ms, 7)), [true, true, false]);
-    }
-
-    #[test]
-    fn deliveries_expired_before_a_reset_free_no_inflight_capacity() {
-        let mut all = ConsumerStates::default();
-        all.get_or_insert(IDS);
-        fill_inflight(&mut all, 0, 10, 0);
-        assert!(!is_full(&all, 50, 0));
-        all.reset(IDS, QueueId(0), QueueOffset(0));
-        fill_inflight(&mut all, INFLIGHT_MAX as u64, 100, 0);
-        assert!(is_full(&all, 50, 0));
     }
 }

@@ -425,21 +425,21 @@ fn end_transaction(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Co
     }))
 }
 
-fn subscription(rng: &mut SeededRng) -> Option<wire::Subscription> {
-    Some(wire::Subscription { filter_type: 1, expression: format!("tag-{}", rng.below(3)) })
+fn subscription(rng: &mut SeededRng) -> Option<wire::FilterExpression> {
+    Some(wire::FilterExpression { filter_type: 1, expression: format!("tag-{}", rng.below(3)) })
 }
 
 fn subscribe(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
     let (group_id, topic_id) = ids(applied, rng)?;
     let subscription = subscription(rng);
     let from_first = rng.below(2) == 0;
-    Some(Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first }))
+    Some(Command::AddFilter(wire::AddFilter { group_id, topic_id, subscription, from_first }))
 }
 
 fn unsubscribe(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
     let (group_id, topic_id) = ids(applied, rng)?;
     let subscription = subscription(rng);
-    Some(Command::Unsubscribe(wire::Unsubscribe { group_id, topic_id, subscription }))
+    Some(Command::RemoveFilter(wire::RemoveFilter { group_id, topic_id, subscription }))
 }
 
 fn reset(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {

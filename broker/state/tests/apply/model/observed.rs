@@ -49,7 +49,7 @@ pub struct ObservedConsumerState {
     pub due: Vec<(u64, QueueId, QueueOffset)>,
     pub ready: Vec<(QueueId, QueueOffset)>,
     pub attempts: Vec<(u64, QueueId, QueueOffset)>,
-    pub subscriptions: Vec<wire::Subscription>,
+    pub subscriptions: Vec<wire::FilterExpression>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -139,7 +139,7 @@ pub fn from_model(model: &Model) -> ObservedState {
 
 fn consumer_state_from_model(
     queues: &[QueueProgress],
-    subscriptions: &[wire::Subscription],
+    subscriptions: &[wire::FilterExpression],
 ) -> ObservedConsumerState {
     let mut due = Vec::new();
     let mut ready = Vec::new();

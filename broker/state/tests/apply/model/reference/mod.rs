@@ -116,7 +116,7 @@ impl QueueProgress {
 #[derive(Clone, Debug, Default)]
 pub struct ConsumerState {
     pub queues: Vec<QueueProgress>,
-    pub subscriptions: Vec<wire::Subscription>,
+    pub subscriptions: Vec<wire::FilterExpression>,
 }
 
 #[derive(Clone, Debug)]
@@ -262,8 +262,8 @@ impl Model {
             Command::TrimQueues(_) | Command::TrimThrough(_) => {
                 unreachable!("the model covers only full trims")
             }
-            Command::Subscribe(command) => self.subscribe(command),
-            Command::Unsubscribe(command) => Ok(self.unsubscribe(command)),
+            Command::AddFilter(command) => self.subscribe(command),
+            Command::RemoveFilter(command) => Ok(self.unsubscribe(command)),
             Command::FireTimers(command) => Ok(self.fire(&command)),
             Command::CountChecks(command) => Ok(self.count_checks(&command)),
             Command::Recall(command) => self.recall(&command),
@@ -820,7 +820,7 @@ impl Model {
         Ok(ModelReply::Done)
     }
 
-    fn subscribe(&mut self, command: wire::Subscribe) -> Result<ModelReply, &'static str> {
+    fn subscribe(&mut self, command: wire::AddFilter) -> Result<ModelReply, &'static str> {
         let ids = (command.group_id, command.topic_id);
         self.topics.get(&ids.1).ok_or("no topic")?;
         self.groups.get(&ids.0).ok_or("no group")?;
@@ -833,7 +833,7 @@ impl Model {
         Ok(ModelReply::Done)
     }
 
-    fn unsubscribe(&mut self, command: wire::Unsubscribe) -> ModelReply {
+    fn unsubscribe(&mut self, command: wire::RemoveFilter) -> ModelReply {
         let ids = (command.group_id, command.topic_id);
         if let Some(consumer) = self.consumer_states.get_mut(&ids) {
             let removed = command.subscription.unwrap();
