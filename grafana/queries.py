@@ -21,7 +21,7 @@ import urllib.request
 # code.
 RARE = {
     "raftmq_accept_errors_total": "file descriptor exhaustion",
-    "raftmq_relocated_records_total": "a delayed message whose delay exceeds the log retention",
+    "raftmq_relocated_records_total": "a live message in a segment that is cleaned",
     "raftmq_certificate_expiry_seconds": "certificates loaded from files",
     "raftmq_connections_rejected_total": "a malformed connection, or too many connections",
     "raftmq_inflight_limit_reached_total": "a consumer that never acknowledges",

@@ -55,6 +55,9 @@ run_shard() {
         build_client_drivers
         chaos_shard ci "${1#chaos-}/3"
         ;;
+    full-disks) ## fills and drains disks of 2 GiB five times, and reports the write amplification; needs root
+        cargo_workspace test --test fill_and_drain -- --nocapture
+        ;;
     messages-[1-2]) ## every fault with every message type; needs root
         chaos_shard messages "${1#messages-}/2"
         ;;
@@ -103,6 +106,7 @@ run_shard() {
         ;;
     large) ## large variants of Rust tests, with new random seeds; a 10 GiB backup needs 40 GiB of space
         PROPTEST_CASES=100 cargo_workspace test --test apply model::
+        PROPTEST_CASES=3000 cargo_workspace test --test apply arbitrary::
         RAFTMQ_LITE_TOPICS=100000 cargo_workspace test --test nodes many_lite_topics
         cargo_workspace test --test processes -- --ignored --skip write_data_fixture --nocapture --test-threads 1
         ;;

@@ -74,8 +74,8 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     for arguments in [&["doctor"][..], &["cluster", "status"]] {
         eventually("the holders of the space to be named", TEST_TIMEOUT, async || {
             let report = raftmq(arguments);
-            ensure!(report.contains("consumer group abandoned holds the log"), "{report}");
-            ensure!(report.contains("topic topic stores"), "{report}");
+            ensure!(report.contains("topic topic keeps"), "{report}");
+            ensure!(report.contains("for consumer group abandoned"), "{report}");
             Ok(())
         })
         .await

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use raftmq_broker::CorruptStateStore;
 use raftmq_proto::raftmq::Setting;
 use raftmq_proto::raftmq::setting::Source;
+use raftmq_raft_store::state_machine::applying_index;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::{Level, Metadata};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
@@ -277,6 +278,13 @@ pub fn abort_on_panic() {
         }
         let backtrace = std::backtrace::Backtrace::force_capture();
         tracing::error!(%panic, %backtrace, "panicked; aborting the process");
+        if let Some(entry_index) = applying_index().filter(|_| corruption.is_none()) {
+            tracing::error!(
+                entry_index,
+                remedy = "if every node panics at this entry, run `raftmq cluster recover --skip-entry INDEX`",
+                "failed to apply a log entry"
+            );
+        }
         flush();
         std::process::abort();
     }));

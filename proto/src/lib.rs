@@ -39,6 +39,7 @@ pub mod route;
 pub mod rpc;
 mod settings;
 pub mod signature;
+mod storage;
 pub mod time;
 
 use tonic::metadata::MetadataMap;

@@ -27,9 +27,10 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     ("raftmq_catalog_is_owner", "Whether the broker group of this leader owns the catalog."),
     ("raftmq_catalog_revision", "The revision of the catalog that this leader has applied."),
+    ("raftmq_relocated_bytes_total", "Bytes that the cleaner copied to the end of the log."),
     (
         "raftmq_relocated_records_total",
-        "Records that retention copied to the end of the log because they are still needed.",
+        "Live records that the cleaner copied to the end of the log.",
     ),
     ("raftmq_certificate_expiry_seconds", "Expiry time of a certificate, as Unix time."),
     (
@@ -167,7 +168,7 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     (
         "raftmq_retention_held_index",
-        "Log index at which messages that are still needed hold back retention, or 0.",
+        "Log index of the segment at which the cleaner waits because it is mostly live, or 0.",
     ),
     ("raftmq_snapshots_built_total", "Snapshots that this node has built."),
     ("raftmq_snapshots_installed_total", "Snapshots that this node has received and installed."),

@@ -82,6 +82,7 @@ pub use error::{MemberError, ProbeError};
 
 pub use log_index::LogIndex;
 pub use network::{broken_connection, connect_for_forwarding, is_refused, status_text};
+pub use node::start::effective_segment_bytes;
 pub use node::{
     ChangeError, FatalError, ForwardingServer, Leadership, Member, MemberInfo, PeerRoutes,
     ProposeError, RaftGroup, RaftHandle, RecordLocation, StartError,

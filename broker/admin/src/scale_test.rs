@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
 use tokio_util::sync::CancellationToken;
@@ -16,7 +17,7 @@ use raftmq_core::gauges::TimerCache;
 use raftmq_core::node::Node;
 use raftmq_core::node::test_util::single_node_fixture;
 use raftmq_core::tasks::redelivery;
-use raftmq_state::command::Command;
+use raftmq_state::command::{Command, NewMessage, Send};
 use raftmq_state::{CommandReply, LONG_READS};
 
 /// The number of lite topics that one client subscribes to, and of messages in flight to another
@@ -35,6 +36,7 @@ async fn create_topic(node: &Node, name: &str, message_type: MessageType) {
     let message_types = vec![message_type.into()];
     let topic = wire::CreateTopic {
         name,
+        queue_count: 1,
         settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
         ..Default::default()
     };
@@ -77,6 +79,12 @@ async fn state_lock_is_never_held_for_long() {
     let visible_at_ms = node.log_time().get() + 9_000;
     for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
         let offsets = u64::from(begin)..u64::from(begin + BATCH_SIZE);
+        let message = |offset: u64| NewMessage {
+            message_id: offset.to_string().into(),
+            ..Default::default()
+        };
+        let send = Send { topic_id: TopicId(1), messages: offsets.clone().map(message).collect() };
+        propose(&node, Command::Send(send)).await;
         let queue = wire::QueuePop {
             from_offset: offsets.start,
             next_offset: offsets.end,

@@ -54,8 +54,9 @@ pub use self::changes::{
 };
 pub use self::error::CatalogError;
 pub use self::follower::sync;
-pub use self::load::{LoadReport, TopicLoad, is_drained, measure_loads};
+pub use self::load::{Load, LoadReport, TopicLoad, is_drained, measure_loads};
 pub use self::monitor::{describe_quarantine, report_ignored_settings};
+pub use self::moves::size_limit::{Capacity, MovedSize};
 pub use self::moves::{MoveProgress, local_bytes, move_progress, return_dead_letters};
 pub use self::ownership::{admit, forget, promote, set_draining, status, topics, transfer};
 pub use self::writer::new_id;

@@ -1,5 +1,6 @@
 //! Queries the load of broker groups, for the plan of a rebalance and the end of a drain.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
@@ -10,10 +11,11 @@ use raftmq_state::Topic;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
+use crate::moves::size_limit::{Capacity, MovedSize};
 use crate::{moves, peer};
 
 /// The time in which a broker group must list all its topics.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The load that a topic puts on one broker group.
 #[derive(Serialize, Deserialize)]
@@ -21,15 +23,24 @@ pub struct TopicLoad {
     /// The name of the topic.
     pub name: String,
     /// The size of its messages, without replication.
-    pub stored_bytes: u64,
+    pub size: MovedSize,
     /// The bytes that were sent and received per second in the last minute.
     pub bytes_per_second: u64,
     /// The consumer groups that read the topic there.
     pub consumers: Vec<String>,
 }
 
-/// The `member_id` of a broker group, and the loads of its topics unless it has not responded.
-pub type LoadReport = (u64, Result<Vec<TopicLoad>, Status>);
+/// The load of one broker group.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Load {
+    /// The requested topics.
+    pub topics: Vec<TopicLoad>,
+    /// The space for further topics.
+    pub capacity: Capacity,
+}
+
+/// The `member_id` of a broker group, and its load unless it has not responded.
+pub type LoadReport = (u64, Result<Load, Status>);
 
 /// Queries every broker group for the load of `topic`, or of all its topics.
 pub fn measure_loads<'a>(node: &'a Node, topic: Option<&str>) -> BoxFuture<'a, Vec<LoadReport>> {
@@ -63,7 +74,7 @@ pub(crate) struct MeasureLoad {
 
 impl BrokerRequest for MeasureLoad {
     const NAME: &'static str = "measure-load";
-    type Response = Vec<TopicLoad>;
+    type Response = Load;
 
     fn resources(&self) -> Resources<'_> {
         Resources::default()
@@ -76,26 +87,35 @@ impl BrokerRequest for MeasureLoad {
     ) -> HandlerFuture<'a, Self::Response> {
         Box::pin(async move {
             let name = self.topic.clone();
-            let loads = node.spawn_blocking(move |node| {
-                let size = |topic: &Topic| Some((topic.record.clone(), topic.stored_bytes()));
-                let topics = match name {
-                    Some(name) => Vec::from_iter(node.state.read().topic(&name).and_then(size)),
-                    None => node.state.filter_map_topics(size),
-                };
-                let loads = topics.into_iter().map(|(topic, stored_bytes)| {
-                    let consumers = node.state.read().consumers(topic.id());
-                    TopicLoad {
-                        consumers,
-                        name: topic.name.clone(),
-                        stored_bytes,
-                        bytes_per_second: node.byte_rates(topic.id()).iter().sum(),
-                    }
-                });
-                loads.collect()
-            });
-            Ok(loads.await.ok_or(ProposeError::NotLeader)?)
+            let load = node.spawn_blocking(move |node| measure(node, name.as_deref()));
+            Ok(load.await.ok_or(ProposeError::NotLeader)?)
         })
     }
+}
+
+/// Blocks on the state store.
+fn measure(node: &Node, name: Option<&str>) -> Load {
+    let usages = node.measure_storage(None);
+    let sizes: BTreeMap<_, _> =
+        usages.iter().map(|usage| (usage.record.id(), MovedSize::of(usage))).collect();
+    // The plan adds the topics that are arriving.
+    let settled = usages.iter().filter(|usage| !usage.is_moving());
+    let capacity = Capacity::new(node, settled.map(|usage| usage.live.log_bytes()).sum());
+    let record = |topic: &Topic| Some(topic.record.clone());
+    let records = match name {
+        Some(name) => Vec::from_iter(node.state.read().topic(name).and_then(record)),
+        None => node.state.filter_map_topics(record),
+    };
+    let topics = records.into_iter().map(|topic| {
+        let consumers = node.state.read().consumers(topic.id());
+        TopicLoad {
+            consumers,
+            name: topic.name.clone(),
+            size: sizes.get(&topic.id()).copied().unwrap_or_default(),
+            bytes_per_second: node.byte_rates(topic.id()).iter().sum(),
+        }
+    });
+    Load { topics: topics.collect(), capacity }
 }
 
 #[derive(Serialize, Deserialize)]

@@ -8,6 +8,7 @@ import { ago, bytes, ifKnown, NONE, number, rate, time } from './format.js';
 import { brokerGroupStatus, nodesUp, problemList, ROLES } from './health.js';
 import { t } from './i18n.js';
 import { movesSection } from './moves.js';
+import { storageSection } from './storage.js';
 import { table } from './table.js';
 import { badge, card, keyValues, linkButton, live, menu, meter, pageHeader, status } from './ui.js';
 
@@ -156,4 +157,5 @@ export const nodesPage = () => [
   pageHeader({ title: t('Nodes'), description: t('The nodes of a broker group replicate one log. The broker group is available while a majority of them is up.') }),
   movesSection(),
   live(() => get('v1/overview'), (overview) => overview.broker_groups.map((it) => brokerGroupCard(it, overview))).element,
+  storageSection(),
 ];

@@ -1,4 +1,4 @@
-// The Chinese texts of the pages for clients, name servers, topic moves and node settings.
+// The Chinese texts of the pages for clients, name servers, topic moves, disk usage and node settings.
 
 export default {
   'Source address': '来源地址',
@@ -78,4 +78,20 @@ export default {
   'Change {0}': '修改 {0}',
   'The change applies to {0} until it restarts. To keep it, also change the configuration of the node.': '此修改仅对 {0} 生效，重启后失效。如需保留，请同时修改该节点的配置。',
   'The setting was changed.': '配置已修改。',
+  'Disk usage of {0}': '{0} 的磁盘占用',
+  'Log: {0}, live: {1}, reclaimable: {2}': '日志：{0}，有效：{1}，可回收：{2}',
+  'Sends are rejected': '发送被拒绝',
+  'No topic stores messages.': '没有主题存有消息。',
+  'Live bytes': '有效数据',
+  'These messages stay even if a disk is full.': '即使磁盘已满，这些消息也会保留。',
+  'Reclaimable bytes': '可回收数据',
+  'These messages are deleted after the retention time, or earlier if space is short.': '这些消息在保留时间结束后删除；空间不足时会提前删除。',
+  'Kept for': '保留原因',
+  'Its first subscription': '等待第一个订阅',
+  'Its own retention': '主题自身的保留时间',
+  'Delayed messages and open transactions': '定时消息和未决事务',
+  'The latest message of each key': '每个键的最新消息',
+  'Its unfinished move': '迁移尚未完成',
+  'A restore after its deletion': '删除后仍可恢复',
+  'A broker group that does not respond': '有 Broker 组未响应',
 };

@@ -86,6 +86,7 @@ const FILES: &[(&str, &str, &str)] = &[
     asset!(SCRIPT, "message-history.js"),
     asset!(SCRIPT, "messages.js"),
     asset!(SCRIPT, "moves.js"),
+    asset!(SCRIPT, "storage.js"),
     asset!(SCRIPT, "queues.js"),
     asset!(SCRIPT, "name-servers.js"),
     asset!(SCRIPT, "nodes.js"),
@@ -202,9 +203,9 @@ mod tests {
     }
 
     #[test]
-    fn static_files_total_less_than_300_kib() {
+    fn static_files_total_less_than_320_kib() {
         let bytes: usize = FILES.iter().map(|(_, _, content)| content.len()).sum();
-        assert!(bytes < 300 << 10, "{bytes} bytes, uncompressed");
+        assert!(bytes < 320 << 10, "{bytes} bytes, uncompressed");
     }
 
     #[test]

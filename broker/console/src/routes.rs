@@ -73,6 +73,7 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("POST", "/v1/cluster/drain", "Admin/DrainBrokerGroup", "drain_broker_group"),
     ("POST", "/v1/cluster/accept-clock-jump", "Admin/AcceptClockJump", "accept_clock_jump"),
     ("POST", "/v1/cluster/snapshot", "Admin/TriggerSnapshot", "trigger_snapshot"),
+    ("GET", "/v1/cluster/storage", "Admin/DescribeStorage", "describe_storage"),
     ("GET", "/v1/cluster/losses", "Admin/ListLosses", "list_losses"),
     ("POST", "/v1/cluster/losses", "Admin/AcceptLoss", "accept_loss"),
     ("GET", "/v1/topics", "Console/PageTopics", "list_topics"),

@@ -185,7 +185,7 @@ macro_rules! broker_settings {
             => flush: FlushMode = FlushMode::Sync;
 
         segment_size("SIZE"): SizeSetting,
-            "Size at which a commit log segment is closed, capped at 1/64 of the disk size"
+            "Size at which a commit log segment is closed, capped at 256MiB and at 1/64 of the disk size"
             => segment_bytes: u64 = 64 << 20;
 
         retention("DURATION"): DurationSetting,

@@ -134,6 +134,7 @@ impl BrokerRequest for SendBack {
                     id_rule: command::IdRule::Unique,
                     deduplication_key: Default::default(),
                     expansion_bytes: record.expansion_bytes(),
+                    expires_ms: entry.expires_ms,
                     record: record.bytes().clone(),
                     record_offset: 0,
                 }],

@@ -71,7 +71,7 @@ const VERSION: u8 = 6;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
 /// group has reached the command's level (docs/internals/formats.md).
-const LAST_KINDS: [u8; 1] = [52];
+const LAST_KINDS: [u8; 1] = [53];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// A level without features, which tests use to simulate the next release. Only builds with debug
@@ -131,6 +131,7 @@ pub enum Command {
     Trim(wire::Trim),
     TrimQueues(wire::TrimQueues),
     TrimThrough(wire::TrimThrough),
+    ExpireMessages(wire::ExpireMessages),
     SetOffsets(wire::SetOffsets),
     CommitOffsets(wire::CommitOffsets),
     AddFilter(wire::AddFilter),
@@ -271,6 +272,8 @@ pub struct NewMessage {
     /// The memory in bytes that the decoded message needs beyond its record; see
     /// [`crate::IndexEntry::expansion_bytes`].
     pub expansion_bytes: u32,
+    /// See [`crate::IndexEntry::expires_ms`].
+    pub expires_ms: u64,
     /// The encoded message.
     pub record: Bytes,
     /// The byte offset of the record in the entry body. Only set by decoding.
@@ -342,7 +345,7 @@ pub struct Relocate {
 pub struct RelocatedRecord {
     /// The timer or index entry that references the record.
     pub reference: Reference,
-    /// The encoded message.
+    /// The encoded message. If it shares its memory with the previous record, the log stores it once.
     pub record: Bytes,
     /// The byte offset of the record in the entry body. Only set by decoding.
     pub record_offset: u32,
@@ -353,7 +356,7 @@ pub struct RelocatedRecord {
 pub enum Reference {
     /// The timer of a delayed message, a half message or a message of a compacted topic.
     Timer(wire::Timer),
-    /// The index entry of a message that its topic keeps; see [`crate::retention`].
+    /// The index entry of a queued message.
     Queued {
         /// The queue of the message.
         ids: TopicQueue,
@@ -524,6 +527,7 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::AcquireClaim(message) => (47, message.encode_to_vec().into()),
         Command::ReleaseClaim(message) => (48, message.encode_to_vec().into()),
         Command::TrimThrough(message) => (49, message.encode_to_vec().into()),
+        Command::ExpireMessages(message) => (53, message.encode_to_vec().into()),
         Command::CreateTopic(message) => (2, message.encode_to_vec().into()),
         Command::DeleteTopic(message) => (3, message.encode_to_vec().into()),
         Command::CreateGroup(message) => (4, message.encode_to_vec().into()),
@@ -617,7 +621,7 @@ fn estimate_changes(command: &Command) -> usize {
         Command::Relocate(relocate) => relocate.records.len(),
         // Each message is removed from one queue and appended to another.
         Command::Redrive(redrive) => 2 * redrive.messages.len(),
-        Command::TrimThrough(_) => CHANGES_MAX,
+        Command::TrimThrough(_) | Command::ExpireMessages(_) => CHANGES_MAX,
         Command::Discard(discard) => discard.messages.len(),
         Command::CreateLiteTopics(create) => create.names.len(),
         Command::SubscribeLite(subscribe) => subscribe.added.len() + subscribe.removed.len(),
@@ -767,6 +771,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         47 => Command::AcquireClaim(message(body)?),
         48 => Command::ReleaseClaim(message(body)?),
         49 => Command::TrimThrough(message(body)?),
+        53 => Command::ExpireMessages(message(body)?),
         2 => Command::CreateTopic(message(body)?),
         3 => Command::DeleteTopic(message(body)?),
         4 => Command::CreateGroup(message(body)?),

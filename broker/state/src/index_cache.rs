@@ -80,6 +80,6 @@ mod tests {
         let queue = Queue { max: QueueOffset(count), ..Queue::default() };
         assert_eq!((get(queue, 1), get(queue, 2)), (None, Some(entry(2))));
         assert_eq!(get(Queue { min: QueueOffset(3), ..queue }, 2), None);
-        assert_eq!(get(Queue { has_holes: true, ..queue }, 2), None);
+        assert_eq!(get(Queue { holes_end: QueueOffset(9), ..queue }, 2), None);
     }
 }

@@ -102,7 +102,7 @@ fn has_relocated(state: &SharedState, topic_id: TopicId) -> bool {
     state.topics.get(&topic_id).is_some_and(|topic| {
         // A move indexes messages as a relocation does. It appends to local topics without a trace.
         let may_have_moved = !topic.record.origins.is_empty() || topic.record.uid == 0;
-        may_have_moved || topic.queues.iter().any(crate::Queue::has_relocated)
+        may_have_moved || topic.is_lite() || topic.queues.iter().any(crate::Queue::has_relocated)
     })
 }
 

@@ -43,10 +43,11 @@
 //! | 29 waiting retry | as in table 6 | `InflightRecord` |
 //! | 30 retry by time | group ID (4), topic ID (4), queue ID (4), due time (8), queue offset (8) | empty |
 //! | 31 retry summary | as in table 5 | `WaitingRetriesRecord` |
-//! | 32 pending bytes | topic ID (4) | size of the delayed and half messages (8), if nonzero |
+//! | 32 pending bytes | topic ID (4) | size (8) and number (8) of the delayed and half messages, if there are any |
 //! | 33 import | topic name | `ImportRecord` |
 //! | 34 claim | lease ID (8), claim number (8) | `Claim` |
 //! | 37 assignment | group ID (4), topic ID (4), message group hash (8) | lease ID (8), claim number (8), nonce of the assigning pop (8) |
+//! | 38 expiry | Unix time in seconds (8), topic ID (4), queue ID (4), first offset of an index block (8) | empty |
 //!
 //! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed or relocated.
 //!
@@ -112,6 +113,7 @@ pub(super) mod table {
     /// The key is a topic ID, a source ID and a slot. The value is an `OutboxSequence`.
     pub const OUTBOX_SEQUENCE: u8 = 36;
     pub(crate) const ASSIGNMENT: u8 = 37;
+    pub(crate) const EXPIRY: u8 = 38;
 }
 
 /// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key

@@ -40,6 +40,7 @@ mod index_cache;
 pub mod key_index;
 mod keys;
 mod lite;
+pub mod liveness;
 mod lookup_table;
 pub mod moves;
 pub mod outbox;
@@ -71,7 +72,7 @@ use self::acl::AccessControl;
 pub use self::apply::{
     Applier, ApplyError, CommandReply, FiredTimers, PinHint, Popped, RELEASE_BATCH_MAX,
     RETRY_DELAY_MIN_MS, Sent, TransactionCheck, TrimBudget, TrimCandidate, WakeFn,
-    has_expired_messages, prefetch_candidates, trim_candidates, trim_candidates_by_index,
+    has_expired_messages, prefetch_candidates, trim_candidates,
 };
 use self::catalog::Catalog;
 pub use self::consumer_state::{ConsumerState, CursorReset, QueueCursor, RENEWAL_LEAD_MS};
@@ -89,10 +90,10 @@ use self::lookup_table::{Kind, LookupTable};
 use self::moves::{MoveRole, Moves};
 pub use self::pop_reader::{Assignee, Candidate, CursorSnapshot, DeliveryStatus, PopReader};
 pub use self::proposal::{Completion, Proposal};
-use self::queries::{RequeuedEntry, decode_timer_record, requeued_before};
+use self::queries::decode_timer_record;
 pub use self::queries::{
-    blocked_offsets, count_blocked_before, half_messages, losses, offset_at, search_queue, timer,
-    timers_from, timers_in_log, timers_starting_at, waiting_retries,
+    blocked_offsets, count_blocked_before, half_messages, losses, offset_at, requeued_in,
+    search_queue, timer, timers_from, timers_in_log, timers_starting_at, waiting_retries,
 };
 pub use self::queue_index::{IndexEntry, first_index_entry, index_entries, index_entry};
 pub use self::route_changes::RouteChanges;
@@ -122,9 +123,6 @@ pub const DELETED_TOPIC_TTL_MS: u64 = 24 * 3_600_000;
 
 /// The offset reported for a delayed message or half message that is not enqueued yet.
 pub const NO_OFFSET: QueueOffset = QueueOffset::MAX;
-
-/// The maximum number of [`RequeuedEntry`] values to scan while holding the state lock.
-const REQUEUED_SCAN_MAX: usize = 1000;
 
 /// The maximum number of queues that [`State::oldest_message_ms`] scans under the state lock.
 const OLDEST_QUEUES_SCAN_MAX: usize = 1000;
@@ -187,8 +185,10 @@ pub struct State {
     messages_out: MessageCounter,
     /// The log index of the last change to a topic, a consumer group or the catalog.
     pub revision: u64,
-    /// Retention has deleted or relocated all messages that were enqueued before this log index.
+    /// No message needs the log before this index.
     pub trimmed_before: LogIndex,
+    /// A lower bound on the Unix time in seconds at which the time to live of a message ends, if any does.
+    pub next_expiry_s: Option<u64>,
     /// Lower bounds on the due times of the timers.
     pub next_due: NextDue,
     /// The most recently recorded complete backup.
@@ -227,6 +227,8 @@ pub struct Topic {
     pub queued_bytes: u64,
     /// The size of the delayed and half messages, which are in no queue yet.
     pub pending_bytes: u64,
+    /// The number of those messages.
+    pub pending_count: u64,
 }
 
 impl Topic {
@@ -248,6 +250,13 @@ impl Topic {
                 .index()
                 .checked_sub(self.queues.len())
                 .is_some_and(|index| index < self.incoming.len())
+    }
+
+    /// Returns the queue that stores a new message for `queue_id`, unless no queue is open yet. A regular
+    /// ID is taken modulo the queue count, because it may come from a topic that had more queues.
+    fn open_queue_id(&self, queue_id: QueueId) -> Option<QueueId> {
+        let regular = queue_id.get().checked_rem(self.queues.len() as u32)?;
+        Some(if is_lite(queue_id) { queue_id } else { QueueId(regular) })
     }
 
     /// Returns the size of the topic's message records, including delayed and half messages.
@@ -330,15 +339,17 @@ pub struct Queue {
     pub min: QueueOffset,
     /// The offset that the next message will get.
     pub max: QueueOffset,
-    /// Whether individual messages were removed, so that some offsets in `min..max` may be empty.
-    pub has_holes: bool,
+    /// The offset after the last message that was removed individually, which leaves a *hole*.
+    pub holes_end: QueueOffset,
     /// The number of live messages (one per key) if the topic is compacted. Retention never trims a
     /// compacted queue.
     pub compacted_count: Option<u64>,
     /// The age of the first message, which retention uses to find the queues to trim.
     pub head: QueueHead,
-    /// The messages before this offset have outlived their original segments; see [`retention`].
+    /// The offset after the last message whose record was relocated.
     pub relocated_end: QueueOffset,
+    /// The messages before this offset have outlived the segments that enqueued them; see [`liveness`].
+    pub cleaned_end: QueueOffset,
     /// The size of all records that were ever appended.
     pub appended_bytes: u64,
     /// A lower bound on the size of the records that were removed. It is exact unless a trim has stopped
@@ -358,13 +369,32 @@ impl Queue {
         Self {
             min: keys::offset_at(value, 0),
             max: keys::offset_at(value, 8),
-            has_holes: value.get(16).is_some_and(|holes| *holes != 0),
-            relocated_end: keys::offset_at(value, 17),
-            appended_bytes: keys::u64_at(value, 25),
-            removed_bytes: keys::u64_at(value, 33),
-            compacted_count: (value.len() > 41).then(|| keys::u64_at(value, 41)),
+            holes_end: keys::offset_at(value, 16),
+            relocated_end: keys::offset_at(value, 24),
+            cleaned_end: keys::offset_at(value, 32),
+            appended_bytes: keys::u64_at(value, 40),
+            removed_bytes: keys::u64_at(value, 48),
+            compacted_count: (value.len() > 56).then(|| keys::u64_at(value, 56)),
             head: QueueHead::default(),
         }
+    }
+
+    /// Encodes the stored queue record.
+    fn encode(&self) -> Vec<u8> {
+        let offsets = [self.min, self.max, self.holes_end, self.relocated_end, self.cleaned_end];
+        let sizes = [self.appended_bytes, self.removed_bytes];
+        let numbers = offsets.map(QueueOffset::get).into_iter().chain(sizes);
+        numbers.chain(self.compacted_count).flat_map(u64::to_be_bytes).collect()
+    }
+
+    /// Returns whether some offsets in `min..max` may be empty.
+    pub fn has_holes(&self) -> bool {
+        self.min < self.holes_end
+    }
+
+    /// Records that the message at `offset` no longer exists.
+    fn add_hole(&mut self, offset: QueueOffset) {
+        self.holes_end = self.holes_end.max(offset + 1);
     }
 
     /// Returns whether `offset` is in `min..max`. Its message may have been removed individually.
@@ -375,17 +405,17 @@ impl Queue {
     /// Returns whether every offset in `min..max` has its original index entry, so that a cached entry is
     /// still valid.
     pub fn is_contiguous(&self) -> bool {
-        !self.has_holes && self.compacted_count.is_none() && !self.has_relocated()
+        !self.has_holes() && self.compacted_count.is_none() && !self.has_relocated()
     }
 
-    /// Returns whether the queue starts with relocated messages.
+    /// Returns whether the queue may have relocated messages.
     pub fn has_relocated(&self) -> bool {
         self.min < self.relocated_end
     }
 
-    /// Returns the offset from which the records are still in their original log entries.
-    pub fn first_in_place(&self) -> QueueOffset {
-        self.min.max(self.relocated_end)
+    /// Returns the first offset whose message the cleaner has not passed.
+    pub fn first_uncleaned(&self) -> QueueOffset {
+        self.min.max(self.cleaned_end)
     }
 
     /// Returns the size of the queue's message records.
@@ -402,7 +432,7 @@ impl Queue {
 }
 
 /// Lower bounds on the log index and the time at which the first message of a queue was enqueued.
-/// The log index disregards relocated messages.
+/// The log index disregards the messages before [`Queue::cleaned_end`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueHead {
     enqueued_index: LogIndex,
@@ -524,7 +554,7 @@ impl State {
         let oldest = self.queues_by_age.iter().take(OLDEST_QUEUES_SCAN_MAX);
         let mut queues =
             oldest.filter_map(|(_, topic_id, queue_id)| self.queue(*topic_id, *queue_id));
-        queues.find(|queue| !queue.has_relocated()).map_or(0, |queue| queue.head.stored_ms)
+        queues.find(|queue| queue.cleaned_end <= queue.min).map_or(0, |queue| queue.head.stored_ms)
     }
 
     /// Returns the most recently deleted topic that satisfies `predicate`.
@@ -594,6 +624,7 @@ impl State {
             move_role: MoveRole::None,
             queued_bytes: 0,
             pending_bytes: 0,
+            pending_count: 0,
         };
         self.topics.insert(topic.id(), topic);
     }
@@ -746,6 +777,10 @@ impl State {
         for topic_id in deleted.map(|topic| topic.id()).collect::<Vec<_>>() {
             state.hide_topic(topic_id);
         }
+        store.scan(&[table::EXPIRY], &[table::EXPIRY + 1], |key, _| {
+            state.next_expiry_s = Some(keys::u64_at(key, 1));
+            false
+        });
         for scale in TimeScale::ALL {
             let first = wire::Timer { due_ms: scale.due_at(0), ..Default::default() };
             timers_starting_at(store, &first, |timer, _, _| {
@@ -798,6 +833,7 @@ impl State {
         scan(store, table::PENDING_BYTES, |key, value| {
             if let Some(topic) = self.topics.get_mut(&keys::topic_id_at(key, 1)) {
                 topic.pending_bytes = keys::u64_at(value, 0);
+                topic.pending_count = keys::u64_at(value, 8);
             }
         });
     }
@@ -908,38 +944,6 @@ impl State {
 
     fn has_queue(&self, topic_id: TopicId, queue_id: QueueId) -> bool {
         self.queue_including_deleted(TopicQueue::new(topic_id, queue_id)).is_some()
-    }
-
-    /// Returns whether a requeued index entry no longer exists once all messages enqueued before
-    /// log index `before` are trimmed.
-    fn is_trimmed(&self, requeued: &RequeuedEntry, before: LogIndex) -> bool {
-        let ids = TopicQueue::new(requeued.topic_id, requeued.queue_id);
-        self.queue_including_deleted(ids).is_none_or(|queue| {
-            requeued.offset < queue.min
-                || requeued.enqueued_index < before && requeued.offset >= queue.relocated_end
-        })
-    }
-
-    /// Returns the log index of the oldest record that a queue still references. It precedes
-    /// [`Self::trimmed_before`] only if a requeued index entry points to an older record.
-    ///
-    /// This reads the state store under the state lock. Without the lock, the scan could miss an
-    /// entry that is requeued concurrently, both at its old position and at its new one.
-    pub fn first_needed_index(&self, store: &StateStore) -> LogIndex {
-        let mut needed = self.trimmed_before;
-        let mut scanned = 0;
-        requeued_before(store, needed, |_, requeued| {
-            scanned += 1;
-            // Skip entries that are already trimmed; the next trim deletes them. If there are too
-            // many to scan, keep their records in the log until then.
-            let is_needed =
-                scanned >= REQUEUED_SCAN_MAX || !self.is_trimmed(&requeued, self.trimmed_before);
-            if is_needed {
-                needed = requeued.log_index;
-            }
-            !is_needed
-        });
-        needed
     }
 
     fn encode_counters(&self) -> Vec<u8> {

@@ -64,6 +64,15 @@ impl MoveRole {
         matches!(self, Self::Source(_))
     }
 
+    /// Returns whether a trim could change a consumer state that is being copied.
+    pub(crate) fn is_switching_over(self) -> bool {
+        matches!(
+            self,
+            Self::Source(MovePhase::Fenced | MovePhase::Writable)
+                | Self::Target(MovePhase::Writable)
+        )
+    }
+
     /// Returns whether consumers must not change their state in the topic.
     pub fn holds_consumers(self) -> bool {
         matches!(self, Self::Source(_) | Self::Target(MovePhase::Writable))
@@ -97,14 +106,13 @@ impl Moves {
         self.imports.get(topic)
     }
 
-    /// Iterates over the imports whose queues are not open yet. A trim that passes the `first_index` of
-    /// one discards it.
+    /// Iterates over the imports whose queues are not open yet.
     pub fn copies(&self) -> impl Iterator<Item = &wire::ImportRecord> {
         self.imports.values().filter(|import| import.phase() == MovePhase::Copying)
     }
 
-    /// Returns whether a trim could change a consumer state that is being copied.
-    pub fn suspends_retention(&self) -> bool {
+    /// Returns whether any move is copying the state of consumers.
+    pub fn is_switching_over(&self) -> bool {
         let mut exports = self.fenced.iter().map(|topic| &self.exports[topic]);
         exports.any(|export| export.phase() < MovePhase::Readable)
             || self.imports.values().any(|import| import.phase() == MovePhase::Writable)

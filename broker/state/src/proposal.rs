@@ -128,6 +128,10 @@ proposals! {
         CommandReply::Done => Completion::Complete,
         CommandReply::Processed { .. } => Completion::Partial,
     }
+    wire::ExpireMessages -> Completion {
+        CommandReply::Done => Completion::Complete,
+        CommandReply::Processed { .. } => Completion::Partial,
+    }
     wire::AcceptLoss -> Completion {
         CommandReply::Done => Completion::Complete,
         CommandReply::Processed { .. } => Completion::Partial,

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
@@ -150,32 +150,23 @@ pub(crate) fn decode_timer_record(value: &[u8]) -> (wire::TimerRecord, IndexEntr
     (record, entry)
 }
 
-/// A requeued index entry: its message record was written by an earlier log entry than the entry
-/// that enqueued it. This applies to delayed, transactional and dead-lettered messages. A relocated
-/// message, whose record is in a later entry, is listed in the same table.
-pub(crate) struct RequeuedEntry {
-    pub topic_id: TopicId,
-    pub queue_id: QueueId,
-    pub offset: QueueOffset,
-    /// The index of the log entry that contains the message record.
-    pub log_index: LogIndex,
-    /// The index of the log entry that enqueued the message.
-    pub enqueued_index: LogIndex,
-}
-
-/// Calls `visit` for each requeued index entry whose record precedes `log_index`, until it returns
-/// `false`. The entries may include ones that were already trimmed or whose queue no longer exists.
-pub(crate) fn requeued_before(
+/// Calls `visit`, in log order, for each *requeued* message whose record is in `entries`. The record of
+/// such a message is not in the log entry that enqueued it, because the message was delayed, transactional,
+/// dead-lettered or relocated.
+pub fn requeued_in(
     store: &StateStore,
-    log_index: LogIndex,
-    mut visit: impl FnMut(&[u8], RequeuedEntry) -> bool,
+    entries: Range<LogIndex>,
+    mut visit: impl FnMut(TopicQueue, QueueOffset, IndexEntry),
 ) {
-    let end = keys::log_index_key(table::REQUEUED, log_index);
-    store.scan(&[table::REQUEUED], &end, |key, value| {
+    let bound = |index| keys::log_index_key(table::REQUEUED, index);
+    store.scan(&bound(entries.start), &bound(entries.end), |key, _| {
         let (topic_id, queue_id, offset) = keys::requeued_position(key);
-        let log_index = keys::log_index_at(key, 1);
-        let enqueued_index = keys::log_index_at(value, 0);
-        visit(key, RequeuedEntry { topic_id, queue_id, offset, log_index, enqueued_index })
+        // A row outlives its message until its segment is cleaned.
+        let entry = crate::index_entry(store, topic_id, queue_id, offset);
+        if let Some(entry) = entry.filter(|entry| entry.log_index == keys::log_index_at(key, 1)) {
+            visit(TopicQueue::new(topic_id, queue_id), offset, entry);
+        }
+        true
     });
 }
 

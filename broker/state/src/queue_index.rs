@@ -22,15 +22,16 @@ const BLOCK_OFFSETS: u64 = 64;
 /// The bits of an encoded entry's first byte. The lower six hold its position in the block.
 const SAME_LOG_ENTRY: u8 = 0x40;
 const HAS_FLAGS: u8 = 0x80;
-/// The bits of the optional second byte.
-const DEAD_LETTER: u8 = 1;
-const HAS_MESSAGE_GROUP: u8 = 2;
-const HAS_ENQUEUED_INDEX: u8 = 4;
-const HAS_TAG: u8 = 8;
-const SAME_TAG: u8 = 16;
-const HAS_EXPANSION: u8 = 32;
-const HAS_RECIPIENT: u8 = 64;
-const HAS_BYTES_BEFORE: u8 = 128;
+/// The bits of the optional flags, which follow as a variable-length integer.
+const DEAD_LETTER: u64 = 1;
+const HAS_MESSAGE_GROUP: u64 = 2;
+const HAS_ENQUEUED_INDEX: u64 = 4;
+const HAS_TAG: u64 = 8;
+const SAME_TAG: u64 = 16;
+const HAS_EXPANSION: u64 = 32;
+const HAS_BYTES_BEFORE: u64 = 64;
+const HAS_RECIPIENT: u64 = 128;
+const HAS_EXPIRY: u64 = 256;
 
 /// An element of a queue: the location of a message record in the log, and the hashes needed for
 /// filtering and ordering. It corresponds to a `ConsumeQueue` entry in RocketMQ.
@@ -51,6 +52,8 @@ pub struct IndexEntry {
     pub message_group_hash: u64,
     /// The log time in milliseconds at which the message was enqueued.
     pub stored_ms: u64,
+    /// The end of the message's time to live, as Unix time in milliseconds, or 0 if it has none.
+    pub expires_ms: u64,
     /// Whether the message is a dead letter, in which case its record names the original topic.
     pub dead_letter: bool,
     /// The index of the log entry that enqueued the message, if it was enqueued separately from its
@@ -117,18 +120,22 @@ impl IndexEntry {
         let is_same_log_entry = previous.is_some_and(|previous| {
             previous.log_index == self.log_index && previous.stored_ms == self.stored_ms
         });
-        let bit = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
+        let bit = |bit: u64, is_set: bool| if is_set { bit } else { 0 };
         let is_same_tag = previous.is_some_and(|previous| previous.tag_hash == self.tag_hash);
         let flags = bit(DEAD_LETTER, self.dead_letter)
             | bit(HAS_MESSAGE_GROUP, self.message_group_hash != 0)
             | bit(HAS_ENQUEUED_INDEX, self.requeued_index.is_some())
             | bit(HAS_RECIPIENT, self.recipient.is_some())
             | bit(HAS_BYTES_BEFORE, previous.map(Self::end_bytes) != Some(self.bytes_before))
+            | bit(HAS_EXPIRY, self.expires_ms != 0)
             | bit(HAS_EXPANSION, self.expansion_bytes != 0)
             | bit(if is_same_tag { SAME_TAG } else { HAS_TAG }, self.tag_hash != 0);
-        bytes.push(position | bit(SAME_LOG_ENTRY, is_same_log_entry) | bit(HAS_FLAGS, flags != 0));
-        if flags != 0 {
-            bytes.push(flags);
+        let head = position | if is_same_log_entry { SAME_LOG_ENTRY } else { 0 };
+        if flags == 0 {
+            bytes.push(head);
+        } else {
+            bytes.push(head | HAS_FLAGS);
+            put_varint(bytes, flags);
         }
         if !is_same_log_entry {
             put_varint(bytes, self.log_index.get());
@@ -154,12 +161,15 @@ impl IndexEntry {
         if flags & HAS_BYTES_BEFORE != 0 {
             put_varint(bytes, self.bytes_before);
         }
+        if flags & HAS_EXPIRY != 0 {
+            put_varint(bytes, self.expires_ms);
+        }
     }
 
     /// Consumes the entry that follows this one, and returns it with its position in the block.
     fn read_next(&self, bytes: &mut &[u8]) -> (u64, Self) {
         let head = bytes.get_u8();
-        let flags = if head & HAS_FLAGS != 0 { bytes.get_u8() } else { 0 };
+        let flags = if head & HAS_FLAGS != 0 { take_varint(bytes) } else { 0 };
         let (log_index, stored_ms) = if head & SAME_LOG_ENTRY != 0 {
             (self.log_index, self.stored_ms)
         } else {
@@ -185,6 +195,7 @@ impl IndexEntry {
             } else {
                 self.end_bytes()
             },
+            expires_ms: if flags & HAS_EXPIRY != 0 { take_varint(bytes) } else { 0 },
             dead_letter: flags & DEAD_LETTER != 0,
         };
         (u64::from(head) % BLOCK_OFFSETS, entry)
@@ -197,7 +208,7 @@ pub(crate) fn block_start(offset: QueueOffset) -> QueueOffset {
 }
 
 /// Returns the first offset after the block that covers `offset`.
-fn block_end(offset: QueueOffset) -> QueueOffset {
+pub(crate) fn block_end(offset: QueueOffset) -> QueueOffset {
     QueueOffset(block_start(offset).get().saturating_add(BLOCK_OFFSETS))
 }
 
@@ -333,6 +344,7 @@ mod tests {
                 IndexEntry {
                     recipient: None,
                     bytes_before: group / 2,
+                    expires_ms: tag_hash / 2,
                     log_index: LogIndex(index),
                     offset,
                     length,

@@ -16,7 +16,7 @@ use std::time::Duration;
 use raftmq_env::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use raftmq_env::time;
 use raftmq_env::time::Instant;
-use raftmq_proto::ids::GroupTopic;
+use raftmq_proto::ids::{GroupTopic, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::time::LogTime;
 
@@ -94,6 +94,14 @@ impl SharedState {
             |state| &state.topics,
             |topic| if topic.queues.is_empty() { None } else { map(topic) },
         )
+    }
+
+    /// Returns the IDs of all topics that may store messages, including deleted and incoming ones.
+    #[track_caller]
+    pub fn stored_topic_ids(&self) -> Vec<TopicId> {
+        let id = |topic: &Topic| Some(topic.id());
+        let live = self.filter_map_in_steps(|state| &state.topics, id);
+        [live, self.filter_map_in_steps(|state| &state.deleted_topics, id)].concat()
     }
 
     /// Collects the results of `map` for all consumer groups, in ID order. The lock is released

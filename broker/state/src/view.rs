@@ -90,15 +90,9 @@ impl View<'_> {
         self.state.time_ms
     }
 
-    /// Returns the log index before which retention has deleted all enqueued messages.
+    /// Returns the log index before which no message needs the log.
     pub fn trimmed_before(&self) -> LogIndex {
         self.state.trimmed_before
-    }
-
-    /// Returns the first log index that retention must keep, because a queue may still reference a
-    /// record in it.
-    pub fn first_needed_index(&self) -> LogIndex {
-        self.state.first_needed_index(self.store)
     }
 
     /// Returns a lower bound on the due time of the next timer, or `u64::MAX` if there are no

@@ -33,6 +33,7 @@ fn new_message(id: &str, keys: &[&str], release: Visibility) -> NewMessage {
         record: "record".into(),
         record_offset: 0,
         expansion_bytes: 0,
+        expires_ms: 0,
         id_rule: Default::default(),
         deduplication_key: Default::default(),
     }

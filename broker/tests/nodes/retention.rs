@@ -251,7 +251,9 @@ async fn assert_history(cluster: &Cluster, id: &str, expected: &[Kind]) {
     let events = history(cluster, &found).await;
     let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();
     assert_eq!(kinds, expected, "{events:#?}");
-    assert_eq!(events[0].time_ms, 0, "the original entry should have been deleted: {events:#?}");
+    // A message that was relocated after it had become due has only the time of its enqueuing.
+    let is_deleted = events[0].time_ms == 0 || events[0].log_index == events[1].log_index;
+    assert!(is_deleted, "the original entry should have been deleted: {events:#?}");
 }
 
 async fn end_transaction(cluster: &Cluster, id: &str, resolution: TransactionResolution) {

@@ -20,6 +20,8 @@ pub const PREFERRED_NODE: u64 = 3;
 pub const RETURN_DELAY: Duration = Duration::from_secs(3);
 /// The round trip between any two nodes in the plan `latency`.
 pub const ROUND_TRIP_US: u64 = 10_000;
+/// The capacity of each disk with [`Feature::SmallDisks`].
+pub const SMALL_DISK_BYTES: u64 = 16 << 20;
 /// The duration of a healthy flush in the plan `latency`. It is the resolution of the virtual clock.
 const FLUSH_US: u64 = 1_000;
 
@@ -193,6 +195,8 @@ pub enum Feature {
     Zones,
     /// The latency of sends is checked before any fault. Only the plan `latency` enables this.
     Latency,
+    /// A backlog fills the disks before each fault. Only the plan `full-disk` enables this.
+    SmallDisks,
 }
 
 impl Feature {
@@ -451,6 +455,29 @@ pub const DIRECTED: &[DirectedPlan] = &[
         apply: |plan| {
             plan.swarm();
             plan.features.push(Feature::KeptTopics);
+        },
+    },
+    DirectedPlan {
+        name: "full-disk",
+        property: "sends resume when consumers have freed a part of a full disk with mixed retentions",
+        is_known_failure: false,
+        group_counts: &[1],
+        bugs: &["no-copies-on-full-disk", "full-disk-awaits-garbage"],
+        apply: |plan| {
+            plan.swarm();
+            // These features need faults or checks that send while the disks are full.
+            plan.features.retain(|feature| {
+                use Feature::*;
+                !matches!(feature, Tiering | ShortRetention | CatalogChanges | Transactions)
+            });
+            plan.faults.retain(|fault| Fault::BASIC.contains(fault));
+            plan.features.extend([Feature::SmallDisks, Feature::KeptTopics]);
+            plan.group_sizes.fill(3);
+            plan.segment_bytes = SMALL_DISK_BYTES / 64;
+            plan.retention_bytes = 0;
+            plan.fault_phase = Duration::from_secs(45);
+            plan.producers = 2;
+            plan.think_ms = (200, 1000);
         },
     },
     DirectedPlan {
@@ -807,10 +834,6 @@ impl Plan {
             // An accepted loss removes the outputs of committed transactions.
             self.faults.retain(|fault| *fault != Fault::LostEntry);
             self.faults.extend([Fault::Kill, Fault::LongPause]);
-        }
-        if self.has(Feature::Moves) && !self.has(Feature::Tiering) {
-            // A target at its size limit rejects every move, even if its messages are consumed.
-            self.retention_bytes = 0;
         }
     }
 

@@ -18,7 +18,7 @@ use crate::faults::{schedule, zones};
 use crate::group::nodes::BrokerGroup;
 use crate::group::votes;
 use crate::load::consumer::{self, Consumer};
-use crate::load::topics::{self, GROUP, MAIN, SPREAD};
+use crate::load::topics::{self, BACKLOG, GROUP, MAIN, SPREAD};
 use crate::load::transactions::Transactions;
 use crate::load::{latency, producer};
 use crate::operator::recovery::Operator;
@@ -192,6 +192,9 @@ async fn run_scenario(cluster: &Arc<Cluster>, medians_us: &mut BTreeMap<String, 
     }
 
     *cluster.stage.lock() = Stage::Healed;
+    if plan.has(Feature::SmallDisks) {
+        tokio::spawn(Consumer::new(cluster, BACKLOG, GROUP, plan.fifo, false).run());
+    }
     join_all(operators.iter().map(Operator::check_group_works)).await;
 
     *cluster.stage.lock() = Stage::Draining;

@@ -13,6 +13,7 @@ use raftmq_proto::names::DEAD_LETTER_PREFIX;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Cluster;
+use crate::group::invariants::Trimmed;
 use crate::group::nodes::BrokerGroup;
 use crate::history::{Events, History, Retention};
 use crate::load::client::value_of;
@@ -207,19 +208,23 @@ fn record_deletions(
         }
     }
     let trims: Vec<_> =
-        cluster.groups.iter().map(|group| (&group.checks, group.checks.trimmed_before())).collect();
+        cluster.groups.iter().map(|group| (&group.checks, group.checks.trimmed())).collect();
     for (id, sent) in &history.messages {
-        let is_trimmed = trims.iter().any(|(checks, before)| {
-            checks.stored_at(id).is_some_and(|stored| stored.index < *before)
-        });
+        let is_before = |end: fn(&Trimmed) -> u64| {
+            trims.iter().any(|(checks, trimmed)| {
+                checks.stored_at(id).is_some_and(|stored| stored.index < end(trimmed))
+            })
+        };
+        let is_trimmed = is_before(|trimmed| trimmed.consumed_before);
+        let is_expired = is_before(|trimmed| trimmed.unconsumed_before);
         let is_replaced = || {
             !held.contains(id)
                 && newest.get(&sent.key).is_some_and(|newest| *newest >= stored_time(id))
         };
         let reason = match sent.topic.retention {
             _ if sent.is_lost => Deletion::Lost,
-            Retention::Cluster if is_trimmed => Deletion::Expired,
-            Retention::UntilConsumed if is_trimmed => Deletion::Consumed,
+            Retention::Cluster if is_expired => Deletion::Expired,
+            Retention::Cluster | Retention::UntilConsumed if is_trimmed => Deletion::Consumed,
             Retention::Compacted if is_replaced() => Deletion::Expired,
             _ => continue,
         };

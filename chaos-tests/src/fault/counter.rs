@@ -5,7 +5,7 @@ use raftmq_test_cluster::cluster::http_get;
 
 /// Returns the sum of the metric `name` over all labels, or 0 if the server at the HTTP address
 /// `address` does not export it.
-pub(super) async fn read_counter(address: &str, name: &str) -> anyhow::Result<f64> {
+pub async fn read_counter(address: &str, name: &str) -> anyhow::Result<f64> {
     let page = http_get(address, "/metrics").await?;
     ensure!(
         page.starts_with("HTTP/1.0 200"),

@@ -9,7 +9,7 @@
 
 mod amnesia;
 mod clock;
-mod counter;
+pub mod counter;
 mod disk;
 mod full_disks;
 mod gray;

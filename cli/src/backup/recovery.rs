@@ -6,12 +6,14 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
+use std::sync::Once;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::LossRecord;
 use raftmq_raft_store::offline::{Recovery, Report, Target};
+use raftmq_raft_store::state_machine::applying_index;
 use raftmq_state::Applier;
 use serde::Serialize;
 
@@ -32,6 +34,7 @@ pub(crate) async fn run(
     output: OutputArgs,
     total_bytes: u64,
 ) -> Result<Report, Failure> {
+    name_entry_on_panic();
     let bytes_read = recovery.bytes_read.clone();
     let mut progress = Progress::new(output, total_bytes);
     let mut running = Box::pin(recovery.run(target, Applier::for_recovery()));
@@ -44,6 +47,23 @@ pub(crate) async fn run(
             }
         }
     }
+}
+
+/// Makes a panic name the entry that was being applied.
+fn name_entry_on_panic() {
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(|| {
+        let previous = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            previous(panic);
+            if let Some(index) = applying_index() {
+                eprintln!("error: failed to apply log entry {index}");
+                eprintln!(
+                    "hint: `raftmq cluster recover --skip-entry {index}` recovers without it"
+                );
+            }
+        }));
+    });
 }
 
 /// Runs `work` until it completes, or until SIGTERM or Ctrl-C. A signal drops `work`, so that its

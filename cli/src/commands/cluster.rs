@@ -1,6 +1,7 @@
 //! `raftmq cluster`: shows the status of broker groups, changes their membership, and recovers from
 //! data loss.
 
+mod disk;
 mod drain_group;
 mod losses;
 mod rebalance;
@@ -140,6 +141,11 @@ pub enum ClusterCommand {
     /// entry from any source that has it intact. Without --execute, the command changes nothing and
     /// only reports missing data.
     Recover(recover::RecoverArgs),
+    /// Show why the disks are not shrinking: the live and reclaimable bytes of each topic
+    ///
+    /// Live messages stay even if a disk is full. The cleaner frees the reclaimable bytes after the
+    /// retention time, or earlier if a disk is nearly full or the log exceeds retention_size.
+    Disk,
     /// List log entries that have no intact copy, and messages whose loss was accepted
     Losses,
     /// Remove the messages of lost log entries, so that consumers, retention, tiered storage and
@@ -161,6 +167,7 @@ pub(crate) async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failur
     if !matches!(
         args.command,
         ClusterCommand::Status
+            | ClusterCommand::Disk
             | ClusterCommand::Losses
             | ClusterCommand::Rebalance(_)
             | ClusterCommand::DrainBrokerGroup(_)
@@ -244,6 +251,7 @@ pub(crate) async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failur
             };
             report(ResponseJson::new(&accepted), text.to_owned())
         }
+        ClusterCommand::Disk => disk::run(&admin, output).await,
         ClusterCommand::Losses => losses::list(&admin, output).await,
         ClusterCommand::AcceptLoss(args) => losses::accept(args, &admin, output).await,
     }

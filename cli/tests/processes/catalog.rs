@@ -589,6 +589,7 @@ fn outage_holds_only_the_until_consumed_topics_that_the_missing_broker_group_sha
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     a.ok("topic update t --retention until-consumed --execute");
     a.ok("topic create own --queues 1 --retention until-consumed --broker-groups a");
+    a.ok("topic create filler --broker-groups a");
     let endpoint = a.nodes[0].client();
     send("own", "x", &endpoint);
     for (topic, count) in [("t", 2), ("own", 1)] {
@@ -601,7 +602,7 @@ fn outage_holds_only_the_until_consumed_topics_that_the_missing_broker_group_sha
     restart(a);
     wait_for_warning(a, "that broker group b stores too, such as t");
     let first_offset = |topic: &str| {
-        send("own", &"x".repeat(2000), &endpoint);
+        send("filler", &"x".repeat(2000), &endpoint);
         a.ok(&format!("topic describe {topic} --broker-group a"))["queues"][0]["min_offset"].clone()
     };
     eventually("the first segment is deleted", || {

@@ -329,17 +329,21 @@ async fn merge_keeps_deliveries_and_serves_clients_of_the_source() {
 }
 
 #[test]
-fn move_waits_while_it_would_exceed_the_size_limit_of_the_target() {
+fn move_is_rejected_while_it_would_exceed_the_size_limit_of_the_target() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &start();
     a.ok("topic create t --type fifo --broker-groups b");
     wait_for_placement(b, "t", &["b"]);
     // The source keeps these messages, because retention never deletes the open segment.
     let ids = fill(b, "t", 12);
     a.ok("config set retention_size 1MiB --execute");
-    a.ok("topic move t --to a --no-wait --execute");
-    wait_for_move(b, |running| running.error.contains("retention_size of 1048576 bytes"));
+    let rejected = a.cli("topic move t --to a --no-wait --execute");
+    assert!(rejected.err().contains("retention_size of 1048576 bytes"), "{}", rejected.err());
+    let storage = a.ok("cluster disk --broker-group b")["broker_groups"][0].take();
+    assert_eq!(storage["topics"][0]["topic"], "t");
+    assert_eq!(storage["topics"][0]["holders"][0]["kind"], "NO_SUBSCRIPTION");
 
     a.ok("config set retention_size 1GiB --execute");
+    a.ok("topic move t --to a --no-wait --execute");
     wait_for_placement(a, "t", &["a"]);
     assert_delivers(a, &ids);
 }

@@ -2,11 +2,12 @@
 //! recover`. Every successful recovery ends with [`check_recovered`].
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use raftmq_raft_store::commit_log::format::FrameKind;
-use raftmq_raft_store::commit_log::inspect::inspect;
+use raftmq_raft_store::commit_log::format::{self, FrameKind};
+use raftmq_raft_store::commit_log::inspect::{InspectedEntry, inspect};
 use raftmq_raft_store::state::StateStore;
 use serde_json::{Value, json};
 
@@ -108,9 +109,8 @@ fn start(count: u64, options: &[&str]) -> Cluster {
     cluster
 }
 
-/// Flips a bit in the length field of the first log entry that holds `text`, so that a reader must
-/// search for the start of the next entry. Returns the log index of the corrupted entry.
-fn corrupt(data: &Path, text: &str) -> u64 {
+/// Returns the first log entry that holds `text`.
+fn find_entry(data: &Path, text: &str) -> InspectedEntry {
     let mut found = None;
     inspect(&data.join("log"), |entry| {
         if entry.body.windows(text.len()).any(|window| window == text.as_bytes()) {
@@ -118,7 +118,27 @@ fn corrupt(data: &Path, text: &str) -> u64 {
         }
     })
     .unwrap();
-    let entry = found.unwrap();
+    found.unwrap()
+}
+
+/// Replaces the commands of the first log entry that holds `text` with bytes at which the state machine
+/// panics. The entry keeps a valid checksum. Returns its log index.
+fn poison(data: &Path, text: &str) -> u64 {
+    /// The size of the header of an entry (`docs/internals/formats.md`).
+    const HEADER_BYTES: usize = 32;
+    let entry = find_entry(data, text);
+    let mut body = entry.body.to_vec();
+    body[HEADER_BYTES..].fill(0xff);
+    let frame = format::encode_frame(entry.term, entry.index, entry.kind, &body);
+    let file = std::fs::File::options().write(true).open(&entry.path).unwrap();
+    file.write_all_at(&frame, entry.offset).unwrap();
+    entry.index
+}
+
+/// Flips a bit in the length field of the first log entry that holds `text`, so that a reader must
+/// search for the start of the next entry. Returns the log index of the corrupted entry.
+fn corrupt(data: &Path, text: &str) -> u64 {
+    let entry = find_entry(data, text);
     let mut bytes = std::fs::read(&entry.path).unwrap();
     bytes[entry.offset as usize + 9] ^= 1;
     std::fs::write(&entry.path, bytes).unwrap();
@@ -198,6 +218,44 @@ fn recovery_keeps_the_entries_after_a_corrupt_unapplied_entry() {
     cluster.ok(&format!("{} --allow-data-loss", execute_command(&recover, &report)));
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
+    assert_eq!(
+        bodies(&messages(&cluster, "orders")),
+        ["order-0", "order-1", "order-3", "order-4"].into()
+    );
+    check_recovered(&mut cluster, &["orders"]);
+}
+
+#[test]
+fn recovery_skips_exactly_the_entry_at_which_all_nodes_panic() {
+    let mut cluster = start(3, &[]);
+    // Kill the nodes, so that their state stores are not flushed and they apply the entries again.
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    let directories: Vec<_> =
+        cluster.nodes.iter().map(|node| node.site.data_directory.clone()).collect();
+    let indexes: BTreeSet<_> = directories.iter().map(|data| poison(data, "order-2")).collect();
+    let index = *indexes.first().unwrap();
+    (0..3).for_each(|node| cluster.run(node));
+    let named = format!("entry_index={index}");
+    eventually("a log names the entry", || {
+        cluster.nodes.iter().any(|node| node.log().contains(&named)).then_some(())
+    });
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+
+    let options = directories.iter().map(|data| format!(" --data-dir {}", data.display()));
+    let recover = format!("cluster recover{}", options.collect::<String>());
+    let failed = cluster.cli(&recover);
+    assert!(failed.err().contains(&format!("--skip-entry {index}")), "{}", failed.err());
+    let beyond = cluster.cli(&format!("{recover} --skip-entry {index} --skip-entry 1000"));
+    assert!(beyond.err().contains("entry 1000 cannot be skipped"), "{}", beyond.err());
+
+    let recover = format!("{recover} --skip-entry {index}");
+    let report = cluster.ok(&recover);
+    assert_eq!(report["skipped_entries"], json!([index]));
+    let done = cluster.ok(&execute_command(&recover, &report));
+    let recovered = Path::new(done["data_dir"].as_str().unwrap());
+    let node = directories.iter().position(|data| data == recovered).unwrap();
+    cluster.run(node);
+    cluster.wait_for_voters(&[cluster.nodes[node].id]);
     assert_eq!(
         bodies(&messages(&cluster, "orders")),
         ["order-0", "order-1", "order-3", "order-4"].into()

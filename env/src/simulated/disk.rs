@@ -37,7 +37,8 @@ struct State {
     journal: Vec<Vec<Change>>,
     faults: Faults,
     changes: u64,
-    /// A lower bound on the free space, if the disk has a capacity.
+    capacity_bytes: Option<u64>,
+    /// A lower bound on the free space, if writes have a limit.
     free_bytes: u64,
 }
 
@@ -60,8 +61,8 @@ pub struct Faults {
     /// The latency of a state store checkpoint, in microseconds. It models RocksDB flushing its
     /// memtables and linking its files.
     pub checkpoint_us: u64,
-    /// The capacity beyond which writes fail, or `None` for an unlimited disk.
-    pub size_bytes: Option<u64>,
+    /// A quota beyond which writes fail. Unlike the capacity, processes cannot query it.
+    pub quota_bytes: Option<u64>,
     /// Whether flushes block until this flag is cleared.
     pub hangs: bool,
     /// Whether flushes complete only during 50 ms of every 1.5 s.
@@ -120,6 +121,20 @@ fn check_replaces(node: &Inode, replaced: &Inode) -> io::Result<()> {
 }
 
 impl Disk {
+    /// Creates an empty disk, which is unlimited without a `capacity_bytes`.
+    pub fn new(capacity_bytes: Option<u64>) -> Self {
+        Self(Arc::new(Mutex::new(State { capacity_bytes, ..State::default() })))
+    }
+
+    /// Returns the available and the total bytes.
+    pub(super) fn space(&self) -> (u64, u64) {
+        let state = self.0.lock();
+        match state.capacity_bytes {
+            Some(total) => (total.saturating_sub(used_bytes(&state.root)), total),
+            None => (u64::MAX >> 1, u64::MAX >> 1),
+        }
+    }
+
     /// Modifies the injected faults.
     pub fn set_faults(&self, change: impl FnOnce(&mut Faults)) {
         let mut state = self.0.lock();
@@ -280,7 +295,9 @@ impl Disk {
     /// Reserves `count` more bytes, or fails with `StorageFull`.
     fn allocate(&self, count: usize) -> io::Result<()> {
         let mut state = self.0.lock();
-        let Some(size_bytes) = state.faults.size_bytes else { return Ok(()) };
+        let Some(size_bytes) = state.faults.quota_bytes.or(state.capacity_bytes) else {
+            return Ok(());
+        };
         let count = count as u64;
         if state.free_bytes < count {
             state.free_bytes = size_bytes.saturating_sub(used_bytes(&state.root));

@@ -62,10 +62,9 @@ impl Metadata {
     }
 }
 
-/// Returns the available and total bytes, which are always reported as unlimited, even if the disk
-/// has a capacity.
-pub fn space(_: &Path) -> io::Result<(u64, u64)> {
-    Ok((u64::MAX >> 1, u64::MAX >> 1))
+/// Returns the available and total bytes.
+pub fn space(path: &Path) -> io::Result<(u64, u64)> {
+    Ok(locate(path)?.0.disk().space())
 }
 
 pub fn is_same_file(one: &Path, other: &Path) -> io::Result<bool> {

@@ -36,6 +36,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const FREE_BYTES_MIN: u64 = 1 << 20;
 /// Caps the segment size on small disks, because only closed segments can be deleted.
 const SEGMENTS_PER_DISK: u64 = 64;
+/// Caps the segment size on large disks, so that the disk reserve can hold a copy of one segment.
+const SEGMENT_BYTES_MAX: u64 = 256 << 20;
+
+/// Returns the size at which a segment is closed on a disk of `disk_bytes`.
+pub fn effective_segment_bytes(configured_bytes: u64, disk_bytes: u64) -> u64 {
+    configured_bytes.min(disk_bytes / SEGMENTS_PER_DISK).min(SEGMENT_BYTES_MAX)
+}
 
 /// The directories that can be rebuilt from the log or copied from a peer.
 const DERIVED_DATA: [&str; 3] = ["state", "snapshots", "repair"];
@@ -159,7 +166,7 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     }
     initialize_recovered_group(config, &log, &shared).await?;
     ballast::ensure(directory);
-    let segment_bytes = config.segment_bytes.min(disk_bytes / SEGMENTS_PER_DISK);
+    let segment_bytes = effective_segment_bytes(config.segment_bytes, disk_bytes);
     Ok(Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes })
 }
 

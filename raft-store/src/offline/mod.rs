@@ -14,6 +14,7 @@
 mod merge;
 mod survivor;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -51,6 +52,9 @@ pub trait Recover: Apply {
     /// Signals that unapplied entries are missing, so later entries may refer to absent state.
     fn skip_entries(&mut self);
 
+    /// Makes the next [`Apply::apply`] ignore the commands of its entry.
+    fn skip_next_commands(&mut self);
+
     /// Returns the body of an entry that accepts the loss of `entries`, which drops their messages.
     fn accept_loss(&self, entries: &[Range<u64>]) -> Bytes;
 
@@ -72,6 +76,8 @@ pub struct Recovery {
     pub until_ms: Option<u64>,
     /// If set, retention of all unexpired segments restarts at this Unix time in milliseconds.
     pub retention_start_ms: Option<u64>,
+    /// The indexes of the entries whose commands are not applied, because that would panic.
+    pub skipped: BTreeSet<u64>,
     /// Whether the sources also hold the segments that the old group moved to the object store.
     pub is_self_contained: bool,
     /// Whether to produce only a report, without writing segments.
@@ -360,12 +366,22 @@ impl Recovery {
             let seals = frame.seals;
             writer.append(entry.clone(), segment.clone())?;
             if index >= applied_next {
+                if entry.0.kind == FrameKind::Normal && self.skipped.remove(&index) {
+                    replica.machine.skip_entries();
+                    replica.machine.skip_next_commands();
+                }
                 replica.apply(types::entry_from_frame(entry)?)?;
             }
             next = index + 1;
             if seals {
                 segment = 0..0;
             }
+        }
+        if let Some(index) = self.skipped.first() {
+            return Err(io::Error::other(format!(
+                "entry {index} cannot be skipped, because a node has applied it, or because the log has \
+                 no commands at that index; use the `entry_index` from the log of the node that panicked"
+            )));
         }
         let end = shared.applied().next_index();
         gaps.extend(Some(next..end).filter(|gap| !gap.is_empty()));

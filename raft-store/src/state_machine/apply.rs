@@ -1,5 +1,7 @@
 //! The interface between the replicated log and the broker's state machine.
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 
 use crate::clock::Time;
@@ -51,4 +53,29 @@ pub trait Apply: Send + Sync + 'static {
 
     /// Notifies the state machine that a run of consecutive entries has been applied.
     fn on_batch_applied(&mut self) {}
+}
+
+thread_local! {
+    static APPLYING: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+/// Returns the index of the entry that this thread is applying, so that a panic hook can name it.
+pub fn applying_index() -> Option<u64> {
+    APPLYING.get()
+}
+
+/// Sets [`applying_index`] until it is dropped.
+pub(super) struct Applying;
+
+impl Applying {
+    pub(super) fn enter(index: u64) -> Self {
+        APPLYING.set(Some(index));
+        Self
+    }
+}
+
+impl Drop for Applying {
+    fn drop(&mut self) {
+        APPLYING.set(None);
+    }
 }

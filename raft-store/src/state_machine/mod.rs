@@ -21,7 +21,8 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::OwnedMutexGuard;
 
-pub use self::apply::Apply;
+use self::apply::Applying;
+pub use self::apply::{Apply, applying_index};
 pub use self::shared::SharedState;
 use crate::commit_log::CommitLog;
 use crate::commit_log::format::FRAME_HEADER_BYTES;
@@ -98,6 +99,7 @@ impl<M: Apply + ?Sized> Replica<M> {
                 let seals_at_ms = seals.then(|| self.machine.entry_time(&commands).log_ms.get());
                 batch.add_entry(position.index, bytes, seals_at_ms);
                 let mut write = |batch| written = Some(shared.write(batch, position));
+                let _applying = Applying::enter(position.index);
                 self.machine.apply(position, &commands, &shared.store, batch, &mut write)
             }
             EntryPayload::Membership(membership) => {

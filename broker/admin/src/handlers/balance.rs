@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use raftmq_catalog::{LoadReport, TopicLoad};
+use raftmq_catalog::{Capacity, LoadReport, MovedSize, TopicLoad};
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{self as wire, CatalogEntry, CatalogHeader};
@@ -40,6 +40,8 @@ struct PlacedTopic {
     entry: Arc<CatalogEntry>,
     /// The load in each broker group after the planned steps, by `member_id`.
     parts: BTreeMap<u64, Load>,
+    /// The measured size in each broker group, by `member_id`.
+    sizes: BTreeMap<u64, MovedSize>,
     consumers: BTreeSet<String>,
 }
 
@@ -58,6 +60,8 @@ pub(super) struct Cluster {
     /// The load of each broker group that has responded, by `member_id`.
     measured: BTreeMap<u64, Load>,
     planned: BTreeMap<u64, Load>,
+    /// The capacity of each broker group that has responded, and the messages that will arrive there.
+    room: BTreeMap<u64, (Capacity, MovedSize)>,
     total: Load,
     missing: Vec<wire::MissingBrokerGroup>,
     steps: Vec<Step>,
@@ -91,12 +95,12 @@ impl Cluster {
                 entry.placement.iter().map(|member_id| (*member_id, Load::default())).collect();
             cluster.topics.insert(
                 entry.name.clone(),
-                PlacedTopic { entry, parts, consumers: BTreeSet::new() },
+                PlacedTopic { entry, parts, sizes: BTreeMap::new(), consumers: BTreeSet::new() },
             );
         }
         for (member_id, report) in reports {
             match report {
-                Ok(loads) => cluster.add_report(member_id, loads),
+                Ok(load) => cluster.add_report(member_id, load),
                 Err(status) => cluster.missing.push(wire::MissingBrokerGroup {
                     name: cluster.name(member_id),
                     reason: status.message().to_owned(),
@@ -119,15 +123,17 @@ impl Cluster {
         cluster
     }
 
-    fn add_report(&mut self, member_id: u64, loads: Vec<TopicLoad>) {
+    fn add_report(&mut self, member_id: u64, load: raftmq_catalog::Load) {
+        self.room.insert(member_id, (load.capacity, MovedSize::default()));
         let sum = self.measured.entry(member_id).or_default();
-        for TopicLoad { name, stored_bytes, bytes_per_second, consumers } in loads {
+        for TopicLoad { name, size, bytes_per_second, consumers } in load.topics {
             let Some(topic) = self.topics.get_mut(&name) else { continue };
             topic.consumers.extend(consumers);
             let Some(part) = topic.parts.get_mut(&member_id) else {
                 continue;
             };
-            *part = [stored_bytes as f64, bytes_per_second as f64];
+            topic.sizes.insert(member_id, size);
+            *part = [size.stored_bytes as f64, bytes_per_second as f64];
             add(sum, *part, 1.0);
             add(&mut self.total, *part, 1.0);
         }
@@ -183,7 +189,42 @@ impl Cluster {
         )))
     }
 
+    /// Returns the size of a topic's messages in a broker group.
+    fn size(&self, name: &str, source: u64) -> MovedSize {
+        self.topics[name].sizes.get(&source).copied().unwrap_or_default()
+    }
+
+    /// Checks that a broker group has room for `size`, in addition to the planned steps.
+    fn check_room(&self, target: u64, size: MovedSize) -> Result<(), String> {
+        self.room
+            .get(&target)
+            .map_or(Ok(()), |(capacity, arriving)| capacity.check(*arriving + size))
+    }
+
+    /// Returns those of `targets` that have room for a topic of `source`.
+    fn with_room(&self, targets: &[u64], name: &str, source: u64) -> Vec<u64> {
+        let has_room = |target: &u64| self.check_room(*target, self.size(name, source)).is_ok();
+        targets.iter().copied().filter(has_room).collect()
+    }
+
+    /// Fails unless every target has room for the planned steps.
+    pub(super) fn check_capacity(&self) -> Result<(), Status> {
+        for step in self.steps.iter().filter(|step| step.bytes > 0) {
+            self.check_room(step.target, MovedSize::default()).map_err(|reason| {
+                let target = self.name(step.target);
+                Status::failed_precondition(format!(
+                    "broker group {target} cannot take the data: {reason}"
+                ))
+            })?;
+        }
+        Ok(())
+    }
+
     fn apply(&mut self, name: &str, source: Option<u64>, target: u64) {
+        let size = source.map(|source| self.size(name, source)).unwrap_or_default();
+        if let Some((_, arriving)) = self.room.get_mut(&target) {
+            *arriving = *arriving + size;
+        }
         let parts = &mut self.topics.get_mut(name).expect("a step names a known topic").parts;
         let before = parts.clone();
         let moved = source.and_then(|source| parts.remove(&source));
@@ -278,8 +319,11 @@ impl Cluster {
             if self.topics[&name].belongs_at_home() {
                 continue;
             }
-            let target = self.best_new_target(&targets, &name, load);
-            if let Some(target) = target.or_else(|| self.best_target(targets.clone(), load)) {
+            let fitting = self.with_room(&targets, &name, source);
+            // If no target has room, `check_capacity` explains why.
+            let candidates = if fitting.is_empty() { targets.clone() } else { fitting };
+            let target = self.best_new_target(&candidates, &name, load);
+            if let Some(target) = target.or_else(|| self.best_target(candidates, load)) {
                 self.apply(&name, Some(source), target);
             }
         }
@@ -306,7 +350,8 @@ impl Cluster {
             {
                 continue;
             }
-            let Some(target) = self.best_new_target(&targets, &name, load) else { continue };
+            let fitting = self.with_room(&targets, &name, source);
+            let Some(target) = self.best_new_target(&fitting, &name, load) else { continue };
             let mut target_load = self.planned[&target];
             add(&mut target_load, load, 1.0);
             if self.product(target_load, load) * TOLERANCE < self.product(source_load, load) {
@@ -364,7 +409,7 @@ mod tests {
             for member_id in *placement {
                 let load = TopicLoad {
                     name: number.to_string(),
-                    stored_bytes: size << 20,
+                    size: MovedSize { stored_bytes: size << 20, live_bytes: 0 },
                     bytes_per_second: rate << 20,
                     consumers: Vec::new(),
                 };
@@ -378,7 +423,12 @@ mod tests {
         Cluster::new(
             catalog.into(),
             entries,
-            reports.into_iter().map(|(id, loads)| (id, Ok(loads))).collect(),
+            reports
+                .into_iter()
+                .map(|(id, loads)| {
+                    (id, Ok(raftmq_catalog::Load { topics: loads, ..Default::default() }))
+                })
+                .collect(),
         )
     }
 

@@ -63,7 +63,7 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
             status.newest_stored_ms =
                 status.newest_stored_ms.max(node.to_wall(entry.stored_at()).get());
         };
-        if queue.has_holes {
+        if queue.has_holes() {
             state::index_entries(store, topic_id, queue_id, min, max, |_, entry| {
                 add(1, entry);
                 true

@@ -77,6 +77,7 @@ async fn start(
         Ok(cluster)
     })
     .await?;
+    cluster.check_capacity()?;
     if request.execute {
         let catalog = node.catalog();
         if catalog.owner_member_id == member_id {

@@ -26,6 +26,7 @@ pub(crate) mod offsets;
 pub(crate) mod purge;
 mod replay;
 pub(crate) mod scan;
+pub(crate) mod storage;
 pub(crate) mod subscriptions;
 pub(crate) mod topics;
 pub(crate) mod transactions;
@@ -139,6 +140,7 @@ fn apply_error_status(error: ApplyError) -> Status {
             Status::not_found(text)
         }
         ApplyError::CatalogChanged => Status::aborted(text),
+        ApplyError::Invalid(_) => Status::internal(text),
         ApplyError::Exists(_) => Status::already_exists(text),
         ApplyError::TooManyLiteTopics { .. }
         | ApplyError::TooManyLiteSubscriptions { .. }

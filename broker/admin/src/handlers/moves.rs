@@ -87,6 +87,7 @@ pub(crate) async fn move_topic(
     for (source, target) in requested_steps(&node.catalog(), &entry, &request)? {
         cluster.add_step(name, source, target)?;
     }
+    cluster.check_capacity()?;
     if request.execute {
         change_topics(node, vec![name], &|entry| {
             check_not_moving(entry)?;
@@ -231,6 +232,7 @@ pub(crate) async fn rebalance(
         let source = member_id(&catalog, &wanted.source)?;
         cluster.add_step(&wanted.topic, Some(source), member_id(&catalog, &wanted.target)?)?;
     }
+    cluster.check_capacity()?;
     if request.execute {
         start(node, &cluster, request.bytes_per_second).await?;
     }

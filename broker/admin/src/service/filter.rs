@@ -67,6 +67,20 @@ impl Filter for wire::DescribeTopicResponse {
     }
 }
 
+impl Filter for wire::DescribeStorageResponse {
+    fn retain_visible(&mut self, visibility: &Visibility) {
+        for topic in self.broker_groups.iter_mut().flat_map(|storage| &mut storage.topics) {
+            if !visibility.sees_topic(&topic.topic) {
+                HIDDEN.clone_into(&mut topic.topic);
+            }
+            let groups = topic.holders.iter_mut().map(|holder| &mut holder.consumer_group);
+            for group in groups.filter(|group| !group.is_empty() && !visibility.sees_group(group)) {
+                HIDDEN.clone_into(group);
+            }
+        }
+    }
+}
+
 impl Filter for wire::ListLiteTopicsResponse {
     fn retain_visible(&mut self, visibility: &Visibility) {
         for lite in &mut self.lite_topics {

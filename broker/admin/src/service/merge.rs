@@ -258,6 +258,11 @@ merge! {
 }
 
 merge! {
+    storage(_: DescribeStorageRequest) -> DescribeStorageResponse,
+    add |sum, part| sum.broker_groups.extend(part.broker_groups),
+}
+
+merge! {
     groups(_: ListGroupsRequest) -> ListGroupsResponse,
     add |sum, part| {
         sum.groups.extend(part.groups);

@@ -280,6 +280,8 @@ admin_methods! {
     TRIGGER_SNAPSHOT: trigger_snapshot(TriggerSnapshotRequest) -> TriggerSnapshotResponse { cluster::snapshot, Here }
     ACCEPT_CLOCK_JUMP: accept_clock_jump(AcceptClockJumpRequest) -> AcceptClockJumpResponse
         { cluster::accept_clock_jump, ConfirmedLeader, previews if |asked| (!asked.execute) }
+    DESCRIBE_STORAGE: describe_storage(DescribeStorageRequest) -> DescribeStorageResponse
+        { storage::describe, ConfirmedLeader, across all by storage }
     LIST_LOSSES: list_losses(ListLossesRequest) -> ListLossesResponse
         { losses::list, ConfirmedLeader, across all by losses }
     ACCEPT_LOSS: accept_loss(AcceptLossRequest) -> AcceptLossResponse { losses::accept, ConfirmedLeader, previews if |asked| (!asked.execute) }

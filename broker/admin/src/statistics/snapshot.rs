@@ -360,7 +360,7 @@ mod tests {
 
     use super::*;
     use raftmq_core::node::test_util::single_node_fixture;
-    use raftmq_state::command::Command;
+    use raftmq_state::command::{Command, NewMessage, Send};
 
     /// If cancellation released the `latest` lock, each page reload would start another concurrent
     /// build.
@@ -388,7 +388,11 @@ mod tests {
             name: "g".into(),
             settings: Some(wire::GroupSettings { max_attempts: Some(1), ..Default::default() }),
         };
-        for command in [Command::CreateTopic(topic), Command::CreateGroup(group)] {
+        let message = |id: u8| NewMessage { message_id: vec![id].into(), ..Default::default() };
+        let send = Send { topic_id: TopicId(1), messages: vec![message(0), message(1)] };
+        for command in
+            [Command::CreateTopic(topic), Command::CreateGroup(group), Command::Send(send)]
+        {
             node.proposer.propose(&command).await.unwrap();
         }
         let mut before = StatsSnapshot::build(&node, None);

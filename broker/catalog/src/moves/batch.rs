@@ -243,6 +243,7 @@ async fn read_records(
                 moved.record_start = records.len() as u32;
                 moved.record_length = entry.length;
                 moved.expansion_bytes = entry.expansion_bytes;
+                moved.expires_ms = entry.expires_ms;
                 moved.tag_hash = entry.tag_hash;
                 moved.message_group_hash = entry.message_group_hash;
                 moved.stored_ms = clock.to_wall(entry.stored_at()).get();

@@ -7,7 +7,7 @@
 mod append;
 mod batch;
 mod progress;
-mod size_limit;
+pub(crate) mod size_limit;
 mod source;
 mod target;
 

@@ -11,13 +11,13 @@ use raftmq_core::remote::Protobuf;
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{self as wire, MovePhase};
-use raftmq_state::Topic;
 use raftmq_state::command::CHANGES_MAX;
 use raftmq_state::moves::{Page, next_step_id};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::batch::{Batch, Limits, QueueReader};
+use super::size_limit::MovedSize;
 use super::target::{self, Import, Imported};
 use super::{append, progress};
 use crate::changes::{change, publish};
@@ -125,6 +125,8 @@ struct Attempt<'a> {
     node: &'a Node,
     planned: wire::PlannedMove,
     topic: Arc<wire::TopicRecord>,
+    /// The size for which the next step asks the target for capacity.
+    size: Option<MovedSize>,
     target: wire::CatalogMember,
     /// The state of the target after the last step, which may still be in flight.
     import: wire::ImportRecord,
@@ -159,6 +161,7 @@ impl<'a> Attempt<'a> {
             origins: [&[own][..], &topic.origins].concat(),
         };
         let mut attempt = Self {
+            size: None,
             node,
             planned,
             topic,
@@ -167,7 +170,7 @@ impl<'a> Attempt<'a> {
             inflight: VecDeque::new(),
         };
         let step = wire::ImportTopic { begin: Some(begin), ..Default::default() };
-        let begun = attempt.call(step).await?;
+        let begun = attempt.call_with_size(step).await?;
         progress::record_start(node, planned.id, begun.copied_bytes);
         Ok((attempt, begun.ends))
     }
@@ -194,10 +197,6 @@ impl<'a> Attempt<'a> {
 
     fn phase(&self) -> Option<MovePhase> {
         self.node.state.read().moves.committed_phase(&self.topic.name, self.planned.id)
-    }
-
-    fn stored_bytes(&self) -> u64 {
-        self.node.state.read().topics.get(&self.topic.id()).map_or(0, Topic::stored_bytes)
     }
 
     /// Makes this broker group enter `phase`, unless it has done so.
@@ -243,7 +242,7 @@ impl<'a> Attempt<'a> {
                 ..step
             }),
             version: Protobuf(node.catalog().version()),
-            topic_bytes: self.stored_bytes(),
+            size: self.size,
             wall_ms: node.wall_time().get(),
             is_urgent: matches!(self.phase(), Some(MovePhase::Fenced | MovePhase::Writable)),
         };
@@ -258,6 +257,19 @@ impl<'a> Attempt<'a> {
         let imported = self.request(step).await?;
         self.import.clone_from(&imported.record.0);
         Ok(imported)
+    }
+
+    /// Like [`Self::call`]. Before the fence, the target also checks that the topic fits at its current size.
+    async fn call_with_size(&mut self, step: wire::ImportTopic) -> Result<Imported, Status> {
+        if self.phase().is_none() {
+            let name = self.topic.name.clone();
+            let measured = self.node.spawn_blocking(move |node| node.measure_storage(Some(&name)));
+            self.size =
+                measured.await.ok_or_else(CatalogError::stopping)?.first().map(MovedSize::of);
+        }
+        let imported = self.call(step).await;
+        self.size = None;
+        imported
     }
 
     /// Adds the messages of `batch` to `step`.
@@ -304,6 +316,7 @@ impl<'a> Attempt<'a> {
         let mut reader = QueueReader::new(self.topic.clone(), ends);
         if self.phase().is_none() {
             self.catch_up(&mut reader).await?;
+            self.call_with_size(Default::default()).await?;
             self.enter(MovePhase::Fenced).await?;
         }
         let sequences = self.node.state.read().outbox.received_by(self.topic.id());

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::size_limit;
+use super::size_limit::{self, MovedSize};
 use crate::shared::shared;
 use crate::{effects, peer};
 
@@ -121,8 +121,8 @@ pub(super) struct Import {
     /// Whether the source has not waited for the response to the previous step.
     pub(super) is_pipelined: bool,
     pub(super) version: Protobuf<wire::CatalogVersion>,
-    /// The size of the topic in the source.
-    pub(super) topic_bytes: u64,
+    /// The size of the topic in the source, at the start of an attempt and before the fence.
+    pub(super) size: Option<MovedSize>,
     /// The source's wall time, as Unix time in milliseconds.
     pub(super) wall_ms: u64,
     /// Whether sends wait for this step, which may then use the reserve of the disks.
@@ -166,19 +166,11 @@ impl Import {
         let known_id = node.state.read().moves.import(&step.topic).map(|import| import.move_id);
         if known_id != Some(step.move_id) {
             self.check_start(node)?;
-            size_limit::admit_move(node, step, self.topic_bytes).await?;
+        }
+        if let Some(size) = self.size {
+            size_limit::admit_move(node, step, size).await?;
         }
         check_sender(node, self.sender_id, &self.version)?;
-        // The retries of a waiting move would otherwise fill the log with their first steps.
-        let running = node.state.read().catalog.running_move(&step.topic);
-        let is_retry = step.begin.is_some()
-            && running.is_some_and(|running| known_id == Some(running.id) && !running.is_cancelled);
-        let needs_room = !self.is_urgent && (is_retry || !self.records.is_empty());
-        let _room = if needs_room {
-            Some(size_limit::reserve(node, self.payload_bytes()).await?)
-        } else {
-            None
-        };
         let reserve = || node.reserve_disk(&[self.records.len()]);
         let _reservation = (!self.is_urgent).then(reserve).transpose()?;
         let record = self.propose(node).await?;
@@ -223,14 +215,6 @@ impl Import {
             return Err(unavailable(format!(
                 "its clock differs from the source's by {difference_ms} ms, and the limit is \
                  {CLOCK_DIFFERENCE_MAX_MS} ms; correct the clocks"
-            )));
-        }
-        let available = node.disk_budget.available_bytes();
-        if self.topic_bytes > available && node.config.tiered_storage_url.is_none() {
-            return Err(unavailable(format!(
-                "the topic has {} bytes, but its disks have room for {available}; enlarge them, or \
-                 cancel the move",
-                self.topic_bytes
             )));
         }
         Ok(())
@@ -306,8 +290,7 @@ impl Append {
         if node.state.read().catalog.is_vacated() {
             return Err(unavailable("it is being drained".to_owned()));
         }
-        let bytes = prost::Message::encoded_len(command);
-        let _room = size_limit::reserve(node, bytes).await?;
+        size_limit::admit_append(node, command.records.len() as u64).await?;
         let _reservation = node.reserve_disk(&[command.records.len()])?;
         if uid == 0 && node.topic_id(&name).is_err() {
             let create = wire::CreateTopic {

@@ -11,12 +11,12 @@
 //!    written to the log.
 //!
 //! The other half stays available for acknowledgements, elections, deletion of topics and groups,
-//! retention, and a flush and a compaction of the state store.
+//! the copies of the cleaner, and a flush and a compaction of the state store.
 //!
 //! A periodic *disk check* measures the free space. Every send admitted since the last check is
 //! deducted from its result, so that a burst of sends cannot fill a disk between two checks.
 //!
-//! `tasks::disk` checks the disks, and `tasks::retention` frees space.
+//! `tasks::disk` checks the disks, and `tasks::cleaner` frees space.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -28,6 +28,8 @@ use crate::error::RequestError;
 
 /// The disk overhead of a message beyond its record: an index entry and its share of a log entry.
 const OVERHEAD_BYTES: usize = 200;
+/// See [`DiskBudget::cleaning_room_bytes`].
+const CLEANING_ROOM_MIN: u64 = 1 << 20;
 
 /// Returns the reserve for a disk of `total_bytes`: a tenth of the disk, clamped to the range that
 /// compacting a large state store needs. A small disk has a small state store and reserves at most
@@ -143,9 +145,11 @@ impl DiskBudget {
         Ok(DiskReservation { budget: self, bytes })
     }
 
-    /// Returns the bytes that the disks can take before sends are rejected.
-    pub fn available_bytes(&self) -> u64 {
-        self.spare_bytes.load(Ordering::Relaxed).max(0) as u64
+    /// Returns the bytes that the fullest disk can take before the cleaner must free space. The number is
+    /// negative if it already must.
+    pub fn headroom_bytes(&self) -> i64 {
+        let disk = self.fullest_disk.read();
+        disk.spare_bytes().saturating_sub(disk.reserve_bytes())
     }
 
     /// Checks that enough disk space remains to deliver messages.
@@ -174,19 +178,19 @@ impl DiskBudget {
     /// Returns the number of bytes that must be freed on the fullest disk for its free space to
     /// reach twice its reserve.
     pub(crate) fn shortfall_bytes(&self) -> u64 {
-        let disk = self.fullest_disk.read();
-        u64::try_from(disk.reserve_bytes().saturating_sub(disk.spare_bytes())).unwrap_or(0)
+        self.headroom_bytes().min(0).unsigned_abs()
     }
 
-    /// Returns the number of bytes of still-needed records that retention may relocate (copy to the
-    /// tail of the log) before it deletes their old segments. This is a quarter of the free space,
-    /// or zero if less than a quarter of the reserve is left.
-    pub(crate) fn relocation_bytes_max(&self) -> u64 {
+    /// Returns the number of bytes that the cleaner may copy before it deletes a segment. While messages are
+    /// delivered, that is at least one segment. Even a full disk takes a small copy, for which the node
+    /// deletes its ballast file.
+    pub(crate) fn cleaning_room_bytes(&self) -> u64 {
         let disk = self.fullest_disk.read();
         match disk.total_bytes {
             0 => u64::MAX,
-            total if disk.free_bytes < reserve_bytes(total) / 4 => 0,
-            _ => disk.free_bytes / 4,
+            total => {
+                disk.free_bytes.saturating_sub(reserve_bytes(total) / 8).max(CLEANING_ROOM_MIN)
+            }
         }
     }
 
@@ -317,12 +321,16 @@ mod tests {
     }
 
     #[test]
-    fn relocation_is_limited_by_free_space() {
-        let budget = DiskBudget::default();
-        budget.update(disk(1, GIB / 2), 0);
-        assert_eq!(budget.relocation_bytes_max(), GIB / 8);
-        budget.update(disk(1, GIB / 5), 0);
-        assert_eq!(budget.relocation_bytes_max(), 0);
+    fn reserve_has_room_for_a_segment_when_deliveries_stop() {
+        let sizes = (24..46).flat_map(|shift| [1_u64 << shift, 3 << shift, 5 << shift]);
+        for total_bytes in sizes {
+            let budget = DiskBudget::default();
+            let free_bytes = reserve_bytes(total_bytes) / 2;
+            budget.update(DiskUsage { total_bytes, free_bytes, ..Default::default() }, 0);
+            let segment_bytes = raftmq_raft_store::effective_segment_bytes(u64::MAX, total_bytes);
+            // A segment can exceed its size by one entry.
+            assert!(budget.cleaning_room_bytes() >= 2 * segment_bytes, "{total_bytes}");
+        }
     }
 
     #[test]

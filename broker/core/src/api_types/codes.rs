@@ -92,6 +92,7 @@ fn apply_error_code(error: &ApplyError) -> Code {
         // moved.
         ApplyError::TopicMoved | ApplyError::MoveRejected(_) => Code::HaNotAvailable,
         ApplyError::TopicNotWritable => Code::Forbidden,
+        ApplyError::Invalid(_) => Code::InternalError,
         ApplyError::TooManyLiteTopics { .. } => Code::LiteTopicQuotaExceeded,
         ApplyError::TooManyLiteSubscriptions { .. } => Code::LiteSubscriptionQuotaExceeded,
         // Only admin requests modify users, so clients never see these errors.

@@ -372,7 +372,7 @@ mod tests {
             let message =
                 |id: &'static str| NewMessage { message_id: id.into(), ..Default::default() };
             fill(&node, fifo, vec![message("first"), message("last")]).await;
-            let pop = new_pop(vec![take_new(0, 0..2)], u64::MAX);
+            let pop = new_pop(vec![take_new(0, 0..2)], 1 << 50);
             let pop = wire::Pop { renew_client_id: owner.to_owned(), ..pop };
             node.proposer.propose(&Command::Pop(pop)).await.unwrap();
             let is_urgent = [0, 1].map(|offset| {

@@ -765,7 +765,9 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         fill(&node, false, vec![NewMessage::default()]).await;
         let found = find_queue(&node, "t", 0).unwrap();
-        let trim = wire::Trim { before_log_index: u64::MAX >> 1, ..Default::default() };
+        let policy = Some(wire::RetentionPolicy { expired_before: u64::MAX, ..Default::default() });
+        let before_log_index = node.raft.applied().next_index();
+        let trim = wire::Trim { before_log_index, policy, ..Default::default() };
         node.proposer.propose(&Command::Trim(trim)).await.unwrap();
         let pull = Pull::for_test(0, Duration::ZERO);
         let caller = RequestContext::for_test(&node);

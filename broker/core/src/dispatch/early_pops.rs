@@ -568,7 +568,7 @@ mod tests {
         assert_eq!(assigned(&node, waiting(), [one_each], &entry), [[0, 1]]);
 
         let part = wire::QueuePop { taken_message_groups: vec![8], ..take_new(0, 0..1) };
-        for command in [send([in_group(8)]), Command::Pop(new_pop(vec![part], u64::MAX))] {
+        for command in [send([in_group(8)]), Command::Pop(new_pop(vec![part], 1 << 50))] {
             node.proposer.propose(&command).await.unwrap();
         }
         assert_eq!(assigned(&node, waiting(), [request(&node, 32)], &entry), [[1]]);
@@ -581,7 +581,7 @@ mod tests {
         subscribe(&node, true).await;
         let pop = |offsets| {
             let part = wire::QueuePop { taken_message_groups: vec![7], ..take_new(0, offsets) };
-            Command::Pop(new_pop(vec![part], u64::MAX))
+            Command::Pop(new_pop(vec![part], 1 << 50))
         };
         let entry = [send([9, 7].map(in_group))];
         // The second pop is stale, so it takes no message.

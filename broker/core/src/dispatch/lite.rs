@@ -547,6 +547,7 @@ mod tests {
             move_role: Default::default(),
             queued_bytes: 0,
             pending_bytes: 0,
+            pending_count: 0,
         };
         let is_deliverable = |abandoned| {
             let record = wire::InflightRecord {

@@ -151,7 +151,10 @@ fn write_lite_topics(node: &Node, page: &mut MetricsPage) {
 
 /// Writes the sizes of the largest topics.
 fn write_topic_sizes(node: &Node, page: &mut MetricsPage) {
-    let topics = node.topics_by_size();
+    let mut topics = node.state.filter_map_topics(|topic| {
+        (topic.stored_bytes() > 0).then(|| (topic.record.clone(), topic.stored_bytes()))
+    });
+    topics.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
     page.set_truncated("raftmq_topic_stored_bytes", topics.len() > SERIES_MAX);
     for (topic, bytes) in topics.into_iter().take(SERIES_MAX) {
         page.add_gauge("raftmq_topic_stored_bytes", &[("topic", &topic.name)], bytes);

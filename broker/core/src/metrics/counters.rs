@@ -181,6 +181,7 @@ mod tests {
             move_role: Default::default(),
             queued_bytes: 0,
             pending_bytes: 0,
+            pending_count: 0,
         };
         state.write().topics.insert(TopicId(1), topic);
         counters.write(&state, &mut page);

@@ -55,7 +55,7 @@ impl Node {
         let silences = self.extension::<Silences>();
         silences.0.lock().retain(|lease_id, _| lease_ids.binary_search(lease_id).is_ok());
         // A receive that waits for a move cannot renew the lease of its client.
-        let is_switching_over = self.state.read().moves.suspends_retention();
+        let is_switching_over = self.state.read().moves.is_switching_over();
         let is_expired = |lease_id: &u64| {
             let client =
                 self.state.read().claims.lease(*lease_id).map(|lease| lease.renewed_by.clone());

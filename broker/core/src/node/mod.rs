@@ -18,6 +18,7 @@ pub(crate) mod name_servers;
 pub(crate) mod placement;
 pub(crate) mod remote_consumers;
 mod reservations;
+pub mod storage;
 mod subscriptions;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;

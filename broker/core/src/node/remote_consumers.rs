@@ -21,7 +21,8 @@ use super::Node;
 #[derive(Default)]
 pub(crate) struct RemoteConsumers {
     pub(crate) pairs: Mutex<Arc<BTreeSet<GroupTopic>>>,
-    /// See [`Node::is_held`].
+    /// The `until-consumed` topics that keep all messages, because another of their broker groups does not
+    /// respond and may know further consumer groups.
     pub(crate) held_topics: Mutex<BTreeSet<TopicId>>,
     /// The earliest start of the next refresh. The lock is held during a refresh.
     pub(crate) next_refresh_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
@@ -35,12 +36,6 @@ pub(crate) fn is_newer_topic(group: &wire::GroupRecord, topic: &wire::TopicRecor
 }
 
 impl Node {
-    /// Returns whether retention keeps all messages of an `until-consumed` topic, because another of its
-    /// broker groups does not respond and may know further consumer groups.
-    pub(crate) fn is_held(&self, topic_id: TopicId) -> bool {
-        self.cluster_view.remote_consumers.held_topics.lock().contains(&topic_id)
-    }
-
     /// Returns the pairs of consumer group and topic that, as of the last
     /// [`Self::refresh_remote_consumers`], have started only in other broker groups.
     pub fn unstarted_ids(&self, filter: impl Fn(&GroupTopic) -> bool) -> Vec<GroupTopic> {

@@ -1,29 +1,32 @@
 //! Measures the unconsumed bytes of a topic, and enforces its limit on them.
 //!
-//! A measurement reads one index entry per queue, so the leader reuses it briefly and adds the sends
+//! A measurement reads the index of each queue, so the leader reuses it briefly and adds the sends
 //! that it has admitted since. Topics without a limit cost nothing.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
-use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
-use raftmq_state::{self as state, IndexEntry, Topic};
+use raftmq_state::Topic;
+use raftmq_state::liveness::{Liveness, Meter};
 use tokio::time::Instant;
 
 use super::Node;
+use super::storage::READS_MAX;
 use crate::error::{HandleError, Limit, RequestError};
 
 /// The time for which a measurement admits sends. It may miss an offset reset or a redrive.
 const ADMISSION_TTL: Duration = Duration::from_secs(1);
 /// The time for which a measurement rejects sends. It may miss the progress of consumers.
 const REJECTION_TTL: Duration = Duration::from_millis(100);
+
+/// The [`Meter::reads_max`] of a first measurement, which may be too high. Sends wait for it.
+const QUICK_READS_MAX: usize = 1000;
 
 /// The usage of the topics with a limit that have received sends.
 #[derive(Default)]
@@ -65,50 +68,20 @@ fn fits(used_bytes: u64, send_bytes: u64, max: u64) -> bool {
 }
 
 impl Node {
-    /// Returns the size of a topic's delayed and half messages, plus the size of each queue from its
-    /// first unconsumed message on. In a LITE or compacted topic, all messages count. Blocks on the
-    /// state store.
+    /// Returns the size of the messages that count as lag, plus the delayed and half messages. In a
+    /// compacted topic, all messages count. Blocks on the state store.
     pub fn unconsumed_bytes(&self, topic_id: TopicId) -> u64 {
-        let (pending_bytes, queue_ids) = match self.state.read().topics.get(&topic_id) {
-            None => return 0,
-            Some(topic) if topic.is_lite() || topic.record.settings().compacted() => {
-                return topic.stored_bytes();
-            }
-            Some(topic) => {
-                (topic.pending_bytes, QueueId::all().take(topic.queues.len()).collect::<Vec<_>>())
-            }
-        };
-        let queues = self.state.flat_map_in_steps(&queue_ids, |state, queue_id| {
-            let queue = *state.topics.get(&topic_id)?.queue(*queue_id)?;
-            let ids = TopicQueue::new(topic_id, *queue_id);
-            Some((ids, queue, state.unconsumed_offsets(ids)))
-        });
-        let sizes = queues.into_iter().filter_map(|(ids, queue, offsets)| {
-            let first = self.first_entry(ids, offsets)?;
-            Some(queue.bytes_from(&first))
-        });
+        self.measure_unconsumed(topic_id, READS_MAX)
+    }
+
+    fn measure_unconsumed(&self, topic_id: TopicId, reads_max: usize) -> u64 {
+        let pending_bytes =
+            self.state.read().topics.get(&topic_id).map(|topic| topic.pending_bytes);
+        let Some(pending_bytes) = pending_bytes else { return 0 };
+        let meter = Meter { state: &self.state, store: self.raft.store(), reads_max };
+        let queues = self.stored_queues(topic_id).into_iter();
+        let sizes = queues.map(|ids| meter.measure(ids, &Liveness::UNCONSUMED).size.bytes);
         pending_bytes + sizes.sum::<u64>()
-    }
-
-    /// Returns the first index entry of a queue within `offsets`. Blocks on the state store.
-    pub(crate) fn first_entry(
-        &self,
-        ids: TopicQueue,
-        offsets: Range<QueueOffset>,
-    ) -> Option<IndexEntry> {
-        let store = self.raft.store();
-        let first =
-            state::first_index_entry(store, ids.topic, ids.queue, offsets.start, offsets.end);
-        first.map(|(_, entry)| entry)
-    }
-
-    /// Returns the topics that store messages, with their sizes in bytes, largest first.
-    pub(crate) fn topics_by_size(&self) -> Vec<(Arc<wire::TopicRecord>, u64)> {
-        let mut topics = self.state.filter_map_topics(|topic| {
-            (topic.stored_bytes() > 0).then(|| (topic.record.clone(), topic.stored_bytes()))
-        });
-        topics.sort_by_key(|(_, bytes)| Reverse(*bytes));
-        topics
     }
 
     /// Returns whether `topic`, which has `unconsumed_bytes`, would reject any send or the last one again.
@@ -188,9 +161,11 @@ impl Node {
         if stored_bytes <= tolerated_bytes {
             return Ok(stored_bytes);
         }
-        self.spawn_blocking(move |node| node.unconsumed_bytes(topic_id))
-            .await
-            .ok_or(ProposeError::NotLeader)
+        let measure = move |node: &Node| match node.measure_unconsumed(topic_id, QUICK_READS_MAX) {
+            bytes if bytes <= tolerated_bytes => bytes,
+            _ => node.unconsumed_bytes(topic_id),
+        };
+        self.spawn_blocking(measure).await.ok_or(ProposeError::NotLeader)
     }
 
     fn usage(&self, topic_id: TopicId) -> Arc<Usage> {

@@ -395,6 +395,7 @@ async fn choose_queues(
             id_rule: if record.send_id == 0 { IdRule::Unique } else { IdRule::MustBeNew },
             deduplication_key: message::deduplication_key(topic.settings(), record),
             expansion_bytes: record.expansion_bytes(),
+            expires_ms: record.extension.as_ref().map_or(0, |extension| extension.expires_at_ms),
             record: record.bytes().clone(),
             record_offset: 0,
         }

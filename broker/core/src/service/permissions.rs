@@ -115,6 +115,7 @@ impl RequestName {
             | "list_settings"
             | "get_cluster_settings"
             | "get_metrics"
+            | "describe_storage"
             | "list_losses" => cluster(&[Get]),
             "transfer_leader" | "readmit_node" | "remove_node" | "trigger_snapshot"
             | "change_setting" | "transfer_catalog" | "drain_broker_group" | "move_topic"

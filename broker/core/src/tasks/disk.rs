@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use futures::future::BoxFuture;
-use raftmq_proto::ids::{QueueId, TopicId, TopicQueue};
 use raftmq_proto::raftmq::NodeStatusResponse;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::timer::sleep_aligned;
@@ -150,48 +149,21 @@ fn choose_successor(local: &DiskUsage, followers: &[DiskUsage], needed: usize) -
     candidates.into_iter().max_by_key(|disk| disk.spare_bytes()).map(|disk| disk.node_id)
 }
 
-/// Describes what holds the disk space: the queue whose unconsumed message keeps retention from deleting
-/// later segments, and the largest topics. Returns `None` if no topic stores messages.
-pub(super) fn describe_holders(
-    node: &Node,
-    oldest_unconsumed: Option<TopicQueue>,
-) -> Option<String> {
-    let mut parts = Vec::new();
-    parts.extend(oldest_unconsumed.and_then(|ids| {
-        let state = node.state.read();
-        let topic = &state.topics.get(&ids.topic)?.record.name;
-        Some(match state.slowest_consumer(ids) {
-            Some((group, _)) => format!(
-                "consumer group {} holds the log with its backlog in topic {topic}",
-                group.name
-            ),
-            None => {
-                format!("topic {topic} holds the log, because its messages count as unconsumed")
-            }
-        })
-    }));
-    for (topic, bytes) in node.topics_by_size().iter().take(HOLDERS_MAX) {
-        let slowest = slowest_group(node, topic.id(), topic.queue_count);
-        let backlog = slowest.map(|group| format!(" (longest backlog: consumer group {group})"));
-        parts.push(format!(
-            "topic {} stores {}{}",
-            topic.name,
-            ByteSize(*bytes),
-            backlog.unwrap_or_default()
-        ));
-    }
-    (!parts.is_empty()).then(|| format!("disk usage: {}", parts.join("; ")))
-}
-
-/// Returns the consumer group that is furthest behind in any queue of a topic, unless none lags.
-fn slowest_group(node: &Node, topic_id: TopicId, queue_count: u32) -> Option<String> {
-    let queue_ids: Vec<_> = (0..queue_count).map(QueueId).collect();
-    let lags = node.state.flat_map_in_steps(&queue_ids, |state, queue_id| {
-        let (group, offset) = state.slowest_consumer(TopicQueue::new(topic_id, *queue_id))?;
-        let lag = state.topics.get(&topic_id)?.queue(*queue_id)?.count_from(offset);
-        (lag > 0).then(|| (lag, group.name.clone()))
+/// Describes the topics with the most live messages, and what keeps these. Returns `None` if no message is
+/// live. Blocks on the state store.
+pub(super) fn describe_holders(node: &Node) -> Option<String> {
+    let topics = node.measure_storage(None);
+    let parts = topics.iter().take(HOLDERS_MAX).filter_map(|topic| {
+        let reason = topic.holders.first()?.reason();
+        Some(format!(
+            "topic {} keeps {} for {reason}",
+            topic.record.name,
+            ByteSize(topic.live.bytes)
+        ))
     });
-    lags.into_iter().max().map(|(_, group)| group)
+    let parts: Vec<_> = parts.collect();
+    (!parts.is_empty())
+        .then(|| format!("disk usage: {}; see `raftmq cluster disk`", parts.join("; ")))
 }
 
 #[cfg(test)]

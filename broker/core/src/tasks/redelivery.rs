@@ -599,6 +599,7 @@ fn delivery(
 #[cfg(test)]
 pub(crate) mod tests {
     use raftmq_proto::ids::{GroupId, TopicId};
+    use raftmq_state::command::{self, NewMessage};
 
     use super::*;
     use crate::clients::{TestClient, test_profile};
@@ -612,6 +613,16 @@ pub(crate) mod tests {
         client_id: &str,
         visible_at_ms: u64,
     ) -> wire::Receipt {
+        let stored = node.state.read().topics[&TopicId(1)].queues[0].max.get();
+        let message = |offset: u64| NewMessage {
+            message_id: offset.to_string().into(),
+            ..Default::default()
+        };
+        let messages: Vec<_> = (stored..offsets.end).map(message).collect();
+        if !messages.is_empty() {
+            let send = command::Send { topic_id: TopicId(1), messages };
+            node.proposer.propose(&Command::Send(send)).await.unwrap();
+        }
         let pop = new_pop(vec![take_new(0, offsets)], visible_at_ms);
         let pop = wire::Pop { renew_client_id: client_id.to_owned(), ..pop };
         let popped = node.proposer.execute(pop).await.unwrap().unwrap();
@@ -627,7 +638,11 @@ pub(crate) mod tests {
         let term = node.wait_for_leadership().await;
         let topic = "t".to_owned();
         let group = "g".to_owned();
-        let topic = Command::CreateTopic(wire::CreateTopic { name: topic, ..Default::default() });
+        let topic = Command::CreateTopic(wire::CreateTopic {
+            name: topic,
+            queue_count: 1,
+            ..Default::default()
+        });
         let group = wire::CreateGroup {
             name: group,
             settings: Some(wire::GroupSettings {

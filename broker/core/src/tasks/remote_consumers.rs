@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::node::Node;
 use crate::node::broker_groups::OtherBrokerGroup;
+use crate::node::remote_consumers::is_newer_topic;
 use crate::remote::Destination;
 use crate::request::{BrokerRequest, HandlerFuture, RequestContext, RequestError, Resources};
 
@@ -92,7 +93,7 @@ impl Node {
 }
 
 /// Prepares a round of retention, if it depends on the consumers of a topic that other broker groups
-/// store too. Starts their consumer groups here, and decides which topics are [held](Node::is_held).
+/// store too. Starts their consumer groups here, and decides which topics are held.
 pub(super) async fn adopt(node: &Node) -> Result<(), ProposeError> {
     if node.leading_term().is_none() || node.other_members().is_empty() {
         hold(node, &[]);
@@ -100,9 +101,11 @@ pub(super) async fn adopt(node: &Node) -> Result<(), ProposeError> {
     }
     let retention_ms = node.settings().retention_ms();
     let needs_space = node.disk_budget.shortfall_bytes() > 0;
+    let size_limit = node.settings().retention_bytes();
+    let frees_consumed = needs_space || size_limit > 0 && node.raft.log().disk_bytes() > size_limit;
     let shared = node.spawn_blocking(move |node| shared_topics(node, retention_ms)).await;
     let mut shared = shared.ok_or(ProposeError::NotLeader)?;
-    if needs_space || !shared.is_empty() {
+    if frees_consumed || !shared.is_empty() {
         // The lock prevents an earlier refresh from overwriting the result.
         let _refresh = node.cluster_view.remote_consumers.next_refresh_at.lock().await;
         let missing = node.fetch_remote_consumers().await;
@@ -113,7 +116,9 @@ pub(super) async fn adopt(node: &Node) -> Result<(), ProposeError> {
     }
     hold(node, if needs_space { &[] } else { &shared });
     for ids in node.unstarted_ids(|_| true) {
-        let Some(command) = start_command(node, ids, retention_ms) else { continue };
+        let Some(command) = start_command(node, ids, retention_ms, frees_consumed) else {
+            continue;
+        };
         // The applier rejects the command if a deletion or a move has intervened.
         let _rejected = node.proposer.propose_encoded(command).await?;
     }
@@ -149,24 +154,30 @@ fn shared_topics(node: &Node, retention_ms: u64) -> Vec<SharedTopic> {
 }
 
 fn keeps_unconsumed(state: &State, topic: &Topic, retention_ms: u64) -> bool {
-    let mut rules =
-        topic.queues.iter().filter_map(|queue| Rule::of(state, topic, queue, retention_ms));
-    rules.any(|rule| matches!(rule, Rule::Unconsumed | Rule::UnconsumedAndUnexpired(_)))
+    let rule = Rule::of(state, topic, retention_ms);
+    matches!(rule, Some(Rule::Unconsumed | Rule::UnconsumedAndUnexpired(_)))
 }
 
-/// Returns the command that starts a consumer group at the oldest messages, if the topic keeps unconsumed ones.
-fn start_command(node: &Node, ids: GroupTopic, retention_ms: u64) -> Option<EncodedCommand> {
+/// Returns the command that starts a consumer group, if the cleaner would otherwise take its messages
+/// for consumed. In a topic that keeps unconsumed messages, it starts at the oldest one.
+fn start_command(
+    node: &Node,
+    ids: GroupTopic,
+    retention_ms: u64,
+    frees_consumed: bool,
+) -> Option<EncodedCommand> {
     let state = node.state.read();
-    state.groups.get(&ids.group)?;
-    let topic = state
-        .topics
-        .get(&ids.topic)
-        .filter(|topic| keeps_unconsumed(&state, topic, retention_ms))?;
+    let group = state.groups.get(&ids.group)?;
+    let topic = state.topics.get(&ids.topic)?;
+    let keeps_unconsumed = keeps_unconsumed(&state, topic, retention_ms);
+    if !keeps_unconsumed && !frees_consumed {
+        return None;
+    }
     let subscribe = Command::AddFilter(wire::AddFilter {
         group_id: ids.group.get(),
         topic_id: ids.topic.get(),
         subscription: None,
-        from_first: true,
+        from_first: keeps_unconsumed || is_newer_topic(group, &topic.record),
     });
     Some(command::encode(&subscribe).with_changes(topic.queues.len()))
 }

@@ -10,7 +10,7 @@
 //!
 //! Before an upload, pending delayed and half messages are normally relocated (copied) to the tail
 //! of the log, so that their delivery does not depend on the object store. Messages of compacted
-//! topics are not relocated here; retention does that before it deletes their segment.
+//! topics are not relocated here; the cleaner does that before it deletes their segment.
 //!
 //! The leader also deletes the objects of expired segments. It never deletes an object that it
 //! does not know, because a newer copy of the disks may have written it.
@@ -26,8 +26,7 @@ use raftmq_raft_store::state::manifest::{SegmentRecord, State};
 use raftmq_raft_store::{LogIndex, Problem};
 use tokio_util::sync::CancellationToken;
 
-use super::retention;
-use super::retention::Usage;
+use super::{cleaner, retention};
 use crate::node::Node;
 use raftmq_state::command::Command;
 
@@ -99,7 +98,7 @@ async fn upload_due_segments(
     for segment in due {
         if segment.state() == State::Local {
             let entries = LogIndex(segment.first_index)..LogIndex(segment.next_index);
-            retention::relocate(node, entries, segment.bytes / RELOCATE_DIVISOR, false).await;
+            cleaner::relocate_pending(node, entries, segment.bytes / RELOCATE_DIVISOR).await;
         }
         let uploaded = node.raft.upload(&segment).await?;
         let written = SegmentRecord { objects: uploaded.clone(), ..segment };
@@ -154,17 +153,25 @@ fn due_segments(node: &Node, first: u64, inherited: Vec<SegmentRecord>) -> Vec<S
     let retention_bytes = config.local_retention_bytes;
     let mut due = inherited;
     due.retain(|segment| !node.raft.is_damaged(segment));
-    let mut usage = Usage::from_manifest(node, LogIndex(first));
-    usage.local.retain(|segment| !node.raft.is_damaged(segment));
+    let mut local = Vec::new();
+    node.raft.store().manifest().scan(first, |segment| {
+        local.extend(Some(segment).filter(|segment| segment.state() == State::Local));
+        true
+    });
+    let closed_bytes: u64 = local.iter().map(|segment| segment.bytes).sum();
+    let mut local_bytes = closed_bytes + node.raft.applied().open_segment.bytes;
+    let mut shortfall_bytes = cleaner::shortfall_bytes(node, local_bytes);
+    local.retain(|segment| !node.raft.is_damaged(segment));
     let now_ms = node.log_time().get();
-    for segment in std::mem::take(&mut usage.local) {
+    for segment in local {
         let is_old =
             Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.local_retention;
-        let exceeds_size_limit = retention_bytes > 0 && usage.total > retention_bytes;
-        if !is_old && !exceeds_size_limit && usage.shortfall == 0 {
+        let exceeds_size_limit = retention_bytes > 0 && local_bytes > retention_bytes;
+        if !is_old && !exceeds_size_limit && shortfall_bytes == 0 {
             break;
         }
-        usage.remove(&segment);
+        local_bytes -= segment.bytes;
+        shortfall_bytes = shortfall_bytes.saturating_sub(segment.bytes);
         due.push(segment);
     }
     due.sort_by_key(|segment| segment.first_index);

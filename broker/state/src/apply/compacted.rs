@@ -34,7 +34,7 @@ impl ApplyContext<'_> {
             self.remove_timer(&timer, &IndexEntry::decode(&older.entry));
             self.remove_compacted_message(&older);
         }
-        let (queue_id, offset) = self.append_index_entry(topic_id, queue_id, entry)?;
+        let (queue_id, offset) = self.append_to_queue(topic_id, queue_id, entry)?;
         let record = wire::TimerRecord {
             topic_id: topic_id.get(),
             queue_id: queue_id.get(),
@@ -112,7 +112,7 @@ impl ApplyContext<'_> {
             *count += 1;
         } else {
             *count -= 1;
-            queue.has_holes = true;
+            queue.add_hole(record.newest.unwrap_or_default().queue_offset());
         }
         let queue = *queue;
         self.put_queue(record.topic_id(), record.queue_id(), queue);

@@ -113,7 +113,7 @@ impl ApplyContext<'_> {
         // may be the one just removed.
         let topic = self.state.topic_including_deleted_mut(topic_id)?;
         let queue = topic.remove_bytes(queue_id, entry.length.into())?;
-        queue.has_holes = true;
+        queue.add_hole(offset);
         let queue = *queue;
         self.put_queue(topic_id, queue_id, queue);
         self.put_lite(topic_id, queue_id);

@@ -121,6 +121,7 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             // The recovered broker group reevaluates retention itself.
             | Command::Trim(_)
             | Command::TrimQueues(_)
+            | Command::ExpireMessages(_)
             | Command::ExpireLiteTopics(_) => return None,
             _ => (),
         }

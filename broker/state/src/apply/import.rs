@@ -53,6 +53,7 @@ impl ApplyContext<'_> {
             tag_hash: message.tag_hash,
             message_group_hash: message.message_group_hash,
             stored_ms: self.state.clock.to_log(WallTime(message.stored_ms)).get().min(self.time_ms),
+            expires_ms: message.expires_ms,
             dead_letter: self.state.topics[&step.topic_id].is_dead_letter_topic(),
             ..Default::default()
         }
@@ -119,7 +120,7 @@ impl ApplyContext<'_> {
                 Some(hash) => {
                     self.store_compacted(topic_id, queue_id, entry, (hash, message.is_tombstone))
                 }
-                None => self.append_index_entry(topic_id, queue_id, entry),
+                None => self.append_to_queue(topic_id, queue_id, entry),
             };
             assert_eq!(position, Some((queue_id, offset)), "a moved message must keep its offset");
             let sent = Sent { queue_id, offset, is_duplicate: false, timer: None };
@@ -140,7 +141,7 @@ impl ApplyContext<'_> {
         if queue.min == queue.max && queue.compacted_count.is_none() {
             queue.min = offset;
         } else {
-            queue.has_holes = true;
+            queue.holes_end = offset;
         }
         queue.max = offset;
         let queue = *queue;

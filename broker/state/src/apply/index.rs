@@ -9,6 +9,7 @@ use raftmq_raft_store::state::{Batch, StateStore};
 
 use super::retention::delete_keys;
 use super::{ApplyContext, IndexEntry};
+use crate::Queue;
 use crate::queue_index::{self, block_key, block_keys, block_start};
 
 /// Index entries of one queue, sorted by offset.
@@ -72,8 +73,12 @@ impl IndexWrites {
     }
 
     /// Returns the first new entry of a queue at or after the offset `from`.
-    pub(super) fn first_appended(&self, ids: TopicQueue, from: QueueOffset) -> Option<IndexEntry> {
-        self.appended.get(&ids)?.iter().find(|(offset, _)| *offset >= from).map(|(_, entry)| *entry)
+    fn first_appended(
+        &self,
+        ids: TopicQueue,
+        from: QueueOffset,
+    ) -> Option<(QueueOffset, IndexEntry)> {
+        self.appended.get(&ids)?.iter().find(|(offset, _)| *offset >= from).copied()
     }
 
     /// Adds the changes to `batch`.
@@ -160,6 +165,17 @@ impl ApplyContext<'_> {
         queue_index::first_entry(from, to, |from, to, visit| {
             self.index_entries(topic_id, queue_id, from, to, visit);
         })
+    }
+
+    /// Returns the first message of `queue` from the offset `from` on, which may be new.
+    pub(super) fn next_message(
+        &self,
+        ids: TopicQueue,
+        queue: &Queue,
+        from: QueueOffset,
+    ) -> Option<(QueueOffset, IndexEntry)> {
+        self.first_index_entry(ids.topic, ids.queue, from, queue.max)
+            .or_else(|| self.index_writes.first_appended(ids, from))
     }
 
     /// Replaces the index entry at `offset`, or removes it if `entry` is `None`. Returns the

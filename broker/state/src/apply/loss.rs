@@ -192,6 +192,10 @@ impl Recover for Applier {
         self.gaps.get_or_insert_with(|| Gaps::new(&state)).add(&state);
     }
 
+    fn skip_next_commands(&mut self) {
+        self.skips_commands = true;
+    }
+
     fn accept_loss(&self, entries: &[Range<u64>]) -> Bytes {
         let ranges = entries
             .iter()

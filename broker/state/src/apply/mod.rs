@@ -15,6 +15,7 @@
 
 mod catalog;
 mod claims;
+mod cleaning;
 mod commit;
 mod compacted;
 mod dead_letters;
@@ -22,6 +23,7 @@ mod deduplication;
 mod deferred;
 mod deleted;
 mod deliveries;
+mod expiry;
 mod gaps;
 mod groups;
 mod import;
@@ -33,6 +35,7 @@ mod moves;
 mod offsets;
 mod outbox;
 mod pop;
+mod preconditions;
 mod relocation;
 mod reply;
 mod retention;
@@ -64,7 +67,6 @@ use self::index::IndexWrites;
 pub use self::reply::{ApplyError, CommandReply, FiredTimers, Popped, Sent, TransactionCheck};
 pub use self::retention::{
     PinHint, TrimBudget, TrimCandidate, has_expired_messages, prefetch_candidates, trim_candidates,
-    trim_candidates_by_index,
 };
 pub use self::retries::RETRY_DELAY_MIN_MS;
 use crate::acl::AccessControl;
@@ -101,6 +103,8 @@ pub struct Applier {
     /// Set once offline recovery, which rebuilds a broker group from a backup or from stopped
     /// nodes, has skipped entries of which no intact copy exists. Never set on a running node.
     gaps: Option<gaps::Gaps>,
+    /// Whether offline recovery has asked to ignore the commands of the next entry.
+    skips_commands: bool,
 }
 
 impl Applier {
@@ -118,6 +122,7 @@ impl Applier {
             is_metadata_changed: false,
             is_filling_filters: false,
             gaps: None,
+            skips_commands: false,
         }
     }
 
@@ -165,6 +170,10 @@ impl Apply for Applier {
         mut batch: Batch,
         write: &mut dyn FnMut(Batch),
     ) -> Reply {
+        if std::mem::take(&mut self.skips_commands) {
+            write(batch);
+            return Reply(None);
+        }
         let (mut time_ms, commands) = match command::decode_entry(body) {
             Ok(decoded) => decoded,
             Err(error) => panic!("failed to decode log entry {}: {error}", position.index),
@@ -330,6 +339,7 @@ struct ApplyContext<'a> {
 
 impl ApplyContext<'_> {
     fn apply_command(&mut self, command: Command) -> ApplyResult {
+        self.check_preconditions(&command).map_err(ApplyError::invalid)?;
         self.check_not_moving(&command)?;
         match command {
             Command::Send(send) => self.send(send),
@@ -351,8 +361,9 @@ impl ApplyContext<'_> {
             Command::Renew(command) => self.renew(&command),
             Command::LoadRetries(command) => Ok(self.load_retries(&command)),
             Command::ReleaseClient(command) => self.release_client(&command),
-            Command::Trim(command) => self.trim(&command),
+            Command::Trim(command) => Ok(self.trim(&command)),
             Command::TrimQueues(command) => Ok(self.trim_queues(&command)),
+            Command::ExpireMessages(_) => Ok(self.expire_messages()),
             Command::SetOffsets(command) => self.set_offsets(&command),
             Command::CommitOffsets(command) => self.commit_offsets(&command),
             Command::AddFilter(command) => self.subscribe(command),
@@ -401,12 +412,24 @@ impl ApplyContext<'_> {
 
     /// Rejects a send whose topic cannot store it.
     fn check_send(&self, send: &command::Send) -> Result<(), ApplyError> {
-        let topic = self.state.topics.get(&send.topic_id).ok_or(ApplyError::TopicNotFound)?;
+        let topic = self.state.topics.get(&send.topic_id).filter(|topic| !topic.queues.is_empty());
+        let topic = topic.ok_or(ApplyError::TopicNotFound)?;
         if topic.move_role.is_fenced() {
             return Err(ApplyError::TopicMoved);
         }
         if !topic.record.settings().permission().is_writable() {
             return Err(ApplyError::TopicNotWritable);
+        }
+        let is_compacted =
+            |message: &NewMessage| matches!(message.visibility, Visibility::Compacted { .. });
+        if send
+            .messages
+            .iter()
+            .any(|message| is_compacted(message) != topic.record.settings().compacted())
+        {
+            return Err(ApplyError::invalid(
+                "exactly the messages of a compacted topic must have a key",
+            ));
         }
         let mut queue_ids = send.messages.iter().map(|message| message.queue_id);
         if queue_ids.any(|id| crate::is_lite(id) && topic.queue(id).is_none()) {
@@ -471,6 +494,7 @@ impl ApplyContext<'_> {
             tag_hash: message.tag_hash,
             message_group_hash: message.message_group_hash,
             stored_ms: self.time_ms,
+            expires_ms: message.expires_ms,
             // Remoting consumers dead-letter a message by sending it to the dead-letter topic.
             dead_letter: topic.is_dead_letter_topic(),
             requeued_index: None,
@@ -501,6 +525,7 @@ impl ApplyContext<'_> {
                 sent.ok_or(ApplyError::TopicNotFound)?
             }
             Visibility::Compacted { key_hash, is_tombstone } => {
+                let queue_id = topic.open_queue_id(queue_id).ok_or(ApplyError::TopicNotFound)?;
                 let position =
                     self.store_compacted(topic_id, queue_id, entry, (key_hash, is_tombstone));
                 let (queue_id, offset) = position.ok_or(ApplyError::TopicNotFound)?;
@@ -593,9 +618,20 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Appends an index entry to a queue and returns its queue ID and offset. A regular queue ID is
-    /// taken modulo the queue count, because it may come from a topic that had more queues.
+    /// Appends an index entry to the [open queue](crate::Topic::open_queue_id) for `queue_id`, and returns
+    /// its queue ID and offset.
     fn append_index_entry(
+        &mut self,
+        topic_id: TopicId,
+        queue_id: QueueId,
+        entry: IndexEntry,
+    ) -> Option<(QueueId, QueueOffset)> {
+        let queue_id = self.state.topic_including_deleted(topic_id)?.open_queue_id(queue_id)?;
+        self.append_to_queue(topic_id, queue_id, entry)
+    }
+
+    /// Appends an index entry to exactly this queue, which may be incoming.
+    fn append_to_queue(
         &mut self,
         topic_id: TopicId,
         queue_id: QueueId,
@@ -621,11 +657,6 @@ impl ApplyContext<'_> {
             is_incoming || entry.stored_ms == self.time_ms,
             "index entries must be enqueued in time order"
         );
-        let queue_id = if is_lite || is_incoming {
-            queue_id
-        } else {
-            QueueId(queue_id.get() % topic.queues.len() as u32)
-        };
         let queue = topic.queue_mut(queue_id)?;
         let offset = queue.max;
         let was_empty = queue.min == queue.max;
@@ -648,6 +679,9 @@ impl ApplyContext<'_> {
         if let Some(enqueued_index) = entry.requeued_index {
             let key = keys::requeued_key(entry.log_index, topic_id, queue_id, offset);
             self.set(key, enqueued_index.get().to_be_bytes().to_vec());
+        }
+        if entry.expires_ms != 0 && !entry.dead_letter {
+            self.schedule_expiry(ids, offset, entry.expires_ms);
         }
         self.state.index_cache.add((topic_id, queue_id, offset), entry);
         if was_empty {

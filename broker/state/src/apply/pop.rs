@@ -170,19 +170,16 @@ impl ApplyContext<'_> {
         if part.next_offset() == part.from_offset() || !self.is_as_predicted(ids.topic, part) {
             return;
         }
+        let end = self.state.queue(ids.topic, part.queue_id()).map(|queue| queue.max);
         let cursor = self.state.consumer_state(ids).cursor_or_insert(part.queue_id());
-        if cursor.next_offset != part.from_offset() {
+        if cursor.next_offset != part.from_offset() || Some(part.next_offset()) > end {
             return;
         }
-        assert!(
-            part.next_offset() > part.from_offset(),
-            "a pop must not move the cursor back: {part:?}"
-        );
         cursor.next_offset = part.next_offset();
         self.wake_after_split(ids.topic, (part.queue_id(), part.from_offset()));
         // Skip messages that were removed after the leader selected them.
         let queue = self.state.queue(ids.topic, part.queue_id());
-        let has_holes = queue.is_some_and(|queue| queue.has_holes);
+        let has_holes = queue.is_some_and(Queue::has_holes);
         for (offset, message_group_hash, is_taken) in new_messages(part) {
             if has_holes && self.index_entry(ids.topic, part.queue_id(), offset).is_none() {
                 continue;

@@ -26,13 +26,12 @@ impl ApplyContext<'_> {
         for ids in changed {
             let Some(&queue) = self.state.queue_including_deleted(ids) else { continue };
             self.put_queue(ids.topic, ids.queue, queue);
-            self.refresh_head(ids.topic, ids.queue, queue);
         }
         CommandReply::Done
     }
 
     /// Points an index entry at the copy of its record. Does nothing if the entry has changed since the
-    /// leader read it, or if an earlier message of the queue has not been relocated.
+    /// leader read it.
     fn relocate_queued(
         &mut self,
         ids: TopicQueue,
@@ -43,15 +42,11 @@ impl ApplyContext<'_> {
         let Some(&queue) = self.state.queue_including_deleted(ids) else { return };
         let Some(previous) = self.index_entry(topic_id, queue_id, offset) else { return };
         if (previous.log_index, previous.offset) != relocated.reference.source()
-            || self.first_index_entry(topic_id, queue_id, queue.first_in_place(), offset).is_some()
+            || relocated.record.len() != previous.length as usize
+            || queue.compacted_count.is_some()
         {
             return;
         }
-        assert_eq!(
-            relocated.record.len(),
-            previous.length as usize,
-            "a relocation must copy the whole record"
-        );
         let enqueued_index = previous.enqueued_index();
         let entry = IndexEntry {
             log_index: self.index,

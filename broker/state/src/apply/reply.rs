@@ -205,4 +205,13 @@ pub enum ApplyError {
     /// The lease of the requested claim has expired.
     #[error("the node has lost its contact with the leader; reconnect")]
     LeaseExpired,
+    /// The command violates a precondition that every correct leader ensures.
+    #[error("the leader proposed an invalid command: {0}; report this as a bug")]
+    Invalid(Cow<'static, str>),
+}
+
+impl ApplyError {
+    pub(super) const fn invalid(precondition: &'static str) -> Self {
+        Self::Invalid(Cow::Borrowed(precondition))
+    }
 }

@@ -1,12 +1,9 @@
-//! Retention: trims old messages from the front of their queues, and deletes old rows from the
-//! lookup tables, such as the message ID and key indexes.
+//! Trims messages from the front of their queues, and deletes old rows from the lookup tables, such as the
+//! message ID and key indexes. `cleaning` decides which messages the cleaner may trim.
 //!
 //! A *delivery* is a consumer group's record of a message that it has received or skipped, but not
 //! acknowledged. A group *pins* or *holds* a message that it has received and whose invisible time
-//! ends at or after a given time.
-//!
-//! Pinned messages are not trimmed. A consumer may receive a message after the leader has proposed
-//! to trim up to a log index, so that trim is skipped if it would delete a pinned message.
+//! ends at or after a given time. Pinned messages are not trimmed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,13 +14,13 @@ use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::{Batch, StateStore};
 
-use super::{ApplyContext, ApplyResult, CommandReply, RELEASE_BATCH_MAX, State, keys, table};
+use super::{ApplyContext, CommandReply, RELEASE_BATCH_MAX, State, keys, table};
 use crate::command::CHANGES_MAX;
 use crate::lookup_table::Kind;
 use crate::moves::MoveRole;
 use crate::{
-    DEDUP_WINDOW_MS, IndexEntry, Queue, QueueHead, REQUEUED_SCAN_MAX, SharedState,
-    TRANSACTION_OUTCOME_TTL_MS, queue_index,
+    DEDUP_WINDOW_MS, IndexEntry, Queue, QueueHead, SharedState, TRANSACTION_OUTCOME_TTL_MS,
+    queue_index,
 };
 
 /// The work budget of one trim; see [`TrimBudget`]. No other command is applied during a trim.
@@ -54,90 +51,16 @@ impl TrimBudget {
 }
 
 impl ApplyContext<'_> {
-    pub(super) fn trim(&mut self, command: &wire::Trim) -> ApplyResult {
-        let before = LogIndex(command.before_log_index);
-        if self.state.moves.suspends_retention() {
-            return Ok(CommandReply::Done);
-        }
-        self.discard_copies_before(before);
-        self.trim_expired();
-        let mut cuts = self.plan_cuts(before);
-        let removes_kept = |(ids, min): (&TopicQueue, &QueueOffset)| {
-            self.first_kept(*ids, command.default_retention_ms).is_some_and(|first| first < *min)
-        };
-        if cuts.iter().any(removes_kept) || self.quarantine_needs(before) {
-            // The topic's retention or a cursor has changed. The leader will relocate these messages.
-            return Ok(CommandReply::Done);
-        }
-        let partial = limit_cuts(self.state, &mut cuts, RELEASE_BATCH_MAX);
-        if is_any_pinned(self.state, &cuts, command.held_since_ms) {
-            // A consumer now holds an affected message. The leader will reevaluate the trim.
-            return Ok(CommandReply::Done);
-        }
-        self.apply_cuts(cuts);
-        if let Some(count) = partial.or_else(|| self.prune_requeued(before)) {
-            // The next trim continues the work.
-            return Ok(CommandReply::Processed { count });
-        }
-        self.state.trimmed_before = self.state.trimmed_before.max(before);
+    /// Deletes the rows of the lookup tables that are too old for their purpose, or that precede `stored_before_ms`.
+    pub(super) fn prune_lookup_tables(&mut self, stored_before_ms: u64) {
         for (kind, window_ms) in [(Kind::MessageId, DEDUP_WINDOW_MS), (Kind::Key, 0)] {
-            self.delete_old_buckets(kind.pages(), command.stored_before_ms, window_ms);
-            self.delete_old_buckets(kind.generations(), command.stored_before_ms, window_ms);
+            self.delete_old_buckets(kind.pages(), stored_before_ms, window_ms);
+            self.delete_old_buckets(kind.generations(), stored_before_ms, window_ms);
         }
         self.delete_old_buckets(table::TRANSACTION_OUTCOME, u64::MAX, TRANSACTION_OUTCOME_TTL_MS);
         for scale in crate::TimeScale::ALL {
             self.delete_buckets(table::RECALLED, scale.due_at(0), self.recall_cutoff_ms(scale));
         }
-        self.batch.put(&[table::COUNTERS], &self.state.encode_counters());
-        Ok(CommandReply::Done)
-    }
-
-    /// Returns whether a quarantined topic has a message before the log index `before` that is not
-    /// relocated. The leader may have chosen that index before the topic was quarantined.
-    fn quarantine_needs(&self, before: LogIndex) -> bool {
-        let needs = |topic: &crate::Topic| {
-            topic.queues_from(QueueId(0)).any(|(queue_id, queue)| {
-                queue.compacted_count.is_none()
-                    && !topic.is_incoming(queue_id)
-                    && queue.may_precede(before)
-                    && self.first_retained(topic.id(), queue_id, *queue, before) != queue.min
-            })
-        };
-        before > self.state.trimmed_before && self.state.quarantined_topics().any(needs)
-    }
-
-    /// Applies part of an upcoming `Trim` command to the listed queues, because there can be too
-    /// many queues for one command.
-    pub(super) fn trim_queues(&mut self, command: &wire::TrimQueues) -> CommandReply {
-        let before = LogIndex(command.before_log_index);
-        if self.state.moves.suspends_retention() {
-            return CommandReply::Done;
-        }
-        self.discard_copies_before(before);
-        let mut cuts = BTreeMap::new();
-        let mut is_shortened = false;
-        for candidate in trim_candidates(self.state, &command.queues) {
-            let TrimCandidate { topic_id, queue_id, queue, .. } = candidate;
-            let ids = TopicQueue::new(topic_id, queue_id);
-            let mut min = self.first_retained(topic_id, queue_id, queue, before);
-            if let Some(first_kept) = self.first_kept(ids, command.default_retention_ms) {
-                // A queue with a rule must not hold up the log, so pinned messages are relocated too.
-                let end = min.max(queue.relocated_end).min(first_kept);
-                let candidate =
-                    TrimCandidate { stored_before_ms: command.held_since_ms, ..candidate };
-                min = candidate.new_min_offset(self.state, end).unwrap_or(queue.min);
-                is_shortened |= queue.min < min && min < end;
-            }
-            if min != queue.min {
-                cuts.insert(ids, min);
-            }
-        }
-        let partial = limit_cuts(self.state, &mut cuts, CHANGES_MAX).or(is_shortened.then_some(0));
-        if is_any_pinned(self.state, &cuts, command.held_since_ms) {
-            return CommandReply::Done;
-        }
-        self.apply_cuts(cuts);
-        partial.map_or(CommandReply::Done, |count| CommandReply::Processed { count })
     }
 
     /// Trims queues up to and including the listed messages, even if they are pinned or their topic
@@ -168,7 +91,7 @@ impl ApplyContext<'_> {
 
     /// Trims messages that have exceeded their topic's retention period. This frees no disk space:
     /// segments hold messages of all topics and follow the node's retention settings.
-    fn trim_expired(&mut self) {
+    pub(super) fn trim_expired(&mut self) {
         // Sort the expired queues, so that every replica picks the same ones if they exceed the
         // budget.
         self.state.mark_overdue(self.time_ms);
@@ -186,32 +109,6 @@ impl ApplyContext<'_> {
         let mut cuts: Cuts = cuts.collect();
         limit_cuts(self.state, &mut cuts, RELEASE_BATCH_MAX);
         self.apply_cuts(cuts);
-    }
-
-    /// Returns the new minimum offset of each queue that changes when all messages enqueued before
-    /// log index `before` are trimmed.
-    fn plan_cuts(&mut self, before: LogIndex) -> Cuts {
-        let mut cuts = BTreeMap::new();
-        for (index, topic_id, queue_id) in
-            self.state.queues_older_than(before, Default::default()).collect::<Vec<_>>()
-        {
-            let Some(&queue) = self.state.queue(topic_id, queue_id) else {
-                // The queue belongs to a lite topic whose parent topic was deleted. Remove it from
-                // `queues_by_age` so that later trims skip it.
-                self.state.queues_by_age.remove(&(index, topic_id, queue_id));
-                continue;
-            };
-            let min = self.first_retained(topic_id, queue_id, queue, before);
-            if min != queue.min {
-                cuts.insert(TopicQueue::new(topic_id, queue_id), min);
-            } else {
-                // The queue was listed only because its head (the recorded age of its first
-                // message) is stale: the oldest messages were removed by something other than a
-                // trim. Update the head so that the next trim skips this queue.
-                self.refresh_head(topic_id, queue_id, queue);
-            }
-        }
-        cuts
     }
 
     /// Catches a restored topic up on the trims that it missed while deleted, and makes its queues
@@ -241,25 +138,19 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the first offset that remains in a queue when all messages enqueued before log index
-    /// `before` are trimmed. Relocated messages are trimmed only together with a later message.
-    fn first_retained(
+    /// `before` are trimmed. The messages that the cleaner has passed are trimmed only with a later message.
+    pub(super) fn first_retained(
         &self,
         topic_id: TopicId,
         queue_id: QueueId,
         queue: Queue,
         before: LogIndex,
     ) -> QueueOffset {
-        let in_place = Queue { min: queue.first_in_place(), ..queue };
-        let min = first_retained_offset(in_place, before, |from, to, visit| {
+        let uncleaned = Queue { min: queue.first_uncleaned(), ..queue };
+        let min = first_retained_offset(uncleaned, before, |from, to, visit| {
             self.index_entries(topic_id, queue_id, from, to, visit);
         });
-        if min == in_place.min { queue.min } else { min }
-    }
-
-    /// Returns the first offset that a queue keeps beyond its segment, or `None` if it has no such rule.
-    fn first_kept(&self, ids: TopicQueue, default_retention_ms: u64) -> Option<QueueOffset> {
-        let kept = self.state.kept(ids, default_retention_ms, LogTime(self.time_ms))?;
-        Some(kept.first_offset(|from, to| self.first_index_entry(ids.topic, ids.queue, from, to)))
+        if min == uncleaned.min { queue.min } else { min }
     }
 
     /// Updates the recorded head (the age of the first message) of a queue from the store.
@@ -271,8 +162,8 @@ impl ApplyContext<'_> {
             None => QueueHead { enqueued_index: self.index, stored_ms: self.time_ms },
         };
         let mut head = head_from(queue.min);
-        if queue.has_relocated() {
-            head.enqueued_index = head_from(queue.relocated_end).enqueued_index;
+        if queue.cleaned_end > queue.min {
+            head.enqueued_index = head_from(queue.cleaned_end).enqueued_index;
         }
         self.state.set_queue_head(topic_id, queue_id, (queue.min < queue.max).then_some(head));
     }
@@ -280,11 +171,8 @@ impl ApplyContext<'_> {
     /// Returns the size of the messages of a queue before `min`. A later hole makes it a lower bound.
     fn bytes_before(&self, topic_id: TopicId, queue_id: QueueId, min: QueueOffset) -> u64 {
         let Some(queue) = self.state.queue(topic_id, queue_id) else { return 0 };
-        let first =
-            self.first_index_entry(topic_id, queue_id, min, queue.max).map(|(_, entry)| entry);
-        let first = first
-            .or_else(|| self.index_writes.first_appended(TopicQueue::new(topic_id, queue_id), min));
-        queue.stored_bytes() - first.map_or(0, |first| queue.bytes_from(&first))
+        let first = self.next_message(TopicQueue::new(topic_id, queue_id), queue, min);
+        queue.stored_bytes() - first.map_or(0, |(_, first)| queue.bytes_from(&first))
     }
 
     /// Deletes old rows from a table whose keys start with an hour number. An hour's rows are
@@ -338,7 +226,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    fn trim_queue(&mut self, topic_id: TopicId, queue_id: QueueId, min: QueueOffset) {
+    pub(super) fn trim_queue(&mut self, topic_id: TopicId, queue_id: QueueId, min: QueueOffset) {
         let bytes = self.bytes_before(topic_id, queue_id, min);
         let Some(topic) = self.state.topics.get_mut(&topic_id) else { return };
         let Some(queue) = topic.remove_bytes(queue_id, bytes) else { return };
@@ -358,50 +246,12 @@ impl ApplyContext<'_> {
         self.skip_trimmed(topic_id, queue_id, min);
     }
 
-    /// Deletes a bounded number of stale rows from the `REQUEUED` table. Returns their number if
-    /// more may remain for the next trim.
-    ///
-    /// The table lists the messages that were enqueued by a later log entry than the one that holds
-    /// their record, such as delayed messages. A row is stale once its message is trimmed.
-    ///
-    /// Rows are sorted by the log index of the record, and the scan stops at the first live row.
-    /// Stale rows after it can wait, because the log is retained from the live row's record onward
-    /// anyway (see [`State::first_needed_index`]).
-    fn prune_requeued(&mut self, before: LogIndex) -> Option<u64> {
-        // Also stop at the first row that the log entry being applied wrote. It is not in the store
-        // yet, and a range deletion would remove it.
-        let first_new_row =
-            self.overlay.range(vec![table::REQUEUED]..).find(|(_, value)| value.is_some());
-        let mut stale = Vec::new();
-        crate::requeued_before(self.store, before, |key, requeued| {
-            let is_live = !self.state.is_trimmed(&requeued, before)
-                || first_new_row.is_some_and(|(first, _)| key > first.as_slice());
-            if !is_live {
-                stale.push(key.to_vec());
-            }
-            !is_live && stale.len() < REQUEUED_SCAN_MAX
-        });
-        let count = stale.len();
-        let range = stale.first()?.clone()..keys::prefix_end(stale.last()?);
-        delete_keys(self.batch, stale.into_iter(), range);
-        (count == REQUEUED_SCAN_MAX).then_some(count as u64)
-    }
-
     pub(super) fn put_queue(&mut self, topic_id: TopicId, queue_id: QueueId, queue: Queue) {
         assert!(
             queue.min <= queue.max,
             "queue {queue_id} of topic {topic_id} must not end before it starts: {queue:?}"
         );
-        let mut value = queue.min.get().to_be_bytes().to_vec();
-        value.extend_from_slice(&queue.max.get().to_be_bytes());
-        value.push(queue.has_holes.into());
-        for number in [queue.relocated_end.get(), queue.appended_bytes, queue.removed_bytes] {
-            value.extend_from_slice(&number.to_be_bytes());
-        }
-        if let Some(count) = queue.compacted_count {
-            value.extend_from_slice(&count.to_be_bytes());
-        }
-        self.batch.put(&keys::key(table::QUEUE, (topic_id, queue_id)), &value);
+        self.batch.put(&keys::key(table::QUEUE, (topic_id, queue_id)), &queue.encode());
     }
 
     /// Advances the cursors of all consumer groups past the trimmed offsets and drops the
@@ -495,7 +345,7 @@ pub fn trim_candidates(state: &State, queues: &[wire::QueueId]) -> Vec<TrimCandi
 }
 
 /// Returns the queues that may contain messages enqueued before log index `before`.
-pub fn trim_candidates_by_index(state: &State, before: LogIndex) -> Vec<TrimCandidate> {
+fn trim_candidates_by_index(state: &State, before: LogIndex) -> Vec<TrimCandidate> {
     let queues = state.queues_older_than(before, Default::default());
     queues
         .filter_map(|(_, topic_id, queue_id)| TrimCandidate::by_index(state, topic_id, queue_id))
@@ -554,7 +404,10 @@ impl TrimCandidate {
         hint: &mut PinHint,
     ) -> Option<Self> {
         // The source may keep an expired message of an incoming queue for a delivery.
-        let topic = state.topics.get(&topic_id).filter(|topic| !topic.is_incoming(queue_id))?;
+        let topic = state
+            .topics
+            .get(&topic_id)
+            .filter(|topic| !topic.is_incoming(queue_id) && !topic.move_role.is_switching_over())?;
         let queue = *topic.queue(queue_id)?;
         let stored_before_ms =
             state.clock.cutoff_ms(LogTime(time_ms), topic.record.settings().retention_ms()).get();
@@ -575,11 +428,22 @@ impl TrimCandidate {
         // checked for pins.
         let (expired_end, _) =
             state.consumer_states.limit_trim(topic_id, queue_id, expired_end, RELEASE_BATCH_MAX);
-        let groups = state.consumer_states.for_topic(topic_id);
-        let pinned = groups.filter_map(|(_, consumer_state)| {
-            consumer_state.cursor(queue_id)?.first_pinned(expired_end, stored_before_ms)
-        });
-        Some(pinned.fold(expired_end, QueueOffset::min)).filter(|min| *min > queue.min)
+        let ids = TopicQueue::new(topic_id, queue_id);
+        Some(state.first_pinned(ids, expired_end, stored_before_ms)).filter(|min| *min > queue.min)
+    }
+}
+
+impl State {
+    /// Returns the first offset of a queue whose message is pinned since `since_ms`, but at most `end`.
+    pub(super) fn first_pinned(
+        &self,
+        ids: TopicQueue,
+        end: QueueOffset,
+        since_ms: u64,
+    ) -> QueueOffset {
+        let pinned =
+            self.subscribers(ids).filter_map(|(_, cursor)| cursor?.first_pinned(end, since_ms));
+        pinned.fold(end, QueueOffset::min)
     }
 }
 
@@ -605,9 +469,13 @@ pub fn has_expired_messages(
 pub fn prefetch_candidates(store: &StateStore, before: LogIndex, candidates: &[TrimCandidate]) {
     for &TrimCandidate { topic_id, queue_id, queue, stored_before_ms } in candidates {
         let min = match stored_before_ms {
-            0 => first_retained_offset(queue, before, |from, to, visit| {
-                crate::index_entries(store, topic_id, queue_id, from, to, visit);
-            }),
+            0 => first_retained_offset(
+                Queue { min: queue.first_uncleaned(), ..queue },
+                before,
+                |from, to, visit| {
+                    crate::index_entries(store, topic_id, queue_id, from, to, visit);
+                },
+            ),
             _ => crate::offset_at(store, topic_id, queue_id, queue, stored_before_ms),
         };
         crate::first_index_entry(store, topic_id, queue_id, min, queue.max);
@@ -632,36 +500,18 @@ pub(super) fn prefetch_trim(
         candidates
     };
     prefetch_candidates(store, before, &candidates);
-    let mut count = 0;
-    crate::requeued_before(store, before, |_, requeued| {
-        count += 1;
-        requeued.enqueued_index < before && count < REQUEUED_SCAN_MAX
-    });
 }
 
 /// Shortens the cuts so that they remove at most about `max` deliveries, the per-group records of
-/// unacknowledged messages. Returns the number of deliveries to remove if any cut was shortened.
-fn limit_cuts(state: &State, cuts: &mut Cuts, max: usize) -> Option<u64> {
+/// unacknowledged messages.
+fn limit_cuts(state: &State, cuts: &mut Cuts, max: usize) {
     let mut count = 0;
-    let mut is_complete = true;
     for (ids, min) in cuts {
         let budget = max.saturating_sub(count);
         let (limit, removed) = state.consumer_states.limit_trim(ids.topic, ids.queue, *min, budget);
-        is_complete &= limit == *min;
         *min = limit;
         count += removed;
     }
-    (!is_complete).then_some(count as u64)
-}
-
-/// Returns whether a consumer group holds a message that the cuts would remove. The group may have
-/// received it after the leader proposed the trim.
-fn is_any_pinned(state: &State, cuts: &Cuts, since_ms: u64) -> bool {
-    cuts.iter().any(|(ids, min)| {
-        let groups = state.consumer_states.for_topic(ids.topic);
-        let mut cursors = groups.filter_map(|(_, consumer_state)| consumer_state.cursor(ids.queue));
-        cursors.any(|cursor| cursor.first_pinned(*min, since_ms).is_some())
-    })
 }
 
 #[cfg(test)]

@@ -222,7 +222,7 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the `count` lowest keys in `range` in order, including this log entry's writes.
-    fn first_keys(&self, range: Range<Vec<u8>>, count: usize) -> Vec<Vec<u8>> {
+    pub(super) fn first_keys(&self, range: Range<Vec<u8>>, count: usize) -> Vec<Vec<u8>> {
         let mut found = Vec::new();
         if !self.is_cleared(&range.start) {
             self.store.scan(&range.start, &range.end, |key, _| {

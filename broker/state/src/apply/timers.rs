@@ -34,27 +34,36 @@ impl ApplyContext<'_> {
         };
         let timer = self.set_timer(due_ms, &entry, &record);
         self.index_delayed(timer, &record);
-        self.add_pending_bytes(topic_id, entry.length.into());
+        self.add_pending(topic_id, &entry);
         timer
     }
 
-    /// Changes the size of a topic's delayed and half messages. Does nothing if the topic is purged.
-    pub(super) fn add_pending_bytes(&mut self, topic_id: TopicId, bytes: i64) {
+    /// Counts a delayed or half message of a topic.
+    pub(super) fn add_pending(&mut self, topic_id: TopicId, entry: &IndexEntry) {
         let Some(topic) = self.state.topic_including_deleted_mut(topic_id) else { return };
-        let sum = topic.pending_bytes.checked_add_signed(bytes);
-        topic.pending_bytes = sum.expect("each pending message is subtracted only once");
+        topic.pending_bytes += u64::from(entry.length);
+        topic.pending_count += 1;
         self.pending_bytes_changed.insert(topic_id);
     }
 
-    /// Writes the sizes that this log entry has changed with [`Self::add_pending_bytes`].
+    /// Reverts [`Self::add_pending`]. Does nothing if the topic is purged.
+    pub(super) fn remove_pending(&mut self, topic_id: TopicId, entry: &IndexEntry) {
+        let Some(topic) = self.state.topic_including_deleted_mut(topic_id) else { return };
+        // An ephemeral topic can reuse the ID of a purged topic whose timers remain.
+        topic.pending_bytes = topic.pending_bytes.saturating_sub(entry.length.into());
+        topic.pending_count = topic.pending_count.saturating_sub(1);
+        self.pending_bytes_changed.insert(topic_id);
+    }
+
+    /// Writes the sizes of the delayed and half messages that this log entry has changed.
     pub(super) fn write_pending_bytes(&mut self) {
         for &topic_id in &self.pending_bytes_changed {
             let key = keys::key(keys::table::PENDING_BYTES, topic_id);
             // A later command of the entry may have purged the topic.
             let topic = self.state.topic_including_deleted(topic_id);
-            match topic.map_or(0, |topic| topic.pending_bytes) {
-                0 => self.batch.delete(&key),
-                bytes => self.batch.put(&key, &bytes.to_be_bytes()),
+            match topic.map_or([0, 0], |topic| [topic.pending_bytes, topic.pending_count]) {
+                [_, 0] => self.batch.delete(&key),
+                size => self.batch.put(&key, size.map(u64::to_be_bytes).as_flattened()),
             }
         }
     }
@@ -102,7 +111,7 @@ impl ApplyContext<'_> {
         self.remove_timer(timer, &entry);
         self.remove_compacted_key(record);
         if record.newest.is_none() {
-            self.add_pending_bytes(record.topic_id(), -i64::from(entry.length));
+            self.remove_pending(record.topic_id(), &entry);
         }
         if record.check {
             self.unset(keys::half_message_key(record.topic_id(), &record.message_id));
@@ -179,7 +188,7 @@ impl ApplyContext<'_> {
 
     /// Enqueues a delayed message. Returns `false` if its topic has been purged.
     fn enqueue_delayed(&mut self, record: &wire::TimerRecord, entry: IndexEntry) -> bool {
-        self.add_pending_bytes(record.topic_id(), -i64::from(entry.length));
+        self.remove_pending(record.topic_id(), &entry);
         let entry = self.requeued(entry);
         let wire::TimerRecord { key_hashes, message_id, .. } = record;
         let sent = self.enqueue(record.topic_id(), record.queue_id(), entry, key_hashes);
@@ -236,32 +245,18 @@ impl ApplyContext<'_> {
     }
 
     /// Points a timer at the copy of its message record in the log entry being applied. Removes the timer
-    /// of a deleted topic instead.
+    /// of a purged topic instead, whose record the leader omits.
     pub(super) fn relocate_timer(&mut self, timer: wire::Timer, relocated: &RelocatedRecord) {
         let Some(record) = self.timer_record(&timer) else { return };
         let previous = IndexEntry::decode(&record.entry);
-        // The leader does not copy the records of deleted topics, so that retention frees them.
-        let is_omitted = relocated.record.is_empty() && previous.length > 0;
-        if is_omitted && self.state.topic_including_quarantined(record.topic_id()).is_some() {
-            // The deleted topic was restored after the leader proposed this command. A later
-            // command relocates the record.
-            return;
-        }
         if self.state.topic_including_deleted(record.topic_id()).is_none() {
-            self.remove_timer(&timer, &previous);
+            return self.remove_timer(&timer, &previous);
+        }
+        if relocated.record.len() != previous.length as usize {
             return;
         }
-        if is_omitted {
-            self.remove_timer_and_message(&timer, &record);
-            return;
-        }
-        let entry = IndexEntry {
-            log_index: self.index,
-            offset: relocated.record_offset,
-            length: relocated.record.len() as u32,
-            ..previous
-        };
-        assert_eq!(entry.length, previous.length, "a relocation must copy the whole record");
+        let entry =
+            IndexEntry { log_index: self.index, offset: relocated.record_offset, ..previous };
         let encoded = entry.encode();
         self.batch.delete(&keys::timer_by_log_key(&previous, &timer));
         self.batch.put(&keys::timer_by_log_key(&entry, &timer), &[]);

@@ -268,7 +268,7 @@ impl ApplyContext<'_> {
         self.batch.delete(&keys::key(table::TOPIC, id));
         self.purge_sequences(id);
 
-        if topic.pending_bytes > 0 {
+        if topic.pending_count > 0 {
             self.batch.delete(&keys::key(table::PENDING_BYTES, id));
         }
         // Timers are not deleted here. When they fire, they find that the topic no longer exists.

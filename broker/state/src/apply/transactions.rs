@@ -33,7 +33,7 @@ impl ApplyContext<'_> {
             !self.is_transaction_pending(topic_id, transaction_id),
             "a half message must not replace another one: {transaction_id:?}"
         );
-        self.add_pending_bytes(topic_id, entry.length.into());
+        self.add_pending(topic_id, &entry);
         let timer = self.schedule_check(topic_id, check_ms, &entry, transaction_id);
         let half = wire::HalfMessageRecord {
             queue_id: message.queue_id.get(),
@@ -135,7 +135,7 @@ impl ApplyContext<'_> {
         entry: &IndexEntry,
         ended: &wire::TransactionOutcomeRecord,
     ) {
-        self.add_pending_bytes(topic_id, -i64::from(entry.length));
+        self.remove_pending(topic_id, entry);
         self.unset(keys::half_message_key(topic_id, transaction_id));
         self.set(
             keys::transaction_outcome_key(self.time_ms, topic_id, transaction_id),

@@ -12,6 +12,8 @@ use super::{
 };
 
 const MESSAGE_HEADER_BYTES: usize = 36;
+/// The bit of a message's visibility byte that is set if the message has a time to live.
+const EXPIRES: u8 = 0x08;
 /// The bits of a message's visibility byte that encode its [`IdRule`].
 const MUST_BE_NEW: u8 = 0x10;
 const REUSED: u8 = 0x20;
@@ -19,6 +21,8 @@ const REUSED: u8 = 0x20;
 const EXPANDS: u8 = 0x40;
 /// The bit of a message's visibility byte that is set if the message has a deduplication key.
 const HAS_DEDUPLICATION_KEY: u8 = 0x80;
+/// The length of a relocated record that is the same as its predecessor.
+const SAME_RECORD: u32 = u32::MAX;
 
 pub(super) fn encode_send(send: &Send) -> Parts {
     let length: usize = send
@@ -27,7 +31,9 @@ pub(super) fn encode_send(send: &Send) -> Parts {
         .map(|message| {
             let has_send_id = matches!(message.id_rule, IdRule::Reused(_));
             let keys = (message.key_hashes.len() + usize::from(has_send_id)) * 8;
-            let header = MESSAGE_HEADER_BYTES + 4 * usize::from(message.expansion_bytes != 0);
+            let header = MESSAGE_HEADER_BYTES
+                + 4 * usize::from(message.expansion_bytes != 0)
+                + 8 * usize::from(message.expires_ms != 0);
             let deduplication_key = match message.deduplication_key.len() {
                 0 => 0,
                 length => 2 + length,
@@ -56,6 +62,7 @@ pub(super) fn encode_send(send: &Send) -> Parts {
         bytes.put_u64_le(time_ms);
         bytes.put_u16_le(message.message_id.len() as u16);
         let visibility = visibility | if message.expansion_bytes == 0 { 0 } else { EXPANDS };
+        let visibility = visibility | if message.expires_ms == 0 { 0 } else { EXPIRES };
         let has_key = !message.deduplication_key.is_empty();
         let visibility = visibility | if has_key { HAS_DEDUPLICATION_KEY } else { 0 };
         bytes.put_u8(match message.id_rule {
@@ -74,6 +81,9 @@ pub(super) fn encode_send(send: &Send) -> Parts {
         }
         if message.expansion_bytes != 0 {
             bytes.put_u32_le(message.expansion_bytes);
+        }
+        if message.expires_ms != 0 {
+            bytes.put_u64_le(message.expires_ms);
         }
         key_hashes.iter().for_each(|hash| bytes.put_u64_le(*hash));
         bytes.put_slice(&message.message_id);
@@ -102,7 +112,7 @@ pub(super) fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, Decode
         let time_ms = rest.get_u64_le();
         let id_length = rest.get_u16_le() as usize;
         let mode = rest.get_u8();
-        let visibility = match mode & !(MUST_BE_NEW | REUSED | EXPANDS | HAS_DEDUPLICATION_KEY) {
+        let visibility = match mode & (EXPIRES - 1) {
             0 => Visibility::Immediate,
             1 => Visibility::Delayed(time_ms),
             2 => Visibility::OnCommit(time_ms),
@@ -133,6 +143,8 @@ pub(super) fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, Decode
         };
         let expansion_bytes =
             if mode & EXPANDS == 0 { 0 } else { rest.try_get_u32_le().map_err(|_| truncated())? };
+        let expires_ms =
+            if mode & EXPIRES == 0 { 0 } else { rest.try_get_u64_le().map_err(|_| truncated())? };
         if rest.len() < key_count * 8 + id_length + record_length {
             return Err(truncated());
         }
@@ -150,6 +162,7 @@ pub(super) fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, Decode
             id_rule,
             deduplication_key,
             expansion_bytes,
+            expires_ms,
             record,
             record_offset,
         });
@@ -161,10 +174,16 @@ pub(super) fn encode_relocate(relocate: &Relocate) -> Parts {
     let records = relocate.records.iter().map(|relocated| &relocated.record);
     let mut parts = PartsBuilder::new(4 + records.len() * RELOCATED_HEADER_BYTES, records);
     parts.buffer.put_u32_le(relocate.records.len() as u32);
-    for relocated in &relocate.records {
-        relocated.reference.encode(&mut parts.buffer);
-        parts.buffer.put_u32_le(relocated.record.len() as u32);
-        parts.push(&relocated.record);
+    let mut previous: &[u8] = &[];
+    for RelocatedRecord { reference, record, .. } in &relocate.records {
+        reference.encode(&mut parts.buffer);
+        if !record.is_empty() && std::ptr::eq(previous, &record[..]) {
+            parts.buffer.put_u32_le(SAME_RECORD);
+        } else {
+            parts.buffer.put_u32_le(record.len() as u32);
+            parts.push(record);
+        }
+        previous = record;
     }
     parts.finish()
 }
@@ -182,12 +201,18 @@ pub(super) fn decode_relocate(mut rest: Bytes, offset: usize) -> Result<Relocate
             return Err(truncated());
         }
         let reference = Reference::decode(&mut rest);
-        let length = rest.get_u32_le() as usize;
-        if rest.len() < length {
-            return Err(truncated());
-        }
+        let length = rest.get_u32_le();
         let record_offset = (offset + total - rest.len()) as u32;
-        records.push(RelocatedRecord { reference, record: rest.split_to(length), record_offset });
+        let relocated = match records.last() {
+            Some(previous) if length == SAME_RECORD => {
+                RelocatedRecord { reference, ..RelocatedRecord::clone(previous) }
+            }
+            _ if rest.len() < length as usize => return Err(truncated()),
+            _ => {
+                RelocatedRecord { reference, record: rest.split_to(length as usize), record_offset }
+            }
+        };
+        records.push(relocated);
     }
     Ok(Relocate { records })
 }

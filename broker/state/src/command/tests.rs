@@ -17,6 +17,7 @@ fn message(queue_id: QueueId, id: &str, record: &[u8]) -> NewMessage {
         id_rule: [IdRule::Unique, IdRule::MustBeNew, IdRule::Reused(9)][queue_id.index() % 3],
         deduplication_key: vec![4; queue_id.index() % 2].into(),
         expansion_bytes: queue_id.get() << 20,
+        expires_ms: u64::from(queue_id.get()) << 40,
         record: Bytes::copy_from_slice(record),
         record_offset: 0,
     }
@@ -77,7 +78,7 @@ fn command_kinds_of_each_feature_level_are_unchanged() {
             levels[level as usize - 1].push(kind);
         }
     }
-    assert_eq!(levels, [(1..=52).collect::<Vec<_>>()]);
+    assert_eq!(levels, [(1..=53).collect::<Vec<_>>()]);
 }
 
 #[test]

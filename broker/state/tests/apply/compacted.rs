@@ -209,7 +209,7 @@ proptest! {
             let view = state.view(&replica.store);
             assert_eq!(view.timers().len(), retained.len());
             let entries = &view.queues(TopicId(1))[0].messages;
-            assert!(entries.iter().all(|(_, entry)| entry.log_index >= view.first_needed_index()));
+            assert!(entries.iter().all(|(_, entry)| entry.log_index >= view.trimmed_before()));
         }
     }
 }

@@ -67,6 +67,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
         deduplication_key: Default::default(),
         record_offset: 0,
         expansion_bytes: id % 4,
+        expires_ms: 0,
         id_rule: Default::default(),
     });
     let send = (1..4u32, prop::collection::vec(message, 1..4)).prop_map(|(topic_id, messages)| {
@@ -138,9 +139,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
                 lost: Vec::new(),
             })),
             1 => Just(simple::release_client("c", 1_000_100)),
-            1 => (0..30u64).prop_map(|before_log_index| Command::Trim(wire::Trim {
-                before_log_index, ..Default::default()
-            })),
+            1 => (0..30u64).prop_map(simple::trim),
             3 => (0..60u64).prop_map(|time| simple::fire_timers(1_000_000 + time * 10)),
             2 => (0..30u32, any::<bool>()).prop_map(|(id, commit)| {
                 let resolution = if commit {

@@ -47,17 +47,20 @@ pub struct Writer {
     time_ms: u64,
     /// The command kinds that have not been written yet.
     pub missing: BTreeSet<u8>,
+    /// The written commands, each with its log time.
+    pub written: Vec<(u64, Command)>,
 }
 
 impl Writer {
     pub fn new(node: RaftHandle) -> Self {
-        Self { node, time_ms: 1_000_000, missing: known_kinds() }
+        Self { node, time_ms: 1_000_000, missing: known_kinds(), written: Vec::new() }
     }
 
     /// Proposes `commands` as one log entry, then advances the clock by 10 ms.
     pub async fn write(&mut self, commands: &[Command]) -> Vec<CommandReply> {
         for single in commands.chunks(1) {
             self.missing.remove(&entry(0, single)[KIND_OFFSET]);
+            self.written.push((self.time_ms, single[0].clone()));
         }
         let applied = self.node.submit(vec![entry(self.time_ms, commands)]).await.unwrap();
         let reply = applied.await.unwrap();
@@ -237,7 +240,7 @@ impl Writer {
         let lock = wire::LockQueues {
             group_id,
             client_id,
-            queues: queues.clone(),
+            queues,
             duration_ms: 60_000,
             connection: Some(wire::LockConnection { node_id: 1, id: 2, ..Default::default() }),
             previous_connection_ids: vec![1],
@@ -267,9 +270,16 @@ impl Writer {
             self.write_one(command).await;
         }
         let before_log_index = self.node.applied().position.unwrap().index;
-        let trim =
-            wire::TrimQueues { before_log_index, held_since_ms: 0, queues, ..Default::default() };
-        self.write_one(Command::TrimQueues(trim)).await;
+        self.write_one(simple::trim_queue(
+            simple::trim_held_since(before_log_index, 0),
+            topic_id,
+            1,
+        ))
+        .await;
+        let messages = vec![NewMessage { expires_ms: 1, ..simple::message("expired") }];
+        self.write_one(Command::Send(command::Send { topic_id: TopicId(topic_id), messages }))
+            .await;
+        self.write_one(Command::ExpireMessages(wire::ExpireMessages {})).await;
     }
 
     async fn write_timers(&mut self, topic_id: u32) {

@@ -270,13 +270,8 @@ fn trim_unblocks_first_remaining_message_of_message_group() {
     let before_log_index = replica.next_index();
     setup::send_fifo(&mut replica, 3, &ids[3..]);
     setup::pop(&mut replica, 10, select_new(&ids, 0, 5, &[0]));
-    let trim = wire::Trim {
-        before_log_index,
-        stored_before_ms: 0,
-        held_since_ms: 2_000,
-        ..Default::default()
-    };
-    setup::apply_one(&mut replica, 3_000, Command::Trim(trim));
+    let trim = commands::trim_held_since(before_log_index, 2_000);
+    setup::apply_one(&mut replica, 3_000, Command::Trim(trim.clone()));
     assert_eq!(setup::ready_offsets(&replica), [3]);
     assert_eq!(replica.keys(BLOCKED_TABLE).len(), 1);
     let batch = setup::pop(&mut replica, 3_001, commands::redeliveries(&[3, 4]));
@@ -291,15 +286,10 @@ fn large_blocked_backlog_is_trimmed_in_batches() {
     let mut replica = fifo_replica(&ids);
     let before_log_index = replica.next_index();
     setup::pop(&mut replica, 10, select_new(&ids, 0, MANY, &[0]));
-    let trim = wire::Trim {
-        before_log_index,
-        stored_before_ms: 0,
-        held_since_ms: 2_000,
-        ..Default::default()
-    };
+    let trim = commands::trim_held_since(before_log_index, 2_000);
     let mut ready = Vec::new();
     while let CommandReply::Processed { .. } =
-        setup::apply_one(&mut replica, 3_000, Command::Trim(trim))
+        setup::apply_one(&mut replica, 3_000, Command::Trim(trim.clone()))
     {
         replica.reload();
         ready.extend(setup::ready_offsets(&replica));

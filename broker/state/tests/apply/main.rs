@@ -3,6 +3,7 @@
 //!
 //! - `model` compares the state machine with a reference model, using random commands.
 //! - `determinism` checks that replicas stay identical, whether or not they restart.
+//! - `arbitrary` checks that no command can make the state machine panic.
 //! - `released` checks this version against data directories written by released versions.
 //!   `every_kind` helps to generate that data.
 //! - `setup`, `move_steps` and `replica` provide fixtures. Each remaining module covers one feature.
@@ -10,6 +11,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(missing_docs)]
 
+mod arbitrary;
 mod catalog;
 mod claims;
 mod commits;

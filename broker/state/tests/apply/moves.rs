@@ -59,9 +59,8 @@ fn messages(replica: &Replica, topic: &str) -> Vec<String> {
 
 /// Proposes to trim the log before `log_index`, first for queue 0 of topic 1 and then for all queues.
 fn trim(replica: &mut Replica, log_index: u64) {
-    let queues = vec![wire::QueueId { topic_id: 1, queue_id: 0 }];
-    let part = wire::TrimQueues { before_log_index: log_index, queues, ..Default::default() };
-    apply(replica, [Command::TrimQueues(part), commands::trim(log_index)]);
+    let part = commands::trim_queue(commands::trim_held_since(log_index, 0), 1, 0);
+    apply(replica, [part, commands::trim(log_index)]);
 }
 
 #[test]
@@ -276,7 +275,7 @@ fn fence_suspends_only_the_timers_of_its_topic() {
 }
 
 #[test]
-fn source_holds_retention_until_the_consumer_state_is_copied() {
+fn source_keeps_its_messages_until_the_consumer_state_is_copied() {
     let mut replica = new_replica();
     let log_index = replica.next_index();
     apply(&mut replica, [move_steps::plan("t", OUTBOUND)]);
@@ -289,31 +288,36 @@ fn source_holds_retention_until_the_consumer_state_is_copied() {
 }
 
 #[test]
-fn target_holds_retention_until_the_consumer_state_is_copied() {
-    let mut replica = new_replica();
-    let before_import = replica.next_index();
-    let [begin, copy, open, admit, _] = move_steps::import_steps("new");
-    apply(&mut replica, [move_steps::plan("new", INBOUND), begin]);
-    setup::send(&mut replica, NOW_MS, &["b"]);
-    let during_import = replica.next_index();
-    trim(&mut replica, before_import);
-    assert_eq!(setup::bounds(&replica, 1), (1, 2));
-    apply(&mut replica, [copy]);
-    for (step, min) in [(open, 1), (admit, 2)] {
-        apply(&mut replica, [step.clone()]);
-        trim(&mut replica, during_import);
-        assert_eq!(setup::bounds(&replica, 1), (min, 2), "{step:?}");
+fn stalled_move_keeps_only_its_own_messages() {
+    for step_count in [2, 3] {
+        let mut replica = new_replica();
+        apply(&mut replica, [move_steps::plan("new", INBOUND)]);
+        let mut steps = move_steps::import_steps("new").to_vec();
+        let rest = steps.split_off(step_count);
+        apply(&mut replica, steps);
+        let end = replica.next_index();
+        trim(&mut replica, end);
+        assert_eq!(setup::bounds(&replica, 1), (1, 1));
+        assert_eq!(replica.state.read().trimmed_before.get(), 0);
+
+        let relocation = setup::relocation(&replica, 2, 0..4);
+        apply(&mut replica, [relocation]);
+        trim(&mut replica, end);
+        assert_eq!(replica.state.read().trimmed_before.get(), end);
+        apply(&mut replica, rest);
+        assert_eq!(messages(&replica, "new"), ["1:v", "2:w", "3:x"]);
     }
 }
 
 #[test]
-fn trim_discards_the_copy_whose_messages_it_would_delete() {
+fn full_disk_discards_an_unfinished_copy() {
     let mut replica = new_replica();
     let [begin, copy, ..] = move_steps::import_steps("new");
     apply(&mut replica, [move_steps::plan("new", INBOUND), begin, copy]);
     assert_eq!(replica.keys(IMPORT_TABLE).len(), 1);
-    let during_import = replica.next_index();
-    trim(&mut replica, during_import);
+    let mut trim = commands::trim_held_since(replica.next_index(), 0);
+    trim.policy.as_mut().unwrap().is_disk_full = true;
+    apply(&mut replica, [Command::Trim(trim)]);
     assert!(replica.keys(IMPORT_TABLE).is_empty());
 }
 

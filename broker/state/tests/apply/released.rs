@@ -35,7 +35,7 @@ fn tar(action: &str, archive: &Path, directory: &Path, extra_args: &[&str]) {
 }
 
 /// Starts a single-node broker group and waits until the node is the leader.
-async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
+pub async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
     let config = RaftConfig {
         cluster: "DefaultCluster".to_owned(),
         group: "broker-a".to_owned(),

@@ -32,11 +32,6 @@ fn trimmed_before(replica: &Replica) -> u64 {
     state.view(&replica.store).trimmed_before().get()
 }
 
-fn first_needed_index(replica: &Replica) -> u64 {
-    let state = replica.state.read();
-    state.view(&replica.store).first_needed_index().get()
-}
-
 #[test]
 fn trim_removes_messages_enqueued_before_trim_index() {
     let (mut replica, next) = replica_with_dead_letter();
@@ -105,7 +100,6 @@ fn emptied_queue_is_trimmed_again_after_new_messages() {
 fn record_requeued_after_trim_was_proposed_is_retained() {
     for in_one_entry in [false, true] {
         let (mut replica, next) = replica_with_dead_letter();
-        let stored_at = next - 3;
         let redrive = commands::redrive(DLQ_TOPIC_ID, &[0]);
         let trim = commands::trim(next);
         if in_one_entry {
@@ -114,14 +108,13 @@ fn record_requeued_after_trim_was_proposed_is_retained() {
             setup::apply_one(&mut replica, 5, redrive);
             setup::apply_one(&mut replica, 5, trim);
         }
-        assert_eq!((trimmed_before(&replica), first_needed_index(&replica)), (next, stored_at));
+        assert_eq!(trimmed_before(&replica), 0);
         assert_eq!(setup::readable(&replica, 1), [(1, "a".to_owned())]);
         replica.reload();
-        assert_eq!(first_needed_index(&replica), stored_at);
         // The record is released once a trim passes the log entry that requeued it.
         let next = replica.next_index();
         setup::apply_one(&mut replica, 6, commands::trim(next));
-        assert_eq!((trimmed_before(&replica), first_needed_index(&replica)), (next, next));
+        assert_eq!(trimmed_before(&replica), next);
         assert!(setup::readable(&replica, 1).is_empty());
     }
 }
@@ -129,7 +122,7 @@ fn record_requeued_after_trim_was_proposed_is_retained() {
 /// With a steady stream of delayed messages, every log index falls between the write and the
 /// enqueue of some message, so a trim that had to avoid such indexes would never run.
 #[test]
-fn requeued_record_pins_log_without_blocking_trim() {
+fn requeued_record_is_relocated_before_the_log_is_trimmed() {
     let mut replica = setup::replica_with_group(commands::group("g", 1));
     let mut stored_at = Vec::new();
     for number in 0..10 {
@@ -140,8 +133,9 @@ fn requeued_record_pins_log_without_blocking_trim() {
         setup::apply_one(&mut replica, now_ms, commands::fire_timers(now_ms));
     }
     setup::apply_one(&mut replica, 100, commands::trim(stored_at[8]));
-    let log_bounds = || (trimmed_before(&replica), first_needed_index(&replica));
-    assert_eq!(log_bounds(), (stored_at[8], stored_at[6]));
+    assert_eq!((trimmed_before(&replica), setup::bounds(&replica, 1)), (0, (6, 8)));
+    replica.apply(100, &[setup::relocation(&replica, 1, 6..8), commands::trim(stored_at[8])]);
+    assert_eq!(trimmed_before(&replica), stored_at[8]);
     assert_eq!(setup::readable(&replica, 1), [(6, "6".to_owned()), (7, "7".to_owned())]);
 }
 
@@ -159,13 +153,13 @@ fn send_delayed(count: u64) -> Command {
 fn many_requeued_entries_are_removed_in_batches() {
     let mut replica = setup::replica_with_group(commands::group("g", 1));
     setup::apply_one(&mut replica, 10, send_delayed(2500));
-    let stored_at = replica.next_index();
     setup::apply_one(&mut replica, 10, commands::send_at("stays", 30));
     for _ in 0..3 {
         setup::apply_one(&mut replica, 20, commands::fire_timers(20));
     }
     let next = replica.next_index();
     setup::apply_one(&mut replica, 30, commands::fire_timers(30));
+    replica.apply(30, &[setup::relocation(&replica, 1, [2500])]);
     let mut remaining = Vec::new();
     while let CommandReply::Processed { .. } =
         setup::apply_one(&mut replica, 31, commands::trim(next))
@@ -174,9 +168,9 @@ fn many_requeued_entries_are_removed_in_batches() {
         assert_eq!(trimmed_before(&replica), 0);
         remaining.push(replica.keys(REQUEUED_TABLE).len());
     }
-    assert_eq!(remaining, [1501, 501]);
+    assert_eq!(remaining, [2001, 1501, 1001, 501, 1]);
     assert_eq!(replica.keys(REQUEUED_TABLE).len(), 1);
-    assert_eq!((trimmed_before(&replica), first_needed_index(&replica)), (next, stored_at));
+    assert_eq!(trimmed_before(&replica), next);
     assert_eq!(setup::readable(&replica, 1), [(2500, "stays".to_owned())]);
 }
 
@@ -185,7 +179,6 @@ fn stale_requeued_entry_does_not_pin_log() {
     for in_one_entry in [false, true] {
         let mut replica = setup::replica_with_group(commands::group("g", 1));
         setup::apply_one(&mut replica, 10, commands::send_at("goes", 20));
-        let stored_at = replica.next_index();
         setup::apply_one(&mut replica, 10, commands::send_at("stays", 30));
         // In the table of requeued entries, the rows of these messages follow that of "stays".
         // There are enough of them for a range delete, which must not remove that row.
@@ -201,10 +194,9 @@ fn stale_requeued_entry_does_not_pin_log() {
             setup::apply_one(&mut replica, 30, trim);
         }
         assert_eq!(setup::readable(&replica, 1), [(101, "stays".to_owned())]);
-        assert_eq!((trimmed_before(&replica), first_needed_index(&replica)), (next, stored_at));
+        assert_eq!(trimmed_before(&replica), 0);
         assert_eq!(replica.keys(REQUEUED_TABLE).len(), 101);
         setup::apply_one(&mut replica, 31, commands::discard(1, &[101]));
-        assert_eq!(first_needed_index(&replica), next);
         let next = replica.next_index();
         setup::apply_one(&mut replica, 32, commands::trim(next));
         assert!(replica.keys(REQUEUED_TABLE).is_empty());
@@ -233,18 +225,12 @@ fn message_popped_after_trim_was_proposed_is_retained() {
 fn queue_trim_skips_pinned_messages_and_other_queues() {
     let (mut replica, _) = replica_with_dead_letter();
     setup::send(&mut replica, 5, &["b"]);
-    let queues = vec![wire::QueueId { topic_id: 1, queue_id: 0 }];
-    let trim = wire::TrimQueues {
-        before_log_index: replica.next_index(),
-        held_since_ms: 0,
-        queues,
-        ..Default::default()
-    };
+    let trim = commands::trim_queue(commands::trim_held_since(replica.next_index(), 0), 1, 0);
     setup::send(&mut replica, 6, &["c"]);
     let popped = setup::pop(&mut replica, 7, commands::new_messages(1, 2, &[1]));
-    setup::apply_one(&mut replica, 8, Command::TrimQueues(trim.clone()));
-    assert_eq!(setup::bounds(&replica, 1), (0, 3));
-    replica.apply(9, &[commands::ack(&popped[0]), Command::TrimQueues(trim)]);
+    setup::apply_one(&mut replica, 8, trim.clone());
+    assert_eq!(setup::bounds(&replica, 1), (1, 3));
+    replica.apply(9, &[commands::ack(&popped[0]), trim]);
     replica.reload();
     assert_eq!(
         (setup::bounds(&replica, 1), setup::bounds(&replica, DLQ_TOPIC_ID)),
@@ -259,7 +245,7 @@ fn deleted_topic_does_not_pin_log() {
     setup::apply_one(&mut replica, 5, commands::redrive(DLQ_TOPIC_ID, &[0]));
     let delete = wire::DeleteTopic { name: "t".to_owned(), ..Default::default() };
     replica.apply(6, &[Command::DeleteTopic(delete), commands::trim(next)]);
-    assert_eq!((trimmed_before(&replica), first_needed_index(&replica)), (next, next));
+    assert_eq!(trimmed_before(&replica), next);
 }
 
 #[test]
@@ -278,7 +264,7 @@ fn abandoned_inflight_messages_are_eventually_trimmed() {
         };
         setup::pop(&mut replica, 3, part);
         let before_log_index = replica.next_index();
-        let trim = wire::Trim { before_log_index, held_since_ms: since_ms, ..Default::default() };
+        let trim = commands::trim_held_since(before_log_index, since_ms);
         setup::apply_one(&mut replica, 4, Command::Trim(trim));
         replica
     };
@@ -304,15 +290,10 @@ fn many_abandoned_inflight_messages_are_trimmed_in_batches() {
     setup::pop_many(&mut replica, 2);
     let before_log_index = replica.next_index();
     // The messages are in flight until 1002 ms.
-    let trim = wire::Trim {
-        before_log_index,
-        stored_before_ms: 0,
-        held_since_ms: 1003,
-        ..Default::default()
-    };
+    let trim = commands::trim_held_since(before_log_index, 1003);
     let mut remaining = setup::MANY;
     while let CommandReply::Processed { count } =
-        setup::apply_one(&mut replica, 4, Command::Trim(trim))
+        setup::apply_one(&mut replica, 4, Command::Trim(trim.clone()))
     {
         remaining -= count;
         let cursor = setup::cursor(&replica);

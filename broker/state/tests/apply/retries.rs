@@ -70,7 +70,7 @@ fn offset_reset_and_deletions_discard_waiting_retries() {
 fn waiting_retries_are_trimmed_only_after_they_were_due() {
     let mut replica = replica_with_retries();
     for (held_since_ms, min, rows) in [(30_000, 0, [3, 3, 1]), (30_001, 2, [1, 1, 1])] {
-        let trim = wire::Trim { before_log_index: 3, held_since_ms, ..Default::default() };
+        let trim = commands::trim_held_since(3, held_since_ms);
         setup::apply_one(&mut replica, 40_000, Command::Trim(trim));
         assert_eq!(setup::bounds(&replica, 1), (min, 3));
         assert_eq!(setup::cursor(&replica).commit_offset, QueueOffset(min));

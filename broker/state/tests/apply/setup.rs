@@ -1,8 +1,8 @@
 //! Replica fixtures, and helpers that apply commands and inspect the state.
 
-use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
-use raftmq_state::command::{Command, NewMessage};
+use raftmq_state::command::{Command, NewMessage, Reference, Relocate, RelocatedRecord};
 use raftmq_state::{CommandReply, ConsumerStateView, FiredTimers, Popped, QueueCursorView, Sent};
 
 use crate::replica::{Replica, commands};
@@ -115,4 +115,19 @@ pub fn cursor(replica: &Replica) -> QueueCursorView {
 /// that no longer wait for an earlier message of their message group.
 pub fn ready_offsets(replica: &Replica) -> Vec<u64> {
     consumer_state(replica).ready.into_iter().map(|(_, offset)| offset.get()).collect()
+}
+
+/// Returns the command that relocates the existing messages at `offsets` in queue 0 of a topic.
+pub fn relocation(
+    replica: &Replica,
+    topic_id: u32,
+    offsets: impl IntoIterator<Item = u64>,
+) -> Command {
+    let ids = TopicQueue::new(TopicId(topic_id), QueueId(0));
+    let records = offsets.into_iter().map(QueueOffset).filter_map(|offset| {
+        let entry = raftmq_state::index_entry(&replica.store, ids.topic, ids.queue, offset)?;
+        let reference = Reference::Queued { ids, offset, source: (entry.log_index, entry.offset) };
+        Some(RelocatedRecord { reference, record: replica.read(&entry).into(), record_offset: 0 })
+    });
+    Command::Relocate(Relocate { records: records.collect() })
 }

@@ -3,7 +3,7 @@
 
 use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::raftmq as wire;
-use raftmq_state::command::{Command, Reference, Relocate, RelocatedRecord};
+use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, CommandReply};
 
 use crate::replica::{Replica, commands};
@@ -65,21 +65,10 @@ fn undelete_under_new_name_restores_retained_messages_and_offsets() {
 }
 
 #[test]
-fn delayed_message_due_while_deleted_is_restored_unless_dropped() {
+fn delayed_message_due_while_deleted_is_restored() {
     let mut replica = new_replica();
     setup::apply_one(&mut replica, 10, commands::send_at("kept", 100));
-    let dropped =
-        setup::expect_sent(setup::apply_one(&mut replica, 11, commands::send_at("dropped", 100)));
     setup::apply_one(&mut replica, 12, delete("t"));
-    // `Relocate` copies delayed messages to the end of the log, so that retention can trim the
-    // originals. The leader omits the record if the topic is deleted, which drops the message.
-    let timer = dropped[0].timer.unwrap();
-    let records = vec![RelocatedRecord {
-        reference: Reference::Timer(timer),
-        record: Default::default(),
-        record_offset: 0,
-    }];
-    setup::apply_one(&mut replica, 13, Command::Relocate(Relocate { records }));
     setup::apply_one(&mut replica, 200, commands::fire_timers(200));
     setup::apply_one(&mut replica, 201, undelete("t"));
     assert_eq!(setup::bounds(&replica, 1), (0, 1));

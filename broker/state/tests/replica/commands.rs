@@ -97,6 +97,7 @@ pub fn message(id: &str) -> NewMessage {
         record: id.to_owned().into(),
         record_offset: 0,
         expansion_bytes: 0,
+        expires_ms: 0,
         id_rule: Default::default(),
         deduplication_key: Default::default(),
     }
@@ -223,7 +224,24 @@ pub fn discard(topic_id: u32, offsets: &[u64]) -> Command {
 }
 
 pub fn trim(before_log_index: u64) -> Command {
-    Command::Trim(wire::Trim { before_log_index, ..Default::default() })
+    Command::Trim(trim_held_since(before_log_index, 0))
+}
+
+/// Like [`trim`], and also removes the messages whose invisible time has ended before `held_since_ms`.
+pub fn trim_held_since(before_log_index: u64, held_since_ms: u64) -> wire::Trim {
+    let policy = wire::RetentionPolicy {
+        expired_before: before_log_index,
+        held_since_ms,
+        ..Default::default()
+    };
+    wire::Trim { before_log_index, stored_before_ms: 0, policy: Some(policy) }
+}
+
+/// Returns the part of `trim` for one queue.
+pub fn trim_queue(trim: wire::Trim, topic_id: u32, queue_id: u32) -> Command {
+    let wire::Trim { before_log_index, policy, .. } = trim;
+    let queues = vec![wire::QueueId { topic_id, queue_id }];
+    Command::TrimQueues(wire::TrimQueues { before_log_index, policy, queues })
 }
 
 /// Resets the cursor of group 1 in queue 0 of topic 1.

@@ -187,9 +187,9 @@ pub async fn inject(operator: &Operator, fault: Fault) {
             // Allow the current usage plus 50% for the messages that arrive during the rejoin.
             let size_bytes = disk.used_bytes() * 3 / 2;
             let shrink = async {
-                disk.set_faults(|faults| faults.size_bytes = Some(size_bytes));
+                disk.set_faults(|faults| faults.quota_bytes = Some(size_bytes));
                 wait_for_rejoin(group).await;
-                disk.set_faults(|faults| faults.size_bytes = None);
+                disk.set_faults(|faults| faults.quota_bytes = None);
             };
             lose_disk(group, node_id, Loss::Everything, shrink).await;
         }

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::inject::{heal, inject};
 use crate::cluster::Cluster;
+use crate::load::backlog;
 use crate::operator::moves::Move;
 use crate::operator::recovery::Operator;
 use crate::operator::{catalog, definitions};
@@ -32,6 +33,9 @@ pub async fn run(cluster: &Arc<Cluster>, operators: &[Operator]) {
 async fn run_episode(cluster: &Arc<Cluster>, operators: &[Operator], fault: Fault) {
     let plan = &cluster.plan;
     let waits_for_moves = matches!(fault, Fault::TestCopy | Fault::IsolatedOwner);
+    if plan.has(Feature::SmallDisks) {
+        return backlog::fill_and_drain(cluster, hit(operators, fault, &[])).await;
+    }
     if plan.has(Feature::Moves) && !waits_for_moves && draw().one_in(2) {
         let planned = Move::choose(cluster).await;
         let parties = [planned.source.index, planned.target.index];

@@ -49,9 +49,10 @@ struct Model {
     /// The highest index before which retention has ever deleted messages, even in entries that a
     /// recovery has since discarded.
     ever_trimmed_before: u64,
-    /// The index before which each committed trim (retention command) deletes messages, by the
-    /// index of the trim.
-    trims: BTreeMap<u64, u64>,
+    /// Whether a full disk may end the retention of consumed messages early.
+    has_small_disks: bool,
+    /// The extent of each committed trim (retention command), by the index of the trim.
+    trims: BTreeMap<u64, Trimmed>,
     /// The node that gets an injected state divergence, and whether it has been injected yet.
     diverging: Option<(u64, bool)>,
     /// The last index that a diverged node has applied.
@@ -68,6 +69,22 @@ struct Model {
     volumes: BTreeMap<u64, String>,
     /// Whether entries are flushed before they are acknowledged.
     is_sync_flush: bool,
+}
+
+/// The log indexes before which trims may delete the messages of topics with the cluster's retention.
+#[derive(Clone, Copy, Default)]
+pub struct Trimmed {
+    pub consumed_before: u64,
+    pub unconsumed_before: u64,
+}
+
+impl Trimmed {
+    fn union(self, other: Self) -> Self {
+        Self {
+            consumed_before: self.consumed_before.max(other.consumed_before),
+            unconsumed_before: self.unconsumed_before.max(other.unconsumed_before),
+        }
+    }
 }
 
 /// A committed entry. `body` is the hash of its body, and `state` is the state hash after it was
@@ -110,12 +127,21 @@ impl Model {
                         .filter_map(|relocated| wire::Message::decode(relocated.record).ok());
                     ids.extend(records.map(|message| message.message_id));
                 }
-                Command::Trim(wire::Trim { before_log_index, .. })
-                | Command::TrimQueues(wire::TrimQueues { before_log_index, .. }) => {
+                Command::Trim(wire::Trim { before_log_index, policy, .. })
+                | Command::TrimQueues(wire::TrimQueues { before_log_index, policy, .. }) => {
                     self.ever_trimmed_before = self.ever_trimmed_before.max(before_log_index);
-                    let before = self.trims.entry(index).or_default();
-                    *before = before_log_index.max(*before);
-                    self.check_age(before_log_index, entry.time_ms);
+                    let policy = policy.unwrap_or_default();
+                    let expired_before = policy.expired_before;
+                    let aged_end = self.aged_end(entry.time_ms, policy.default_retention_ms);
+                    let trimmed = Trimmed {
+                        consumed_before: before_log_index,
+                        unconsumed_before: expired_before.max(aged_end).min(before_log_index),
+                    };
+                    let known = self.trims.entry(index).or_default();
+                    *known = known.union(trimmed);
+                    let aged_before =
+                        if self.has_small_disks { expired_before } else { before_log_index };
+                    self.check_age(aged_before, entry.time_ms);
                 }
                 _ => (),
             }
@@ -140,6 +166,14 @@ impl Model {
         {
             trace::violation(format_args!("an entry has {time:?} at the true time {true_ms}"));
         }
+    }
+
+    /// Returns the index after the last entry that has exceeded `retention_ms` at `now_ms`.
+    fn aged_end(&self, now_ms: u64, retention_ms: u64) -> u64 {
+        let is_aged =
+            |entry: &Committed| retention_ms > 0 && entry.time_ms + retention_ms <= now_ms;
+        let aged = self.committed.iter().take_while(|(_, entry)| is_aged(entry));
+        aged.last().map_or(0, |(index, _)| index + 1)
     }
 
     /// Checks that at `now_ms` the entries before `index` are old enough to be deleted.
@@ -229,8 +263,14 @@ impl Checks {
         };
         let quorum = size as usize / 2 + 1;
         let flushed = plan.flush == FlushMode::Sync;
-        let model =
-            Model { disks, quorum, retention_ms, is_sync_flush: flushed, ..Model::default() };
+        let model = Model {
+            disks,
+            quorum,
+            retention_ms,
+            has_small_disks: plan.has(Feature::SmallDisks),
+            is_sync_flush: flushed,
+            ..Model::default()
+        };
         Arc::new(Self { model: Mutex::new(model) })
     }
 
@@ -279,10 +319,10 @@ impl Checks {
         self.model.lock().ever_trimmed_before
     }
 
-    /// Returns the index before which the committed log allows messages to be deleted. This
+    /// Returns the indexes before which the committed log allows messages to be deleted. This
     /// includes a trim that has so far reached only some of the queues.
-    pub fn trimmed_before(&self) -> u64 {
-        self.model.lock().trims.values().copied().max().unwrap_or(0)
+    pub fn trimmed(&self) -> Trimmed {
+        self.model.lock().trims.values().copied().fold(Trimmed::default(), Trimmed::union)
     }
 
     /// Makes the next entry that `host` applies write a spurious key. `None` clears the fault.
@@ -590,6 +630,10 @@ impl Recover for CheckedRecovery {
     fn skip_entries(&mut self) {
         self.has_skipped = true;
         self.machine.skip_entries();
+    }
+
+    fn skip_next_commands(&mut self) {
+        self.machine.skip_next_commands();
     }
 
     fn accept_loss(&self, entries: &[Range<u64>]) -> Bytes {

@@ -17,7 +17,7 @@ use super::invariants::Checks;
 use super::{checkpoints, votes};
 use crate::log_file;
 use crate::loss::Loss;
-use crate::plan::{Feature, PREFERRED_NODE, Plan, RETURN_DELAY};
+use crate::plan::{Feature, PREFERRED_NODE, Plan, RETURN_DELAY, SMALL_DISK_BYTES};
 use crate::wait::eventually;
 
 /// Part of the error message for a full disk. Raft stopping with this error is not a violation.
@@ -100,7 +100,8 @@ impl Default for Crash {
 impl BrokerGroup {
     /// Creates the nodes without starting them.
     pub fn new(index: usize, name: String, size: u64, plan: Plan, storage: Process) -> Arc<Self> {
-        let disks: Vec<Disk> = (0..size + SPARE_NODES).map(|_| Disk::default()).collect();
+        let capacity = plan.has(Feature::SmallDisks).then_some(SMALL_DISK_BYTES);
+        let disks: Vec<Disk> = (0..size + SPARE_NODES).map(|_| Disk::new(capacity)).collect();
         let nodes = disks.iter().map(|disk| {
             disk.set_faults(|faults| faults.flush_us = plan.flush_us);
             Mutex::new(Slot {

@@ -62,7 +62,7 @@ impl Producer {
         let plan = &self.client.cluster.plan;
         let mut properties = v2::SystemProperties::default();
         match (self.client.topic.as_str(), draw().between(0, 4)) {
-            (MAIN | SPREAD, 0) if plan.has(Feature::DelayedMessages) => {
+            (MAIN | SPREAD | ARCHIVE, 0) if plan.has(Feature::DelayedMessages) => {
                 properties.delivery_timestamp =
                     Some((time::wall() + draw().micros(0, 5_000_000)).into())
             }

@@ -20,7 +20,9 @@ pub const COMPACTED: &str = "prices";
 pub const LITE: &str = "sessions";
 /// A topic whose retention is longer than any run.
 pub const ARCHIVE: &str = "archive";
-/// The consumer group of [`MAIN`] and [`SPREAD`].
+/// An until-consumed topic that fills small disks.
+pub const BACKLOG: &str = "uploads";
+/// The consumer group of [`MAIN`], [`SPREAD`] and [`BACKLOG`].
 pub const GROUP: &str = "billing";
 const MAX_ATTEMPTS: u32 = 1000;
 
@@ -54,7 +56,10 @@ pub async fn create_all(cluster: &Cluster) {
         create(cluster, LITE, &[Lite], Retention::Cluster, &place(1)).await;
     }
     if plan.has(Feature::KeptTopics) {
-        create(cluster, ARCHIVE, &[Normal], Retention::Forever, &place(1)).await;
+        create(cluster, ARCHIVE, &[Normal, Delay], Retention::Forever, &place(1)).await;
+    }
+    if plan.has(Feature::SmallDisks) {
+        create(cluster, BACKLOG, &[Normal], Retention::UntilConsumed, &place(1)).await;
     }
     for index in 0..cluster.groups.len() {
         create(cluster, &local(index), &[Lite], Retention::Cluster, &[index]).await;

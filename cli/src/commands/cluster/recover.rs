@@ -50,6 +50,11 @@ pub struct RecoverArgs {
     #[arg(long, value_name = "DIRECTORY")]
     scratch: Option<PathBuf>,
 
+    /// Index of a log entry at which the nodes panic, as their logs name it; the recovery discards its
+    /// commands. Repeat the flag for several entries
+    #[arg(long = "skip-entry", value_name = "INDEX")]
+    skipped_entries: Vec<u64>,
+
     /// Perform the recovery; without this flag, the command is a dry run that reports the available
     /// and the missing data
     #[arg(long, requires = "broker_group_id")]
@@ -75,6 +80,8 @@ struct RecoveryView {
     last_written: String,
     #[serde(flatten)]
     missing: MissingView,
+    /// The entries whose commands are discarded because of `--skip-entry`.
+    skipped_entries: Vec<u64>,
     /// Whether the recovery needs `--allow-data-loss`.
     is_damaged: bool,
     executed: bool,
@@ -139,6 +146,7 @@ pub(crate) async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Fai
         last_index: report.last_index,
         last_written: output::time_ms(report.last_written_ms),
         missing: MissingView::from(&report),
+        skipped_entries: args.skipped_entries.clone(),
         is_damaged: !report.is_complete() || may_have_lost_tail(best),
         executed: args.execute,
         data_dir: args.into.as_ref().unwrap_or(&best.directory).display().to_string(),
@@ -161,10 +169,11 @@ pub(crate) async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Fai
             ));
         }
         let origin = format!(
-            "made by `raftmq cluster recover` at {} from broker group {}, up to its entry {}\n{}",
+            "made by `raftmq cluster recover` at {} from broker group {}, up to its entry {}\n{}{}",
             output::time(SystemTime::now()),
             view.broker_group_id,
             report.last_index,
+            skipped_text(&view),
             corruption.trim_start()
         );
         view.replaced = target.commit(&report, &origin)?.map(|folder| folder.display().to_string());
@@ -182,6 +191,7 @@ async fn merge(
     let mut recovery = Recovery::default();
     let group_id = survivors[0].group_id;
     recovery.is_dry_run = !args.execute;
+    recovery.skipped = args.skipped_entries.iter().copied().collect();
     survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
     let mut bytes = survivors.iter().map(|survivor| survivor.bytes).sum();
     if let Some(url) = &args.backup {
@@ -299,6 +309,7 @@ fn text(view: &RecoveryView, args: &RecoverArgs, name: &str) -> String {
         ];
         let options = directories
             .chain(others)
+            .chain(view.skipped_entries.iter().map(|index| ("skip-entry", Some(index.to_string()))))
             .filter_map(|(name, value)| Some(format!("--{name} {}", names::shell_quote(&value?))));
         format!(
             "Writes that the broker group acknowledged after {last_written} may be missing. If the \
@@ -308,5 +319,18 @@ fn text(view: &RecoveryView, args: &RecoverArgs, name: &str) -> String {
             if view.is_damaged { " --allow-data-loss" } else { "" }
         )
     };
-    format!("broker group {broker_group_id}\n{table}\n{}{next}\n", view.missing.text())
+    format!(
+        "broker group {broker_group_id}\n{table}\n{}{}{next}\n",
+        skipped_text(view),
+        view.missing.text()
+    )
+}
+
+fn skipped_text(view: &RecoveryView) -> String {
+    let line = |index| format!("The commands of entry {index} are discarded.\n");
+    let mut text: String = view.skipped_entries.iter().map(line).collect();
+    if !text.is_empty() {
+        text += "Consumers receive the messages again that they finished in later entries.\n";
+    }
+    text
 }

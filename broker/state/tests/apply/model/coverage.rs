@@ -32,7 +32,7 @@ const EVENTS: [&str; 49] = [
     "a duplicate send",
     "a reset with messages in flight",
     "the clock went backward",
-    "a trim that did nothing",
+    "a trim that stopped at a live message",
     "a trim that deleted messages",
     "a dead letter was redriven",
     "reply: changed",
@@ -288,7 +288,7 @@ fn record_command_events(
                 messages(after) < messages(before),
             );
             let rejected = trim.before_log_index > after.trimmed_before;
-            record_event(counts, "a trim that did nothing", rejected);
+            record_event(counts, "a trim that stopped at a live message", rejected);
         }
         (Command::Relocate(_), _) => {
             let relocated = |check: bool| {

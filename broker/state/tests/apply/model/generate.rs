@@ -152,6 +152,7 @@ fn send(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comma
             record: record.into(),
             record_offset: 0,
             expansion_bytes: 0,
+            expires_ms: 0,
             id_rule: Default::default(),
             deduplication_key: Default::default(),
         });
@@ -517,10 +518,8 @@ fn trim(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comma
     let stored_before_ms = projected.time_ms.saturating_sub(rng.below(200));
     let held_since_ms = projected.time_ms.saturating_sub(rng.below(200));
     Some(Command::Trim(wire::Trim {
-        before_log_index: before,
         stored_before_ms,
-        held_since_ms,
-        ..Default::default()
+        ..crate::replica::commands::trim_held_since(before, held_since_ms)
     }))
 }
 

@@ -191,6 +191,7 @@ impl MappedReplica {
             }
             Command::Trim(trim) => {
                 trim.before_log_index = self.batches[trim.before_log_index as usize];
+                trim.policy.as_mut().unwrap().expired_before = trim.before_log_index;
             }
             Command::Relocate(relocate) => *relocate = self.relocate(relocate),
             _ => (),
@@ -300,6 +301,7 @@ impl MappedReplica {
             }
             CommandReply::Done => ModelReply::Done,
             CommandReply::Rejected(rejection) => ModelReply::Rejected(match rejection {
+                ApplyError::Invalid(_) => "invalid",
                 ApplyError::TopicNotFound => "no topic",
                 ApplyError::GroupNotFound => "no group",
                 ApplyError::Exists(_) => "exists",

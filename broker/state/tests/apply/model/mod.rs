@@ -13,7 +13,7 @@ mod generate;
 mod harness;
 mod observed;
 mod reference;
-mod rng;
+pub mod rng;
 
 use harness::Harness;
 use proptest::prelude::*;

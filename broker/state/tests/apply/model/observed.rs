@@ -183,10 +183,10 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
     let state = replica.state.read();
     let view = state.view(&replica.store);
     check_sizes(&state, view);
-    let first_needed_index = view.first_needed_index();
+    let trimmed_before = view.trimmed_before();
     let next_due_ms = view.next_due_ms();
     let read = |entry: &IndexEntry| {
-        assert!(entry.log_index >= first_needed_index, "{entry:?} points into the trimmed log");
+        assert!(entry.log_index >= trimmed_before, "{entry:?} points into the trimmed log");
         replica.read(entry)
     };
     let queues = |topic_id| {
@@ -330,7 +330,7 @@ fn check_sizes(state: &raftmq_state::State, view: raftmq_state::View<'_>) {
                 contents.messages.iter().map(|(_, entry)| u64::from(entry.length)).sum();
             let counted = queue.stored_bytes();
             assert!(
-                counted == bytes || queue.has_holes && counted > bytes,
+                counted == bytes || queue.holes_end > QueueOffset(0) && counted > bytes,
                 "{queue:?} has {bytes} bytes"
             );
         }

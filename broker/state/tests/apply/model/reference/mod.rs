@@ -43,8 +43,8 @@ pub struct Queue {
     pub min: u64,
     pub max: u64,
     pub messages: BTreeMap<u64, Message>,
-    /// Whether a single message was ever removed.
-    pub has_holes: bool,
+    /// The offset after the last message that was removed individually.
+    pub holes_end: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -248,7 +248,7 @@ impl Model {
             Command::Renew(command) => Ok(self.renew(&command)),
             Command::ReleaseClient(command) => Ok(self.release(&command)),
             Command::Trim(command) => {
-                Ok(self.trim(command.before_log_index, command.held_since_ms))
+                Ok(self.trim(command.before_log_index, command.policy.unwrap().held_since_ms))
             }
             Command::SetOffsets(command) => {
                 self.reset((command.group_id, command.topic_id), &command.queues, false)
@@ -270,6 +270,7 @@ impl Model {
             Command::EndTransaction(command) => self.end_transaction(&command),
             Command::Redrive(command) => self.redrive(&command),
             Command::Discard(command) => self.discard(&command),
+            Command::ExpireMessages(_) => unreachable!("the time to live is tested separately"),
             Command::CreateLiteTopics(_)
             | Command::SubscribeLite(_)
             | Command::ExpireLiteTopics(_)
@@ -530,7 +531,7 @@ impl Model {
         let owner = if is_expiring { &command.client_id } else { &command.renew_client_id };
         let mut popped = Vec::new();
         for part in &command.queues {
-            let Queue { messages, has_holes, .. } =
+            let Queue { messages, min, holes_end, .. } =
                 &self.topics[&ids.1].queues[part.queue_id as usize];
             let consumer = self.consumer_states.get_mut(&ids).unwrap();
             let progress = &mut consumer.queues[part.queue_id as usize];
@@ -599,7 +600,7 @@ impl Model {
             let is_as_predicted = part.predicted_tags.iter().enumerate().all(|(index, tag)| {
                 let message_group = part.taken_message_groups.get(index);
                 messages.get(&part.taken[index]).is_some_and(|message| {
-                    !has_holes
+                    holes_end <= min
                         && message.tag == *tag
                         && message_group.is_none_or(|hash| *hash == message.message_group)
                 })
@@ -886,7 +887,8 @@ impl Model {
     fn remove_message(&mut self, topic_id: u32, queue_id: u32, offset: u64) -> Option<Message> {
         let topic = self.topics.get_mut(&topic_id)?;
         let message = topic.queues[queue_id as usize].messages.remove(&offset)?;
-        topic.queues[queue_id as usize].has_holes = true;
+        let holes_end = &mut topic.queues[queue_id as usize].holes_end;
+        *holes_end = (offset + 1).max(*holes_end);
         for (ids, consumer) in &mut self.consumer_states {
             if ids.1 == topic_id {
                 consumer.queues[queue_id as usize].inflight.remove(&offset);
@@ -927,29 +929,24 @@ impl Model {
     }
 
     fn trim(&mut self, before: u64, held_since_ms: u64) -> ModelReply {
-        for (ids, consumer) in &self.consumer_states {
-            for (queue, progress) in self.topics[&ids.1].queues.iter().zip(&consumer.queues) {
-                let is_pinned = |(offset, inflight): (&u64, &Inflight)| {
-                    let is_trimmed = queue
-                        .messages
-                        .get(offset)
-                        .is_some_and(|message| message.enqueued_batch < before);
-                    is_trimmed
-                        && inflight.attempt > 0
-                        && progress.pinned_until_ms(inflight) >= held_since_ms
-                };
-                if progress.inflight.iter().any(is_pinned) {
-                    return ModelReply::Done;
-                }
-            }
+        if before <= self.trimmed_before {
+            return ModelReply::Done;
         }
-        self.trimmed_before = self.trimmed_before.max(before);
         for (topic_id, topic) in &mut self.topics {
             for (queue_id, queue) in topic.queues.iter_mut().enumerate() {
                 let trimmed =
                     queue.messages.iter().filter(|(_, message)| message.enqueued_batch < before);
                 let Some(last) = trimmed.map(|(offset, _)| *offset).max() else { continue };
-                queue.min = last + 1;
+                let consumers = self.consumer_states.iter().filter(|(ids, _)| ids.1 == *topic_id);
+                let pinned = consumers.filter_map(|(_, consumer)| {
+                    let progress = consumer.queues.get(queue_id)?;
+                    let mut inflight = progress.inflight.iter();
+                    let pinned = inflight.find(|(_, inflight)| {
+                        inflight.attempt > 0 && progress.pinned_until_ms(inflight) >= held_since_ms
+                    });
+                    Some(*pinned?.0)
+                });
+                queue.min = pinned.fold(last + 1, u64::min);
                 queue.messages = queue.messages.split_off(&queue.min);
                 for (ids, consumer) in &mut self.consumer_states {
                     if ids.1 == *topic_id {
@@ -959,6 +956,13 @@ impl Model {
                     }
                 }
             }
+        }
+        let queues = self.topics.values().flat_map(|topic| &topic.queues);
+        if queues
+            .flat_map(|queue| queue.messages.values())
+            .all(|message| message.written_batch >= before)
+        {
+            self.trimmed_before = before;
         }
         ModelReply::Done
     }

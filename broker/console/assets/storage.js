@@ -1,0 +1,60 @@
+// The card that shows why the log of each broker group is not shrinking.
+
+import { get } from './api.js';
+import { h, link, refill } from './dom.js';
+import { bytes, NONE } from './format.js';
+import { t } from './i18n.js';
+import { table } from './table.js';
+import { card, poll, status } from './ui.js';
+
+// Each refresh makes the leaders measure all their topics.
+const REFRESH_MS = 15_000;
+
+const HOLDERS = {
+  NO_SUBSCRIPTION: t('Its first subscription'),
+  RETENTION: t('Its own retention'),
+  PENDING: t('Delayed messages and open transactions'),
+  COMPACTION: t('The latest message of each key'),
+  MOVE: t('Its unfinished move'),
+  DELETION: t('A restore after its deletion'),
+  MISSING_BROKER_GROUP: t('A broker group that does not respond'),
+};
+
+function holder({ kind, consumer_group: group, bytes: size }, _, all) {
+  const name = kind === 'SUBSCRIPTION' ? [`${t('Consumer group')} `, link(group, 'groups', group)] : HOLDERS[kind];
+  return h('div', {}, name, all.length > 1 && h('span', { class: 'muted' }, ` (${bytes(size)})`));
+}
+
+const storageCard = (storage) => card({
+  title: [t('Disk usage of {0}', storage.broker_group), storage.block_reason && status(t('Sends are rejected'), 'danger')],
+  actions: h('span', { class: 'caption' },
+    t('Log: {0}, live: {1}, reclaimable: {2}', bytes(storage.log_bytes), bytes(storage.live_bytes), bytes(storage.reclaimable_bytes))),
+  flush: true,
+}, table({
+  label: t('Disk usage of {0}', storage.broker_group),
+  rows: storage.topics,
+  pageSize: 10,
+  empty: t('No topic stores messages.'),
+  columns: [
+    { title: t('Topic'), class: 'truncate', cell: ({ topic }) => link(topic, 'topics', topic) },
+    { title: t('Live bytes'), help: t('These messages stay even if a disk is full.'), numeric: true, cell: (it) => bytes(it.live_bytes) },
+    {
+      title: t('Reclaimable bytes'),
+      help: t('These messages are deleted after the retention time, or earlier if space is short.'),
+      numeric: true,
+      class: 'wide-only',
+      cell: (it) => bytes(it.reclaimable_bytes),
+    },
+    { title: t('Kept for'), cell: ({ holders }) => (holders.length > 0 ? holders.map(holder) : NONE) },
+  ],
+}));
+
+/** Creates a section with one card per broker group. It shows no errors, so that its page works during an outage. */
+export function storageSection() {
+  const element = h('div', { class: 'live' });
+  poll(element, async () => {
+    const described = await get('v1/cluster/storage').catch(() => ({ broker_groups: [] }));
+    refill(element, described.broker_groups.map(storageCard));
+  }, REFRESH_MS);
+  return element;
+}

@@ -1,0 +1,97 @@
+//! Removes the unconsumed messages whose time to live has ended, even if no consumer receives them.
+//!
+//! The expiry table lists the index blocks in which a message expires, by second. A consumed message stays,
+//! so a queue whose consumers keep up gets no holes.
+
+use raftmq_proto::ids::{QueueOffset, TopicQueue};
+
+use super::{ApplyContext, CommandReply, IndexEntry, keys, table};
+use crate::command::CHANGES_MAX;
+use crate::liveness::Liveness;
+use crate::moves::MoveRole;
+use crate::queue_index::{block_end, block_start};
+
+/// The maximum number of index blocks that one command reads.
+const BLOCKS_MAX: usize = 64;
+/// The time after which an expired message that could not be removed is examined again.
+const RETRY_MS: u64 = 30_000;
+
+fn second_key(time_s: u64) -> Vec<u8> {
+    [&[table::EXPIRY][..], &time_s.to_be_bytes()].concat()
+}
+
+impl ApplyContext<'_> {
+    /// Has the message at `offset` examined at the Unix time `time_ms`.
+    pub(super) fn schedule_expiry(&mut self, ids: TopicQueue, offset: QueueOffset, time_ms: u64) {
+        let time_s = time_ms.div_ceil(1000);
+        let block = keys::offset_key(table::EXPIRY, ids, block_start(offset));
+        self.set([&second_key(time_s), &block[1..]].concat(), Vec::new());
+        self.state.next_expiry_s =
+            Some(self.state.next_expiry_s.map_or(time_s, |next| next.min(time_s)));
+    }
+
+    /// Replies with `Processed` if more messages may have expired.
+    pub(super) fn expire_messages(&mut self) -> CommandReply {
+        let now_ms = self.state.time().wall_time().get();
+        let Some(first_s) = self.state.next_expiry_s else { return CommandReply::Done };
+        let rest = || second_key(first_s)..vec![table::EXPIRY + 1];
+        let rows = self.first_keys(rest(), BLOCKS_MAX);
+        let mut count = 0;
+        for key in rows.into_iter().take_while(|key| keys::u64_at(key, 1) <= now_ms / 1000) {
+            if count >= CHANGES_MAX {
+                break;
+            }
+            let ids = TopicQueue::new(keys::topic_id_at(&key, 9), keys::queue_id_at(&key, 13));
+            let start = keys::offset_at(&key, 17);
+            self.unset(key);
+            count += self.expire_block(ids, start, now_ms);
+        }
+        self.state.next_expiry_s =
+            self.first_keys(rest(), 1).first().map(|key| keys::u64_at(key, 1));
+        if self.state.next_expiry_s.is_some_and(|next_s| next_s <= now_ms / 1000) {
+            CommandReply::Processed { count: count as u64 }
+        } else {
+            CommandReply::Done
+        }
+    }
+
+    /// Removes the expired messages of one index block, and returns their number.
+    fn expire_block(&mut self, ids: TopicQueue, start: QueueOffset, now_ms: u64) -> usize {
+        let Some(queue) = self.state.queue(ids.topic, ids.queue) else { return 0 };
+        let role = self.state.move_role(ids.topic);
+        if queue.compacted_count.is_some() || role.is_fenced() {
+            return 0;
+        }
+        let is_expired =
+            |entry: &IndexEntry| (1..=now_ms).contains(&entry.expires_ms) && !entry.dead_letter;
+        let mut expired = Vec::new();
+        let from = start.max(queue.min);
+        self.index_entries(ids.topic, ids.queue, from, block_end(start), |offset, entry| {
+            expired.extend(is_expired(&entry).then_some((offset, entry)));
+            true
+        });
+        let mut count = 0;
+        for (offset, entry) in expired {
+            // Only a confirmed clock deletes messages.
+            let confirmed_ms =
+                entry.expires_ms.saturating_add(self.state.clock.unconfirmed_ms(entry.stored_at()));
+            if confirmed_ms > now_ms || role != MoveRole::None || self.is_in_flight(ids, offset) {
+                self.schedule_expiry(ids, offset, confirmed_ms.max(now_ms + RETRY_MS));
+            } else if self.is_live(ids, offset, &entry, &Liveness::UNCONSUMED) {
+                self.remove_message(ids.topic, ids.queue, offset);
+                count += 1;
+            }
+        }
+        if count > 0 {
+            self.skip_holes(ids);
+        }
+        count
+    }
+
+    /// Returns whether a consumer is processing a message. Its transaction would fail without the message.
+    fn is_in_flight(&self, ids: TopicQueue, offset: QueueOffset) -> bool {
+        let cursors = self.state.subscribers(ids).filter_map(|(_, cursor)| cursor);
+        let mut deliveries = cursors.filter_map(|cursor| cursor.inflight.get(&offset)?.inflight());
+        deliveries.any(|inflight| inflight.is_held(self.time_ms))
+    }
+}

@@ -1,0 +1,22 @@
+//! Describes what keeps the messages of a topic.
+
+use crate::raftmq::SpaceHolder;
+use crate::raftmq::space_holder::Kind;
+
+impl SpaceHolder {
+    /// Returns a noun phrase for the subscription or setting, such as "consumer group billing".
+    pub fn reason(&self) -> String {
+        let text = match self.kind() {
+            Kind::Subscription => return format!("consumer group {}", self.consumer_group),
+            Kind::NoSubscription => "its first subscription",
+            Kind::Retention => "its own retention",
+            Kind::Pending => "delayed messages and open transactions",
+            Kind::Compaction => "the latest message of each key",
+            Kind::Move => "its unfinished move",
+            Kind::Deletion => "a restore after its deletion",
+            Kind::MissingBrokerGroup => "a broker group that does not respond",
+            Kind::Unspecified => "an unknown reason",
+        };
+        text.to_owned()
+    }
+}
