@@ -35,7 +35,7 @@ use raftmq_core::admission::memory::MemoryBudget;
 use raftmq_core::config::Config;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::{Service, members};
-use raftmq_core::tasks::{disk, revocation};
+use raftmq_core::tasks::revocation;
 use raftmq_grpc as grpc;
 use raftmq_grpc::{AdmissionLayer, MessagingService, TransactionLayer};
 use raftmq_remoting as remoting;
@@ -194,7 +194,6 @@ impl Broker {
         }
         tasks.spawn(stop.clone().run_until_cancelled_owned(exit_when_exposed(node.clone())));
         tasks.spawn(revocation::run(node.clone(), stop.clone()));
-        tasks.spawn(disk::watch(node.clone(), stop.clone()));
         tasks.spawn(members::run(service.clone(), stop.clone()));
         for (name, listener) in remoting {
             tasks.spawn(remoting::serve(service.clone(), listener, name, stop.clone()));

@@ -2,13 +2,16 @@
 
 use futures::future::BoxFuture;
 use raftmq_core::node::Node;
-use raftmq_core::tasks::{leader_zone, leases, redelivery, registrar, retention, tiering, timers};
+use raftmq_core::tasks::{
+    disk, leader_zone, leases, redelivery, registrar, retention, tiering, timers,
+};
 
 /// Returns the tasks, which end when the node stops.
 pub(crate) fn background_tasks(node: &Node) -> Vec<BoxFuture<'static, ()>> {
     let mut tasks = vec![
         redelivery::run,
         retention::run,
+        disk::watch,
         timers::run,
         raftmq_core::service::outbox::run,
         raftmq_catalog::run,

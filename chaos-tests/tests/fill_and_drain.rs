@@ -271,6 +271,8 @@ impl KeptMessages {
                     messages: vec![send],
                     ..Default::default()
                 };
+                let mut request = tonic::Request::new(request);
+                request.metadata_mut().insert("x-mq-client-id", "drill".parse()?);
                 let response = self.commits.commit_transaction(request).await?.into_inner();
                 let status = response.status.unwrap_or_default();
                 ensure!(status.code() == v2::Code::Ok, "{}", status.message);
