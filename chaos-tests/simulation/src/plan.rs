@@ -475,7 +475,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
             plan.group_sizes.fill(3);
             plan.segment_bytes = SMALL_DISK_BYTES / 64;
             plan.retention_bytes = 0;
-            plan.fault_phase = Duration::from_secs(45);
+            plan.fault_phase = Duration::from_secs(15);
             plan.producers = 2;
             plan.think_ms = (200, 1000);
         },

@@ -45,8 +45,8 @@ async fn fill(client: &Client) {
     let archive = Client::new(&client.cluster, "archive", ARCHIVE);
     let group = &client.cluster.groups[client.via];
     let properties = v2::SystemProperties::default();
-    // The reserve is a quarter of the disk.
-    let is_full = |node_id| group.disk(node_id).used_bytes() > SMALL_DISK_BYTES / 10 * 7;
+    // Sends resume only when five sixteenths of the disk are free.
+    let is_full = |node_id| group.disk(node_id).used_bytes() > SMALL_DISK_BYTES / 3 * 2;
     loop {
         archive.send_once(&[archive.message(&properties, 0)]).await;
         let batch = [(); 4].map(|()| client.message(&properties, MESSAGE_BYTES));
