@@ -266,9 +266,15 @@ impl KeptMessages {
                     body: message.body,
                     ..Default::default()
                 };
+                // The first send selects the broker group that commits.
+                let local = wire::SendRequest {
+                    topic: "backlog".into(),
+                    body: "x".into(),
+                    ..Default::default()
+                };
                 let request = wire::CommitTransactionRequest {
                     transaction_id: set.to_string(),
-                    messages: vec![send],
+                    messages: vec![local, send],
                     ..Default::default()
                 };
                 let mut request = tonic::Request::new(request);

@@ -257,20 +257,14 @@ pub(super) fn shortfall_bytes(node: &Node, needed_bytes: u64) -> u64 {
 
 /// Relocates the live records of a segment, and trims the log up to its end.
 async fn clean(node: &Node, chosen: Chosen) -> Option<()> {
-    let Chosen { entries, sizes, closed_ms, policy, mut scan } = chosen;
+    let Chosen { entries, sizes, closed_ms, policy, scan } = chosen;
     tracing::info!(
         before_log_index = entries.end.get(),
         live_bytes = sizes.live_bytes,
         "cleaning the oldest segment"
     );
-    while sizes.live_bytes > 0 {
-        let (records, rest) = node.spawn_blocking(move |node| (scan.next_step(node), scan)).await?;
-        scan = rest;
-        let Some(mut records) = records else { break };
-        if policy.is_disk_full {
-            purge_deleted_topics(node, &mut records).await?;
-        }
-        relocate(node, &records).await?;
+    if sizes.live_bytes > 0 {
+        relocate_live(node, scan, policy.is_disk_full).await?;
     }
     trim_queues(node, entries.end, &policy).await?;
     let trim = wire::Trim {
@@ -281,6 +275,19 @@ async fn clean(node: &Node, chosen: Chosen) -> Option<()> {
     };
     while node.proposer.execute(trim.clone()).await.ok()?.ok()? == Completion::Partial {}
     Some(())
+}
+
+/// Relocates the records that `scan` finds. On a full disk, it purges deleted topics instead.
+async fn relocate_live(node: &Node, mut scan: Scan, is_disk_full: bool) -> Option<()> {
+    loop {
+        let (records, rest) = node.spawn_blocking(move |node| (scan.next_step(node), scan)).await?;
+        scan = rest;
+        let Some(mut records) = records else { return Some(()) };
+        if is_disk_full {
+            purge_deleted_topics(node, &mut records).await?;
+        }
+        relocate(node, &records).await?;
+    }
 }
 
 /// Purges the deleted topics that have any of `records`, so that these need no copy.

@@ -171,12 +171,13 @@ mod tests {
                 let oldest =
                     Segment { bytes: SEGMENT_BYTES, local_bytes: SEGMENT_BYTES, live_bytes };
                 let mut log = self.log();
-                match log.decide(oldest) {
-                    Decision::Clean => (),
-                    Decision::CleanForGarbage if log.has_garbage_for(oldest, self.live_bytes()) => {
-                        ()
-                    }
-                    _ => return copied_bytes,
+                let is_chosen = match log.decide(oldest) {
+                    Decision::Clean => true,
+                    Decision::CleanForGarbage => log.has_garbage_for(oldest, self.live_bytes()),
+                    Decision::Wait => false,
+                };
+                if !is_chosen {
+                    return copied_bytes;
                 }
                 assert!(live_bytes <= self.room_bytes, "the copies must fit");
                 self.closed.pop_front();
