@@ -181,9 +181,8 @@ impl Disk {
     /// Erases all contents of the disk.
     pub fn wipe(&self) {
         let mut state = self.0.lock();
-        let faults = state.faults;
-        let changes = state.changes;
-        *state = State { faults, changes, ..State::default() };
+        let State { faults, changes, capacity_bytes, .. } = *state;
+        *state = State { faults, changes, capacity_bytes, ..State::default() };
     }
 
     /// Returns the entries of the top-level `directory` that would remain if a power loss dropped
