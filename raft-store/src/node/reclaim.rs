@@ -254,24 +254,26 @@ impl Member {
     /// nearly full disk deletes the entries that retention has deleted on the leader, because it
     /// would otherwise learn of their expiry only at the end of the backlog.
     pub(crate) async fn admit_backlog(&self, request: &AppendEntriesRequest<TypeConfig>) {
-        let (Some(last), Some(committed)) = (request.entries.last(), request.leader_commit) else {
+        let entries = &request.entries;
+        let (Some(first), Some(last), Some(committed)) =
+            (entries.first(), entries.last(), request.leader_commit)
+        else {
             return;
         };
         // Clients may be waiting for entries that are not committed yet.
-        if last.log_id.index > committed.index {
+        if first.log_id.index > committed.index {
             return;
         }
+        let bytes = entries.iter().map(|entry| types::entry_to_frame(entry).1.len() as u64).sum();
         // Throttle only the initial backlog, or a learner might never catch up with producers.
         if !self.is_member()
             && last.log_id.index <= *self.backlog_end.get_or_init(|| committed.index)
         {
-            let bytes =
-                request.entries.iter().map(|entry| types::entry_to_frame(entry).1.len() as u64);
-            self.backlog_throttle.acquire(bytes.sum()).await;
+            self.backlog_throttle.acquire(bytes).await;
         }
         let directory = self.config.directory.clone();
         let space = task::spawn_blocking(move || fs::space(&directory)).await;
-        if matches!(space, Ok(Ok(space)) if is_low_on_space(space, self.log.unflushed_bytes() as u64))
+        if matches!(space, Ok(Ok(space)) if is_low_on_space(space, bytes + self.log.unflushed_bytes() as u64))
             && let Some(leader) = self.address_book.get(types::vote_to_wire(&request.vote).node_id)
             && let Err(error) = Box::pin(self.delete_expired_on_leader(&leader.peer_address)).await
         {
@@ -291,7 +293,7 @@ impl Member {
     }
 }
 
-/// Returns whether the free space, minus `in_transit` (unflushed bytes), is below the minimum.
+/// Returns whether the free space, minus `in_transit` (unwritten bytes), is below the minimum.
 fn is_low_on_space((free_bytes, disk_bytes): (u64, u64), in_transit: u64) -> bool {
     free_bytes < FREE_BYTES_MIN.min(disk_bytes / 4) + in_transit
 }

@@ -134,7 +134,12 @@ impl Model {
                     let expired_before = policy.expired_before;
                     let aged_end = self.aged_end(entry.time_ms, policy.default_retention_ms);
                     let trimmed = Trimmed {
-                        consumed_before: before_log_index,
+                        // Removing a requeued message also cuts the consumed ones before it in its queue.
+                        consumed_before: if policy.frees_consumed {
+                            index
+                        } else {
+                            before_log_index
+                        },
                         unconsumed_before: expired_before.max(aged_end).min(before_log_index),
                     };
                     let known = self.trims.entry(index).or_default();
