@@ -45,7 +45,7 @@ async fn read_topics_and_groups(
     let mut definitions = Definitions::default();
     let listed = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS).await?;
     for topic in listed.topics {
-        if names::validate_new_topic(&topic.name).is_ok() && !names::is_system_topic(&topic.name) {
+        if names::is_user_topic(&topic.name) && !names::is_system_topic(&topic.name) {
             definitions.topics.insert(topic.name.clone(), topic.into());
         }
     }

@@ -885,7 +885,7 @@ fn check_members(route: &GroupRoute) -> Result<(), RegisterError> {
 
 fn check_topics(topics: &[RouteTopic]) -> Result<(), RegisterError> {
     for topic in topics {
-        names::validate_topic(&topic.name)
+        names::validate_stored_topic(&topic.name)
             .map_err(|error| RegisterError::Malformed(error.to_string()))?;
         if topic.queue_count > QUEUES_MAX {
             return Err(RegisterError::TooMany(format!(

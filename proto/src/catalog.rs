@@ -176,8 +176,7 @@ impl CatalogEntry {
 
     /// Returns whether the entry is a topic that may have several broker groups.
     pub fn can_be_spread(&self) -> bool {
-        self.topic()
-            .is_some_and(|topic| !topic.is_jms_destination && topic.settings().can_be_spread())
+        self.topic().is_some_and(|topic| topic.settings().can_be_spread())
     }
 
     /// Returns the unfinished moves of a topic. Only the first one runs.

@@ -23,6 +23,7 @@ mod catalog;
 pub mod checksum;
 mod client_key;
 pub mod codec;
+pub mod destination;
 pub mod framed;
 pub mod ids;
 pub mod json;

@@ -149,8 +149,8 @@ pub const ALL: &[(&str, &str)] = &[
         "Size of the transactional sends that are kept for other broker groups.",
     ),
     (
-        "raftmq_outbox_discarded_messages_total",
-        "Transactional sends whose topic was deleted after the commit.",
+        "raftmq_discarded_sends_total",
+        "Sends to a deleted temporary destination, or to a topic that was deleted after their commit.",
     ),
     ("raftmq_recalled_total", "Delayed messages recalled before their due time."),
     ("raftmq_deduplicated_messages_total", "Messages that were sent again and deduplicated."),

@@ -1,7 +1,8 @@
 //! Validation and construction of topic, consumer group and user names.
 //!
 //! The rules are RocketMQ's (`TopicValidator` and `GrpcValidator`), so RaftMQ and the official
-//! clients accept the same names. This module does not check whether a topic or group exists.
+//! clients accept the same names. Only a JMS destination, and the names that the broker derives from
+//! it, can have other printable characters. This module does not check whether a topic or group exists.
 
 use sha1::{Digest, Sha1};
 
@@ -9,14 +10,14 @@ use std::borrow::Cow;
 
 use crate::v2::Resource;
 
-/// The maximum length of an ordinary topic name in characters. All allowed characters are ASCII.
+/// The maximum length of an ordinary topic name in bytes of UTF-8.
 pub const TOPIC_LEN_MAX: usize = 127;
 
 /// The maximum length of a retry or dead-letter topic name, which is a prefix followed by a group
 /// name.
 pub const RESERVED_TOPIC_LEN_MAX: usize = 255;
 
-/// The maximum length of a consumer group name in characters.
+/// The maximum length of a consumer group name in bytes of UTF-8.
 pub const CONSUMER_GROUP_LEN_MAX: usize = 120;
 
 /// The maximum length of a user name in characters.
@@ -33,6 +34,11 @@ pub const EPHEMERAL_PREFIX: &str = "%TMP%";
 pub const QUEUE_PREFIX: &str = "%QUEUE%";
 /// The name prefix of the consumer group of a durable subscription.
 pub const SUBSCRIPTION_PREFIX: &str = "%SUB%";
+
+/// The prefix with which an AMQP address states that it names a JMS queue.
+pub const QUEUE_SCHEME: &str = "queue://";
+/// The prefix with which an AMQP address states that it names a JMS topic.
+pub const TOPIC_SCHEME: &str = "topic://";
 
 /// The topic to which remoting clients write message traces when tracing is enabled.
 pub const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
@@ -88,6 +94,10 @@ const RESERVED_PREFIXES: [&str; 6] = [
     SUBSCRIPTION_PREFIX,
 ];
 
+/// The name prefixes of the advisory topics and management addresses of ActiveMQ Classic and Artemis.
+const MANAGEMENT_PREFIXES: [&str; 4] =
+    ["ActiveMQ.Advisory.", "ActiveMQ.Statistics.", "activemq.management", "activemq.notifications"];
+
 const SYSTEM_TOPIC_PREFIX: &str = "rmq_sys_";
 const SYSTEM_GROUP_PREFIX: &str = "CID_RMQ_SYS_";
 
@@ -113,22 +123,34 @@ pub enum NameError {
         kind: &'static str,
     },
     /// The name is too long.
-    #[error("the {kind} name has {len} characters; at most {len_max} are allowed")]
+    #[error("the {kind} name has {len} bytes; at most {len_max} are allowed")]
     TooLong {
         /// The kind of name: `topic`, `consumer group` or `user`.
         kind: &'static str,
-        /// The length of the name in characters.
+        /// The length of the name in bytes of UTF-8.
         len: usize,
-        /// The maximum length in characters.
+        /// The maximum length in bytes.
         len_max: usize,
     },
-    /// The name contains a character outside `%|a-zA-Z0-9_-`.
-    #[error("the {kind} name contains {found:?}; only a-z, A-Z, 0-9 and % | - _ are allowed")]
+    /// The name contains a character that its kind does not allow.
+    #[error("the {kind} name contains {found:?}; {rule}")]
     Character {
         /// The kind of name: `topic`, `consumer group` or `user`.
         kind: &'static str,
         /// The first invalid character.
         found: char,
+        /// The description of the allowed characters.
+        rule: &'static str,
+    },
+    /// In ActiveMQ or Artemis, the name selects a feature that RaftMQ lacks.
+    #[error("the name {name} selects {feature}, which RaftMQ does not support; {alternative}")]
+    VendorFeature {
+        /// The rejected name.
+        name: String,
+        /// The feature, such as `a wildcard`.
+        feature: &'static str,
+        /// The replacement for the feature.
+        alternative: &'static str,
     },
     /// The name is reserved for a system topic or system group.
     #[error("the {kind} name {name} is reserved for the system; choose another name")]
@@ -146,30 +168,67 @@ pub enum NameError {
     },
 }
 
-/// Validates the name of a topic that a client reads, writes or requests a route for. Dead-letter
-/// and retry topics are accepted.
+/// Validates the name of a topic by RocketMQ's rules. Dead-letter and retry topics are accepted. An
+/// existing JMS destination can have a name that only [`validate_stored_topic`] accepts.
 ///
 /// # Errors
 /// Returns [`NameError::Blank`], [`NameError::TooLong`], [`NameError::Character`] or
 /// [`NameError::System`], checked in this order.
 pub fn validate_topic(name: &str) -> Result<(), NameError> {
+    check_topic(name, group_of_topic(name).map_or(Alphabet::RocketMq, Alphabet::of_group))
+}
+
+/// Like [`validate_topic`], but also accepts the names of JMS destinations.
+///
+/// # Errors
+/// Returns the errors of [`validate_topic`].
+pub fn validate_stored_topic(name: &str) -> Result<(), NameError> {
+    check_topic(name, Alphabet::Printable)
+}
+
+fn check_topic(name: &str, alphabet: Alphabet) -> Result<(), NameError> {
     let kind = "topic";
     let len_max =
         if group_of_topic(name).is_some() { RESERVED_TOPIC_LEN_MAX } else { TOPIC_LEN_MAX };
-    check(kind, name, len_max)?;
+    check(kind, name, len_max, alphabet)?;
     if SYSTEM_TOPICS.contains(&name) || name.starts_with(SYSTEM_TOPIC_PREFIX) {
         return Err(NameError::System { kind, name: name.to_owned() });
     }
     Ok(())
 }
 
-/// Validates the name of a topic that a user wants to create.
+/// Validates the name of a topic that a user wants to create, unless it is a JMS destination.
 ///
 /// # Errors
 /// Returns the errors of [`validate_topic`], [`NameError::System`] for the trace topic, and
 /// [`NameError::Reserved`] for a prefix that only the broker may use.
 pub fn validate_new_topic(name: &str) -> Result<(), NameError> {
     validate_topic(name)?;
+    check_unreserved(name)
+}
+
+/// Validates the name of a JMS queue or JMS topic that a user wants to create.
+///
+/// # Errors
+/// Returns the errors of [`check_vendor_features`] and of [`validate_new_topic`].
+pub fn validate_new_destination(name: &str) -> Result<(), NameError> {
+    check_vendor_features(name)?;
+    validate_stored_topic(name)?;
+    if is_system_topic(name) {
+        return Err(NameError::System { kind: "topic", name: name.to_owned() });
+    }
+    if let Some(prefix) = [QUEUE_SCHEME, TOPIC_SCHEME].into_iter().find(|it| name.starts_with(it)) {
+        return Err(NameError::Reserved { prefix });
+    }
+    check_unreserved(name)
+}
+
+/// Returns whether users can create a topic with this name, so that the catalog defines it.
+pub fn is_user_topic(name: &str) -> bool {
+    validate_stored_topic(name).is_ok() && check_unreserved(name).is_ok()
+}
+
+fn check_unreserved(name: &str) -> Result<(), NameError> {
     if name == TRACE_TOPIC {
         return Err(NameError::System { kind: "topic", name: name.to_owned() });
     }
@@ -179,6 +238,38 @@ pub fn validate_new_topic(name: &str) -> Result<(), NameError> {
     }
 }
 
+/// Rejects a destination name that has a special meaning in ActiveMQ Classic or Artemis. As a plain
+/// name, it would silently give an application other messages than it expects.
+///
+/// # Errors
+/// Returns [`NameError::VendorFeature`].
+pub fn check_vendor_features(name: &str) -> Result<(), NameError> {
+    const SHARED: &str = "call createSharedDurableConsumer on the topic instead";
+    let is_wildcard = |word| matches!(word, ">" | "#");
+    let (feature, alternative) = if name.contains('*') || name.split('.').any(is_wildcard) {
+        ("a wildcard", "send to one topic, and receive with a selector")
+    } else if name.contains(',') {
+        ("a composite destination", "send to each destination in one transaction")
+    } else if name.starts_with("Consumer.") && name.contains(".VirtualTopic.") {
+        ("the queue of a virtual topic", SHARED)
+    } else if name.contains("::") {
+        ("a fully qualified queue", SHARED)
+    } else if name.split_once('?').is_some_and(|(_, options)| options.contains('=')) {
+        (
+            "destination options",
+            "set the prefetch in the connection URI, and for an exclusive consumer, give all \
+             messages one JMSXGroupID",
+        )
+    } else if name == "ActiveMQ.DLQ" {
+        ("the shared dead-letter queue", "receive from the queue %DLQ%%QUEUE%NAME of each queue")
+    } else if MANAGEMENT_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        ("advisories or management messages", "use the metrics or the HTTP API")
+    } else {
+        return Ok(());
+    };
+    Err(NameError::VendorFeature { name: name.escape_debug().to_string(), feature, alternative })
+}
+
 /// Validates the name of a consumer group.
 ///
 /// # Errors
@@ -186,7 +277,7 @@ pub fn validate_new_topic(name: &str) -> Result<(), NameError> {
 /// [`NameError::System`], checked in this order.
 pub fn validate_consumer_group(name: &str) -> Result<(), NameError> {
     let kind = "consumer group";
-    check(kind, name, CONSUMER_GROUP_LEN_MAX)?;
+    check(kind, name, CONSUMER_GROUP_LEN_MAX, Alphabet::of_group(name))?;
     if name.starts_with(SYSTEM_GROUP_PREFIX) {
         return Err(NameError::System { kind, name: name.to_owned() });
     }
@@ -214,7 +305,7 @@ pub fn validate_new_consumer_group(name: &str) -> Result<(), NameError> {
 /// Returns [`NameError::Blank`], [`NameError::TooLong`] or [`NameError::Character`], checked in
 /// this order.
 pub fn validate_user(name: &str) -> Result<(), NameError> {
-    check("user", name, USER_LEN_MAX)
+    check("user", name, USER_LEN_MAX, Alphabet::User)
 }
 
 /// Qualifies a topic or consumer group name with a namespace, as remoting clients do
@@ -327,8 +418,9 @@ pub fn derived_group(prefix: &str, label: &str, scope: &[&str]) -> String {
         hasher.update(part);
     }
     let hash = hex::encode(&hasher.finalize()[..10]);
-    let readable =
-        label.chars().map(|found| if is_allowed(found) || found == '.' { found } else { '_' });
+    // One character for each byte keeps the length of the label.
+    let bytes = label.bytes().map(char::from);
+    let readable = bytes.map(|found| if is_allowed(found) || found == '.' { found } else { '_' });
     let readable: String =
         readable.take(CONSUMER_GROUP_LEN_MAX - prefix.len() - hash.len() - 1).collect();
     format!("{prefix}{readable}-{hash}")
@@ -371,23 +463,64 @@ pub fn shell_quote(word: &str) -> Cow<'_, str> {
     }
 }
 
-fn check(kind: &'static str, name: &str, len_max: usize) -> Result<(), NameError> {
+/// The characters that a name may have.
+#[derive(Clone, Copy)]
+enum Alphabet {
+    User,
+    /// RocketMQ's characters, and inner dots, which RocketMQ's clients reject themselves.
+    RocketMq,
+    /// The characters of a JMS destination. Policies use `*` as their wildcard, and lists use commas.
+    Printable,
+}
+
+impl Alphabet {
+    /// Returns the alphabet of a consumer group. The group of a JMS queue has the queue's name.
+    fn of_group(name: &str) -> Self {
+        if name.starts_with(QUEUE_PREFIX) { Self::Printable } else { Self::RocketMq }
+    }
+
+    fn allows(self, character: char, is_inner: bool) -> bool {
+        match (self, character) {
+            (Self::RocketMq | Self::Printable, '.') | (Self::Printable, ' ') => is_inner,
+            (Self::User | Self::RocketMq, _) => is_allowed(character),
+            // The ranges contain the characters that change the direction of the text after them.
+            (Self::Printable, '*' | ',' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') => {
+                false
+            }
+            (Self::Printable, _) => !character.is_control() && !character.is_whitespace(),
+        }
+    }
+
+    fn rule(self) -> &'static str {
+        match self {
+            Self::User => "only a-z, A-Z, 0-9 and % | - _ are allowed",
+            Self::RocketMq => "only a-z, A-Z, 0-9, inner dots and % | - _ are allowed",
+            Self::Printable => {
+                "only printable characters other than * and the comma are allowed, and no dot or \
+                 space at either end"
+            }
+        }
+    }
+}
+
+fn check(
+    kind: &'static str,
+    name: &str,
+    len_max: usize,
+    alphabet: Alphabet,
+) -> Result<(), NameError> {
     if name.trim().is_empty() {
         return Err(NameError::Blank { kind });
     }
-    let len = name.chars().count();
+    let len = name.len();
     if len > len_max {
         return Err(NameError::TooLong { kind, len, len_max });
     }
-    // JMS names commonly have dots. RocketMQ's clients reject such names themselves.
-    let is_inner_dot =
-        |index, found| found == '.' && kind != "user" && (1..len - 1).contains(&index);
-    match name
-        .chars()
-        .enumerate()
-        .find(|&(index, found)| !is_allowed(found) && !is_inner_dot(index, found))
-    {
-        Some((_, found)) => Err(NameError::Character { kind, found }),
+    let is_valid = |&(index, found): &(usize, char)| {
+        alphabet.allows(found, index > 0 && index + found.len_utf8() < len)
+    };
+    match name.char_indices().find(|character| !is_valid(character)) {
+        Some((_, found)) => Err(NameError::Character { kind, found, rule: alphabet.rule() }),
         None => Ok(()),
     }
 }
@@ -467,11 +600,11 @@ mod tests {
     #[test]
     fn too_long_error_reports_the_length_and_the_limit() {
         let error = validate_topic(&"t".repeat(128)).unwrap_err();
-        assert_eq!(error.to_string(), "the topic name has 128 characters; at most 127 are allowed");
+        assert_eq!(error.to_string(), "the topic name has 128 bytes; at most 127 are allowed");
         let error = validate_consumer_group(&"g".repeat(121)).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "the consumer group name has 121 characters; at most 120 are allowed"
+            "the consumer group name has 121 bytes; at most 120 are allowed"
         );
     }
 
@@ -513,8 +646,48 @@ mod tests {
     fn error_reports_the_invalid_character() {
         for (name, found) in [("a b", ' '), (".ab", '.'), ("ä", 'ä'), ("a\0", '\0'), ("a/b", '/')]
         {
-            assert_eq!(validate_topic(name), Err(NameError::Character { kind: "topic", found }));
+            let rule = Alphabet::RocketMq.rule();
+            assert_eq!(
+                validate_topic(name),
+                Err(NameError::Character { kind: "topic", found, rule })
+            );
         }
+    }
+
+    #[test]
+    fn destination_and_its_derived_names_may_be_printable() {
+        for name in ["/queue/a", "shop:orders", "Bestellungen (Köln)", "$a@b#1?", &"订".repeat(42)]
+        {
+            assert_eq!(validate_new_destination(name), Ok(()), "{name}");
+            assert!(validate_new_topic(name).is_err() && is_user_topic(name), "{name}");
+            let group = queue_group(name);
+            assert_eq!(validate_consumer_group(&group), Ok(()), "{name}");
+            assert!(is_broker_managed_topic(&dead_letter_topic(&group)), "{name}");
+            assert_eq!(validate_topic(&dead_letter_topic(&group)), Ok(()), "{name}");
+        }
+        assert_eq!(queue_group(&"订".repeat(42)).len(), CONSUMER_GROUP_LEN_MAX);
+        for name in ["..", " a", "a\n", "a\u{a0}b", "a\u{202e}b", "topic://a", &"订".repeat(43)] {
+            assert!(validate_new_destination(name).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn vendor_features_are_rejected_with_their_alternative() {
+        for (name, alternative) in [
+            ("prices.*", "selector"),
+            ("prices.>", "selector"),
+            ("#", "selector"),
+            ("a,b", "transaction"),
+            ("Consumer.A.VirtualTopic.Orders", "createSharedDurableConsumer"),
+            ("prices::billing", "createSharedDurableConsumer"),
+            ("orders?consumer.exclusive=true", "JMSXGroupID"),
+            ("ActiveMQ.DLQ", "%DLQ%"),
+            ("ActiveMQ.Advisory.Connection", "metrics"),
+        ] {
+            let error = validate_new_destination(name).unwrap_err().to_string();
+            assert!(error.contains(alternative), "{error}");
+        }
+        assert_eq!(validate_new_destination("VirtualTopic.Orders"), Ok(()));
     }
 
     #[test]

@@ -59,6 +59,7 @@ impl TopicSettings {
         Self {
             message_types: self.message_types.clone(),
             compacted: Some(self.compacted()),
+            destination_kind: Some(self.destination_kind().into()),
             retention_ms: Some(retention.retention_ms()),
             until_consumed: Some(retention.until_consumed()),
             unconsumed_bytes_max: merge(self.unconsumed_bytes_max, update.unconsumed_bytes_max),
@@ -83,6 +84,7 @@ impl TopicSettings {
     pub fn can_be_spread(&self) -> bool {
         route::can_be_spread(&self.message_types, self.compacted())
             && self.deduplication_property().is_empty()
+            && !self.is_destination()
     }
 
     /// Returns whether the topic is FIFO-only or compacted.
@@ -174,6 +176,8 @@ impl wire::Start {
 }
 
 impl GroupSettings {
+    /// The default of `max_attempts`.
+    pub const ATTEMPTS_DEFAULT: u32 = 17;
     /// The default of `processing_time_max_ms`, which is RocketMQ's `renewMaxTimeMillis`.
     pub const PROCESSING_TIME_DEFAULT_MS: u64 = 3 * 3_600_000;
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::barrier::Barrier;
 use crate::dispositions::Dispositions;
 use crate::error::{classify, is_transient};
-use crate::protocol::{Condition, Connection, Error, LinkId, Open};
+use crate::protocol::{Condition, Connection, DestinationKind, Error, LinkId, Open};
 
 pub(crate) const OPEN: RequestName = RequestName::Method("open_connection");
 pub(crate) const SEND: RequestName = RequestName::Method("send_message");
@@ -24,6 +24,8 @@ pub(crate) const CONSUME: RequestName = RequestName::CONSUME_DERIVED;
 
 /// The timeout of one request. It covers an election.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The wait for a claim in another broker group. It covers the expiry of a contested lease.
+const REMOTE_CLAIM_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time for which a request is repeated. It is far below the deduplication window.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,7 +63,7 @@ pub(crate) struct Client {
     pub(crate) operations: Barrier,
     dispositions: Mutex<BTreeMap<BrokerGroupId, Arc<Dispositions>>>,
     /// The temporary destinations that this connection has created.
-    pub(crate) temporaries: Mutex<BTreeSet<String>>,
+    pub(crate) temporaries: Mutex<BTreeMap<String, DestinationKind>>,
     /// The links that the connection's task must remove from its table.
     pub(crate) detached: Mutex<Vec<LinkId>>,
     /// The number of links that consume through each consumer group.
@@ -116,6 +118,17 @@ impl Client {
     pub(crate) fn context(&self, request: RequestName) -> RequestContext {
         let context = self.service.context(self.key.clone(), self.address.clone(), REQUEST_TIMEOUT);
         RequestContext { access: self.access(request), ..context }
+    }
+
+    /// Returns the home broker group, and the context for a claim there. If it is another broker group, the
+    /// timeout is short, because the client can do without it.
+    pub(crate) fn home_context(&self) -> (BrokerGroupId, RequestContext) {
+        let home = self.service.home_broker_group();
+        let mut context = self.context(OPEN);
+        if home != self.service.local_broker_group() {
+            context.deadline = Instant::now() + REMOTE_CLAIM_TIMEOUT;
+        }
+        (home, context)
     }
 
     /// Repeats an idempotent request while its error is transient, and records it under the metric label `name`.

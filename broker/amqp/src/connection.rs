@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::client::{Client, Endpoint};
+use crate::client::{CONSUME, Client, Endpoint};
 use crate::consumer;
 use crate::fetcher::{Consumer, Ending};
 use crate::handshake::{self, Registration};
@@ -32,6 +32,8 @@ use crate::socket::Socket;
 
 /// The time in which a client must authenticate and open the connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which a client may stop reading while other clients wait for its memory.
+const STALL_TIME_MAX: Duration = Duration::from_secs(2);
 /// The size of the unfinished operations at which the connection stops reading.
 const PENDING_BYTES_MAX: usize = 4 << 20;
 /// The memory of the tasks and channels of a link.
@@ -51,7 +53,7 @@ pub fn serve_connection(
         connection: Mutex::new(Connection::new(handshake::options(&service, &info))),
         changed: Default::default(),
     });
-    let mut socket = Socket::new(connection, endpoint.clone());
+    let mut socket = Socket::new(connection, endpoint.clone(), service.config().amqp_idle_timeout);
     Box::pin(async move {
         let opened =
             timeout(HANDSHAKE_TIMEOUT, Box::pin(open(&service, &info, &endpoint, &mut socket)));
@@ -164,6 +166,9 @@ impl Router {
             }
             self.remove_detached();
             self.charge(socket.buffered_bytes());
+            if socket.stalled_since().is_some_and(|since| since.elapsed() > STALL_TIME_MAX) {
+                self.shed_unread();
+            }
             if socket.is_closed() {
                 return Ok(());
             }
@@ -191,6 +196,15 @@ impl Router {
             self.buffers.add(bytes);
         } else if bytes > charged && !self.buffers.add(bytes - charged) {
             self.client.endpoint.close(request_budget_exceeded().into());
+        }
+    }
+
+    /// Closes a connection that has stopped reading, if its unread messages hold up other clients.
+    fn shed_unread(&self) {
+        if self.client.context(CONSUME).response_permit.is_tenant_exhausted() {
+            let text = "the client has stopped reading, and its unread messages take the memory that \
+                        other clients of the same user or address need; lower its prefetch";
+            self.client.endpoint.close(Error::new(Condition::ResourceLimit, text));
         }
     }
 

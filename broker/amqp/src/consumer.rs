@@ -21,9 +21,6 @@ use crate::protocol::{Attach, Condition, Connection, Error, Source};
 use crate::settlement;
 use crate::subscription::{self, Subscription};
 
-/// Sends the response to an attach.
-type Accept<'a> = &'a (dyn Fn(&mut Connection) + Sync);
-
 /// Serves a link from its attach to its detach.
 pub(crate) fn run(consumer: Arc<Consumer>, name: String, attach: Attach) -> BoxFuture<'static, ()> {
     Box::pin(async move {
@@ -31,9 +28,7 @@ pub(crate) fn run(consumer: Arc<Consumer>, name: String, attach: Attach) -> BoxF
         // A browser must see the connection's earlier sends, and a new subscriber must not.
         client.operations.wait().await;
         let outcome = match attach {
-            Attach::Consumer(source) => {
-                serve(&consumer, &name, &source, &|connection| connection.accept_link(*link)).await
-            }
+            Attach::Consumer(source) => serve(&consumer, &name, &source).await,
             Attach::DynamicConsumer(source) => {
                 Box::pin(serve_temporary(&consumer, &name, source)).await
             }
@@ -47,10 +42,7 @@ pub(crate) fn run(consumer: Arc<Consumer>, name: String, attach: Attach) -> BoxF
 async fn serve_temporary(consumer: &Consumer, name: &str, source: Source) -> Result<(), Error> {
     let temporary = Temporary::create(&consumer.client, source.destination.kind).await?;
     let source = Source { destination: temporary.destination.clone(), ..source };
-    let outcome = serve(consumer, name, &source, &|connection| {
-        connection.accept_dynamic(consumer.link, &source.destination.name)
-    })
-    .await;
+    let outcome = serve(consumer, name, &source).await;
     temporary.delete(&consumer.client).await;
     outcome
 }
@@ -59,10 +51,10 @@ async fn serve_temporary(consumer: &Consumer, name: &str, source: Source) -> Res
 async fn resume(consumer: &Consumer, name: &str, is_global: bool) -> Result<(), Error> {
     let client = &consumer.client;
     let (group, source) = subscription::find(client, name, is_global).await?;
-    client.endpoint.update(|connection| connection.accept_resumed(consumer.link, &source));
+    client.endpoint.update(|connection| connection.accept_source(consumer.link, &source));
     consumer.wait_for(&|demand| demand.credit > 0 || consumer.ending().is_some()).await;
     match consumer.ending() {
-        None => serve(consumer, name, &source, &|_| ()).await,
+        None => serve(consumer, name, &source).await,
         Some(Ending::Closed) => {
             subscription::unsubscribe(client, &group, &source.destination.name).await
         }
@@ -70,13 +62,11 @@ async fn resume(consumer: &Consumer, name: &str, is_global: bool) -> Result<(), 
     }
 }
 
-async fn serve(
-    consumer: &Consumer,
-    name: &str,
-    source: &Source,
-    accept: Accept<'_>,
-) -> Result<(), Error> {
+/// Serves a source, and accepts the link unless [`resume`] has done so.
+async fn serve(consumer: &Consumer, name: &str, source: &Source) -> Result<(), Error> {
     let client = &consumer.client;
+    let source = &Box::pin(Subscription::resolve(client, source)).await?;
+    let accept = |connection: &mut Connection| connection.accept_source(consumer.link, source);
     let subscription = &Box::pin(Subscription::open(client, name, source)).await?;
     let _filter_permit = client
         .service

@@ -5,8 +5,9 @@ use raftmq_core::remote::Protobuf;
 use raftmq_core::request::{
     BrokerRequest, HandlerFuture, RequestContext, RequestError, RequestName, Resources,
 };
-use raftmq_core::service::create::{ATTEMPTS_DEFAULT, reserve_definitions};
-use raftmq_core::service::{ClaimGuard, Placement, validate_names};
+use raftmq_core::service::create::reserve_definitions;
+use raftmq_core::service::{BrokerGroupId, ClaimGuard, Placement};
+use raftmq_proto::destination::QUEUE_COUNT;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::raftmq::{self as wire, MessageType};
@@ -19,30 +20,11 @@ use tonic::{Code, Status};
 use crate::client::{Client, OPEN, REQUEST_TIMEOUT};
 use crate::protocol::{Condition, Destination, DestinationKind, Error};
 
-fn topic_settings(is_queue: bool) -> wire::TopicSettings {
-    let message_types =
-        [MessageType::Normal, MessageType::Fifo, MessageType::Delay].map(i32::from).to_vec();
-    wire::TopicSettings { message_types, until_consumed: Some(is_queue), ..Default::default() }
-        .completed()
-}
-
-/// Returns the settings of a new consumer group. A queue starts at the first message, and a subscription at the end.
-pub(crate) fn group_settings(binding: wire::Binding) -> wire::GroupSettings {
-    let end = wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 };
-    wire::GroupSettings {
-        max_attempts: Some(ATTEMPTS_DEFAULT),
-        fifo: Some(true),
-        start: (!binding.keeps_unmatched).then_some(end),
-        binding: Some(Box::new(binding)),
-        ..Default::default()
-    }
-}
-
-pub(crate) fn queue_binding(topic: &str) -> wire::Binding {
-    wire::Binding { topic: topic.to_owned(), keeps_unmatched: true, ..Default::default() }
-}
-
-/// Authorizes `request` on a destination, creates its topic if that is allowed, and returns its placement.
+/// Authorizes `request` on a destination, and creates its topic if that is allowed. In the returned
+/// placement, the kind is the one with which the client uses the destination.
+///
+/// # Errors
+/// Fails with [`Condition::NotFound`] if the name is invalid or unknown, or belongs to the other kind.
 pub(crate) async fn resolve(
     client: &Client,
     request: RequestName,
@@ -50,32 +32,72 @@ pub(crate) async fn resolve(
 ) -> Result<Placement, Error> {
     let name = &destination.name;
     let service = &client.service;
-    validate_names(Resources::topic(name))?;
+    let valid =
+        names::check_vendor_features(name).and_then(|()| names::validate_stored_topic(name));
+    valid.map_err(|error| RequestError::topic_name(&error))?;
     service.authorize(&client.access(request), Resources::topic(name))?;
     let mut placement = service.placement(name);
-    if placement.is_none() {
-        let define = Define::Topic {
-            name: name.clone(),
-            is_queue: destination.kind == DestinationKind::Queue,
-        };
+    if names::is_ephemeral(name) {
+        // Only its broker group knows whether a temporary destination exists.
+        let kind = client.temporaries.lock().get(name).copied().unwrap_or_default();
+        placement.get_or_insert_default().destination_kind = kind;
+    } else if placement.is_none() {
+        let define = Define::Topic { name: name.clone(), is_topic: destination.is_topic() };
         Box::pin(define.execute(client)).await?;
         placement = service.placement(name);
     }
-    let placement = placement.ok_or_else(|| RequestError::TopicNotFound(name.clone()))?;
+    let placement = placement.ok_or_else(|| not_found(destination))?;
     if placement.message_type == Some(MessageType::Lite) {
         return Err(Error::new(
             Condition::NotAllowed,
             format!("topic {name} has type LITE, which AMQP clients cannot use"),
         ));
     }
-    Ok(placement)
+    let destination_kind = match (placement.destination_kind, destination.kind) {
+        (DestinationKind::Unspecified, kind) | (kind, DestinationKind::Unspecified) => kind,
+        (recorded, stated) if recorded == stated => recorded,
+        (recorded, stated) => {
+            let text = format!(
+                "{name} is a {}, and cannot be used as a {}; queues and topics need different names",
+                recorded.noun(),
+                stated.noun()
+            );
+            return Err(Error::new(Condition::NotFound, text));
+        }
+    };
+    Ok(Placement { destination_kind, ..placement })
+}
+
+fn not_found(destination: &Destination) -> Error {
+    let name = &destination.name;
+    let text = match names::validate_new_destination(name) {
+        Ok(()) => format!(
+            "{} {name} does not exist; create it with: raftmq topic create {} --type {}",
+            kind_of(destination.is_topic()).noun(),
+            names::shell_quote(name),
+            if destination.is_topic() { "jms-topic" } else { "jms-queue" }
+        ),
+        Err(_) if names::group_of_topic(name).is_some() => {
+            format!("{name} does not exist, because its queue or subscription does not")
+        }
+        Err(error) => error.to_string(),
+    };
+    Error::new(Condition::NotFound, text)
+}
+
+fn kind_of(is_topic: bool) -> DestinationKind {
+    if is_topic { DestinationKind::Topic } else { DestinationKind::Queue }
 }
 
 /// A change of the catalog that the front end has authorized. It succeeds if it is already made.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Define {
-    Topic { name: String, is_queue: bool },
-    Group(String, Protobuf<wire::Binding>),
+    /// Creates a JMS destination if the settings allow that, and otherwise only makes the catalog current.
+    Topic {
+        name: String,
+        is_topic: bool,
+    },
+    Group(Protobuf<wire::Binding>),
     DeleteGroup(String),
 }
 
@@ -90,14 +112,19 @@ impl Define {
     async fn change(&self, node: &Node) -> Result<(), Status> {
         raftmq_catalog::sync(node).await?;
         match self {
-            Self::Topic { name, is_queue } => create_topic(node, name, *is_queue).await?,
-            Self::Group(name, binding) => create_group(node, name, binding.0.clone()).await?,
-            Self::DeleteGroup(name) => {
-                edit(node, Kind::ConsumerGroup, name, &|current| {
-                    current.map(wire::CatalogEntry::deleted)
-                })
-                .await?
+            Self::Topic { name, is_topic } => {
+                let topic = wire::TopicDefinition {
+                    queue_count: QUEUE_COUNT,
+                    settings: Some(topic_settings(*is_topic)),
+                    ..Default::default()
+                };
+                create(node, raftmq_catalog::new_entry(node, name, Definition::Topic(topic)))
+                    .await?
             }
+            Self::Group(Protobuf(binding)) => {
+                create(node, raftmq_catalog::bound_group_entry(node, binding.clone())).await?
+            }
+            Self::DeleteGroup(name) => delete_group(node, name).await?,
         }
         raftmq_catalog::publish(node).await;
         Ok(())
@@ -114,16 +141,12 @@ impl BrokerRequest for Define {
 
     fn handle<'a>(&'a self, node: &'a Node, caller: &'a RequestContext) -> HandlerFuture<'a, ()> {
         Box::pin(async move {
-            if let Self::Topic { name, .. } = self {
-                if node.state.read().catalog.get(Kind::Topic, name).is_some() {
-                    return Ok(());
-                }
-                if !node.settings().auto_create_topics()
-                    || names::validate_new_topic(name).is_err()
-                    || names::is_broker_managed_topic(name)
-                {
-                    return Err(RequestError::TopicNotFound(name.clone()).into());
-                }
+            if let Self::Topic { name, .. } = self
+                && (node.state.read().catalog.get(Kind::Topic, name).is_some()
+                    || !node.settings().auto_create_topics()
+                    || names::validate_new_destination(name).is_err())
+            {
+                return Ok(());
             }
             if !matches!(self, Self::DeleteGroup(_)) {
                 reserve_definitions(node, &caller.client_key)?;
@@ -146,63 +169,28 @@ impl BrokerRequest for Define {
     }
 }
 
-/// Derives the new entry of an item from the current entry, or returns `None` to leave it unchanged.
-type Edit<'a> = &'a (dyn Fn(Option<&wire::CatalogEntry>) -> Option<wire::CatalogEntry> + Sync);
-
-async fn edit(node: &Node, kind: Kind, name: &str, edit: Edit<'_>) -> Result<(), Status> {
-    match raftmq_catalog::change(node, kind, name, &|current| {
-        edit(current).ok_or_else(|| Status::already_exists(""))
-    })
-    .await
-    {
-        Ok(entry) => {
-            let change = if entry.is_deleted() { "delete" } else { "create" };
-            tracing::info!(
-                kind = kind.noun(),
-                name,
-                change,
-                "an AMQP client has changed the catalog"
-            );
-            Ok(())
-        }
-        Err(status) if status.code() == Code::AlreadyExists => Ok(()),
-        Err(status) => Err(status),
-    }
+fn topic_settings(is_topic: bool) -> wire::TopicSettings {
+    wire::TopicSettings::of_destination(kind_of(is_topic)).completed()
 }
 
 async fn create(node: &Node, entry: wire::CatalogEntry) -> Result<(), Status> {
-    edit(node, entry.kind(), &entry.name, &|current| current.is_none().then(|| entry.clone())).await
-}
-
-async fn create_group(node: &Node, name: &str, binding: wire::Binding) -> Result<(), Status> {
-    create(
-        node,
-        raftmq_catalog::new_entry(
-            node,
-            name,
-            Definition::ConsumerGroup(group_settings(binding).completed()),
-        ),
-    )
-    .await
-}
-
-/// Creates a topic in the home broker group, because a transaction receives from one broker group.
-async fn create_topic(node: &Node, name: &str, is_queue: bool) -> Result<(), Status> {
-    // The retention of a queue waits for its consumer group even before the first consumer attaches.
-    let consumers = Vec::from_iter(is_queue.then(|| names::queue_group(name)));
-    for group in &consumers {
-        create_group(node, group, queue_binding(name)).await?;
+    if raftmq_catalog::create(node, &entry).await? {
+        let kind = entry.kind().noun();
+        tracing::info!(kind, name = entry.name, "an AMQP client has created a resource");
     }
-    let topic = wire::TopicDefinition {
-        queue_count: 1,
-        settings: Some(topic_settings(is_queue)),
-        consumers,
-        is_jms_destination: true,
-        ..Default::default()
+    Ok(())
+}
+
+async fn delete_group(node: &Node, name: &str) -> Result<(), Status> {
+    let edit = |current: Option<&wire::CatalogEntry>| {
+        current.map(wire::CatalogEntry::deleted).ok_or_else(|| Status::not_found(""))
     };
-    let mut entry = raftmq_catalog::new_entry(node, name, Definition::Topic(topic));
-    entry.placement = Vec::from_iter(node.catalog().home().map(|member| member.member_id));
-    create(node, entry).await
+    match raftmq_catalog::change(node, Kind::ConsumerGroup, name, &edit).await {
+        Ok(_) => tracing::info!(name, "an AMQP client has deleted a durable subscription"),
+        Err(status) if status.code() == Code::NotFound => (),
+        Err(status) => return Err(status),
+    }
+    Ok(())
 }
 
 /// A temporary queue or topic. Dropping it deletes it in the background.
@@ -220,17 +208,17 @@ impl Temporary {
                 "permission denied: creating a temporary destination needs Pub on at least one topic",
             ));
         }
-        let home = client.service.home_broker_group();
-        let name = names::ephemeral_topic(home.0, rand::random());
-        let is_queue = kind == DestinationKind::Queue;
-        let group = if is_queue { names::queue_group(&name) } else { String::new() };
-        let command = wire::AcquireClaim {
-            claim: Some(wire::Claim { topic: name.clone(), group, ..Default::default() }),
-            topic_settings: Some(topic_settings(false)),
-            group_settings: is_queue.then(|| group_settings(queue_binding(&name))),
-        };
-        let claim = client.service.claim(home, &client.context(OPEN), command).await?;
-        client.temporaries.lock().insert(name.clone());
+        let is_topic = kind == DestinationKind::Topic;
+        let (home, context) = client.home_context();
+        let local = client.service.local_broker_group();
+        let mut claimed = claim_temporary(client, home, &context, is_topic).await;
+        // The outage of another broker group must not keep a client from getting replies.
+        if home != local && matches!(claimed, Err(RequestError::Unavailable(_))) {
+            claimed = claim_temporary(client, local, &client.context(OPEN), is_topic).await;
+        }
+        let (name, claim) = claimed?;
+        let kind = kind_of(is_topic);
+        client.temporaries.lock().insert(name.clone(), kind);
         Ok(Self {
             destination: Destination { name, kind },
             _lease_watch: close_if_lost(client, &claim),
@@ -242,6 +230,24 @@ impl Temporary {
         client.temporaries.lock().remove(&self.destination.name);
         let _late = tokio::time::timeout(REQUEST_TIMEOUT, self.claim.release(false)).await;
     }
+}
+
+/// Creates a temporary destination in `broker_group`, and returns its name and its claim.
+async fn claim_temporary(
+    client: &Client,
+    broker_group: BrokerGroupId,
+    context: &RequestContext,
+    is_topic: bool,
+) -> Result<(String, ClaimGuard), RequestError> {
+    let name = names::ephemeral_topic(broker_group.0, rand::random());
+    let binding = (!is_topic).then(|| wire::Binding::of_queue(&name));
+    let group = binding.as_ref().map(wire::Binding::durable_group).unwrap_or_default();
+    let command = wire::AcquireClaim {
+        claim: Some(wire::Claim { topic: name.clone(), group, ..Default::default() }),
+        topic_settings: Some(topic_settings(is_topic)),
+        group_settings: binding.map(wire::GroupSettings::of_binding),
+    };
+    Ok((name, client.service.claim(broker_group, context, command).await?))
 }
 
 /// Closes the connection if `claim` is lost before the returned guard is dropped. The leader deletes the

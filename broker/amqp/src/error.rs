@@ -15,6 +15,7 @@ impl From<RequestError> for Error {
 pub(crate) fn classify(error: &RequestError) -> (Condition, &'static str) {
     match error {
         RequestError::TopicNotFound(_)
+        | RequestError::TopicName(_)
         | RequestError::GroupNotFound(_)
         | RequestError::Rejected(ApplyError::TopicNotFound | ApplyError::GroupNotFound) => {
             (Condition::NotFound, "not_found")

@@ -509,8 +509,8 @@ impl Fetcher<'_> {
 
     async fn browse_in(&self, broker_group: BrokerGroupId) -> Result<(), Error> {
         let client = &self.consumer.client;
-        let mut next = Some(Default::default());
-        while let Some(from) = next {
+        let mut from = None;
+        loop {
             self.consumer.wait_for(&|demand| demand.credit > 0).await;
             let request = &Browse {
                 topic: self.source.destination.name.clone(),
@@ -536,8 +536,7 @@ impl Fetcher<'_> {
                 }
                 .boxed()
             };
-            let payloads;
-            (payloads, next) = client.retry("browse", &call).await?;
+            let (payloads, mut next) = client.retry("browse", &call).await?;
             // A slow browser must not hold the response budget, so it reads the rest of its page again.
             let deadline = Instant::now() + BLOCKED_INTERVAL;
             for (position, payload) in payloads {
@@ -551,7 +550,10 @@ impl Fetcher<'_> {
                     break;
                 }
             }
+            if next.is_none() {
+                return Ok(());
+            }
+            from = next;
         }
-        Ok(())
     }
 }

@@ -1,7 +1,6 @@
 //! Authenticates a client, reserves its client ID, and registers it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use raftmq_core::clients::QueuedNotification;
 use raftmq_core::request::{AuthContext, RequestError, has_control_chars};
@@ -11,16 +10,13 @@ use raftmq_proto::signature::{Credentials, SignedRequest};
 use raftmq_state::ApplyError;
 use raftmq_transport::ConnectionInfo;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::client::{Client, OPEN, REQUEST_TIMEOUT};
 use crate::protocol::{Condition, Error, Options};
-use crate::socket::IDLE_TIMEOUT;
 
 /// The size that the other sections may add to the largest body.
 const SECTIONS_BYTES_MAX: usize = 128 << 10;
-/// The wait for another broker group to reserve a client ID. It covers the expiry of a contested lease.
-const REMOTE_CLAIM_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) fn options(service: &Service, info: &ConnectionInfo) -> Options {
     let settings = service.settings();
@@ -29,7 +25,7 @@ pub(crate) fn options(service: &Service, info: &ConnectionInfo) -> Options {
         offers_plain: is_private || settings.amqp_plaintext_passwords(),
         offers_anonymous: !settings.require_auth(),
         message_bytes_max: settings.message_bytes_max() as usize + SECTIONS_BYTES_MAX,
-        idle_timeout: 2 * IDLE_TIMEOUT,
+        idle_timeout: service.config().amqp_idle_timeout,
         container_id: service.config().broker_name(),
     }
 }
@@ -109,12 +105,8 @@ impl Registration {
 
 async fn claim_client_id(client: &Client) -> Result<Option<ClaimGuard>, Error> {
     let service = &client.service;
-    let home = service.home_broker_group();
+    let (home, context) = client.home_context();
     let is_remote = home != service.local_broker_group();
-    let mut context = client.context(OPEN);
-    if is_remote {
-        context.deadline = Instant::now() + REMOTE_CLAIM_TIMEOUT;
-    }
     let claim = wire::Claim {
         client_key: client.key.to_string(),
         is_exclusive: true,

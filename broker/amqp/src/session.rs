@@ -10,11 +10,12 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::try_join_all;
 use raftmq_core::log::Record;
-use raftmq_core::produce::{SendMessages, SendOptions};
+use raftmq_core::produce::{SendMessages, SendOptions, count_discarded};
 use raftmq_core::request::BrokerRequest;
 use raftmq_core::service::BrokerGroupId;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::QueueId;
+use raftmq_proto::names;
 use raftmq_proto::raftmq::MessageType;
 use raftmq_transport::RequestPermit;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -25,7 +26,7 @@ use crate::client::{Client, SEND};
 use crate::destination::{self, Temporary};
 use crate::dispositions::Settled;
 use crate::fetcher::Consumer;
-use crate::message::{self, Decoded, Sender};
+use crate::message::{self, DUPLICATE_ID, Decoded, Sender};
 use crate::protocol::{
     Attach, Condition, Destination, Error, IncomingDelivery, LinkId, TransactionId,
 };
@@ -319,6 +320,17 @@ impl Worker {
         };
         let target = self.targets.get(&link).or(to.as_ref()).ok_or_else(no_address)?;
         let placement = destination::resolve(client, SEND, target).await?;
+        if message.properties.contains_key(DUPLICATE_ID)
+            && !client.service.deduplicates_by(&target.name, DUPLICATE_ID)
+            && !names::is_ephemeral(&target.name)
+        {
+            let text = format!(
+                "the message has the property {DUPLICATE_ID}, which this destination would ignore; \
+                 run `raftmq topic update {} --deduplicate-by {DUPLICATE_ID}`",
+                names::shell_quote(&target.name)
+            );
+            return Err(Error::new(Condition::NotAllowed, text));
+        }
         message.topic.clone_from(&target.name);
         message.priority =
             (placement.message_type == Some(MessageType::Priority)).then_some(priority.into());
@@ -346,10 +358,15 @@ async fn store(client: &Client, batch: Batch) -> Result<(), Error> {
     let send = &batch.send;
     let call =
         || async move { client.service.send(&client.context(SEND), send).await.map(drop) }.boxed();
-    let outcome = client.retry("send_message", &call).await;
-    if outcome.as_ref().is_err_and(|error| error.condition == Condition::ConnectionForced) {
-        return outcome;
-    }
+    let outcome = match client.retry("send_message", &call).await {
+        Err(error) if error.condition == Condition::ConnectionForced => return Err(error),
+        // The requester has stopped waiting. A deletion just after the reply would have the same effect.
+        Err(Error { condition: Condition::NotFound, .. }) if names::is_ephemeral(&send.topic) => {
+            count_discarded(send.messages.len());
+            Ok(())
+        }
+        outcome => outcome,
+    };
     client.endpoint.update(|connection| {
         for (delivery, ..) in &batch.transfers {
             connection.settle(*delivery, outcome.clone());

@@ -16,9 +16,10 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 use crate::client::Endpoint;
 use crate::protocol::{Condition, Error, Event};
 
-/// The interval at which the client must send a frame. The node waits for twice as long (AMQP 1.0, 2.4.5).
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The bounds on the interval at which the socket sends heartbeats and checks the client.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(15);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time in which the client must read the last frames.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_BYTES: usize = 64 << 10;
@@ -34,10 +35,11 @@ pub(crate) struct Socket {
     /// The last time at which the socket has taken bytes, or had none to take.
     written_at: Instant,
     heartbeat: Pin<Box<Sleep>>,
+    idle_timeout: Duration,
 }
 
 impl Socket {
-    pub(crate) fn new(stream: Connection, endpoint: Arc<Endpoint>) -> Self {
+    pub(crate) fn new(stream: Connection, endpoint: Arc<Endpoint>, idle_timeout: Duration) -> Self {
         Self {
             stream,
             endpoint,
@@ -46,7 +48,8 @@ impl Socket {
             needs_flush: false,
             received_at: Instant::now(),
             written_at: Instant::now(),
-            heartbeat: Box::pin(sleep(IDLE_TIMEOUT)),
+            heartbeat: Box::pin(sleep(HEARTBEAT_INTERVAL_MAX)),
+            idle_timeout,
         }
     }
 
@@ -61,6 +64,11 @@ impl Socket {
     /// Returns the memory of the client's incomplete frames and messages, and of its sessions and links.
     pub(crate) fn buffered_bytes(&self) -> usize {
         self.input.len() + self.endpoint.connection.lock().buffered_bytes()
+    }
+
+    /// Returns the time since which the client has read nothing, if output is waiting for it.
+    pub(crate) fn stalled_since(&self) -> Option<Instant> {
+        (!self.output.is_empty()).then_some(self.written_at)
     }
 
     /// Waits until something was written or, with `may_read`, read. It is cancel safe.
@@ -87,6 +95,9 @@ impl Socket {
         poll_fn(|context| {
             let has_written = (self.needs_flush || !self.output.is_empty())
                 && self.poll_write(context)?.is_ready();
+            if !self.output.is_empty() {
+                self.schedule_stall_check();
+            }
             let has_read = may_read && !is_congested && self.poll_read(context)?.is_ready();
             let is_due = self.heartbeat.as_mut().poll(context).is_ready();
             if is_due {
@@ -95,6 +106,14 @@ impl Socket {
             if has_written || has_read || is_due { Poll::Ready(Ok(())) } else { Poll::Pending }
         })
         .await
+    }
+
+    /// Makes [`Self::exchange`] return soon, so that its caller notices a client that has stopped reading.
+    fn schedule_stall_check(&mut self) {
+        let check_at = Instant::now() + STALL_CHECK_INTERVAL;
+        if self.heartbeat.deadline() > check_at {
+            self.heartbeat.as_mut().reset(check_at);
+        }
     }
 
     fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -126,10 +145,11 @@ impl Socket {
     /// Sends a heartbeat and schedules the next, or closes the connection of a client that has stalled.
     pub(crate) fn keep_alive(&mut self) {
         let mut connection = self.endpoint.connection.lock();
-        let limit = 2 * IDLE_TIMEOUT;
+        let limit = self.idle_timeout;
         if self.received_at.min(self.written_at).elapsed() > limit {
             let text = format!(
-                "the client has not sent or not read for {} s, which is the idle timeout",
+                "the client has not sent or not read for {} s, which is the idle timeout; for a \
+                 client that blocks during its jobs, raise the setting amqp_idle_timeout",
                 limit.as_secs()
             );
             connection.close(Error::new(Condition::ResourceLimit, text));
@@ -138,8 +158,8 @@ impl Socket {
         if requested.is_some() {
             connection.send_heartbeat();
         }
-        let interval =
-            (requested.unwrap_or(IDLE_TIMEOUT) / 2).clamp(HEARTBEAT_INTERVAL_MIN, IDLE_TIMEOUT / 2);
+        let interval = requested.map_or(limit / 4, |requested| (requested / 2).min(limit / 4));
+        let interval = interval.clamp(HEARTBEAT_INTERVAL_MIN, HEARTBEAT_INTERVAL_MAX);
         self.heartbeat.as_mut().reset(Instant::now() + interval);
     }
 

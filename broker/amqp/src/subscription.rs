@@ -26,23 +26,29 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Authorizes a source, and creates its topic and its lasting consumer group.
+    /// Authorizes a source, creates its topic, and returns the source with the kind of its destination.
+    pub(crate) async fn resolve(client: &Client, source: &Source) -> Result<Source, Error> {
+        let topic = &source.destination.name;
+        if names::is_ephemeral(topic) && !client.temporaries.lock().contains_key(topic) {
+            let text = "a temporary destination can be consumed only by the connection that has created it";
+            return Err(Error::new(Condition::NotFound, text));
+        }
+        let placement = destination::resolve(client, CONSUME, &source.destination).await?;
+        Ok(source.of_kind(placement.destination_kind))
+    }
+
+    /// Creates the lasting consumer group of a source that [`Self::resolve`] has returned.
     pub(crate) async fn open(
         client: &Client,
         link_name: &str,
         source: &Source,
     ) -> Result<Self, Error> {
         let topic = &source.destination.name;
-        if names::is_ephemeral(topic) && !client.temporaries.lock().contains(topic) {
-            let text = "a temporary destination can be consumed only by the connection that has created it";
-            return Err(Error::new(Condition::NotFound, text));
-        }
         let filter = parse_filter(client, source).await?;
         let owner = format!("{}{OWNER_SEPARATOR}{:016x}", &*client.key, rand::random::<u64>());
-        let is_queue = source.destination.kind == DestinationKind::Queue;
-        let is_durable = source.is_durable && !is_queue;
-        let (group, binding) = if is_queue {
-            (names::queue_group(topic), destination::queue_binding(topic))
+        let is_durable = source.is_durable;
+        let (group, binding) = if !source.destination.is_topic() {
+            (names::queue_group(topic), wire::Binding::of_queue(topic))
         } else if is_durable || source.is_shared {
             named(client, link_name, source)?
         } else {
@@ -52,12 +58,11 @@ impl Subscription {
             )
         };
 
-        destination::resolve(client, CONSUME, &source.destination).await?;
         if is_durable {
             remove_if_changed(client, &group, &binding).await?;
         }
         if !names::is_ephemeral(&group) && client.service.group_id(&group).is_err() {
-            Define::Group(group.clone(), Protobuf(binding.clone())).execute(client).await?;
+            Define::Group(Protobuf(binding.clone())).execute(client).await?;
         }
         Ok(Self { group, binding, filter, owner, is_durable })
     }
@@ -77,7 +82,7 @@ impl Subscription {
         };
         let command = wire::AcquireClaim {
             claim: Some(claim),
-            group_settings: Some(destination::group_settings(self.binding.clone())),
+            group_settings: Some(wire::GroupSettings::of_binding(self.binding.clone())),
             topic_settings: None,
         };
         let claimed = client.service.claim(broker_group, &client.context(OPEN), command).await;
@@ -94,7 +99,7 @@ async fn parse_filter(client: &Client, source: &Source) -> Result<Filter, Reques
     let context = client.context(CONSUME);
     let filter =
         client.service.parse_filter(&context, FilterType::Selector, &source.selector).await?;
-    if !source.no_local || source.destination.kind == DestinationKind::Queue {
+    if !source.no_local || !source.destination.is_topic() {
         return Ok(filter);
     }
     let selector = raftmq_filter::excluding_origin(&source.selector, client.origin_hash);
@@ -109,10 +114,6 @@ fn identity(client: &Client, link_name: &str, is_global: bool) -> wire::Binding 
         client_id: if is_global { String::new() } else { client.open.container_id.clone() },
         ..Default::default()
     }
-}
-
-fn group_name(prefix: &str, identity: &wire::Binding) -> String {
-    names::derived_group(prefix, &identity.name, &[&identity.user, &identity.client_id])
 }
 
 /// Returns the consumer group and the binding of a durable or shared subscription.
@@ -145,7 +146,7 @@ fn named(
     };
     let prefix =
         if source.is_durable { names::SUBSCRIPTION_PREFIX } else { names::EPHEMERAL_PREFIX };
-    Ok((group_name(prefix, &binding), binding))
+    Ok((binding.subscription_group(prefix), binding))
 }
 
 async fn stored_binding(client: &Client, group: &str) -> Result<Option<Box<wire::Binding>>, Error> {
@@ -179,7 +180,7 @@ pub(crate) async fn find(
     is_global: bool,
 ) -> Result<(String, Source), Error> {
     let identity = identity(client, link_name, is_global);
-    let group = group_name(names::SUBSCRIPTION_PREFIX, &identity);
+    let group = identity.durable_group();
     let missing = || {
         Error::new(
             Condition::NotFound,

@@ -77,8 +77,8 @@ impl Transaction {
         send: SendMessages,
         permit: RequestPermit,
     ) -> Result<(), Error> {
-        self.bytes += send.messages[0].bytes().len();
-        self.check(1)?;
+        self.bytes += send.messages[0].bytes().len().max(commit::OPERATION_BYTES_MIN);
+        self.check()?;
         self.permits.push(permit);
         match self.sends.get_mut(&send.topic) {
             Some(earlier) => earlier.messages.extend(send.messages),
@@ -124,10 +124,10 @@ impl Transaction {
         }
     }
 
-    /// Checks that the transaction could be committed with `added` more operations.
-    fn check(&self, added: usize) -> Result<(), Error> {
+    /// Checks that the transaction could be committed.
+    fn check(&self) -> Result<(), Error> {
         self.failure.clone().map_or(Ok(()), Err)?;
-        Ok(commit::check_size(self.permits.len() + self.settled.len() + added, self.bytes)?)
+        Ok(commit::check_size(self.bytes + self.settled.len() * commit::OPERATION_BYTES_MIN)?)
     }
 
     /// Commits the transaction. The inner error means that it was rolled back, and the outer error that its
@@ -137,7 +137,7 @@ impl Transaction {
         client: &Client,
         location: &mut Option<BrokerGroupId>,
     ) -> Result<Result<(), Error>, Error> {
-        let mut outcome = self.check(0);
+        let mut outcome = self.check();
         let mut settlement = Settlement::Fail;
         if self.has_recalled {
             let text = "the transaction has consumed a message that was prefetched before a rejected commit; \

@@ -34,9 +34,13 @@ const ATTEMPTS_MAX: usize = 16;
 type Edit<'a> =
     &'a (dyn Fn(Option<&wire::CatalogEntry>) -> Result<wire::CatalogEntry, Status> + Sync);
 
-/// Returns the entry of a new item. A topic is placed in the least loaded broker group.
+/// Returns the entry of a new item. A topic is placed in the least loaded broker group, and a JMS
+/// destination in the home broker group, because a transaction receives from one broker group.
 pub fn new_entry(node: &Node, name: &str, definition: Definition) -> wire::CatalogEntry {
     let placement = match &definition {
+        Definition::Topic(topic) if topic.settings().is_destination() => {
+            Vec::from_iter(node.catalog().home().map(|member| member.member_id))
+        }
         Definition::Topic(_) => Vec::from_iter(placement::choose(node)),
         _ => Vec::new(),
     };
@@ -88,6 +92,39 @@ pub fn change<'a>(
         }
         Err(CatalogError::Conflict.into())
     })
+}
+
+/// Creates an item, and returns whether it was missing. A JMS queue first gets its consumer group, which
+/// holds its redelivery settings and its lag even before the first consumer attaches.
+///
+/// # Errors
+/// Returns the status of a [`CatalogError`].
+pub fn create<'a>(
+    node: &'a Node,
+    entry: &'a wire::CatalogEntry,
+) -> BoxFuture<'a, Result<bool, Status>> {
+    Box::pin(async move {
+        let kind = entry.topic().map(|topic| topic.settings().destination_kind());
+        let exists = node.state.read().catalog.get(entry.kind(), &entry.name).is_some();
+        if kind == Some(wire::DestinationKind::Queue) && !exists {
+            create(node, &bound_group_entry(node, wire::Binding::of_queue(&entry.name))).await?;
+        }
+        let edit = |current: Option<&_>| match current {
+            None => Ok(entry.clone()),
+            Some(_) => Err(Status::already_exists("")),
+        };
+        match change(node, entry.kind(), &entry.name, &edit).await {
+            Err(status) if status.code() == Code::AlreadyExists => Ok(false),
+            outcome => outcome.map(|_| true),
+        }
+    })
+}
+
+/// Returns the entry of the consumer group of a queue or durable subscription, with its default settings.
+pub fn bound_group_entry(node: &Node, binding: wire::Binding) -> wire::CatalogEntry {
+    let name = binding.durable_group();
+    let settings = wire::GroupSettings::of_binding(binding).completed();
+    new_entry(node, &name, Definition::ConsumerGroup(settings))
 }
 
 /// Replaces the revision `replaces` of an item. After a conflict, it updates this broker group's copy

@@ -50,7 +50,8 @@ use raftmq_core::service::RequestRegistry;
 use tokio_util::sync::CancellationToken;
 
 pub use self::changes::{
-    Missing, auto_create, change, new_entry, publish, set_group_retention, update_settings,
+    Missing, auto_create, bound_group_entry, change, create, new_entry, publish,
+    set_group_retention, update_settings,
 };
 pub use self::error::CatalogError;
 pub use self::follower::sync;

@@ -2,7 +2,7 @@
 //! transaction stores nothing before its commit. Its sends to other broker groups pass through `outbox`.
 
 use raftmq_env::time::Instant;
-use raftmq_proto::names::shell_quote;
+use raftmq_proto::names::{self, shell_quote};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::catalog::Kind;
 use raftmq_state::{ApplyError, command};
@@ -12,16 +12,16 @@ use crate::consume::{Ack, ack};
 use crate::node::Node;
 use crate::node::placement::{BrokerGroupId, Placement};
 use crate::outbox;
-use crate::produce::SendMessages;
+use crate::produce::{SendMessages, count_discarded};
 use crate::request::{
     BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError, Resources,
     TopicAccess, handle,
 };
 
-/// The maximum number of messages and acknowledgements in a transaction.
-pub const OPERATIONS_MAX: usize = 4096;
-/// The maximum size in bytes of the messages in a transaction.
+/// The maximum size of a transaction in bytes.
 pub const BYTES_MAX: usize = 16 << 20;
+/// The size with which an acknowledgement counts. A message counts with at least this size.
+pub const OPERATION_BYTES_MIN: usize = 256;
 const ID_BYTES_MAX: usize = 128;
 
 /// A request to acknowledge deliveries and to store messages atomically. Use `Service::commit` to send it.
@@ -36,17 +36,17 @@ pub struct Commit {
     pub acks: Vec<Ack>,
 }
 
-/// Checks the number of operations of a transaction, and the size of its messages.
+/// Checks the size of a transaction.
 ///
 /// # Errors
-/// Returns [`RequestError::TooLarge`] if either exceeds its limit.
-pub fn check_size(operations: usize, bytes: usize) -> Result<(), RequestError> {
-    if operations <= OPERATIONS_MAX && bytes <= BYTES_MAX {
+/// Returns [`RequestError::TooLarge`] if `bytes` exceeds [`BYTES_MAX`].
+pub fn check_size(bytes: usize) -> Result<(), RequestError> {
+    if bytes <= BYTES_MAX {
         return Ok(());
     }
     Err(RequestError::TooLarge(format!(
-        "the transaction has {operations} operations and {bytes} bytes, and the limits are \
-         {OPERATIONS_MAX} and {BYTES_MAX}; commit more often"
+        "the transaction has {bytes} bytes, and the limit is {BYTES_MAX}, where each message and \
+         acknowledgement counts at least {OPERATION_BYTES_MIN}; commit more often"
     )))
 }
 
@@ -78,9 +78,10 @@ impl BrokerRequest for Commit {
                 self.id.len()
             )));
         }
-        let sizes: Vec<_> = self.sends.iter().flat_map(SendMessages::sizes).collect();
+        let sizes = self.sends.iter().flat_map(SendMessages::sizes);
+        let sent_bytes: usize = sizes.map(|bytes| bytes.max(OPERATION_BYTES_MIN)).sum();
         let ack_count: usize = self.acks.iter().map(|ack| ack.receipt_handles.len()).sum();
-        check_size(sizes.len() + ack_count, sizes.iter().sum())?;
+        check_size(sent_bytes + ack_count * OPERATION_BYTES_MIN)?;
         self.sends.iter().try_for_each(|send| send.validate(node))
     }
 
@@ -94,14 +95,7 @@ impl BrokerRequest for Commit {
                 id: caller.key_for(&self.id).to_string().into(),
                 ..Default::default()
             };
-            let mut outcome = self.propose(node, caller, header.clone()).await;
-            if matches!(
-                outcome,
-                Err(HandleError::Rejected(RequestError::Rejected(ApplyError::TopicMoved)))
-            ) {
-                // The sends to a topic that a move has just fenced now go to the outbox.
-                outcome = self.propose(node, caller, header.clone()).await;
-            }
+            let outcome = self.propose_until_stable(node, caller, &header).await;
             let error = match outcome {
                 Err(HandleError::Rejected(error)) => error,
                 outcome => return outcome.map(Ok),
@@ -199,15 +193,46 @@ impl Commit {
         Some(RequestError::Misplaced(text))
     }
 
+    /// Proposes the commit, and repeats that if one of its targets was fenced or deleted meanwhile. The
+    /// sends to a fenced topic then enter the outbox, and those to a temporary destination are discarded.
+    async fn propose_until_stable(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+        header: &wire::CommitHeader,
+    ) -> Result<(), HandleError> {
+        let mut was_moved = false;
+        loop {
+            let (late, sends): (Vec<_>, Vec<_>) =
+                self.sends.iter().partition(|send| is_late_reply(node, send));
+            let outcome = self.propose(node, caller, header.clone(), &sends).await;
+            let is_moved = matches!(
+                outcome,
+                Err(HandleError::Rejected(RequestError::Rejected(ApplyError::TopicMoved)))
+            );
+            match outcome {
+                Ok(()) => {
+                    count_discarded(late.iter().map(|send| send.messages.len()).sum());
+                    return Ok(());
+                }
+                Err(_) if is_moved && !was_moved => was_moved = true,
+                Err(HandleError::Rejected(_))
+                    if sends.iter().any(|send| is_late_reply(node, send)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
     async fn propose(
         &self,
         node: &Node,
         caller: &RequestContext,
         mut header: wire::CommitHeader,
+        sends: &[&SendMessages],
     ) -> Result<(), HandleError> {
         let started = Instant::now();
         header.receipts = self.receipts(node, caller)?;
-        let (local, remote) = outbox::split(node, &self.sends)?;
+        let (local, remote) = outbox::split(node, sends)?;
         let _outbox_permit = outbox::reserve(node, &remote)?;
         let streams = remote.iter().filter_map(|record| record.stream.clone()).collect();
         header.outbox = remote;
@@ -235,4 +260,13 @@ impl Commit {
         }
         Ok(())
     }
+}
+
+/// Returns whether this broker group knows that the temporary destination of `send` no longer exists.
+fn is_late_reply(node: &Node, send: &SendMessages) -> bool {
+    let is_missing_here = |placement: Placement| {
+        placement.current == [BrokerGroupId::of(node)]
+            && node.state.read().topic(&send.topic).is_none()
+    };
+    names::is_ephemeral(&send.topic) && Placement::of(node, &send.topic).is_none_or(is_missing_here)
 }

@@ -127,6 +127,11 @@ macro_rules! broker_settings {
              they can also use client_listen"
             => amqp_listen: Option<String> = None;
 
+        amqp_idle_timeout("DURATION"): DurationSetting,
+            "Time after which the broker closes an AMQP connection that has not sent or not read \
+             anything; it must exceed the longest job of a client that blocks during its jobs"
+            => amqp_idle_timeout: Duration = Duration::from_secs(60);
+
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         amqp_plaintext_passwords("BOOL"): bool,
             "Let AMQP clients on other hosts authenticate without TLS, which reveals their secret \

@@ -236,7 +236,7 @@ impl MessagingService {
         let topic = qualified_name(caller, Some(topic));
         let resources = Resources::topic(&topic);
         self.service.authorize(&caller.access, resources)?;
-        raftmq_core::service::validate_names(resources)?;
+        self.service.validate_names(resources)?;
         if self.service.may_auto_create(&caller.access, resources) {
             self.service.ensure_exists(caller, resources).await?;
         }
@@ -412,7 +412,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 .map(|resource| qualified_name(&caller, resource.as_ref()));
             let subject = Resources::topic_and_group(&names[0], &names[1]);
             self.service.authorize(&caller.access, subject)?;
-            raftmq_core::service::validate_names(subject)?;
+            self.service.validate_names(subject)?;
             let topic = request.topic.clone().unwrap_or_default();
             let (group, found) = self.route(&caller, &topic, listener.as_deref()).await?;
             // A push consumer asks the brokers of its route in turn, and receives only from those

@@ -29,7 +29,6 @@ use raftmq_core::clients::notification::{Notification, Recipient};
 use raftmq_core::log::Record;
 use raftmq_core::produce::{EndTransaction, Recall, Resolution, SendMessages, SendOptions, Stored};
 use raftmq_core::request::{AuthContext, InvalidMessage, RequestContext, RequestError, Resources};
-use raftmq_core::service::validate_names;
 use raftmq_raft_store::clock;
 use raftmq_state::NO_OFFSET;
 
@@ -135,7 +134,7 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     }
     if sent.len() > 1 {
         // Each message of a batch gets a copy of the name, so reject an invalid one first.
-        validate_names(Resources::topic(header.field("topic", "b")))?;
+        request.session.service.validate_names(Resources::topic(header.field("topic", "b")))?;
     }
     let topic = destination_topic(request.session, &header);
     let is_dead_letter = topic.starts_with(names::DEAD_LETTER_PREFIX);

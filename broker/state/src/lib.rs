@@ -324,12 +324,6 @@ impl Topic {
     pub fn is_dead_letter_topic(&self) -> bool {
         !self.record.dead_letters_of.is_empty()
     }
-
-    /// Returns whether this is a priority topic, in which queues with higher IDs are delivered
-    /// first.
-    pub fn is_priority_topic(&self) -> bool {
-        self.accepts(MessageType::Priority)
-    }
 }
 
 /// The bounds of a queue. Offsets in `min..max` are readable.
@@ -502,6 +496,12 @@ impl State {
         let defined =
             entry.and_then(|entry| entry.topic()).map(|defined| defined.queue_count.max(1));
         defined.unwrap_or(u32::MAX).min(topic.queue_count)
+    }
+
+    /// Returns the number of priorities of a topic, if it has any.
+    pub fn priority_levels(&self, topic_id: TopicId) -> Option<usize> {
+        let topic = &self.topics.get(&topic_id)?.record;
+        topic.settings().has_priorities().then(|| self.defined_queue_count(topic) as usize)
     }
 
     /// Returns the counters of sent and delivered messages, in that order, as of `now`.

@@ -19,7 +19,7 @@
 use std::collections::BTreeSet;
 use std::ops::{AddAssign, Range};
 
-use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicQueue};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
@@ -203,14 +203,28 @@ impl State {
             .filter(move |(_, cursor)| cursor.is_some() || !crate::is_lite(ids.queue))
     }
 
-    /// Returns the offsets of a queue from the first one that some subscription has not finished. Without
-    /// a subscription, all messages are unconsumed.
+    /// Returns whether the messages of a topic without a subscription wait for the first one. Only a JMS
+    /// topic has no such backlog, because its subscriptions start at the end.
+    fn awaits_subscription(&self, topic_id: TopicId) -> bool {
+        let topic = self.topic_including_deleted(topic_id);
+        topic.is_none_or(|topic| {
+            topic.record.settings().destination_kind() != wire::DestinationKind::Topic
+        })
+    }
+
+    /// Returns the first unconsumed offset of a queue if it has no subscription.
+    fn unsubscribed_start(&self, topic_id: TopicId, queue: Queue) -> QueueOffset {
+        if self.awaits_subscription(topic_id) { queue.min } else { queue.max }
+    }
+
+    /// Returns the offsets of a queue from the first one that some subscription has not finished.
     pub fn unconsumed_offsets(&self, ids: TopicQueue) -> Range<QueueOffset> {
         let queue = self.queue(ids.topic, ids.queue).copied().unwrap_or_default();
         let commits = self
             .subscribers(ids)
             .map(|(_, cursor)| cursor.map_or(queue.min, QueueCursor::commit_offset));
-        commits.min().unwrap_or(queue.min).clamp(queue.min, queue.max)..queue.max
+        let start = commits.min().unwrap_or_else(|| self.unsubscribed_start(ids.topic, queue));
+        start.clamp(queue.min, queue.max)..queue.max
     }
 
     /// Returns the first offset of a queue that a subscription has passed without finishing it.
@@ -228,8 +242,9 @@ impl State {
         liveness: &Liveness,
     ) -> Verdict {
         let is_awaited = liveness.awaited.contains(entry);
-        if liveness.retained.contains(entry) || is_awaited && self.subscribers(ids).next().is_none()
-        {
+        let waits_for_first =
+            || self.subscribers(ids).next().is_none() && self.awaits_subscription(ids.topic);
+        if liveness.retained.contains(entry) || is_awaited && waits_for_first() {
             return Verdict::Live;
         }
         let mut retrying = Vec::new();
@@ -324,9 +339,10 @@ impl Progress {
         let lags = all().map(|(pair, cursor)| {
             (queue.count_from(next_offset(cursor)) + open_count(cursor), pair.group)
         });
+        let lowest = all().map(|(_, cursor)| next_offset(cursor)).min();
         Some(Self {
             queue,
-            next_offset: all().map(|(_, cursor)| next_offset(cursor)).min().unwrap_or(queue.min),
+            next_offset: lowest.unwrap_or_else(|| state.unsubscribed_start(ids.topic, queue)),
             open: all()
                 .filter(|(_, cursor)| open_count(*cursor) > 0)
                 .map(|(pair, _)| pair)

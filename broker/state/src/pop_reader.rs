@@ -10,6 +10,7 @@
 //! message of their message group are *blocked*, and have no delivery.
 
 use std::iter;
+use std::ops::Range;
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
@@ -78,6 +79,8 @@ pub struct AvailableRange {
     pub max: QueueOffset,
     /// Whether no message in the queue was replaced by compaction or individually removed.
     pub is_contiguous: bool,
+    /// Whether the cursor has passed messages that it has not delivered.
+    pub has_deferred: bool,
 }
 
 /// A message in a queue and its delivery status in the consumer group.
@@ -143,11 +146,12 @@ impl PopReader<'_> {
         let topic = state.topics.get(&self.ids.topic)?;
         let consumer_state = state.consumer_states.get(&self.ids)?;
         let queues = QueueId::all().zip(&topic.queues).map(|(queue_id, queue)| {
-            let next_offset =
-                consumer_state.queues.get(&queue_id).map_or(queue.min, |cursor| cursor.next_offset);
+            let cursor = consumer_state.cursor(queue_id);
+            let next_offset = cursor.map_or(queue.min, |cursor| cursor.next_offset);
+            let has_deferred = cursor.is_some_and(|cursor| cursor.deferred_count > 0);
             let waits = self.fifo && topic.waits_for_parent(Some(consumer_state), queue_id);
             let max = if waits { next_offset } else { queue.max };
-            AvailableRange { next_offset, max, is_contiguous: queue.is_contiguous() }
+            AvailableRange { next_offset, max, is_contiguous: queue.is_contiguous(), has_deferred }
         });
         let settings = state.groups.get(&self.ids.group)?.settings();
         let is_jms_queue = settings.binding.as_ref().is_some_and(|binding| binding.keeps_unmatched);
@@ -204,6 +208,15 @@ impl PopReader<'_> {
             let parts = [start..now, Default::default()..start].into_iter();
             parts.flat_map(|part| state.unowned(..self.max_attempts, part)).take(count).collect()
         })
+    }
+
+    /// Like [`Self::due`], for the keys in `range`. Returned messages have the time 0.
+    pub fn due_in(
+        self,
+        range: Range<(u64, QueueId, QueueOffset)>,
+        count: usize,
+    ) -> Vec<(u64, QueueId, QueueOffset)> {
+        self.read(|state| state.unowned(..self.max_attempts, range).take(count).collect())
     }
 
     /// Returns up to `count` positions in the given queues of messages that were received with this

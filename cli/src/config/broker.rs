@@ -87,6 +87,9 @@ impl BrokerSettings {
         if config.leader_return_delay.is_zero() {
             return Err(Failure::usage("leader_return_delay is 0, but must be positive"));
         }
+        if config.amqp_idle_timeout < Duration::from_secs(1) {
+            return Err(Failure::usage("amqp_idle_timeout is below its minimum of 1s"));
+        }
         config.client_listen = bind_address(&config.client_listen);
         config.remoting_listen = config.remoting_listen.as_deref().map(bind_address);
         config.amqp_listen = config.amqp_listen.as_deref().map(bind_address);

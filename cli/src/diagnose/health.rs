@@ -592,8 +592,7 @@ fn check_shared_name_servers(topology: &Topology) -> Vec<Finding> {
     for Endpoint { address, response, .. } in &topology.endpoints {
         let mut clusters: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for route in response.iter().flatten().flatten() {
-            let topics =
-                route.topics.iter().filter(|topic| names::validate_new_topic(&topic.name).is_ok());
+            let topics = route.topics.iter().filter(|topic| names::is_user_topic(&topic.name));
             for topic in topics {
                 clusters.entry(&topic.name).or_default().insert(&route.cluster);
             }

@@ -86,7 +86,7 @@ fn committed_sends_wait_for_their_broker_group_unless_their_topic_is_deleted() {
     assert_eq!(forward(a, "second", &["of-a"])["status"]["code"], "OK");
     a.cli("topic delete of-b --execute");
     eventually("the output is discarded", || {
-        (a.nodes[0].counter("raftmq_outbox_discarded_messages_total") == 1).then_some(())
+        (a.nodes[0].counter("raftmq_discarded_sends_total") == 1).then_some(())
     });
 }
 

@@ -370,12 +370,12 @@ impl Messaging {
         topic: Option<&Resource>,
     ) -> Result<Vec<String>, (Code, String)> {
         let topic = with_namespace(request.metadata(), topic);
-        match names::validate_topic(&names::qualified_name(&topic)) {
-            Ok(()) => self.find(request, &topic, None, RouteTable::leaders),
-            Err(_) => {
+        match self.find(request, &topic, None, RouteTable::leaders) {
+            Err((Code::IllegalTopic, _)) => {
                 let brokers: Vec<_> = self.all_members().into_iter().flatten().take(1).collect();
                 if brokers.is_empty() { Err(no_route(&NoRoute::NoGroup, "")) } else { Ok(brokers) }
             }
+            found => found,
         }
     }
 
@@ -409,12 +409,16 @@ impl Messaging {
         query: impl FnOnce(&RouteTable, &Resource, std::time::Instant) -> Result<T, NoRoute>,
     ) -> Result<T, (Code, String)> {
         let name = names::qualified_name(topic);
-        names::validate_topic(&name).map_err(|error| (Code::IllegalTopic, error.to_string()))?;
+        let found = self.table.read(|table, now| query(table, topic, now));
+        // An existing JMS destination can have a name that RocketMQ rejects.
+        if found.is_err() {
+            names::validate_topic(&name)
+                .map_err(|error| (Code::IllegalTopic, error.to_string()))?;
+        }
         if let Some(group) = group {
             names::validate_consumer_group(&names::qualified_name(group))
                 .map_err(|error| (Code::IllegalConsumerGroup, error.to_string()))?;
         }
-        let found = self.table.read(|table, now| query(table, topic, now));
         if matches!(found, Err(NoRoute::UnknownTopic)) {
             let from = request.extensions().get::<ConnectionInfo>().map(|caller| caller.address);
             self.table.record_missing_topic(&name, from);

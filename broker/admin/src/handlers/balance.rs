@@ -48,7 +48,9 @@ struct PlacedTopic {
 impl PlacedTopic {
     /// Returns whether the topic is a JMS destination that no operator has placed.
     fn belongs_at_home(&self) -> bool {
-        self.entry.topic().is_some_and(|topic| topic.is_jms_destination && !topic.is_pinned)
+        self.entry
+            .topic()
+            .is_some_and(|topic| topic.settings().is_destination() && !topic.is_pinned)
     }
 }
 
@@ -194,20 +196,20 @@ impl Cluster {
         self.topics[name].sizes.get(&source).copied().unwrap_or_default()
     }
 
-    /// Checks that a broker group has room for `size`, in addition to the planned steps.
+    /// Checks that a broker group has the capacity for `size`, in addition to the planned steps.
     fn check_room(&self, target: u64, size: MovedSize) -> Result<(), String> {
         self.room
             .get(&target)
             .map_or(Ok(()), |(capacity, arriving)| capacity.check(*arriving + size))
     }
 
-    /// Returns those of `targets` that have room for a topic of `source`.
+    /// Returns the `targets` that have the capacity for a topic of `source`.
     fn with_room(&self, targets: &[u64], name: &str, source: u64) -> Vec<u64> {
         let has_room = |target: &u64| self.check_room(*target, self.size(name, source)).is_ok();
         targets.iter().copied().filter(has_room).collect()
     }
 
-    /// Fails unless every target has room for the planned steps.
+    /// Fails unless every target has the capacity for the planned steps.
     pub(super) fn check_capacity(&self) -> Result<(), Status> {
         for step in self.steps.iter().filter(|step| step.bytes > 0) {
             self.check_room(step.target, MovedSize::default()).map_err(|reason| {
@@ -320,7 +322,7 @@ impl Cluster {
                 continue;
             }
             let fitting = self.with_room(&targets, &name, source);
-            // If no target has room, `check_capacity` explains why.
+            // If no target has the capacity, `check_capacity` explains why.
             let candidates = if fitting.is_empty() { targets.clone() } else { fitting };
             let target = self.best_new_target(&candidates, &name, load);
             if let Some(target) = target.or_else(|| self.best_target(candidates, load)) {
@@ -469,7 +471,7 @@ mod tests {
             let mut cluster = cluster(&[(&[member_id][..], 100, 50); 2]);
             for topic in cluster.topics.values_mut() {
                 let definition = Arc::make_mut(&mut topic.entry).topic_mut();
-                definition.is_jms_destination = true;
+                definition.settings_mut().set_destination_kind(wire::DestinationKind::Queue);
                 definition.is_pinned = is_pinned;
             }
             if drains {

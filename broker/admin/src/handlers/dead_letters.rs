@@ -159,9 +159,8 @@ fn redrive_target(
         let Some(lite) = lite else { return Some(TopicQueue::new(topic_id, QueueId(0))) };
         return Some(TopicQueue::new(topic_id, *lite.get(&topic_id)?.get(name)?));
     }
-    let priority = topic
-        .is_priority_topic()
-        .then(|| found.priority.min(state.defined_queue_count(&topic.record) - 1));
+    let levels = state.priority_levels(topic.id());
+    let priority = levels.map(|levels| found.priority.min(levels as u32 - 1));
     let queue_id = produce::choose_queue(&topic.record, found.message_group_hash, priority);
     Some(TopicQueue::new(topic.id(), queue_id))
 }
@@ -285,11 +284,13 @@ fn read_if_matching(
         return Ok(None);
     }
     let message = message.into_message();
+    let origin = node.state.read().topic(&message.topic).map(|topic| topic.record.clone());
+    let priority = origin.and_then(|origin| produce::priority_of(origin.settings(), &message));
     Ok(Some(MatchedDeadLetter {
         offset,
         origin: message.topic,
         message_group_hash: entry.message_group_hash,
-        priority: message.priority.unwrap_or(0),
+        priority: priority.unwrap_or(0),
         lite_topic: message.lite_topic,
     }))
 }

@@ -18,7 +18,6 @@ use super::{
 use crate::shared_ids::shared_client_ids;
 use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
-use raftmq_core::service::create::ATTEMPTS_DEFAULT;
 use raftmq_state as state;
 use raftmq_state::{LITE_SUBSCRIPTIONS_DEFAULT, Queue, QueueCursor};
 
@@ -46,8 +45,8 @@ pub async fn create(
     check_start(settings.start.as_ref())?;
     check_backoff(settings.backoff.as_ref())?;
     let attempts = settings.max_attempts();
-    settings.max_attempts =
-        Some(validate_limit("max_attempts", attempts, ATTEMPTS_DEFAULT, ATTEMPTS_MAX)?);
+    let default = wire::GroupSettings::ATTEMPTS_DEFAULT;
+    settings.max_attempts = Some(validate_limit("max_attempts", attempts, default, ATTEMPTS_MAX)?);
     settings.lite_subscriptions_max = Some(lite_subscriptions(settings.lite_subscriptions_max())?);
     if request.validate_only {
         return Ok(wire::ConsumerGroup::default());
@@ -213,6 +212,7 @@ pub async fn delete(
 ) -> Result<wire::DeleteGroupResponse, Status> {
     let wire::DeleteGroupRequest { name, execute } = request;
     check_not_ephemeral(ConsumerGroup, &name)?;
+    check_not_of_queue(node, &name)?;
     let impact = if execute {
         delete_item(node, ConsumerGroup, &name, group_not_found).await?;
         None
@@ -221,6 +221,23 @@ pub async fn delete(
         Some(run_blocking(node, move |node| impact::of_group_deletion(node, &name)).await?)
     };
     Ok(wire::DeleteGroupResponse { impact, executed: execute, ..Default::default() })
+}
+
+/// Rejects the consumer group of an existing JMS queue. A new one would repeat the consumed messages.
+fn check_not_of_queue(node: &Node, name: &str) -> Result<(), Status> {
+    let state = node.state.read();
+    let binding = state.group(name).and_then(|group| group.settings().binding.as_ref());
+    let Some(binding) = binding.filter(|binding| binding.keeps_unmatched) else { return Ok(()) };
+    let entry = state.catalog.get(wire::catalog_entry::Kind::Topic, &binding.topic);
+    let kind = entry.and_then(|entry| Some(entry.topic()?.settings().destination_kind()));
+    if kind != Some(wire::DestinationKind::Queue) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "consumer group {name} belongs to a JMS queue; empty the queue with `raftmq topic purge {0}`, \
+         or first delete it with `raftmq topic delete {0}`",
+        names::shell_quote(&binding.topic)
+    )))
 }
 
 pub async fn list(

@@ -77,20 +77,20 @@ async fn create_item(
 
 /// Like [`create_item`], for an entry that is already placed.
 async fn create_entry(node: &Node, entry: CatalogEntry) -> Result<CatalogEntry, Status> {
+    if raftmq_catalog::create(node, &entry).await? {
+        return Ok(entry);
+    }
     let name = &entry.name;
     let kind = entry.kind();
-    raftmq_catalog::change(node, kind, name, &|current| {
-        let Some(current) = current else { return Ok(entry.clone()) };
-        let names = node.catalog().names(&current.placement);
-        let is_remote = !names.is_empty() && !names.contains(&node.config.broker_group);
-        let place = is_remote.then(|| format!(" in broker group {}", names.join(", ")));
-        Err(Status::already_exists(format!(
-            "{} {name} already exists{}",
-            kind.noun(),
-            place.unwrap_or_default()
-        )))
-    })
-    .await
+    let current = node.state.read().catalog.get(kind, name).cloned().unwrap_or_default();
+    let names = node.catalog().names(&current.placement);
+    let is_remote = !names.is_empty() && !names.contains(&node.config.broker_group);
+    let place = is_remote.then(|| format!(" in broker group {}", names.join(", ")));
+    Err(Status::already_exists(format!(
+        "{} {name} already exists{}",
+        kind.noun(),
+        place.unwrap_or_default()
+    )))
 }
 
 /// Deletes a topic, consumer group or user from the catalog, or fails with `not_found`.

@@ -93,7 +93,7 @@ pub(crate) async fn move_topic(
             check_not_moving(entry)?;
             let topic = entry.topic_mut();
             // A rebalance would return an unpinned JMS destination to the home broker group.
-            let needs_pin = topic.is_jms_destination && !cluster.steps().is_empty();
+            let needs_pin = topic.settings().is_destination() && !cluster.steps().is_empty();
             topic.is_pinned = request.is_pinned.unwrap_or(topic.is_pinned || needs_pin);
             cluster
                 .steps()

@@ -2,10 +2,10 @@
 
 use raftmq_proto::limits::DEDUPLICATION_NAME_BYTES_MAX;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
-use raftmq_proto::raftmq::{MessageType, TopicPermission};
+use raftmq_proto::raftmq::{DestinationKind, MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
 use raftmq_proto::time::LogTime;
-use raftmq_proto::{names, raftmq as wire};
+use raftmq_proto::{destination, names, raftmq as wire};
 use raftmq_state::moves::QUEUES_MAX;
 use tonic::Status;
 
@@ -25,8 +25,16 @@ const LITE_TOPICS_MAX: u32 = 10_000_000;
 const CREATION_WINDOW_MS: u64 = 60_000;
 
 pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wire::Topic, Status> {
-    names::validate_new_topic(&request.name).map_err(invalid_argument)?;
     let mut settings = request.settings.unwrap_or_default();
+    validate_new_name(&request.name, &settings)?;
+    let mut queues_default = QUEUES_DEFAULT;
+    if settings.destination_kind.is_some_and(|kind| DestinationKind::try_from(kind).is_err()) {
+        return Err(Status::invalid_argument("the destination kind is unknown"));
+    }
+    if settings.is_destination() {
+        settings = destination_settings(&request.name, request.queue_count, settings)?;
+        queues_default = destination::QUEUE_COUNT;
+    }
     settings.message_types = normalize_message_types(&settings.message_types)?;
     if settings.compacted() && settings.message_types != [i32::from(MessageType::Normal)] {
         let text = "a compacted topic accepts only NORMAL messages; remove the other types";
@@ -38,7 +46,7 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     check_lite(&settings, settings.lite_topics_max() > 0 || settings.lite_expiration_ms() > 0)?;
     check_permission(&request.name, settings.permission.unwrap_or_default())?;
     let queue_count =
-        validate_limit("queue_count", request.queue_count, QUEUES_DEFAULT, QUEUES_MAX)?;
+        validate_limit("queue_count", request.queue_count, queues_default, QUEUES_MAX)?;
     validate_limit("lite_topics_max", settings.lite_topics_max(), 0, LITE_TOPICS_MAX)?;
     let placement =
         moves::placement(&node.catalog(), settings.can_be_spread(), &request.broker_groups)?;
@@ -64,6 +72,37 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
         create_entry(node, entry).await?
     };
     Ok(changed_topic_to_wire(node, &to_record(&entry)))
+}
+
+fn validate_new_name(name: &str, settings: &wire::TopicSettings) -> Result<(), Status> {
+    if settings.is_destination() {
+        names::validate_new_destination(name).map_err(invalid_argument)
+    } else {
+        names::validate_new_topic(name).map_err(invalid_argument)
+    }
+}
+
+/// Completes the `requested` settings of a JMS destination, and rejects those that contradict its kind.
+fn destination_settings(
+    name: &str,
+    queue_count: u32,
+    requested: wire::TopicSettings,
+) -> Result<wire::TopicSettings, Status> {
+    let implied = wire::TopicSettings::of_destination(requested.destination_kind());
+    let has_other_types = !requested.message_types.is_empty()
+        && normalize_message_types(&requested.message_types)? != implied.message_types;
+    if has_other_types || ![0, destination::QUEUE_COUNT].contains(&queue_count) {
+        return Err(Status::invalid_argument(format!(
+            "{} {name} has one queue for each priority, and accepts the messages of a mixed topic; \
+             omit the queue count and the message types",
+            requested.destination_kind().noun()
+        )));
+    }
+    Ok(wire::TopicSettings {
+        message_types: implied.message_types,
+        until_consumed: implied.until_consumed,
+        ..requested
+    })
 }
 
 /// Creates a topic in this broker group, or adds this broker group to a creation that has just begun.
@@ -98,7 +137,7 @@ fn is_same_creation(current: &wire::CatalogEntry, new: &wire::CatalogEntry, wall
 /// Returns whether a topic belongs in the catalog. Each broker group has its own system, retry and
 /// dead-letter topics.
 pub(crate) fn is_catalog_topic(name: &str) -> bool {
-    names::validate_new_topic(name).is_ok() && !names::is_broker_managed_topic(name)
+    names::is_user_topic(name) && !names::is_broker_managed_topic(name)
 }
 
 /// Returns the name, the queue count and the settings in the catalog entry of a topic.
@@ -232,10 +271,13 @@ fn check_update(topic: &wire::TopicRecord, update: &wire::UpdateTopic) -> Result
     let current = topic.settings();
     let changes_types = !update.message_types.is_empty()
         && normalize_message_types(&update.message_types)? != current.message_types;
-    if changes_types || update.compacted.is_some_and(|compacted| compacted != current.compacted()) {
+    if changes_types
+        || update.compacted.is_some_and(|compacted| compacted != current.compacted())
+        || update.destination_kind.is_some_and(|kind| kind != current.destination_kind() as i32)
+    {
         return Err(Status::failed_precondition(format!(
-            "the settings message_types and compacted of topic {name} cannot be changed; omit \
-             them, or create another topic"
+            "the settings message_types, compacted and destination_kind of topic {name} cannot be \
+             changed; omit them, or create another topic"
         )));
     }
     check_retention(current, update)?;
@@ -317,6 +359,13 @@ fn check_retention(
     topic: &wire::TopicSettings,
     requested: &wire::TopicSettings,
 ) -> Result<(), Status> {
+    let is_finite = |new: wire::Retention| new.retention_ms > 0 || !new.until_consumed;
+    if topic.is_destination() && requested.retention().is_some_and(is_finite) {
+        return Err(Status::invalid_argument(
+            "a JMS destination keeps each message until it is consumed or expires; omit the \
+             retention, and set a size limit or a time to live instead",
+        ));
+    }
     if requested.retention_ms() > 0 && requested.until_consumed() {
         return Err(Status::invalid_argument(
             "set either retention_ms or until_consumed, not both",
@@ -373,6 +422,9 @@ fn check_queue_count(topic: &wire::TopicRecord, count: u32) -> Result<(), Status
     }
     if names::group_of_topic(name).is_some() {
         return reject("is a retry or dead-letter topic, which always has one queue");
+    }
+    if topic.settings().is_destination() {
+        return reject("is a JMS destination, which has one queue for each priority");
     }
     if topic.settings().message_types == [i32::from(MessageType::Lite)] {
         return reject("is of type LITE, which has one queue per lite topic");
@@ -433,7 +485,7 @@ pub(crate) async fn undelete(
     request: wire::UndeleteTopicRequest,
 ) -> Result<wire::Topic, Status> {
     let wire::UndeleteTopicRequest { name, deleted_name } = request;
-    names::validate_new_topic(&name).map_err(invalid_argument)?;
+    names::validate_stored_topic(&name).map_err(invalid_argument)?;
     let deleted_name = if deleted_name.is_empty() { name.clone() } else { deleted_name };
     let deleted = node.state.read().last_deleted(|topic| topic.name == deleted_name);
     let Some(deleted) = deleted else {
@@ -443,6 +495,7 @@ pub(crate) async fn undelete(
              restore a backup"
         )));
     };
+    validate_new_name(&name, deleted.settings())?;
     if !is_catalog_topic(&name) {
         return Err(Status::invalid_argument(format!(
             "topic {name} is managed by the broker; choose another name"

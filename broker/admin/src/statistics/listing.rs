@@ -87,7 +87,7 @@ impl Listing for wire::PageGroupsResponse {
 
 /// Returns whether the broker, rather than a user, has created the topic.
 pub(super) fn is_internal_topic(name: &str) -> bool {
-    names::is_system_topic(name) || names::validate_new_topic(name).is_err()
+    names::is_system_topic(name) || !names::is_user_topic(name)
 }
 
 /// Validates the requested number of items in a page, and returns it or the default.

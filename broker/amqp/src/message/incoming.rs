@@ -4,6 +4,7 @@ use bytes::Bytes;
 use raftmq_core::produce::message::message_type;
 use raftmq_filter::jms;
 use raftmq_proto::limits::{MESSAGE_GROUP_BYTES_MAX, MESSAGE_ID_BYTES_MAX, TIME_MS_MAX};
+use raftmq_proto::names::TOPIC_SCHEME;
 use raftmq_proto::raftmq as wire;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -12,7 +13,7 @@ use super::sections::{Header, Sections, field};
 use super::value::Value;
 use super::{
     BodyFormat, DELIVERY_TIME, Decoded, ENVELOPE_BYTES_MAX, REPLY_TO_KIND, SECTIONS_CONTENT_TYPE,
-    Sender, TO_KIND, TOPIC_SCHEME, identifiers, malformed,
+    Sender, TO_KIND, identifiers, malformed, vendor,
 };
 use crate::protocol::{Condition, Destination, DestinationKind, Error};
 
@@ -22,9 +23,12 @@ type Fields<'a> = [Value<'a>; field::COUNT];
 ///
 /// # Errors
 /// Fails with [`Condition::Decode`] if the message is malformed, and with
-/// [`Condition::ResourceLimit`] if it has too many sections or too large an envelope.
+/// [`Condition::ResourceLimit`] if it has too many sections or too large an envelope. Also fails if
+/// a property requests a vendor feature that RaftMQ lacks.
 pub(crate) fn decode(payload: &Bytes, sender: &Sender<'_>) -> Result<Decoded, Error> {
-    let sections = Sections::split(payload)?;
+    let mut sections = Sections::split(payload)?;
+    let mut unscheduled = Vec::new();
+    let schedule = vendor::take_schedule(&mut sections, &mut unscheduled)?;
     let header = Header::new(sections.header);
     let (format, body) = sections.stored_body();
     let envelope = envelope(format, &header, &sections)?;
@@ -56,9 +60,10 @@ pub(crate) fn decode(payload: &Bytes, sender: &Sender<'_>) -> Result<Decoded, Er
         })),
         ..Default::default()
     };
+    schedule.apply(&mut message, sender.now_ms);
     message.set_message_type(message_type(&message, false));
     let kind = destination_kind(annotations.get(TO_KIND));
-    let to = fields[field::TO].text().map(|name| Destination { name: name.into(), kind });
+    let to = fields[field::TO].text().map(|address| Destination::parse(address, kind));
     Ok(Decoded { priority: jms::priority(&message), message, to })
 }
 
@@ -102,18 +107,18 @@ fn content_type<'a>(
 }
 
 fn reply_to(fields: &Fields<'_>, annotations: Value<'_>) -> Option<String> {
-    let name = fields[field::REPLY_TO].text()?;
-    Some(match destination_kind(annotations.get(REPLY_TO_KIND)) {
-        DestinationKind::Queue => name.to_owned(),
-        DestinationKind::Topic => [TOPIC_SCHEME, name].concat(),
-    })
+    let address = fields[field::REPLY_TO].text()?;
+    let destination = Destination::parse(address, destination_kind(annotations.get(REPLY_TO_KIND)));
+    let scheme = if destination.is_topic() { TOPIC_SCHEME } else { "" };
+    Some([scheme, &destination.name].concat())
 }
 
 fn destination_kind(annotation: Value<'_>) -> DestinationKind {
+    // The numbers 2 and 3 stand for the temporary kinds.
     match annotation.unsigned() {
-        // These numbers stand for a topic and a temporary topic.
+        Some(0 | 2) => DestinationKind::Queue,
         Some(1 | 3) => DestinationKind::Topic,
-        _ => DestinationKind::Queue,
+        _ => DestinationKind::Unspecified,
     }
 }
 

@@ -14,6 +14,7 @@ mod outgoing;
 mod properties;
 mod sections;
 mod value;
+mod vendor;
 
 #[cfg(test)]
 mod tests;
@@ -22,14 +23,13 @@ use raftmq_proto::raftmq as wire;
 
 pub(crate) use self::incoming::decode;
 pub(crate) use self::outgoing::encode;
+pub(crate) use self::vendor::DUPLICATE_ID;
 use crate::protocol::{Condition, Destination, Error};
 
 /// The maximum total size of the message annotations, both kinds of properties and the footer.
 const ENVELOPE_BYTES_MAX: usize = 32 << 10;
 /// The content type of a stored body that consists of encoded AMQP sections.
 const SECTIONS_CONTENT_TYPE: &str = "application/amqp";
-/// The prefix of a `JMSReplyTo` property that names a topic. A name without it is a queue.
-const TOPIC_SCHEME: &str = "topic://";
 
 /// The annotation with the JMS body type.
 const BODY_TYPE: &str = "x-opt-jms-msg-type";

@@ -9,9 +9,9 @@ use super::sections::{Header, Kind, Sections, field};
 use super::value::Value;
 use super::{
     BODY_TYPE, BodyFormat, DELIVERY_TIME, REPLY_TO_KIND, SECTIONS_CONTENT_TYPE, TO_KIND,
-    TOPIC_SCHEME, identifiers, properties,
+    identifiers, properties,
 };
-use crate::protocol::{Destination, DestinationKind};
+use crate::protocol::Destination;
 
 /// The buffer capacity that is enough for the other sections of a typical RocketMQ message.
 const TYPICAL_ENVELOPE_BYTES: usize = 512;
@@ -110,7 +110,7 @@ fn write_annotations(
     destination: &Destination,
     body_type: Option<i8>,
 ) {
-    let is_topic = matches!(destination.kind, DestinationKind::Topic);
+    let is_topic = destination.is_topic();
     let mut items = vec![Value::Symbol(TO_KIND), kind_annotation(&destination.name, is_topic)];
     if let Some((name, is_topic)) = reply_to(message) {
         items.extend([Value::Symbol(REPLY_TO_KIND), kind_annotation(name, is_topic)]);
@@ -127,7 +127,7 @@ fn write_annotations(
 /// Returns the name of the destination for replies, and whether it is a topic.
 fn reply_to(message: &wire::Message) -> Option<(&str, bool)> {
     let text = jms::property(message, jms::REPLY_TO)?;
-    Some(text.strip_prefix(TOPIC_SCHEME).map_or((text, false), |name| (name, true)))
+    Some(text.strip_prefix(names::TOPIC_SCHEME).map_or((text, false), |name| (name, true)))
 }
 
 /// Returns 0 for a queue, 1 for a topic, 2 for a temporary queue and 3 for a temporary topic.

@@ -105,7 +105,7 @@ impl Default for Section<'_> {
 }
 
 impl<'a> Section<'a> {
-    fn first(bytes: &'a [u8]) -> Result<(Kind, Self), Error> {
+    pub(super) fn first(bytes: &'a [u8]) -> Result<(Kind, Self), Error> {
         let mut content = bytes;
         let kind = Kind::read(&mut content)
             .ok_or_else(|| malformed("it contains a value that is not a section"))?;

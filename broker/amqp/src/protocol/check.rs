@@ -5,8 +5,10 @@
 
 use super::types::{Condition, Error};
 
-/// The number of lists, maps, arrays and described values that can enclose a value.
-const DEPTH_MAX: usize = 16;
+/// The number of lists, maps, arrays and described values that can enclose a value of a message.
+const MESSAGE_DEPTH_MAX: usize = 128;
+/// The same limit for a frame. The decoder needs much more stack for each level than the check.
+const FRAME_DEPTH_MAX: usize = 16;
 /// The number of array elements in one value that occupy no bytes, such as nulls. Every other value
 /// occupies a byte, so the memory of a decoded value is proportional to its length.
 const EMPTY_ELEMENTS_MAX: usize = 256;
@@ -19,7 +21,7 @@ const EMPTY_ELEMENTS_MAX: usize = 256;
 /// that differs from its content, is nested too deeply, or consists of more than `values_max`
 /// values. Containers, descriptors and array elements count as values.
 pub(crate) fn value_length(bytes: &[u8], values_max: usize) -> Result<usize, Error> {
-    Walk { values_max, ..Walk::default() }.length(bytes)
+    Walk { values_max, depth_max: MESSAGE_DEPTH_MAX, ..Walk::default() }.length(bytes)
 }
 
 /// Like [`value_length`], but also refuses the valid arrays that `serde_amqp` 0.18 misreads.
@@ -28,13 +30,15 @@ pub(crate) fn value_length(bytes: &[u8], values_max: usize) -> Result<usize, Err
 /// constructor of containers and described values. It would then interpret unchecked bytes, such as
 /// the content of a binary, as format codes and sizes. All of its input must pass this function.
 pub(crate) fn decodable_length(bytes: &[u8], values_max: usize) -> Result<usize, Error> {
-    Walk { values_max, needs_simple_arrays: true, ..Walk::default() }.length(bytes)
+    Walk { values_max, depth_max: FRAME_DEPTH_MAX, needs_simple_arrays: true, ..Walk::default() }
+        .length(bytes)
 }
 
 #[derive(Default)]
 struct Walk {
     values: usize,
     values_max: usize,
+    depth_max: usize,
     empty_elements: usize,
     needs_simple_arrays: bool,
 }
@@ -76,8 +80,9 @@ impl Walk {
     }
 
     fn count_value(&mut self, depth: usize) -> Result<(), Error> {
-        if depth > DEPTH_MAX {
-            return Err(invalid(format!("its nesting exceeds the limit of {DEPTH_MAX} levels")));
+        let depth_max = self.depth_max;
+        if depth > depth_max {
+            return Err(invalid(format!("its nesting exceeds the limit of {depth_max} levels")));
         }
         if self.values == self.values_max {
             return Err(invalid(format!("it exceeds the limit of {} values", self.values_max)));
@@ -185,7 +190,9 @@ mod tests {
         let nested = |depth| [b"\x00\x44".repeat(depth), vec![0x40]].concat();
         assert!(value_length(&nested(16), 33).is_ok());
         assert!(value_length(&nested(16), 32).unwrap_err().description.contains("32 values"));
-        assert!(value_length(&nested(17), 99).unwrap_err().description.contains("16 levels"));
+        assert!(decodable_length(&nested(17), 99).unwrap_err().description.contains("16 levels"));
+        assert!(value_length(&nested(128), 999).is_ok());
+        assert!(value_length(&nested(129), 999).unwrap_err().description.contains("128 levels"));
         assert!(value_length(b"\xf0\0\0\0\x05\0\0\x01\x00\x40", usize::MAX).is_ok());
         assert!(value_length(b"\xf0\0\0\0\x05\0\0\x01\x01\x40", usize::MAX).is_err());
     }

@@ -121,13 +121,13 @@ impl Connection {
         self.accept(link, &|_| {});
     }
 
-    /// Accepts a link with a dynamic terminus, and sends its address to the peer.
+    /// Accepts a link with a dynamic target, and sends its address to the peer.
     pub(crate) fn accept_dynamic(&mut self, link: LinkId, address: &str) {
         self.accept(link, &|response| response.set_address(address));
     }
 
-    /// Accepts [`Attach::Resume`]. The stored source also decides whether transfers are settled.
-    pub(crate) fn accept_resumed(&mut self, link: LinkId, source: &Source) {
+    /// Accepts a link on which the peer receives. The source also decides whether transfers are settled.
+    pub(crate) fn accept_source(&mut self, link: LinkId, source: &Source) {
         self.accept(link, &|response| response.set_source(source));
     }
 

@@ -31,6 +31,8 @@ pub(super) struct Response {
     sender_mode: SenderSettleMode,
     settles_second: bool,
     terminus: Terminus,
+    /// The address of the broker's terminus. Some clients require it exactly as they have sent it.
+    address: String,
     is_dynamic: bool,
     peer_address: String,
     selector_key: Option<String>,
@@ -51,6 +53,7 @@ impl Response {
             settles_second: role == SENDER
                 && matches!(attach.rcv_settle_mode, ReceiverSettleMode::Second),
             terminus: Terminus::Null,
+            address: String::new(),
             is_dynamic: false,
             peer_address: String::new(),
             selector_key: None,
@@ -91,29 +94,27 @@ impl Response {
             }
             Some(TargetArchetype::Target(target)) => {
                 self.is_dynamic = target.dynamic;
-                destination(target.address.as_deref(), &target.capabilities)?
+                self.interpret_address(target.address.as_deref(), &target.capabilities)?
             }
-            None => destination(None, &None)?,
+            None => self.interpret_address(None, &None)?,
         };
         self.terminus = Terminus::Target(destination.clone());
         if self.is_dynamic {
             return Ok(Attach::Temporary(destination.kind));
         }
-        Ok(Attach::Producer((!destination.name.is_empty()).then_some(destination)))
+        Ok(Attach::Producer((!self.address.is_empty()).then_some(destination)))
     }
 
     fn interpret_source(&mut self, wire: &messaging::Source) -> Result<Attach, Error> {
         let address = wire.address.as_deref().filter(|_| !wire.dynamic);
-        let destination = destination(address, &wire.capabilities)?;
-        let is_topic = destination.kind == DestinationKind::Topic;
         let mut source = Source {
-            destination,
+            destination: self.interpret_address(address, &wire.capabilities)?,
             selector: String::new(),
             no_local: false,
-            is_durable: is_topic && !matches!(wire.durable, TerminusDurability::None),
+            is_durable: !matches!(wire.durable, TerminusDurability::None),
             is_shared: has_capability(&wire.capabilities, "shared"),
             is_global: has_capability(&wire.capabilities, "global"),
-            is_browser: !is_topic && matches!(wire.distribution_mode, Some(DistributionMode::Copy)),
+            is_browser: matches!(wire.distribution_mode, Some(DistributionMode::Copy)),
             is_presettled: self.is_presettled(),
         };
         for (key, filter) in wire.filter.iter().flatten() {
@@ -122,6 +123,24 @@ impl Response {
         self.is_dynamic = wire.dynamic;
         self.set_source(&source);
         Ok(if wire.dynamic { Attach::DynamicConsumer(source) } else { Attach::Consumer(source) })
+    }
+
+    fn interpret_address(
+        &mut self,
+        address: Option<&str>,
+        capabilities: &Option<Array<Symbol>>,
+    ) -> Result<Destination, Error> {
+        let has_any =
+            |names: [&str; 2]| names.iter().any(|name| has_capability(capabilities, name));
+        let stated = if has_any(["topic", "temporary-topic"]) {
+            DestinationKind::Topic
+        } else if has_any(["queue", "temporary-queue"]) {
+            DestinationKind::Queue
+        } else {
+            DestinationKind::Unspecified
+        };
+        self.address = decode::name("address", address)?;
+        Ok(Destination::parse(&self.address, stated))
     }
 
     /// Applies a filter if its descriptor is known. Clients choose different keys for one filter.
@@ -155,15 +174,14 @@ impl Response {
         } else if self.is_presettled() {
             self.sender_mode = SenderSettleMode::Unsettled;
         }
+        if self.address.is_empty() {
+            self.set_address(&source.destination.name);
+        }
         self.terminus = Terminus::Source(source.clone());
     }
 
     pub(super) fn set_address(&mut self, address: &str) {
-        if let Terminus::Source(Source { destination, .. }) | Terminus::Target(destination) =
-            &mut self.terminus
-        {
-            destination.name = address.to_owned();
-        }
+        self.address = address.to_owned();
     }
 
     pub(super) fn refuse(&mut self) {
@@ -181,7 +199,8 @@ impl Response {
             Terminus::Target(destination) => destination.name.len(),
             Terminus::Null | Terminus::Coordinator => 0,
         };
-        size_of::<Self>() + self.name.len() + self.peer_address.len() + terminus
+        let addresses = self.address.len() + self.peer_address.len();
+        size_of::<Self>() + self.name.len() + addresses + terminus
     }
 
     /// Writes the fields of the `attach` (section 2.7.3).
@@ -212,9 +231,9 @@ impl Response {
                 attach.composite(code::SOURCE, &|fields| self.write_source(fields, source))
             }
             Terminus::Target(destination) => attach.composite(code::TARGET, &|fields| {
-                self.write_node(fields, &destination.name, false);
-                if !destination.name.is_empty() {
-                    fields.symbols(&[self.capability(destination.kind)]);
+                self.write_node(fields, false);
+                if destination.kind != DestinationKind::Unspecified {
+                    fields.symbols(&[self.capability(destination)]);
                 }
             }),
             Terminus::Coordinator => attach.composite(code::COORDINATOR, &|fields| {
@@ -224,8 +243,8 @@ impl Response {
     }
 
     /// Writes the six fields with which both a source and a target begin.
-    fn write_node(&self, fields: &mut Writer<'_>, address: &str, is_durable: bool) {
-        write_address(fields, address);
+    fn write_node(&self, fields: &mut Writer<'_>, is_durable: bool) {
+        write_address(fields, &self.address);
         // The durability 1 retains the configuration. The broker does not recover unsettled state.
         fields.uint(is_durable.into());
         fields.symbol(if is_durable { "never" } else { "link-detach" });
@@ -235,9 +254,8 @@ impl Response {
     }
 
     fn write_source(&self, fields: &mut Writer<'_>, source: &Source) {
-        let kind = source.destination.kind;
-        self.write_node(fields, &source.destination.name, source.is_durable);
-        let copies = source.is_browser || kind == DestinationKind::Topic;
+        self.write_node(fields, source.is_durable);
+        let copies = source.is_browser || source.destination.is_topic();
         fields.symbol(if copies { "copy" } else { "move" });
         if source.no_local || !source.selector.is_empty() {
             fields.map(&|filters| self.write_filters(filters, source));
@@ -246,7 +264,7 @@ impl Response {
         }
         fields.outcome(self.default_outcome);
         fields.symbols(&OUTCOMES);
-        let mut capabilities = vec![self.capability(kind)];
+        let mut capabilities = vec![self.capability(&source.destination)];
         capabilities.extend(source.is_shared.then_some("shared"));
         capabilities.extend(source.is_global.then_some("global"));
         fields.symbols(&capabilities);
@@ -265,24 +283,14 @@ impl Response {
         }
     }
 
-    fn capability(&self, kind: DestinationKind) -> &'static str {
-        match (kind, self.is_dynamic) {
-            (DestinationKind::Queue, false) => "queue",
-            (DestinationKind::Topic, false) => "topic",
-            (DestinationKind::Queue, true) => "temporary-queue",
-            (DestinationKind::Topic, true) => "temporary-topic",
+    fn capability(&self, destination: &Destination) -> &'static str {
+        match (destination.is_topic(), self.is_dynamic) {
+            (false, false) => "queue",
+            (true, false) => "topic",
+            (false, true) => "temporary-queue",
+            (true, true) => "temporary-topic",
         }
     }
-}
-
-fn destination(
-    address: Option<&str>,
-    capabilities: &Option<Array<Symbol>>,
-) -> Result<Destination, Error> {
-    let is_topic =
-        has_capability(capabilities, "topic") || has_capability(capabilities, "temporary-topic");
-    let kind = if is_topic { DestinationKind::Topic } else { DestinationKind::Queue };
-    Ok(Destination { name: decode::name("address", address)?, kind })
 }
 
 fn write_address(fields: &mut Writer<'_>, address: &str) {

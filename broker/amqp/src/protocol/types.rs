@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmq_proto::names::{QUEUE_SCHEME, TOPIC_SCHEME};
+pub(crate) use raftmq_proto::raftmq::DestinationKind;
 
 /// The error conditions that the broker sends (AMQP 1.0, sections 2.8.15 to 2.8.18 and 4.5.8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,18 +94,29 @@ pub(crate) struct IncomingDelivery {
     pub(super) transaction: Option<TransactionId>,
 }
 
-/// The kind that the capabilities of a terminus select. The default is a queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum DestinationKind {
-    Queue,
-    Topic,
-}
-
-/// The address of a terminus, and its kind.
+/// The name of a destination, and its kind if that is known.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Destination {
     pub name: String,
     pub kind: DestinationKind,
+}
+
+impl Destination {
+    /// Interprets an address. As in ActiveMQ, its prefix overrides the kind that the client has `stated`.
+    pub(crate) fn parse(address: &str, stated: DestinationKind) -> Self {
+        let schemes =
+            [(QUEUE_SCHEME, DestinationKind::Queue), (TOPIC_SCHEME, DestinationKind::Topic)];
+        let prefixed = schemes
+            .into_iter()
+            .find_map(|(scheme, kind)| Some((address.strip_prefix(scheme)?, kind)));
+        let (name, kind) = prefixed.unwrap_or((address, stated));
+        Self { name: name.to_owned(), kind }
+    }
+
+    /// Returns whether each consumer gets every message. A destination of unknown kind is a queue.
+    pub(crate) fn is_topic(&self) -> bool {
+        self.kind == DestinationKind::Topic
+    }
 }
 
 /// The messages that a consumer requests.
@@ -113,14 +126,27 @@ pub(crate) struct Source {
     /// The JMS selector, or an empty string.
     pub selector: String,
     pub no_local: bool,
-    /// Whether the source is a topic with a durable terminus.
+    /// Whether the terminus is durable, which only a topic heeds.
     pub is_durable: bool,
     pub is_shared: bool,
     /// Whether the subscription is independent of the container ID.
     pub is_global: bool,
-    /// Whether the source is a queue with the distribution mode `copy`.
+    /// Whether the distribution mode is `copy`, which only a queue heeds.
     pub is_browser: bool,
     pub is_presettled: bool,
+}
+
+impl Source {
+    /// Returns this source for a destination of `kind`, without the options of the other kind.
+    pub(crate) fn of_kind(&self, kind: DestinationKind) -> Self {
+        let destination = Destination { name: self.destination.name.clone(), kind };
+        Self {
+            is_durable: self.is_durable && destination.is_topic(),
+            is_browser: self.is_browser && !destination.is_topic(),
+            destination,
+            ..self.clone()
+        }
+    }
 }
 
 /// The purpose of a link that the peer attaches.

@@ -1,4 +1,4 @@
-//! Checks that a broker group has room for moved messages: they must neither fill its disks nor make
+//! Checks that a broker group can store moved messages: they must neither fill its disks nor make
 //! `retention_size` delete unconsumed messages.
 
 use std::collections::BTreeMap;
@@ -98,7 +98,7 @@ impl Capacity {
     }
 }
 
-/// What this leader has admitted.
+/// The moved bytes that this leader has admitted.
 #[derive(Default)]
 struct Admitted {
     /// The topic and its size for each started move, by the ID of the move.

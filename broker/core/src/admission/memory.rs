@@ -189,6 +189,13 @@ impl ResponsePermit {
         self.memory.response_permit_on(self.requester.connection, client_key)
     }
 
+    /// Returns whether the unread responses of this client's tenant leave nothing even for a new connection.
+    pub fn is_tenant_exhausted(&self) -> bool {
+        let new_connection = self.requester.connection.map(|open| SocketAddr::new(open.ip(), 0));
+        let neighbor = Requester { connection: new_connection, ..self.requester };
+        !self.memory.responses.lock().all.is_fair(neighbor, self.memory.limits.response_bytes - 1)
+    }
+
     /// Returns whether the budgets allow another response to this client.
     pub fn has_capacity(&self) -> bool {
         self.has_capacity_in(&self.memory.responses.lock())

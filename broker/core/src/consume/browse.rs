@@ -1,5 +1,6 @@
 //! Lists the messages that wait for a consumer group, and writes nothing.
 
+use std::cmp::Reverse;
 use std::ops::Range;
 
 use raftmq_filter::Filter;
@@ -28,8 +29,8 @@ pub struct Browse {
     pub group: String,
     /// The filter that messages must match.
     pub filter: Filter,
-    /// The position at which the page starts.
-    pub from: (QueueId, QueueOffset),
+    /// The position at which the page starts, or `None` for the first page.
+    pub from: Option<(QueueId, QueueOffset)>,
 }
 
 /// One page of a backlog.
@@ -96,15 +97,20 @@ impl BrokerRequest for Browse {
 }
 
 /// Returns the first queue from the position `from` on that may have waiting messages, with their offsets.
+/// The queues are in the order of their priorities.
 fn next_backlog(
     node: &Node,
     ids: GroupTopic,
-    from: (QueueId, QueueOffset),
+    from: Option<(QueueId, QueueOffset)>,
 ) -> Option<(QueueId, Range<QueueOffset>)> {
     let state = node.state.read();
-    let queues = QueueId::all().zip(&state.topics.get(&ids.topic)?.queues);
-    queues.skip(from.0.index()).find_map(|(queue_id, queue)| {
-        let start = if queue_id == from.0 { from.1.max(queue.min) } else { queue.min };
+    let levels = state.priority_levels(ids.topic).unwrap_or(1);
+    let mut queues: Vec<_> = QueueId::all().zip(&state.topics.get(&ids.topic)?.queues).collect();
+    queues.sort_by_key(|(queue_id, _)| Reverse(queue_id.index() % levels));
+    let is_passed = |(queue_id, _): &_| from.is_some_and(|(first, _)| first != *queue_id);
+    queues.into_iter().skip_while(is_passed).find_map(|(queue_id, queue)| {
+        let resumed = from.filter(|(first, _)| *first == queue_id);
+        let start = resumed.map_or(queue.min, |(_, offset)| offset.max(queue.min));
         let unconsumed = match state.cursor(ids, queue_id) {
             Some(cursor) if cursor.blocked_count > 0 => cursor.commit_offset(),
             Some(cursor) => cursor

@@ -23,7 +23,7 @@ use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::claims::Claims;
 use raftmq_state::command::{self, Command, EncodedCommand, NewMessage, Visibility};
-use raftmq_state::{ConsumerState, QueueCursor, SharedState, State};
+use raftmq_state::{ConsumerState, Queue, QueueCursor, SharedState, State};
 use tokio::sync::oneshot;
 
 use super::holder::Holder;
@@ -338,9 +338,14 @@ impl<'a> Tails<'a> {
         let group = state.groups.get(&ids.group)?;
         let topic = state.topics.get(&ids.topic)?;
         let consumer = state.consumer_states.get(&ids)?;
+        let has_messages = |(queue_id, queue): &(QueueId, &Queue)| {
+            sent.contains_key(queue_id)
+                || consumer.cursor(*queue_id).is_none_or(|cursor| cursor.next_offset < queue.max)
+        };
+        let busy_queues = topic.queues_from(QueueId(0)).filter(has_messages);
         // Only the regular selection charges the rate limit and compares the queues by priority.
         if group.settings().receive_rate_max() != 0
-            || topic.is_priority_topic()
+            || topic.record.settings().has_priorities() && busy_queues.count() > 1
             || Restriction::of_delivery(state, ids).is_some()
         {
             return None;

@@ -44,6 +44,8 @@ pub struct Placement {
     pub planned: Vec<BrokerGroupId>,
     /// The type of the topic, if it accepts only one type of message.
     pub message_type: Option<wire::MessageType>,
+    /// The kind of the topic if the catalog defines it as a JMS destination.
+    pub destination_kind: wire::DestinationKind,
 }
 
 impl Placement {
@@ -70,6 +72,7 @@ impl Placement {
         let id_of = |member_id| {
             Some(BrokerGroupId::of_member(node, state.catalog.header.member(member_id)?))
         };
+        let settings = entry.topic()?.settings();
         let placement = Self {
             current: entry.placement.iter().copied().filter_map(id_of).collect(),
             slots: entry.slots().into_iter().filter_map(id_of).collect(),
@@ -78,9 +81,14 @@ impl Placement {
                 .iter()
                 .filter_map(|planned| id_of(planned.target_member_id))
                 .collect(),
-            message_type: match entry.topic()?.settings().message_types[..] {
+            message_type: match settings.message_types[..] {
                 [only] => only.try_into().ok(),
                 _ => None,
+            },
+            destination_kind: if origin == topic {
+                settings.destination_kind()
+            } else {
+                wire::DestinationKind::Unspecified
             },
         };
         (!placement.current.is_empty()).then_some(placement)

@@ -31,7 +31,7 @@ pub struct TopicUsage {
     pub stored_bytes: u64,
     /// Its live messages.
     pub live: Size,
-    /// What keeps the live messages, in descending order of size.
+    /// The holders of the live messages, in descending order of size.
     pub holders: Vec<wire::SpaceHolder>,
 }
 

@@ -19,7 +19,7 @@ use crate::request::{Limit, RequestError, RoutingKey};
 /// Fails if the catalog shows that a topic would reject a message.
 pub(crate) fn split(
     node: &Node,
-    sends: &[SendMessages],
+    sends: &[&SendMessages],
 ) -> Result<(Vec<SendMessages>, Vec<wire::OutboxRecord>), RequestError> {
     let source = BrokerGroupId::of(node);
     let mut local = Vec::new();

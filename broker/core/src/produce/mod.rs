@@ -16,5 +16,7 @@ pub(crate) mod send;
 pub(crate) mod transaction;
 
 pub use self::recall::Recall;
-pub use self::send::{SendMessages, SendOptions, Stored, choose_queue};
+pub use self::send::{
+    SendMessages, SendOptions, Stored, choose_queue, count_discarded, priority_of,
+};
 pub use self::transaction::{EndTransaction, Resolution};

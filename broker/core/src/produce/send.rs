@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use raftmq_env::time::Instant;
+use raftmq_filter::jms;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::limits::{
     DEDUPLICATION_VALUE_BYTES_MAX, KEYS_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX, TIME_MS_MAX,
@@ -182,7 +183,7 @@ impl BrokerRequest for SendMessages {
                 if self.options.requires_same_topic {
                     return Err(InvalidMessage::SeveralTopics.into());
                 }
-                names::validate_topic(&message.topic)
+                names::validate_stored_topic(&message.topic)
                     .map_err(|error| RequestError::topic_name(&error))?;
             }
             if self.options.checks_labels {
@@ -364,8 +365,9 @@ async fn choose_queues(
         // in its queue, because consumer offsets are copied per queue.
         let is_copy =
             !topic.settings().compacted() && record.properties.contains_key(names::COPY_OF);
-        let selects_queue = send.options.has_independent_fields
-            && (message_group_hash != 0 || record.priority.is_some());
+        let selects_queue = topic.settings().is_destination() && !is_copy
+            || send.options.has_independent_fields
+                && (message_group_hash != 0 || record.priority.is_some());
         let requested =
             send.queue_ids.get(index).copied().or(send.queue_id).filter(|_| !selects_queue);
         NewMessage {
@@ -377,7 +379,8 @@ async fn choose_queues(
                     RemotingQueue::from_queue_id(queue_id).queue_id_within(topic.queue_count)
                 }
                 (None, _) => {
-                    let priority = record.priority.map(|priority| priority.min(*priority_max));
+                    let priority = priority_of(topic.settings(), record);
+                    let priority = priority.map(|priority| priority.min(*priority_max));
                     choose_queue(topic, message_group_hash, priority)
                 }
             },
@@ -417,6 +420,23 @@ fn visibility(node: &Node, record: &Record, now: impl FnOnce() -> LogTime) -> Vi
             Visibility::Delayed(raftmq_state::TimeScale::Wall.due_at(at_ms))
         }),
         after_ms => Visibility::Delayed(now().get().saturating_add(after_ms)),
+    }
+}
+
+/// Counts the acknowledged messages that no topic stores, because theirs was deleted.
+pub fn count_discarded(messages: usize) {
+    metrics::counter!("raftmq_discarded_sends_total").increment(messages as u64);
+}
+
+/// Returns the priority that selects the queue of a message, if any. All message groups have the default
+/// priority, because only one queue can keep their order.
+pub fn priority_of(topic: &wire::TopicSettings, message: &wire::Message) -> Option<u32> {
+    if topic.has_priorities() && message.message_group.is_some() {
+        Some(jms::PRIORITY_DEFAULT.into())
+    } else if topic.is_destination() {
+        Some(jms::priority(message).into())
+    } else {
+        message.priority
     }
 }
 

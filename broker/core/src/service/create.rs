@@ -23,8 +23,6 @@ use crate::request::{
     BrokerRequest, HandleError, HandlerFuture, Limit, RequestContext, RequestError, Resources,
 };
 
-/// The default maximum number of delivery attempts.
-pub const ATTEMPTS_DEFAULT: u32 = 17;
 /// The topic count at which automatic creation of topics and consumer groups stops; each consumer
 /// group counts as two topics. A client that generates names must not exhaust the memory of every
 /// node or bloat the routes sent to name servers.
@@ -74,7 +72,7 @@ impl Service {
         resources: Resources<'_>,
     ) -> Result<(), RequestError> {
         self.node.authorize(&context.access, resources)?;
-        super::validate_names(resources)?;
+        self.validate_names(resources)?;
         let Some(missing) = self.find_missing(resources) else { return Ok(()) };
         // Ask the leader even if automatic creation is disabled, because the resources may already
         // exist without this node having applied their creation.
@@ -124,7 +122,7 @@ impl Service {
 }
 
 /// Returns whether this broker group or another one stores a topic.
-fn has_topic(state: &State, name: &str) -> bool {
+pub(super) fn has_topic(state: &State, name: &str) -> bool {
     state.topic(name).is_some() || state.catalog.get(Kind::Topic, name).is_some()
 }
 
@@ -228,8 +226,8 @@ pub(super) async fn ensure_group(
         return Err(RequestError::GroupNotFound(name.to_owned()).into());
     }
     check_capacity(node, client_key, GROUP_BYTES)?;
-    let settings =
-        wire::GroupSettings { max_attempts: Some(ATTEMPTS_DEFAULT), ..Default::default() };
+    let max_attempts = Some(wire::GroupSettings::ATTEMPTS_DEFAULT);
+    let settings = wire::GroupSettings { max_attempts, ..Default::default() };
     (node.auto_create)(node, name, Definition::ConsumerGroup(settings)).await
 }
 

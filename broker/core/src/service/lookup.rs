@@ -223,6 +223,14 @@ impl Service {
         group.ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))
     }
 
+    /// Returns whether the catalog defines a topic that deduplicates its messages by `property`.
+    pub fn deduplicates_by(&self, topic: &str, property: &str) -> bool {
+        let state = self.node.state.read();
+        let entry = state.catalog.get(raftmq_state::catalog::Kind::Topic, topic);
+        let topic = entry.and_then(|entry| entry.topic());
+        topic.is_some_and(|topic| topic.settings().deduplication_property() == property)
+    }
+
     /// Returns whether a consumer group exists and rejects broadcasting consumers.
     pub fn is_broadcasting_disabled(&self, group: &str) -> bool {
         self.node

@@ -152,10 +152,25 @@ impl Service {
         BrokerRequest::validate(request, &self.node)
     }
 
+    /// Validates the topic and consumer group names of a request.
+    ///
+    /// # Errors
+    /// Fails if RocketMQ would reject a name, unless it is the name of an existing JMS destination.
+    pub fn validate_names(&self, resources: Resources<'_>) -> Result<(), RequestError> {
+        if let Some(topic) = resources.topic
+            && let Err(error) = names::validate_topic(topic)
+            && !create::has_topic(&self.node.state.read(), topic)
+        {
+            return Err(RequestError::topic_name(&error));
+        }
+        let group = resources.group.map_or(Ok(()), names::validate_consumer_group);
+        group.map_err(|error| RequestError::group_name(&error))
+    }
+
     /// Authorizes and validates a request.
     fn check(&self, access: &AuthContext, request: &dyn AnyRequest) -> Result<(), RequestError> {
         self.node.authorize(access, request.resources())?;
-        validate_names(request.resources())?;
+        self.validate_names(request.resources())?;
         request.validate(&self.node)
     }
 
@@ -429,17 +444,6 @@ async fn wait_for_move(
         location = node.wait_for_applied(|state| node.locate_topic(state, topic, access)) => Ok(location),
         () = node.wait_for_leadership_loss(term) => Err(ProposeError::NotLeader),
     }
-}
-
-/// Validates the topic and consumer group names of a request.
-pub fn validate_names(resources: Resources<'_>) -> Result<(), RequestError> {
-    if let Some(topic) = resources.topic {
-        names::validate_topic(topic).map_err(|error| RequestError::topic_name(&error))?;
-    }
-    if let Some(group) = resources.group {
-        names::validate_consumer_group(group).map_err(|error| RequestError::group_name(&error))?;
-    }
-    Ok(())
 }
 
 /// Waits until the leadership differs from `previous`. Never completes if Raft has stopped, because

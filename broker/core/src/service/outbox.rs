@@ -49,7 +49,7 @@ struct Reports {
 /// Forwards the outbox whenever this node is the leader, until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        metrics::counter!("raftmq_outbox_discarded_messages_total").increment(0);
+        crate::produce::count_discarded(0);
         while let Some(term) = stop.run_until_cancelled(node.wait_for_leadership()).await {
             tokio::select! {
                 biased;
@@ -204,7 +204,7 @@ impl Forwarder {
         if is_deleted {
             let messages: usize =
                 request.records.iter().map(|(_, record)| record.0.messages.len()).sum();
-            metrics::counter!("raftmq_outbox_discarded_messages_total").increment(messages as u64);
+            crate::produce::count_discarded(messages);
             tracing::info!(
                 topic = self.stream.topic,
                 messages,

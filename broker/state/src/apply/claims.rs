@@ -2,7 +2,7 @@
 
 use prost::Message;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId, TopicQueue};
-use raftmq_proto::{names, raftmq as wire};
+use raftmq_proto::{destination, names, raftmq as wire};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, RELEASE_BATCH_MAX};
 use crate::Delivery;
@@ -34,24 +34,31 @@ impl ApplyContext<'_> {
             self.bind_group(&claim.group, settings)?;
         }
         if names::is_ephemeral(&claim.topic) {
+            let is_destination =
+                command.topic_settings.as_ref().is_some_and(wire::TopicSettings::is_destination);
             let create = wire::CreateTopic {
                 name: claim.topic.clone(),
+                queue_count: if is_destination { destination::QUEUE_COUNT } else { 1 },
                 settings: command.topic_settings,
                 ..Default::default()
             };
             let _exists = self.create_topic(create);
         }
-        // The subscriber must receive every message that is sent after this command.
-        if let Some(group) = self.state.group(&claim.group)
+        self.start_bound_group(&claim.group);
+        self.batch.put(&claim_key(id), &claim.encode_to_vec());
+        self.state.claims.insert(claim);
+        Ok(CommandReply::Done)
+    }
+
+    /// Starts the consumer group of a queue or subscription, which must get every later message.
+    pub(super) fn start_bound_group(&mut self, name: &str) {
+        if let Some(group) = self.state.group(name)
             && let Some(binding) = &group.settings().binding
             && let Some(topic) = self.state.topic(&binding.topic)
             && !topic.move_role.holds_consumers()
         {
             self.init_cursors(GroupTopic::new(group.id(), topic.id()), false);
         }
-        self.batch.put(&claim_key(id), &claim.encode_to_vec());
-        self.state.claims.insert(claim);
-        Ok(CommandReply::Done)
     }
 
     /// Checks that a consumer group has the binding in `settings`, or creates it if it is ephemeral.

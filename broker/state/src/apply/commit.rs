@@ -40,7 +40,7 @@ impl ApplyContext<'_> {
         }
 
         for receipt in &header.receipts {
-            self.remove_delivery(receipt.ids(), receipt.queue_id(), receipt.offset());
+            self.consume(receipt);
         }
         for send in sends {
             self.send(send).expect("a checked send must succeed");

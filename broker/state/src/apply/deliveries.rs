@@ -5,7 +5,7 @@ use raftmq_proto::ids::TopicQueue;
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply};
-use crate::{Delivery, Inflight, Renewal};
+use crate::{Delivery, Inflight, Renewal, Topic};
 
 /// The maximum number of deliveries (records of unconsumed messages) and lite topic subscriptions
 /// that one command releases or removes. Log entries are applied one at a time, so a larger command
@@ -26,9 +26,22 @@ impl ApplyContext<'_> {
 
     pub(super) fn ack(&mut self, receipt: &wire::Receipt) -> ApplyResult {
         if self.check_receipt(receipt)? {
-            self.remove_delivery(receipt.ids(), receipt.queue_id(), receipt.offset());
+            self.consume(receipt);
         }
         Ok(CommandReply::Done)
+    }
+
+    /// Ends an acknowledged delivery. The consumer of a JMS queue takes a dead letter out of its topic, so
+    /// that no redrive repeats it.
+    pub(super) fn consume(&mut self, receipt: &wire::Receipt) {
+        let ids = receipt.ids();
+        self.remove_delivery(ids, receipt.queue_id(), receipt.offset());
+        if self.state.topics.get(&ids.topic).is_some_and(Topic::is_dead_letter_topic)
+            && let Some(group) = self.state.groups.get(&ids.group)
+            && group.settings().binding.as_ref().is_some_and(|binding| binding.keeps_unmatched)
+        {
+            self.remove_message(ids.topic, receipt.queue_id(), receipt.offset());
+        }
     }
 
     pub(super) fn change_invisible(&mut self, command: &wire::ChangeInvisible) -> ApplyResult {

@@ -226,7 +226,7 @@ Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
 
     /// Creates the topic that `record` names, with one queue and the type of `message`.
     fn recreate_topic(&mut self, record: &wire::Message, message: &NewMessage) {
-        let is_local = names::validate_new_topic(&record.topic).is_err();
+        let is_local = !names::is_user_topic(&record.topic);
         let created = self.create_topic(wire::CreateTopic {
             name: record.topic.clone(),
             queue_count: 1,

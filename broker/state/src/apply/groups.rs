@@ -38,6 +38,7 @@ impl ApplyContext<'_> {
         assert!(previous.is_none(), "consumer group IDs must not be reused: {}", record.id);
         self.change_route(&names::retry_topic(&record.name));
         self.apply_retentions(&record, &wire::GroupSettings::default());
+        self.start_bound_group(&record.name);
         Ok(CommandReply::Group(record))
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
-use raftmq_proto::names::{COPY_OF, DEAD_LETTER_PREFIX, group_of_topic};
+use raftmq_proto::names::{COPY_OF, DEAD_LETTER_PREFIX, group_of_topic, queue_group};
 use raftmq_proto::raftmq as wire;
 
 use super::retention::POINT_DELETES_MAX;
@@ -54,6 +54,9 @@ impl ApplyContext<'_> {
         };
         let record = self.add_topic(record);
         self.start_consumers(record.id(), &command.consumers);
+        if record.settings().destination_kind() == wire::DestinationKind::Queue {
+            self.start_bound_group(&queue_group(&record.name));
+        }
         Ok(CommandReply::Topic(record))
     }
 

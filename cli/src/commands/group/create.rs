@@ -14,7 +14,7 @@ use crate::output::OutputArgs;
 use crate::parse;
 
 /// The default maximum number of delivery attempts.
-pub const ATTEMPTS_DEFAULT: u32 = 17;
+pub const ATTEMPTS_DEFAULT: u32 = GroupSettings::ATTEMPTS_DEFAULT;
 
 #[derive(Args)]
 pub struct CreateArgs {

@@ -211,11 +211,7 @@ impl PopAttempt<'_> {
             is_claimed: state.claims.has_owner(&caller.client_key),
             is_exhaustive: receive.is_exhaustive(),
             attempt_hash: receive.attempt_hash,
-            priority_levels: state
-                .topics
-                .get(&target.ids.topic)
-                .filter(|topic| topic.is_priority_topic())
-                .map(|topic| state.defined_queue_count(&topic.record) as usize),
+            priority_levels: state.priority_levels(target.ids.topic),
             one_lite_topic: target.one_lite_topic,
             one_per_message_group: receive.one_per_message_group,
             may_add_deliveries: may_add_deliveries(

@@ -172,8 +172,11 @@ impl QueueSelector {
         reservations.begin(&pending.reservation);
         // Other requests can pop while this pop is pending. In a FIFO group they need a queue without a
         // pending pop; otherwise a woken request finds nothing, and the next one in line overtakes it.
-        let has_work_for_others =
-            if request.fifo { reservations.has_idle_queue() } else { request.competitor_count > 0 };
+        let has_work_for_others = if request.fifo {
+            reservations.has_idle_backlog(&cursors)
+        } else {
+            request.competitor_count > 0
+        };
         drop(reservations);
         if pending.has_more && has_work_for_others {
             self.wake();

@@ -16,6 +16,7 @@
 //! only when a selection is used ([`Reservations::advance`]).
 
 use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
@@ -60,6 +61,18 @@ pub(super) struct QueueReservation {
 pub(super) struct ScanPosition {
     ready: u64,
     returned: u64,
+}
+
+/// One step of the selection for a claim.
+enum Stage {
+    /// The deliveries whose backoff or invisible time has ended.
+    Retries,
+    /// The messages that consumers have returned to this queue.
+    Returned(QueueId),
+    Continuations,
+    Ready,
+    /// The new messages of the queues with these IDs.
+    New(Vec<usize>),
 }
 
 /// The reservations of the pending pops of one consumer group in one topic, and the positions at
@@ -167,7 +180,7 @@ impl Reservations {
                 self.select_expired(view, &mut selection);
             }
             self.select_ready(view, &mut selection);
-            self.select_new(view, &mut selection);
+            self.select_new(view, self.scan_order(request), &mut 0, &mut selection);
             if !is_expired_first {
                 self.select_expired(view, &mut selection);
             }
@@ -177,44 +190,82 @@ impl Reservations {
 
     /// Selects messages for the owner of a claim. A stage starts only if the previous stages are complete.
     fn select_in_order(&self, view: &SelectContext<'_>, selection: &mut Selection) {
-        let stages = [
-            Self::select_returned,
-            Self::select_continuations,
-            Self::select_ready,
-            Self::select_new,
-        ];
-        for stage in stages {
-            stage(self, view, selection);
-            if selection.has_more || selection.has_misses() || !selection.pending_filter.is_empty()
-            {
-                return;
-            }
-        }
-    }
-
-    /// Like [`Self::select_expired`], but always starts at the oldest message, and omits the returned
-    /// messages that the requester has already examined.
-    fn select_returned(&self, view: &SelectContext<'_>, selection: &mut Selection) {
         let start = self.position(view.request).returned;
         let end = view.cursors.returned_end;
-        // Returned messages have the visible time 0.
-        let mut from = (u64::from(start == end), QueueId(0), QueueOffset(0));
+        let mut scanned = 0;
+        let mut only_others = true;
+        let mut stages = self.stages(view, start != end).into_iter();
+        for stage in stages.by_ref() {
+            match stage {
+                Stage::Retries => {
+                    let first = |time_ms| (time_ms, QueueId(0), QueueOffset(0));
+                    let due = first(1)..first(view.request.now_ms + 1);
+                    self.select_due(view, due, start, selection);
+                }
+                Stage::Returned(queue_id) => {
+                    let first = |queue_id| (0, queue_id, QueueOffset(0));
+                    let returned = first(queue_id)..first(queue_id.next());
+                    only_others &= self.select_due(view, returned, start, selection);
+                }
+                Stage::Continuations => self.select_continuations(view, selection),
+                Stage::Ready => self.select_ready(view, selection),
+                Stage::New(queue_ids) => self.select_new(view, queue_ids, &mut scanned, selection),
+            }
+            if selection.has_more || selection.has_misses() || !selection.pending_filter.is_empty()
+            {
+                break;
+            }
+        }
+        let has_unscanned = stages.any(|stage| matches!(stage, Stage::Returned(_)));
+        selection.returned_from = (only_others && !has_unscanned).then_some(end);
+    }
+
+    /// Returns the stages of a claim's selection. Within a queue, returned messages precede deferred
+    /// messages, which precede new ones. Each priority is served before the next, but all queues share
+    /// one list of deferred messages, so the priorities from the first one with such messages count as one.
+    fn stages(&self, view: &SelectContext<'_>, has_returned: bool) -> Vec<Stage> {
+        let levels = view.request.priority_levels.unwrap_or(1);
+        let order: Vec<_> = self.scan_order(view.request).collect();
+        let mut rest = &order[..];
+        let mut stages = vec![Stage::Retries];
+        while let Some(first) = rest.first() {
+            let count = rest.iter().take_while(|id| *id % levels == first % levels).count();
+            let has_deferred = rest[..count].iter().any(|id| view.cursors.queues[*id].has_deferred);
+            let queue_ids;
+            (queue_ids, rest) = rest.split_at(if has_deferred { rest.len() } else { count });
+            let returned = queue_ids.iter().filter(|_| has_returned);
+            stages.extend(returned.map(|id| Stage::Returned(QueueId(*id as u32))));
+            if has_deferred {
+                stages.extend([Stage::Continuations, Stage::Ready]);
+            }
+            stages.push(Stage::New(queue_ids.to_vec()));
+        }
+        stages
+    }
+
+    /// Selects the returned or expired deliveries in a range of the deadline index, apart from those that
+    /// were returned before the sequence number `start`. Returns whether all are for other members.
+    fn select_due(
+        &self,
+        view: &SelectContext<'_>,
+        mut range: Range<(u64, QueueId, QueueOffset)>,
+        start: u64,
+        selection: &mut Selection,
+    ) -> bool {
         let mut only_others = true;
         loop {
-            let mut due = view.state.due(from, EXPIRED_SCANNED_MAX);
-            due.retain(|key| *key >= from);
-            let Some(&(time_ms, queue_id, offset)) = due.last() else { break };
+            let due = view.state.due_in(range.clone(), EXPIRED_SCANNED_MAX);
+            let Some(&(time_ms, queue_id, offset)) = due.last() else { return only_others };
             let positions = due.iter().map(|key| (key.1, key.2));
             for candidate in view.state.candidates(view.state.omit_returned(positions, start)) {
                 if selection.should_stop(view.request) {
                     selection.has_more = true;
-                    return;
+                    return false;
                 }
                 only_others &= self.select_expired_candidate(view, &candidate, selection);
             }
-            from = (time_ms, queue_id, offset + 1);
+            range.start = (time_ms, queue_id, offset + 1);
         }
-        selection.returned_from = only_others.then_some(end);
     }
 
     /// Selects the deferred messages that wait only for the requester's own deliveries.
@@ -226,8 +277,11 @@ impl Reservations {
         }
     }
 
-    pub(super) fn has_idle_queue(&self) -> bool {
-        self.queues.iter().any(|queue| queue.pending_pops == 0)
+    /// Returns whether a queue without a pending pop has new or deferred messages.
+    pub(super) fn has_idle_backlog(&self, cursors: &CursorSnapshot) -> bool {
+        cursors.queues.iter().zip(&self.queues).any(|(queue, reserved)| {
+            reserved.pending_pops == 0 && (reserved.next < queue.max || queue.has_deferred)
+        })
     }
 
     pub(super) fn has_pending_pops(&self) -> bool {
@@ -566,21 +620,27 @@ impl Reservations {
         filter_match == Some(FilterMatch::OtherMember)
     }
 
-    fn select_new(&self, view: &SelectContext<'_>, selection: &mut Selection) {
+    /// Selects the new messages of `queue_ids`. `scanned` counts the index entries of the whole selection.
+    fn select_new(
+        &self,
+        view: &SelectContext<'_>,
+        queue_ids: impl IntoIterator<Item = usize>,
+        scanned: &mut usize,
+        selection: &mut Selection,
+    ) {
         let queues = &view.cursors.queues;
-        let mut scanned = 0;
-        for queue_id in self.scan_order(view.request) {
+        for queue_id in queue_ids {
             let reservation = &self.queues[queue_id];
             let is_eligible =
                 !reservation.stale && !self.is_busy(view.request, QueueId(queue_id as u32));
             if !is_eligible || reservation.next >= queues[queue_id].max {
                 continue;
             }
-            if selection.is_full(view.request) || scanned >= SCANNED_MAX {
+            if selection.is_full(view.request) || *scanned >= SCANNED_MAX {
                 selection.has_more = true;
                 break;
             }
-            self.select_new_from_queue(view, queue_id, &mut scanned, selection);
+            self.select_new_from_queue(view, queue_id, scanned, selection);
         }
     }
 

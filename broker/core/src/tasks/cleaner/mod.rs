@@ -29,7 +29,7 @@ use crate::node::Node;
 const RELOCATE_BYTES_MAX: usize = 1 << 20;
 /// The copied bytes after which a round ends, so that the files of its segments are deleted.
 const ROUND_BYTES_MAX: u64 = 256 << 20;
-/// That limit as a fraction (1/n) of the room for copies, which consumers share.
+/// That limit as a fraction (1/n) of the space for copies, which consumers share.
 const ROUND_ROOM_DIVISOR: u64 = 4;
 /// The share of a command's work limit, `CHANGES_MAX`, that trimming one queue uses. Each consumer group
 /// of the topic adds 1.

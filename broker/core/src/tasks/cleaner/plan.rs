@@ -105,7 +105,7 @@ impl Log {
         if self.is_low_on_space() { oldest.local_bytes } else { oldest.bytes }
     }
 
-    /// Accounts for a cleaned segment. Its file is deleted later, so the room for copies does not grow.
+    /// Accounts for a cleaned segment. Its file is deleted later, so the space for copies does not grow.
     pub(super) fn remove(&mut self, oldest: Segment) {
         let Segment { bytes, local_bytes, live_bytes } = oldest;
         self.total_bytes = (self.total_bytes + live_bytes).saturating_sub(bytes);
