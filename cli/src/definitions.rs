@@ -1,10 +1,12 @@
 //! Declarative definitions: the topics, consumer groups, users and policies of a cluster as a file.
 //!
 //! - `file` defines the TOML format and converts it to and from the types of the admin API.
+//! - `jms` defines the keys for the consumer groups of JMS queues and durable subscriptions.
 //! - `value` defines the values that are written as text, such as durations.
 //! - `plan` compares a file with the cluster, and applies the differences.
 
 mod file;
+mod jms;
 mod plan;
 mod value;
 
@@ -20,6 +22,7 @@ use raftmq_proto::rpc;
 
 pub use self::file::Definitions;
 use self::file::{SubscriptionDefinition, UserDefinition};
+use self::jms::BoundGroup;
 pub(crate) use self::plan::{Change, Unlisted, plan};
 use self::value::Text;
 use crate::exit::Failure;
@@ -30,6 +33,11 @@ pub(crate) async fn export(
     admin: &Admin,
 ) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
     let (mut definitions, missing) = read_topics_and_groups(admin).await?;
+    for group in std::mem::take(&mut definitions.bound_groups).into_values() {
+        if let Some(topic) = definitions.topics.get_mut(&group.binding.topic) {
+            topic.add_bound_group(group);
+        }
+    }
     let unlisted = read_subscriptions(admin, &mut definitions).await?;
     let missing = if missing.is_empty() { unlisted } else { missing };
     definitions.users = read_users(admin).await?;
@@ -38,7 +46,8 @@ pub(crate) async fn export(
     Ok((definitions, missing))
 }
 
-/// Like [`export`], without subscriptions, users and settings. Both omit the resources that brokers manage themselves.
+/// Like [`export`], without users, settings and the subscriptions of ordinary consumer groups.
+/// Both omit the resources that brokers manage themselves.
 async fn read_topics_and_groups(
     admin: &Admin,
 ) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
@@ -52,7 +61,9 @@ async fn read_topics_and_groups(
     let missing = listed.missing_broker_groups;
     let listed = admin.call(ListGroupsRequest::default(), rpc::LIST_GROUPS).await?;
     for group in listed.groups.into_iter().filter(|group| group.name != names::TOOLS_GROUP) {
-        if !names::is_derived_group(&group.name) {
+        if let Some(bound) = BoundGroup::of_listed(&group) {
+            definitions.bound_groups.insert(group.name, bound);
+        } else if !names::is_derived_group(&group.name) {
             definitions.groups.insert(group.name.clone(), group.into());
         }
     }

@@ -8,6 +8,10 @@ use crate::raftmq::{
 /// The number of queues of a JMS destination: one for each `JMSPriority` (Jakarta Messaging 3.1,
 /// section 3.4.10).
 pub const QUEUE_COUNT: u32 = 10;
+/// The maximum length of a client ID or a subscription name, in bytes.
+pub const NAME_BYTES_MAX: usize = 512;
+/// The maximum length of the selector of a named subscription in bytes. Every node stores it.
+pub const SELECTOR_BYTES_MAX: usize = 4 << 10;
 
 impl DestinationKind {
     /// Returns the name of the kind in messages, such as `JMS queue`.

@@ -4,6 +4,7 @@ use raftmq_core::remote::Protobuf;
 use raftmq_core::request::{RequestError, Resources};
 use raftmq_core::service::{BrokerGroupId, ClaimGuard};
 use raftmq_filter::Filter;
+use raftmq_proto::destination::SELECTOR_BYTES_MAX;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{self as wire, FilterType};
 use raftmq_state::claims::OWNER_SEPARATOR;
@@ -11,9 +12,6 @@ use raftmq_state::claims::OWNER_SEPARATOR;
 use crate::client::{CONSUME, Client, OPEN};
 use crate::destination::{self, Define};
 use crate::protocol::{Condition, Destination, DestinationKind, Error, Source};
-
-/// The maximum length of the selector of a named subscription, which every node stores.
-const SELECTOR_BYTES_MAX: usize = 4 << 10;
 
 /// The consumer group and the filter with which a link receives.
 pub(crate) struct Subscription {

@@ -517,7 +517,8 @@ pub fn has_control_chars(text: &str) -> bool {
 }
 
 impl RequestError {
-    pub(crate) fn topic_name(error: &NameError) -> Self {
+    /// Returns the error for an invalid topic name.
+    pub fn topic_name(error: &NameError) -> Self {
         Self::TopicName(error.to_string())
     }
 

@@ -773,6 +773,7 @@ fn is_send(code: i32) -> bool {
         codes::SEND_MESSAGE
             | codes::SEND_MESSAGE_V2
             | codes::SEND_BATCH_MESSAGE
+            | codes::SEND_STORED_MESSAGES
             | codes::SEND_REPLY_MESSAGE
             | codes::SEND_REPLY_MESSAGE_V2
     )

@@ -331,7 +331,7 @@ pub(super) async fn transcode<T: Send + 'static>(
 
 fn pull_response(request: &ClientRequest<'_>, pull: &Pull, pulled: Pulled) -> Frame {
     let Pulled { messages, next_offset, topic_id, min_offset, max_offset, .. } = pulled;
-    let body = encode_all(request.session, &pull.topic, topic_id, &messages);
+    let body = encode_all(request, &pull.topic, topic_id, &messages);
     let code = match messages.is_empty() {
         false => codes::SUCCESS,
         // Messages were scanned, but none matched the filter.
@@ -343,15 +343,21 @@ fn pull_response(request: &ClientRequest<'_>, pull: &Pull, pulled: Pulled) -> Fr
 }
 
 fn encode_all(
-    session: &Session,
+    request: &ClientRequest<'_>,
     topic: &str,
     topic_id: TopicId,
     messages: &[QueuedMessage],
 ) -> Vec<u8> {
     let bytes = |queued: &QueuedMessage| queued.message.bytes().len() + RECORD_OVERHEAD_BYTES;
     let mut body = Vec::with_capacity(messages.iter().map(bytes).sum());
+    let wants_stored_form = request.bool_field(record::STORED_FORM_FIELD);
     for queued in messages {
-        to_record(session, topic, topic_id, queued).encode(&mut body);
+        let mut record = to_record(request.session, topic, topic_id, queued);
+        if wants_stored_form && queued.message.extension.is_some() {
+            record.system_flag = record::STORED_FORM;
+            record.body = queued.message.bytes().clone();
+        }
+        record.encode(&mut body);
     }
     body
 }
@@ -576,7 +582,7 @@ pub(super) async fn encode_at(
         request.replica().read_at(topic_id, positions, FOUND_BYTES_MAX, permit).await;
     let messages = transcode(request, messages, |queued| &mut queued.message).await?;
     let _copy = request.service().working_permit(bytes);
-    Ok(encode_all(request.session, topic, topic_id, &messages))
+    Ok(encode_all(request, topic, topic_id, &messages))
 }
 
 /// Records a pull or offset commit as a sign of life of the queue's lock holder, if the connection

@@ -344,7 +344,7 @@ fn validate(heartbeat: &HeartbeatData) -> Result<(), RemotingError> {
             let text = format!("the filter expression exceeds {EXPRESSION_BYTES_MAX} bytes");
             return Err(bad_request(text));
         }
-        names::validate_topic(&subscription.topic)
+        raftmq_proto::names::validate_topic(&subscription.topic)
             .map_err(|error| RequestError::topic_name(&error))?;
     }
     if !heartbeat.producer_data_set.iter().all(|producer| is_safe_name(&producer.group_name)) {

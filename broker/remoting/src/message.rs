@@ -36,6 +36,10 @@ const PREPARED: i32 = 4;
 /// The system flag for a committed message (`MessageSysFlag.TRANSACTION_COMMIT_TYPE`).
 const COMMITTED: i32 = 8;
 
+/// The limit on the fields next to the body of a stored message, which take much more memory once
+/// they are decoded. It exceeds the sum of the limits on properties, their types and the envelope.
+const STORED_FIELDS_BYTES_MAX: usize = 256 << 10;
+
 /// The property and response field without which Java clients discard the trace of a consumption or
 /// a recall (`MessageConst.PROPERTY_MSG_REGION`).
 pub(super) const REGION: &str = "MSG_REGION";
@@ -192,14 +196,55 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
         message.properties.insert(name.to_owned(), number.to_string());
     }
     message.set_message_type(message_type(&message, is_half));
-    // The content of a copy from `raftmq migrate` or `raftmq mirror` includes its position in the
-    // source cluster, so equal content proves a retry. Consumers never get `COPY_BORN_MS`, so a copy
-    // that an application sends again does not have it.
+    // Consumers never get `COPY_BORN_MS`, so a copy that an application sends again does not have it.
     if copy_born_ms.is_some() && message.properties.contains_key(names::COPY_OF) {
-        message.send_id = content_hash(&message).max(1);
-        message.responder_node_id = 0;
+        identify_copy(&mut message);
     }
     Record::new(message)
+}
+
+/// Sets the send ID of a copy from `raftmq migrate` or `raftmq mirror`. Its content includes its
+/// position in the source cluster, so equal content proves a retry.
+fn identify_copy(copy: &mut wire::Message) {
+    copy.send_id = content_hash(copy).max(1);
+    copy.responder_node_id = 0;
+}
+
+/// The body of a `wire::Message`. Decoding it skips the other fields without allocating.
+#[derive(prost::Message)]
+struct StoredBody {
+    #[prost(bytes = "bytes", tag = "4")]
+    body: Bytes,
+}
+
+/// Converts a copy in the [stored form](record::STORED_FORM), or returns `None` if it is malformed. Of
+/// the properties next to its body, only the origin counts.
+pub(super) fn from_stored_form(
+    sent: &record::BatchMessage,
+    topic: &str,
+    store_host: &str,
+) -> Option<Record> {
+    let StoredBody { body } = prost::Message::decode(sent.body.clone()).ok()?;
+    if sent.body.len() - body.len() > STORED_FIELDS_BYTES_MAX {
+        return None;
+    }
+    let original = Record::decode(sent.body.clone()).ok()?.into_message();
+    let mut copy = wire::Message {
+        topic: topic.to_owned(),
+        store_host: store_host.to_owned(),
+        // The source cluster has already applied the delay and selected the queue.
+        deliver_at_ms: None,
+        deliver_after_ms: 0,
+        priority: original.priority.filter(|_| original.message_group.is_none()),
+        first_stored_ms: 0,
+        uncompressed_bytes: 0,
+        ..original
+    };
+    let origin = properties::pairs(&sent.properties).find(|(name, _)| *name == names::COPY_OF);
+    copy.properties.extend(origin.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    copy.set_message_type(message_type(&copy, false));
+    identify_copy(&mut copy);
+    Some(Record::new(copy))
 }
 
 /// The requested delivery time of a delayed message.

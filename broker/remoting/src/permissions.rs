@@ -15,6 +15,7 @@ pub(super) fn request_name(code: i32) -> RequestName {
         | codes::SEND_BATCH_MESSAGE
         | codes::SEND_REPLY_MESSAGE
         | codes::SEND_REPLY_MESSAGE_V2 => "send_message",
+        codes::SEND_STORED_MESSAGES => "send_stored_messages",
         codes::END_TRANSACTION => "end_transaction",
         codes::RECALL_MESSAGE => "recall_message",
         codes::HEART_BEAT => "heartbeat",

@@ -85,7 +85,8 @@ impl<'a> SendHeader<'a> {
     }
 
     fn is_batch(&self) -> bool {
-        self.request.code == codes::SEND_BATCH_MESSAGE || self.field("batch", "m") == "true"
+        matches!(self.request.code, codes::SEND_BATCH_MESSAGE | codes::SEND_STORED_MESSAGES)
+            || self.field("batch", "m") == "true"
     }
 
     /// Returns the message of a single-message send.
@@ -107,7 +108,13 @@ fn first_send_id() -> u64 {
 
 /// Returns whether the request sends messages to a topic, as opposed to a reply to a client.
 pub(super) fn stores_messages(request: &Frame) -> bool {
-    matches!(request.code, codes::SEND_MESSAGE | codes::SEND_MESSAGE_V2 | codes::SEND_BATCH_MESSAGE)
+    matches!(
+        request.code,
+        codes::SEND_MESSAGE
+            | codes::SEND_MESSAGE_V2
+            | codes::SEND_BATCH_MESSAGE
+            | codes::SEND_STORED_MESSAGES
+    )
 }
 
 /// Returns the number of messages in a send.
@@ -123,8 +130,11 @@ pub(super) fn overhead_bytes(request: &Frame) -> usize {
     count.min(MESSAGES_MAX) * MESSAGE_OVERHEAD_BYTES + count * size_of::<BatchMessage>()
 }
 
-/// Handles `SEND_MESSAGE`, `SEND_MESSAGE_V2` and `SEND_BATCH_MESSAGE`.
+/// Handles each request that [`stores_messages`].
 pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    if request.code == codes::SEND_STORED_MESSAGES {
+        return Box::pin(send_stored(request)).await;
+    }
     let header = SendHeader::new(request);
     let sent = if header.is_batch() { decode_batch(request)? } else { vec![header.message()] };
     // The response holds one ID per message, so a large batch would add much to the memory that
@@ -182,6 +192,37 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         stored.extend(request.call(&send).await?);
     }
     Ok(send_response(request.session, request, first.messages.first(), queue, &stored))
+}
+
+/// Handles `SEND_STORED_MESSAGES`. The response has only the offset of the first message.
+async fn send_stored(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let ClientRequest { session, caller, .. } = *request;
+    let header = SendHeader::new(request);
+    let topic = header.field("topic", "b");
+    session.service.validate_names(Resources::topic(topic))?;
+    let queue_id = Some(queue(session, &header)?.queue_id());
+    let sent = decode_batch(request)?;
+    let store_host = &session.local_address_text;
+    let mut remaining = &sent[..];
+    let mut first_offset = None;
+    while !remaining.is_empty() {
+        let messages =
+            remaining.iter().map_while(|sent| message::from_stored_form(sent, topic, store_host));
+        let mut chunk = next_chunk(&mut messages.peekable());
+        if chunk.is_empty() {
+            return Err(bad_request("a body is not a valid stored message"));
+        }
+        remaining = &remaining[chunk.len()..];
+        session.service.measure_compressed(caller, topic, &mut chunk).await?;
+        let send = SendMessages {
+            options: SEND_OPTIONS,
+            ..SendMessages::new(topic.to_owned(), chunk, queue_id)
+        };
+        let stored = request.call(&send).await?;
+        first_offset = first_offset.or(stored.first().map(|first| first.offset));
+    }
+    let offset = first_offset.ok_or(RequestError::from(InvalidMessage::NoMessage))?;
+    Ok(request.response(codes::SUCCESS).with("queueOffset", offset))
 }
 
 /// Returns whether the request sends exactly one message.

@@ -66,8 +66,10 @@ pub(crate) async fn run(args: MirrorArgs) -> Result<(), Failure> {
 
 async fn mirror(args: MirrorArgs) -> Result<(), Failure> {
     let MirrorArgs { one, mut other, endpoint, mut topics, interval, output } = args;
-    // Without a second address, the second argument is a topic. No topic name contains a colon.
-    topics.extend(other.take_if(|argument| !argument.contains(':')));
+    // The second argument is a topic unless it ends with a port. A topic name may contain colons.
+    let has_port =
+        |text: &str| text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    topics.extend(other.take_if(|argument| !argument.split(',').any(has_port)));
     let other = other.unwrap_or_else(|| endpoint.endpoints().join(","));
     let mut mirror =
         Mirror::start([one, other].map(Cluster::new), topics.into_iter().collect()).await?;

@@ -9,8 +9,8 @@ use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
     CreateTopicRequest, DeleteTopicRequest, DescribeTopicRequest, DescribeTopicResponse,
-    ListTopicsRequest, PurgeMessagesRequest, Topic, TopicPermission, TopicSettings,
-    UndeleteTopicRequest, UpdateTopicRequest,
+    DestinationKind, ListTopicsRequest, PurgeMessagesRequest, Topic, TopicPermission,
+    TopicSettings, UndeleteTopicRequest, UpdateTopicRequest,
 };
 use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
@@ -29,6 +29,7 @@ Examples:
   raftmq topic create jobs --retention until-consumed --max-size 10GiB
   raftmq topic create sessions --type lite     one queue per name, created on first use
   raftmq topic create prices --type compacted  keeps the newest message of each key forever
+  raftmq topic create shop/orders --type jms-queue
   raftmq topic update orders --max-send-rate 500   messages per second; 0 means no limit
   raftmq topic update orders --queues 32 --retention 12h
   raftmq topic update orders --permission read-only
@@ -97,14 +98,16 @@ pub enum TopicCommand {
 
 #[derive(Args)]
 pub struct CreateArgs {
-    /// Topic name: up to 127 letters, digits, inner dots and % | - _
+    /// Topic name: up to 127 letters, digits, inner dots and % | - _. The name of a JMS destination may
+    /// have any printable characters except * and the comma
     name: String,
-    /// Number of queues in each broker group, 1 to 1024
-    #[arg(long, visible_alias = "partitions", default_value_t = 8, value_name = "COUNT",
+    /// Number of queues in each broker group, 1 to 1024; a JMS destination has one for each priority
+    /// [default: 8]
+    #[arg(long, visible_alias = "partitions", value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..))]
-    queues: u32,
+    queues: Option<u32>,
     /// Broker groups that store the topic, which a rebalance then does not change [default: the
-    /// least loaded one]
+    /// least loaded one, or the home broker group for a JMS destination]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     broker_groups: Vec<String>,
     /// Message type that the topic accepts; mixed accepts normal, fifo, delay and transaction
@@ -240,6 +243,10 @@ pub enum TopicType {
     Compacted,
     /// Normal, fifo, delay and transaction messages
     Mixed,
+    /// A JMS queue: keeps each message until one consumer has consumed it
+    JmsQueue,
+    /// A JMS topic: keeps each message until all its durable subscriptions have consumed it
+    JmsTopic,
 }
 
 impl TopicType {
@@ -254,9 +261,28 @@ impl TopicType {
             TopicType::Transaction => &[MessageType::Transaction],
             TopicType::Priority => &[MessageType::Priority],
             TopicType::Lite => &[MessageType::Lite],
-            TopicType::Mixed => &Self::MIXED,
+            TopicType::Mixed | TopicType::JmsQueue | TopicType::JmsTopic => &Self::MIXED,
         }
     }
+
+    pub fn destination_kind(self) -> DestinationKind {
+        match self {
+            TopicType::JmsQueue => DestinationKind::Queue,
+            TopicType::JmsTopic => DestinationKind::Topic,
+            _ => DestinationKind::Unspecified,
+        }
+    }
+}
+
+/// Validates the name of a new topic, whose allowed characters depend on its kind.
+pub fn validate_new_name(name: &str, kind: DestinationKind) -> Result<(), Failure> {
+    if kind != DestinationKind::Unspecified {
+        return names::validate_new_destination(name).map_err(Failure::usage);
+    }
+    names::validate_new_topic(name).map_err(|error| match names::validate_new_destination(name) {
+        Ok(()) => Failure::usage(format!("{error}, unless the type is jms-queue or jms-topic")),
+        Err(_) => Failure::usage(error),
+    })
 }
 
 pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
@@ -265,7 +291,7 @@ pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure>
     let ms = |duration: Duration| duration.as_millis() as u64;
     match args.command {
         TopicCommand::Create(create) => {
-            names::validate_new_topic(&create.name).map_err(Failure::usage)?;
+            validate_new_name(&create.name, create.kind.destination_kind())?;
             let mut broker_groups = create.broker_groups;
             let is_ordered = matches!(create.kind, TopicType::Fifo | TopicType::Compacted);
             if is_ordered && broker_groups.is_empty() {
@@ -273,7 +299,7 @@ pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure>
             }
             let request = CreateTopicRequest {
                 name: create.name,
-                queue_count: create.queues,
+                queue_count: create.queues.unwrap_or_default(),
                 validate_only: false,
                 per_broker_group: false,
                 broker_groups,
@@ -288,6 +314,7 @@ pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure>
                     unconsumed_bytes_max: create.max_size,
                     send_rate_max: Some(create.max_send_rate),
                     compacted: Some(create.kind == TopicType::Compacted),
+                    destination_kind: Some(create.kind.destination_kind().into()),
                     lite_topics_max: Some(create.max_lite_topics.unwrap_or_default()),
                     lite_expiration_ms: Some(create.lite_expiration.map_or(0, ms)),
                     deduplication_property: create.deduplicate_by,
@@ -410,12 +437,14 @@ async fn confirm_update(
     confirm.confirm_response(output, &preview, text, &question)
 }
 
-/// Returns the accepted message type, `MIXED` if there are several, or `COMPACTED`.
+/// Returns the value of `--type` in capitals. A topic with several message types is `MIXED`.
 fn type_name(topic: &Topic) -> &'static str {
     let message_types: Vec<_> = topic.settings().message_types().collect();
-    match message_types[..] {
+    match (topic.settings().destination_kind(), &message_types[..]) {
+        (DestinationKind::Queue, _) => "JMS-QUEUE",
+        (DestinationKind::Topic, _) => "JMS-TOPIC",
         _ if topic.settings().compacted() => "COMPACTED",
-        [one] => one.as_str_name(),
+        (_, [one]) => one.as_str_name(),
         _ => "MIXED",
     }
 }
@@ -495,6 +524,21 @@ fn created_text(topic: &Topic) -> String {
              send to one:       raftmq message send {quoted_name} --lite-topic s1 'hello'\n  \
              receive from it:   raftmq group create readers\n                     \
              raftmq message receive {quoted_name} --lite-topic s1 --group readers"
+        );
+    }
+    if topic.settings().is_destination() {
+        let kind = topic.settings().destination_kind();
+        let next = if kind == DestinationKind::Queue {
+            let group = names::queue_group(name);
+            let group = names::shell_quote(&group);
+            format!("limit its redeliveries:  raftmq group update {group} --max-attempts 5")
+        } else {
+            format!("list its subscriptions:  raftmq subscription list --topic {quoted_name}")
+        };
+        return format!(
+            "{} {name} is ready in {placement}\n  \
+             send to it:              raftmq message send {quoted_name} 'hello'\n  {next}",
+            kind.noun()
         );
     }
     // The example needs this option, because the topic rejects messages of other types.
@@ -578,10 +622,15 @@ fn describe_text(description: &DescribeTopicResponse) -> String {
         .column(">MIN OFFSET", |queue| queue.min_offset)
         .column(">MAX OFFSET", |queue| queue.max_offset)
         .column(">MESSAGES", |queue| queue.message_count);
+    let legend = if topic.settings().is_destination() {
+        "QUEUE: the JMSPriority of its messages; all messages with a message group are in queue 4\n"
+    } else {
+        ""
+    };
     let groups = groups_text(description);
     let size = size_text(description, topic);
     format!(
-        "topic {}\n  type {}{}, accepts {}{}{}, created {}\n  {size}\n  consumer groups: {groups}\n\n{table}",
+        "topic {}\n  type {}{}, accepts {}{}{}, created {}\n  {size}\n  consumer groups: {groups}\n\n{table}{legend}",
         topic.name,
         type_name(topic),
         restriction_text(topic),

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use raftmq_proto::names;
+use raftmq_proto::raftmq::DestinationKind;
 use raftmq_proto::remoting::route::broker_group;
 use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::route::BROKER_NAME_COUNT;
@@ -27,6 +28,10 @@ const SYSTEM_TOPIC_PREFIXES: [&str; 3] = ["RMQ_SYS_", "rmq_sys_", names::RETRY_P
 /// The topic attribute that holds the initial queue count of a RaftMQ topic to which queues were
 /// added later. Message groups are still mapped to queues by this count.
 const MESSAGE_GROUP_QUEUE_COUNT: &str = "raftmq.messageGroupQueueCount";
+/// The topic attribute that holds the kind of a JMS destination.
+const DESTINATION_KIND: &str = "raftmq.destinationKind";
+/// The field of a consumer group that describes its JMS queue or durable subscription.
+pub const BINDING_FIELD: &str = "raftmqBinding";
 const SYSTEM_GROUP_PREFIXES: [&str; 9] = [
     names::MIRROR_GROUP_PREFIX,
     "TOOLS_CONSUMER",
@@ -41,8 +46,9 @@ const SYSTEM_GROUP_PREFIXES: [&str; 9] = [
 
 /// The consumer group settings that are copied. RaftMQ rejects the others unless they have their
 /// default values.
-const COPIED_GROUP_FIELDS: [&str; 7] = [
+const COPIED_GROUP_FIELDS: [&str; 8] = [
     "groupName",
+    BINDING_FIELD,
     "consumeBroadcastEnable",
     "consumeEnable",
     "consumeFromMinEnable",
@@ -61,7 +67,7 @@ pub enum PausedGroups {
 }
 
 /// The settings of consumer groups, by group name.
-type GroupSettings = serde_json::Map<String, Value>;
+pub type GroupSettings = serde_json::Map<String, Value>;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -86,6 +92,14 @@ struct AllTopicSettings {
 struct TopicSettings {
     attributes: HashMap<String, String>,
     read_queue_nums: u32,
+}
+
+impl TopicSettings {
+    /// Returns whether RaftMQ stores such a topic in a single broker group, which it selects itself.
+    fn has_one_broker_group(&self) -> bool {
+        self.attributes.get("message.type").is_some_and(|kind| kind == "FIFO")
+            || self.attributes.contains_key(DESTINATION_KIND)
+    }
 }
 
 /// Returns whether `topic` is a dead-letter topic. Such a topic has one queue per broker in
@@ -226,7 +240,7 @@ pub(crate) async fn create_mirror_topic(
     let settings = settings_at(from, topic, &sources[0].broker).await?.unwrap_or_default();
     let mut targets = to.brokers().await?;
     // The queues are spread evenly over `targets`, and can never be removed again.
-    if settings.attributes.get("message.type").is_none_or(|kind| kind != "FIFO") {
+    if !settings.has_one_broker_group() {
         if !is_dead_letter_topic(topic) {
             targets = mirror_brokers(topic, sources, &targets)?;
         }
@@ -237,6 +251,29 @@ pub(crate) async fn create_mirror_topic(
     create_topic(to, &targets, topic, &settings, sources.len()).await?;
     let queues = queues(to, topic).await?;
     if queues.len() >= sources.len() { Ok(queues) } else { Err(not_visible_yet(topic)) }
+}
+
+/// Fails unless `topic`, which has the given queues in two clusters, is the same kind of JMS
+/// destination in both, or is one in neither.
+pub(crate) async fn check_same_kind(
+    sides: [(&Cluster, &[Queue]); 2],
+    topic: &str,
+) -> Result<(), RemotingError> {
+    let mut kinds = Vec::new();
+    for (cluster, queues) in sides {
+        let settings = settings_at(cluster, topic, &queues[0].broker).await?.unwrap_or_default();
+        let kind = settings.attributes.get(DESTINATION_KIND);
+        kinds.push(kind.and_then(|name| DestinationKind::from_str_name(name)).unwrap_or_default());
+    }
+    if kinds[0] == kinds[1] {
+        return Ok(());
+    }
+    Err(RemotingError::Permanent(format!(
+        "{topic} is a {} in one cluster and a {} in the other: delete it in the cluster that \
+         applications do not use",
+        kinds[0].noun(),
+        kinds[1].noun()
+    )))
 }
 
 /// Selects the `brokers` of as many broker groups as the sorted `sources` are in. The selection
@@ -346,13 +383,13 @@ async fn create_topic(
     }
     let attributes = kind.map_or(String::new(), |kind| format!("+message.type={kind}"));
     let per_broker = queue_count.div_ceil(brokers.len().max(1));
-    let is_fifo = kind.is_some_and(|kind| kind == "FIFO");
-    let per_broker_group = queues_per_broker_group(queue_count, brokers.len(), is_fifo);
+    let is_single = settings.has_one_broker_group();
+    let per_broker_group = queues_per_broker_group(queue_count, brokers.len(), is_single);
     let first_count = settings.attributes.get(MESSAGE_GROUP_QUEUE_COUNT);
     let first_count = first_count.and_then(|count| count.parse().ok()).unwrap_or(per_broker_group);
     // The queue counts assume this placement. Naming it also pins the topic, so it is omitted if
     // any single broker group will do.
-    let needs_placement = !is_fifo && broker_groups(&to.brokers().await?).len() > 1;
+    let needs_placement = !is_single && broker_groups(&to.brokers().await?).len() > 1;
     let placement = if needs_placement { broker_groups(brokers).join(",") } else { String::new() };
     for broker in brokers {
         let create = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
@@ -363,6 +400,10 @@ async fn create_topic(
             .with("queueCount", per_broker_group)
             .with("messageGroupQueueCount", first_count)
             .with("brokerGroups", &placement)
+            .with(
+                "destinationKind",
+                settings.attributes.get(DESTINATION_KIND).map_or("", String::as_str),
+            )
             .with("perm", 6)
             .with("topicFilterType", "SINGLE_TAG")
             .with("topicSysFlag", 0)
@@ -375,10 +416,10 @@ async fn create_topic(
 
 /// Returns how many queues each RaftMQ broker group creates for a topic that needs `count` in
 /// total. `brokers` counts the cluster's broker names, of which each broker group has
-/// `BROKER_NAME_COUNT`. A FIFO topic lives in a single broker group, which gets all queues.
-fn queues_per_broker_group(count: usize, brokers: usize, is_fifo: bool) -> usize {
+/// `BROKER_NAME_COUNT`. With `is_single`, one broker group gets all queues.
+fn queues_per_broker_group(count: usize, brokers: usize, is_single: bool) -> usize {
     let names = BROKER_NAME_COUNT as usize;
-    (count * names).div_ceil(if is_fifo { names } else { brokers.max(1) })
+    (count * names).div_ceil(if is_single { names } else { brokers.max(1) })
 }
 
 /// Returns a topic's queues, or `None` if any broker in its route lacks the topic. The route alone
@@ -434,11 +475,8 @@ pub(crate) async fn copy_groups(
     paused: PausedGroups,
 ) -> Result<(), RemotingError> {
     let mut groups = application_groups(from).await?;
-    for settings in groups.values_mut().filter_map(Value::as_object_mut) {
-        settings.retain(|field, _| COPIED_GROUP_FIELDS.contains(&field.as_str()));
-        if paused == PausedGroups::AreResumed {
-            settings.remove("consumeEnable");
-        }
+    for settings in groups.values_mut() {
+        *settings = copied_settings(settings, paused);
     }
     let mut known = Vec::new();
     for broker in to.brokers().await? {
@@ -449,16 +487,41 @@ pub(crate) async fn copy_groups(
             // If another target broker already has the group, prefer its settings to those of the
             // source cluster, because an operator may have changed them.
             let changed = known.iter().find_map(|(groups, _)| groups.get(name));
-            match create_at(to, broker, changed.unwrap_or(settings)).await {
-                Err(error @ RemotingError::Rejected { .. }) => {
-                    let next = "create it in the target with other settings: `raftmq group create`";
-                    tracing::warn!(consumer_group = name, %error, next, "failed to copy a consumer group");
-                }
-                created => created?,
-            }
+            warn_if_rejected(name, create_at(to, broker, changed.unwrap_or(settings)).await)?;
         }
     }
     Ok(())
+}
+
+/// Creates one of the [`bound_groups`] of another cluster in `to`, and returns whether `to` accepts it.
+pub(crate) async fn copy_bound_group(
+    to: &Cluster,
+    settings: &Value,
+    paused: PausedGroups,
+) -> Result<bool, RemotingError> {
+    let name = settings["groupName"].as_str().unwrap_or_default();
+    warn_if_rejected(name, create_group(to, &copied_settings(settings, paused)).await)
+}
+
+fn copied_settings(settings: &Value, paused: PausedGroups) -> Value {
+    let mut copied = settings.as_object().cloned().unwrap_or_default();
+    copied.retain(|field, _| COPIED_GROUP_FIELDS.contains(&field.as_str()));
+    if paused == PausedGroups::AreResumed {
+        copied.remove("consumeEnable");
+    }
+    copied.into()
+}
+
+/// Returns whether the consumer group `name` was created, and logs the reason for a rejection.
+fn warn_if_rejected(name: &str, created: Result<(), RemotingError>) -> Result<bool, RemotingError> {
+    match created {
+        Err(error @ RemotingError::Rejected { .. }) => {
+            let next = "create it in the target with other settings: `raftmq group create` or `raftmq apply`";
+            tracing::warn!(consumer_group = name, %error, next, "failed to copy a consumer group");
+            Ok(false)
+        }
+        created => created.map(|()| true),
+    }
 }
 
 pub(crate) async fn create_group(cluster: &Cluster, settings: &Value) -> Result<(), RemotingError> {
@@ -475,11 +538,33 @@ async fn create_at(cluster: &Cluster, broker: &str, settings: &Value) -> Result<
 
 /// Returns the settings of all application consumer groups, by group name.
 pub(crate) async fn application_groups(cluster: &Cluster) -> Result<GroupSettings, RemotingError> {
+    let mut groups = all_groups(cluster).await?;
+    groups.retain(|name, _| !is_system_group(name));
+    Ok(groups)
+}
+
+/// Returns the consumer groups of the JMS queues and durable subscriptions that read `topics`.
+pub(crate) async fn bound_groups(
+    cluster: &Cluster,
+    topics: &BTreeSet<String>,
+) -> Result<GroupSettings, RemotingError> {
+    let mut groups = all_groups(cluster).await?;
+    groups.retain(|name, settings| {
+        !names::is_ephemeral(name) && bound_topic(settings).is_some_and(|it| topics.contains(it))
+    });
+    Ok(groups)
+}
+
+/// Returns the topic to which the consumer group with these settings is bound.
+pub fn bound_topic(settings: &Value) -> Option<&str> {
+    settings[BINDING_FIELD]["topic"].as_str()
+}
+
+async fn all_groups(cluster: &Cluster) -> Result<GroupSettings, RemotingError> {
     let mut groups = GroupSettings::new();
     for broker in cluster.brokers().await? {
         groups.extend(groups_at(cluster, &broker).await?);
     }
-    groups.retain(|name, _| !is_system_group(name));
     Ok(groups)
 }
 

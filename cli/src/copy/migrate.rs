@@ -53,6 +53,10 @@ pub struct Migration {
     selected_topics: Vec<String>,
     topics: Vec<TopicCopy>,
     tasks: JoinSet<()>,
+    /// Whether the target is a RaftMQ cluster, which accepts the messages and groups of JMS clients.
+    accepts_jms: bool,
+    /// The consumer groups of the copied JMS queues and durable subscriptions.
+    bound_groups: metadata::GroupSettings,
 }
 
 impl Migration {
@@ -65,10 +69,18 @@ impl Migration {
     ) -> Result<Self, Failure> {
         check_distinct(&from, &to).await?;
         try_join_all([&from, &to].map(metadata::create_tools_group)).await?;
+        let accepts_jms = pending::is_raftmq(&to).await?;
         let from = Arc::new(from);
         let to = Arc::new(to);
-        let mut migration =
-            Self { from, to, selected_topics, topics: Vec::new(), tasks: JoinSet::new() };
+        let mut migration = Self {
+            from,
+            to,
+            selected_topics,
+            topics: Vec::new(),
+            tasks: JoinSet::new(),
+            accepts_jms,
+            bound_groups: Default::default(),
+        };
         migration.discover().await?;
         if !migration.selected_topics.is_empty() {
             migration.check()?;
@@ -87,15 +99,19 @@ impl Migration {
         } else {
             self.selected_topics.clone()
         };
+        if self.accepts_jms {
+            // These groups come first, because a new JMS queue would get one with the default settings.
+            self.bound_groups = copy_bound_groups(from, to, &names).await?;
+        }
         names.retain(|name| self.topics.iter().all(|topic| topic.name != *name));
         let (dead_letters, names) =
             names.into_iter().partition(|name| metadata::is_dead_letter_topic(name));
-        let mut new = prepare_all(from, to, names).await;
+        let mut new = prepare_all(from, to, names, self.accepts_jms).await;
         // Create groups after topics. In RaftMQ, a group that is older than a topic can start at
         // the beginning of that topic instead of at its configured start position.
         metadata::copy_groups(from, to, metadata::PausedGroups::StayPaused).await?;
         // A dead-letter topic can exist only after its group exists.
-        new.extend(prepare_all(from, to, dead_letters).await);
+        new.extend(prepare_all(from, to, dead_letters, self.accepts_jms).await);
         for queue in new.iter().flat_map(|topic| &topic.queues).flatten() {
             self.tasks.spawn(queue.clone().run());
         }
@@ -129,7 +145,7 @@ impl Migration {
         let groups = if metadata::is_dead_letter_topic(topic) {
             Ok(0)
         } else {
-            groups::copy(&self.from, topic, queues).await
+            groups::copy(&self.from, topic, queues, &self.bound_groups).await
         };
         let warnings = queues.iter().find_map(|queue| queue.last_error());
         let warnings = warnings.or(check_added_queues(&self.from, topic, queues.len()).await);
@@ -155,10 +171,35 @@ impl TopicCopy {
     }
 }
 
-async fn prepare_all(from: &Arc<Cluster>, to: &Arc<Cluster>, names: Vec<String>) -> Vec<TopicCopy> {
+/// Creates the missing consumer groups of the JMS queues and durable subscriptions that read `topics`.
+/// Returns those that both clusters have.
+async fn copy_bound_groups(
+    from: &Cluster,
+    to: &Cluster,
+    topics: &[String],
+) -> Result<metadata::GroupSettings, RemotingError> {
+    let topics = topics.iter().cloned().collect();
+    let existing = metadata::bound_groups(to, &topics).await?;
+    let mut copied = metadata::GroupSettings::new();
+    for (name, settings) in metadata::bound_groups(from, &topics).await? {
+        if existing.contains_key(&name)
+            || metadata::copy_bound_group(to, &settings, metadata::PausedGroups::StayPaused).await?
+        {
+            copied.insert(name, settings);
+        }
+    }
+    Ok(copied)
+}
+
+async fn prepare_all(
+    from: &Arc<Cluster>,
+    to: &Arc<Cluster>,
+    names: Vec<String>,
+    keeps_extensions: bool,
+) -> Vec<TopicCopy> {
     let prepared = names.into_iter().map(|name| async move {
         let started_at = Instant::now();
-        let queues = prepare(from, to, &name).await;
+        let queues = prepare(from, to, &name, keeps_extensions).await;
         // Back off in proportion to the cost: an attempt can scan 100,000 messages per target queue
         // to find the last message that was already copied.
         let retry_at = Instant::now() + started_at.elapsed() * 10;
@@ -171,12 +212,15 @@ async fn prepare(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
     topic: &str,
+    keeps_extensions: bool,
 ) -> Result<Vec<Arc<MigratedQueue>>, RemotingError> {
     let pairs = metadata::copy_topic(from, to, topic).await?;
     let copy = |(source, target)| {
         let source = RemoteQueue::new(from, topic, source);
         let target = RemoteQueue::new(to, topic, target);
-        Arc::new(MigratedQueue::new(QueueCopier::new(source, target)))
+        Arc::new(MigratedQueue::new(
+            QueueCopier::new(source, target).keeping_extensions(keeps_extensions),
+        ))
     };
     let queues: Vec<_> = pairs.into_iter().map(copy).collect();
     try_join_all(queues.iter().map(|queue| queue.resume())).await?;

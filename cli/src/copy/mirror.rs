@@ -3,6 +3,7 @@
 //! Each queue is copied in both directions. Every copy is marked with the id of its source topic
 //! and is never copied back.
 
+mod bindings;
 mod groups;
 mod pair;
 
@@ -15,6 +16,7 @@ use raftmq_proto::remoting::route::broker_group;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
+use self::bindings::BoundGroups;
 use self::pair::{Lag, QueuePair};
 use super::check_distinct;
 use super::metadata;
@@ -51,6 +53,7 @@ pub struct Mirror {
     selected_topics: BTreeSet<String>,
     topics: BTreeMap<String, MirroredTopic>,
     groups: BTreeSet<String>,
+    bound_groups: BoundGroups,
 }
 
 impl Mirror {
@@ -65,6 +68,7 @@ impl Mirror {
             selected_topics,
             topics: Default::default(),
             groups: Default::default(),
+            bound_groups: Default::default(),
         };
         mirror.discover().await?;
         Ok(mirror)
@@ -80,6 +84,8 @@ impl Mirror {
             names.extend(first.into_iter().chain(second));
             names.retain(|name| !metadata::is_dead_letter_topic(name));
         }
+        // These groups come first, because a new JMS queue would get one with the default settings.
+        self.bound_groups.discover(&self.clusters, &names).await?;
         // Forget topics that were deleted in both clusters, and failed topics so that they are
         // retried.
         self.topics.retain(|name, topic| names.contains(name) && !topic.pairs.is_empty());
@@ -97,6 +103,7 @@ impl Mirror {
         metadata::copy_groups(other, one, metadata::PausedGroups::AreResumed).await?;
         let groups = metadata::application_groups(one).await?;
         self.groups = groups.into_iter().map(|(name, _)| name).collect();
+        self.groups.extend(self.bound_groups.names().cloned());
         Ok(())
     }
 
@@ -280,7 +287,9 @@ async fn queues(
         }
         (false, true) => second = metadata::create_mirror_topic(one, other, topic, &first).await?,
         (true, false) => first = metadata::create_mirror_topic(other, one, topic, &second).await?,
-        (false, false) => (),
+        (false, false) => {
+            metadata::check_same_kind([(one, &first), (other, &second)], topic).await?
+        }
     }
     Ok([first, second])
 }

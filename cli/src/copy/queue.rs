@@ -108,12 +108,19 @@ pub struct QueueCopier {
     pub target: RemoteQueue,
     /// The source identifier written into each copy's `COPY_OF` property.
     source_name: String,
+    /// Whether the messages of AMQP senders are copied in their stored form, which only RaftMQ accepts.
+    keeps_extensions: bool,
 }
 
 impl QueueCopier {
     pub fn new(source: RemoteQueue, target: RemoteQueue) -> Self {
         let source_name = format!("{}:{}", source.queue.broker, source.queue.id);
-        Self { source, target, source_name }
+        Self { source, target, source_name, keeps_extensions: false }
+    }
+
+    /// Sets whether copies keep the fields that RocketMQ lacks, such as the types of properties.
+    pub fn keeping_extensions(self, keeps_extensions: bool) -> Self {
+        Self { keeps_extensions, ..self }
     }
 
     /// Adds the topic id to the source identifier, because other clusters may have a broker with
@@ -130,7 +137,8 @@ impl QueueCopier {
         mut cursor: C,
     ) -> Result<C::Output, RemotingError> {
         loop {
-            let mut batch = pull(&self.source, cursor.position(), mode).await?;
+            let mut batch =
+                pull(&self.source, cursor.position(), mode, self.keeps_extensions).await?;
             let existing = cursor.find_existing(&mut batch)?;
             let mut rest = &batch.records[..];
             for run in existing.chunk_by(|one, next| one.is_some() == next.is_some()) {
@@ -170,24 +178,34 @@ impl QueueCopier {
 
     /// Reads the target queue from `offset` without waiting for new messages.
     pub(crate) async fn read_target(&self, offset: i64) -> Result<Batch, RemotingError> {
-        pull(&self.target, offset, PullMode::Immediate).await
+        pull(&self.target, offset, PullMode::Immediate, false).await
     }
 
     /// Sends copies of `records` in as few requests as possible, and returns their target offsets.
+    async fn send(&self, records: &[Record]) -> Result<Vec<i64>, RemotingError> {
+        let mut offsets = Vec::new();
+        for run in records.chunk_by(|one, next| has_stored_form(one) == has_stored_form(next)) {
+            offsets.extend(self.send_of_one_form(run).await?);
+        }
+        Ok(offsets)
+    }
+
+    /// Like [`Self::send`], if either all `records` or none have the stored form.
     ///
     /// Compressed and retried messages are sent individually, because a batch has one system flag
     /// and one retry count for all its messages. So are large messages, which the batch overhead
-    /// could push over the broker's limit.
-    async fn send(&self, records: &[Record]) -> Result<Vec<i64>, RemotingError> {
+    /// could push over the broker's limit. The stored form is always sent in a batch.
+    async fn send_of_one_form(&self, records: &[Record]) -> Result<Vec<i64>, RemotingError> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut offsets = Vec::new();
         for record in records {
             let copy = self.copy_of(record);
             let size = copy.body.len() + copy.properties.len();
-            let is_unbatched = record.system_flag & COMPRESSION_MASK != 0
-                || record.reconsume_times > 0
-                || size > BATCH_BYTES_MAX;
+            let is_unbatched = !has_stored_form(record)
+                && (record.system_flag & COMPRESSION_MASK != 0
+                    || record.reconsume_times > 0
+                    || size > BATCH_BYTES_MAX);
             if is_unbatched || bytes + size > BATCH_BYTES_MAX {
                 offsets.extend(self.send_batch(&std::mem::take(&mut batch), record).await?);
                 bytes = 0;
@@ -234,8 +252,12 @@ impl QueueCopier {
         if batch.is_empty() {
             return Ok(0..0);
         }
-        let request =
-            self.header(codes::SEND_BATCH_MESSAGE, record, 0).with("h", 0).with("m", true);
+        let code = if has_stored_form(record) {
+            codes::SEND_STORED_MESSAGES
+        } else {
+            codes::SEND_BATCH_MESSAGE
+        };
+        let request = self.header(code, record, 0).with("h", 0).with("m", true);
         let first = self.store(request.with_body(record::encode_batch(batch))).await?;
         Ok(first..first + batch.len() as i64)
     }
@@ -279,10 +301,16 @@ impl QueueCopier {
     }
 }
 
+/// Returns whether the body of `record` is a whole stored message.
+pub fn has_stored_form(record: &Record) -> bool {
+    record.system_flag & record::STORED_FORM != 0
+}
+
 async fn pull(
     remote: &RemoteQueue,
     offset: i64,
     mode: PullMode<'_>,
+    wants_stored_form: bool,
 ) -> Result<Batch, RemotingError> {
     let (flags, wait) = match mode {
         PullMode::Immediate => (0, Duration::ZERO),
@@ -302,7 +330,8 @@ async fn pull(
         .with("suspendTimeoutMillis", wait.as_millis())
         .with("subscription", "*")
         .with("subVersion", 0)
-        .with("expressionType", "TAG");
+        .with("expressionType", "TAG")
+        .with(record::STORED_FORM_FIELD, wants_stored_form);
     let mut response = remote.call(request).await?;
     let records = match response.code {
         codes::SUCCESS => Record::decode_all(std::mem::take(&mut response.body)),

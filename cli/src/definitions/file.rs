@@ -1,27 +1,27 @@
 //! The format of a definitions file. A key that is omitted has its default value.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use raftmq_proto::limits::{POLICIES_MAX, SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN};
-use raftmq_proto::names;
 use raftmq_proto::raftmq::{
-    Backoff, ConsumerGroup, CreateGroupRequest, CreateTopicRequest, GroupSettings, Policy, Secret,
-    Start, Topic, TopicPermission, TopicRecord, TopicSettings, User,
+    Backoff, ConsumerGroup, CreateGroupRequest, CreateTopicRequest, DestinationKind, GroupSettings,
+    Policy, Secret, Start, Topic, TopicPermission, TopicRecord, TopicSettings, User,
 };
 use raftmq_proto::route::QUEUES_DEFAULT;
 use raftmq_proto::v2::MessageType;
+use raftmq_proto::{destination, names};
 use raftmq_state::LITE_SUBSCRIPTIONS_DEFAULT;
 use raftmq_state::acl::validate_policy;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
+use super::jms::{BoundGroup, BoundGroupDefinition, DurableSubscriptionDefinition};
 use super::value::{Millis, Size, Text, Types};
 use crate::commands::group::{ATTEMPTS_DEFAULT, GroupMode};
 use crate::commands::policy::Decision;
-use crate::commands::topic::Retention;
-use crate::commands::topic::TopicType;
+use crate::commands::topic::{Retention, TopicType, validate_new_name};
 use crate::exit::Failure;
 
 /// The keys that are exported even with their default value. TOML would omit the header of a user
@@ -37,6 +37,10 @@ pub struct Definitions {
     pub topics: BTreeMap<String, TopicDefinition>,
     pub groups: BTreeMap<String, GroupDefinition>,
     pub users: BTreeMap<String, UserDefinition>,
+    /// The consumer groups of a cluster's JMS queues and durable subscriptions. A file lists them
+    /// under their topics instead.
+    #[serde(skip)]
+    pub(super) bound_groups: BTreeMap<String, BoundGroup>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -44,17 +48,24 @@ pub struct Definitions {
 pub struct TopicDefinition {
     #[serde(rename = "type")]
     pub types: Text<Types>,
-    /// The number of queues in each broker group.
-    pub queues: u32,
+    /// The number of queues in each broker group. After validation, only a JMS destination has none.
+    #[serde(default)]
+    pub queues: Option<u32>,
     /// The pinned placement, sorted. If a file omits it, an existing topic keeps its placement.
     pub broker_groups: Vec<String>,
-    pub retention: Text<Retention>,
+    /// The retention. After validation, only a JMS destination has none.
+    #[serde(default)]
+    pub retention: Option<Text<Retention>>,
     pub max_size: Text<Size>,
     pub max_send_rate: u32,
     pub permission: Text<TopicPermission>,
     pub max_lite_topics: u32,
     pub lite_expiration: Text<Millis>,
     pub deduplicate_by: String,
+    /// The consumer group that reads the topic as a JMS queue. If a file omits it, it is left unchanged.
+    pub consumer_group: Option<BoundGroupDefinition>,
+    /// If a file omits this key, `--prune` keeps all durable subscriptions of the topic.
+    pub durable_subscriptions: Option<Vec<DurableSubscriptionDefinition>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -137,6 +148,19 @@ impl Definitions {
             topic.broker_groups.dedup();
             check("topic", name, topic.validate(name));
         }
+        let mut bound_names = BTreeSet::new();
+        for (name, topic) in &file.topics {
+            for group in topic.bound_groups(name) {
+                check("topic", name, group.validate(topic.types.0.destination_kind));
+                if !bound_names.insert(group.binding.durable_group()) {
+                    let text = format!(
+                        "the durable subscription {} is listed twice for its user and client_id; remove one",
+                        group.binding.name
+                    );
+                    check("topic", name, Err(Failure::usage(text)));
+                }
+            }
+        }
         for (name, group) in &file.groups {
             check("consumer group", name, group.validate(name));
         }
@@ -158,9 +182,7 @@ impl Definitions {
             let defaults = settings(&T::default());
             let entry = |(name, resource): (&String, &T)| {
                 let mut table = settings(resource);
-                table.retain(|key, value| {
-                    ALWAYS_EXPORTED.contains(&key) || defaults.get(key) != Some(value)
-                });
+                remove_defaults(&mut table, &defaults);
                 (name.clone(), Value::Table(table))
             };
             resources.iter().map(entry).collect()
@@ -173,6 +195,20 @@ impl Definitions {
         ];
         let sections = sections.into_iter().filter(|(_, section)| !section.is_empty());
         sections.map(|(name, section)| (name.to_owned(), Value::Table(section))).collect()
+    }
+}
+
+/// Removes the keys that have their default value from `table` and from its JMS consumer groups.
+fn remove_defaults(table: &mut Table, defaults: &Table) {
+    table.retain(|key, value| ALWAYS_EXPORTED.contains(&key) || defaults.get(key) != Some(value));
+    if let Some(Value::Table(group)) = table.get_mut("consumer_group") {
+        remove_defaults(group, &settings(&BoundGroupDefinition::default()));
+    }
+    if let Some(Value::Array(subscriptions)) = table.get_mut("durable_subscriptions") {
+        let defaults = settings(&DurableSubscriptionDefinition::default());
+        for subscription in subscriptions.iter_mut().filter_map(Value::as_table_mut) {
+            remove_defaults(subscription, &defaults);
+        }
     }
 }
 
@@ -201,7 +237,7 @@ fn syntax_failure(error: &toml::de::Error, text: &str, source: &str) -> Failure 
 }
 
 /// Rejects counts of 0, for which the admin API would select a default that the file does not show.
-fn check_positive<const N: usize>(counts: [(&str, u32); N]) -> Result<(), Failure> {
+pub fn check_positive<const N: usize>(counts: [(&str, u32); N]) -> Result<(), Failure> {
     let zero = counts.into_iter().find(|(_, count)| *count == 0);
     zero.map_or(Ok(()), |(key, _)| {
         Err(Failure::usage(format!("{key} is 0; it must be at least 1")))
@@ -212,15 +248,17 @@ impl Default for TopicDefinition {
     fn default() -> Self {
         Self {
             types: Text(TopicType::Normal.into()),
-            queues: QUEUES_DEFAULT,
+            queues: Some(QUEUES_DEFAULT),
             broker_groups: Vec::new(),
-            retention: Text(Retention::Time(0)),
+            retention: Some(Text(Retention::Time(0))),
             max_size: Text::default(),
             max_send_rate: 0,
             permission: Text(TopicPermission::ReadWrite),
             max_lite_topics: raftmq_state::lite_topics_max(&TopicRecord::default()),
             lite_expiration: Text::default(),
             deduplicate_by: String::new(),
+            consumer_group: None,
+            durable_subscriptions: None,
         }
     }
 }
@@ -228,11 +266,16 @@ impl Default for TopicDefinition {
 impl From<Topic> for TopicDefinition {
     fn from(topic: Topic) -> Self {
         let message_types = topic.settings().message_types().collect();
+        let is_ordinary = !topic.settings().is_destination();
         Self {
-            types: Text(Types { message_types, compacted: topic.settings().compacted() }),
-            queues: topic.queue_count,
+            types: Text(Types {
+                message_types,
+                compacted: topic.settings().compacted(),
+                destination_kind: topic.settings().destination_kind(),
+            }),
+            queues: is_ordinary.then_some(topic.queue_count),
             broker_groups: if topic.is_pinned { topic.broker_groups.clone() } else { Vec::new() },
-            retention: Text(Retention::of(topic.settings())),
+            retention: is_ordinary.then(|| Text(Retention::of(topic.settings()))),
             max_size: Text(Size(topic.settings().unconsumed_bytes_max())),
             max_send_rate: topic.settings().send_rate_max(),
             permission: Text(topic.settings().permission()),
@@ -242,13 +285,27 @@ impl From<Topic> for TopicDefinition {
             },
             lite_expiration: Text(Millis(topic.settings().lite_expiration_ms())),
             deduplicate_by: topic.settings().deduplication_property().to_owned(),
+            consumer_group: None,
+            durable_subscriptions: None,
         }
     }
 }
 
 impl TopicDefinition {
-    fn validate(&self, name: &str) -> Result<(), Failure> {
-        names::validate_new_topic(name).map_err(Failure::usage)?;
+    /// Validates the topic, and completes or removes the keys whose defaults depend on its type.
+    fn validate(&mut self, name: &str) -> Result<(), Failure> {
+        validate_new_name(name, self.types.0.destination_kind)?;
+        if self.types.0.destination_kind == DestinationKind::Unspecified {
+            self.queues = self.queues.or(Self::default().queues);
+            self.retention = self.retention.take().or(Self::default().retention);
+        } else if self.queues.take().is_some_and(|count| count != destination::QUEUE_COUNT)
+            || self.retention.take().is_some_and(|kept| kept.0 != Retention::UntilConsumed)
+        {
+            return Err(Failure::usage(
+                "a JMS destination has one queue for each priority, and keeps each message until it \
+                 is consumed; remove queues and retention",
+            ));
+        }
         if names::is_system_topic(name) {
             return Err(Failure::usage("the broker manages this topic; remove it from the file"));
         }
@@ -256,7 +313,37 @@ impl TopicDefinition {
             let text = "deduplicate_by needs one broker group; name only one in broker_groups";
             return Err(Failure::usage(text));
         }
-        check_positive([("queues", self.queues), ("max_lite_topics", self.max_lite_topics)])
+        check_positive([("queues", self.queue_count()), ("max_lite_topics", self.max_lite_topics)])
+    }
+
+    pub fn queue_count(&self) -> u32 {
+        self.queues.unwrap_or(destination::QUEUE_COUNT)
+    }
+
+    pub fn retention(&self) -> Retention {
+        self.retention.as_ref().map_or(Retention::UntilConsumed, |retention| retention.0)
+    }
+
+    /// Returns the topic's own settings. The consumer groups of JMS clients are separate resources.
+    pub fn without_bound_groups(&self) -> Self {
+        Self { consumer_group: None, durable_subscriptions: None, ..self.clone() }
+    }
+
+    /// Returns the listed consumer groups of the topic `name`.
+    pub fn bound_groups(&self, name: &str) -> Vec<BoundGroup> {
+        let queue =
+            self.consumer_group.iter().map(|settings| BoundGroup::of_queue(name, settings.clone()));
+        let subscriptions = self.durable_subscriptions.iter().flatten();
+        queue.chain(subscriptions.map(|subscription| subscription.bound_to(name))).collect()
+    }
+
+    /// Lists a consumer group, unless it is left over from a deleted topic of the other kind.
+    pub fn add_bound_group(&mut self, group: BoundGroup) {
+        match (self.types.0.destination_kind, group.binding.keeps_unmatched) {
+            (DestinationKind::Topic, true) | (DestinationKind::Queue, false) => (),
+            (_, true) => self.consumer_group = Some(group.settings),
+            (_, false) => self.durable_subscriptions.get_or_insert_default().push(group.into()),
+        }
     }
 
     /// Returns whether the topic's consumers subscribe to lite topics instead of to the whole topic.
@@ -265,12 +352,12 @@ impl TopicDefinition {
     }
 
     pub fn create_request(&self, name: &str, validate_only: bool) -> CreateTopicRequest {
-        let Types { message_types, compacted } = &self.types.0;
+        let Types { message_types, compacted, destination_kind } = &self.types.0;
         let has_lite_limit = message_types.contains(&MessageType::Lite)
             || self.max_lite_topics != Self::default().max_lite_topics;
         CreateTopicRequest {
             name: name.to_owned(),
-            queue_count: self.queues,
+            queue_count: self.queue_count(),
             broker_groups: self.broker_groups.clone(),
             validate_only,
             per_broker_group: false,
@@ -282,8 +369,9 @@ impl TopicDefinition {
                 lite_expiration_ms: Some(self.lite_expiration.0.0),
                 deduplication_property: Some(self.deduplicate_by.clone()),
                 compacted: Some(*compacted),
+                destination_kind: Some((*destination_kind).into()),
                 permission: Some(self.permission.0.into()),
-                ..self.retention.0.settings()
+                ..self.retention().settings()
             }),
         }
     }
@@ -511,6 +599,14 @@ mod tests {
             ("[topic.t]", "did you mean topics?"),
             ("[topics.t]\nretention = 72", "line 2: invalid duration \"72\""),
             ("[topics.t]\nqueues = 0", "topic t: queues is 0"),
+            ("[topics.'a/b']", "unless the type is jms-queue or jms-topic"),
+            ("topics.q = { type = 'jms-queue', queues = 8 }", "remove queues and retention"),
+            ("topics.q = { type = 'jms-queue,fifo' }", "cannot be combined"),
+            ("topics.t = { type = 'jms-topic', consumer_group = {} }", "remove consumer_group"),
+            (
+                "topics.t.durable_subscriptions = [{ name = 's' }]",
+                "set client_id, or shared = true",
+            ),
             ("[topics.'%DLQ%g']", "topic %DLQ%g: "),
             ("[groups.g]\nstart = '10m'", "a time with a zone"),
             ("[users.u]\nsecret_key = 'do-not-print'", "use secret_key_file"),

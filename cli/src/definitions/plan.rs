@@ -1,6 +1,7 @@
 //! Compares a definitions file with a cluster. The result is a list of validated changes, each with
 //! the admin requests that apply it.
 
+mod bound_groups;
 mod prune;
 mod subscriptions;
 
@@ -48,6 +49,7 @@ enum ResourceKind {
     Topic,
     Group,
     Subscription,
+    DurableSubscription,
     User,
 }
 
@@ -58,6 +60,7 @@ impl fmt::Display for ResourceKind {
             Self::Topic => "topic",
             Self::Group => "consumer group",
             Self::Subscription => "subscription",
+            Self::DurableSubscription => "durable subscription",
             Self::User => "user",
         })
     }
@@ -168,6 +171,7 @@ pub(crate) async fn plan(
     // The topics must get their own retention before the cluster's retention becomes shorter.
     let mut changes = Vec::from_iter(settings.take_if(|change| !change.shortens_retention));
     for (name, topic) in &file.topics {
+        let topic = &topic.without_bound_groups();
         if let Some(existing) = cluster.topics.get_mut(name) {
             if topic.broker_groups.is_empty() {
                 existing.broker_groups.clear();
@@ -180,6 +184,7 @@ pub(crate) async fn plan(
         }
     }
     changes.extend(settings);
+    changes.extend(bound_groups::plan(admin, &cluster, file, unlisted).await?);
     for (name, group) in &file.groups {
         let group = &group.without_subscriptions();
         if cluster.groups.get(name) != Some(group) {
@@ -289,16 +294,17 @@ async fn plan_topic(
         return Ok(change);
     };
     let is_lite = from.types.0.message_types == [MessageType::Lite];
-    if to.queues < from.queues || is_lite && to.queues != from.queues {
-        let from = from.queues;
-        let to = to.queues;
+    let queue_count = changed(from.queue_count(), to.queue_count());
+    if queue_count.is_some_and(|count| count < from.queue_count() || is_lite) {
+        let from = from.queue_count();
+        let to = to.queue_count();
         change
             .errors
             .push(format!("queues cannot change from {from} to {to}; set queues = {from}"));
     }
     let request = UpdateTopicRequest {
         name: name.to_owned(),
-        queue_count: changed(from.queues, to.queues),
+        queue_count,
         execute: false,
         settings: Some(TopicSettings {
             send_rate_max: changed(from.max_send_rate, to.max_send_rate),
@@ -307,7 +313,7 @@ async fn plan_topic(
             lite_expiration_ms: changed(from.lite_expiration.0.0, to.lite_expiration.0.0),
             deduplication_property: changed(&from.deduplicate_by, &to.deduplicate_by).cloned(),
             permission: changed(from.permission.0, to.permission.0).map(i32::from),
-            ..changed(from.retention.0, to.retention.0).map(Retention::settings).unwrap_or_default()
+            ..changed(from.retention(), to.retention()).map(Retention::settings).unwrap_or_default()
         }),
     };
     // The server applies any other request at once.

@@ -4,7 +4,7 @@
 use clap::ValueEnum;
 use jiff::Timestamp;
 use raftmq_proto::raftmq::start::Kind;
-use raftmq_proto::raftmq::{Backoff, Start, TopicPermission};
+use raftmq_proto::raftmq::{Backoff, DestinationKind, Start, TopicPermission};
 use raftmq_proto::v2::MessageType;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -149,24 +149,39 @@ pub struct Types {
     /// The accepted message types, in ascending order.
     pub message_types: Vec<MessageType>,
     pub compacted: bool,
+    pub destination_kind: DestinationKind,
 }
 
 impl From<TopicType> for Types {
     fn from(kind: TopicType) -> Self {
         let message_types = kind.message_types().to_vec();
-        Self { message_types, compacted: kind == TopicType::Compacted }
+        Self {
+            message_types,
+            compacted: kind == TopicType::Compacted,
+            destination_kind: kind.destination_kind(),
+        }
     }
 }
 
 impl Spelling for Types {
     fn parse(text: &str) -> Result<Self, Failure> {
-        let mut types = Self { message_types: Vec::new(), compacted: false };
+        let mut types = Self {
+            message_types: Vec::new(),
+            compacted: false,
+            destination_kind: DestinationKind::Unspecified,
+        };
         for part in text.split(',') {
             let kind = TopicType::from_str(part.trim(), true).map_err(|_| {
                 let all = TopicType::value_variants().iter().map(|kind| Self::from(*kind).format());
                 let all = all.collect::<Vec<_>>().join(", ");
                 Failure::usage(format!("invalid topic type {part:?}: expected one of {all}"))
             })?;
+            types.destination_kind = kind.destination_kind();
+            if types.destination_kind != DestinationKind::Unspecified && part != text {
+                let text =
+                    format!("the topic type {} cannot be combined; remove the others", part.trim());
+                return Err(Failure::usage(text));
+            }
             types.message_types.extend(kind.message_types());
             types.compacted |= kind == TopicType::Compacted;
         }

@@ -7,28 +7,28 @@ use crate::cluster::{Cluster, NodeExt, OutputExt, command, eventually};
 use crate::groups::BrokerGroups;
 
 /// Runs a command with text output.
-fn run(cluster: &Cluster, line: &str) -> Output {
+pub fn run(cluster: &Cluster, line: &str) -> Output {
     let mut command = command(&line.split_whitespace().collect::<Vec<_>>());
     command.args(["--admin", &cluster.nodes[0].admin()]).current_dir(cluster.dir.path());
     command.envs(cluster.cli_env.clone()).output().unwrap()
 }
 
-fn apply(cluster: &Cluster, text: &str, options: &str) -> Output {
+pub fn apply(cluster: &Cluster, text: &str, options: &str) -> Output {
     fs::write(cluster.dir.path().join("file.toml"), text).unwrap();
     run(cluster, &format!("apply --file file.toml {options}"))
 }
 
-fn credentials(user: &str, key: &str) -> Vec<(&'static str, String)> {
+pub fn credentials(user: &str, key: &str) -> Vec<(&'static str, String)> {
     vec![("RAFTMQ_ACCESS_KEY", user.to_owned()), ("RAFTMQ_SECRET_KEY", key.to_owned())]
 }
 
-fn export(cluster: &Cluster) -> String {
+pub fn export(cluster: &Cluster) -> String {
     assert_prints(&run(cluster, "export"), 0, "")
 }
 
 /// Asserts the exit code and a part of the output, and returns the output.
 #[track_caller]
-fn assert_prints(output: &Output, code: i32, part: &str) -> String {
+pub fn assert_prints(output: &Output, code: i32, part: &str) -> String {
     let text = output.out() + &output.err();
     assert!(output.code() == code && text.contains(part), "exit code {}: {text}", output.code());
     output.out()

@@ -15,6 +15,7 @@ mod clocks;
 mod cluster;
 mod conventions;
 mod definitions;
+mod destinations;
 mod destructive;
 mod diagnosis;
 mod examples;

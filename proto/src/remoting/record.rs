@@ -14,6 +14,11 @@ const MAGIC_LONG_TOPIC: i32 = -626_843_477;
 const BORN_HOST_V6: i32 = 0x10;
 /// The system flag for an IPv6 store host (`MessageSysFlag.STOREHOSTADDRESS_V6_FLAG`).
 const STORE_HOST_V6: i32 = 0x20;
+/// The system flag for a record whose body is the whole stored message, in its Protobuf encoding. A
+/// message with an extension has this form if its pull sets [`STORED_FORM_FIELD`].
+pub const STORED_FORM: i32 = 1 << 30;
+/// The header field with which a pull requests [`STORED_FORM`].
+pub const STORED_FORM_FIELD: &str = "raftmqStoredForm";
 /// The size in bytes of an offset message ID with an IPv6 address, before its hex encoding.
 const ID_BYTES_MAX: usize = 28;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use raftmq_proto::ClientKey;
+use raftmq_proto::destination::{NAME_BYTES_MAX, SELECTOR_BYTES_MAX};
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::limits::LITE_TOPICS_MAX;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind::ConsumerGroup};
@@ -34,16 +35,16 @@ pub async fn create(
     node: &Node,
     request: wire::CreateGroupRequest,
 ) -> Result<wire::ConsumerGroup, Status> {
-    names::validate_new_consumer_group(&request.name).map_err(invalid_argument)?;
     let mut settings = without_retentions(request.settings.unwrap_or_default());
     check_delivery_settings(&settings)?;
-    if settings.binding.is_some() {
-        return Err(Status::invalid_argument(
-            "only the broker sets the binding of a consumer group; omit it",
-        ));
-    }
     check_start(settings.start.as_ref())?;
     check_backoff(settings.backoff.as_ref())?;
+    if let Some(binding) = &settings.binding {
+        check_binding(node, &request.name, binding)?;
+        settings = bound_settings(binding, &settings)?;
+    } else {
+        names::validate_new_consumer_group(&request.name).map_err(invalid_argument)?;
+    }
     let attempts = settings.max_attempts();
     let default = wire::GroupSettings::ATTEMPTS_DEFAULT;
     settings.max_attempts = Some(validate_limit("max_attempts", attempts, default, ATTEMPTS_MAX)?);
@@ -54,6 +55,86 @@ pub async fn create(
     let entry =
         create_item(node, &request.name, Definition::ConsumerGroup(settings.completed())).await?;
     Ok(entry_to_wire(node, &entry))
+}
+
+/// Checks that a JMS client could attach to the consumer group `name` with `binding`. The topic need
+/// not exist yet.
+fn check_binding(node: &Node, name: &str, binding: &wire::Binding) -> Result<(), Status> {
+    let reject = |text: String| Err(Status::invalid_argument(text));
+    let topic = &binding.topic;
+    names::validate_stored_topic(topic).map_err(invalid_argument)?;
+    if names::is_ephemeral(topic) {
+        return reject(format!("{topic} is temporary; bind the consumer group to another topic"));
+    }
+    let kind = if binding.keeps_unmatched {
+        if *binding != wire::Binding::of_queue(topic) {
+            return reject("the binding of a queue has only a topic; omit the other fields".into());
+        }
+        wire::DestinationKind::Queue
+    } else {
+        check_subscription(binding)?;
+        wire::DestinationKind::Topic
+    };
+    let recorded = destination_kind(&node.state.read(), topic);
+    if ![wire::DestinationKind::Unspecified, kind].contains(&recorded) {
+        let [recorded, kind] = [recorded, kind].map(wire::DestinationKind::noun);
+        return reject(format!("{topic} is a {recorded}; bind the consumer group to a {kind}"));
+    }
+    let expected = binding.durable_group();
+    if name != expected {
+        return reject(format!("the consumer group with this binding must be named {expected}"));
+    }
+    Ok(())
+}
+
+fn check_subscription(binding: &wire::Binding) -> Result<(), Status> {
+    // Qpid JMS appends a suffix after `|` to the name, which the broker removes.
+    if binding.name.is_empty() || binding.name.contains('|') {
+        return Err(Status::invalid_argument(
+            "the name of the subscription is empty or contains |; choose another name",
+        ));
+    }
+    for (field, text, max) in [
+        ("name", &binding.name, NAME_BYTES_MAX),
+        ("client id", &binding.client_id, NAME_BYTES_MAX),
+        ("selector", &binding.selector, SELECTOR_BYTES_MAX),
+    ] {
+        if text.len() > max {
+            return Err(Status::invalid_argument(format!(
+                "the {field} of the subscription has {} bytes, and the limit is {max}; shorten it",
+                text.len()
+            )));
+        }
+    }
+    if !binding.user.is_empty() {
+        names::validate_user(&binding.user).map_err(invalid_argument)?;
+    }
+    raftmq_filter::Filter::parse(wire::FilterType::Selector, &binding.selector)
+        .map(drop)
+        .map_err(|error| Status::invalid_argument(format!("invalid selector: {error}")))
+}
+
+/// Completes the `requested` settings with the defaults of a queue or durable subscription.
+fn bound_settings(
+    binding: &wire::Binding,
+    requested: &wire::GroupSettings,
+) -> Result<wire::GroupSettings, Status> {
+    if requested.broadcasts() {
+        return Err(Status::invalid_argument(
+            "the consumer group of a queue or subscription cannot broadcast; omit the mode",
+        ));
+    }
+    let defaults = wire::GroupSettings::of_binding(binding.clone());
+    Ok(wire::GroupSettings {
+        start: requested.start.or(defaults.start),
+        max_attempts: requested.max_attempts,
+        ..defaults.merged(requested)
+    })
+}
+
+fn destination_kind(state: &state::State, topic: &str) -> wire::DestinationKind {
+    let entry = state.catalog.get(wire::catalog_entry::Kind::Topic, topic);
+    entry.and_then(|entry| Some(entry.topic()?.settings().destination_kind())).unwrap_or_default()
 }
 
 pub async fn update(
@@ -228,9 +309,7 @@ fn check_not_of_queue(node: &Node, name: &str) -> Result<(), Status> {
     let state = node.state.read();
     let binding = state.group(name).and_then(|group| group.settings().binding.as_ref());
     let Some(binding) = binding.filter(|binding| binding.keeps_unmatched) else { return Ok(()) };
-    let entry = state.catalog.get(wire::catalog_entry::Kind::Topic, &binding.topic);
-    let kind = entry.and_then(|entry| Some(entry.topic()?.settings().destination_kind()));
-    if kind != Some(wire::DestinationKind::Queue) {
+    if destination_kind(&state, &binding.topic) != wire::DestinationKind::Queue {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(

@@ -176,6 +176,12 @@ fn source_group(request: &wire::ResetOffsetRequest) -> Option<(&'static str, Res
     Some(("describe_group", Resources::group(name)))
 }
 
+/// Creating the consumer group of a queue or durable subscription subscribes it to its topic.
+fn bound_topic(request: &wire::CreateGroupRequest) -> Option<(&'static str, Resources<'_>)> {
+    let binding = request.settings().binding.as_ref()?;
+    Some(("create_subscription", Resources::topic(&binding.topic)))
+}
+
 admin_methods! {
     CREATE_TOPIC: create_topic(CreateTopicRequest) -> Topic
         { topics::create, Leader, about topic(name), changes Topics(name),
@@ -200,7 +206,7 @@ admin_methods! {
         { lite::list, HereIf(local), about topic(topic), across all by lite_topics }
 
     CREATE_GROUP: create_group(CreateGroupRequest) -> ConsumerGroup
-        { groups::create, Leader, about group(name), changes ConsumerGroups,
+        { groups::create, Leader, about group(name), also (bound_topic), changes ConsumerGroups,
           previews if |asked| (asked.validate_only) }
     UPDATE_GROUP: update_group(UpdateGroupRequest) -> ConsumerGroup
         { groups::update, Leader, about group(name), changes ConsumerGroups }

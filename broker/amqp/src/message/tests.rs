@@ -252,3 +252,35 @@ proptest! {
         fuzz(&payload);
     }
 }
+
+#[test]
+fn vendor_delays_are_honoured() {
+    let with_property = |name, value| {
+        store(&map(Kind::ApplicationProperties, &[(name, value), ("kept", Value::Int(1))]))
+    };
+    for value in [Value::Long(500), Value::Int(500), Value::String("500")] {
+        let message = with_property("AMQ_SCHEDULED_DELAY", value);
+        assert_eq!((message.deliver_at_ms, message.deliver_after_ms), (Some(1500), 500));
+        let forwarded = store(&deliver(&message));
+        assert_eq!(forwarded.deliver_at_ms, None);
+        assert_selected(&forwarded, "kept = 1 AND AMQ_SCHEDULED_DELAY IS NULL");
+    }
+    assert_eq!(with_property("_AMQ_SCHED_DELIVERY", Value::Long(9000)).deliver_at_ms, Some(9000));
+    assert_eq!(with_property("AMQ_SCHEDULED_DELAY", Value::Long(-1)).deliver_at_ms, None);
+    let annotated = store(&map(Kind::Annotations, &[("x-opt-delivery-delay", Value::Uint(5))]));
+    assert_eq!(annotated.deliver_after_ms, 5);
+}
+
+#[test]
+fn unsupported_vendor_properties_are_rejected() {
+    for (name, value) in [
+        ("AMQ_SCHEDULED_DELAY", Value::String("soon")),
+        ("AMQ_SCHEDULED_REPEAT", Value::Int(3)),
+        ("AMQ_SCHEDULED_CRON", Value::String("0 * * * *")),
+        ("_AMQ_LVQ_NAME", Value::String("key")),
+    ] {
+        let payload = map(Kind::ApplicationProperties, &[(name, value)]);
+        let error = decode(&payload.into(), &QPID).err().unwrap();
+        assert!(error.description.contains(name), "{error}");
+    }
+}

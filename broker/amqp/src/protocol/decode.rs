@@ -1,6 +1,7 @@
 //! Splits the input into frames, and decodes their values behind the structural check.
 
 use fe2o3_amqp_types::messaging::{self, DeliveryState, Modified};
+use raftmq_proto::destination::NAME_BYTES_MAX;
 use serde_amqp::Value;
 use serde_amqp::descriptor::Descriptor;
 use serde_amqp::primitives::{Array, Symbol};
@@ -8,7 +9,7 @@ use serde_amqp::serde::de::DeserializeOwned;
 
 use super::check;
 use super::encode::code;
-use super::{Condition, Error, Event, IncomingDelivery, NAME_BYTES_MAX, Outcome, TransactionId};
+use super::{Condition, Error, Event, IncomingDelivery, Outcome, TransactionId};
 
 const VALUES_MAX: usize = 4096;
 

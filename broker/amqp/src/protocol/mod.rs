@@ -39,7 +39,6 @@ const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = 4 * 1024;
 const FRAME_BYTES_MIN: usize = 512;
 const SESSIONS_MAX: u16 = 1024;
 const LINKS_MAX: u32 = 4096;
-const NAME_BYTES_MAX: usize = 512;
 const OUTPUT_BATCH_BYTES: usize = 128 * 1024;
 const CONGESTION_BYTES: usize = 256 * 1024;
 /// The estimated memory of a session or a link, including its share of the maps.

@@ -559,7 +559,10 @@ fn check_for_topic(
         true if key_count != 1 => {
             Err(InvalidMessage::KeyCount { topic: message.topic.clone(), count: key_count })
         }
-        false if message.body.is_empty() => Err(InvalidMessage::NoBody),
+        // A JMS message may consist of headers alone.
+        false if message.body.is_empty() && message.extension.is_none() => {
+            Err(InvalidMessage::NoBody)
+        }
         _ => Ok(()),
     }
 }

@@ -129,6 +129,8 @@ impl RequestName {
             // Gives up on log entries that no replica has, which deletes messages of any topic.
             "accept_loss" | "accept_clock_jump" => SUPER_USER,
             "undelete_quarantined_topic" => SUPER_USER,
+            // Sets the fields of a message that otherwise only a front end derives.
+            "send_stored_messages" => SUPER_USER,
             // Backups expose all data, including the secret keys of all users.
             "begin_backup" | "read_backup_file" | "read_backup_log" => SUPER_USER,
             "get_backup_position" | "record_backup" => SUPER_USER,

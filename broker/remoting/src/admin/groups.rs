@@ -13,7 +13,7 @@ use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
 use raftmq_proto::signature::without_credentials;
 use raftmq_proto::{names, raftmq as wire};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tonic::{Code, Request};
 
@@ -53,8 +53,26 @@ struct SubscriptionGroupConfig {
     consume_timeout_minute: Option<u32>,
     /// The attributes to set (`+name`) or to remove (`-name`).
     attributes: Option<std::collections::BTreeMap<String, String>>,
+    raftmq_binding: Option<BindingJson>,
     #[serde(flatten)]
     other_fields: serde_json::Map<String, Value>,
+}
+
+/// The binding of a JMS queue or durable subscription, for `raftmq mirror` and `raftmq migrate`.
+#[derive(Serialize, Deserialize)]
+struct BindingJson(#[serde(with = "BindingFields")] wire::Binding);
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "wire::Binding", rename_all = "camelCase")]
+struct BindingFields {
+    topic: String,
+    keeps_unmatched: bool,
+    name: String,
+    selector: String,
+    no_local: bool,
+    is_shared: bool,
+    user: String,
+    client_id: String,
 }
 
 impl SubscriptionGroupConfig {
@@ -204,9 +222,12 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         broadcasting_disabled: config.consume_broadcast_enable.map(|is_enabled| !is_enabled),
         ..attributes
     };
+    let binding = config.raftmq_binding.map(|BindingJson(binding)| Box::new(binding));
+    // A copied subscription starts at the first message, because its backlog may already be here.
+    let start = binding.as_ref().map(|_| wire::Start::default());
     let create = wire::CreateGroupRequest {
         name: config.group_name.clone(),
-        settings: Some(settings.clone()),
+        settings: Some(wire::GroupSettings { binding, start, ..settings.clone() }),
         validate_only: false,
     };
     request.service().authorize(&request.caller.access, Resources::group(&config.group_name))?;
@@ -258,7 +279,13 @@ pub(super) async fn configs(request: &ClientRequest<'_>) -> Result<String, Remot
     let body = replica.run_blocking(|replica| {
         let revision = replica.revision();
         let groups = replica.groups();
-        let groups = groups.iter().map(|group| (json!(group.name), group_config_json(group)));
+        let groups = groups.iter().map(|group| {
+            let mut config = group_config_json(group);
+            if let Some(binding) = &group.settings().binding {
+                config["raftmqBinding"] = json!(BindingJson(wire::Binding::clone(binding)));
+            }
+            (json!(group.name), config)
+        });
         let version = data_version(revision);
         let groups = object_keyed_map(groups);
         Ok(format!(

@@ -7,7 +7,7 @@
 //! each broker name and accepts normal, FIFO, delayed and transactional messages.
 
 use raftmq_proto::ids::{QueueId, TopicId};
-use raftmq_proto::raftmq::TopicPermission;
+use raftmq_proto::raftmq::{DestinationKind, TopicPermission};
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::{BROKER_NAME_COUNT, is_ordered};
 use raftmq_proto::v2::MessageType;
@@ -81,7 +81,9 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     {
         return Err(order_error(&name));
     }
-    // `raftmq migrate` and `raftmq mirror` name the broker groups that they copy to.
+    // `raftmq migrate` and `raftmq mirror` name the broker groups that they copy to, and the kind of
+    // a JMS destination.
+    let destination_kind = DestinationKind::from_str_name(request.field("destinationKind"));
     let broker_groups = request.field("brokerGroups").split_terminator(',');
     let create = wire::CreateTopicRequest {
         name: name.clone(),
@@ -91,6 +93,7 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         settings: Some(wire::TopicSettings {
             message_types: message_types.clone(),
             compacted: Some(compacted),
+            destination_kind: destination_kind.map(i32::from),
             lite_expiration_ms,
             permission: Some(permission.into()),
             ..Default::default()
@@ -363,6 +366,10 @@ pub(super) fn config(
     }
     if let count @ 1.. = topic.record.message_group_queue_count {
         config["attributes"]["raftmq.messageGroupQueueCount"] = count.to_string().into();
+    }
+    if topic.record.settings().is_destination() {
+        let kind = topic.record.settings().destination_kind();
+        config["attributes"]["raftmq.destinationKind"] = kind.as_str_name().into();
     }
     Ok(config.to_string())
 }

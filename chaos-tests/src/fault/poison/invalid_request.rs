@@ -230,6 +230,7 @@ fn admin_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
                     unconsumed_bytes_max: Some(extreme_number(random)),
                     send_rate_max: Some(random.random()),
                     compacted: Some(random.random()),
+                    destination_kind: Some(random.random_range(0..4)),
                     lite_topics_max: Some(random.random()),
                     lite_expiration_ms: Some(extreme_number(random)),
                     deduplication_property: Some(invalid_name(random)),

@@ -83,7 +83,7 @@ pub(crate) async fn run(
     admin: &Admin,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    names::validate_new_consumer_group(&args.name).map_err(Failure::usage)?;
+    validate_new_name(&args.name)?;
     let request = CreateGroupRequest {
         name: args.name,
         validate_only: false,
@@ -106,6 +106,23 @@ pub(crate) async fn run(
     };
     let created = admin.call(request, rpc::CREATE_GROUP).await?;
     output.print_response(&created, |group| format!("consumer group {} is ready", group.name))
+}
+
+fn validate_new_name(name: &str) -> Result<(), Failure> {
+    let remedy = if let Some(queue) = name.strip_prefix(names::QUEUE_PREFIX) {
+        format!(
+            "create the queue with `raftmq topic create {} --type jms-queue`, and change the \
+             settings with `raftmq group update {}`",
+            names::shell_quote(queue),
+            names::shell_quote(&names::queue_group(queue))
+        )
+    } else if name.starts_with(names::SUBSCRIPTION_PREFIX) {
+        "list the subscription in a file for `raftmq apply`; see docs/guides/definitions.md".into()
+    } else {
+        return names::validate_new_consumer_group(name).map_err(Failure::usage);
+    };
+    let text = format!("the broker derives consumer group {name} from a JMS queue or subscription");
+    Err(Failure::usage(text).hint(remedy))
 }
 
 /// Parses the `--backoff` value of `group update`, which also accepts `default`.

@@ -46,7 +46,8 @@ pub struct SendArgs {
     #[arg(long, value_parser = parse::future_time, value_name = "TIME", conflicts_with = "delay")]
     at: Option<SystemTime>,
 
-    /// Message priority, where higher values are delivered first; for topics of type priority
+    /// Message priority, where higher values are delivered first; for topics of type priority. For a
+    /// JMS destination, use --property JMSPriority=NUMBER
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(..=i32::MAX as i64))]
     priority: Option<u32>,
 

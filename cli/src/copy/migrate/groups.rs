@@ -18,7 +18,8 @@ struct Groups {
     group_list: Vec<String>,
 }
 
-/// Copies the offsets of every group that consumes `topic`, and returns the number of groups.
+/// Copies the offsets of every group that consumes `topic`, and returns the number of groups. Of the
+/// groups of JMS clients, only `bound_groups` count.
 ///
 /// # Errors
 /// Returns an error if a broker cannot list its groups or a group fails. The remaining groups are
@@ -27,6 +28,7 @@ pub(crate) async fn copy(
     from: &Cluster,
     topic: &str,
     queues: &[Arc<MigratedQueue>],
+    bound_groups: &metadata::GroupSettings,
 ) -> Result<usize, RemotingError> {
     let mut groups = Vec::new();
     let mut failure = None;
@@ -52,6 +54,9 @@ pub(crate) async fn copy(
         groups.retain(|group| is_known(group) || exists(group));
         failure = failure.or(listed.err());
     }
+    let bound =
+        bound_groups.iter().filter(|(_, group)| metadata::bound_topic(group) == Some(topic));
+    groups.extend(bound.map(|(name, _)| name.clone()));
     let mut count = 0;
     for group in &groups {
         match copy_group(group, queues).await {
@@ -146,7 +151,8 @@ mod tests {
         let cluster = Arc::new(cluster(busy).await);
         let queue = RemoteQueue::new(&cluster, "t", Queue { broker: "b".to_owned(), id: 0 });
         let queue = QueueCopier::new(queue.clone(), queue);
-        let copied = copy(&cluster, "t", &[Arc::new(MigratedQueue::new(queue))]).await;
+        let copied =
+            copy(&cluster, "t", &[Arc::new(MigratedQueue::new(queue))], &Default::default()).await;
         assert!(copied.is_err(), "`raftmq migrate --once` would exit without copying offsets");
     }
 

@@ -31,19 +31,32 @@ struct RuntimeInfo {
     table: HashMap<String, String>,
 }
 
+async fn runtime_info(
+    cluster: &Cluster,
+    broker: &str,
+) -> Result<HashMap<String, String>, RemotingError> {
+    let request = Frame::request(codes::GET_BROKER_RUNTIME_INFO);
+    let response = cluster.call_broker(broker, request).await?;
+    Ok(cluster.json::<RuntimeInfo>(&response.body)?.table)
+}
+
+/// Returns whether a cluster is a RaftMQ cluster.
+pub(crate) async fn is_raftmq(cluster: &Cluster) -> Result<bool, RemotingError> {
+    let Some(broker) = cluster.brokers().await?.pop() else { return Ok(false) };
+    let table = runtime_info(cluster, &broker).await?;
+    Ok(table.get("brokerVersionDesc").is_some_and(|version| version.starts_with("RaftMQ")))
+}
+
 /// Counts the pending messages on all brokers. Returns `None` if the cluster is a RaftMQ cluster.
 pub(crate) async fn count(
     cluster: &Arc<Cluster>,
 ) -> Result<Option<PendingMessages>, RemotingError> {
+    if is_raftmq(cluster).await? {
+        return Ok(None);
+    }
     let mut waiting = PendingMessages::default();
     for broker in cluster.brokers().await? {
-        let request = Frame::request(codes::GET_BROKER_RUNTIME_INFO);
-        let response = cluster.call_broker(&broker, request).await?;
-        let RuntimeInfo { table } = cluster.json(&response.body)?;
-        if table.get("brokerVersionDesc").is_some_and(|version| version.starts_with("RaftMQ")) {
-            return Ok(None);
-        }
-        waiting.delayed += delayed(&table);
+        waiting.delayed += delayed(&runtime_info(cluster, &broker).await?);
         waiting.transactions += transactions(cluster, broker).await?;
     }
     Ok(Some(waiting))

@@ -50,7 +50,8 @@ struct Entry {
 /// Copies each group's offsets from the cluster where it recently received messages to the cluster
 /// where it did not. A group that is active in both keeps its offsets, because its consumers are
 /// either switching clusters or run in both. Regardless of activity, an offset that the other
-/// cluster lacks is copied once all messages below it are mirrored.
+/// cluster lacks is copied once all messages below it are mirrored. The group of a JMS queue or durable
+/// subscription has offsets from its creation on, so an idle one is advanced to those of the other cluster.
 pub(crate) async fn copy_all(
     clusters: &[Arc<Cluster>; 2],
     groups: &BTreeSet<String>,
@@ -90,6 +91,13 @@ async fn copy(
             let is_missing = current.is_none() && pair.is_copied(side, *offset);
             if is_active_at_source || is_missing {
                 outcome = outcome.and(pair.sync_group_offset(side, group, *offset, current).await);
+            } else if let Some(current) = current
+                && names::is_derived_group(group)
+                && !target.is_active
+                && pair.is_copied(side, *offset)
+            {
+                outcome =
+                    outcome.and(pair.advance_group_offset(side, group, *offset, current).await);
             }
         }
         // When the group has switched clusters, move the unconsumed messages of its retry topic to
@@ -135,7 +143,9 @@ async fn progress(cluster: &Cluster, brokers: &[String], group: &str) -> Progres
 /// Converts RocketMQ's offset table, whose keys are objects, into valid JSON: a list of alternating
 /// keys and values.
 fn to_json(text: &str) -> String {
-    let list = text.replacen("\"offsetTable\":{", "\"offsetTable\":[", 1).replace("}:{", "},{");
+    // A key ends with its topic name, which may contain braces but no unescaped quotes.
+    let list =
+        text.replacen("\"offsetTable\":{", "\"offsetTable\":[", 1).replace(r#""}:{""#, r#""},{""#);
     format!("{}]}}", list.strip_suffix("}}").unwrap_or(&list))
 }
 

@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::copy::metadata::TopicIds;
 use crate::copy::offset_sync::OffsetSyncs;
-use crate::copy::queue::{Batch, Cursor, PullMode, QueueCopier};
+use crate::copy::queue::{Batch, Cursor, PullMode, QueueCopier, has_stored_form};
 use crate::copy::remote_queue::RemoteQueue;
 use crate::copy::{RETRY_DELAY, metadata};
 use crate::parse;
@@ -63,6 +63,8 @@ struct Direction {
     /// the offset of its original. An entry is removed when this direction has passed the copy.
     unmarked: BTreeMap<i64, u64>,
     offset_syncs: OffsetSyncs,
+    /// The source offset that [`QueuePair::advance_group_offset`] has last handled, by consumer group.
+    advanced_offsets: BTreeMap<String, i64>,
 }
 
 impl Direction {
@@ -74,10 +76,12 @@ impl Direction {
     }
 }
 
-/// Hashes the message ID and the body, which a copy shares with its original.
+/// Hashes the message ID and the body, which a copy shares with its original, unless the body is the
+/// stored form.
 fn fingerprint(record: &Record) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (properties::parse(&record.properties).get("UNIQ_KEY"), &record.body).hash(&mut hasher);
+    let body = (!has_stored_form(record)).then_some(&record.body);
+    (properties::parse(&record.properties).get("UNIQ_KEY"), body).hash(&mut hasher);
     hasher.finish()
 }
 
@@ -237,7 +241,9 @@ impl QueuePair {
     }
 
     fn copy_from(&self, side: usize, topic_id: &str) -> QueueCopier {
-        QueueCopier::new(self.sides[side].clone(), self.sides[1 - side].clone()).with_id(topic_id)
+        QueueCopier::new(self.sides[side].clone(), self.sides[1 - side].clone())
+            .with_id(topic_id)
+            .keeping_extensions(true)
     }
 
     async fn range(&self, side: usize) -> Result<Range<i64>, RemotingError> {
@@ -316,6 +322,28 @@ impl QueuePair {
         // Clamp the offset, because retention may have deleted older messages in the target.
         let to = to.max(target.start_offset().await?);
         if current == Some(to) { Ok(()) } else { target.commit_offset(group, to).await }
+    }
+
+    /// Like [`Self::sync_group_offset`], but never moves the group backwards. Each source offset is
+    /// applied only once, so that it does not undo an operator's reset in the other cluster.
+    pub(crate) async fn advance_group_offset(
+        &self,
+        side: usize,
+        group: &str,
+        offset: i64,
+        current: i64,
+    ) -> Result<(), RemotingError> {
+        let translated = {
+            let direction = self.directions[side].lock();
+            let is_new = direction.advanced_offsets.get(group) != Some(&offset);
+            direction.offset_syncs.translate(offset).filter(|_| is_new)
+        };
+        let Some(to) = translated else { return Ok(()) };
+        if to > current {
+            self.sync_group_offset(side, group, offset, Some(current)).await?;
+        }
+        self.directions[side].lock().advanced_offsets.insert(group.to_owned(), offset);
+        Ok(())
     }
 }
 
