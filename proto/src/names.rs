@@ -260,8 +260,10 @@ pub fn check_vendor_features(name: &str) -> Result<(), NameError> {
             "set the prefetch in the connection URI, and for an exclusive consumer, give all \
              messages one JMSXGroupID",
         )
-    } else if name == "ActiveMQ.DLQ" {
+    } else if name == "ActiveMQ.DLQ" || name == "DLQ" {
         ("the shared dead-letter queue", "receive from the queue %DLQ%%QUEUE%NAME of each queue")
+    } else if name == "ExpiryQueue" {
+        ("the expiry queue", "put the deadline in a property, and check it in the consumer")
     } else if MANAGEMENT_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
         ("advisories or management messages", "use the metrics or the HTTP API")
     } else {
@@ -440,6 +442,9 @@ pub fn broker_group_of_ephemeral(topic: &str) -> Option<u64> {
 /// Returns the error message for a missing topic, including the command that fixes it.
 pub fn topic_not_found_message(name: &str) -> String {
     match group_of_topic(name) {
+        Some(group) if validate_new_consumer_group(group).is_err() => format!(
+            "topic {name} does not exist: the broker creates it when consumer group {group} needs it"
+        ),
         Some(group) => format!(
             "topic {name} does not exist: the broker creates it when consumer group {group} needs \
              it; create the group with: raftmq group create {}",
@@ -682,6 +687,7 @@ mod tests {
             ("prices::billing", "createSharedDurableConsumer"),
             ("orders?consumer.exclusive=true", "JMSXGroupID"),
             ("ActiveMQ.DLQ", "%DLQ%"),
+            ("ExpiryQueue", "deadline"),
             ("ActiveMQ.Advisory.Connection", "metrics"),
         ] {
             let error = validate_new_destination(name).unwrap_err().to_string();

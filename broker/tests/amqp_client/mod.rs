@@ -26,6 +26,7 @@ const DISCHARGE: u8 = 0x32;
 const TRANSACTIONAL_STATE: u8 = 0x34;
 const SASL_INIT: u8 = 0x41;
 const SASL_OUTCOME: u8 = 0x44;
+const HEADER: u8 = 0x70;
 const PROPERTIES: u8 = 0x73;
 const APPLICATION_PROPERTIES: u8 = 0x74;
 const DATA: u8 = 0x75;
@@ -111,6 +112,13 @@ pub fn grouped_message(message_group: &str, body: &str) -> Vec<u8> {
     [composite(PROPERTIES, &fields), described(DATA, &binary(body.as_bytes()))].concat()
 }
 
+/// Encodes a message with a priority, and optionally with a message group.
+pub fn prioritized_message(priority: u8, message_group: Option<&str>, body: &str) -> Vec<u8> {
+    let header = composite(HEADER, &[TRUE, &[0x50, priority]]);
+    let plain = || described(DATA, &binary(body.as_bytes()));
+    [header, message_group.map_or_else(plain, |name| grouped_message(name, body))].concat()
+}
+
 fn check_accepted(disposition: &[u8]) -> Result<(), String> {
     let is_accepted = disposition.windows(3).any(|bytes| bytes == [0, 0x53, ACCEPTED]);
     if is_accepted { Ok(()) } else { Err(text(disposition)) }
@@ -156,6 +164,8 @@ pub enum Reader {
     Consumer,
     Browser,
     Subscriber,
+    /// A link that states neither a queue nor a topic.
+    Unspecified,
 }
 
 pub struct Client {
@@ -304,6 +314,7 @@ impl Client {
             Reader::Consumer => ("move", "queue"),
             Reader::Browser => ("copy", "queue"),
             Reader::Subscriber => ("copy", "topic"),
+            Reader::Unspecified => ("move", "none"),
         };
         let address = string(topic);
         let mode = symbol(mode);
@@ -315,16 +326,31 @@ impl Client {
         self.reader = self.next_handle;
         let attached = self.attach(TRUE, source, composite(TARGET, &[NULL])).await?;
         // A refused link has no source, and its error follows in a detach.
-        if text(&attached).contains(topic) { Ok(()) } else { Err(self.error().await) }
+        if text(&attached).contains(&text(topic.as_bytes())) {
+            Ok(())
+        } else {
+            Err(self.error().await)
+        }
     }
 
     /// Raises the total credit of the newest reader to `credit`, and returns the next transfer with its payload.
     pub async fn receive(&mut self, credit: u32) -> Result<Vec<u8>, String> {
+        self.grant(credit).await;
+        self.wait_for(TRANSFER).await
+    }
+
+    /// Raises the total credit of the newest reader to `credit`.
+    pub async fn grant(&mut self, credit: u32) {
         let window = uint(WINDOW);
         let link = uint(self.reader);
         self.perform(composite(FLOW, &[ZERO, &window, ZERO, &window, &link, ZERO, &uint(credit)]))
             .await;
-        self.wait_for(TRANSFER).await
+    }
+
+    /// Closes the newest reader, and drops the connection after the broker's confirmation.
+    pub async fn close(mut self) {
+        self.perform(composite(DETACH, &[&uint(self.reader), TRUE])).await;
+        self.wait_for(DETACH).await.unwrap();
     }
 
     /// Waits until the broker ends the link, the session or the connection, and returns the reason.

@@ -22,6 +22,7 @@ mod corruption;
 mod find;
 mod flow;
 mod group;
+mod jms_destinations;
 mod limits;
 mod lite;
 mod neighbours;

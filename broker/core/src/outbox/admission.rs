@@ -27,30 +27,34 @@ pub(crate) fn split(
     for send in sends {
         let placement = Placement::of(node, &send.topic)
             .ok_or_else(|| RequestError::TopicNotFound(send.topic.clone()))?;
-        let state = node.state.read();
-        let entry = state.catalog.get(Kind::Topic, &send.topic);
-        if let Some(topic) = entry.and_then(|entry| entry.topic()) {
-            send.check_settings(topic.settings())?;
+        // A transaction can hold many messages, so the loops below run without the state lock.
+        let (uid, settings, member_id) = {
+            let catalog = &node.state.read().catalog;
+            let entry = catalog.get(Kind::Topic, &send.topic);
+            let topic = entry.and_then(|entry| entry.topic());
+            let settings = topic.map(|topic| topic.settings().clone());
+            (entry.map_or(0, |entry| entry.id), settings, catalog.local_member_id)
+        };
+        if let Some(settings) = &settings {
+            send.check_settings(settings)?;
         }
         let mut by_slot = BTreeMap::<_, Vec<_>>::new();
         for message in &send.messages {
             let slot = match send.routing_key_of(message) {
                 RoutingKey::MessageGroup(hash) => placement.slot_of(hash),
                 // One slot per source keeps the other messages in commit order.
-                _ => state.catalog.local_member_id as usize % placement.slots.len(),
+                _ => member_id as usize % placement.slots.len(),
             };
             by_slot.entry(slot).or_default().push(message.clone());
         }
         for (slot, messages) in by_slot {
-            let stream = wire::OutboxStream {
-                topic: send.topic.clone(),
-                uid: entry.map_or(0, |entry| entry.id),
-                slot: slot as u32,
-            };
+            let stream = wire::OutboxStream { topic: send.topic.clone(), uid, slot: slot as u32 };
             // After the topic has moved here, a direct send could overtake the records that still wait.
-            let is_direct = placement.slots[slot] == source
-                && state.moves.export(&send.topic).is_none()
-                && !state.outbox.streams().contains_key(&stream);
+            let is_direct = placement.slots[slot] == source && {
+                let state = node.state.read();
+                state.moves.export(&send.topic).is_none()
+                    && !state.outbox.streams().contains_key(&stream)
+            };
             if is_direct {
                 local.push(send.with_messages(messages));
             } else {
