@@ -104,6 +104,10 @@ run_shard() {
         build_debug
         cargo_workspace test --test clients -- --ignored --test-threads 1 jms::
         ;;
+    jms-differential) ## the same Spring JMS scenarios against Artemis, and against RaftMQ with two broker groups
+        scripts/setup.sh java
+        cargo_workspace test --test jms_differential -- --nocapture
+        ;;
     large) ## large variants of Rust tests, with new random seeds; a 10 GiB backup needs 40 GiB of space
         PROPTEST_CASES=100 cargo_workspace test --test apply model::
         PROPTEST_CASES=3000 cargo_workspace test --test apply arbitrary::
