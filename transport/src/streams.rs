@@ -47,6 +47,17 @@ impl StreamBudget {
         Arc::new(Self { open, tables })
     }
 
+    /// Charges `bytes` for a request that waits without a stream. Returns `None` if the tenant of the
+    /// connection has used up its share.
+    pub fn reserve(
+        &self,
+        connection: Option<&ConnectionInfo>,
+        bytes: usize,
+    ) -> Option<RequestPermit> {
+        let permit = self.open.begin_on(connection);
+        permit.add(bytes).then_some(permit)
+    }
+
     /// Charges `bytes` and the size of `headers` for a new stream. Returns `None` if the tenant of
     /// the connection has used up its share.
     pub(crate) fn open(

@@ -439,7 +439,7 @@ impl Fetcher<'_> {
         self.consumer.deliveries.lock().origins.insert(origin.broker_group);
         let mut pending = VecDeque::new();
         let mut records = Vec::new();
-        for Delivered { placed, receipt_handle, attempt, is_redelivered } in messages {
+        for Delivered { placed, receipt_handle, attempt, is_redelivered, .. } in messages {
             let expires_at_ms =
                 placed.message.extension.as_ref().map_or(0, |extension| extension.expires_at_ms);
             pending.push_back(Unsettled {

@@ -312,6 +312,12 @@ pub enum Limit {
          backoff"
     )]
     RequestBytes,
+    /// The memory budget for waiting remoting pulls and open gRPC streams is exhausted.
+    #[error(
+        "memory limit for waiting pulls reached for this node or this client; retry with backoff, \
+         or raise memory_limit"
+    )]
+    WaitingBytes,
     /// The memory budget for responses that clients have not read yet is exhausted.
     #[error("memory limit for unread responses reached on this node; retry with backoff")]
     ResponseBytes,
@@ -382,6 +388,7 @@ impl Limit {
             Self::Polls { .. } => "polls",
             Self::Requests { .. } => "requests",
             Self::RequestBytes => "request_bytes",
+            Self::WaitingBytes => "waiting_bytes",
             Self::ResponseBytes => "response_bytes",
             Self::Clients { .. } => "clients",
             Self::Topics { .. } => "topics",

@@ -119,6 +119,7 @@ impl MessagingService {
             deadline: Instant::now() + timeout(metadata),
             access: AuthContext { request: RequestName::Method(method), ..access },
             awaited_request_id: None,
+            reads_own_log: false,
         })
     }
 

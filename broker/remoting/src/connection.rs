@@ -5,6 +5,7 @@
 //! layer in `NettyRemotingServer`.
 
 mod held_sends;
+mod pulls;
 
 use std::io;
 use std::net::SocketAddr;
@@ -439,6 +440,10 @@ impl Session {
                 held_sends::hold(&self, topic, rate_max, std::iter::once(batch), &responses);
                 continue;
             }
+            if matches!(frame.code, codes::PULL_MESSAGE | codes::LITE_PULL_MESSAGE) {
+                pulls::spawn(&self, frame, (permit, reservation), &responses);
+                continue;
+            }
             let ticket = sequencer.enqueue(&frame);
             let deadline = Instant::now() + request_timeout(self.service.config(), frame.code);
             self.spawn_request(frame, ticket, (permit, reservation), deadline, &responses);
@@ -604,7 +609,7 @@ impl Session {
         })
     }
 
-    /// Validates, authenticates and authorizes a send, whose header always has the full topic name.
+    /// Validates, authenticates and authorizes a request whose header has the full names.
     async fn admit(
         &self,
         caller: &mut RequestContext,
@@ -697,10 +702,10 @@ impl Session {
     /// The session closes only after its last request has ended. Without the cancellation, the
     /// client's queues would therefore be rebalanced only after the poll ends, and any messages
     /// that the poll pops would be stuck for their invisible time.
-    async fn while_connected(
+    async fn while_connected<T>(
         &self,
-        poll: impl Future<Output = Result<Frame, RemotingError>>,
-    ) -> Result<Frame, RemotingError> {
+        poll: impl Future<Output = Result<T, RemotingError>>,
+    ) -> Result<T, RemotingError> {
         let result = self.disconnected.run_until_cancelled(poll).await;
         result.unwrap_or_else(|| {
             Err(RequestError::Unavailable("client disconnected".to_owned()).into())
@@ -710,16 +715,13 @@ impl Session {
 
 /// Dispatches any request other than a send.
 async fn dispatch_other(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    if matches!(request.code, codes::PULL_MESSAGE | codes::UPDATE_CONSUMER_OFFSET) {
+    if request.code == codes::UPDATE_CONSUMER_OFFSET {
         consume::record_anonymous_read(request);
     }
     match request.code {
         codes::SEND_REPLY_MESSAGE | codes::SEND_REPLY_MESSAGE_V2 => produce::reply(request).await,
         codes::END_TRANSACTION => produce::end_transaction(request).await,
         codes::RECALL_MESSAGE => produce::recall(request).await,
-        codes::PULL_MESSAGE | codes::LITE_PULL_MESSAGE => {
-            request.session.while_connected(Box::pin(consume::pull(request))).await
-        }
         codes::QUERY_ASSIGNMENT => pop::query_assignment(request).await,
         codes::POP_MESSAGE => {
             request.session.while_connected(Box::pin(pop::receive(request))).await

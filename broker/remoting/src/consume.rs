@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use futures::future::{BoxFuture, OptionFuture};
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::limits::EXPRESSION_BYTES_MAX;
 use raftmq_proto::names;
@@ -33,6 +34,7 @@ use crate::send_back::SendBack;
 use crate::session::Session;
 use crate::{codes, message};
 use raftmq_core::clients::{FilterLookup, TopicFilter};
+use raftmq_core::compat::Progress;
 use raftmq_core::consume::{
     CommitOffset, GetOffset, Position, Pull, Pulled, QueryOffset, QueuedMessage,
 };
@@ -40,6 +42,7 @@ use raftmq_core::log::Record;
 use raftmq_core::request::compression::{self, Conversion};
 use raftmq_core::request::{AutoCreation, RequestContext, RequestError, Resources, Restriction};
 use raftmq_core::service::members::GetGroupFilter;
+use raftmq_core::service::{PullState, PullStep, PullWait};
 use raftmq_filter::Filter;
 
 /// The pull also commits an offset (`PullSysFlag.FLAG_COMMIT_OFFSET`).
@@ -84,8 +87,41 @@ impl Session {
     }
 }
 
-/// Handles `PULL_MESSAGE` and `LITE_PULL_MESSAGE` (`PullMessageRequestHeader`).
-pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+/// The state of a pull between two attempts, in addition to its request.
+#[derive(Default)]
+pub(super) struct LongPoll {
+    state: PullState,
+    /// The hash of the filter of the first attempt.
+    filter_hash: Option<u64>,
+}
+
+/// The outcome of one attempt of a pull.
+pub(super) enum Attempt {
+    Response(Frame),
+    Wait(Wait),
+}
+
+/// The events after which a pull makes its next attempt.
+pub(super) struct Wait {
+    messages: PullWait,
+    /// Absent if the filter matches every message, because no message then waits for a new filter.
+    filter_change: Option<BoxFuture<'static, ()>>,
+}
+
+impl Wait {
+    pub(super) async fn elapsed(&mut self) {
+        tokio::select! {
+            () = self.messages.elapsed() => (),
+            Some(()) = OptionFuture::from(self.filter_change.as_mut()) => (),
+        }
+    }
+}
+
+/// Makes one attempt of `PULL_MESSAGE` or `LITE_PULL_MESSAGE` (`PullMessageRequestHeader`).
+pub(super) async fn pull(
+    request: &ClientRequest<'_>,
+    poll: &mut LongPoll,
+) -> Result<Attempt, RemotingError> {
     let flags = request.int_field("sysFlag").unwrap_or(0);
     let wait_ms =
         request.unsigned_field("suspendTimeoutMillis").filter(|_| flags & FLAG_SUSPEND != 0);
@@ -154,51 +190,53 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     if let Some(first) = Box::pin(skipped_start(request, &pull)).await? {
         // The client has not stored an offset yet, so it can simply continue at another one.
         let end = QueueOffset(pull.offset as u64);
-        return Ok(with_offsets(
-            request.response(codes::PULL_RETRY_IMMEDIATELY),
-            first,
-            first,
-            end,
-        ));
+        let frame = request.response(codes::PULL_RETRY_IMMEDIATELY);
+        return Ok(Attempt::Response(with_offsets(frame, first, first, end)));
     }
-    let filter_changed = async {
-        match &local_filter {
-            Some(previous) => {
-                let subscriber = (client_id, group, topic, version);
-                service.wait_for_filter_change(subscriber, previous.filter()).await;
-            }
-            None => std::future::pending().await,
-        }
+    // The client filters the response with its old subscription, which would skip messages that match the new one.
+    let retry_with_new_filter = || {
+        let offset = QueueOffset(pull.offset.max(0) as u64);
+        let frame = request.response(codes::PULL_RETRY_IMMEDIATELY);
+        Ok(Attempt::Response(with_offsets(frame, offset, offset, offset)))
     };
-    let pulled = tokio::select! {
+    if *poll.filter_hash.get_or_insert(pull.filter.hash()) != pull.filter.hash() {
+        return retry_with_new_filter();
+    }
+    let mut filter_change = local_filter
+        .map(|previous| service.filter_change((client_id, group, topic, version), previous));
+    let step = tokio::select! {
         biased;
-        // The subscription changed. Continuing with the old filter would skip messages that match
-        // the new one.
-        () = filter_changed => {
-            let offset = QueueOffset(pull.offset.max(0) as u64);
-            let frame = request.response(codes::PULL_RETRY_IMMEDIATELY);
-            return Ok(with_offsets(frame, offset, offset, offset));
-        }
-        pulled = request.session.service.pull(request.caller, &pull) => pulled,
+        step = service.attempt_pull(request.caller, &pull, &mut poll.state) => step,
+        Some(()) = OptionFuture::from(filter_change.as_mut()) => return retry_with_new_filter(),
     };
-    match pulled {
-        Ok(mut pulled) => {
+    let record = |progress: Option<Progress>| {
+        if let Some((before, progress)) = reader.zip(progress) {
+            request.session.readers.record_pull(key, &before, progress);
+        }
+    };
+    let response = match step {
+        Ok(PullStep::Wait(messages, progress)) => {
+            record(progress);
+            let filter_change = filter_change.filter(|_| pull.filter != Filter::All);
+            return Ok(Attempt::Wait(Wait { messages, filter_change }));
+        }
+        Ok(PullStep::Done(mut pulled)) => {
             let messages = std::mem::take(&mut pulled.messages);
             pulled.messages = transcode(request, messages, |queued| &mut queued.message).await?;
-            if let Some((before, progress)) = reader.zip(pulled.progress) {
-                request.session.readers.record_pull(key, &before, progress);
-            }
+            record(pulled.progress);
             if pulled.is_moved {
-                return Ok(moved_response(request, &pulled));
+                moved_response(request, &pulled)
+            } else {
+                pull_response(request, &pull, pulled)
             }
-            Ok(pull_response(request, &pull, pulled))
         }
         Err(RequestError::OffsetOutside { offset, min, max }) => {
             let next = if offset < min.get() as i64 { min } else { max };
-            Ok(with_offsets(request.response(codes::PULL_OFFSET_MOVED), next, min, max))
+            with_offsets(request.response(codes::PULL_OFFSET_MOVED), next, min, max)
         }
-        Err(error) => Err(error.into()),
-    }
+        Err(error) => return Err(error.into()),
+    };
+    Ok(Attempt::Response(response))
 }
 
 /// Rejects a broadcasting consumer of a group that does not allow it. RocketMQ checks only pulls
@@ -473,7 +511,7 @@ async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, Remoti
             .ensure_exists(request.caller, Resources { topic, ..resources })
             .await?;
     }
-    let offset = request.call(&get).await?;
+    let offset = service.group_offset(request.caller, &get).await?;
     // Offset 0 may be the default for a young queue, which a start time in the heartbeat overrides.
     if offset == QueueOffset(0)
         && get.start.is_none()
@@ -481,7 +519,7 @@ async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, Remoti
         && let Some(client_id) = request.session.wait_for_member(group).await
     {
         get.start = service.start_position(&client_id, group);
-        return Ok(request.call(&get).await?);
+        return Ok(service.group_offset(request.caller, &get).await?);
     }
     Ok(offset)
 }
@@ -503,7 +541,7 @@ pub(super) async fn commit(request: &ClientRequest<'_>) -> Result<Frame, Remotin
         has_joined,
         reader: is_consumer.then_some(reader),
     };
-    request.call(&commit).await?;
+    request.service().commit_offset(request.caller, &commit).await?;
     Ok(request.response(codes::SUCCESS))
 }
 

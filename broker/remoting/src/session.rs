@@ -187,6 +187,7 @@ impl Session {
             response_permit,
             access: Default::default(),
             awaited_request_id: None,
+            reads_own_log: false,
         }
     }
 

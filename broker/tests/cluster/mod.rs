@@ -308,6 +308,11 @@ impl Cluster {
         .await;
     }
 
+    /// Returns the number of waiting pulls on each node.
+    pub fn waiting_pull_counts(&self) -> Vec<usize> {
+        self.nodes.iter().map(|node| node.as_ref().map_or(0, Broker::waiting_pull_count)).collect()
+    }
+
     /// Waits until a pull is long polling on one of the nodes.
     pub async fn wait_for_waiting_pull(&self) {
         let is_waiting = |node: &Broker| node.waiting_pull_count() > 0;

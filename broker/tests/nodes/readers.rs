@@ -344,3 +344,84 @@ async fn a_pull_beyond_the_end_is_moved_to_the_end() {
     let (cluster, _) = start(1, "aaa").await;
     assert_eq!(Client::new(&cluster, 0).await.pull(1000).await, moved(3));
 }
+
+impl Client {
+    /// Starts a pull like a push consumer, and returns once it waits at `node`, and nowhere else.
+    async fn wait_at(&mut self, cluster: &Cluster, node: usize, offset: i64) {
+        let pull = pull_request(offset, FLAG_SUSPEND | FLAG_COMMIT_OFFSET);
+        self.0.write_all(&pull.with("commitOffset", offset).encode()).await.unwrap();
+        cluster::wait_for_ok("the pull waits at its own node", async || {
+            let counts = cluster.waiting_pull_counts();
+            let is_waiting = counts[node] == 1 && counts.iter().sum::<usize>() == 1;
+            if is_waiting { Ok(()) } else { Err(counts) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pull_waits_at_its_follower_and_its_commit_reaches_the_leader() {
+    let (cluster, [leader, follower, _]) = start(3, "a").await;
+    let mut consumer = Client::join(&cluster, follower, MEMBER).await;
+    assert_eq!(consumer.offset(codes::QUERY_CONSUMER_OFFSET).await, Some(0));
+    let mut producer = Client::new(&cluster, leader).await;
+    assert_eq!(consumer.push_pull(0).await, (codes::SUCCESS, 1, 1));
+    for offset in 1..4 {
+        consumer.wait_at(&cluster, follower, offset).await;
+        producer.send("a").await;
+        assert_eq!(outcome(&consumer.response().await), (codes::SUCCESS, offset + 1, 1));
+    }
+    let is_committed = async || producer.offset(codes::QUERY_CONSUMER_OFFSET).await == Some(3);
+    cluster::wait_for("the leader has the commit", is_committed).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pull_that_does_not_wait_sees_every_acknowledged_send() {
+    let (cluster, [leader, follower, _]) = start(3, "").await;
+    let mut producer = Client::new(&cluster, leader).await;
+    let mut consumer = Client::new(&cluster, follower).await;
+    for offset in 0..200 {
+        producer.send("a").await;
+        assert_eq!(consumer.pull(offset).await, (codes::SUCCESS, offset + 1, 1));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_and_a_deletion_end_a_pull_that_waits_at_a_follower() {
+    let (cluster, [leader, follower, _]) = start(3, "aaa").await;
+    let mut consumer = Client::join(&cluster, follower, MEMBER).await;
+    assert_eq!(consumer.offset(codes::QUERY_CONSUMER_OFFSET).await, Some(0));
+    assert_eq!(consumer.push_pull(0).await, (codes::SUCCESS, 3, 3));
+    consumer.wait_at(&cluster, follower, 3).await;
+    reset(&cluster, 1).await;
+    assert_eq!(outcome(&consumer.response().await), moved(1));
+    assert_eq!(consumer.push_pull(1).await, (codes::SUCCESS, 3, 2));
+
+    consumer.wait_at(&cluster, follower, 3).await;
+    let delete = wire::DeleteTopicRequest { name: "t".into(), execute: true };
+    cluster.admin(leader).await.delete_topic(delete).await.unwrap();
+    assert_eq!(consumer.response().await.code, codes::TOPIC_NOT_EXIST);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_pull_outlasts_its_leader() {
+    let (mut cluster, [leader, follower, other]) = start(3, "").await;
+    let mut consumer = Client::join(&cluster, follower, MEMBER).await;
+    assert_eq!(consumer.offset(codes::QUERY_CONSUMER_OFFSET).await, Some(0));
+    consumer.wait_at(&cluster, follower, 0).await;
+    cluster.stop_node(leader).await;
+    Client::new(&cluster, other).await.send("a").await;
+    assert_eq!(outcome(&consumer.response().await), (codes::SUCCESS, 1, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_without_a_leader_stops_serving_pulls() {
+    let (mut cluster, [leader, follower, other]) = start(3, "aaaaaaaaaaaa").await;
+    let mut consumer = Client::new(&cluster, follower).await;
+    assert_eq!(consumer.pull(0).await, (codes::SUCCESS, 4, 4));
+    cluster.stop_node(other).await;
+    cluster.stop_node(leader).await;
+    let pull = pull_request(0, FLAG_SUBSCRIPTION | FLAG_SUSPEND).with("suspendTimeoutMillis", 500);
+    let is_rejected = async || cluster::invoke(&mut consumer.0, &pull).await.code != codes::SUCCESS;
+    cluster::wait_for("the follower rejects pulls", is_rejected).await;
+}

@@ -193,7 +193,7 @@ pub enum Feature {
     SpreadTopics,
     /// The group prefers a zone for its leader. Only the plan `zones` enables this.
     Zones,
-    /// The latency of sends is checked before any fault. Only the plan `latency` enables this.
+    /// The latency of sends and pulls is checked before any fault. Only the plan `latency` enables this.
     Latency,
     /// A backlog fills the disks before each fault. Only the plan `full-disk` enables this.
     SmallDisks,
@@ -762,9 +762,15 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "a send takes one round trip at the leader, and two through a follower",
         is_known_failure: false,
         group_counts: &[1],
-        bugs: &["stop-and-wait", "checkpoint-before-flush"],
+        bugs: &[
+            "stop-and-wait",
+            "checkpoint-before-flush",
+            "commit-not-announced",
+            "read-lease-never-expires",
+        ],
         apply: |plan| {
             plan.features.push(Feature::Latency);
+            plan.queue_count = 1;
             plan.group_sizes.fill(3);
             plan.delay_us = (ROUND_TRIP_US / 2, ROUND_TRIP_US / 2);
             plan.flush_us = (FLUSH_US, FLUSH_US);

@@ -20,7 +20,7 @@ use crate::group::votes;
 use crate::load::consumer::{self, Consumer};
 use crate::load::topics::{self, BACKLOG, GROUP, MAIN, SPREAD};
 use crate::load::transactions::Transactions;
-use crate::load::{latency, producer};
+use crate::load::{latency, producer, pulls};
 use crate::operator::recovery::Operator;
 use crate::operator::{catalog, definitions, moves};
 use crate::plan::{Feature, Plan};
@@ -169,6 +169,7 @@ async fn run_scenario(cluster: &Arc<Cluster>, medians_us: &mut BTreeMap<String, 
     }
     if plan.has(Feature::Latency) {
         *medians_us = latency::check(cluster).await;
+        medians_us.extend(pulls::check(cluster).await);
     }
     let transactions = if plan.has(Feature::Transactions) {
         Some(Transactions::start(cluster).await)

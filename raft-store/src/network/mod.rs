@@ -41,6 +41,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::peer_client::PeerClient;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
+use tokio_stream::wrappers::WatchStream;
 use tonic::service::interceptor::InterceptedService;
 
 pub(crate) use self::address_book::AddressBook;
@@ -90,6 +91,7 @@ pub(crate) struct Network {
     pub(crate) corruption: Arc<watch::Sender<String>>,
     /// The index of an entry that the leader could not read for a follower, or `u64::MAX`.
     pub(crate) unreadable_index: Arc<AtomicU64>,
+    pub(crate) announcements: watch::Receiver<()>,
 }
 
 /// A peer client that names the intended recipient in each request.
@@ -203,7 +205,8 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            let pipeline = Pipeline::start(self, CoalesceCommits::new(input)).await?;
+            let input = CoalesceCommits::new(input, self.network.announcements.clone());
+            let pipeline = Pipeline::start(self, input).await?;
             Ok(Box::pin(pipeline) as AppendStream<'s>)
         })
     }
@@ -366,9 +369,12 @@ impl Connection {
 
 /// An append stream that drops commit-only requests if entries follow soon. Small appends advance
 /// the commit index once per [`COMMIT_INTERVAL`]; Raft sends a commit-only request after the last
-/// of them commits.
+/// of them commits. After [`crate::Member::announce_commit`], the next request is not delayed.
 struct CoalesceCommits<S> {
     input: Fuse<S>,
+    announcements: Fuse<WatchStream<()>>,
+    /// Whether no request has carried the current commit index since the last announcement.
+    is_announcing: bool,
     /// The commit index last sent with entries, and its time. It is `None` before the first
     /// request, which is never delayed because it may probe where the logs diverge.
     last_sent: Option<(Option<LogId>, Instant)>,
@@ -380,9 +386,15 @@ struct CoalesceCommits<S> {
 }
 
 impl<S: Stream> CoalesceCommits<S> {
-    fn new(input: S) -> Self {
-        let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
-        Self { input: input.fuse(), last_sent: None, deferred: None, timer }
+    fn new(input: S, announcements: watch::Receiver<()>) -> Self {
+        Self {
+            input: input.fuse(),
+            announcements: WatchStream::from_changes(announcements).fuse(),
+            is_announcing: false,
+            last_sent: None,
+            deferred: None,
+            timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+        }
     }
 }
 
@@ -394,6 +406,9 @@ where
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<S::Item>> {
         let this = self.get_mut();
+        while let Poll::Ready(Some(())) = this.announcements.poll_next_unpin(context) {
+            this.is_announcing = true;
+        }
         loop {
             match this.input.poll_next_unpin(context) {
                 Poll::Ready(Some(request))
@@ -406,9 +421,12 @@ where
                 }
                 Poll::Ready(Some(mut request)) => {
                     this.deferred = None;
+                    let may_withhold = !std::mem::take(&mut this.is_announcing);
                     match this.last_sent {
                         Some((index, at))
-                            if at.elapsed() < COMMIT_INTERVAL && is_small(&request) =>
+                            if may_withhold
+                                && at.elapsed() < COMMIT_INTERVAL
+                                && is_small(&request) =>
                         {
                             request.leader_commit = index;
                         }
@@ -419,6 +437,9 @@ where
                 Poll::Ready(None) => break,
                 Poll::Pending => {
                     let Some((_, deadline)) = &this.deferred else { return Poll::Pending };
+                    if std::mem::take(&mut this.is_announcing) {
+                        break;
+                    }
                     ready!(this.timer.as_mut().poll(context));
                     if Instant::now() >= *deadline {
                         break;
@@ -523,7 +544,8 @@ mod tests {
             let payload = EntryPayload::Normal(body);
             vec![types::Entry { log_id: types::log_id(1, 9), payload }]
         };
-        let mut sent = CoalesceCommits::new(input);
+        let (_announcer, announcements) = watch::channel(());
+        let mut sent = CoalesceCommits::new(input, announcements);
         let mut next = async || sent.next().await.unwrap().leader_commit.unwrap().index;
         send(1, vec![]);
         assert_eq!(next().await, 1);

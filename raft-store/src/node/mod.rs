@@ -164,6 +164,8 @@ pub struct Member {
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     /// Signals each change of the role, the vote, the leader or the membership. It closes when Raft stops.
     role_changes: watch::Receiver<()>,
+    /// Signals the replication streams that the followers need the commit index now.
+    announcer: watch::Sender<()>,
     pub(crate) log: CommitLog,
     pub(crate) shared: Arc<SharedState>,
     pub(crate) incoming: Incoming,
@@ -312,7 +314,9 @@ impl RaftGroup {
         let health = Arc::<LeaderHealth>::default();
         let clock = Arc::<Clock>::default();
         clock.resume(replica.lock().await.machine.applied_time());
+        let (announcer, announcements) = watch::channel(());
         let network = Network {
+            announcements,
             health: health.clone(),
             clock: clock.clone(),
             log: log.clone(),
@@ -341,6 +345,7 @@ impl RaftGroup {
             config,
             raft,
             role_changes,
+            announcer,
             log,
             shared,
             incoming,

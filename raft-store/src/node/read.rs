@@ -40,6 +40,21 @@ pub struct RecordLocation {
 }
 
 impl Member {
+    /// Tells the followers the commit index now, because readers there wait for an applied entry. The
+    /// leader otherwise delays that for up to 20 ms to save requests.
+    pub fn announce_commit(&self) {
+        self.announcer.send_replace(());
+    }
+
+    /// Returns whether the local log has the entry that the leader of `term` has committed at `index`.
+    /// A log that ends with an entry of that term is a prefix of that leader's log (Raft thesis §3.5).
+    pub fn has_committed_entry(&self, term: u64, index: LogIndex) -> bool {
+        let is_applied =
+            self.applied().position.is_some_and(|applied| applied.index >= index.get());
+        is_applied
+            || self.log.last().is_some_and(|last| last.term == term && last.index >= index.get())
+    }
+
     /// Returns the index from which all entries are on the local disk.
     pub fn log_start_index(&self) -> LogIndex {
         let tiered_end = self.tiered_end.load(std::sync::atomic::Ordering::Relaxed);

@@ -39,7 +39,7 @@ pub struct MemoryLimits {
     /// A follower receives the first chunk of a large response from the leader, and requests the
     /// rest only while its client is within budget. This limits the bytes of the waiting chunks.
     pub waiting_response_bytes: usize,
-    /// The bytes of open gRPC streams, apart from their messages.
+    /// The bytes of open gRPC streams, apart from their messages, and of waiting remoting pulls.
     pub stream_bytes: usize,
     /// The number of connections on the client ports.
     pub connections: usize,
@@ -47,7 +47,7 @@ pub struct MemoryLimits {
     pub admin_connections: usize,
     /// Whether the kernel's receive buffers of these connections have a fixed size.
     pub has_fixed_receive_buffers: bool,
-    /// The number of concurrent requests, and separately of concurrent long polls.
+    /// The number of concurrent requests, and separately of the long polls that wait at a leader.
     pub requests: usize,
     /// The bytes of the client registry, mostly the subscriptions that clients report.
     pub client_bytes: usize,

@@ -110,6 +110,11 @@ impl GroupPosition {
         }
     }
 
+    /// Returns whether the group has an offset in the queue.
+    pub(crate) fn has_offset(&self) -> bool {
+        self.committed.is_some()
+    }
+
     /// Returns the offset to which an outdated consumer is moved.
     pub(crate) fn resume_offset(&self) -> QueueOffset {
         self.committed.unwrap_or_default().max(self.min)

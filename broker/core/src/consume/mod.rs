@@ -21,6 +21,7 @@ mod internal_topic;
 pub mod lite_topics;
 mod offsets;
 mod pull;
+mod pull_report;
 mod receive;
 mod settle;
 mod start;
@@ -43,11 +44,13 @@ pub use self::internal_topic::ensure_internal_topic;
 pub use self::lite_topics::SubscribeLite;
 pub(crate) use self::offsets::flush_buffered_commits;
 pub use self::offsets::{CommitOffset, GetOffset, Position, QueryOffset};
-pub(crate) use self::pull::ReportPull;
+pub(crate) use self::pull::{FollowerRead, is_served};
 pub use self::pull::{Pull, Pulled};
+pub(crate) use self::pull_report::{CheckFilters, PulledTopic, ReportPulls};
 pub use self::receive::interrupt::Interrupt;
+pub(crate) use self::receive::local_bodies::ReadRecords;
 #[cfg(test)]
-pub(crate) use self::receive::tests::{fill, recreate_topic};
+pub(crate) use self::receive::tests::fill;
 pub use self::receive::{Delivered, Receive};
 pub(crate) use self::receive::{confirm_deliveries, record_forwarded_deliveries};
 pub use self::settle::{ReleaseMoved, Settle, Settlement};
@@ -126,7 +129,7 @@ fn map_rejection(rejection: ApplyError, topic: &str, group: &str) -> RequestErro
 
 /// Returns the requested long-polling time, capped so that the response arrives before the
 /// deadline.
-fn long_poll_timeout(caller: &RequestContext, requested: Duration) -> Duration {
+pub(crate) fn long_poll_timeout(caller: &RequestContext, requested: Duration) -> Duration {
     requested.min(caller.remaining().saturating_sub(RESPONSE_MARGIN))
 }
 
@@ -138,6 +141,10 @@ fn record_delivery_metrics(
     messages: impl Iterator<Item = u64>,
 ) {
     let (count, bytes) = messages.fold((0, 0), |(count, sum), bytes| (count + 1, sum + bytes));
+    count_deliveries(node, ids, is_retry, count, bytes);
+}
+
+fn count_deliveries(node: &Node, ids: GroupTopic, is_retry: bool, count: u64, bytes: u64) {
     if count == 0 {
         return;
     }

@@ -76,7 +76,10 @@ impl BrokerRequest for GetOffset {
     ) -> HandlerFuture<'a, QueueOffset> {
         Box::pin(async move {
             self.store_initial_offsets(node, caller).await?;
-            confirm_leadership(node).await?;
+            // A deposed leader could only make a member repeat messages. Its pulls notice a reset.
+            if self.start.is_none() || self.stored(&node.state.read()).is_none() {
+                confirm_leadership(node).await?;
+            }
             let ResolvedQueue { topic_id, queue_id, .. } =
                 find_queue(node, &self.topic, self.queue_id)?;
             let ids = GroupTopic::new(node.group_id(&self.group)?, topic_id);
@@ -85,13 +88,7 @@ impl BrokerRequest for GetOffset {
             if let Some(buffered) = node.pull_commits.take(ids) {
                 commit_buffered(node, ids, buffered).await?;
             }
-            let committed = node
-                .state
-                .read()
-                .consumer_states
-                .get(&ids)
-                .and_then(|consumer| Some(consumer.cursor(queue_id)?.commit_offset()));
-            if let Some(committed) = committed {
+            if let Some((_, committed)) = self.stored(&node.state.read()) {
                 return Ok(committed);
             }
             if self.may_start_at_first {
@@ -108,6 +105,14 @@ impl BrokerRequest for GetOffset {
 }
 
 impl GetOffset {
+    /// Returns the subscription and its committed offset in the queue, if it has one.
+    pub(crate) fn stored(&self, state: &state::State) -> Option<(GroupTopic, QueueOffset)> {
+        let topic = state.topic(&self.topic)?;
+        let ids = GroupTopic::new(state.group(&self.group)?.id(), topic.id());
+        let cursor = state.cursor(ids, QueueId(self.queue_id.try_into().ok()?))?;
+        Some((ids, cursor.commit_offset()))
+    }
+
     /// Stores the group's initial offsets in all queues of the topic before any remoting member
     /// reads one. A member that takes over a queue before the first commit then starts at the same
     /// offset as the previous owner, even if the end of the queue has moved since.
@@ -139,6 +144,8 @@ impl GetOffset {
                 });
             let start = wire::CommitOffsets { is_start: true, ..advance(ids, initial.collect()) };
             node.proposer.propose(&Command::CommitOffsets(start)).await?;
+            // The client now asks the other nodes for the offsets of their queues.
+            node.raft.announce_commit();
             // The dispatcher was needed only for its permit, because pull consumers do not use it.
             node.dispatchers.remove(ids);
         }

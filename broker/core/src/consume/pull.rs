@@ -7,8 +7,7 @@
 //! For a remoting consumer, a pull also checks that the consumer's offset is still valid (`reader`)
 //! and that it skips no message that another member wants (`shared_filters`).
 //!
-//! If a consumer is far behind, a follower serves its pulls from the local log, and only reports
-//! the reads to the leader ([`ReportPull`]).
+//! This module reads. `service::pull` decides where a pull is read, and where it waits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use raftmq_proto::names::{MIRROR_GROUP_PREFIX, TOOLS_GROUP};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
-use raftmq_raft_store::{Leadership, ProposeError};
+use raftmq_raft_store::{LogIndex, ProposeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -42,7 +41,7 @@ use crate::request::{
 };
 use raftmq_filter::Filter;
 use raftmq_state as state;
-use raftmq_state::{IndexEntry, Queue, Topic};
+use raftmq_state::{IndexEntry, Queue, State, Topic};
 
 /// The maximum interval between polls of a waiting pull. New messages wake it earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,10 +52,6 @@ const BLOCKED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SCANNED_MAX: usize = 2048;
 /// The decoded size in bytes at which no more messages are added to a response.
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
-/// The timeout for a read on a follower.
-const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_millis(200);
-/// The period for which a follower forwards all pulls to the leader after a read has timed out.
-const FOLLOWER_READ_BACKOFF: Duration = Duration::from_secs(30);
 
 /// A request to read messages starting at an offset. It long-polls if there are none.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -100,75 +95,23 @@ pub struct Pulled {
     /// Whether the consumer's offsets predate an offset reset or the topic's recreation. It must
     /// then discard the messages that it has buffered, and continue at `next_offset`.
     pub is_moved: bool,
+    /// The time to wait before the next read, if a rate limit or another member's message holds the pull up.
+    pub(crate) pause: Option<Duration>,
 }
 
 impl Pulled {
     /// Returns the size of each message in bytes.
-    fn sizes(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn sizes(&self) -> impl Iterator<Item = u64> {
         self.messages.iter().map(|queued| queued.message.bytes().len() as u64)
     }
 }
 
-/// A follower's report to the leader of the messages that it read for a pull. The response is
-/// whether the follower may deliver them. It may not if, unknown to the follower, the topic was
-/// recreated, the offsets were reset, delivery was restricted, or the group was given a rate limit
-/// or has members with different filters, both of which only the leader enforces.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ReportPull {
-    pull: Pull,
-    topic_id: TopicId,
-    /// Whether the pull has a filter, which `pull` omits.
-    is_filtered: bool,
-    /// The size of each message in bytes.
-    pub sizes: Vec<u64>,
-}
-
-impl ReportPull {
-    /// Returns the consumer group, topic id and queue id of the pull.
-    pub(crate) fn reader_key(&self) -> (String, TopicId, i64) {
-        (self.pull.group.clone(), self.topic_id, self.pull.queue_id)
-    }
-
-    /// Returns a report of further messages from the same queue, without a commit offset.
-    pub(crate) fn with_more_messages(self, sizes: Vec<u64>) -> Self {
-        Self { pull: Pull { commit: None, ..self.pull }, sizes, ..self }
-    }
-}
-
-impl BrokerRequest for ReportPull {
-    const NAME: &'static str = "report-pull";
-    type Response = bool;
-
-    fn is_multiplexed(&self) -> bool {
-        true
-    }
-
-    fn resources(&self) -> Resources<'_> {
-        self.pull.resources()
-    }
-
-    fn handle<'a>(&'a self, node: &'a Node, caller: &'a RequestContext) -> HandlerFuture<'a, bool> {
-        Box::pin(async move {
-            let Pull { group, topic, .. } = &self.pull;
-            let may_skip = self.is_filtered && self.pull.shares_offsets(node, caller);
-            if may_skip {
-                node.wait_for_client_lists().await?;
-            }
-            let resolved = self.pull.resolve_if_unlimited(node);
-            let resolved = resolved.filter(|(_, queue)| queue.topic_id == self.topic_id);
-            let Some((group_id, found)) = resolved else { return Ok(false) };
-            let position = GroupPosition::new(node, group_id, &found);
-            let live = live_subscriptions(node, group, topic);
-            if self.pull.must_move(node, &position)
-                || may_skip && !(live.is_empty() && awaited_filters(node, group, topic).is_empty())
-            {
-                return Ok(false);
-            }
-            self.pull.store_position(node, caller, &position, &found, &live).await?;
-            record_delivery_metrics(node, position.ids, false, self.sizes.iter().copied());
-            Ok(true)
-        })
-    }
+/// The result of a read from a follower's own log.
+pub(crate) struct FollowerRead {
+    pub(crate) pulled: Pulled,
+    pub(crate) ids: GroupTopic,
+    /// The offset to which the pull advances its group, and the index of the group's last reset.
+    pub(crate) commit: Option<(QueueOffset, LogIndex)>,
 }
 
 impl BrokerRequest for Pull {
@@ -212,7 +155,12 @@ impl BrokerRequest for Pull {
             max_offset: offset,
             progress: None,
             is_moved: false,
+            pause: None,
         })
+    }
+
+    fn is_empty(pulled: &Pulled) -> bool {
+        pulled.messages.is_empty() && !pulled.is_moved && pulled.next_offset >= pulled.max_offset
     }
 
     fn handle<'a>(
@@ -235,9 +183,10 @@ impl BrokerRequest for Pull {
                     return Err(RequestError::OnlyLiteConsumers(self.topic.clone()).into());
                 }
                 let found = find_queue(node, &self.topic, self.queue_id)?;
-                let waiters = node.pulls.register(TopicQueue::new(found.topic_id, found.queue_id));
                 // Register before reading the queue, so that no wakeup is lost.
-                let arrived = waiters.arrived.notified();
+                let mut waiter =
+                    node.pulls.register(TopicQueue::new(found.topic_id, found.queue_id));
+                let found = find_queue(node, &self.topic, self.queue_id)?;
                 let group_id = node.group_id(&self.group)?;
                 let position = GroupPosition::new(node, group_id, &found);
                 let ids = position.ids;
@@ -297,7 +246,9 @@ impl BrokerRequest for Pull {
                     .await;
                 let read_count = pulled.as_ref().map_or(0, |(pulled, _)| pulled.messages.len());
                 node.rate_limiter.refund_receive(group_id, rate_max, count, read_count);
-                let (pulled, is_blocked) = pulled?;
+                let (mut pulled, is_blocked) = pulled?;
+                let throttled = allowed.err().map(|pause| pause.max(THROTTLE_PAUSE_MIN));
+                pulled.pause = throttled.or(is_blocked.then_some(BLOCKED_POLL_INTERVAL));
                 let now = Instant::now();
                 if !pulled.messages.is_empty() || now >= poll_deadline {
                     record_delivery_metrics(node, ids, false, pulled.sizes());
@@ -306,14 +257,13 @@ impl BrokerRequest for Pull {
                 caller.response_permit.resize(0);
                 // Do not rescan messages that the filter rejected.
                 offset = pulled.next_offset.get() as i64;
-                if allowed.is_ok() && !is_blocked && pulled.next_offset < found.queue.max {
+                if pulled.pause.is_none() && pulled.next_offset < found.queue.max {
                     tokio::task::yield_now().await;
                     continue;
                 }
-                let interval = if is_blocked { BLOCKED_POLL_INTERVAL } else { POLL_INTERVAL };
-                let pause = allowed.err().map_or(interval, |pause| pause.max(THROTTLE_PAUSE_MIN));
+                let pause = pulled.pause.unwrap_or(POLL_INTERVAL);
                 tokio::select! {
-                    () = arrived, if allowed.is_ok() && !is_blocked => (),
+                    () = waiter.woken(), if pulled.pause.is_none() => (),
                     () = tokio::time::sleep_until(poll_deadline.min(now + pause)) => (),
                     () = node.wait_for_leadership_loss(term) => {
                         return Err(HandleError::RetryOnLeader(ProposeError::NotLeader));
@@ -322,6 +272,12 @@ impl BrokerRequest for Pull {
             }
         })
     }
+}
+
+/// Returns whether this broker group serves the pulls of a topic, which a deletion or a move ends.
+pub(crate) fn is_served(state: &State, topic_id: TopicId) -> bool {
+    let topic = state.topics.get(&topic_id);
+    topic.is_some_and(|topic| !topic.is_lite() && !topic.move_role.holds_consumers())
 }
 
 /// Returns the response that moves an outdated consumer to the group's offset.
@@ -342,6 +298,7 @@ async fn move_consumer(
         max_offset: found.queue.max,
         progress: Some(Progress::new(position.epoch, next_offset, next_offset)),
         is_moved: true,
+        pause: None,
     })
 }
 
@@ -447,54 +404,43 @@ impl Batch {
 }
 
 impl Pull {
-    /// Serves the pull from a follower's local log. Returns the messages and the report that the
-    /// leader must approve before they are delivered.
-    ///
-    /// Returns `None` unless this node is a follower and has more messages than fit in one
-    /// response, because near the end of a queue the leader may have newer ones.
+    /// Reads from this follower's log without waiting. Returns `None` if only the leader can serve the pull:
+    /// it enforces rate limits, moves consumers, stores first offsets and limits SQL92 evaluations.
     pub(crate) async fn read_at_follower(
         &self,
         node: &Node,
         caller: &RequestContext,
-    ) -> Option<(Pulled, ReportPull)> {
-        let is_follower = matches!(*node.leadership.borrow(), Leadership::Remote { .. });
-        // Only the leader evaluates SQL92 filters, because it limits how many run at once. A
-        // quarantined node has diverged from the other replicas and must not serve reads.
-        if !is_follower || self.filter.needs_properties() || node.raft.is_quarantined() {
-            return None;
-        }
-        if node.last_slow_read.lock().is_some_and(|at| at.elapsed() < FOLLOWER_READ_BACKOFF) {
-            return None;
-        }
+    ) -> Option<FollowerRead> {
         let (group_id, found) = self.resolve_if_unlimited(node)?;
-        if self.offset >= found.queue.max.get() as i64 - self.count as i64
+        // A reset after this read makes the leader discard the commit.
+        let consumer = GroupTopic::new(group_id, found.topic_id);
+        let reset_at =
+            node.state.read().consumer_states.get(&consumer).map(|found| found.last_reset_index);
+        let reset_at = reset_at.unwrap_or_default();
+        let position = GroupPosition::new(node, group_id, &found);
+        let commit = self.offset_to_commit(node, caller, &position);
+        if self.filter.needs_properties()
+            || self.must_move(node, &position)
+            || position.pending_reset().is_some()
+            || commit.is_some() && !position.has_offset()
             || !caller.response_permit.has_capacity()
         {
             return None;
         }
-        let position = GroupPosition::new(node, group_id, &found);
-        if self.must_move(node, &position) || position.pending_reset().is_some() {
-            return None;
-        }
-        // Use a separate memory permit: after a timeout the read keeps running on its thread, while
-        // the caller's permit accounts for the leader's response.
+        // A read that times out keeps running on its thread, so it needs its own permit.
         let read_permit = caller.response_permit.for_client(&caller.client_key);
         let read =
             self.read(node, &read_permit, Filtering::default(), &found, self.offset, self.count);
-        let Ok(pulled) = tokio::time::timeout(FOLLOWER_READ_TIMEOUT, read).await else {
-            *node.last_slow_read.lock() = Some(Instant::now());
-            return None;
-        };
-        let pulled = self.with_progress(pulled.ok()?.0, position.epoch);
-        let sizes = pulled.sizes().collect::<Vec<_>>();
-        caller.response_permit.resize(sizes.iter().sum::<u64>() as usize);
-        // Drop the filter to keep the report small. Forwarding a large request would resize the
-        // caller's permit and so release the charge for `pulled`.
-        let pull = Self { filter: Filter::All, ..self.clone() };
-        let is_filtered = self.filter != Filter::All;
-        let report = ReportPull { pull, topic_id: found.topic_id, is_filtered, sizes };
-        (!report.sizes.is_empty() && pulled.next_offset < found.queue.max)
-            .then_some((pulled, report))
+        let (pulled, _) = node.read_promptly(read).await?.ok()?;
+        caller.response_permit.resize(pulled.sizes().sum::<u64>() as usize);
+        let advances =
+            |offset: &_| (position.resume_offset() + 1..=found.queue.max).contains(offset);
+        let commit = commit.filter(advances).map(|offset| (offset, reset_at));
+        Some(FollowerRead {
+            pulled: self.with_progress(pulled, position.epoch),
+            ids: position.ids,
+            commit,
+        })
     }
 
     /// Returns the consumer group id and the queue if both exist, the group has no rate limit, and
@@ -503,9 +449,15 @@ impl Pull {
         let state = node.state.read();
         let group_id =
             state.group(&self.group).filter(|group| group.settings().receive_rate_max() == 0)?.id();
-        let found = resolve_queue(&state, &self.topic, self.queue_id).ok()?;
+        let found = self.local_queue(&state)?;
         check_unrestricted(&state, GroupTopic::new(group_id, found.topic_id)).ok()?;
         Some((group_id, found))
+    }
+
+    /// Returns the queue of the pull if this broker group serves it.
+    pub(crate) fn local_queue(&self, state: &State) -> Option<ResolvedQueue> {
+        let found = resolve_queue(state, &self.topic, self.queue_id).ok()?;
+        is_served(state, found.topic_id).then_some(found)
     }
 
     fn must_move(&self, node: &Node, position: &GroupPosition) -> bool {
@@ -523,7 +475,7 @@ impl Pull {
     }
 
     /// Returns whether the messages that this pull skips are lost for the group's other members.
-    fn shares_offsets(&self, node: &Node, caller: &RequestContext) -> bool {
+    pub(crate) fn shares_offsets(&self, node: &Node, caller: &RequestContext) -> bool {
         self.reader.is_some() && !node.clients.is_broadcasting(&caller.client_key, &self.group)
     }
 
@@ -690,10 +642,16 @@ impl Pull {
             }
         }
         let Queue { min: min_offset, max: max_offset, .. } = queue;
-        let progress = None;
-        let is_moved = false;
-        let pulled =
-            Pulled { messages, next_offset, topic_id, min_offset, max_offset, progress, is_moved };
+        let pulled = Pulled {
+            messages,
+            next_offset,
+            topic_id,
+            min_offset,
+            max_offset,
+            progress: None,
+            is_moved: false,
+            pause: None,
+        };
         Ok((pulled, stop.is_some_and(|(_, is_wanted)| is_wanted)))
     }
 }

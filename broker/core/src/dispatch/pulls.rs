@@ -4,39 +4,88 @@
 //! `consume::pull` reads the messages. Long-polling pop requests do not use this module.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
-use raftmq_raft_store::LogIndex;
-use tokio::sync::Notify;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_raft_store::{LogIndex, Member};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
-/// The wake-up signals of long-polling pulls, by queue, each with its number of waiters.
-#[derive(Debug, Default)]
-pub struct WaitingPulls(Mutex<HashMap<TopicQueue, (Arc<Notify>, usize)>>);
+/// The time after a reported pull in which it may still wait at its follower.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The wake-up signals of long-polling pulls.
+#[derive(Default)]
+pub struct WaitingPulls {
+    /// The signal of each queue, and its number of waiters.
+    local: Mutex<HashMap<TopicQueue, (watch::Sender<()>, usize)>>,
+    /// On the leader, the topics for which pulls may wait at a follower, and until when.
+    remote: Mutex<BTreeMap<TopicId, Instant>>,
+    raft: OnceLock<Weak<Member>>,
+}
 
 impl WaitingPulls {
-    /// Wakes all pulls that are waiting on any of `queues`.
+    /// Sets the Raft node through which the pulls at followers are woken.
+    pub(crate) fn attach(&self, raft: &Arc<Member>) {
+        self.raft.get_or_init(|| Arc::downgrade(raft));
+    }
+
+    /// Wakes all pulls that are waiting on any of `queues`, also at the followers.
     pub(crate) fn wake(&self, queues: &[TopicQueue]) {
-        let waiting = self.0.lock();
-        if !waiting.is_empty() {
-            for (signal, _) in queues.iter().filter_map(|queue| waiting.get(queue)) {
-                signal.notify_waiters();
+        let local = self.local.lock();
+        if !local.is_empty() {
+            for (signal, _) in queues.iter().filter_map(|queue| local.get(queue)) {
+                signal.send_replace(());
+            }
+        }
+        drop(local);
+        if queues.iter().any(|queue| self.has_remote_waiters(queue.topic))
+            && let Some(raft) = self.raft.get().and_then(Weak::upgrade)
+        {
+            raft.announce_commit();
+        }
+    }
+
+    fn has_remote_waiters(&self, topic_id: TopicId) -> bool {
+        self.remote.lock().get(&topic_id).is_some_and(|until| *until > Instant::now())
+    }
+
+    /// Records that pulls of these topics may now wait at a follower.
+    pub(crate) fn record_remote(&self, topic_ids: impl Iterator<Item = TopicId>) {
+        let now = Instant::now();
+        let mut remote = self.remote.lock();
+        for topic_id in topic_ids {
+            // Pruning whenever the size doubles costs a constant time per topic.
+            if remote.insert(topic_id, now + WAIT_MAX).is_none() && remote.len().is_power_of_two() {
+                remote.retain(|_, until| *until > now);
             }
         }
     }
 
+    /// Returns the queues on which pulls wait at this node.
+    pub(crate) fn queues(&self) -> Vec<TopicQueue> {
+        let mut queues: Vec<_> = self.local.lock().keys().copied().collect();
+        queues.sort_unstable();
+        queues
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.local.lock().is_empty()
+    }
+
     /// Returns the number of pulls that an arriving message would wake.
     pub(crate) fn count(&self) -> usize {
-        self.0.lock().values().map(|(_, count)| count).sum()
+        self.local.lock().values().map(|(_, count)| count).sum()
     }
 
     /// Registers a waiter on `queue` until the returned guard is dropped.
     pub fn register(self: &Arc<Self>, queue: TopicQueue) -> WaitingPull {
-        let mut waiting = self.0.lock();
-        let (arrived, count) = waiting.entry(queue).or_default();
+        let mut local = self.local.lock();
+        let (signal, count) = local.entry(queue).or_default();
         *count += 1;
-        WaitingPull { registry: self.clone(), queue, arrived: arrived.clone() }
+        WaitingPull { registry: self.clone(), queue, signal: signal.subscribe() }
     }
 }
 
@@ -44,19 +93,25 @@ impl WaitingPulls {
 pub struct WaitingPull {
     registry: Arc<WaitingPulls>,
     queue: TopicQueue,
-    /// Notified when messages arrive in the queue.
-    pub arrived: Arc<Notify>,
+    signal: watch::Receiver<()>,
+}
+
+impl WaitingPull {
+    /// Returns at once if the queue was woken since the registration, and otherwise waits for that.
+    pub async fn woken(&mut self) {
+        self.signal.changed().await.expect("a registration keeps its signal");
+    }
 }
 
 impl Drop for WaitingPull {
     fn drop(&mut self) {
-        let mut waiting = self.registry.0.lock();
-        // The reference count of `arrived` cannot identify the last waiter, because each guard
-        // releases its reference only after it has released the lock.
-        let Some((_, count)) = waiting.get_mut(&self.queue) else { return };
+        let mut local = self.registry.local.lock();
+        // The number of receivers cannot identify the last waiter, because each guard drops its receiver
+        // only after it has released the lock.
+        let Some((_, count)) = local.get_mut(&self.queue) else { return };
         *count -= 1;
         if *count == 0 {
-            waiting.remove(&self.queue);
+            local.remove(&self.queue);
         }
     }
 }
@@ -140,8 +195,6 @@ impl PullCommitBuffer {
 
 #[cfg(test)]
 mod tests {
-    use raftmq_proto::ids::TopicId;
-
     use super::*;
 
     #[test]
@@ -151,10 +204,10 @@ mod tests {
         let first = pulls.register(queue);
         let second = pulls.register(queue);
         // The first waiter has released the lock but not yet its reference when the second ends.
-        let _reference = first.arrived.clone();
+        let _reference = first.signal.clone();
         drop(first);
-        assert_eq!(pulls.0.lock().len(), 1);
+        assert_eq!(pulls.local.lock().len(), 1);
         drop(second);
-        assert!(pulls.0.lock().is_empty());
+        assert!(pulls.local.lock().is_empty());
     }
 }

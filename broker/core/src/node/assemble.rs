@@ -44,6 +44,7 @@ pub async fn assemble(
     let published_catalog = applier.catalog();
     let raft_config = raft_config(&config, &limits, on_fatal);
     let raft = RaftGroup::start(raft_config, state_machine(applier)).await?;
+    pulls.attach(&raft.handle());
     let extend = extender(state.clone(), dispatchers.clone());
     let proposer = Proposer::start(raft.handle(), state.clone(), extend);
     let memory = Arc::new(MemoryBudget::new(limits));

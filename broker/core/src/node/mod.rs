@@ -94,6 +94,10 @@ pub(crate) const CLIENT_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a new leader waits for the client lists of all nodes, including unreachable ones.
 /// Every live node has contacted the leader by then.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
+/// The timeout for a follower's read of its own log.
+const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_millis(200);
+/// The period for which a follower leaves all reads to the leader after a read has timed out.
+const SLOW_READ_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Numbers a node's ReadIndex rounds, so that one round serves all reads that began before it.
 #[derive(Default)]
@@ -541,6 +545,24 @@ impl Node {
         entries: impl Iterator<Item = &IndexEntry>,
     ) -> Vec<Result<Record, ReadError>> {
         decode_all(self.raft.read_records(entries.map(IndexEntry::record).collect()).await)
+    }
+
+    /// Returns whether this node is a follower that may serve consumers from its own log. A quarantined
+    /// node has diverged from the other replicas.
+    pub(crate) fn may_read_as_follower(&self) -> bool {
+        matches!(*self.leadership.borrow(), Leadership::Remote { .. })
+            && !self.raft.is_quarantined()
+            && self.last_slow_read.lock().is_none_or(|at| at.elapsed() >= SLOW_READ_BACKOFF)
+    }
+
+    /// Awaits a follower's read of its own log. If that is slow, this returns `None`, and the follower leaves
+    /// all reads to the leader for a while.
+    pub(crate) async fn read_promptly<T>(&self, read: impl Future<Output = T>) -> Option<T> {
+        let outcome = tokio::time::timeout(FOLLOWER_READ_TIMEOUT, read).await.ok();
+        if outcome.is_none() {
+            *self.last_slow_read.lock() = Some(tokio::time::Instant::now());
+        }
+        outcome
     }
 
     /// Runs `look_up` on the state store and reads the records that it locates, both on the same

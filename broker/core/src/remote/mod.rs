@@ -163,7 +163,11 @@ pub(crate) async fn forward(
         _ => Purpose::ForwardLarge,
     };
     let stream = connection(node, destination, &request, purpose)?;
-    exchange(&stream, context, envelope(context, request), purpose).await
+    let reads_own_log = purpose == Purpose::ForwardGeneral
+        && destination.broker_group_id == node.raft.broker_group_id()
+        && node.may_read_as_follower();
+    let envelope = wire::ForwardedRequest { reads_own_log, ..envelope(context, request) };
+    exchange(&stream, context, envelope, purpose).await
 }
 
 /// Returns the connection for `purpose`, unless the request is too large to send.
@@ -235,6 +239,7 @@ fn envelope(context: &RequestContext, request: EncodedRequest) -> wire::Forwarde
         number: 0,
         action: Action::Call.into(),
         awaited_request_id: context.awaited_request_id,
+        reads_own_log: false,
     }
 }
 

@@ -153,6 +153,20 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the response of a long poll gives the client nothing new.
+    fn is_empty(_response: &Self::Response) -> bool {
+        false
+    }
+
+    /// Returns the work with which the forwarding node completes the response of a leader, if there is any.
+    fn complete_response<'a>(
+        _node: &'a Node,
+        _caller: &'a RequestContext,
+        _response: &'a mut Self::Response,
+    ) -> Option<HandlerFuture<'a, ()>> {
+        None
+    }
+
     /// Returns the receipt handles of the messages in the response. Once the response has been
     /// sent, the broker uses them to keep extending the messages' invisible time while the client
     /// is alive. If it is never sent, the invisible time expires and the messages are redelivered.
@@ -270,6 +284,8 @@ pub struct RequestContext {
     /// even after its connection broke. If the forwarding node dies, the leader then fails the
     /// request through another connection of the client.
     pub awaited_request_id: Option<i32>,
+    /// Whether a follower has forwarded the request, and reads the delivered messages from its own log.
+    pub reads_own_log: bool,
 }
 
 impl RequestContext {
@@ -285,6 +301,7 @@ impl RequestContext {
             deadline: Instant::now() + timeout,
             access: AuthContext::default(),
             awaited_request_id: None,
+            reads_own_log: false,
         }
     }
 

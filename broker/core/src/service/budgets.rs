@@ -17,7 +17,7 @@ use crate::admission::memory::{RequestPermit, ResponsePermit};
 use crate::api_types;
 use crate::log::Record;
 use crate::request::compression::{self, Conversion};
-use crate::request::{RequestContext, RequestError};
+use crate::request::{Limit, RequestContext, RequestError};
 
 impl Service {
     /// Returns the sizes of the node's memory budgets.
@@ -41,6 +41,19 @@ impl Service {
     /// Starts accounting for a request that arrives on `connection`.
     pub fn request_permit(&self, connection: Option<&ConnectionInfo>) -> RequestPermit {
         self.node.memory.requests.begin_on(connection)
+    }
+
+    /// Charges the `bytes` of a remoting pull that waits at this node.
+    ///
+    /// # Errors
+    /// Returns [`Limit::WaitingBytes`] if the budget or the client's share of it is exhausted.
+    pub fn reserve_waiting(
+        &self,
+        connection: Option<&ConnectionInfo>,
+        bytes: usize,
+    ) -> Result<RequestPermit, RequestError> {
+        let permit = self.node.memory.streams.reserve(connection, bytes);
+        permit.ok_or_else(|| RequestError::over_limit(Limit::WaitingBytes))
     }
 
     /// Starts accounting for the request whose response has the permit `response`.

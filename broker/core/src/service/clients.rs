@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raftmq_proto::ClientKey;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Service;
 use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
-use crate::clients::{ConsumeFrom, FilterLookup, Profile, QueuedNotification, TopicFilter};
+use crate::clients::{ConsumeFrom, FilterLookup, Profile, QueuedNotification};
 use crate::consume;
 use crate::request::{RequestContext, RequestError};
 
@@ -147,14 +148,20 @@ impl Service {
         self.node.clients.pull_filter(id, group, topic, version)
     }
 
-    /// Waits until [`Self::pull_filter`], with the arguments in `subscriber`, finds an expression
-    /// other than that of `previous`.
-    pub async fn wait_for_filter_change(
+    /// Returns a future that completes when [`Self::pull_filter`], with the same arguments, finds an
+    /// expression other than that of `previous`.
+    pub fn filter_change(
         &self,
-        subscriber: (&str, &str, &str, i64),
-        previous: Option<&TopicFilter>,
-    ) {
-        self.node.clients.wait_for_filter_change(subscriber, previous).await;
+        (client_key, group, topic, version): (&str, &str, &str, i64),
+        previous: FilterLookup,
+    ) -> BoxFuture<'static, ()> {
+        let clients = self.node.clients.clone();
+        let names = [client_key, group, topic].map(Box::<str>::from);
+        Box::pin(async move {
+            let [client_key, group, topic] = &names;
+            let subscriber = (&**client_key, &**group, &**topic, version);
+            clients.wait_for_filter_change(subscriber, previous.filter()).await;
+        })
     }
 
     /// Records that the client has received the response with these deliveries, so that the broker

@@ -137,10 +137,17 @@ async fn forward(
     request: &dyn AnyRequest,
     encoded: EncodedRequest,
 ) -> Result<Result<AnyResponse, HandleError>, Status> {
-    match remote::forward(node, destination, context, encoded).await? {
-        Ok(outcome) => request.decode_outcome(&outcome),
-        Err(error) => Ok(Err(error.into())),
+    let mut outcome = match remote::forward(node, destination, context, encoded).await? {
+        Ok(outcome) => request.decode_outcome(&outcome)?,
+        Err(error) => Err(error.into()),
+    };
+    if let Ok(response) = &mut outcome
+        && let Some(completion) = request.complete_response(node, context, response)
+        && let Err(error) = completion.await
+    {
+        return Ok(Err(error));
     }
+    Ok(outcome)
 }
 
 /// Charges a forwarded request to the memory budget. It counts against the share of its client.
@@ -362,6 +369,7 @@ async fn handle_forwarded(
     // The context needs no namespace, because topic and group names are already qualified.
     let mut context = RequestContext::new(node, client_key, request.client_address, timeout);
     context.language = request.language;
+    context.reads_own_log = request.reads_own_log;
     context.access.user = context.client_key.user().map(Arc::from);
     context.access.revision = request.user_revision;
     context.access.key_hash = request.key_hash;

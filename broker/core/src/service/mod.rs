@@ -23,6 +23,7 @@ mod clients;
 pub mod create;
 mod deferred;
 pub mod discovery;
+mod follower_reads;
 mod forward;
 mod lookup;
 pub mod members;
@@ -54,12 +55,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::claims::ClaimGuard;
+use self::follower_reads::FollowerReads;
 use self::members::PendingRegistrations;
 pub use self::peer_port::{core_requests, peer_routes, with_peer_service};
-use self::pull::ReadLeases;
+pub use self::pull::{PullState, PullStep, PullWait};
 pub use self::registry::RequestRegistry;
 use self::registry::{AnyRequest, AnyResponse};
 use crate::admission::memory::response_budget_exceeded;
+use crate::consume::RESPONSE_MARGIN;
 use crate::log::proposer;
 use crate::node::Node;
 use crate::node::moves::{Location, TopicAccess};
@@ -94,8 +97,7 @@ pub struct Service {
     /// The clients whose connection or disconnection this node is currently reporting to the
     /// leader.
     pending_registrations: Arc<PendingRegistrations>,
-    /// The consumers whose pulls this follower may briefly serve without asking the leader.
-    read_leases: Arc<ReadLeases>,
+    follower_reads: Arc<FollowerReads>,
 }
 
 impl Service {
@@ -107,7 +109,7 @@ impl Service {
             long_poll_permits: Quota::new(node.memory.limits.requests),
             node,
             pending_registrations: Arc::default(),
-            read_leases: Arc::default(),
+            follower_reads: Arc::default(),
         }
     }
 
@@ -184,7 +186,7 @@ impl Service {
         let requester = context.response_permit.requester();
         let _memory_permit =
             self.node.memory.reserve_decoded(requester, request.decoded_bytes())?;
-        let execute = || match broker_group {
+        let execute = |context| match broker_group {
             None if routing::applies(&self.node, context, request) => {
                 Either::Right(self.execute_routed(context, request))
             }
@@ -193,15 +195,27 @@ impl Service {
         };
         let Some(empty_response) = request.empty_response() else {
             let _permit = self.acquire_permit(context, false)?;
-            return execute().await;
+            return execute(context).await;
         };
         if !context.response_permit.has_capacity() {
             return Err(response_budget_exceeded());
         }
-        let _permit = self.acquire_permit(context, true)?;
+        let hurried;
+        let _permit = match self.acquire_permit(context, true) {
+            Ok(permit) => permit,
+            // The request still gets the messages that are available, so that no queue starves. Otherwise
+            // the error makes its client back off, and it takes the place of a long poll that has ended.
+            Err(error) => {
+                let _permit = self.acquire_permit(context, false)?;
+                let deadline = context.deadline.min(Instant::now() + RESPONSE_MARGIN);
+                hurried = Box::new(RequestContext { deadline, ..context.clone() });
+                let response = Box::pin(execute(&*hurried)).await?;
+                return if request.is_empty(&response) { Err(error) } else { Ok(response) };
+            }
+        };
         tokio::select! {
             biased;
-            result = execute() => result,
+            result = execute(context) => result,
             () = self.wait_for_long_poll_shutdown() => Ok(empty_response),
         }
     }

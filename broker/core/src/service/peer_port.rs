@@ -47,7 +47,9 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<consume::SubscribeLite>();
     registry.register::<consume::ClientTermination>();
     registry.register::<consume::Pull>();
-    registry.register::<consume::ReportPull>();
+    registry.register::<consume::ReportPulls>();
+    registry.register::<consume::CheckFilters>();
+    registry.register::<consume::ReadRecords>();
     registry.register::<consume::GetOffset>();
     registry.register::<consume::CommitOffset>();
     registry.register::<consume::QueryOffset>();

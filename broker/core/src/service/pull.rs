@@ -1,46 +1,72 @@
-//! Follower reads for pulls: a follower serves a backlog from its local log instead of fetching it
-//! from the leader.
+//! Serves pulls and offset queries at the node that holds the consumer's connection.
 //!
-//! A reader is one client that reads one queue for one consumer group. The follower reports a
-//! reader's first pull to the leader. If the leader approves it, the reader holds a short lease,
-//! during which the follower serves it without asking again. When the lease ends, the follower
-//! reports those further reads for the leader's metrics.
+//! A long poll is a series of *attempts*, each of which reads without waiting. A follower reads its own log
+//! under a lease (`follower_reads`), and forwards the attempts that need the leader. Between two attempts,
+//! a pull is only a [`PullState`] and a [`PullWait`], and waits for this node to apply a message.
 //!
 //! This module also tells whether a queue is new to a broadcasting consumer, which may require
 //! asking other broker groups.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
-use futures::future::join_all;
-use raftmq_env::sync::Mutex;
-use raftmq_proto::ids::{QueueOffset, TopicId};
+use futures::future::{BoxFuture, join_all};
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use tokio::time::Instant;
 
-use super::{Service, forward};
+use super::{Service, check_anonymous, forward};
 use crate::clients::ConsumeFrom;
+use crate::compat::Progress;
 use crate::compat::start::{CheckNewQueue, GetSubscriptionTime, NewQueue};
-use crate::consume::{Pull, Pulled, ReportPull};
-use crate::request::{BrokerRequest, RequestContext, RequestError};
+use crate::consume::{
+    CheckFilters, CommitOffset, FollowerRead, GetOffset, Pull, Pulled, is_served, long_poll_timeout,
+};
+use crate::dispatch::pulls::{WAIT_MAX, WaitingPull};
+use crate::request::{RequestContext, RequestError};
 
-/// The duration of a read lease. Checking with the leader on every pull would cost a catching-up
-/// consumer a third of its time. A commit offset that is piggybacked on a pull under a lease is
-/// ignored, because a later pull carries a newer one.
-const READ_LEASE_TTL: Duration = Duration::from_millis(100);
-/// The timeout for the report at the end of a lease. If the report is lost, the metrics undercount.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time that other broker groups have to report when a client subscribed to a topic.
 const OTHER_GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The key of a lease: the client's address, and the consumer group, topic ID and queue ID.
-type Reader = (String, (String, TopicId, i64));
+/// The part of a long poll that lasts from one attempt to the next.
+#[derive(Default)]
+pub struct PullState(Option<Resume>);
 
-/// The readers that hold a lease, with the sizes of the messages that they have read but not yet
-/// reported.
-pub(super) type ReadLeases = Mutex<HashMap<Reader, Vec<u64>>>;
+#[derive(Clone, Copy)]
+struct Resume {
+    deadline: Instant,
+    topic_id: TopicId,
+    /// The offset at which the next attempt reads. The pull's filter has rejected the earlier messages.
+    offset: QueueOffset,
+    /// The first of those messages that another member may want, because the leader has not seen the skip.
+    unchecked: Option<QueueOffset>,
+}
+
+/// The outcome of one attempt.
+pub enum PullStep {
+    /// The pull is complete.
+    Done(Pulled),
+    /// The pull needs another attempt after a wait. A remoting consumer first adds the progress to its reader.
+    Wait(PullWait, Option<Progress>),
+}
+
+/// The event for which a pull waits.
+pub struct PullWait {
+    /// Absent if the pull is held up, so that a new message would not help it.
+    waiter: Option<WaitingPull>,
+    until: Instant,
+}
+
+impl PullWait {
+    /// Waits until the next attempt is due.
+    pub async fn elapsed(&mut self) {
+        match &mut self.waiter {
+            Some(waiter) => drop(tokio::time::timeout_at(self.until, waiter.woken()).await),
+            None => tokio::time::sleep_until(self.until).await,
+        }
+    }
+}
 
 impl Service {
-    /// Serves a pull from this follower's log if possible, and otherwise through [`Self::call`].
+    /// Repeats [`Self::attempt_pull`] until the pull is complete.
     ///
     /// # Errors
     /// See [`Self::call`].
@@ -49,16 +75,208 @@ impl Service {
         context: &RequestContext,
         pull: &Pull,
     ) -> Result<Pulled, RequestError> {
-        // Authorize here, because the local read happens before any request to the leader, and a
-        // reader with a lease makes no such request.
-        self.node.authorize(&context.access, pull.resources())?;
-        if let Some((pulled, report)) = Box::pin(pull.read_at_follower(&self.node, context)).await
-            && self.acquire_read_lease(context, report).await
+        let mut state = PullState::default();
+        loop {
+            match self.attempt_pull(context, pull, &mut state).await? {
+                PullStep::Done(pulled) => return Ok(pulled),
+                PullStep::Wait(mut wait, _) => wait.elapsed().await,
+            }
+        }
+    }
+
+    /// Makes the next attempt of a pull. Each attempt must get the same `pull`, apart from its reader.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub fn attempt_pull<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        pull: &'a Pull,
+        state: &'a mut PullState,
+    ) -> BoxFuture<'a, Result<PullStep, RequestError>> {
+        Box::pin(async move {
+            self.check(&context.access, pull)?;
+            self.follower_reads.activate(&self.node);
+            let first_deadline = || Instant::now() + long_poll_timeout(context, pull.wait);
+            let deadline = state.0.map_or_else(first_deadline, |resume| resume.deadline);
+            let found = pull.local_queue(&self.node.state.read());
+            let queue = found.map(|found| TopicQueue::new(found.topic_id, found.queue_id));
+            // The registration precedes the read, so that no wake-up is lost.
+            let waiter = queue.map(|queue| self.node.pulls.register(queue));
+            // If this node dies, only a leader that holds the pull can tell a client that would keep waiting.
+            let waits_here = waiter.is_some()
+                && !self.follower_reads.is_lagging()
+                && context.awaited_request_id.is_none();
+            let leader_deadline = (!waits_here).then_some(deadline);
+            let (pulled, unchecked) =
+                self.read_once(context, pull, state.0, deadline, leader_deadline).await?;
+            if let Some(resume) = state.0
+                && pull.reader.is_none()
+                && ![TopicId(0), resume.topic_id].contains(&pulled.topic_id)
+            {
+                // The topic was recreated during the wait. A reader would have been moved.
+                let Pulled { min_offset: min, max_offset: max, .. } = pulled;
+                return Err(RequestError::OffsetOutside { offset: pull.offset, min, max });
+            }
+            if !waits_here || self.ends(&pulled, deadline) {
+                return Ok(PullStep::Done(pulled));
+            }
+            context.response_permit.resize(0);
+            let Pulled { topic_id, next_offset: offset, .. } = pulled;
+            state.0 = Some(Resume { deadline, topic_id, offset, unchecked });
+            let pause = pulled.pause.or((offset < pulled.max_offset).then_some(Duration::ZERO));
+            let until = deadline.min(Instant::now() + pause.unwrap_or(WAIT_MAX));
+            let waiter = waiter.filter(|_| pause.is_none());
+            Ok(PullStep::Wait(PullWait { waiter, until }, pulled.progress))
+        })
+    }
+
+    /// Returns whether the client gets `pulled` as its response.
+    fn ends(&self, pulled: &Pulled, deadline: Instant) -> bool {
+        !pulled.messages.is_empty()
+            || pulled.is_moved
+            || Instant::now() >= deadline
+            || self.node.stop.is_cancelled()
+    }
+
+    /// Reads from the own log if possible, and otherwise at the leader, where the pull waits until
+    /// `leader_deadline`, if any. Also returns the next [`Resume::unchecked`].
+    async fn read_once(
+        &self,
+        context: &RequestContext,
+        pull: &Pull,
+        resume: Option<Resume>,
+        deadline: Instant,
+        leader_deadline: Option<Instant>,
+    ) -> Result<(Pulled, Option<QueueOffset>), RequestError> {
+        let node = &self.node;
+        let mut attempt = Pull { wait: Duration::ZERO, ..pull.clone() };
+        if let Some(resume) = resume {
+            attempt.offset = resume.offset.get() as i64;
+            attempt.commit = None;
+        }
+        let mut unchecked = resume.and_then(|resume| resume.unchecked);
+        if self.may_serve(context)
+            && let Some(read) = attempt.read_at_follower(node, context).await
         {
-            return Ok(pulled);
+            let start = QueueOffset(attempt.offset as u64);
+            let has_skipped = start + (read.pulled.messages.len() as u64) < read.pulled.next_offset;
+            let ends = self.ends(&read.pulled, deadline);
+            let mut pending = unchecked;
+            if has_skipped && pull.shares_offsets(node, context) {
+                pending.get_or_insert(start);
+            }
+            let is_served = match (ends, leader_deadline) {
+                // A pull that does not wait must see every acknowledged send (docs/decisions/0038).
+                _ if pull.wait.is_zero() && read.pulled.next_offset >= read.pulled.max_offset => {
+                    false
+                }
+                (true, _) => pending.is_none() || self.check_skip(context, pull, &read).await,
+                (false, None) => true,
+                (false, Some(_)) => false,
+            };
+            if is_served {
+                self.follower_reads.record_read(QueueId(pull.queue_id as u32), &read);
+                return Ok((read.pulled, pending));
+            }
         }
         context.response_permit.resize(0);
-        self.call(context, pull).await
+        if let Some(first) = unchecked.take() {
+            attempt.offset = first.get() as i64;
+        }
+        if let Some(deadline) = leader_deadline {
+            attempt.wait = deadline.saturating_duration_since(Instant::now());
+        } else if let Some(ids) = self.subscription_at_follower(&pull.group, &pull.topic) {
+            self.follower_reads.record_interest(ids);
+        }
+        Ok((self.call(context, &attempt).await?, None))
+    }
+
+    /// Returns whether this node is a follower that may serve a client from its own state.
+    fn may_serve(&self, context: &RequestContext) -> bool {
+        self.follower_reads.has_lease(&self.node)
+            && self.node.is_in_cluster()
+            && check_anonymous(&self.node, context).is_ok()
+    }
+
+    fn subscription_at_follower(&self, group: &str, topic: &str) -> Option<GroupTopic> {
+        if self.node.leading_term().is_some() {
+            return None;
+        }
+        let state = self.node.state.read();
+        Some(GroupTopic::new(state.group(group)?.id(), state.topic(topic)?.id()))
+    }
+
+    /// Returns whether no other member wants the messages that a follower's pull has skipped.
+    async fn check_skip(&self, context: &RequestContext, pull: &Pull, read: &FollowerRead) -> bool {
+        let queue = (read.ids, QueueId(pull.queue_id as u32));
+        if self.follower_reads.may_skip_until(queue, read.pulled.next_offset) {
+            return true;
+        }
+        let check = CheckFilters { topic: pull.topic.clone(), group: pull.group.clone() };
+        let is_allowed = Box::pin(self.call(context, &check)).await == Ok(true);
+        if is_allowed {
+            self.follower_reads.allow_skipping(queue, read.pulled.max_offset);
+        }
+        is_allowed
+    }
+
+    /// Returns the offset at which a remoting consumer resumes. A follower answers a member itself, since a
+    /// stale offset only repeats messages: it has the commits that it has forwarded, and pulls notice a reset.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub async fn group_offset(
+        &self,
+        context: &RequestContext,
+        get: &GetOffset,
+    ) -> Result<QueueOffset, RequestError> {
+        self.check(&context.access, get)?;
+        self.follower_reads.activate(&self.node);
+        if get.start.is_some()
+            && self.may_serve(context)
+            && let Some(offset) = self.offset_at_follower(get)
+        {
+            return Ok(offset);
+        }
+        self.call(context, get).await
+    }
+
+    fn offset_at_follower(&self, get: &GetOffset) -> Option<QueueOffset> {
+        let ids = self.subscription_at_follower(&get.group, &get.topic)?;
+        if !self.follower_reads.has_commits_of(ids) {
+            return None;
+        }
+        let state = self.node.state.read();
+        let (_, stored) = get.stored(&state).filter(|_| is_served(&state, ids.topic))?;
+        let reset_at = state.consumer_states.get(&ids)?.last_reset_index;
+        drop(state);
+        let queue_id = QueueId(get.queue_id as u32);
+        Some(
+            self.follower_reads
+                .unreported_commit(ids, queue_id, reset_at)
+                .map_or(stored, |pulled| pulled.max(stored)),
+        )
+    }
+
+    /// Commits an offset at the leader. Later calls of [`Self::group_offset`] on this node reflect it.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub async fn commit_offset(
+        &self,
+        context: &RequestContext,
+        commit: &CommitOffset,
+    ) -> Result<(), RequestError> {
+        let ids = self.subscription_at_follower(&commit.group, &commit.topic);
+        if let Some(ids) = ids {
+            self.follower_reads.discard_commit(ids, QueueId(commit.queue_id as u32));
+        }
+        let outcome = self.call(context, commit).await;
+        if let Some(ids) = ids {
+            self.follower_reads.record_commit(ids);
+        }
+        outcome
     }
 
     /// Returns the oldest offset of the queue of `pull`, if a broadcasting consumer without an offset
@@ -113,80 +331,5 @@ impl Service {
         });
         let responses = join_all(requests.collect::<Vec<_>>()).await;
         Ok(responses.into_iter().flatten().flatten().any(is_earlier))
-    }
-
-    /// Returns whether the locally read messages may be delivered. Requests a lease from the leader
-    /// unless the reader holds one.
-    async fn acquire_read_lease(&self, context: &RequestContext, report: ReportPull) -> bool {
-        let reader = (context.address.clone(), report.reader_key());
-        if let Some(sizes) = self.read_leases.lock().get_mut(&reader) {
-            sizes.extend(report.sizes);
-            return true;
-        }
-        if self.call(context, &report).await != Ok(true) {
-            return false;
-        }
-        self.read_leases.lock().entry(reader.clone()).or_default();
-        let service = self.clone();
-        // Use a new permit, because sharing the pull's permit would keep its response counted
-        // against the memory budget until the report is done.
-        let response_permit = context.response_permit.for_client(&context.client_key);
-        let deadline = Instant::now() + READ_LEASE_TTL + REPORT_TIMEOUT;
-        let context = RequestContext { response_permit, deadline, ..context.clone() };
-        raftmq_env::task::spawn(async move {
-            tokio::time::sleep(READ_LEASE_TTL).await;
-            let sizes = service.read_leases.lock().remove(&reader).unwrap_or_default();
-            if !sizes.is_empty() {
-                // The consumer already has the messages, so the result does not matter.
-                let _ = service.call(&context, &report.with_more_messages(sizes)).await;
-            }
-        });
-        true
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raftmq_proto::ids::QueueOffset;
-    use raftmq_raft_store::Leadership;
-
-    use super::*;
-    use crate::consume::{fill, recreate_topic};
-    use crate::node::Node;
-    use crate::node::test_util::single_node_fixture;
-    use raftmq_state::command::NewMessage;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn leader_counts_follower_reads_and_can_deny_them() {
-        let (node, raft, _directory) = single_node_fixture().await;
-        let message =
-            |id: u64| NewMessage { message_id: id.to_string().into(), ..Default::default() };
-        fill(&node, false, (0..33).map(message).collect()).await;
-        let remote = Leadership::Remote { term: 1, node_id: 2, peer_address: String::new() };
-        let (_leaders, leadership) = tokio::sync::watch::channel(remote);
-        let follower = Node { leadership, ..node.clone() };
-        let context = RequestContext::for_test(&node);
-        let read = async |offset| {
-            let pull = Pull::for_test(offset, Duration::ZERO);
-            let (pulled, report) = pull.read_at_follower(&follower, &context).await?;
-            assert_eq!((pulled.messages.len(), pulled.next_offset), (32, QueueOffset(32)));
-            Some(report)
-        };
-        assert!(read(1).await.is_none(), "only the leader can confirm the end of the queue");
-        let service = Service::new(node.clone());
-        let late = read(0).await.unwrap();
-        for _ in 0..3 {
-            assert!(service.acquire_read_lease(&context, read(0).await.unwrap()).await);
-        }
-        let reported = async {
-            while node.throughput.delivered() < 96 || !service.read_leases.lock().is_empty() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(30), reported).await.unwrap();
-        assert_eq!(node.throughput.delivered(), 96);
-        recreate_topic(&node, vec![NewMessage::default()]).await;
-        assert!(!service.acquire_read_lease(&context, late).await);
-        raft.shutdown().await;
     }
 }

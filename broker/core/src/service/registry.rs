@@ -96,6 +96,13 @@ pub(super) trait AnyRequest: Send + Sync {
     fn decoded_bytes(&self) -> usize;
     fn is_long_poll(&self) -> bool;
     fn empty_response(&self) -> Option<AnyResponse>;
+    fn is_empty(&self, response: &AnyResponse) -> bool;
+    fn complete_response<'a>(
+        &self,
+        node: &'a Node,
+        context: &'a RequestContext,
+        response: &'a mut AnyResponse,
+    ) -> Option<BoxFuture<'a, Result<(), HandleError>>>;
     fn handle<'a>(
         &'a self,
         node: &'a Node,
@@ -156,6 +163,19 @@ impl<C: BrokerRequest> AnyRequest for C {
 
     fn empty_response(&self) -> Option<AnyResponse> {
         BrokerRequest::empty_response(self).map(erase)
+    }
+
+    fn is_empty(&self, response: &AnyResponse) -> bool {
+        response.downcast_ref().is_some_and(C::is_empty)
+    }
+
+    fn complete_response<'a>(
+        &self,
+        node: &'a Node,
+        context: &'a RequestContext,
+        response: &'a mut AnyResponse,
+    ) -> Option<BoxFuture<'a, Result<(), HandleError>>> {
+        C::complete_response(node, context, response.downcast_mut()?)
     }
 
     #[inline(never)]

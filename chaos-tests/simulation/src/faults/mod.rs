@@ -3,6 +3,6 @@
 mod between_groups;
 mod gray;
 mod inject;
-mod replicas;
+pub mod replicas;
 pub mod schedule;
 pub mod zones;

@@ -59,7 +59,7 @@ pub async fn check(cluster: &Arc<Cluster>) -> BTreeMap<String, u64> {
 }
 
 /// Reports a violation if a median exceeds its limit, and returns its entry for the report.
-fn checked(name: &str, actual_us: u64, limit_us: u64) -> (String, u64) {
+pub(super) fn checked(name: &str, actual_us: u64, limit_us: u64) -> (String, u64) {
     if actual_us > limit_us {
         trace::violation(format_args!(
             "the median {name} took {actual_us} µs; the limit is {limit_us} µs"

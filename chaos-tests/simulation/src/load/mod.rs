@@ -6,6 +6,7 @@ pub mod client;
 pub mod consumer;
 pub mod latency;
 pub mod producer;
+pub mod pulls;
 pub mod topics;
 pub mod transacted;
 pub mod transactions;

@@ -11,6 +11,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::Encoding;
 use raftmq_raft_store::commit_log::ReadError;
 
+use super::local_bodies::Location;
 use super::{Delivered, PopAttempt};
 use crate::consume::is_expired;
 use crate::consume::{QueuedMessage, map_read_error, record_delivery_metrics};
@@ -78,6 +79,11 @@ impl PopAttempt<'_> {
                     receipt_handle: handle::encode(&receipt, issuer),
                     attempt: grant.attempt,
                     is_redelivered: self.is_redelivered(&receipt),
+                    location: self
+                        .caller
+                        .reads_own_log
+                        .then(|| Location::of(node, entry.record()))
+                        .flatten(),
                 }),
                 // The message does not match the filter, so it counts as consumed.
                 Ok(None) => {

@@ -15,6 +15,7 @@
 
 mod deliver;
 pub(super) mod interrupt;
+pub(super) mod local_bodies;
 mod pop;
 mod retries;
 mod wait;
@@ -102,6 +103,9 @@ pub struct Delivered {
     /// Whether an earlier delivery may have reached an application without costing an attempt. It is
     /// set only for claims.
     pub is_redelivered: bool,
+    /// Set while the record is omitted from the response to a follower.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    location: Option<local_bodies::Location>,
 }
 
 impl BrokerRequest for Receive {
@@ -125,6 +129,18 @@ impl BrokerRequest for Receive {
         Some(Vec::new())
     }
 
+    fn is_empty(messages: &Vec<Delivered>) -> bool {
+        messages.is_empty()
+    }
+
+    fn complete_response<'a>(
+        node: &'a Node,
+        caller: &'a RequestContext,
+        messages: &'a mut Vec<Delivered>,
+    ) -> Option<HandlerFuture<'a, ()>> {
+        Some(Box::pin(local_bodies::restore(node, caller, messages)))
+    }
+
     fn receipt_handles(&self, response: &Vec<Delivered>) -> Vec<String> {
         let response = response.iter().filter(|_| self.holder == Holder::Renewed);
         response.map(|delivered| delivered.receipt_handle.clone()).collect()
@@ -144,7 +160,9 @@ impl BrokerRequest for Receive {
                 Box::pin(broadcast::join(node, &caller, &self.group, &group)).await?;
                 receive.to_mut().group = group;
             }
-            receive.long_poll(node, &caller).await
+            let mut messages = receive.long_poll(node, &caller).await?;
+            local_bodies::omit(&mut messages);
+            Ok(messages)
         })
     }
 }
