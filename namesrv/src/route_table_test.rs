@@ -523,8 +523,8 @@ fn invalid_routes_are_rejected() {
         "the client address \"nowhere\" of node 2 is not host:port"
     );
     assert_eq!(
-        reject(|route| route.topics[0].name = "a b".to_owned()),
-        "the topic name contains ' '; only a-z, A-Z, 0-9 and % | - _ are allowed"
+        reject(|route| route.topics[0].name = "a".repeat(300)),
+        "the topic name has 300 bytes; at most 127 are allowed"
     );
     assert_eq!(
         reject(|route| route.topics[0].queue_count = 1_025),

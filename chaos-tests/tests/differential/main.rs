@@ -122,7 +122,9 @@ fn every_served_request_has_a_sequence() -> anyhow::Result<()> {
     let sequences = sequence::load()?;
     let steps = sequences.iter().flat_map(|sequence| &sequence.steps);
     let played: BTreeSet<_> = steps.map(|step| (step.request.server, step.request.code)).collect();
-    let codes = request_codes()?;
+    let mut codes = request_codes()?;
+    // RocketMQ has no such request to compare with.
+    codes.retain(|(name, _)| name != "SEND_STORED_MESSAGES");
     let mut missing = Vec::new();
     for (server, path) in
         [(Server::Broker, "broker/remoting/src"), (Server::NameServer, "namesrv/src")]
