@@ -5,11 +5,11 @@ import { COUNT, DURATION, historyCard } from './chart.js';
 import { command, commandIn, option } from './command.js';
 import { confirmDelete, formDialog, ifChanged, missingFromPreview } from './dialog.js';
 import { h, href, link } from './dom.js';
-import { ago, bytes, duration, ifKnown, NONE, number, queueName, rate, time, timeZone } from './format.js';
+import { ago, bytes, duration, ifKnown, NONE, number, queueName, rate, SECOND_MS, time, timeZone } from './format.js';
 import { groupStatus, lagScale, lagTone } from './health.js';
 import { t } from './i18n.js';
 import { impactPreview } from './impact.js';
-import { queuesCard } from './queues.js';
+import { destinationKind, queuesCard } from './queues.js';
 import { remoteTable, table } from './table.js';
 import { action, badge, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, status, tiles } from './ui.js';
 
@@ -49,7 +49,16 @@ const createGroup = () => formDialog({
   },
 });
 
+const delaysText = ({ backoff }) => (backoff?.delays_ms ?? []).map((ms) => ms / SECOND_MS).join(', ');
+
+/** Describes the backoff of a group. By default, a JMS consumer has none, and other clients use their own. */
+function backoffText({ backoff, binding }) {
+  if (!backoff) return binding ? t('None') : t('Default');
+  return backoff.delays_ms.map(duration).join(', ') || t('Exponential, from {0} to {1}', duration(backoff.initial_ms), duration(backoff.max_ms));
+}
+
 const groupChanges = (group, values) => ({
+  backoff: values.delays === delaysText(group.settings) ? undefined : { delays_ms: (values.delays.match(/\d+(\.\d+)?/g) ?? []).map((it) => Math.round(it * SECOND_MS)) },
   receive_rate_max: ifChanged(Number(values.rate), group.settings.receive_rate_max),
   max_attempts: ifChanged(Number(values.attempts), group.settings.max_attempts),
   broadcasts: ifChanged(values.mode === 'broadcasting', Boolean(group.settings.broadcasts)),
@@ -64,13 +73,19 @@ const editGroup = (group) => formDialog({
       hint: t('Applies to each broker group.'),
     },
     attempts: attemptsField(group.settings.max_attempts),
+    delays: {
+      label: t('Retry backoff (seconds)'), value: delaysText(group.settings), optional: true, pattern: '(\\d+(\\.\\d+)?(, *|$))*',
+      placeholder: backoffText(delaysText(group.settings) ? { binding: group.settings.binding } : group.settings),
+      hint: t('The delay before each retry, such as 1, 5, 30. The last one repeats.'),
+    },
     ...(!group.settings.binding && { mode: modeField(modeOf(group.settings)) }),
   },
   changes: (values) => groupChanges(group, values),
   command: (values) => {
-    const { receive_rate_max, max_attempts } = groupChanges(group, values);
+    const { receive_rate_max, max_attempts, backoff } = groupChanges(group, values);
+    const delays = backoff?.delays_ms.map((ms) => (ms % SECOND_MS ? `${ms}ms` : `${ms / SECOND_MS}s`)).join();
     return command('group update', [group.name], ...option('--max-receive-rate', receive_rate_max), ...option('--max-attempts', max_attempts),
-      ...option('--mode', ifChanged(values.mode, modeOf(group.settings))));
+      ...option('--backoff', backoff && (delays || 'default')), ...option('--mode', ifChanged(values.mode, modeOf(group.settings))));
   },
   success: t('Consumer group updated'),
   run: async (values) => void await send('PATCH', path`v1/groups/${group.name}`, { settings: groupChanges(group, values) }),
@@ -234,10 +249,11 @@ const bindingRows = ({ topic, keeps_unmatched, name, selector, user, client_id }
 ];
 
 const configuration = ({ group, progress }) => card({ title: t('Configuration') }, keyValues([
-  [t('Topics'), progress.length ? h('span', { class: 'row' }, [...new Set(progress.map((it) => it.topic))].slice(0, 20).map((it) => link(it, 'topics', it))) : NONE],
+  !group.settings.binding && [t('Topics'), progress.length ? h('span', { class: 'row' }, [...new Set(progress.map((it) => it.topic))].slice(0, 20).map((it) => link(it, 'topics', it))) : NONE],
   ...(group.settings.binding ? bindingRows(group.settings.binding) : [[t('Mode'), MODES[modeOf(group.settings)]]]),
   [t('Delivery order'), group.settings.fifo ? t('In order within a message group') : group.settings.concurrent ? t('Unordered') : t('In order in FIFO topics')],
   [t('Maximum attempts'), group.settings.max_attempts],
+  [t('Retry backoff'), backoffText(group.settings)],
   [t('Receive rate limit'), group.settings.receive_rate_max ? t('{0} per broker group', rate(group.settings.receive_rate_max)) : t('Unlimited')],
   [t('Created'), time(group.created_ms)],
 ]));
@@ -263,13 +279,13 @@ const members = ({ clients }) => card({ title: t('Members'), flush: true }, tabl
 function subscriptions({ group, progress }) {
   const byKey = new Map();
   for (const queue of progress) {
-    const key = `${queue.topic} ${queue.client_id}`;
+    const key = JSON.stringify([queue.topic, queue.client_id]);
     if (!byKey.has(key)) byKey.set(key, []);
     byKey.get(key).push(queue);
   }
   const rows = [...byKey.values()].map((all) => ({ topic: all[0].topic, client_id: all[0].client_id, ...lagOf(all) }));
-  const mayDelete = (it) => isShared(it) && !group.settings.binding && !isTemporary(group.name);
-  return rows.length > 0 && card({ title: t('Subscriptions'), flush: true }, table({
+  const mayDelete = (it) => isShared(it) && !isTemporary(group.name);
+  return rows.length > 0 && !group.settings.binding && card({ title: t('Subscriptions'), flush: true }, table({
     label: t('Subscriptions'),
     rows,
     sort: { column: 0 },
@@ -284,15 +300,16 @@ function subscriptions({ group, progress }) {
   }));
 }
 
-function queues({ progress }) {
+function queues({ progress, isDestination }) {
   const count = (title, field) => ({ title, numeric: true, class: 'wide-only', cell: (it) => number(it[field]), sort: (it) => it[field] });
   const lag = (most) => ({ title: t('Lag'), numeric: true, cell: (it) => meter(number(queueLag(it)), queueLag(it), most, lagTone(it)), sort: queueLag });
   return queuesCard(progress, {
+    isDestination,
     // The first page of a long table shows the queues that matter.
     sort: progress.length > 16 ? { column: progress.every(isShared) ? 2 : 3, descending: true } : { column: 0 },
     empty: t('This group has not consumed from any topic yet.'),
     columns: (place, rows) => [
-      { title: t('Topic'), cell: (it) => link(it.topic, 'topics', it.topic), sort: (it) => `${it.topic} ${place.sort(it)}` },
+      !isDestination && { title: t('Topic'), cell: (it) => link(it.topic, 'topics', it.topic), sort: (it) => `${it.topic} ${place.sort(it)}` },
       place,
       !rows.every(isShared) && { title: t('Client'), class: 'mono', cell: (it) => it.client_id || NONE, sort: (it) => it.client_id },
       lag(lagScale(highest(rows, queueLag))),
@@ -323,7 +340,15 @@ function groupPage(name, query) {
     { kind: COUNT, series: [{ field: 'lag_count', label: t('Lag'), color: 1 }] },
     { kind: DURATION, series: [{ field: 'lag_ms', label: t('Time lag'), color: 3 }] },
   ];
-  return livePage(() => get(path`v1/groups/${name}`), header, (slot) => [
+  let isDestination;
+  const load = async () => {
+    const described = await get(path`v1/groups/${name}`);
+    const topic = described.group.settings.binding?.topic;
+    // The kind is immutable, so it is read once. The topic may be deleted, or hidden from the user.
+    isDestination ??= Boolean(topic && await get(path`v1/topics/${topic}`).then((it) => destinationKind(it.topic.settings), () => false));
+    return { ...described, isDestination };
+  };
+  return livePage(load, header, (slot) => [
     slot(summary),
     h('div', { class: 'split' }, historyCard({ title: t('Lag'), charts, query, load: (range) => get(path`v1/groups/${name}/lag`, range) }), slot(configuration)),
     slot((data) => [members(data), subscriptions(data), queues(data)]),

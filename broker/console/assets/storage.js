@@ -22,7 +22,7 @@ const HOLDERS = {
 
 function holder({ kind, consumer_group: group, bytes: size }, _, all) {
   const name = kind === 'SUBSCRIPTION' ? [`${t('Consumer group')} `, link(group, 'groups', group)] : HOLDERS[kind];
-  return h('div', {}, name, all.length > 1 && h('span', { class: 'muted' }, ` (${bytes(size)})`));
+  return h('p', {}, name, all.length > 1 && h('span', { class: 'muted' }, ` (${bytes(size)})`));
 }
 
 const storageCard = (storage) => card({
@@ -45,7 +45,7 @@ const storageCard = (storage) => card({
       class: 'wide-only',
       cell: (it) => bytes(it.reclaimable_bytes),
     },
-    { title: t('Kept for'), cell: ({ holders }) => (holders.length > 0 ? holders.map(holder) : NONE) },
+    { title: t('Kept for'), class: 'narrow-wrap', cell: ({ holders }) => (holders.length > 0 ? holders.map(holder) : NONE) },
   ],
 }));
 

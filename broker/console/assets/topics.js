@@ -10,12 +10,12 @@ import { groupStatus, lagScale, lagTone } from './health.js';
 import { t } from './i18n.js';
 import { impactPreview } from './impact.js';
 import { movesSection } from './moves.js';
-import { queuesCard } from './queues.js';
+import { destinationKind, queuesCard } from './queues.js';
 import { sendDialog } from './send-message.js';
 import { remoteTable, table } from './table.js';
 import { action, badge, bytesValue, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, rateValue, tiles } from './ui.js';
 
-/** The description and the message types for each value of the CLI's `--type` option. */
+/** The description, and the message types or the destination kind, for each value of the CLI's `--type` option. */
 const TYPES = {
   normal: [t('Normal: unordered'), ['NORMAL']],
   fifo: [t('FIFO: ordered within a message group'), ['FIFO']],
@@ -25,6 +25,8 @@ const TYPES = {
   lite: [t('Lite: contains lite topics'), ['LITE']],
   compacted: [t('Compacted: newest message per key'), ['NORMAL']],
   mixed: [t('Mixed: normal, FIFO, delay and transaction'), ['NORMAL', 'FIFO', 'DELAY', 'TRANSACTION']],
+  'jms-queue': [t('JMS queue: one consumer receives each message'), null, 'DESTINATION_KIND_QUEUE'],
+  'jms-topic': [t('JMS topic: every subscription receives each message'), null, 'DESTINATION_KIND_TOPIC'],
 };
 const TYPE_NAMES = { NORMAL: t('Normal'), FIFO: t('FIFO'), DELAY: t('Delay'), TRANSACTION: t('Transaction'), PRIORITY: t('Priority'), LITE: t('Lite') };
 
@@ -38,7 +40,8 @@ const PERMISSIONS = {
 
 const labels = (choices) => Object.fromEntries(Object.entries(choices).map(([value, [label]]) => [value, label]));
 
-function typeBadge({ name, compacted, message_types: types }) {
+function typeBadge({ name, compacted, message_types: types, ...settings }) {
+  if (destinationKind(settings)) return badge(destinationKind(settings), 'accent');
   if (name.startsWith('%DLQ%')) return badge(t('Dead letters'));
   if (compacted) return badge(t('Compacted'), 'accent');
   return types.length > 1 ? badge(t('Mixed'), 'accent') : badge(TYPE_NAMES[types[0]], types[0] !== 'NORMAL' && 'accent');
@@ -46,17 +49,24 @@ function typeBadge({ name, compacted, message_types: types }) {
 
 const permissionBadge = ({ permission }) => permission !== 'READ_WRITE' && badge(PERMISSIONS[permission][0], 'warning');
 
+const createsDestination = ({ type }) => Boolean(TYPES[type][2]);
+
 export const createTopic = () => formDialog({
   title: t('Create topic'),
   fields: {
-    name: { label: t('Name'), hint: t('Letters, digits, inner dots and % | - _') },
+    name: { label: t('Name'), hint: t('Letters, digits, inner dots and % | - _. A JMS name may have any printable character except * and the comma.') },
     type: { label: t('Type'), options: labels(TYPES) },
-    queues: { label: t('Queues'), type: 'number', value: 8, min: 1, max: 1024, hint: t('The number of queues in each broker group. It can only be increased later.') },
+    queues: {
+      label: t('Queues'), type: 'number', value: 8, min: 1, max: 1024, hint: t('The number of queues in each broker group. It can only be increased later.'),
+      when: (values) => !createsDestination(values),
+    },
   },
-  command: ({ name, type, queues }) => command('topic create', [name || 'NAME'], '--type', type, '--queues', queues),
+  command: ({ name, type, queues }) => command('topic create', [name || 'NAME'], '--type', type, ...option('--queues', queues)),
   success: t('Topic created'),
   run: async ({ name, type, queues }) => {
-    await send('POST', 'v1/topics', { name, queue_count: Number(queues), settings: { message_types: TYPES[type][1], compacted: type === 'compacted' } });
+    const [, message_types, destination_kind] = TYPES[type];
+    const settings = destination_kind ? { destination_kind } : { message_types, compacted: type === 'compacted' };
+    await send('POST', 'v1/topics', { name, queue_count: queues && Number(queues), settings });
     return href(['topics', name]);
   },
 });
@@ -65,12 +75,14 @@ const UNTIL_CONSUMED = 'until-consumed';
 const MIB = 1 << 20;
 
 function editTopic(topic) {
+  const isDestination = Boolean(destinationKind(topic.settings));
+  const hasRetention = !topic.settings.compacted && !isDestination;
   const retentionChange = (retention, unit) => {
-    if (topic.settings.compacted) return {};
+    if (!hasRetention) return {};
     if (unit === UNTIL_CONSUMED) return { until_consumed: ifChanged(true, topic.settings.until_consumed) };
     return { retention_ms: ifChanged(Math.round(retention * unit), topic.settings.until_consumed ? null : topic.settings.retention_ms) };
   };
-  const changes = ({ rate: limit, size, queues, retention, unit, permission, deduplication }) => ({
+  const changes = ({ rate: limit, size, queues = topic.queue_count, retention, unit, permission, deduplication }) => ({
     deduplication_property: ifChanged(deduplication.trim(), topic.settings.deduplication_property ?? ''),
     permission: ifChanged(permission, topic.settings.permission),
     send_rate_max: ifChanged(Number(limit), topic.settings.send_rate_max),
@@ -91,11 +103,11 @@ function editTopic(topic) {
     fields: {
       retention: {
         label: t('Retention'), type: 'number', min: 0, step: 'any', value: topic.settings.retention_ms / unitMs || '', optional: true, placeholder: t('Broker default'),
-        half: true, when: ({ unit }) => !topic.settings.compacted && unit !== UNTIL_CONSUMED,
+        half: true, when: ({ unit }) => hasRetention && unit !== UNTIL_CONSUMED,
       },
       unit: {
         label: t('Unit'), options: { [MINUTE_MS]: t('Minutes'), [HOUR_MS]: t('Hours'), [DAY_MS]: t('Days'), [UNTIL_CONSUMED]: t('Until consumed') },
-        value: topic.settings.until_consumed ? UNTIL_CONSUMED : unitMs, half: true, when: () => !topic.settings.compacted,
+        value: topic.settings.until_consumed ? UNTIL_CONSUMED : unitMs, half: true, when: () => hasRetention,
       },
       size: {
         label: t('Unconsumed size limit (MiB)'), type: 'number', min: 0, step: 'any', value: topic.settings.unconsumed_bytes_max / MIB || '', optional: true,
@@ -111,7 +123,7 @@ function editTopic(topic) {
         hint: t('Each value of this message property is stored only once within 10 minutes.'),
       },
       queues: {
-        label: t('Queues'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count,
+        label: t('Queues'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count, when: () => !isDestination,
         hint: isKeyed ? t('Each new queue takes half of the message groups or keys of an older one. Double the number to spread them evenly.')
           : t('The number of queues in each broker group. It can only be increased.'),
       },
@@ -173,11 +185,18 @@ function queueCount({ queue_count: each, total_queue_count: total, broker_groups
   return isEven && total > each ? t('{0} ({1} per broker group)', total, each) : total;
 }
 
+/** Links to the consumer group of a JMS queue. It is looked up, because the broker shortens a long name with a hash. */
+function redelivery({ groups }) {
+  const group = groups.find((it) => it.name.startsWith('%QUEUE%'));
+  return group && [t('Redelivery'), link(t('Settings of the consumer group'), 'groups', group.name)];
+}
+
 const configuration = ([{ topic }, stats]) => card({ title: t('Configuration') }, keyValues([
-  [t('Type'), topic.settings.compacted ? t('Compacted') : topic.settings.message_types.map((it) => TYPE_NAMES[it]).join(', ')],
+  [t('Type'), destinationKind(topic.settings) ?? (topic.settings.compacted ? t('Compacted') : topic.settings.message_types.map((it) => TYPE_NAMES[it]).join(', '))],
+  redelivery(stats),
   [t('Permission'), PERMISSIONS[topic.settings.permission][0]],
   topic.broker_groups.length > 0 && [t('Broker groups'), [topic.broker_groups.join(', '), ' ', topic.is_pinned && badge(t('Pinned'))]],
-  [t('Queues'), queueCount(topic)],
+  !destinationKind(topic.settings) && [t('Queues'), queueCount(topic)],
   topic.settings.message_types.includes('LITE') && [t('Lite topics'), t('{0} of at most {1}', number(topic.lite_topic_count), number(topic.settings.lite_topics_max))],
   [t('Send rate limit'), topic.settings.send_rate_max ? t('{0} per broker group', rate(topic.settings.send_rate_max)) : t('Unlimited')],
   [t('Unconsumed size limit'), topic.settings.unconsumed_bytes_max ? t('{0} per broker group', bytes(topic.settings.unconsumed_bytes_max)) : t('Unlimited')],
@@ -204,7 +223,8 @@ function consumerGroups([, { groups }]) {
   }));
 }
 
-const queueTable = ([{ queues }]) => queuesCard(queues, {
+const queueTable = ([{ topic, queues }]) => queuesCard(queues, {
+  isDestination: Boolean(destinationKind(topic.settings)),
   sort: { column: 0 },
   columns: (place) => [place, { title: t('Messages'), numeric: true, cell: (it) => number(it.message_count), sort: (it) => it.message_count }],
   offsets: [

@@ -47,6 +47,17 @@ def groups(browser, cluster):
     assert here.status("GET", "groups/archive") == 404
 
 
+def subscriptions(browser, cluster):
+    """Subscribes a group to a topic before any consumer runs, and deletes the subscription."""
+    cluster.here.post("groups", {"name": "audit"})
+    browser.open("#/groups/audit")
+    browser.act("Create subscription", "create_subscription", topic="payments", start="earliest")
+    browser.sees("payments\t3", within="[aria-label=Subscriptions]")
+    browser.look("group-subscribed")
+    browser.act("Delete subscription", "delete_subscription", of="payments", preview="no longer count", name="payments")
+    assert not cluster.here.get("groups/audit")["progress"]
+
+
 def failed_consumer(browser, cluster):
     """Checks how the pages show a consumer that has failed a message and left."""
     cluster.fail_delivery("courier", "waybills")
@@ -60,4 +71,4 @@ def failed_consumer(browser, cluster):
     browser.sees("Failed", "retry at", within=".timeline")
 
 
-PARTS = [groups, failed_consumer]
+PARTS = [groups, subscriptions, failed_consumer]

@@ -9,7 +9,7 @@ from harness import measured, until
 
 PAGES = {
     "overview": ("#/", "3 of 3 nodes up", "broker-a-", "Leader", "Send latency p99", "p99.9", "Throughput"),
-    "nodes": ("#/nodes", "broker-a-1", "Leader", "Follower"),
+    "nodes": ("#/nodes", "broker-a-1", "Leader", "Follower", "Disk usage of broker-a", "Kept for"),
 }
 
 
@@ -55,7 +55,7 @@ def nodes(browser, cluster):
 
     def has_voters(numbers):
         until(f"the voters {numbers}", lambda: set(cluster.voters()) == numbers)
-        browser.counts("tbody tr", len(numbers))
+        browser.counts("[aria-label^=Nodes] tbody tr", len(numbers))
 
     browser.open("#/nodes")
     chosen = cluster.follower()

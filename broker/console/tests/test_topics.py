@@ -1,6 +1,8 @@
 """Tests the topic pages, and the lists that the broker searches, sorts and pages."""
 
-from harness import TOPICS, until
+from urllib.parse import quote
+
+from harness import SECRET, TOPICS, until
 
 PAGES = {
     "topics": ("#/topics", "orders", "tenant-00000-events"),
@@ -71,6 +73,69 @@ def topics(browser, cluster):
     browser.act("Delete", "delete_topic", preview="will be deleted: 0.", name="--queues")
 
 
+def destinations(browser, cluster):
+    """Follows a JMS queue, whose name needs escaping everywhere, from its creation through a dead letter to its deletion."""
+    here, name = cluster.here, '/shop/a:b  ?#%2F"<x>\\ Köln 订单'
+    group = f"%QUEUE%{name}"
+    topic_path, group_path = (quote(it, safe="") for it in (name, group))
+    shown_fields = lambda: browser.js("[...document.querySelectorAll('dialog [name]')].filter((it) => it.checkVisibility()).map((it) => it.name)")
+    browser.open("#/topics")
+    browser.press("Create topic")
+    browser.fill("dialog", name=name, type="jms-queue")
+    assert shown_fields() == ["name", "type"], shown_fields()
+    browser.look("jms-create")
+    browser.press("Cancel")
+    browser.act("Create topic", "create_topic", name=name, type="jms-queue")
+    browser.sees(name, within="h1")
+    browser.sees("JMS queue", within=".page-header")
+    assert browser.texts("[aria-label=Priorities] td:first-child") == [str(it) for it in range(10)]
+    browser.press("Edit")
+    assert shown_fields() == ["size", "rate", "permission", "deduplication"], shown_fields()
+    browser.look("jms-edit")
+    browser.press("Cancel")
+    browser.act("Edit", "update_topic", rate="500")
+    browser.act("Send message", "send_message", body="a parcel")
+    browser.sees(name, "a parcel", within="dialog")
+    browser.open(f"#/topics/{topic_path}")
+    browser.look("jms-queue")
+
+    browser.press("Settings of the consumer group")
+    browser.sees(group, within="h1")
+    command = browser.act("Edit", "update_group", attempts="1", delays="0.5, 30")
+    assert "--backoff 500ms,30s" in command, command
+    browser.sees("500 ms, 30 s", "Priorities")
+    browser.look("jms-group")
+    browser.screen("phone")
+    browser.look("jms-group-phone")
+    browser.screen("light")
+    assert "--backoff default" in browser.act("Edit", "update_group", delays="")
+    assert "backoff" not in here.get(f"groups/{group_path}")["group"]["settings"]
+    until("a dead letter", lambda: not cluster.receive(group_path, topic_path) and cluster.dead_count(group) == 1)
+    browser.press("Dead letters")
+    browser.sees("a parcel")
+    browser.act("Redrive all", "redrive_dead_letters", preview="will be redriven: 1")
+
+    here.post("users", {"name": "courier", "secret": {"key": SECRET}})
+    browser.open("#/users")
+    browser.act("Add policy", "update_policies", of="courier", pattern=name)
+    until("the policy", lambda: here.status("POST", f"topics/{topic_path}/messages", fields=b"{}", keys=f"courier:{SECRET}") == 200)
+    here.call("DELETE", "/v1/users/courier")
+
+    browser.open("#/topics")
+    browser.act("Create topic", "create_topic", name="/shop/prices", type="jms-topic")
+    browser.sees("JMS topic", within=".page-header")
+    browser.open("#/topics?search=%2Fshop%2F")
+    browser.counts("tbody tr", 2)
+    browser.look("jms-list")
+    kinds = browser.texts("tbody .badge")
+    browser.fill("main", search='#%2f"<x>\\ KÖLN')
+    browser.counts("tbody tr", 1)
+    browser.press(name)
+    browser.act("Delete", "delete_topic", preview="will be deleted", name=name)
+    assert here.status("GET", f"topics/{topic_path}") == 404
+    assert kinds == ["JMS queue", "JMS topic"], kinds
+
+
 def internal_topics(browser, cluster):
     """Checks that internal topics have their own list, and do not count as topics."""
     browser.open("#/topics")
@@ -81,4 +146,4 @@ def internal_topics(browser, cluster):
     assert "tenant-00000-events" not in browser.texts("tbody")[0]
 
 
-PARTS = [lists, internal_topics, topics]
+PARTS = [lists, internal_topics, topics, destinations]

@@ -374,3 +374,35 @@ async fn transaction_stores_all_of_its_messages_once_or_none() {
         assert_eq!(cluster.retained_messages(0, "t").await, 2);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn printable_name_works_in_urls_and_metrics() {
+    const NAME: &str = r#"/a b+?#%2F"\ö"#;
+    const ENCODED: &str = "%2Fa%20b%2B%3F%23%252F%22%5C%C3%B6";
+    let cluster = Cluster::start(1).await;
+    let call = async |request: String| http_ok(&cluster, 0, &request, &Value::Null).await;
+    // A second decoding of the path would select the other queue.
+    for name in [NAME, &NAME.replace("%2F", "/")] {
+        let queue =
+            json!({ "name": name, "settings": { "destination_kind": "DESTINATION_KIND_QUEUE" } });
+        http_ok(&cluster, 0, "POST /v1/topics", &queue).await;
+    }
+    assert_eq!(call(format!("GET /v1/topics/{ENCODED}")).await["topic"]["name"], NAME);
+    let is_only_match =
+        |page: &Value| page["total_count"] == 1 && page["topics"][0]["name"] == NAME;
+    get_until(&cluster, 0, &format!("topics?search={ENCODED}"), is_only_match).await;
+
+    http_ok(&cluster, 0, &format!("POST /v1/topics/{ENCODED}/messages"), &json!("x")).await;
+    let subscription = format!("/v1/groups/%25QUEUE%25{ENCODED}/topics/{ENCODED}");
+    let received = call(format!("POST {subscription}/receive?wait_ms=5000")).await;
+    let handle = &received["messages"][0]["system_properties"]["receipt_handle"];
+    let ack = json!({ "receipt_handles": [handle] });
+    http_ok(&cluster, 0, &format!("POST {subscription}/ack"), &ack).await;
+
+    let labels = r#"topic="/a b+?#%2F\"\\ö",consumer_group="%QUEUE%/a b+?#%2F\"\\ö""#;
+    get_until(&cluster, 0, "cluster/nodes/1/metrics", |metrics| {
+        let mut lines = metrics["text"].as_str().unwrap_or_default().lines();
+        lines.any(|line| line.starts_with("rocketmq_messages_out_total{") && line.contains(labels))
+    })
+    .await;
+}

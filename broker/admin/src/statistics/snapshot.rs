@@ -345,6 +345,7 @@ fn topic_rows(
             lite_topic_count: topic.lite.len() as u64,
             permission: record.settings().permission().into(),
             compacted: record.settings().compacted(),
+            destination_kind: record.settings().destination_kind().into(),
             stored_bytes: topic.stored_bytes(),
             ..Default::default()
         };

@@ -19,7 +19,7 @@ use raftmq_state::{SharedState, State};
 const SIZE_BUCKETS: [usize; 6] = [1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20];
 /// The label value of the overflow series, which aggregates the topics and groups beyond the series
 /// limit. No real topic or group can have this name or the maximum ID.
-const OTHERS: &str = "(others)";
+const OTHERS: &str = "*";
 const OTHER_TOPICS: TopicId = TopicId::MAX;
 
 /// The key that identifies a series within a metric.
@@ -212,7 +212,7 @@ mod tests {
         }
         assert_eq!(counters.0.read()["in"].len(), SERIES_MAX + 1);
         let page = page(&counters);
-        assert!(page.contains(r#"in{,topic="(others)",is_system="false"} 5"#), "{page}");
+        assert!(page.contains(r#"in{,topic="*",is_system="false"} 5"#), "{page}");
         assert!(page.contains(r#"raftmq_metrics_truncated{,metric="in"} 1"#), "{page}");
     }
 
