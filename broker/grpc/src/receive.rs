@@ -95,6 +95,7 @@ pub(super) async fn parse_pull(
         wait: wait.unwrap_or_default().min(POLLING_MAX),
         commit: None,
         reader: None,
+        applied_index: 0,
     })
 }
 

@@ -44,9 +44,11 @@ use raftmq_core::peers::request_stream::STREAMED_BYTES_MAX;
 use raftmq_core::request::{AuthContext, RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
 
-/// The maximum number of in-flight requests per connection, excluding sends. Further requests wait
-/// in the socket buffers.
+/// The maximum number of in-flight requests per connection, excluding sends and waiting pulls. Further
+/// requests wait in the socket buffers.
 const REQUESTS_MAX: usize = 4096;
+/// The maximum number of waiting pulls per connection. Their memory budget is exhausted much earlier.
+const WAITING_PULLS_MAX: u32 = 1 << 24;
 /// The maximum number of in-flight sends per connection. It keeps a single client from filling the
 /// proposal queue.
 const SENDS_MAX: usize = 512;
@@ -360,13 +362,14 @@ impl Session {
         // The buffer is small because there can be many connections. Large frames bypass it.
         let mut reader = BufReader::new(reader);
         let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
+        let waiting = Arc::new(Semaphore::new(WAITING_PULLS_MAX as usize));
         let sends = Arc::new(Semaphore::new(SENDS_MAX));
         let mut sequencer = RequestSequencer::default();
         let mut read_timeout = FIRST_REQUEST_TIMEOUT;
         // Cancel pending long polls when this function returns. On shutdown the guard is disarmed,
         // so that they return an empty result instead.
         let cancel_polls = self.disconnected.clone().drop_guard();
-        let mut stopped = pin!(wait_for_drain(stop, &requests, &sends));
+        let mut stopped = pin!(wait_for_drain(stop, &requests, &waiting, &sends));
         let mut closed = pin!(responses.closed());
         // Postponing one timer is cheaper than starting and cancelling a timer for each request.
         let mut idle = pin!(tokio::time::sleep(read_timeout));
@@ -441,7 +444,7 @@ impl Session {
                 continue;
             }
             if matches!(frame.code, codes::PULL_MESSAGE | codes::LITE_PULL_MESSAGE) {
-                pulls::spawn(&self, frame, (permit, reservation), &responses);
+                pulls::spawn(&self, frame, (permit, reservation), &waiting, &responses);
                 continue;
             }
             let ticket = sequencer.enqueue(&frame);
@@ -753,11 +756,17 @@ async fn dispatch_other(request: &ClientRequest<'_>) -> Result<Frame, RemotingEr
 ///
 /// Sends are served until then, because the Go client does not notice a reset and lets each pending
 /// send time out.
-async fn wait_for_drain(stop: &CancellationToken, requests: &Semaphore, sends: &Semaphore) {
+async fn wait_for_drain(
+    stop: &CancellationToken,
+    requests: &Semaphore,
+    waiting: &Semaphore,
+    sends: &Semaphore,
+) {
     stop.cancelled().await;
     // Acquire all permits, so that no further request starts. The semaphore is never closed, so
     // this cannot fail.
     let _all = requests.acquire_many(REQUESTS_MAX as u32).await;
+    let _no_pulls = waiting.acquire_many(WAITING_PULLS_MAX).await;
     tokio::time::sleep(SHUTDOWN_LINGER).await;
     let deadline = Instant::now() + SEND_DRAIN_TIMEOUT;
     while sends.available_permits() < SENDS_MAX && Instant::now() < deadline {

@@ -91,6 +91,8 @@ impl Session {
 #[derive(Default)]
 pub(super) struct LongPoll {
     state: PullState,
+    /// The deadline of the first attempt.
+    deadline: Option<tokio::time::Instant>,
     /// The hash of the filter of the first attempt.
     filter_hash: Option<u64>,
 }
@@ -129,7 +131,9 @@ pub(super) async fn pull(
     // The Go client does not fail a pending pull when its connection breaks, but waits 30 s for the
     // response (`receiveResponse` in its `internal/remote/remote_client.go`).
     let awaited_request_id = (request.language == "GO").then_some(request.opaque);
-    let caller = RequestContext { awaited_request_id, ..long_poll_context(request.caller, wait) };
+    let mut caller =
+        RequestContext { awaited_request_id, ..long_poll_context(request.caller, wait) };
+    caller.deadline = *poll.deadline.get_or_insert(caller.deadline);
     let request = &ClientRequest { caller: &caller, ..*request };
     let queue = request.queue()?;
     let mut offset = request.int_field("queueOffset").unwrap_or(0);
@@ -179,6 +183,7 @@ pub(super) async fn pull(
         group: group.to_owned(),
         queue_id: queue.queue_id().get().into(),
         offset,
+        applied_index: 0,
         count: (request.unsigned_field("maxMsgNums").unwrap_or(1) as usize).clamp(1, MESSAGES_MAX),
         wait,
         commit: request

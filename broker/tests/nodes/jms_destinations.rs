@@ -166,3 +166,23 @@ async fn connections_that_stop_reading_do_not_hold_up_their_address() {
     client.send(Some("other"), &message("other", 0, b"x")).await.unwrap();
     assert_eq!(receive(&mut client, 1..=1).await, "x");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn durable_subscription_collects_the_messages_of_a_recreated_topic() {
+    let cluster = start(DestinationKind::Topic).await;
+    let mut admin = cluster.admin(0).await;
+    let binding = wire::Binding { topic: NAME.into(), name: "audit".into(), ..Default::default() };
+    let name = binding.durable_group();
+    let settings = Some(wire::GroupSettings::of_binding(binding));
+    admin
+        .create_group(wire::CreateGroupRequest { name, settings, ..Default::default() })
+        .await
+        .unwrap();
+    admin
+        .delete_topic(wire::DeleteTopicRequest { name: NAME.into(), execute: true })
+        .await
+        .unwrap();
+    create(&cluster, NAME, DestinationKind::Topic).await;
+    connect(&cluster).await.send(None, &message(NAME, 0, b"x")).await.unwrap();
+    assert_ne!(unconsumed_bytes(&cluster, NAME).await, 0);
+}

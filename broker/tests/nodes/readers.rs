@@ -425,3 +425,14 @@ async fn a_follower_without_a_leader_stops_serving_pulls() {
     let is_rejected = async || cluster::invoke(&mut consumer.0, &pull).await.code != codes::SUCCESS;
     cluster::wait_for("the follower rejects pulls", is_rejected).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_pulls_do_not_hold_up_the_other_requests_of_their_connection() {
+    const COUNT: usize = 5000;
+    let (cluster, _) = start(1, "").await;
+    let mut consumer = Client::new(&cluster, 0).await;
+    let pull = pull_request(0, FLAG_SUBSCRIPTION | FLAG_SUSPEND).encode();
+    consumer.0.write_all(&pull.repeat(COUNT)).await.unwrap();
+    cluster::wait_for("all pulls wait", async || cluster.waiting_pull_counts() == [COUNT]).await;
+    assert_eq!(consumer.offset(codes::GET_MAX_OFFSET).await, Some(0));
+}

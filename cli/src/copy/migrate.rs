@@ -172,7 +172,7 @@ impl TopicCopy {
 }
 
 /// Creates the missing consumer groups of the JMS queues and durable subscriptions that read `topics`.
-/// Returns those that both clusters have.
+/// Returns the groups that both clusters have.
 async fn copy_bound_groups(
     from: &Cluster,
     to: &Cluster,

@@ -42,7 +42,8 @@ fn commands_accept_a_jms_queue_with_a_printable_name() {
         ("topic create 订单/(1)", 2, "unless the type is jms-queue or jms-topic"),
         ("topic create 订单/(1) --type jms-queue --queues 4", 1, "omit the queue count"),
         ("topic create 订单/(1) --type jms-queue --retention 1h", 1, "omit the retention"),
-        ("group create %QUEUE%订单/(1)", 2, "topic create '订单/(1)' --type jms-queue"),
+        ("topic create shared", 0, ""),
+        ("group create %QUEUE%shared --max-attempts 2", 0, "is ready"),
         (
             "topic create 订单/(1) --type jms-queue",
             0,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fmt::{Display, Write};
+use std::ops::Range;
 
 /// The initial buffer capacity in bytes, which is enough for a typical send request.
 const INITIAL_BYTES: usize = 256;
@@ -18,14 +19,24 @@ pub struct Fields {
     bounds: Vec<Bounds>,
 }
 
-/// The location of a field in [`Fields::text`], as byte offsets.
+/// The location of a field in [`Fields::text`], as byte offsets. A header has at most 16 MiB.
 #[derive(Clone, Copy)]
 struct Bounds {
     /// The [`fingerprint`] of the name.
     fingerprint: u32,
-    name: usize,
-    value: usize,
-    end: usize,
+    name: u32,
+    value: u32,
+    end: u32,
+}
+
+impl Bounds {
+    fn name(self) -> Range<usize> {
+        self.name as usize..self.value as usize
+    }
+
+    fn value(self) -> Range<usize> {
+        self.value as usize..self.end as usize
+    }
 }
 
 /// Summarizes a name by its length and its first and last byte, so that a lookup skips most other
@@ -41,8 +52,7 @@ impl Fields {
     /// Returns the value of a field, or `None` if the field is absent.
     #[inline]
     pub fn get(&self, name: &str) -> Option<&str> {
-        let Bounds { value, end, .. } = self.bounds[self.position(name)?];
-        Some(&self.text[value..end])
+        Some(&self.text[self.bounds[self.position(name)?].value()])
     }
 
     /// Sets a field, replacing any previous value.
@@ -60,11 +70,11 @@ impl Fields {
             self.text.reserve(INITIAL_BYTES);
             self.bounds.reserve(INITIAL_FIELD_COUNT);
         }
-        let begin = self.text.len();
+        let begin = self.text.len() as u32;
         self.text.push_str(name);
         let outcome = append(&mut self.text);
-        let value = begin + name.len();
-        let end = self.text.len();
+        let value = begin + name.len() as u32;
+        let end = self.text.len() as u32;
         self.bounds.push(Bounds { fingerprint: fingerprint(name), name: begin, value, end });
         outcome
     }
@@ -72,6 +82,12 @@ impl Fields {
     /// Returns the total size of all names and values in bytes, including replaced values.
     pub fn bytes(&self) -> usize {
         self.text.len()
+    }
+
+    /// Frees the spare capacity.
+    pub fn shrink_to_fit(&mut self) {
+        self.text.shrink_to_fit();
+        self.bounds.shrink_to_fit();
     }
 
     /// Returns all fields, sorted by name.
@@ -84,15 +100,13 @@ impl Fields {
         let fingerprint = fingerprint(name);
         self.bounds.iter().position(|field| {
             field.fingerprint == fingerprint
-                && self.text.as_bytes()[field.name..field.value] == *name.as_bytes()
+                && self.text.as_bytes()[field.name()] == *name.as_bytes()
         })
     }
 
     /// Iterates over the fields in insertion order.
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
-        self.bounds.iter().map(|&Bounds { name, value, end, .. }| {
-            (&self.text[name..value], &self.text[value..end])
-        })
+        self.bounds.iter().map(|field| (&self.text[field.name()], &self.text[field.value()]))
     }
 }
 

@@ -40,7 +40,7 @@ pub struct RecordLocation {
 }
 
 impl Member {
-    /// Tells the followers the commit index now, because readers there wait for an applied entry. The
+    /// Sends the commit index to the followers now, because readers there wait for an applied entry. The
     /// leader otherwise delays that for up to 20 ms to save requests.
     pub fn announce_commit(&self) {
         self.announcer.send_replace(());

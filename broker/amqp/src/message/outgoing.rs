@@ -32,21 +32,36 @@ pub(crate) fn encode(
     // As in the gRPC API, a body that fails to decompress is delivered unchanged.
     let body = compression::decompressed_body(message).unwrap_or_else(|_| message.body.clone());
     let extension = message.extension.as_ref();
+    // A client would discard an expired dead letter without showing it to the application.
+    let may_expire = !destination.name.starts_with(names::DEAD_LETTER_PREFIX);
     extension
-        .and_then(|extension| from_envelope(&extension.envelope, &body, delivery_count))
+        .and_then(|extension| from_envelope(&extension.envelope, &body, delivery_count, may_expire))
         .unwrap_or_else(|| from_fields(message, &body, destination, delivery_count))
 }
 
 /// Restores the message of an AMQP sender. Returns `None` if the stored data is invalid.
-fn from_envelope(envelope: &[u8], body: &[u8], delivery_count: u32) -> Option<Vec<u8>> {
+fn from_envelope(
+    envelope: &[u8],
+    body: &[u8],
+    delivery_count: u32,
+    may_expire: bool,
+) -> Option<Vec<u8>> {
     let (format, encoded) = envelope.split_first()?;
     let sections = Sections::split(encoded).ok()?;
     let capacity = Header::BYTES_MAX + encoded.len() + BODY_PREFIX_BYTES + body.len();
     let mut output = Vec::with_capacity(capacity);
-    Header::new(sections.header).write(&mut output, delivery_count);
-    for section in [sections.annotations, sections.properties, sections.application_properties] {
-        output.extend_from_slice(section.encoded);
+    let mut header = Header::new(sections.header);
+    header.ttl_ms.take_if(|_| !may_expire);
+    header.write(&mut output, delivery_count);
+    output.extend_from_slice(sections.annotations.encoded);
+    if may_expire {
+        output.extend_from_slice(sections.properties.encoded);
+    } else {
+        let mut fields = sections.properties.value.fields::<{ field::COUNT }>();
+        fields[field::EXPIRY_TIME] = Value::Null;
+        Kind::Properties.write_items(&mut output, &fields);
     }
+    output.extend_from_slice(sections.application_properties.encoded);
     match BodyFormat::from_number(*format)? {
         BodyFormat::Data => Kind::Data.write_scalar(&mut output, Value::Binary(body)),
         BodyFormat::Text => {

@@ -128,6 +128,18 @@ fn headers_reach_fields_selectors_and_consumers() {
 }
 
 #[test]
+fn dead_letter_has_no_expiry_time() {
+    let header = section(Kind::Header, &[Value::Null, Value::Null, Value::Uint(50)]);
+    let properties = fields(&[(field::EXPIRY_TIME, Value::Timestamp(1050))]);
+    let message = store(&[header, properties].concat());
+    let expiry_in = |name: &str| {
+        let destination = Destination { name: name.into(), kind: DestinationKind::Queue };
+        store(&encode(&message, &destination, 0)).extension.unwrap().expires_at_ms
+    };
+    assert_eq!((expiry_in("orders"), expiry_in("%DLQ%%QUEUE%orders")), (1050, 0));
+}
+
+#[test]
 fn properties_keep_their_types() {
     let values: [(&[u8], &str); 12] = [
         (b"\x40", "p IS NULL"),

@@ -7,7 +7,7 @@ use super::types::{Condition, Error};
 
 /// The number of lists, maps, arrays and described values that can enclose a value of a message.
 const MESSAGE_DEPTH_MAX: usize = 128;
-/// The same limit for a frame. The decoder needs much more stack for each level than the check.
+/// The maximum nesting depth of a frame. The decoder needs much more stack for each level than the check.
 const FRAME_DEPTH_MAX: usize = 16;
 /// The number of array elements in one value that occupy no bytes, such as nulls. Every other value
 /// occupies a byte, so the memory of a decoded value is proportional to its length.

@@ -144,7 +144,7 @@ impl GetOffset {
                 });
             let start = wire::CommitOffsets { is_start: true, ..advance(ids, initial.collect()) };
             node.proposer.propose(&Command::CommitOffsets(start)).await?;
-            // The client now asks the other nodes for the offsets of their queues.
+            // The client now queries the offsets of its other queues at the followers.
             node.raft.announce_commit();
             // The dispatcher was needed only for its permit, because pull consumers do not use it.
             node.dispatchers.remove(ids);

@@ -75,6 +75,9 @@ pub struct Pull {
     /// The state of a remoting consumer, or `None` for admin tools and gRPC clients, which are
     /// responsible for their own offsets.
     pub reader: Option<Reader>,
+    /// The log index that the forwarding node has applied, or 0. The leader may apply an entry after a
+    /// follower, and must not respond from an older state than the one that has woken or served the consumer.
+    pub applied_index: u64,
 }
 
 /// The response to a pull request.
@@ -124,9 +127,10 @@ impl BrokerRequest for Pull {
     }
 
     fn for_other_broker_group(&self, forwarding: &Forwarding) -> Option<Self> {
-        // The reader describes the log of this broker group.
+        // The reader and the index describe the log of this broker group.
         let reader = self.reader.map(|_| Reader::default());
-        Some(Self { queue_id: forwarding.new_queue_id(self.queue_id), reader, ..self.clone() })
+        let queue_id = forwarding.new_queue_id(self.queue_id);
+        Some(Self { queue_id, reader, applied_index: 0, ..self.clone() })
     }
 
     fn translate_response(pulled: &mut Pulled, forwarding: &Forwarding) {
@@ -159,6 +163,10 @@ impl BrokerRequest for Pull {
         })
     }
 
+    fn without_wait(&self) -> Option<Self> {
+        (!self.wait.is_zero()).then(|| Self { wait: Duration::ZERO, ..self.clone() })
+    }
+
     fn is_empty(pulled: &Pulled) -> bool {
         pulled.messages.is_empty() && !pulled.is_moved && pulled.next_offset >= pulled.max_offset
     }
@@ -170,6 +178,10 @@ impl BrokerRequest for Pull {
     ) -> HandlerFuture<'a, Pulled> {
         Box::pin(async move {
             let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
+            if node.applied_index() < self.applied_index {
+                let applied = Box::pin(node.raft.wait_for_index(self.applied_index)).await;
+                applied.map_err(|_| ProposeError::NotLeader)?;
+            }
             let poll_deadline = Instant::now() + long_poll_timeout(caller, self.wait);
             let mut offset = self.offset;
             let mut first_position = None::<GroupPosition>;
@@ -679,6 +691,7 @@ mod tests {
                 wait,
                 commit: None,
                 reader: None,
+                applied_index: 0,
             }
         }
     }

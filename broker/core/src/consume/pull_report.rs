@@ -82,7 +82,7 @@ impl PulledTopic {
     }
 }
 
-/// Asks whether all members of a consumer group have the same filter, so that a pull may skip the messages
+/// Checks whether all members of a consumer group have the same filter, so that a pull may skip the messages
 /// that it has read before this request. Only the leader knows all members.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CheckFilters {

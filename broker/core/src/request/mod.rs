@@ -153,6 +153,11 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
         None
     }
 
+    /// Returns a copy of a long poll that does not wait, or `None` if this request does not wait either.
+    fn without_wait(&self) -> Option<Self> {
+        None
+    }
+
     /// Returns whether the response of a long poll gives the client nothing new.
     fn is_empty(_response: &Self::Response) -> bool {
         false

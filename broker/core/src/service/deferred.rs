@@ -32,7 +32,7 @@ impl Service {
         timeout: Duration,
         requests: Vec<Box<dyn AnyRequest>>,
     ) {
-        let Ok(permit) = self.acquire_permit(caller, true) else { return };
+        let Some(permit) = self.try_acquire_long_poll(caller) else { return };
         let node = self.node.clone();
         let calls = async move {
             let _permit = permit;

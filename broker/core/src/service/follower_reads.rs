@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
-use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::timer::sleep_aligned;
+use raftmq_raft_store::{Leadership, LogIndex};
 use tokio::time::Instant;
 
 use super::{execute_with_retry, read_index};
@@ -140,6 +140,7 @@ impl FollowerReads {
             biased;
             () = node.stop.cancelled() => node.pulls.wake(&node.pulls.queues()),
             () = wake_outdated(&node) => (),
+            () = wake_after_leading(&node) => (),
             () = rounds => (),
         }
     }
@@ -190,5 +191,15 @@ async fn wake_outdated(node: &Node) {
         node.pulls.wake(&outdated);
         // The pause bounds the cost of a series of changes.
         sleep_aligned(ROUND_INTERVAL).await;
+    }
+}
+
+/// Wakes all pulls when another node has taken over this node's leadership, because some wait only at a leader.
+async fn wake_after_leading(node: &Node) {
+    let mut leadership = node.leadership.clone();
+    while leadership.wait_for(|leader| matches!(leader, Leadership::Local { .. })).await.is_ok()
+        && leadership.wait_for(|leader| matches!(leader, Leadership::Remote { .. })).await.is_ok()
+    {
+        node.pulls.wake(&node.pulls.queues());
     }
 }

@@ -62,7 +62,6 @@ pub use self::pull::{PullState, PullStep, PullWait};
 pub use self::registry::RequestRegistry;
 use self::registry::{AnyRequest, AnyResponse};
 use crate::admission::memory::response_budget_exceeded;
-use crate::consume::RESPONSE_MARGIN;
 use crate::log::proposer;
 use crate::node::Node;
 use crate::node::moves::{Location, TopicAccess};
@@ -186,7 +185,7 @@ impl Service {
         let requester = context.response_permit.requester();
         let _memory_permit =
             self.node.memory.reserve_decoded(requester, request.decoded_bytes())?;
-        let execute = |context| match broker_group {
+        let execute = |request| match broker_group {
             None if routing::applies(&self.node, context, request) => {
                 Either::Right(self.execute_routed(context, request))
             }
@@ -194,28 +193,28 @@ impl Service {
             Some(id) => Either::Right(placement::execute_in(&self.node, id, context, request)),
         };
         let Some(empty_response) = request.empty_response() else {
-            let _permit = self.acquire_permit(context, false)?;
-            return execute(context).await;
+            let _permit = self.acquire_permit(context)?;
+            return execute(request).await;
         };
         if !context.response_permit.has_capacity() {
             return Err(response_budget_exceeded());
         }
         let hurried;
-        let _permit = match self.acquire_permit(context, true) {
-            Ok(permit) => permit,
+        let Some(_permit) = self.try_acquire_long_poll(context) else {
             // The request still gets the messages that are available, so that no queue starves. Otherwise
             // the error makes its client back off, and it takes the place of a long poll that has ended.
-            Err(error) => {
-                let _permit = self.acquire_permit(context, false)?;
-                let deadline = context.deadline.min(Instant::now() + RESPONSE_MARGIN);
-                hurried = Box::new(RequestContext { deadline, ..context.clone() });
-                let response = Box::pin(execute(&*hurried)).await?;
-                return if request.is_empty(&response) { Err(error) } else { Ok(response) };
+            let _permit = self.acquire_permit(context)?;
+            hurried = request.without_wait();
+            let response = Box::pin(execute(hurried.as_deref().unwrap_or(request))).await?;
+            if hurried.is_some() && request.is_empty(&response) {
+                let max = self.node.memory.limits.requests;
+                return Err(RequestError::over_limit(Limit::Polls { max }));
             }
+            return Ok(response);
         };
         tokio::select! {
             biased;
-            result = execute(context) => result,
+            result = execute(request) => result,
             () = self.wait_for_long_poll_shutdown() => Ok(empty_response),
         }
     }
@@ -227,19 +226,14 @@ impl Service {
         tokio::time::sleep(LONG_POLL_SHUTDOWN_GRACE).await;
     }
 
-    fn acquire_permit(
-        &self,
-        context: &RequestContext,
-        is_long_poll: bool,
-    ) -> Result<QuotaPermit, RequestError> {
+    fn acquire_permit(&self, context: &RequestContext) -> Result<QuotaPermit, RequestError> {
         let max = self.node.memory.limits.requests;
-        let (permits, limit) = if is_long_poll {
-            (&self.long_poll_permits, Limit::Polls { max })
-        } else {
-            (&self.request_permits, Limit::Requests { max })
-        };
-        let user = context.response_permit.requester().user;
-        permits.try_acquire(user).ok_or_else(|| RequestError::over_limit(limit))
+        let permit = self.request_permits.try_acquire(context.response_permit.requester().user);
+        permit.ok_or_else(|| RequestError::over_limit(Limit::Requests { max }))
+    }
+
+    fn try_acquire_long_poll(&self, context: &RequestContext) -> Option<QuotaPermit> {
+        self.long_poll_permits.try_acquire(context.response_permit.requester().user)
     }
 }
 
@@ -611,6 +605,22 @@ mod tests {
         let over_budget = Some(RequestError::OverLimit(Limit::RequestBytes));
         assert_eq!(service.call(&context, &pull).await.err(), over_budget);
         assert_eq!(service.call(&context, &send).await.err(), over_budget);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn long_poll_beyond_the_limit_gets_available_messages_but_does_not_wait() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        crate::consume::fill(&node, false, vec![Default::default()]).await;
+        let context = RequestContext::for_test(&node);
+        let service = Service { long_poll_permits: Quota::new(0), ..Service::new(node) };
+        let call = async |offset, wait_s| {
+            let pull = Pull::for_test(offset, Duration::from_secs(wait_s));
+            service.call(&context, &pull).await.map(|pulled| pulled.messages.len())
+        };
+        assert_eq!(call(0, 20).await, Ok(1));
+        assert!(matches!(call(1, 20).await, Err(RequestError::OverLimit(Limit::Polls { .. }))));
+        assert_eq!(call(1, 0).await, Ok(0));
         raft.shutdown().await;
     }
 

@@ -103,10 +103,10 @@ impl Service {
             let queue = found.map(|found| TopicQueue::new(found.topic_id, found.queue_id));
             // The registration precedes the read, so that no wake-up is lost.
             let waiter = queue.map(|queue| self.node.pulls.register(queue));
-            // If this node dies, only a leader that holds the pull can tell a client that would keep waiting.
+            // If this node dies, only a leader that holds the pull can notify a client that would keep waiting.
             let waits_here = waiter.is_some()
                 && !self.follower_reads.is_lagging()
-                && context.awaited_request_id.is_none();
+                && (context.awaited_request_id.is_none() || self.node.leading_term().is_some());
             let leader_deadline = (!waits_here).then_some(deadline);
             let (pulled, unchecked) =
                 self.read_once(context, pull, state.0, deadline, leader_deadline).await?;
@@ -189,6 +189,7 @@ impl Service {
         } else if let Some(ids) = self.subscription_at_follower(&pull.group, &pull.topic) {
             self.follower_reads.record_interest(ids);
         }
+        attempt.applied_index = node.applied_index();
         Ok((self.call(context, &attempt).await?, None))
     }
 
@@ -221,7 +222,7 @@ impl Service {
         is_allowed
     }
 
-    /// Returns the offset at which a remoting consumer resumes. A follower answers a member itself, since a
+    /// Returns the offset at which a remoting consumer resumes. A follower serves a member itself, since a
     /// stale offset only repeats messages: it has the commits that it has forwarded, and pulls notice a reset.
     ///
     /// # Errors

@@ -96,6 +96,7 @@ pub(super) trait AnyRequest: Send + Sync {
     fn decoded_bytes(&self) -> usize;
     fn is_long_poll(&self) -> bool;
     fn empty_response(&self) -> Option<AnyResponse>;
+    fn without_wait(&self) -> Option<Box<dyn AnyRequest>>;
     fn is_empty(&self, response: &AnyResponse) -> bool;
     fn complete_response<'a>(
         &self,
@@ -163,6 +164,10 @@ impl<C: BrokerRequest> AnyRequest for C {
 
     fn empty_response(&self) -> Option<AnyResponse> {
         BrokerRequest::empty_response(self).map(erase)
+    }
+
+    fn without_wait(&self) -> Option<Box<dyn AnyRequest>> {
+        Some(Box::new(BrokerRequest::without_wait(self)?))
     }
 
     fn is_empty(&self, response: &AnyResponse) -> bool {

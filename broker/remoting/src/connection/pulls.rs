@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raftmq_core::admission::memory::RequestPermit;
 use raftmq_proto::remoting::Frame;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::{PendingResponse, RequestPermits};
 use crate::codes::{self, RemotingError};
@@ -14,7 +14,7 @@ use crate::request::ClientRequest;
 use crate::session::Session;
 
 /// The memory of a waiting pull in addition to its header fields.
-const WAITING_BYTES: usize = 1536;
+const WAITING_BYTES: usize = 2048;
 
 struct PullTask {
     session: Arc<Session>,
@@ -23,7 +23,10 @@ struct PullTask {
     started: std::time::Instant,
     /// The charge of the request. It moves to the budget for waiting requests with the first wait.
     memory: RequestPermit,
-    has_waited: bool,
+    /// The permit of the connection's requests. The first wait exchanges it for one of `waiting`.
+    in_flight: OwnedSemaphorePermit,
+    /// Counts the connection's waiting pulls until the first wait. They do not hold up its other requests.
+    waiting: Option<Arc<Semaphore>>,
 }
 
 enum Outcome {
@@ -37,6 +40,7 @@ pub(super) fn spawn(
     session: &Arc<Session>,
     request: Frame,
     (in_flight, memory): RequestPermits,
+    waiting: &Arc<Semaphore>,
     responses: &mpsc::Sender<PendingResponse>,
 ) {
     let mut task = PullTask {
@@ -45,12 +49,12 @@ pub(super) fn spawn(
         poll: LongPoll::default(),
         started: std::time::Instant::now(),
         memory,
-        has_waited: false,
+        in_flight,
+        waiting: Some(waiting.clone()),
     };
     let responses = responses.clone();
     // The boxed futures exist only briefly, and so do not count towards the size of the task.
     tokio::spawn(async move {
-        let _in_flight = in_flight;
         let response = loop {
             let mut wait = match Box::pin(task.attempt()).await {
                 Outcome::Done(response) => break response,
@@ -75,7 +79,7 @@ impl PullTask {
         let attempt = async {
             session.admit(&mut caller, &self.request).await?;
             let request = &ClientRequest { session, caller: &caller, frame: &self.request };
-            if self.request.code == codes::PULL_MESSAGE && !self.has_waited {
+            if self.request.code == codes::PULL_MESSAGE && self.waiting.is_some() {
                 consume::record_anonymous_read(request);
             }
             session.while_connected(consume::pull(request, &mut self.poll)).await
@@ -95,11 +99,15 @@ impl PullTask {
 
     /// Fails at the limit. The client then backs off, and its next pull gets the messages that have arrived.
     fn charge_wait(&mut self) -> Result<(), RemotingError> {
-        if !self.has_waited {
+        if let Some(waiting) = self.waiting.take() {
             let Session { service, connection_info, .. } = &*self.session;
             let bytes = WAITING_BYTES + self.request.fields.bytes() + self.request.body.len();
             self.memory = service.reserve_waiting(connection_info.as_ref(), bytes)?;
-            self.has_waited = true;
+            self.request.fields.shrink_to_fit();
+            // Only a stopping node has no permit left. The pull then keeps its first one.
+            if let Ok(permit) = waiting.try_acquire_owned() {
+                self.in_flight = permit;
+            }
         }
         Ok(())
     }

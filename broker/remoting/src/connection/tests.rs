@@ -33,7 +33,8 @@ async fn stopping_node_closes_a_connection_between_sends() {
             drop(send);
         };
         let draining = async {
-            wait_for_drain(&stop, &requests, &sends).await;
+            wait_for_drain(&stop, &requests, &Semaphore::new(WAITING_PULLS_MAX as usize), &sends)
+                .await;
             begin.elapsed().as_millis()
         };
         let ((), took_ms) = tokio::join!(sending, draining);

@@ -25,7 +25,7 @@ impl ApplyContext<'_> {
             return Ok(CommandReply::Done);
         }
         let entry = self.index_entry(ids.topic, queue_id, offset);
-        self.remove_delivery(ids, queue_id, offset);
+        self.consume(&receipt);
         let Some(entry) = entry else { return Ok(CommandReply::Done) };
         // A dead-letter topic would outlive an ephemeral consumer group.
         if names::is_ephemeral(&group.name) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
-use raftmq_proto::names::{COPY_OF, DEAD_LETTER_PREFIX, group_of_topic, queue_group};
+use raftmq_proto::names::{self, COPY_OF, DEAD_LETTER_PREFIX, group_of_topic, queue_group};
 use raftmq_proto::raftmq as wire;
 
 use super::retention::POINT_DELETES_MAX;
@@ -56,8 +56,26 @@ impl ApplyContext<'_> {
         self.start_consumers(record.id(), &command.consumers);
         if record.settings().destination_kind() == wire::DestinationKind::Queue {
             self.start_bound_group(&queue_group(&record.name));
+        } else if !names::is_ephemeral(&record.name) {
+            self.start_durable_subscriptions(&record.name);
         }
         Ok(CommandReply::Topic(record))
+    }
+
+    /// Starts the durable subscriptions that are older than their topic.
+    fn start_durable_subscriptions(&mut self, topic: &str) {
+        let groups = self.state.group_ids.range(names::SUBSCRIPTION_PREFIX.to_owned()..);
+        let subscribed: Vec<_> = groups
+            .take_while(|(name, _)| name.starts_with(names::SUBSCRIPTION_PREFIX))
+            .filter_map(|(_, id)| self.state.groups.get(id))
+            .filter(|group| {
+                group.settings().binding.as_ref().is_some_and(|binding| binding.topic == topic)
+            })
+            .map(|group| group.name.clone())
+            .collect();
+        for name in subscribed {
+            self.start_bound_group(&name);
+        }
     }
 
     pub(super) fn update_topic(&mut self, command: &wire::UpdateTopic) -> ApplyResult {
@@ -141,7 +159,7 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn add_topic(&mut self, record: wire::TopicRecord) -> wire::TopicRecord {
-        let id = if raftmq_proto::names::is_ephemeral(&record.name) {
+        let id = if names::is_ephemeral(&record.name) {
             self.next_ephemeral_id()
         } else {
             let id = self.state.next_topic_id.get();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, GroupSettings, Start};
+use raftmq_proto::raftmq::{Backoff, Binding, CreateGroupRequest, GroupSettings, Start};
 use raftmq_proto::rpc;
 
 use super::GroupMode;
@@ -84,12 +84,14 @@ pub(crate) async fn run(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     validate_new_name(&args.name)?;
+    let queue = args.name.strip_prefix(names::QUEUE_PREFIX).map(Binding::of_queue).map(Box::new);
     let request = CreateGroupRequest {
         name: args.name,
         validate_only: false,
         settings: Some(GroupSettings {
             max_attempts: Some(args.max_attempts),
-            fifo: Some(args.fifo),
+            fifo: Some(args.fifo || queue.is_some()),
+            binding: queue,
             concurrent: Some(args.concurrent),
             prefetch: args.prefetch,
             fallback_filter: args.fallback_filter,
@@ -109,20 +111,16 @@ pub(crate) async fn run(
 }
 
 fn validate_new_name(name: &str) -> Result<(), Failure> {
-    let remedy = if let Some(queue) = name.strip_prefix(names::QUEUE_PREFIX) {
-        format!(
-            "create the queue with `raftmq topic create {} --type jms-queue`, and change the \
-             settings with `raftmq group update {}`",
-            names::shell_quote(queue),
-            names::shell_quote(&names::queue_group(queue))
-        )
-    } else if name.starts_with(names::SUBSCRIPTION_PREFIX) {
-        "list the subscription in a file for `raftmq apply`; see docs/guides/definitions.md".into()
+    if name.starts_with(names::SUBSCRIPTION_PREFIX) {
+        let text = format!("the broker derives consumer group {name} from a JMS subscription");
+        let remedy =
+            "list the subscription in a file for `raftmq apply`; see docs/guides/definitions.md";
+        Err(Failure::usage(text).hint(remedy))
+    } else if name.starts_with(names::QUEUE_PREFIX) {
+        Ok(())
     } else {
-        return names::validate_new_consumer_group(name).map_err(Failure::usage);
-    };
-    let text = format!("the broker derives consumer group {name} from a JMS queue or subscription");
-    Err(Failure::usage(text).hint(remedy))
+        names::validate_new_consumer_group(name).map_err(Failure::usage)
+    }
 }
 
 /// Parses the `--backoff` value of `group update`, which also accepts `default`.

@@ -86,7 +86,7 @@ impl ReadRecords {
         read.into_iter().map(|bytes| Record::decode(bytes.ok()?).ok()).collect()
     }
 
-    /// Asks the leader. After a failure, the response counts as lost, and the receive is repeated.
+    /// Requests the records from the leader. After a failure, the response counts as lost, and the receive is repeated.
     async fn fetch(
         &self,
         node: &Node,

@@ -129,6 +129,10 @@ impl BrokerRequest for Receive {
         Some(Vec::new())
     }
 
+    fn without_wait(&self) -> Option<Self> {
+        (!self.wait.is_zero()).then(|| Self { wait: Duration::ZERO, ..self.clone() })
+    }
+
     fn is_empty(messages: &Vec<Delivered>) -> bool {
         messages.is_empty()
     }
