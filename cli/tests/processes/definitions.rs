@@ -265,7 +265,9 @@ fn prune_deletes_only_unlisted_resources_that_the_caller_may_delete() {
     cluster.cli_env = credentials("admin", "the-first-secret");
     assert_prints(&apply(&cluster, file, "--prune --execute"), 0, "applied 4");
     assert_prints(&apply(&cluster, file, "--prune"), 0, "nothing changes");
-    for kept in ["topics.own-a", "groups.RAFTMQ_MIRROR_x", "users.admin"] {
+    for kept in ["topics.own-a", "users.admin"] {
         assert!(export(&cluster).contains(kept), "{kept}");
     }
+    assert!(!export(&cluster).contains("RAFTMQ_MIRROR_x"));
+    cluster.ok("group describe RAFTMQ_MIRROR_x");
 }

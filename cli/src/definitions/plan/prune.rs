@@ -26,7 +26,7 @@ pub(super) async fn plan(
     // Users come first, so that their clients cannot create the other resources again.
     let mut changes = plan_users(admin, file).await?;
     for name in cluster.groups.keys() {
-        if file.groups.contains_key(name) || is_internal_group(name) {
+        if file.groups.contains_key(name) || names::validate_new_consumer_group(name).is_err() {
             continue;
         }
         let request = |execute| DeleteGroupRequest { name: name.clone(), execute };
@@ -45,11 +45,6 @@ pub(super) async fn plan(
         }
     }
     Ok(changes)
-}
-
-fn is_internal_group(name: &str) -> bool {
-    name.starts_with(names::MIRROR_GROUP_PREFIX)
-        || names::validate_new_consumer_group(name).is_err()
 }
 
 async fn plan_users(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Failure> {

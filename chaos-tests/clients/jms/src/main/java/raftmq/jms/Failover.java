@@ -1,14 +1,11 @@
 package raftmq.jms;
 
 import static raftmq.jms.Checks.BACKLOG;
-import static raftmq.jms.Checks.eventually;
 import static raftmq.jms.Checks.expect;
 import static raftmq.jms.Checks.expectEmpty;
 import static raftmq.jms.Checks.expectOnly;
-import static raftmq.jms.Checks.fails;
 import static raftmq.jms.Checks.numbers;
 
-import jakarta.jms.InvalidDestinationException;
 import jakarta.jms.Session;
 import java.util.HashMap;
 import java.util.List;
@@ -64,7 +61,7 @@ final class Failover {
             var survivor = test.connect(Fixture.factory(node + 1));
             expectOnly(survivor.consumer(test.queue), sent);
             expectOnly(survivor.consumer(test.output), numbers(0, BACKLOG));
-            eventually(() -> fails(InvalidDestinationException.class, () -> survivor.send(temporary, 0)));
+            test.awaitDeletion(temporary.getQueueName());
         });
     }
 }

@@ -95,12 +95,24 @@ final class Fixture implements AutoCloseable {
 
     /** Runs a command of the CLI, and returns its output. */
     String raftmq(String arguments) throws Exception {
-        var command = new ArrayList<>(List.of(variable("SERVER_BINARY")));
-        command.addAll(List.of(arguments.split(" ")));
-        var process = new ProcessBuilder(command).redirectErrorStream(true).start();
+        var process = startCli(arguments);
         var printed = new String(process.getInputStream().readAllBytes(), UTF_8);
         check(process.waitFor() == 0, "`raftmq " + arguments + "` failed: " + printed);
         return printed;
+    }
+
+    /** Waits until the brokers have deleted a destination. A send does not show that, because it is discarded. */
+    void awaitDeletion(String destination) throws Exception {
+        Checks.eventually(() -> {
+            var printed = new String(startCli("topic describe " + destination).getInputStream().readAllBytes(), UTF_8);
+            check(printed.contains("does not exist"), "the destination still exists: " + printed);
+        });
+    }
+
+    private static Process startCli(String arguments) throws IOException {
+        var command = new ArrayList<>(List.of(variable("SERVER_BINARY")));
+        command.addAll(List.of(arguments.split(" ")));
+        return new ProcessBuilder(command).redirectErrorStream(true).start();
     }
 
     int leader() throws IOException {

@@ -293,7 +293,7 @@ final class Queues {
 
     public static void invalidNameFailsOnlyItsLink(Fixture test) throws Exception {
         var client = test.connect();
-        fails(JMSException.class, () -> client.producer(new JmsQueue("not a name")));
+        fails(JMSException.class, () -> client.producer(new JmsQueue("prices.>")));
         client.send(test.queue, 1);
         expectOnly(client.consumer(test.queue), List.of(1));
     }

@@ -1,8 +1,8 @@
 package raftmq.jms;
 
 import static raftmq.jms.Checks.BACKLOG;
+import static raftmq.jms.Checks.check;
 import static raftmq.jms.Checks.equal;
-import static raftmq.jms.Checks.eventually;
 import static raftmq.jms.Checks.expect;
 import static raftmq.jms.Checks.expectEmpty;
 import static raftmq.jms.Checks.expectOnly;
@@ -132,7 +132,8 @@ final class Topics {
         }
         owner.close();
         for (var address : addresses) {
-            eventually(() -> fails(InvalidDestinationException.class, () -> responder.send(address, 0)));
+            test.awaitDeletion(address.toString());
+            responder.send(address, 0);
         }
     }
 
@@ -143,7 +144,9 @@ final class Topics {
         var stranger = test.connect();
         stranger.fill(alias);
         fails(JMSException.class, () -> stranger.consumer(alias));
+        check(test.raftmq("topic describe " + alias).contains(alias.getQueueName()), "the queue does not exist");
         temporary.delete();
-        eventually(() -> fails(InvalidDestinationException.class, () -> stranger.send(alias, 0)));
+        test.awaitDeletion(alias.getQueueName());
+        stranger.send(alias, 0);
     }
 }

@@ -45,9 +45,9 @@ final class Transactions {
     public static void oversizedTransactionStoresNothing(Fixture test) throws Exception {
         var client = test.connect(Session.SESSION_TRANSACTED);
         var producer = client.producer(test.queue);
-        // A transaction may have 4,096 operations.
-        for (int number = 0; number <= 4096; number++) {
-            producer.send(client.message(number));
+        // A transaction may have 16 MiB.
+        for (int count = 0; count < 17; count++) {
+            producer.send(client.session().createTextMessage("x".repeat(1 << 20)));
         }
         fails(TransactionRolledBackException.class, client.session()::commit);
         producer.send(client.message(-1));
