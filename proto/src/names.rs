@@ -217,7 +217,9 @@ pub fn validate_new_destination(name: &str) -> Result<(), NameError> {
     if is_system_topic(name) {
         return Err(NameError::System { kind: "topic", name: name.to_owned() });
     }
-    if let Some(prefix) = [QUEUE_SCHEME, TOPIC_SCHEME].into_iter().find(|it| name.starts_with(it)) {
+    if let Some(prefix) =
+        [QUEUE_SCHEME, TOPIC_SCHEME].into_iter().find(|scheme| name.starts_with(scheme))
+    {
         return Err(NameError::Reserved { prefix });
     }
     check_unreserved(name)

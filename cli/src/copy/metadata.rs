@@ -550,7 +550,8 @@ pub(crate) async fn bound_groups(
 ) -> Result<GroupSettings, RemotingError> {
     let mut groups = all_groups(cluster).await?;
     groups.retain(|name, settings| {
-        !names::is_ephemeral(name) && bound_topic(settings).is_some_and(|it| topics.contains(it))
+        !names::is_ephemeral(name)
+            && bound_topic(settings).is_some_and(|topic| topics.contains(topic))
     });
     Ok(groups)
 }
