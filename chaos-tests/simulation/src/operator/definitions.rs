@@ -125,9 +125,11 @@ async fn delete_and_restore(
 /// unordered one in a broker group that lags.
 async fn add_fifo_group(cluster: &Arc<Cluster>, name: &str) {
     const COVERAGE: &str = "action NewConsumerGroup";
-    // A late group misses what was kept only until consumed, and a single broker group can lose it.
+    // A late group misses the consumed messages that an until-consumed topic or the retention size has
+    // deleted, and a single broker group can lose the group.
+    let plan = &cluster.plan;
     let gets_all_messages =
-        cluster.plan.has_several_groups() && !cluster.plan.has(Feature::KeptTopics);
+        plan.has_several_groups() && !plan.has(Feature::KeptTopics) && plan.retention_bytes == 0;
     if topics::try_create_group(cluster, name, true).await.is_ok()
         && gets_all_messages
         && cluster.count(COVERAGE) == 0
@@ -160,7 +162,10 @@ fn users(cluster: &Cluster) -> BTreeSet<String> {
 }
 
 fn has_user(group: &BrokerGroup, name: &str) -> Option<bool> {
-    group.leader_node().map(|(_, leader)| leader.state().read().acl.user(name).is_some())
+    // A paused node can still consider itself the leader of an earlier term.
+    let leaders = group.nodes().into_iter().filter(|(_, broker)| broker.leading_term().is_some());
+    let (_, leader) = leaders.max_by_key(|(_, broker)| broker.leading_term())?;
+    Some(leader.state().read().acl.user(name).is_some())
 }
 
 async fn revoke_user(cluster: &Cluster, via: &BrokerGroup) {
