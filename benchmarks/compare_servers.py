@@ -82,38 +82,27 @@ def compile_c(source, *options):
 
 
 class DelayProxy:
-    """Controls delay_proxy.c, which forwards to `ports`. It measures its round trip through the unused `probe_port`."""
+    """Controls delay_proxy.c, which forwards to `ports`."""
 
-    PROBES = 7
-
-    def __init__(self, ports, probe_port):
-        self.probe_port = probe_port
+    def __init__(self, ports):
         self.round_trip_ms = 0
-        pairs = [f"{port + PROXY_PORT_OFFSET}:{port}" for port in [*ports, probe_port]]
+        pairs = [f"{port + PROXY_PORT_OFFSET}:{port}" for port in ports]
         self.process = subprocess.Popen([compile_c("benchmarks/delay_proxy.c"), *pairs], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        self.set_round_trip(0)
+        self.exchange()
+
+    def exchange(self):
+        """Sends the round trip to the proxy, and returns the number of bytes that it has forwarded."""
+        print(1000 * self.round_trip_ms, file=self.process.stdin, flush=True)
+        if not (line := self.process.stdout.readline()):
+            raise Failure(f"the delay proxy exited with {self.process.wait()}")
+        return int(line)
 
     def set_round_trip(self, milliseconds):
-        print(1000 * milliseconds, file=self.process.stdin, flush=True)
-        if not self.process.stdout.readline():
-            raise Failure(f"the delay proxy exited with {self.process.wait()}")
-        if milliseconds and not self.round_trip_ms:
+        if milliseconds != self.round_trip_ms:
+            self.round_trip_ms = milliseconds
+            self.exchange()
             # RaftMQ's leader estimates the round trip from the heartbeats of the last 1.2 s.
             time.sleep(1.3)
-        self.round_trip_ms = milliseconds
-
-    def measure_round_trip_us(self):
-        def probe_us():
-            started = time.monotonic()
-            caller.send(b"?")
-            target.send(target.recv(1))
-            caller.recv(1)
-            return (time.monotonic() - started) * 1e6
-
-        with socket.create_server(("127.0.0.1", self.probe_port)) as listener:
-            with socket.create_connection(("127.0.0.1", self.probe_port + PROXY_PORT_OFFSET)) as caller, listener.accept()[0] as target:
-                # A probe that waited for a core would overstate the lower bound.
-                return round(min(probe_us() for _ in range(self.PROBES)))
 
 
 class SlowDisk:
@@ -143,8 +132,12 @@ class Server:
     protocols = ()
     # Java servers need a warm-up, so they are paused between rounds instead of being restarted.
     is_java = False
+    # A remoting request creates its number of queues at each broker name.
+    broker_name_count = 1
     used_ports = set()
+    # Whether the nodes connect through the delay proxy, and whether their flushes can be delayed.
     has_proxy = False
+    has_slow_disk = False
     proxy = None
     slow_disk = None
 
@@ -185,17 +178,21 @@ class Server:
         """Returns the ports at which the nodes reach `peer_ports`, and starts the delay proxy if the server has one."""
         if not self.has_proxy:
             return peer_ports
-        self.proxy = DelayProxy(peer_ports, self.port + 4)
+        self.proxy = DelayProxy(peer_ports)
         return [port + PROXY_PORT_OFFSET for port in peer_ports]
 
     def set_delays(self, round_trip_ms, flush_delay_ms):
-        """Changes the delays of the running nodes, and returns the measured round trip in µs, or 0 without a proxy."""
         if self.slow_disk:
             self.slow_disk.set_delay(flush_delay_ms)
-        if not self.proxy:
-            return 0
-        self.proxy.set_round_trip(round_trip_ms)
-        return self.proxy.measure_round_trip_us()
+        if self.proxy:
+            self.proxy.set_round_trip(round_trip_ms)
+
+    def peer_bytes(self):
+        """Returns the bytes that the nodes have sent to each other, or 0 without the proxy."""
+        return self.proxy.exchange() if self.proxy else 0
+
+    def endpoint(self, protocol):
+        return self.address
 
     def configure(self, name, settings):
         """Writes a properties file and returns its path."""
@@ -232,21 +229,23 @@ class Server:
     def create_topic(self, topic):
         """Does nothing for the systems whose Java client creates the topic."""
 
-    def status(self, client):
-        """Returns the number of messages in the client's topic (`stored`), and the name of the `leader` process."""
-        return client.command("status")
+    def stored(self, client):
+        """Returns the number of messages in the client's topic."""
+        return client.command("stored")["stored"]
 
 
 class RaftMq(Server):
     """A name server and one broker group."""
 
     name = "RaftMQ"
+    broker_name_count = 3
+    protocols = ("remoting", "gRPC")
 
-    def __init__(self, binary, node_count, flush, has_proxy=False, has_slow_disk=False, settings=()):
-        self.has_proxy, self.has_slow_disk, self.settings = has_proxy, has_slow_disk, settings
-        self.binary, self.node_count, self.flush = binary, node_count, flush
-        # RocketMQ has no gRPC without a proxy, so a single node is compared with it over remoting only.
-        self.protocols = ("remoting", "gRPC") if node_count > 1 else ("remoting",)
+    def __init__(self, binary, node_count, flush, settings=()):
+        self.binary = binary
+        self.node_count = node_count
+        self.flush = flush
+        self.settings = settings
 
     def start(self):
         self.version = output(self.binary, "--version").split()[-1]
@@ -254,6 +253,7 @@ class RaftMq(Server):
         self.spawn("name server", [self.binary, "namesrv", *listeners])
         self.wait_for_port(self.port)
         ports = {node: range(self.port + 10 * node, self.port + 10 * node + 4) for node in range(1, self.node_count + 1)}
+        self.client_ports = {str(node): own[0] for node, own in ports.items()}
         members = dict(zip(ports, self.link([own[1] for own in ports.values()])))
         self.slow_disk = SlowDisk(self.directory) if self.has_slow_disk else None
         variables = self.slow_disk.variables if self.slow_disk else {}
@@ -272,33 +272,32 @@ class RaftMq(Server):
         self.admin("topic", "create", topic)
         self.admin("group", "create", topic)
 
-    def status(self, client):
+    def stored(self, client):
         queues = json.loads(self.admin("topic", "describe", client.topic))["queues"]
-        status = json.loads(self.admin("cluster", "status"))
-        # Version 0.1.0, which is a baseline of comparisons, prints a list of broker groups.
-        leader = (status[0] if isinstance(status, list) else status)["leader_id"]
-        return {"stored": sum(queue["message_count"] for queue in queues), "leader": str(leader)}
+        return sum(queue["message_count"] for queue in queues)
 
-    def index_bytes(self):
-        """Stops the first node, and returns the size of its state store, which contains all indexes."""
-        # A snapshot writes the changes that are only in memory.
-        self.admin("cluster", "snapshot")
-        self.processes["1"].terminate()
-        self.processes["1"].wait(120)
-        return sum(file.stat().st_size for file in (self.directory / "1/state").rglob("*") if file.is_file())
+    def leader(self):
+        return str(json.loads(self.admin("cluster", "status"))["leader_id"])
+
+    def busiest_follower(self):
+        """Returns the name of the follower that has the most client connections."""
+        sockets = Path("/proc/net/tcp").read_text()
+        followers = self.nodes().keys() - {self.leader()}
+        return max(followers, key=lambda name: sockets.count(f":{self.client_ports[name]:04X} "))
 
 
 class Echo(Server):
     """RaftMQ's gRPC stack without storage."""
 
     name = "echo server"
+    protocols = ("gRPC",)
 
     def start(self):
         self.spawn("echo", [TARGET / "release/chaos", "echo-server", f"--listen={self.address}"])
         self.wait_for_port(self.port)
 
-    def status(self, client):
-        return {"stored": None, "leader": "echo"}
+    def stored(self, client):
+        return self.acknowledged[client.topic]
 
 
 class Nats(Server):
@@ -307,8 +306,8 @@ class Nats(Server):
     name = "NATS"
     protocols = ("NATS",)
 
-    def __init__(self, fsync, has_proxy=False):
-        self.fsync, self.has_proxy = fsync, has_proxy
+    def __init__(self, fsync):
+        self.fsync = fsync
 
     def start(self):
         self.version = output("nats-server", "--version").split()[-1].removeprefix("v")
@@ -339,11 +338,18 @@ class Nats(Server):
 
 
 class RocketMq(Server):
-    """A name server and one broker with Apache's defaults, which acknowledges from memory."""
+    """A name server and one broker. If gRPC is needed, the broker runs inside RocketMQ's proxy, which saves a network hop."""
 
     name = "RocketMQ"
-    protocols = ("remoting",)
+    protocols = ("remoting", "gRPC")
     is_java = True
+
+    def __init__(self, flush, has_grpc):
+        self.flush = flush
+        self.has_grpc = has_grpc
+
+    def endpoint(self, protocol):
+        return f"127.0.0.1:{self.port + 20}" if protocol == "gRPC" else self.address
 
     def start(self):
         home = TARGET / "rocketmq-servers"
@@ -354,18 +360,26 @@ class RocketMq(Server):
             "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED", "--add-opens=java.base/java.lang=ALL-UNNAMED",
             f"-Duser.home={self.directory}", "-cp", home / "lib/*",
         ]
-        settings = self.configure("namesrv", {"bindAddress": "127.0.0.1", "listenPort": self.port})
+        # A pause of the broker must not be mistaken for a failure.
+        settings = self.configure("namesrv", {"bindAddress": "127.0.0.1", "listenPort": self.port, "scanNotActiveBrokerInterval": 86_400_000})
         name_server = ["-Xmx256m", "org.apache.rocketmq.namesrv.NamesrvStartup", "-c", settings]
         self.spawn("name server", java + name_server, ROCKETMQ_HOME=str(self.directory))
         self.wait_for_port(self.port, JAVA_START_TIMEOUT_S)
         settings = self.configure("broker", {
             "namesrvAddr": self.address, "bindAddress": "127.0.0.1", "brokerIP1": "127.0.0.1",
-            "listenPort": self.port + 10, "haListenPort": self.port + 11,
+            "listenPort": self.port + 10, "haListenPort": self.port + 11, "flushDiskType": self.flush,
         })
-        # Apache's start script also pre-touches the heap, but requests 8 GiB.
-        broker = ["-Xms2g", "-Xmx2g", "-XX:+AlwaysPreTouch", "org.apache.rocketmq.broker.BrokerStartup", "-c", settings]
-        self.spawn("broker", java + broker, ROCKETMQ_HOME=str(self.directory))
-        self.wait_for_port(self.port + 10, JAVA_START_TIMEOUT_S)
+        broker = ["org.apache.rocketmq.broker.BrokerStartup", "-c", settings]
+        if self.has_grpc:
+            proxy_settings = self.directory / "proxy.json"
+            proxy_settings.write_text(json.dumps({
+                "proxyMode": "local", "rocketMQClusterName": "DefaultCluster", "namesrvAddr": self.address,
+                "grpcServerPort": self.port + 20, "remotingListenPort": self.port + 21, "useEndpointPortFromRequest": True,
+            }))
+            broker = ["org.apache.rocketmq.proxy.ProxyStartup", "-pc", proxy_settings, "-bc", settings]
+        # Apache's start script requests 8 GiB. This heap equals the memory limit of a RaftMQ node.
+        self.spawn("broker", [*java, "-Xms1g", "-Xmx1g", *broker], ROCKETMQ_HOME=str(self.directory))
+        self.wait_for_port(self.port + (20 if self.has_grpc else 10), JAVA_START_TIMEOUT_S)
 
 
 class Kafka(Server):

@@ -3,8 +3,9 @@
  *
  *     delay_proxy LISTEN_PORT:TARGET_PORT...
  *
- * A line on standard input sets the round trip in microseconds, and is echoed once it applies.
- * Each direction gets half of it. The proxy exits at the end of its input.
+ * A line on standard input sets the round trip in microseconds, of which each direction gets half.
+ * The proxy responds with the number of bytes that it has received from all connections. It exits
+ * at the end of its input.
  *
  * The proxy shares its cores with the servers, so it has one thread, which wakes only when data
  * arrives or is due. It does not delay the TCP handshake, and does not keep half-closed connections.
@@ -50,6 +51,7 @@ static struct endpoint {
 
 static int poller, highest_fd;
 static int64_t one_way_us;
+static size_t received_bytes;
 
 static int64_t now_us(void) {
     struct timespec now;
@@ -122,7 +124,7 @@ static void read_round_trip(void) {
     char line[32];
     if (!fgets(line, sizeof line, stdin)) exit(0);
     one_way_us = atoll(line) / 2;
-    fputs(line, stdout);
+    printf("%zu\n", received_bytes);
     fflush(stdout);
 }
 
@@ -131,6 +133,7 @@ static void read_chunk(int fd, int64_t arrived_us) {
     ssize_t received = recv(fd, buffer, sizeof buffer, MSG_DONTWAIT);
     if (received < 0 && errno == EAGAIN) return;
     size_t length = received < 0 ? 0 : received;
+    received_bytes += length;
     endpoints[fd].has_ended = length == 0;
     struct chunk *chunk = malloc(sizeof *chunk + length);
     if (!chunk) err(1, "cannot allocate %zu bytes", length);

@@ -58,15 +58,10 @@ class AmqpRaftMq(RaftMq):
     """A broker group that creates queues on first use. Clients connect to its leader."""
 
     def __init__(self, binary, node_count):
-        super().__init__(binary, node_count, "sync")
-
-    def spawn(self, name, command):
-        options = [] if name == "name server" else ["--auto-create-topics=true", f"--memory-limit={MEMORY_LIMIT_MIB}MiB"]
-        super().spawn(name, command + options)
+        super().__init__(binary, node_count, "sync", ["--auto-create-topics=true", f"--memory-limit={MEMORY_LIMIT_MIB}MiB"])
 
     def amqp_address(self):
-        leader = json.loads(self.admin("cluster", "status"))["leader_id"]
-        return f"127.0.0.1:{self.port + 10 * leader}"
+        return f"127.0.0.1:{self.client_ports[self.leader()]}"
 
     def peak_mib(self):
         return counter(self.processes["1"].pid, "status", "VmHWM") // 1024

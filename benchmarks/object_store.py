@@ -229,7 +229,7 @@ def backups():
 def outage(server):
     def troubles():
         status = json.loads(attempt("cluster", "status")[0] or "{}")
-        return " ".join(node["status"]["warnings"] for node in status.get("members", []) if "status" in node)
+        return " ".join(problem["summary"] for problem in status.get("problems", []))
 
     kill(server)
     load = POOL.submit(steady, "while the store is down", 4)

@@ -11,12 +11,6 @@ prepare() {
     build_release
 }
 
-prepare_comparison() {
-    scripts/setup.sh java nats
-    raise_descriptor_limit
-    [[ -n ${SERVER_BINARY:-} || ${OPTIONS:-} = *--binary* ]] || build_dist
-}
-
 # Builds target/release/chaos, which contains the echo server and the background loads.
 build_benchmark_programs() {
     scripts/setup.sh build
@@ -28,39 +22,23 @@ list) ## this list
     echo "make bench SUITE=name"
     list_cases benchmarks/run.sh
     ;;
-compare) ## the default: NATS, RocketMQ and Kafka, written to docs/internals/performance.md; OPTIONS=--help lists the options
-    read -r -a options <<< "${OPTIONS:-}"
-    scripts/setup.sh matplotlib
-    if ! [[ ${OPTIONS:-} =~ --help|--render ]]; then
-        prepare_comparison
-        build_benchmark_programs
+compare) ## the default: applications against RocketMQ; CELLS selects loads, BINARIES="old new" compares builds, OPTIONS=--help lists both
+    read -r -a arguments <<< "${CELLS:-} ${OPTIONS:-} --binaries ${BINARIES:-${SERVER_BINARY:-$CARGO_TARGET_DIR/dist/raftmq}}"
+    if [[ ${OPTIONS:-} != *--help* ]]; then
+        scripts/setup.sh java
+        raise_descriptor_limit
+        [[ -n ${BINARIES:-}${SERVER_BINARY:-} ]] || build_dist
+        [[ ${OPTIONS:-} != *nats* ]] || scripts/setup.sh nats
+        [[ ${OPTIONS:-} != *echo* ]] || build_benchmark_programs
     fi
-    "$TOOLS/matplotlib/bin/python" benchmarks/compare.py "${options[@]}"
-    [[ -n ${OPTIONS:-} ]] || exec python3 benchmarks/compare.py --network
+    exec python3 benchmarks/compare.py "${arguments[@]}"
     ;;
-network) ## the part of the default with round trips of 0, 2 and 10 ms between the nodes, with the same OPTIONS
-    read -r -a options <<< "${OPTIONS:-}"
-    [[ ${OPTIONS:-} =~ --help|--render ]] || prepare_comparison
-    exec python3 benchmarks/compare.py --network "${options[@]}"
-    ;;
-quick) ## BINARIES="old new" compares RaftMQ binaries in about a minute, with the same OPTIONS
-    read -r -a options <<< "${BINARIES:?set it to the paths of the binaries} ${OPTIONS:-}"
-    exec python3 benchmarks/compare.py --quick "${options[@]}"
-    ;;
-scale) ## sends under background load, written to docs/internals/performance.md; ROWS="topics backlog" selects rows
+scale) ## sends under background load, name servers and topic moves; ROWS="topics namesrv move" selects rows
     prepare
-    build_benchmark_programs
+    # These rows do not use the background loads.
+    [[ ${ROWS:-} =~ ^((namesrv|move|move-limited)\ *)+$ ]] || build_benchmark_programs
     read -r -a rows <<< "${ROWS:-}"
     python3 benchmarks/scale.py "${rows[@]}"
-    ;;
-namesrv) ## memory and route queries of a name server with 100 broker groups and 100,000 topics; SERVER_BINARY skips the build
-    [[ -n ${SERVER_BINARY:-} ]] || prepare
-    python3 benchmarks/namesrv.py "$SERVER_BINARY"
-    ;;
-move) ## the rate of a topic move against that of the disk; DISKS="plain limited" selects disks, and limited needs root
-    [[ -n ${SERVER_BINARY:-} ]] || prepare
-    read -r -a disks <<< "${DISKS:-plain limited}"
-    python3 benchmarks/move.py "$SERVER_BINARY" "${disks[@]}"
     ;;
 jms) ## JMS sends and latency against Artemis, and the memory of idle connections and temporary queues; OPTIONS=--quick shortens it
     [[ -n ${SERVER_BINARY:-} ]] || prepare

@@ -1,8 +1,8 @@
-"""Measures small sends under background load, and writes the tables into docs/internals/performance.md.
+"""Measures how RaftMQ scales, prints the tables, and fails if a target is missed. The optional arguments select rows.
 
-The optional arguments are row names (see `chaos scale --help`), `large-log` or `replaced-node`. With arguments,
-only those rows are measured, and the results are only printed. Each row starts fresh release brokers on loopback, one
-with the background load and one without. SCALE_OPTIONS holds extra options for `chaos scale`.
+Most rows measure small sends under a background load (see `chaos scale --help`). Each starts fresh release brokers on
+loopback, one with the load and one without. SCALE_OPTIONS holds extra options for `chaos scale`. The other rows are
+`large-log`, `replaced-node`, `namesrv`, `move` and `move-limited`, which needs root and runs only if it is selected.
 """
 
 import contextlib
@@ -17,11 +17,14 @@ import tempfile
 import time
 from pathlib import Path
 
+import scale_move
+import scale_namesrv
 from launcher import Timeout, broker_arguments, kill, stderr_without_audit, wait_until_ready
 
 ROOT = Path(__file__).resolve().parent.parent
-RAFTMQ = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release" / "raftmq"
-CHAOS = RAFTMQ.with_name("chaos")
+RELEASE = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release"
+RAFTMQ = os.environ.get("SERVER_BINARY", RELEASE / "raftmq")
+CHAOS = RELEASE / "chaos"
 OPTIONS = shlex.split(os.environ.get("SCALE_OPTIONS", ""))
 # The base ports of the brokers without and with background load. Node N uses four ports from base + 10 * N.
 ALONE = int(os.environ.get("BENCH_PORT", "9081"))
@@ -31,6 +34,12 @@ ROWS = [
     "nothing", "topics", "groups", "consumers scrapes snapshots trims", "restarts", "backlog catch-up",
     "in-flight", "slow-reader", "dead-member", "poisoned-group", "dead-node", "large-log", "replaced-node",
 ]
+# These rows print their own tables, and yield a message for each target that was missed.
+SEPARATE_ROWS = {
+    "namesrv": lambda: scale_namesrv.measure(RAFTMQ),
+    "move": lambda: scale_move.measure(RAFTMQ, "plain"),
+    "move-limited": lambda: scale_move.measure(RAFTMQ, "limited"),
+}
 
 
 def start(directory, port, node, count, options):
@@ -192,23 +201,30 @@ def tables(lines):
             yield f"| {readable(row['what'])} | {row['seconds']:.1f} |"
 
 
-wanted, lines, failures = set(sys.argv[1:]), [], []
-if unknown := wanted.difference(" ".join(ROWS).split()):
-    sys.exit(f"unknown rows: {' '.join(unknown)}; expected any of: {' '.join(ROWS)}")
-for rows in ROWS:
-    if not wanted or wanted & set(rows.split()):
+def main():
+    known = [*" ".join(ROWS).split(), *SEPARATE_ROWS]
+    wanted = set(sys.argv[1:]) or set(known) - {"move-limited"}
+    if unknown := wanted.difference(known):
+        sys.exit(f"unknown rows: {' '.join(unknown)}; expected any of: {' '.join(known)}")
+    lines = []
+    failures = []
+    for rows in [*ROWS, *SEPARATE_ROWS]:
+        if wanted.isdisjoint(rows.split()):
+            continue
         try:
-            by_itself = {"large-log": large_log, "replaced-node": replaced_node}.get(rows)
-            lines.extend(by_itself() if by_itself else measure(rows))
+            if rows in SEPARATE_ROWS:
+                failures.extend(SEPARATE_ROWS[rows]())
+            else:
+                by_itself = {"large-log": large_log, "replaced-node": replaced_node}.get(rows)
+                lines.extend(by_itself() if by_itself else measure(rows))
         except (subprocess.SubprocessError, Timeout) as error:
             failures.append(f"{rows}: {error}")
-text = "\n".join(tables(lines)) + "\n"
-print(text)
-if failures:
-    sys.exit("\n".join(failures))
-if not wanted:
-    page = ROOT / "docs" / "internals" / "performance.md"
-    # Replaces the previous tables, up to the next heading.
-    page.write_text(re.sub(r"\| background load .*?\n(?=\n#)", lambda _: text, page.read_text(), flags=re.DOTALL))
-if misses := list(missed(lines)):
-    sys.exit("\n".join(misses))
+    if lines:
+        print("", *tables(lines), sep="\n")
+    failures.extend(missed(lines))
+    if failures:
+        sys.exit("\n".join(failures))
+
+
+if __name__ == "__main__":
+    main()

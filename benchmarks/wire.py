@@ -56,11 +56,15 @@ class Connection:
         return data
 
 
+def remoting_frame(code, fields, body=b"", opaque=1):
+    header = json.dumps({"code": code, "language": "JAVA", "version": 0, "opaque": opaque, "flag": 0, "extFields": fields})
+    return struct.pack(">II", 4 + len(header) + len(body), len(header)) + header.encode() + body
+
+
 class Remoting(Connection):
     def call(self, code, fields):
         """Sends a request, and returns the undecoded response."""
-        header = json.dumps({"code": code, "language": "JAVA", "version": 0, "opaque": 1, "flag": 0, "extFields": fields})
-        self.socket.sendall(struct.pack(">II", len(header) + 4, len(header)) + header.encode())
+        self.socket.sendall(remoting_frame(code, fields))
         return self.read(int.from_bytes(self.read(4), "big"))
 
 

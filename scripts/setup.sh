@@ -204,14 +204,6 @@ require() {
             run env GOBIN="$TOOLS/bin" CGO_ENABLED=0 go install github.com/nats-io/nats-server/v2@v2.15.3
         fi
         ;;
-    matplotlib)
-        if ! "$TOOLS/matplotlib/bin/python" -c 'import matplotlib' 2> /dev/null; then
-            require python
-            install_packages
-            run python3 -m venv "$TOOLS/matplotlib"
-            run "$TOOLS/matplotlib/bin/pip" install --quiet --no-compile --disable-pip-version-check 'matplotlib>=3.7,<4'
-        fi
-        ;;
     prometheus) has prometheus promtool || add prometheus prometheus ;;
     browser)
         { has chromedriver && /usr/bin/python3 -c 'import selenium'; } 2> /dev/null \

@@ -53,8 +53,8 @@ final class Clients {
             throw new UnsupportedOperationException("this client has no consumer");
         }
 
-        /** Returns the topic's message count as {@code stored}, and its leader's name as {@code leader}. */
-        default Map<String, Object> status() throws Exception {
+        /** Returns the topic's message count. */
+        default long stored() throws Exception {
             throw new UnsupportedOperationException("this client cannot query offsets");
         }
 
@@ -69,6 +69,14 @@ final class Clients {
             case "Kafka" -> new Kafka(address, topic);
             default -> throw new IllegalArgumentException("unknown protocol " + protocol);
         };
+    }
+
+    /** Does not wait for the consumer, because it first waits for its long polls to end. */
+    static void closeInBackground(PushConsumer consumer) {
+        Load.THREADS.submit(() -> {
+            consumer.close();
+            return null;
+        });
     }
 
     private static final class Remoting implements Client {
@@ -116,12 +124,12 @@ final class Clients {
         }
 
         @SuppressWarnings("deprecation")
-        public Map<String, Object> status() throws Exception {
+        public long stored() throws Exception {
             long stored = 0;
             for (var queue : producer.fetchPublishMessageQueues(topic)) {
                 stored += producer.maxOffset(queue);
             }
-            return Map.of("stored", stored, "leader", "broker");
+            return stored;
         }
 
         public void close() {
@@ -167,14 +175,7 @@ final class Clients {
         public void close() throws Exception {
             producer.close();
             if (consumer != null) {
-                // A push consumer waits for its long polls, which end when the server stops.
-                new Thread(() -> {
-                    try {
-                        consumer.close();
-                    } catch (Exception error) {
-                        error.printStackTrace();
-                    }
-                }).start();
+                closeInBackground(consumer);
             }
         }
     }
@@ -221,9 +222,8 @@ final class Clients {
             });
         }
 
-        public Map<String, Object> status() throws Exception {
-            var info = connection.jetStreamManagement().getStreamInfo(topic);
-            return Map.of("stored", info.getStreamState().getMsgCount(), "leader", info.getClusterInfo().getLeader());
+        public long stored() throws Exception {
+            return connection.jetStreamManagement().getStreamInfo(topic).getStreamState().getMsgCount();
         }
 
         public void close() throws Exception {
@@ -261,10 +261,9 @@ final class Clients {
             producer.send(new ProducerRecord<>(topic, body), (receipt, error) -> done.accept(error == null));
         }
 
-        public Map<String, Object> status() throws Exception {
+        public long stored() throws Exception {
             var partition = new TopicPartition(topic, 0);
-            long stored = admin.listOffsets(Map.of(partition, OffsetSpec.latest())).partitionResult(partition).get().offset();
-            return Map.of("stored", stored, "leader", producer.partitionsFor(topic).get(0).leader().idString());
+            return admin.listOffsets(Map.of(partition, OffsetSpec.latest())).partitionResult(partition).get().offset();
         }
 
         public void close() {

@@ -31,7 +31,9 @@ import org.HdrHistogram.AtomicHistogram;
  *   <li>{@code async COUNT SECONDS} keeps COUNT asynchronous sends in flight.
  *   <li>{@code paced RATE SECONDS} sends RATE messages per second, and measures the time to their acknowledgement.
  *   <li>{@code deliver RATE SECONDS} sends RATE messages per second, and measures the time to their delivery.
- *   <li>{@code status} and {@code close} call these methods of {@link Clients.Client}.
+ *   <li>{@code stored} and {@code close} call these methods of {@link Clients.Client}.
+ *   <li>{@code start PROTOCOL NAME_SERVER ENDPOINT TYPE TOPICS SERVICES TOPICS_PER_SERVICE QUEUES_PER_BROKER WAIT_SECONDS},
+ *       {@code run RATE SECONDS WAIT_SECONDS} and {@code stop} control an {@link Application}.
  * </ul>
  */
 public final class Load {
@@ -39,10 +41,15 @@ public final class Load {
     private static final long CONNECT_TIMEOUT_S = 90;
     private static final long DRAIN_TIMEOUT_S = 30;
     private static final int PACED_IN_FLIGHT_MAX = 1024;
-    private static final long LATENCY_US_MAX = 600_000_000;
-    private static final ExecutorService THREADS = Executors.newCachedThreadPool();
+    static final long LATENCY_US_MAX = 600_000_000;
+    static final ExecutorService THREADS = Executors.newCachedThreadPool();
+
+    interface Action {
+        void run() throws Exception;
+    }
 
     private static Clients.Client client;
+    private static Application application;
     /** The most recent command. The consumer ignores the messages of earlier commands. */
     private static volatile Load current;
 
@@ -80,17 +87,26 @@ public final class Load {
             case "paced" -> sendPaced(Integer.parseInt(words[1]), endNs(words[2]), this::recordLatency);
             case "deliver" -> deliver(Integer.parseInt(words[1]), endNs(words[2]));
             case "close" -> client.close();
-            case "status" -> {
-                return client.status();
+            case "stored" -> {
+                return Map.of("stored", client.stored());
             }
+            case "start" -> {
+                var clients = ApplicationClients.create(words[1], words[2], words[3], words[4]);
+                application = new Application(clients, Integer.parseInt(words[5]), Integer.parseInt(words[6]), Integer.parseInt(words[7]));
+                return application.start(Integer.parseInt(words[8]), Double.parseDouble(words[9]));
+            }
+            case "run" -> {
+                return application.run(Integer.parseInt(words[1]), Double.parseDouble(words[2]), Double.parseDouble(words[3]));
+            }
+            case "stop" -> application.close();
             default -> throw new IllegalArgumentException("unknown command " + words[0]);
         }
         Map<String, Object> reply = new HashMap<>();
         reply.put("messages", acknowledged.sum());
         reply.put("errors", errors.sum());
         reply.put("messages_per_s", acknowledged.sum() * 1e9 / (System.nanoTime() - startedNs));
-        Map.of("p50_us", 50.0, "p90_us", 90.0, "p99_us", 99.0, "p999_us", 99.9)
-            .forEach((name, percentile) -> reply.put(name, latenciesUs.getValueAtPercentile(percentile)));
+        reply.put("p50_us", latenciesUs.getValueAtPercentile(50));
+        reply.put("p99_us", latenciesUs.getValueAtPercentile(99));
         return reply;
     }
 
@@ -108,7 +124,6 @@ public final class Load {
         retry(() -> {
             sendOne(stamped(System.nanoTime()));
             awaitDeliveries(1, 0);
-            return null;
         });
     }
 
@@ -146,9 +161,7 @@ public final class Load {
     private void sendPaced(int perSecond, long endNs, LongConsumer onAcknowledged) throws Exception {
         var permits = new Semaphore(PACED_IN_FLIGHT_MAX);
         for (long dueNs = System.nanoTime(); dueNs < endNs; dueNs += 1_000_000_000 / perSecond) {
-            while (System.nanoTime() < dueNs) {
-                LockSupport.parkNanos(dueNs - System.nanoTime());
-            }
+            parkUntil(dueNs);
             acquire(permits, 1);
             long intendedNs = dueNs;
             client.sendAsync(stamped(dueNs), succeeded -> {
@@ -166,7 +179,7 @@ public final class Load {
         awaitDeliveries(acknowledged.sum(), DRAIN_TIMEOUT_S);
     }
 
-    private Void sendOne(byte[] body) throws Exception {
+    private void sendOne(byte[] body) throws Exception {
         try {
             client.send(body);
         } catch (Exception error) {
@@ -174,7 +187,6 @@ public final class Load {
             throw error;
         }
         acknowledged.increment();
-        return null;
     }
 
     private void complete(boolean succeeded, Semaphore permits) {
@@ -212,13 +224,20 @@ public final class Load {
         }
     }
 
-    private void retry(Callable<?> action) throws Exception {
+    static void parkUntil(long dueNs) {
+        while (System.nanoTime() < dueNs) {
+            LockSupport.parkNanos(dueNs - System.nanoTime());
+        }
+    }
+
+    static void retry(Action action) throws Exception {
+        long deadlineNs = System.nanoTime() + TimeUnit.SECONDS.toNanos(CONNECT_TIMEOUT_S);
         while (true) {
             try {
-                action.call();
+                action.run();
                 return;
             } catch (Exception error) {
-                if (System.nanoTime() - startedNs > TimeUnit.SECONDS.toNanos(CONNECT_TIMEOUT_S)) {
+                if (System.nanoTime() > deadlineNs) {
                     throw error;
                 }
                 Thread.sleep(100);

@@ -1,6 +1,6 @@
 """Measures the memory and the route queries of a name server with simulated broker groups. Needs Linux.
 
-The argument is the raftmq binary. A small and a large name server are queried alternately for random topics, so that noise
+A small and a large name server are queried alternately for random topics, so that noise
 affects both equally. The latency includes this client, so the table also shows the name server's CPU time per query.
 """
 
@@ -139,7 +139,8 @@ def missed(small, large):
                 yield f"the {cost} of a {protocol} query grew by a factor of {ratio:.2f}; the limit is {COST_RATIO_MAX}"
 
 
-def main(binary):
+def measure(binary):
+    """Prints the table, and yields a message for each target that was missed."""
     with contextlib.ExitStack() as stack:
         servers = [NameServer(stack, binary, PORT + 10 * index, *size) for index, size in enumerate(SIZES)]
         for _ in range(ROUNDS):
@@ -147,17 +148,10 @@ def main(binary):
                 server.send_heartbeats()
                 for protocol in PROTOCOLS:
                     server.query(protocol)
-        print("| protocol | broker groups | topics | peak RSS MiB | median µs | p99 µs | CPU µs per query |")
+        print("\n| protocol | broker groups | topics | peak RSS MiB | median µs | p99 µs | CPU µs per query |")
         print("|---|---|---|---|---|---|---|")
         for protocol in PROTOCOLS:
             for server in servers:
                 values = [server.group_count, server.topic_count, server.peak_resident_mib(), *server.costs_us(protocol).values()]
                 print(f"| {protocol} | {' | '.join(f'{value:,.0f}' for value in values)} |")
-        if misses := list(missed(*servers)):
-            sys.exit("\n".join(misses))
-
-
-if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    main(sys.argv[1])
+        yield from missed(*servers)

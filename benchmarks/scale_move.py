@@ -1,6 +1,6 @@
 """Measures `raftmq topic move --rate 0` between two broker groups of three nodes against the rate of the disk. Needs Linux.
 
-The arguments are the raftmq binary and the kinds of disks:
+There are two kinds of disks:
 
 - plain: all nodes share the disk of TMPDIR, so each replica of the target gets a third of its rate.
 - limited: each node has a loop device with a write limit, as in deploy/k8s-test.sh. It needs root and cgroup v1.
@@ -74,7 +74,7 @@ class LimitedDisks(PlainDisks):
 
     def __init__(self, stack):
         if not os.access(BLKIO, os.W_OK):
-            sys.exit(f"rate-limited disks need write access to {BLKIO}; run as root with cgroup v1, or set DISKS=plain")
+            sys.exit(f"rate-limited disks need write access to {BLKIO}; run as root with cgroup v1")
         super().__init__(stack)
         for directory in self.directories:
             image = directory.with_suffix(".img")
@@ -161,6 +161,12 @@ class Cluster:
 
 def measure(binary, kind):
     """Prints one row per message size, and yields a message for each target that was missed."""
+    # The user's profile may hold the addresses and credentials of another cluster.
+    os.environ["XDG_CONFIG_HOME"] = "/nonexistent"
+    for name in ["RAFTMQ_PROFILE", "RAFTMQ_ADMIN"]:
+        os.environ.pop(name, None)
+    print("\n| disk | message | backlog MiB | seconds | move MiB/s | disk MiB/s | target replicas per disk | share of the disk's rate |")
+    print("|---|---|---|---|---|---|---|---|", flush=True)
     # The log filter outlives the cgroup, so it must start outside it.
     log = stderr_without_audit()
     with contextlib.ExitStack() as stack:
@@ -182,20 +188,3 @@ def measure(binary, kind):
             )
             if ratio < RATIO_MIN:
                 yield f"the move of {topic} reached {100 * ratio:.0f} % of the {kind} disk's rate; the minimum is {100 * RATIO_MIN:.0f} %"
-
-
-def main(binary, *kinds):
-    # The user's profile may hold the addresses and credentials of another cluster.
-    os.environ["XDG_CONFIG_HOME"] = "/nonexistent"
-    for name in ["RAFTMQ_PROFILE", "RAFTMQ_ADMIN"]:
-        os.environ.pop(name, None)
-    print("| disk | message | backlog MiB | seconds | move MiB/s | disk MiB/s | target replicas per disk | share of the disk's rate |")
-    print("|---|---|---|---|---|---|---|---|", flush=True)
-    if misses := [miss for kind in kinds for miss in measure(binary, kind)]:
-        sys.exit("\n".join(misses))
-
-
-if __name__ == "__main__":
-    if len(sys.argv) < 3 or not set(sys.argv[2:]) <= set(BACKLOG_BYTES):
-        sys.exit(__doc__)
-    main(*sys.argv[1:])
