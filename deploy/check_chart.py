@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Renders and checks the assembled chart $CHART with $HELM: check_chart.py check|write DIRECTORY
 
-Checks that invalid values are rejected, that each option takes effect, and that adding a broker group restarts no
-existing pod. The rendered profiles are written to DIRECTORY. `check` compares deploy/kubernetes/ with the rendered
+Checks that invalid values are rejected, that each option takes effect, and that changing the topology restarts no
+remaining pod. The rendered profiles are written to DIRECTORY. `check` compares deploy/kubernetes/ with the rendered
 chart, and `write` regenerates it.
 """
 
@@ -10,10 +10,9 @@ import json
 import os
 import pathlib
 import re
-import shutil
 import subprocess
 import sys
-import tempfile
+import tomllib
 
 import yaml
 
@@ -31,6 +30,8 @@ WRONG = [
     ({"broker": {"env": {"RAFTMQ_NODE_ID": "1"}}}, "env must not set RAFTMQ_NODE_ID"),
     ({"brokerGroups": {"broker-1": {}}}, "invalid broker group name broker-1"),
     ({"brokerGroups": {"broker-" + 52 * "x": {}}}, "choose a shorter name"),
+    ({"brokerGroups": {"broker-a": {"retire": True}}}, "that does not retire"),
+    ({"definitions": {"file": "[broker_groups.broker-a]"}}, "set brokerGroups instead"),
     ({"spread": "zone"}, SCHEMA),
     ({"security": {"tls": False}}, "security.users requires security.tls"),
     ({"external": {"access": "nodePorts"}}, "external.access requires external.domain"),
@@ -117,7 +118,7 @@ def main():
 
     check_security({file.stem: objects(file.read_text()) for file in directory.glob("*.yaml")})
 
-    check_scaling(directory)
+    check_topology()
 
     in_zones = objects((directory / "prod-zones.yaml").read_text())["StatefulSet", "raftmq-broker"]
     if in_zones["spec"]["template"]["spec"]["topologySpreadConstraints"][0].get("minDomains") != 3:
@@ -143,7 +144,11 @@ def check_defaults(rendered):
     require(all(kind != "ServiceAccount" for kind, _ in existing), "the chart creates an unused service account")
     require({it["spec"]["serviceAccountName"] for it in pods(existing).values()} == {"mq"}, "pod.serviceAccountName is ignored")
     removed = objects(render("--set=brokerGroups.broker-b=null,broker.env.RUST_LOG=null"))
-    require(removed == rendered, "null must remove a broker group or a variable")
+    for (kind, name), it in rendered.items():
+        # The name of the Job depends on how the values are written.
+        if kind != "Job" and name != "raftmq-topology":
+            require(removed.get((kind, name)) == it, "null must remove a variable")
+    require(len(removed) == len(rendered), "null must remove a broker group")
     other = pods(objects(render(release="other")))
     for (_, name), it in rendered.items():
         selector = it.get("spec", {}).get("podSelector") or it.get("spec", {}).get("selector")
@@ -186,33 +191,45 @@ def check_options(rendered):
 
     for rules in rendered["PrometheusRule", "raftmq"]["spec"]["groups"]:
         for rule in filter(lambda rule: "alert" in rule, rules["rules"]):
-            expected = [f"https://wiki.example.com/runbooks/{page}.md#{rule['alert'].lower()}" for page in ["nodes", "storage", "clients"]]
+            pages = [f"trends.md#{rule['alert'].lower()}", "problems.md#{{ $labels.kind }}"]
+            expected = [f"https://wiki.example.com/runbooks/{page}" for page in pages]
             require(rule["annotations"]["runbook_url"] in expected, f"{rule['alert']} ignores monitoring.runbookUrl")
 
 
-def check_scaling(directory):
-    """Renders upgrades of two broker groups. A file replaces `lookup`, which needs a cluster."""
-    two = "--set=brokerGroups.broker-b.nodes=3"
-    installed = [*objects(render(two)).values(), *objects(render("--set=broker.nodes=7", release="other")).values()]
-    with tempfile.TemporaryDirectory() as temporary:
-        chart = shutil.copytree(os.environ["CHART"], pathlib.Path(temporary) / "chart")
-        (chart / "installed.json").write_text(json.dumps({"items": [it for it in installed if it["kind"] == "StatefulSet"]}))
-        template = chart / "templates/scaling.yaml"
-        template.write_text(re.sub(r"\(lookup .*?\)", '(.Files.Get "installed.json" | fromJson)', template.read_text()))
-        swap = "brokerGroups.broker-b=null,brokerGroups.broker-c.nodes=3"
-        for values, before, after in (
-            ("scaling.drain=true,scaling.rebalance=true", None, None),
-            ("broker.nodes=5", "readmit-node 5 4 --broker-group broker-a", None),
-            ("broker.nodes=1", "remove-node 3 2 --broker-group broker-a --execute", None),
-            (swap, None, None),
-            (f"{swap},scaling.drain=true,scaling.rebalance=true", "drain-broker-group broker-b --execute", "rebalance --execute"),
-        ):
-            rendered = render("--is-upgrade", two, f"--set={values}", chart=chart)
-            for name, expected in (("raftmq-pre-upgrade", before), ("raftmq-post-upgrade", after)):
-                pod = pods(objects(rendered)).get(name)
-                last = pod and pod["spec"]["containers"][0]["command"][-1].rpartition("raftmq cluster ")[2]
-                require(last == expected, f"with {values}, {name} runs {last} instead of {expected}")
-    (directory / "scaling.yaml").write_text(rendered)
+def check_topology():
+    """Checks what a change of the values does to the pods and to the Job."""
+
+    def job(rendered):
+        (found,) = (it for (kind, _), it in rendered.items() if kind == "Job")
+        return found
+
+    base = objects(render())
+    require(job(base) == job(objects(render())), "the Job differs between two runs of helm template")
+    require("helm.sh/hook" not in job(base)["metadata"]["annotations"], "as a hook, the Job would start too late")
+    require(job(base)["spec"].get("ttlSecondsAfterFinished") == 0, "kubectl apply would not run the Job after a rollback")
+    connected = job(objects(render("--api-versions=batch/v1/Job")))
+    require("ttlSecondsAfterFinished" not in connected["spec"], "helm --wait would wait for a deleted Job")
+
+    names = {job(base)["metadata"]["name"]}
+    one = {"broker-a": {"nodes": 3, "retire": False}}
+    for values, expected in (
+        ({"broker": {"nodes": 5}}, {"broker-a": {"nodes": 5, "retire": False}}),
+        ({"brokerGroups": {"broker-b": {"nodes": 1}}}, {**one, "broker-b": {"nodes": 1, "retire": False}}),
+        ({"brokerGroups": {"broker-b": {"retire": True}}}, {**one, "broker-b": {"nodes": 3, "retire": True}}),
+        ({"definitions": {"file": "[topics.a]"}}, one),
+        ({"definitions": {"file": "[topics.b]"}}, one),
+        ({"definitions": {"file": "[topics.b]", "extraArgs": ["--execute"]}}, one),
+    ):
+        changed = objects(render("--values=-", input=json.dumps(values)))
+        name, data = job(changed)["metadata"]["name"], changed["ConfigMap", "raftmq-topology"]["data"]
+        require(name not in names and data["job"] == name + "\n", f"{values} does not start a new Job")
+        names.add(name)
+        require(tomllib.loads(data["topology.toml"]) == {"broker_groups": expected}, f"{values} declares {data}")
+        for pod in ("raftmq-broker", "raftmq-namesrv", "raftmq-test"):
+            require(pods(changed)[pod] == pods(base)[pod], f"{values} changes the pods of {pod}")
+    require(("Service", "raftmq-broker-5") in base, "shrinking from five nodes would cut off the nodes that still run")
+    for template in (HERE / "helm/templates").iterdir():
+        require(not re.search(r"\blookup\b", template.read_text()), f"{template} needs a cluster, which helm template lacks")
 
 
 def check_security(rendered):
@@ -239,7 +256,7 @@ def check_security(rendered):
     everything = rendered["all-options"]
     prune = json.dumps(everything["CronJob", "raftmq-prune"])
     require('"--keep-last=7", "--keep-within=30d"' in prune, "the prune job ignores a rule, and would delete too much")
-    for port, expected in (("peer", {"broker"}), ("admin", {"broker", "definitions", "backup", "test"})):
+    for port, expected in (("peer", {"broker"}), ("admin", {"broker", "apply", "backup", "test"})):
         peers = sources("all-options", "raftmq-broker", port)
         labels = [it["metadata"]["labels"] for it in pods(everything).values()]
         admitted = {it[COMPONENT] for it in labels if any(selects(peer["podSelector"], it) for peer in peers)}
@@ -285,8 +302,8 @@ def selects(selector, labels):
     )
 
 
-def run(*options, release="raftmq", chart=os.environ["CHART"], **more):
-    return subprocess.run([*RENDER, release, chart, *options], capture_output=True, text=True, **more)
+def run(*options, release="raftmq", **more):
+    return subprocess.run([*RENDER, release, os.environ["CHART"], *options], capture_output=True, text=True, **more)
 
 
 def render(*options, **more):

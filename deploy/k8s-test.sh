@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # k8s-test.sh: runs the procedures of the Kubernetes guides against the chart on a real Kubernetes cluster,
-# under load from official clients (k8s_load.py). Each part installs the chart from scratch, with
+# under load from official clients (k8s_load.py) or `raftmq verify`. Each part installs the chart from scratch, with
 # TLS and users. It needs root and the single-node cluster in $K8S_LAB (see README.md). Exit
 # code 3 means that a prerequisite is missing.
 #
-#   PARTS=    the part_* functions to run, such as "install scale" (default: all)
+#   PARTS=    the part_* functions to run, such as "install helm" (default: all)
 #   JOBS=     the number of parts that run at the same time (default: 3); "disks" always runs alone
 #   RELEASE=  a directory that `make release` wrote, whose image, chart and binary are tested
 #   BINARY=   without RELEASE: the binary to test with the chart in helm/ (default: built with Cargo)
@@ -19,13 +19,13 @@ lab=${K8S_LAB:-}
 target=$(realpath -m "${CARGO_TARGET_DIR:-$here/../target}")
 binary=$(realpath -m "${BINARY:-$target/release/raftmq}")
 # The longest parts start first.
-parts=${PARTS:-scale upgrade groups hooks kill backup listeners addresses balancer install drill volume drain disks}
+parts=${PARTS:-helm kubectl upgrade groups mistake kill backup listeners addresses balancer install drill volume drain disks}
 domain=mq.example.com
 clients="java go classic-java classic-go"
 servers='app.kubernetes.io/component in (broker, namesrv)'
 
 # `helm test` passes with a user id other than the image's and a Secret with another name. The
-# definitions Job applies its file. Adding a second broker group restarts no pod.
+# Job applies the definitions file. Adding a second broker group restarts no pod.
 part_install() {
     cat > definitions.toml << 'TOML'
 [topics.orders]
@@ -52,18 +52,19 @@ TOML
     k exec raftmq-broker-1 -- raftmq cluster status
     k exec raftmq-broker-1 -- sh -c 'echo > /tmp/file || true' 2>&1 | grep 'Read-only file system'
     k exec raftmq-broker-1 -- sh -c 'while read -r line; do echo "$line"; done < /proc/1/status' | grep 'Uid:.1000680000'
+    k exec raftmq-broker-1 -- raftmq debug bundle --file - > bundle.tar.gz
+    tar --list --file bundle.tar.gz | grep status.json
     same "unknown variables" "" "$(k logs --selector "$servers" --tail -1 | grep 'unknown environment variable')"
 
     sed -i s/12h/1h/ definitions.toml
-    if change --set-file definitions.file=definitions.toml; then fail "the Job lowered the retention without --execute"; fi
-    k logs job/raftmq-definitions | grep -e --execute
+    change --set-file definitions.file=definitions.toml
+    await "the Job refuses to lower the retention" job_says --execute
     change --set-file definitions.file=definitions.toml --set 'definitions.extraArgs={--execute}'
-    k logs job/raftmq-definitions | grep 'applied 1 change'
+    converged
+    job_says 'applied 1 change'
 
     before=$(processes)
     change --set brokerGroups.broker-b.nodes=3
-    k logs job/raftmq-definitions | grep 'already matches'
-    settle
     same "runs that verify both broker groups" 1 "$(helm test raftmq --timeout 5m --logs | grep -c '^PASS: .*, ')"
     same "pods and their restarts" "$before" "$(processes | grep -v broker-b)"
 }
@@ -117,7 +118,7 @@ YAML
     sed "s#REGISTRY/raftmq:.*#raftmq:$tag#" "$here/restore.yaml" | k create --filename -
     k wait --for jsonpath='{.status.phase}'=Succeeded pod/raftmq-restore --timeout 5m > /dev/null
     k delete pod raftmq-restore
-    change --no-hooks
+    change
     await "broker-a is admitted" raftmq catalog admit broker-a --execute
     settle
     await "the message is received" raftmq message receive early --group late
@@ -224,39 +225,111 @@ part_listeners() {
     cd ..
 }
 
-part_scale() {
-    install
-    start_load
-    change --set broker.nodes=5
-    settle
+part_helm() { method=helm topology; }
+part_kubectl() { method=kubectl topology; }
+
+# Changes the topology and the definitions under `raftmq verify`. The method is `helm upgrade`, or
+# `helm template | kubectl apply` without pruning.
+topology() {
+    local before revisions=()
+    printf '[topics.orders]\nretention = "12h"\n' > definitions.toml
+    prepare
+    deploy
+    k wait --for condition=Ready pod/admin --timeout 5m > /dev/null
+    before=$(processes)
+
+    start_verify
+    deploy --set broker.nodes=5
     same voters "1 2 3 4 5" "$(voters)"
+    end_verify
+
+    # This run also has clients on nodes 4 and 5.
+    start_verify
     raftmq cluster transfer-leader --to 5
-    change --set broker.nodes=3
-    k delete pvc data-raftmq-broker-4 data-raftmq-broker-5
-    settle
+    roll_back 1
     same voters "1 2 3" "$(voters)"
-    end_load
+    k wait --for delete pod/raftmq-broker-{4,5} --timeout 5m
+    end_verify
+
+    # Node 4 returns with its old volume, and node 5 with a new one.
+    start_verify
+    k delete pvc data-raftmq-broker-5
+    roll_back 2
+    same voters "1 2 3 4 5" "$(voters)"
+
+    # The first Job waits for a broker group that cannot start, so it overlaps with the next one.
+    sed -i s/12h/36h/ definitions.toml
+    submit --set broker.nodes=5,brokerGroups.broker-b.nodes=1,brokerGroups.broker-b.storage.class=missing
+    await "the Job waits for broker-b" job_says "waiting: broker group broker-b"
+    deploy
+    same voters "1 2 3" "$(voters)"
+    raftmq export | grep 'retention = "36h"'
+    delete_broker_b
+    k wait --for delete pod/raftmq-broker-{4,5} --timeout 5m
+    end_verify
+
+    start_verify
+    retire_broker_group
+    end_verify
+    same "pods and their restarts" "$before" "$(processes | grep -v broker-b)"
+    same "failed preStop hooks" "" "$(k get events --field-selector reason=FailedPreStopHook --output name |
+        grep -v broker-b || true)"
 }
 
-# Runs every scaling hook without load. Node 2 returns with its old volume, and node 3 with a new one.
-part_hooks() {
-    install --set broker.nodes=1,broker.drainSeconds=10,scaling.rebalance=true,scaling.drain=true
-    raftmq topic create early > /dev/null
-    await "a message is stored" raftmq message send early "sent before scaling"
-    local nodes
-    for nodes in 3 1 3; do
-        change --set "broker.nodes=$nodes"
-        if [ "$nodes" = 1 ]; then k delete pvc data-raftmq-broker-3; fi
-        settle
-        await "there are $nodes voters" has_voters "$(seq --separator ' ' "$nodes")"
+# Adds broker-b, moves the topics of the running `raftmq verify` to it, and retires it in two steps.
+retire_broker_group() {
+    local topic quick=(--set brokerGroups.broker-b.drainSeconds=10)
+    deploy "${quick[@]}"
+    local unmarked=${#revisions[@]}
+    for topic in $(raftmq topic list --output json | json '*(topic["name"] for topic in it["topics"] if topic["name"].startswith("verify-"))'); do
+        raftmq topic move "$topic" --to broker-b --execute > /dev/null
     done
-    change --set brokerGroups.broker-b.nodes=1
-    k wait --for condition=Complete job/raftmq-post-upgrade --timeout 1s
-    change --set brokerGroups.broker-a=null --timeout 10m
-    k wait --for delete pods --selector raftmq/broker-group=broker-a --timeout 5m
+    await "broker-b stores messages" has_messages "$topic" broker-b
+    deploy "${quick[@]}" --set brokerGroups.broker-b.retire=true
+    same "broker groups" broker-a "$(broker_groups)"
+    roll_back "$unmarked"
+    same "broker groups" "broker-a broker-b" "$(broker_groups)"
+    roll_back $((unmarked + 1))
+    deploy
+    delete_broker_b
+    k wait --for delete pods --selector raftmq/broker-group=broker-b --timeout 5m
+    same "broker groups" broker-a "$(broker_groups)"
+}
+
+# Deletes what remains of broker-b after it has been removed from the values.
+delete_broker_b() {
+    local kinds=pvc
+    if [ "$method" = kubectl ]; then kinds=statefulsets,services,configmaps,pdb,networkpolicies,pvc; fi
+    k delete "$kinds" --selector raftmq/broker-group=broker-b > /dev/null
+}
+
+# A broker group that is removed without the mark keeps its volume, is reported, and can return.
+# Before that, the other one grows from one node to three, and is not allowed to shrink again.
+part_mistake() {
+    install --set broker.nodes=1,brokerGroups.broker-b.nodes=1
+    converged
+    raftmq topic create early --broker-groups broker-b > /dev/null
+    await "a message is stored" raftmq message send early "sent before the removal"
+    change --set broker.nodes=3
+    converged
+    change --set broker.nodes=1
+    await "the Job rejects the step" job_says "only a minority"
+    helm rollback raftmq
+    converged
+    await "both pods have been replaced" has_no_terminating_pod
+    settle
+    same voters "1 2 3" "$(voters)"
+    same "failed preStop hooks" "" "$(k get events --field-selector reason=FailedPreStopHook --output name)"
+
+    change --set brokerGroups.broker-b=null
+    k wait --for delete pod/raftmq-broker-b-1 --timeout 5m
+    await "the problem is reported" has_problem broker_group_down
+    k get pvc data-raftmq-broker-b-1
+    helm rollback raftmq
+    converged
     raftmq group create late > /dev/null
     await "the message is received" raftmq message receive early --group late
-    grep "sent before scaling" await.out
+    grep "sent before the removal" await.out
 }
 
 # A node loses its volume. After it recovers and becomes leader, it serves the earlier messages to a
@@ -315,7 +388,8 @@ part_groups() {
     # The Go gRPC client can hang after a broker group is removed
     # (docs/guides/scaling.md).
     touch stop-go-normal
-    timeout 10m kubectl --namespace "$namespace" exec admin -- raftmq cluster drain-broker-group broker-a --execute
+    change --set brokerGroups.broker-a.retire=true,founder=broker-a
+    converged
     touch stop-go-fifo
     change --set brokerGroups.broker-a=null
     k delete pvc --selector raftmq/broker-group=broker-a
@@ -358,10 +432,18 @@ helm() { command "${HELM:-helm}" --namespace "$namespace" "$@"; }
 raftmq() { k exec admin -- raftmq "$@"; }
 leader() { raftmq cluster status --output json | json 'it["leader_id"]'; }
 voters() {
-    raftmq cluster status --output json |
-        json '*(m["node_id"] for m in it["members"] if "status" in m and m["status"]["membership"] == "VOTER" and not m["status"]["warnings"])'
+    raftmq cluster status --broker-group broker-a --output json |
+        json '*(m["node_id"] if m.get("status", {}).get("membership") == "VOTER" else "?" for m in it["members"])'
 }
-has_voters() { [ "$(voters)" = "$1" ]; }
+broker_groups() { raftmq cluster status --output json | json '*sorted(g["broker_group"] for g in [it, *it["other_broker_groups"]])'; }
+has_problem() { { raftmq cluster status --output json || true; } | json '*(p["kind"] for p in it["problems"])' | grep -i "$1"; }
+job_says() { k logs --selector app.kubernetes.io/component=apply --tail=-1 | grep -e "$1"; }
+has_no_active_job() {
+    local active
+    active=$(k get jobs --selector app.kubernetes.io/component=apply \
+        --output go-template='{{range .items}}{{if not .status.succeeded}}{{.metadata.name}} {{end}}{{end}}') && [ -z "$active" ]
+}
+has_no_terminating_pod() { [ -z "$(k get pods --output jsonpath='{.items[*].metadata.deletionTimestamp}')" ]; }
 has_joined() { raftmq cluster status --broker-group "$1" --output json | json 'it["catalog"]["is_member"]' | grep True; }
 has_messages() {
     raftmq topic describe "$1" --broker-group "$2" --output json | json 'any(q["max_offset"] for q in it["queues"])' | grep True
@@ -429,6 +511,8 @@ spec:
       image: raftmq:$tag
       command: [sh]
       stdin: true
+      # Without a request, a busy machine would starve the clients of raftmq verify.
+      resources: {requests: {cpu: 20m}}
       env:
         - {name: RAFTMQ_ENDPOINT, value: "raftmq-namesrv:8081"}
         - {name: RAFTMQ_TLS_CA, value: /security/ca.crt}
@@ -441,13 +525,11 @@ spec:
 YAML
 }
 
-# Installs the chart as docs/guides/kubernetes.md describes, with requests low enough for one small machine.
+# Installs the chart as docs/guides/kubernetes.md describes.
 install() {
     [ -d security ] || prepare
-    helm install raftmq "$chart" --set "image.tag=$tag,spread=preferred" \
-        --set={broker,namesrv,definitions,backup}.resources.requests.cpu=10m \
-        --set broker.resources.requests.memory=128Mi "$@" > /dev/null
-    settle
+    helm install raftmq "$chart" "${small[@]}" "$@" --wait --timeout 15m > /dev/null
+    note "all pods are ready"
     k wait --for condition=Ready pod/admin --timeout 5m > /dev/null
     # A Service forwards to a pod only some time after the pod has become ready.
     await "the name servers are reachable" raftmq cluster status
@@ -464,6 +546,60 @@ uninstall() {
 change() {
     note "helm upgrade $*"
     helm upgrade raftmq "$chart" --reset-then-reuse-values "$@" > /dev/null
+}
+
+# submit OPTIONS...: deploys the chart with only these options and definitions.toml by $method, and
+# records them in `revisions`.
+submit() {
+    note "$method: $*"
+    revisions+=("revision-$((${#revisions[@]} + 1)).yaml")
+    local options=(raftmq "$chart" "${small[@]}" --set-file definitions.file=definitions.toml "$@")
+    helm template "${options[@]}" --skip-tests > "${revisions[-1]}"
+    case $method in
+        helm) helm upgrade --install "${options[@]}" --reset-values ;;
+        kubectl) k apply --filename "${revisions[-1]}" ;;
+    esac > /dev/null
+}
+
+deploy() {
+    submit "$@"
+    converged
+}
+
+# roll_back REVISION: the first revision is 1. As in Helm, the result is a new revision.
+roll_back() {
+    note "$method: back to revision $1"
+    revisions+=("${revisions[$1 - 1]}")
+    case $method in
+        helm) helm rollback raftmq "$1" --wait --wait-for-jobs --timeout 10m ;;
+        kubectl) k apply --filename "${revisions[-1]}" ;;
+    esac > /dev/null
+    converged
+}
+
+converged() {
+    if [ "$method" = kubectl ]; then
+        k wait --for delete jobs --selector app.kubernetes.io/component=apply --timeout 10m > /dev/null
+    fi
+    await "every Job has succeeded" has_no_active_job
+    note "the cluster has converged"
+}
+
+start_verify() {
+    k exec admin -- sh -c 'echo $$ > /tmp/verify.pid
+        exec raftmq verify --broker-group broker-a --duration 30m --rate 8 --output json' > verify.out 2> verify.err &
+    verify=$!
+    await "the load has started" grep ' s  sending' verify.err
+}
+
+end_verify() {
+    k exec admin -- sh -c 'read -r pid < /tmp/verify.pid; kill "$pid"'
+    wait $verify || fail "raftmq verify failed: $(cat verify.out; tail verify.err)"
+    rm verify.err
+    local pause
+    pause=$(json 'it["totals"]["longest_pause_ms"]' < verify.out)
+    note "verify: $(json 'it["verdict"], it["totals"]["acknowledged"]' < verify.out) sends, the longest pause was $pause ms"
+    [ "$pause" -le 5000 ] || fail "the pause exceeds 5000 ms"
 }
 
 settle() {
@@ -564,7 +700,7 @@ end_part() {
         tail -n 20 load.err 2> /dev/null | cut -c 1-500 || true
         k get pods,pvc || true
         k get events --field-selector type=Warning | tail || true
-        k logs --selector 'app.kubernetes.io/component in (definitions, backup, scaling, test)' --prefix || true
+        k logs --selector 'app.kubernetes.io/component in (apply, backup, test)' --prefix || true
         if [ -n "${KEEP:-}" ]; then exit $code; fi
     fi
     for ((step = ${#undo[@]} - 1; step >= 0; step--)); do eval "${undo[step]}" &> /dev/null || true; done
@@ -582,7 +718,7 @@ finish() {
 # run_part NAME: must run in a subshell. Creates the file "passed" if the part succeeds.
 run_part() {
     exec > >(sed --unbuffered "s/^/$(printf '%-10s' "$1")/") 2>&1
-    SECONDS=0 namespace=raftmq-$1-$$ secret=raftmq-security undo=() prefix='' load=''
+    SECONDS=0 namespace=raftmq-$1-$$ secret=raftmq-security undo=() prefix='' load='' method=helm
     mkdir "$work/$1"
     cd "$work/$1"
     trap end_part EXIT
@@ -596,10 +732,15 @@ cannot() { echo "k8s-test cannot run here: $*" >&2; exit 3; }
 main() {
     [ "$(id -u)" -eq 0 ] || cannot "starting Kubernetes requires root"
     [ -x "$lab/up.sh" ] || cannot "K8S_LAB=\"$lab\" has no up.sh; deploy/README.md describes the directory"
+    local part needs_clients=
+    for part in $parts; do
+        if declare -f "part_$part" | grep start_load > /dev/null; then needs_clients=yes; fi
+    done
     # In a subshell, because common.sh changes the directory.
     (
         source "$here/../scripts/common.sh"
         [ -n "${BINARY:-}${RELEASE:-}" ] || { scripts/setup.sh build; build_release; }
+        [ -n "$needs_clients" ] || exit 0
         scripts/setup.sh java go python
         for client in $clients amqp-python; do DRIVER_OUT=$target/clients/$client chaos-tests/clients/driver.sh build "$client"; done
     )
@@ -613,6 +754,9 @@ main() {
     old_binary=${OLD:+$(realpath "$OLD")}
     # The image tag is unique per run, so that no pod runs the image of an earlier run.
     work=$(mktemp -d) tag=test-$$-$(date +%s) started_lab=
+    # The requests are low enough for one small machine.
+    small=(--set "image.tag=$tag,spread=preferred,broker.resources.requests.memory=128Mi"
+        "--set="{broker,namesrv,definitions,backup}.resources.requests.cpu=10m)
     trap finish EXIT
     if ! kubectl get --raw /readyz &> /dev/null; then
         started_lab=yes

@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
 """Checks the queries of the dashboards and of alerts.yml.
 
-    queries.py sources REPOSITORY   checks that every queried metric occurs in the source code, that stat panels use
-                                    instant queries, and that every alert has a runbook_url, a section in
+    queries.py sources REPOSITORY   checks that every queried metric occurs in the source code, that the panels follow
+                                    the conventions, and that every alert has a runbook_url, a section in
                                     docs/runbooks, a firing test and a non-firing test
     queries.py run DIRECTORY URL    runs every query on the Prometheus server at URL, over real series
+    queries.py failover DIRECTORY URL
+                                    checks what the panels show after the leader, node 2, has been killed
     queries.py down DIRECTORY URL   checks that the stat panels show a failure after all brokers have stopped
 """
 
@@ -21,17 +23,13 @@ import urllib.request
 # code.
 RARE = {
     "raftmq_accept_errors_total": "file descriptor exhaustion",
-    "raftmq_relocated_records_total": "a live message in a segment that is cleaned",
     "raftmq_certificate_expiry_seconds": "certificates loaded from files",
     "raftmq_connections_rejected_total": "a malformed connection, or too many connections",
     "raftmq_inflight_limit_reached_total": "a consumer that never acknowledges",
-    "raftmq_log_repaired_segments_total": "a corrupt commit log",
-    "raftmq_deduplicated_messages_total": "a send that is retried after a lost acknowledgement",
+    "raftmq_problem": "a problem",
     "raftmq_requests_rejected_total": "exceeding the concurrency limit or the send rate limit",
-    "raftmq_retention_held_index": "messages that are old enough to be deleted",
-    "raftmq_snapshots_installed_total": "a follower that was down for a long time",
     "raftmq_state_lock_seconds": "a state lock that is held for 1 ms",
-    "raftmq_transaction_checks_total": "a producer that does not end its transaction",
+    "raftmq_tier_failures_total": "an object store that fails",
     "raftmq_transactions_expired_total": "a transaction that stays unresolved for minutes",
     "rocketmq_commit_messages_total": "a transaction",
     "rocketmq_rollback_messages_total": "a transaction",
@@ -42,7 +40,7 @@ SUFFIXES = ("_bucket", "_sum", "_count")
 METRIC = re.compile(r"\b((?:raftmq|rocketmq|process)_[a-z0-9_]+)")
 # A value for each dashboard variable that check.sh produces series for.
 VARIABLES = {"cluster": "DefaultCluster", "broker_group": "broker-a", "job": "raftmq", "topic": ".*", "consumer_group": "bench"}
-# The value that stat panels display as "Down".
+# The value of a stat panel for a broker group that is down.
 DOWN = "-1"
 # The lag that check.sh leaves for the consumer group of the KEDA query.
 SCALER_LAG = "4"
@@ -66,9 +64,9 @@ def dashboard_queries(directory):
 
 
 def broker_group_stats(directory):
-    """Yields the stat panels that have a value for each broker group or node."""
+    """Yields the stat panels that have a value for each broker group, even if it is down."""
     for where, panel in panels(directory):
-        if panel["type"] == "stat" and "$job" not in panel["targets"][0]["expr"]:
+        if panel["type"] == "stat" and "last_over_time" in panel["targets"][0]["expr"]:
             yield where, panel
 
 
@@ -141,10 +139,16 @@ def check_dashboards(directory):
         # With a range query, a stat panel would keep the last value of a node that is down.
         if panel["type"] == "stat" and not all(target.get("instant") for target in panel["targets"]):
             wrong.append(f"{where}: a stat panel must use instant queries")
+        # Grafana extends the axis of a series that is always 0 to 100, which is 10,000% for a ratio.
+        if panel["type"] == "timeseries" and "axisSoftMax" not in panel["fieldConfig"]["defaults"]["custom"]:
+            wrong.append(f"{where}: a time series needs axisSoftMax")
+        for target in panel["targets"]:
+            if "{{instance}}" in target["legendFormat"] and "raftmq_namesrv_" not in target["expr"]:
+                wrong.append(f"{where}: a legend must identify a broker by the label node")
     for where, panel in broker_group_stats(directory):
         mappings = panel["fieldConfig"]["defaults"].get("mappings", [])
-        if not any(mapping["options"].get(DOWN) == {"text": "Down", "color": "red"} for mapping in mappings):
-            wrong.append(f"{where}: the value {DOWN} must be displayed as a red Down")
+        if not any(mapping["options"].get(DOWN, {}).get("color") == "red" for mapping in mappings):
+            wrong.append(f"{where}: the value {DOWN} must be mapped to a red text")
     return wrong
 
 
@@ -159,10 +163,12 @@ def check_alerts(repository):
         for name, text in re.findall(r"^## (\w+)\n(.*?)(?=^## |\Z)", page.read_text(), re.DOTALL | re.MULTILINE):
             sections[name] = text
             urls[name] = f"docs/runbooks/{page.name}#{name.lower()}"
+    # These alerts link to the runbook of the problem's kind.
+    forwarding = re.findall(r"- alert: (\w+)\n\s+expr: raftmq:problem", rules)
     for alert in alerts:
-        if f"runbook_url: {urls.get(alert)}\n" not in rules:
+        if alert not in forwarding and f"runbook_url: {urls.get(alert)}\n" not in rules:
             wrong.append(f"alerts.yml: no runbook_url for {alert}")
-        if "\nraftmq " not in sections.get(alert, ""):
+        if alert not in forwarding and "\nraftmq " not in sections.get(alert, ""):
             wrong.append(f"docs/runbooks: no section with a raftmq command for {alert}")
         if f"alertname: {alert}, exp_alerts: []" not in tests:
             wrong.append(f"alerts_test.yml: no non-firing test for {alert}")
@@ -194,10 +200,34 @@ def unknown_labels(url, query):
     return sorted(set(used) - known)
 
 
+def values_by_legend(url, panel):
+    """Returns the current values of a panel, by the text of their legends."""
+    values = {}
+    for target in panel["targets"]:
+        legend = target["legendFormat"].replace("{{", "{").replace("}}", "}")
+        for series in evaluate(url, target["expr"]):
+            values[legend.format_map(series["metric"])] = series["value"][1]
+    return values
+
+
+def check_failover(directory, url):
+    wrong = []
+    by_title = {panel["title"]: panel for _, panel in panels(directory)}
+    for title, expected in {"Nodes down": "1", "Nodes up": "2", "Failure tolerance": "0"}.items():
+        values = values_by_legend(url, by_title[title])
+        if values != {"broker-a": expected}:
+            wrong.append(f"panel {title!r}: shows {values} after a failover")
+    # The new leader does not know the position of the old one.
+    lags = values_by_legend(url, by_title["Follower lag"])
+    if list(lags) not in (["broker-a-1"], ["broker-a-3"]):
+        wrong.append(f"panel 'Follower lag': shows {lags} after a failover")
+    return wrong
+
+
 def check_down(directory, url):
     wrong = []
     for where, panel in broker_group_stats(directory):
-        values = [series["value"][1] for target in panel["targets"] for series in evaluate(url, target["expr"])]
+        values = list(values_by_legend(url, panel).values())
         if values != [DOWN]:
             wrong.append(f"{where}: shows {values} for a broker group that is down")
     return wrong
@@ -208,7 +238,9 @@ def check_run(directory, url):
     count = 0
     names = set(ask(url, "/api/v1/label/__name__/values"))
     queries, alerts = list(dashboard_queries(directory)), list(alert_queries(directory))
-    down = {panel["targets"][-1]["expr"] for _, panel in broker_group_stats(directory)}
+    for where, panel in broker_group_stats(directory):
+        if DOWN in values_by_legend(url, panel).values():
+            wrong.append(f"{where}: shows a healthy broker group as down")
     for where, query in queries + alerts:
         count += 1
         rare = {metric for metric in metrics(query) if base(metric) in RARE}
@@ -221,13 +253,10 @@ def check_run(directory, url):
             continue
         if not rare and (labels := unknown_labels(url, query)):
             wrong.append(f"{where}: no series has the labels {labels}")
-        if query in down:
-            if result:
-                wrong.append(f"{where}: shows a healthy broker group as down")
-        elif "panel" in where and not rare and not result:
+        # A query that ends with a comparison hides the series of events that have not occurred.
+        if "panel" in where and not rare and not result and not re.search(r"\) > 0\)?$", query):
             wrong.append(f"{where}: empty\n    {query}")
-        # Name servers belong to no broker group, so the variable does not hide their series.
-        for variable in ("topic", "consumer_group") if "$job" in query else ("broker_group", "topic", "consumer_group"):
+        for variable in ("cluster", "broker_group", "topic", "consumer_group", "job"):
             if f"${variable}" in query and evaluate(url, query, **{variable: "unknown"}):
                 wrong.append(f"{where}: ignores the variable {variable}")
     lags = [series["value"][1] for series in evaluate(url, scaler_query(directory / "scaler_test.yml"))]
@@ -254,7 +283,7 @@ def main():
         # On a slow machine, series take longer to appear and to disappear.
         deadline = time.monotonic() + 60
         while True:
-            wrong = {"run": check_run, "down": check_down}[what](pathlib.Path(arguments[0]), arguments[1])
+            wrong = {"run": check_run, "failover": check_failover, "down": check_down}[what](pathlib.Path(arguments[0]), arguments[1])
             is_early = any(re.search("has no series|: empty\n|: shows ", text) for text in wrong)
             if not is_early or time.monotonic() > deadline:
                 break

@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let files = [
         "apache/rocketmq/v2/service.proto",
         "raftmq/v1/message.proto",
+        "raftmq/v1/problem.proto",
         "raftmq/v1/peer.proto",
         "raftmq/v1/store.proto",
         "raftmq/v1/command.proto",

@@ -112,7 +112,7 @@ run_shard() {
         PROPTEST_CASES=100 cargo_workspace test --test apply model::
         PROPTEST_CASES=3000 cargo_workspace test --test apply arbitrary::
         RAFTMQ_LITE_TOPICS=100000 cargo_workspace test --test nodes many_lite_topics
-        cargo_workspace test --test processes -- --ignored --skip write_data_fixture --nocapture --test-threads 1
+        cargo_workspace test --test processes -- --ignored --skip write_data_fixture --skip alerts:: --nocapture --test-threads 1
         ;;
     upgrade) ## a rolling downgrade and upgrade under load; OLD=path/to/raftmq names the last release
         build_client_drivers
@@ -130,6 +130,10 @@ run_shard() {
         ;;
     fuzz) ## every decoder of external input; FUZZ_S=60 seconds each
         chaos-tests/fuzz/run.sh
+        ;;
+    alerts) ## the status, `doctor`, the console and a real Prometheus show the same problems; needs root
+        scripts/setup.sh prometheus
+        cargo_workspace test --test processes -- --ignored --test-threads 4 alerts::
         ;;
     console) ## every page and action in a browser; PARTS="pages users" selects some
         broker/console/tests/check.sh

@@ -198,6 +198,7 @@ impl Broker {
         for (name, listener) in remoting {
             tasks.spawn(remoting::serve(service.clone(), listener, name, stop.clone()));
         }
+        tasks.spawn(raftmq_admin::problems::run(node.clone(), stop.clone()));
         tasks.spawn(raftmq_admin::statistics::run_sampler(node.clone(), stop.clone()));
         let http_routes = console.router(http::router(node.clone(), metrics));
         tasks.spawn(serve_http(http_listener, http_routes, stop.clone()));
@@ -476,15 +477,22 @@ async fn log_readiness(node: Node) {
     tracing::info!(%broker, %client_address, "broker is ready");
 }
 
-/// Initializes rare counters to zero. Alerts miss the first increase of a series that does not
+/// Initializes rare counters to zero. Queries miss the first increase of a series that does not
 /// exist before its first event.
 fn initialize_counters() {
     for name in [
+        "raftmq_deduplicated_messages_total",
+        "raftmq_fetched_bytes_total",
         "raftmq_leader_stalls_total",
         "raftmq_log_corrupt_segments_total",
         "raftmq_log_lost_total",
+        "raftmq_log_repaired_segments_total",
+        "raftmq_move_copied_bytes_total",
+        "raftmq_relocated_bytes_total",
         "raftmq_requests_without_leader_total",
         "raftmq_state_rebuilds_total",
+        "raftmq_tier_read_bytes_total",
+        "raftmq_tier_written_bytes_total",
         "raftmq_unreadable_messages_total",
     ] {
         metrics::counter!(name).increment(0);

@@ -14,8 +14,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_console::{Console, HttpRoute};
-use raftmq_proto::raftmq::RaftRole;
 use raftmq_proto::raftmq::node_status_response::Membership;
+use raftmq_proto::raftmq::{ProblemKind, RaftRole};
 use raftmq_raft_store::Leadership;
 use raftmq_transport::{ConnectionInfo, hold_data_until_sent};
 use tokio::sync::Mutex;
@@ -62,10 +62,12 @@ async fn metrics_text(
     metrics: PrometheusHandle,
     timers: Arc<Mutex<TimerCache>>,
 ) -> Option<String> {
+    // This can wait for a peer, so it must precede the lock.
+    let problems = raftmq_admin::problems::current(&node).await;
     // The blocking task owns the guard, so the lock stays held even if the client disconnects.
     let mut timers = timers.lock_owned().await;
     let text = node.spawn_blocking(move |node| {
-        let gauge_text = gauges::collect(node, &mut timers);
+        let gauge_text = gauges::collect(node, &problems, &mut timers);
         metrics.render() + &gauge_text
     });
     text.await
@@ -93,7 +95,7 @@ async fn render_metrics(
 async fn liveness(State(state): State<HttpState>) -> (StatusCode, String) {
     let status = state.node.raft.status();
     if status.role() == RaftRole::Stopped {
-        return (StatusCode::SERVICE_UNAVAILABLE, status.warnings);
+        return (StatusCode::SERVICE_UNAVAILABLE, "Raft has stopped".to_owned());
     }
     (StatusCode::OK, "alive".to_owned())
 }
@@ -120,7 +122,9 @@ async fn startup(State(state): State<HttpState>) -> (StatusCode, String) {
     if status.term > 0 && status.membership() != Membership::None && !is_catching_up {
         (StatusCode::OK, format!("a {} of the broker group", status.membership()))
     } else {
-        let text = format!("not a member of the broker group yet: {}", status.warnings);
+        let reason =
+            status.problem_summary(ProblemKind::NodeNotMember).unwrap_or(&status.not_ready);
+        let text = format!("not a member of the broker group yet: {reason}");
         (StatusCode::SERVICE_UNAVAILABLE, text)
     }
 }

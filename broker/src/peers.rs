@@ -8,6 +8,7 @@ use raftmq_raft_store::PeerRoutes;
 /// Returns the request types that a node accepts from other nodes.
 pub(crate) fn requests() -> RequestRegistry {
     let mut registry = service::core_requests();
+    raftmq_admin::problems::register_requests(&mut registry);
     raftmq_admin::shared_ids::register_requests(&mut registry);
     raftmq_amqp::register_requests(&mut registry);
     raftmq_catalog::register_requests(&mut registry);

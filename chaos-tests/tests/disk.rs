@@ -65,15 +65,11 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     })
     .await
     .unwrap();
-    let report = raftmq(&["doctor"]);
-    assert!(
-        report.contains("the disk of broker-a-1 (") && report.contains("is nearly full"),
-        "{report}"
-    );
-
     for arguments in [&["doctor"][..], &["cluster", "status"]] {
         eventually("the holders of the space to be named", TEST_TIMEOUT, async || {
             let report = raftmq(arguments);
+            ensure!(report.contains("warning: disk_low (broker-a-1)"), "{report}");
+            ensure!(report.contains("critical: disk_full (broker-a)"), "{report}");
             ensure!(report.contains("topic topic keeps"), "{report}");
             ensure!(report.contains("for consumer group abandoned"), "{report}");
             Ok(())

@@ -8,6 +8,7 @@ pub mod backup;
 mod body;
 pub mod broker;
 pub mod catalog;
+pub mod client;
 pub mod cluster;
 pub mod config;
 pub mod debug;

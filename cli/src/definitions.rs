@@ -1,13 +1,16 @@
-//! Declarative definitions: the topics, consumer groups, users and policies of a cluster as a file.
+//! Declarative definitions: the broker groups, topics, consumer groups, users and policies of a
+//! cluster as a file.
 //!
 //! - `file` defines the TOML format and converts it to and from the types of the admin API.
 //! - `jms` defines the keys for the consumer groups of JMS queues and durable subscriptions.
 //! - `value` defines the values that are written as text, such as durations.
 //! - `plan` compares a file with the cluster, and applies the differences.
+//! - `topology` adds and removes nodes and retires broker groups, which takes several rounds.
 
 mod file;
 mod jms;
 mod plan;
+mod topology;
 mod value;
 
 use std::collections::BTreeMap;
@@ -24,6 +27,7 @@ pub use self::file::Definitions;
 use self::file::{SubscriptionDefinition, UserDefinition};
 use self::jms::BoundGroup;
 pub(crate) use self::plan::{Change, Unlisted, plan};
+pub(crate) use self::topology::Topology;
 use self::value::Text;
 use crate::exit::Failure;
 

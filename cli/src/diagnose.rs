@@ -1,20 +1,19 @@
 //! Cluster diagnosis for `raftmq doctor`.
 //!
 //! A diagnosis has two steps. The [`Collector`] performs all I/O and returns observations. Pure
-//! functions then derive a [`Finding`] from the observations, so they are tested without a cluster.
+//! functions then derive problems or a [`Finding`] from them, so they are tested without a cluster.
 //!
-//! - `health` reports every problem of a cluster.
+//! - `probes` adds what only a client's machine can see to the problems that the servers report.
 //! - `lag`, `not_writable` and `slow` each report the most likely cause of one symptom. Their
 //!   checks run in order of priority, and the first match wins.
 //! - `liveness` detects broker groups that are entirely down. Both commands use it.
 
-mod backups;
 mod collector;
-pub mod health;
 pub mod lag;
 mod listeners;
 pub mod liveness;
 pub mod not_writable;
+pub mod probes;
 pub mod slow;
 
 use std::time::Duration;
@@ -24,7 +23,7 @@ use serde::Serialize;
 
 pub use self::collector::Collector;
 
-/// A diagnosed problem and its remedy. It serializes to the JSON output of `raftmq doctor lag`.
+/// The most likely cause of a symptom, and its remedy. It serializes to the JSON output of `raftmq doctor lag`.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     #[serde(rename = "cause")]

@@ -12,6 +12,7 @@
 //! - `output` prints results to standard output as text or JSON. Logs, progress bars and errors go
 //!   to standard error. `escaping` keeps the text that they quote from controlling the terminal.
 //! - `response` gives an admin response the JSON form that it has in the HTTP API.
+//! - `help` lists the commands in sections.
 //! - `exit` defines `Failure`, the error type of every command, and the exit codes.
 //!
 //! Doc comments on clap types are the `--help` text. Async functions are at most `pub(crate)`,
@@ -30,6 +31,7 @@ mod descriptors;
 mod diagnose;
 mod escaping;
 mod exit;
+mod help;
 mod logging;
 mod memory;
 mod moves;
@@ -50,7 +52,7 @@ mod variables;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
 
@@ -117,6 +119,9 @@ enum Command {
     /// List, commit or roll back transactions that no producer has ended yet.
     #[command(after_help = commands::transaction::AFTER_HELP)]
     Transaction(AdminCommand<commands::transaction::TransactionCommand>),
+    /// List the connected clients with their rates, and disconnect one.
+    #[command(after_help = commands::client::AFTER_HELP)]
+    Client(AdminCommand<commands::client::ClientCommand>),
     /// Create, update, list and delete users.
     #[command(after_help = commands::user::AFTER_HELP)]
     User(AdminCommand<commands::user::UserCommand>),
@@ -175,7 +180,8 @@ fn restrict_umask() {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let matches = help::with_sections(Cli::command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if cli.command.is_server() || matches!(cli.command, Command::Backup(_)) {
         // Data directories and backups contain messages and secret keys.
         restrict_umask();
@@ -218,6 +224,7 @@ async fn dispatch(command: Command) -> Result<(), Failure> {
         Command::Dlq(args) => Box::pin(commands::dlq::run(args)).await,
         Command::LiteTopic(args) => Box::pin(commands::lite::run(args)).await,
         Command::Transaction(args) => Box::pin(commands::transaction::run(args)).await,
+        Command::Client(args) => Box::pin(commands::client::run(args)).await,
         Command::User(args) => Box::pin(commands::user::run(args)).await,
         Command::Policy(args) => Box::pin(commands::policy::run(args)).await,
         Command::Profile(args) => commands::profile::run(args),

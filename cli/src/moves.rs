@@ -19,7 +19,7 @@ use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
 use crate::polling::tolerate_transient;
 use crate::progress::Progress;
-use crate::{logging, output, parse, status};
+use crate::{logging, output, parse};
 
 /// The interval between polls of the progress.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -149,7 +149,7 @@ pub(crate) async fn observe(
     let admin = tolerant_admin(admin).with_timeout(OBSERVE_TIMEOUT);
     let mut requests = Vec::new();
     for broker_group in broker_groups {
-        if status::leader(broker_group).is_some() {
+        if broker_group.leader().is_some() {
             let admin = admin.for_broker_group(broker_group.broker_group.as_str());
             requests.push(async move {
                 admin.call(ListMovesRequest::default(), rpc::LIST_MOVES).await.unwrap_or_default()

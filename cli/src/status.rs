@@ -3,13 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::{join, join_all};
-use raftmq_admin::health::{self, Problem};
-pub use raftmq_admin::health::{has_quorum, leader, statuses};
 use raftmq_client::{Admin, AdminError};
-use raftmq_proto::names::shell_quote;
+use raftmq_proto::problem::down_remedy;
 use raftmq_proto::raftmq::{
-    AbsentNode, BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, ConsumerLag,
-    ListBrokerGroupsRequest, MissingBrokerGroup,
+    BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, ConsumerLag, ListBrokerGroupsRequest,
+    MissingBrokerGroup, Problem,
 };
 use raftmq_proto::rpc;
 use tracing::warn;
@@ -21,19 +19,6 @@ use crate::output;
 pub const NOT_SERVING_HINT: &str = "a new broker group forms once all nodes in `members` are \
                                     running and can reach each other's peer ports; start the nodes \
                                     that it waits for, or see their logs";
-
-/// Returns the remedy for the broker group `name`, of which no leader is reachable.
-pub fn down_remedy(name: &str) -> String {
-    let name = shell_quote(name);
-    format!(
-        "if its disks are intact, start its nodes. Do not start them with empty disks, because \
-         they would form an empty broker group. If a majority of the disks is lost, run `raftmq \
-         cluster recover` on a surviving one; if all are lost, run `raftmq backup restore LOCATION \
-         --broker-group {name} --data-dir DIRECTORY` (docs/guides/backup.md). To give it up, run \
-         `raftmq cluster drain-broker-group {name} --forget`. If it owns the catalog, run \
-         `raftmq catalog promote` for another broker group first"
-    )
-}
 
 /// Queries every node that `admin` may contact, and returns one status per broker group.
 async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, AdminError> {
@@ -63,7 +48,7 @@ async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, AdminError>
 /// Broker groups that share a name by mistake are kept apart by their ids.
 pub fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
     let rank = |status: &ClusterStatusResponse| {
-        let own = statuses(status).find(|own| own.node_id == status.responding_node_id);
+        let own = status.statuses().find(|own| own.node_id == status.responding_node_id);
         let ready = own.filter(|own| own.not_ready.is_empty());
         let reached = status.members.iter().filter(|member| member.unreachable.is_empty()).count();
         (ready.map(|own| own.is_leader()), reached)
@@ -98,6 +83,13 @@ pub struct Overview {
     pub missing: Vec<MissingBrokerGroup>,
     /// The broker groups that are registered with the name servers.
     pub listed: Vec<BrokerGroup>,
+}
+
+impl Overview {
+    /// Returns the problems of all these broker groups, most severe first.
+    pub fn problems(&self) -> Vec<Problem> {
+        raftmq_admin::problems::of_cluster(&self.broker_groups, &self.missing)
+    }
 }
 
 /// Queries all broker groups, or only the selected one. The result is empty if that one is unknown.
@@ -158,8 +150,8 @@ pub fn check_available(
     broker_groups: &[ClusterStatusResponse],
     missing: &[MissingBrokerGroup],
 ) -> Result<(), Failure> {
-    let leaderless = broker_groups.iter().filter(|status| leader(status).is_none());
-    let leaderless: Vec<_> = leaderless.map(no_leader_text).collect();
+    let leaderless = broker_groups.iter().filter(|status| status.leader().is_none());
+    let leaderless: Vec<_> = leaderless.map(ClusterStatusResponse::no_leader_text).collect();
     let name = if let [only] = missing { &only.name } else { "NAME" };
     let complete =
         Failure::check_complete(missing).map_err(|failure| failure.hint(down_remedy(name)));
@@ -173,68 +165,21 @@ pub fn check_available(
     }
 }
 
-/// Returns whether the responding node knows the members of its broker group. It does not until the
-/// broker group has been created and has admitted the node.
-pub fn has_formed(broker_group: &ClusterStatusResponse) -> bool {
-    broker_group.voter_count > 0
-}
-
-/// Returns a problem and its remedy for each configured node that should be a member but is not.
-pub fn absent_node_warnings(broker_group: &ClusterStatusResponse) -> Vec<(String, String)> {
-    let ClusterStatusResponse { broker_group: name, voter_count, .. } = broker_group;
-    let absent = health::problems(broker_group).into_iter().filter_map(|problem| match problem {
-        Problem::Absent(node) => Some(node),
-        _ => None,
-    });
-    let warning = |AbsentNode { node_id, peer_address, is_waiting }: &AbsentNode| {
-        let voters = output::plural(voter_count, "voter");
-        let readmit = format!(
-            "if it was removed, it joins only after `raftmq cluster readmit-node {node_id} \
-             --broker-group {}`",
-            shell_quote(name)
-        );
-        if *is_waiting {
-            (
-                format!("broker group {name} has {voters}, and node {node_id} waits to be added"),
-                format!("the log of the node at {peer_address} has the reason; {readmit}"),
-            )
-        } else {
-            (
-                format!(
-                    "broker group {name} has {voters}; node {node_id} is in the `members` setting, \
-                     but is not a member"
-                ),
-                format!(
-                    "start it with an empty data directory, or remove it from `members`; {readmit}"
-                ),
-            )
-        }
-    };
-    absent.filter(|_| has_formed(broker_group)).map(warning).collect()
-}
-
-/// Returns a sentence that describes a leaderless broker group and names its unreachable nodes.
-pub fn no_leader_text(broker_group: &ClusterStatusResponse) -> String {
-    let missing = broker_group.members.iter().filter(|member| !member.unreachable.is_empty());
-    let missing: Vec<_> = missing.map(|member| member.node_id.to_string()).collect();
-    let name = &broker_group.broker_group;
-    if let Some(own) = statuses(broker_group).next().filter(|_| !has_formed(broker_group)) {
-        let reason = if own.warnings.is_empty() { "it is starting" } else { &own.warnings };
-        return format!("node {} has not joined broker group {name}: {reason}", own.node_id);
-    }
-    if missing.is_empty() {
-        return format!("broker group {name} has no leader, although all its nodes are reachable");
-    }
-    let reason = if has_quorum(broker_group) {
-        "the others have not elected one yet, which takes two seconds".to_owned()
-    } else {
-        format!("a majority of {} is needed", output::plural(broker_group.voter_count, "voter"))
-    };
-    let unreachable_nodes = match &*missing {
-        [one] => format!("node {one} is unreachable"),
-        all => format!("nodes {} are unreachable", all.join(", ")),
-    };
-    format!("broker group {name} has no leader: {unreachable_nodes}, and {reason}")
+/// Formats each problem as a title line, followed by its indented summary, remedy and runbook.
+pub fn problems_text(problems: &[Problem]) -> String {
+    output::lines(problems.iter().flat_map(|problem| {
+        [
+            format!(
+                "{}: {} ({})",
+                problem.severity().label(),
+                problem.kind().label(),
+                problem.subject
+            ),
+            format!("  {}", problem.summary),
+            format!("  remedy: {}", problem.remedy),
+            format!("  runbook: {}", problem.runbook),
+        ]
+    }))
 }
 
 /// Summarizes the messages that a consumer group has not consumed yet.

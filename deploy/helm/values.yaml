@@ -22,17 +22,12 @@ brokerGroups:
 # before you add or remove a broker group in a way that changes the default.
 founder: ""
 
-# Jobs that move data when `helm upgrade` changes `brokerGroups`. Helm waits for them, so pass a
-# sufficient --timeout. They use definitions.resources.
-scaling:
-  # Runs `raftmq cluster rebalance` after a new broker group has joined.
-  rebalance: false
-  # Runs `raftmq cluster drain-broker-group` before a broker group is removed.
-  drain: false
-
 broker:
-  # New nodes join automatically. If `helm upgrade` lowers the number, a Job first removes the nodes.
+  # 1, 3, 5 or 7. One change may remove only a minority, so a broker group never returns to one node.
   nodes: 3
+  # Moves all data of a broker group to the others, and removes it from the cluster. Set it in
+  # `brokerGroups`, and remove the entry only after the Job has succeeded.
+  retire: false
   # The zone in which the leader should run. A node takes its own zone from its pod's label
   # topology.kubernetes.io/zone, unless `env` sets RAFTMQ_ZONE (docs/guides/kubernetes.md#zones).
   leaderZone: ""
@@ -49,11 +44,10 @@ broker:
     limits: {memory: 1Gi}
   # Environment variables, including the settings in docs/reference/settings.md. A value is a string, or the
   # source of one:
-  #   RAFTMQ_RETENTION: 24h
+  #   RAFTMQ_SEGMENT_SIZE: 256MiB
   #   RUST_LOG: debug
   #   HTTPS_PROXY: {secretKeyRef: {name: proxy, key: url}}
-  # Cluster-wide settings, such as the retention, come from the founder unless `raftmq config set` has
-  # pinned them. Removing one keeps its value (docs/guides/catalog.md).
+  # A change restarts the brokers. Put cluster-wide settings, such as the retention, into `definitions`.
   env: {}
   # Additional volumes of the pods and their mounts, in Kubernetes syntax.
   extraVolumes: []
@@ -109,8 +103,8 @@ serviceAccount:
   # Annotations for the account of brokers and jobs, such as a cloud identity for a bucket.
   annotations: {}
 
-# Topics, consumer groups, users and policies. If `file` or `existingConfigMap` is set, a Job runs
-# `raftmq apply` after each installation and upgrade.
+# Topics, consumer groups, users and policies. After each installation, upgrade and rollback, a Job runs
+# `raftmq apply` for the broker groups and then for this file, and retries until it succeeds.
 definitions:
   # The contents of the file: --set-file definitions.file=definitions.toml
   file: ""
@@ -118,7 +112,7 @@ definitions:
   existingConfigMap: ""
   # A Secret whose keys become files in /etc/raftmq/secrets, for `secret_key_file`.
   existingSecret: ""
-  # Additional arguments. Without --execute, the Job fails instead of making a destructive change.
+  # Additional arguments. Without --execute, the Job makes no destructive change.
   extraArgs: []
   resources:
     requests: {cpu: 50m, memory: 32Mi}

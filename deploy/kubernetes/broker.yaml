@@ -53,7 +53,7 @@ spec:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq"}
             matchExpressions:
-              - {key: app.kubernetes.io/component, operator: In, values: [broker, definitions, backup, scaling, test]}
+              - {key: app.kubernetes.io/component, operator: In, values: [broker, apply, backup, test]}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -81,6 +81,21 @@ metadata:
     app.kubernetes.io/name: raftmq
     app.kubernetes.io/version: 0.2.0
 automountServiceAccountToken: false
+---
+# A node reads this list when it starts. It is not part of the pod template, so that a different
+# number of nodes restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: raftmq-broker-members
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.2.0
+    raftmq/broker-group: broker-a
+data:
+  members: "1=raftmq-broker-1:8082,2=raftmq-broker-2:8082,3=raftmq-broker-3:8082"
 ---
 apiVersion: v1
 kind: Service
@@ -181,6 +196,60 @@ spec:
     - {name: vip-1, port: 10912, targetPort: vip-1}
     - {name: vip-2, port: 10915, targetPort: vip-2}
 ---
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftmq-broker-4
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.2.0
+    raftmq/broker-group: broker-a
+spec:
+  # A node becomes ready only as a member of its broker group, so nodes must reach each other before
+  # they are ready.
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: raftmq-broker-4}
+  ports:
+    - {name: client, port: 8081, targetPort: client}
+    - {name: peer, port: 8082, targetPort: peer}
+    - {name: admin, port: 8083, targetPort: admin}
+    - {name: amqp, port: 5672, targetPort: amqp}
+    - {name: remoting-0, port: 10911, targetPort: remoting-0}
+    - {name: remoting-1, port: 10914, targetPort: remoting-1}
+    - {name: remoting-2, port: 10917, targetPort: remoting-2}
+    - {name: vip-0, port: 10909, targetPort: vip-0}
+    - {name: vip-1, port: 10912, targetPort: vip-1}
+    - {name: vip-2, port: 10915, targetPort: vip-2}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftmq-broker-5
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.2.0
+    raftmq/broker-group: broker-a
+spec:
+  # A node becomes ready only as a member of its broker group, so nodes must reach each other before
+  # they are ready.
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: raftmq-broker-5}
+  ports:
+    - {name: client, port: 8081, targetPort: client}
+    - {name: peer, port: 8082, targetPort: peer}
+    - {name: admin, port: 8083, targetPort: admin}
+    - {name: amqp, port: 5672, targetPort: amqp}
+    - {name: remoting-0, port: 10911, targetPort: remoting-0}
+    - {name: remoting-1, port: 10914, targetPort: remoting-1}
+    - {name: remoting-2, port: 10917, targetPort: remoting-2}
+    - {name: vip-0, port: 10909, targetPort: vip-0}
+    - {name: vip-1, port: 10912, targetPort: vip-1}
+    - {name: vip-2, port: 10915, targetPort: vip-2}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -265,7 +334,8 @@ spec:
             # Kubernetes 1.35 and later copy this label from the machine to the pod.
             - name: RAFTMQ_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            - {name: RAFTMQ_MEMBERS, value: "1=raftmq-broker-1:8082,2=raftmq-broker-2:8082,3=raftmq-broker-3:8082"}
+            - name: RAFTMQ_MEMBERS
+              valueFrom: {configMapKeyRef: {name: raftmq-broker-members, key: members}}
             - {name: RAFTMQ_NAME_SERVERS, value: "raftmq-namesrv-0:8081,raftmq-namesrv-1:8081"}
             - {name: RAFTMQ_CLIENT_LISTEN, value: "[::]:8081"}
             - {name: RAFTMQ_REMOTING_LISTEN, value: "[::]:10911"}

@@ -10,6 +10,7 @@
 //! - [`json`]: the JSON form of responses, for the HTTP API and the command line.
 //! - [`route`]: the topic routes that gRPC clients receive.
 //! - [`listener`]: the addresses that the clients of a named listener receive.
+//! - [`problem`]: the severity and the remedy of each kind of problem.
 //! - [`names`] and [`limits`]: the validation of names and field sizes.
 //! - [`signature`] and [`checksum`]: request signatures, and checksums of Raft messages.
 //!
@@ -34,12 +35,14 @@ pub mod metric_help;
 pub mod missing_topics;
 pub mod names;
 mod permission;
+pub mod problem;
 pub mod remoting;
 mod roles;
 pub mod route;
 pub mod rpc;
 mod settings;
 pub mod signature;
+mod status;
 mod storage;
 pub mod time;
 

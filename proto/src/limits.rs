@@ -141,6 +141,8 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("deduplication_property", LABEL_BYTES_MAX, Code::BadRequest),
     ("binding.selector", EXPRESSION_BYTES_MAX, Code::IllegalFilterExpression),
     ("binding.client_id", LABEL_BYTES_MAX, Code::BadRequest),
+    // The ID of an AMQP client can end with its address.
+    ("client_id", 2 * LABEL_BYTES_MAX, Code::BadRequest),
     ("forget", LABEL_BYTES_MAX, Code::BadRequest),
     ("unset", LABEL_BYTES_MAX, Code::BadRequest),
     ("broker_groups", LABEL_BYTES_MAX, Code::BadRequest),

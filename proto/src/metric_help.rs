@@ -16,10 +16,6 @@ pub const ALL: &[(&str, &str)] = &[
         "Time to apply one log entry, including the wait for readers of the state.",
     ),
     ("raftmq_backup_age_seconds", "Time since the last complete backup of the broker group began."),
-    (
-        "raftmq_broker_group_up",
-        "Whether a broker group of the cluster has a leader that is registered with a name server.",
-    ),
     ("raftmq_build_info", "Always 1. The label has the version of the broker."),
     (
         "raftmq_catalog_is_member",
@@ -81,7 +77,6 @@ pub const ALL: &[(&str, &str)] = &[
         "raftmq_half_message_age_seconds",
         "Age of the oldest undecided transactional message of the topic.",
     ),
-    ("raftmq_healthy", "Whether the status of this node reports no problem."),
     (
         "raftmq_inflight_limit_reached_total",
         "Times that a queue delivered nothing because of a limit on in-flight messages.",
@@ -113,6 +108,8 @@ pub const ALL: &[(&str, &str)] = &[
         "raftmq_lost_messages_total",
         "Messages removed because an operator accepted the loss of their log entries.",
     ),
+    ("raftmq_move_copied_bytes_total", "Bytes that moves have copied to other broker groups."),
+    ("raftmq_moves", "Topics that are moving out of the broker group, or wait for their turn."),
     ("raftmq_memory_bytes", "Memory that a component of the broker uses."),
     (
         "raftmq_metrics_truncated",
@@ -125,6 +122,7 @@ pub const ALL: &[(&str, &str)] = &[
         "raftmq_namesrv_topics",
         "Topics summed over all registered broker groups; a topic counts once in each.",
     ),
+    ("raftmq_problem", "Set to 1 for each current problem of the broker group of this node."),
     ("raftmq_raft_applied_index", "Index of the last log entry that this node has applied."),
     (
         "raftmq_raft_commit_index",
@@ -152,6 +150,7 @@ pub const ALL: &[(&str, &str)] = &[
         "raftmq_discarded_sends_total",
         "Sends to a deleted temporary destination, or to a topic that was deleted after their commit.",
     ),
+    ("raftmq_ready", "Whether this node is a voter that has caught up with a leader."),
     ("raftmq_recalled_total", "Delayed messages recalled before their due time."),
     ("raftmq_deduplicated_messages_total", "Messages that were sent again and deduplicated."),
     (
@@ -172,7 +171,6 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     ("raftmq_snapshots_built_total", "Snapshots that this node has built."),
     ("raftmq_snapshots_installed_total", "Snapshots that this node has received and installed."),
-    ("raftmq_state_differs", "Whether the state of this node differs from that of its peers."),
     (
         "raftmq_state_lock_seconds",
         "Time for which the state lock was held, by source file. Holds under 1 ms are omitted.",

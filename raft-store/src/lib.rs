@@ -67,7 +67,7 @@ mod network;
 mod node;
 pub mod objects;
 pub mod offline;
-pub mod outages;
+mod outages;
 mod problems;
 mod segments;
 pub mod snapshot;
@@ -87,7 +87,7 @@ pub use node::{
     ChangeError, FatalError, ForwardingServer, Leadership, Member, MemberInfo, PeerRoutes,
     ProposeError, RaftGroup, RaftHandle, RecordLocation, StartError,
 };
-pub use problems::{Problem, Problems};
+pub use problems::Problems;
 pub use types::{Body, Node, NodeId, Reply, TypeConfig};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftmq_env::time::Instant;
+use raftmq_proto::raftmq::ProblemKind;
 
-use crate::problems::Problem;
 use crate::types::NodeId;
 
 /// The age of an outage at its first summary, which is its first warning.
@@ -28,10 +28,8 @@ pub enum Outage {
     Replication(NodeId, String),
     /// This node has no contact with a leader.
     Leader,
-    /// The broker group with this name has no registered leader.
-    BrokerGroup(String),
-    /// A component reports this problem in the status of the node.
-    Problem(Problem),
+    /// The status of this node has a problem with this kind and subject.
+    Problem(ProblemKind, String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +84,7 @@ impl OutageLog {
             };
             // The description of a problem can change.
             let may_change =
-                matches!(outage, Outage::Problem(_)) && progress.logged.len() < DESCRIPTIONS_MAX;
+                matches!(outage, Outage::Problem(..)) && progress.logged.len() < DESCRIPTIONS_MAX;
             if (!is_logged || may_change) && progress.logged.insert(cause.clone()) {
                 lines.push((outage.clone(), Phase::Began, age));
             } else if age >= progress.summary_due {
@@ -136,17 +134,11 @@ fn log(outage: &Outage, phase: Phase, age: Duration, cause: Option<&str>) {
             "node still has no contact with a leader",
             "node has contact with a leader again"
         ),
-        Outage::BrokerGroup(broker_group) => log!(
-            [broker_group,],
-            "broker group is down",
-            "broker group is still down",
-            "broker group is up again"
-        ),
-        Outage::Problem(problem) => log!(
-            [source = problem.to_string(),],
-            "node problem detected",
-            "node problem persists",
-            "node problem cleared"
+        Outage::Problem(kind, subject) => log!(
+            [kind = kind.label(), subject,],
+            "problem detected",
+            "problem persists",
+            "problem cleared"
         ),
     }
 }
@@ -181,7 +173,7 @@ mod tests {
 
     #[test]
     fn changing_problem_is_logged_a_limited_number_of_times() {
-        let problem = Outage::Problem(Problem::Membership);
+        let problem = Outage::Problem(ProblemKind::NodeNotMember, "a-1".to_owned());
         let logged = lines(&problem, |second| Some(second.to_string()));
         let began = logged.iter().filter(|(_, phase)| *phase == Phase::Began);
         assert_eq!(began.count(), DESCRIPTIONS_MAX);

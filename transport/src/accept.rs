@@ -241,7 +241,7 @@ impl Acceptor {
                 // The client disconnected while it was in the listen backlog.
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
-                    self.metrics.record_accept_error();
+                    self.metrics.record_accept_error(&error);
                     let pause = backoff.next();
                     let pause_ms = pause.as_millis();
                     warn!(%error, port = self.metrics.port, pause_ms, "failed to accept connections");

@@ -111,6 +111,7 @@ pub(crate) struct ConnectionOwner {
     id: u64,
     slots: Weak<ConnectionSlots>,
     is_protected: AtomicBool,
+    is_closed: AtomicBool,
     /// The first user that authenticated on the connection.
     user: OnceLock<UserId>,
 }
@@ -126,11 +127,36 @@ impl ConnectionOwner {
 
     /// Closes the connection, unless it is already closed.
     pub(crate) fn evict(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
         if let Some(slots) = self.slots.upgrade() {
             let OpenConnections { unprotected, protected } = &mut *slots.open.lock();
             unprotected.remove(&self.id);
             protected.remove(&self.id);
         }
+    }
+}
+
+/// A handle that closes a connection. It does not keep the connection or its buffers alive.
+#[derive(Clone, Debug)]
+pub struct ConnectionHandle(Arc<ConnectionOwner>);
+
+impl ConnectionHandle {
+    /// Returns whether the connection has neither ended nor been closed through a handle.
+    pub fn is_open(&self) -> bool {
+        !self.0.is_closed.load(Ordering::Relaxed)
+    }
+
+    /// Makes the next read or write of the connection fail with
+    /// [`io::ErrorKind::ConnectionAborted`], and wakes its task.
+    pub fn close(&self) {
+        self.0.evict();
+    }
+}
+
+/// Two handles are equal if they refer to the same connection.
+impl PartialEq for ConnectionHandle {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
@@ -295,7 +321,7 @@ impl ConnectionSlot {
             return Ok(());
         }
         self.evicted = None;
-        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "evicted by a newer connection"))
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the server evicted the connection"))
     }
 
     /// Resolves when `check` fails. Only an eviction wakes the waiting task.
@@ -393,6 +419,11 @@ impl ConnectionInfo {
     /// Returns the user that [`Self::record_user`] has recorded.
     pub fn user(&self) -> Option<UserId> {
         self.owner.user()
+    }
+
+    /// Returns a handle that closes this connection.
+    pub fn handle(&self) -> ConnectionHandle {
+        ConnectionHandle(self.owner.clone())
     }
 
     pub(crate) fn owner(&self) -> &Arc<ConnectionOwner> {

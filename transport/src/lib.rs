@@ -47,6 +47,7 @@ mod pings;
 pub mod probe;
 mod proxy;
 mod quota;
+pub mod rejections;
 mod requests;
 mod response_body;
 mod role;
@@ -61,7 +62,7 @@ pub use connect::{
     broker_channel, broker_crc_channel, broker_stream, channel, crc_channel, is_loopback, stream,
 };
 pub use connection::Connection;
-pub use connection_slots::{ConnectionInfo, RequestGuard, track_response};
+pub use connection_slots::{ConnectionHandle, ConnectionInfo, RequestGuard, track_response};
 pub use handshake::FRAMED_FIRST_BYTE;
 pub use http::serve_http;
 pub use inspect::fetch_certificate_expiry;

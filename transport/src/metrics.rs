@@ -2,12 +2,14 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::io;
 use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use crate::handshake_error::{HandshakeError, ProxyError, TlsCause};
+use crate::rejections;
 
 /// The minimum interval between two log lines that a [`RejectionLogLimiter`] allows.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -86,10 +88,16 @@ impl PortMetrics {
 
     pub(crate) fn record_rejection(&self, reason: RejectReason) {
         metrics::counter!(REJECTED, "port" => self.port, "reason" => reason.label()).increment(1);
+        if reason == RejectReason::TooManyConnections {
+            let error = format_args!("the {} port is at its connection limit", self.port);
+            rejections::record(self.port, None, &error);
+        }
     }
 
-    pub(crate) fn record_accept_error(&self) {
+    pub(crate) fn record_accept_error(&self, cause: &io::Error) {
         metrics::counter!(ACCEPT_ERRORS, "port" => self.port).increment(1);
+        let error = format_args!("the {} port cannot accept connections: {cause}", self.port);
+        rejections::record("accept", None, &error);
     }
 
     /// Counts a connection as open until the returned guard is dropped.

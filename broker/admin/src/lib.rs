@@ -4,13 +4,14 @@
 //!   groups, and writes the audit log.
 //! - [`handlers`] executes it, with one module for each kind of resource.
 //! - [`shared_ids`] queries all nodes for the client IDs that several processes use.
-//! - [`health`] derives the problems of a broker group from the statuses of its nodes.
+//! - [`problems`] computes the one list of problems that the status, `raftmq doctor`, the console and
+//!   the metrics show.
 //! - [`replica`] reads this node's state for a protocol that has its own admin responses.
 //! - [`statistics`] computes the lists, rates and time series that the console shows.
 
 pub mod client_error;
 pub mod handlers;
-pub mod health;
+pub mod problems;
 pub mod replica;
 #[cfg(test)]
 mod scale_test;

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use raftmq_core::clients::traffic::ClientConnection;
 use raftmq_core::clients::{ClientOptions, Profile};
 use raftmq_core::request::{AuthContext, RequestContext, RequestError, RequestName};
 use raftmq_core::service::{BrokerGroupId, Service};
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ClientKey;
+use raftmq_transport::ConnectionInfo;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -55,6 +57,7 @@ pub(crate) struct Client {
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) access: AuthContext,
     pub(crate) address: String,
+    pub(crate) connection: ClientConnection,
     pub(crate) open: Open,
     pub(crate) key: ClientKey,
     /// The hash of the user and the client ID, which `noLocal` compares.
@@ -75,9 +78,10 @@ impl Client {
         service: Service,
         endpoint: Arc<Endpoint>,
         access: AuthContext,
-        address: String,
+        info: &ConnectionInfo,
         open: Open,
     ) -> Self {
+        let address = info.address.to_string();
         let user = access.user.as_deref();
         let container = ClientKey::new(user, &open.container_id);
         let origin_hash = xxhash_rust::xxh3::xxh3_64(container.as_bytes()).max(1);
@@ -91,6 +95,7 @@ impl Client {
             endpoint,
             access,
             address,
+            connection: ClientConnection::new("amqp", info),
             open,
             key,
             origin_hash,
@@ -117,7 +122,8 @@ impl Client {
 
     pub(crate) fn context(&self, request: RequestName) -> RequestContext {
         let context = self.service.context(self.key.clone(), self.address.clone(), REQUEST_TIMEOUT);
-        RequestContext { access: self.access(request), ..context }
+        let connection = Some(self.connection.clone());
+        RequestContext { access: self.access(request), connection, ..context }
     }
 
     /// Returns the home broker group, and the context for a claim there. If it is another broker group, the

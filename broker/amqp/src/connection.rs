@@ -68,6 +68,10 @@ pub fn serve_connection(
 
         let mut router = Router::new(registration.client.clone(), info);
         let served = router.run(&mut socket, &registration, &stop).await;
+        if served.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionAborted) {
+            // This node has closed the connection, for example at an operator's request.
+            router.end_consumers(Ending::Evicted);
+        }
         let error = endpoint
             .connection
             .lock()
@@ -109,8 +113,7 @@ async fn open(
             _ => socket.exchange(true).await.ok()?,
         }
     };
-    let client =
-        Client::new(service.clone(), endpoint.clone(), access?, info.address.to_string(), open);
+    let client = Client::new(service.clone(), endpoint.clone(), access?, info, open);
     match Registration::begin(client).await {
         Ok(registration) => return Some(registration),
         Err(Error { condition: Condition::ResourceLocked, description }) => {

@@ -88,7 +88,8 @@ impl Registration {
             if client.open.wants_sole_connection { claim_client_id(&client).await? } else { None };
         client.register()?;
         let (stream, notifications) = mpsc::channel(1);
-        let stream_id = client.service.attach_stream(&client.key, stream);
+        let connection = Some(client.connection.handle.clone());
+        let stream_id = client.service.attach_stream(&client.key, stream, connection);
         Ok(Self { client: Arc::new(client), client_id, stream_id, _notifications: notifications })
     }
 

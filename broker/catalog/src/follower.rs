@@ -6,11 +6,12 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::timer::sleep_aligned;
-use raftmq_raft_store::{Problem, ProposeError};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::{CatalogError, Result};
+use crate::monitor;
 use crate::replication::fetch;
 use crate::report::Report;
 use crate::rules::{self, Entry};
@@ -110,7 +111,7 @@ async fn run_rounds(node: &Node, term: u64) {
         let problem = error.clone().filter(is_lasting).or(rejection);
         let interval =
             if error.is_some() && problem.is_none() { RETRY_INTERVAL } else { POLL_INTERVAL };
-        node.raft.problems.update(Problem::Catalog, problem.map(|error| error.to_string()));
+        monitor::report_catalog_error(node, problem.as_ref());
         shared.completed_round.send_replace((number, error));
         tokio::select! {
             biased;

@@ -17,7 +17,7 @@
 //! | `ownership`, `bootstrap_user`, `changes`, `placement` | the operations of admin requests and clients |
 //! | `follower`, `replication` | the rounds in which every leader keeps its copy current |
 //! | `source`, `admission`, `owner` | the requests of other broker groups |
-//! | `monitor` | the warnings in a node's status |
+//! | `monitor` | the problems of the catalog |
 //! | `writer`, `effects` | the commands that update the local copy |
 //! | `peer`, `shared` | calls to other leaders, and node-local state |
 //! | `rules`, `settings` | the decisions, as pure functions |
@@ -60,6 +60,7 @@ pub use self::monitor::{describe_quarantine, report_ignored_settings};
 pub use self::moves::size_limit::{Capacity, MovedSize};
 pub use self::moves::{MoveProgress, local_bytes, move_progress, return_dead_letters};
 pub use self::ownership::{admit, forget, promote, set_draining, status, topics, transfer};
+pub use self::writer::is_owner;
 pub use self::writer::new_id;
 
 /// Registers the request types that broker groups send to each other.

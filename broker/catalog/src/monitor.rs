@@ -2,46 +2,55 @@
 
 use futures::future::BoxFuture;
 use raftmq_core::node::Node;
-use raftmq_proto::raftmq::BrokerGroup;
-use raftmq_raft_store::Problem;
-use raftmq_raft_store::outages::{Outage, OutageLog};
+use raftmq_proto::raftmq::{BrokerGroup, CatalogState, Problem, ProblemKind};
 use raftmq_raft_store::timer::{sleep_aligned, until_aligned};
 use tokio_util::sync::CancellationToken;
 
+use crate::error::CatalogError;
 use crate::settings;
 use crate::shared::{POLL_INTERVAL, shared};
 
 /// Monitors the cluster. Never returns.
 pub(crate) async fn run(node: &Node) {
-    let mut outages = OutageLog::default();
     loop {
         sleep_aligned(POLL_INTERVAL).await;
         report_applicants(node);
-        node.raft.problems.update(Problem::Quarantine, describe_quarantine(node));
-        report_outages(
-            node,
-            &node.refresh_listing().await.unwrap_or_default().broker_groups,
-            &mut outages,
-        );
+        node.update_problem(ProblemKind::TopicQuarantined, describe_quarantine(node));
+        report_outages(node, &node.refresh_listing().await.unwrap_or_default().broker_groups);
     }
 }
 
 /// Withdraws the reports of a node that is no longer the leader.
 pub(crate) fn clear(node: &Node) {
-    node.set_broker_groups_up(Vec::new());
-
-    node.raft.problems.clear(Problem::Catalog);
-    node.raft.problems.clear(Problem::Quarantine);
-    node.raft.problems.clear(Problem::OtherBrokerGroups);
+    report_catalog_error(node, None);
+    node.raft.problems.clear(ProblemKind::BrokerGroupDown);
+    node.raft.problems.clear(ProblemKind::BrokerGroupRejected);
+    node.raft.problems.clear(ProblemKind::TopicQuarantined);
 }
 
-/// Shows in the node's status and log why the owner rejects other broker groups.
+/// Reports why this broker group cannot join its cluster or follow the catalog.
+pub(crate) fn report_catalog_error(node: &Node, error: Option<&CatalogError>) {
+    let summary = error.map(ToString::to_string);
+    // A drained broker group leaves its cluster on purpose, and has no clients.
+    let is_drained = node.state.read().catalog.is_vacated();
+    let (detached, unavailable) = match node.catalog_state() {
+        CatalogState::Detached if is_drained => (None, None),
+        CatalogState::Detached => (summary, None),
+        CatalogState::New | CatalogState::Member => (None, summary),
+    };
+    node.update_problem(ProblemKind::BrokerGroupDetached, detached);
+    node.update_problem(ProblemKind::CatalogUnavailable, unavailable);
+}
+
+/// Reports why the owner rejects other broker groups.
 pub(crate) fn report_applicants(node: &Node) {
-    let reasons: Vec<_> =
-        shared(node).applicants().iter().map(|applicant| applicant.rejection.to_string()).collect();
-    node.raft
-        .problems
-        .update(Problem::OtherBrokerGroups, (!reasons.is_empty()).then(|| reasons.join("; ")));
+    let shared = shared(node);
+    let applicants = shared.applicants();
+    // A drained broker group has left on purpose, and may keep running for a while.
+    let rejected = applicants.iter().filter(|applicant| !applicant.report.is_vacated);
+    let reasons: Vec<_> = rejected.map(|applicant| applicant.rejection.to_string()).collect();
+    let summary = (!reasons.is_empty()).then(|| reasons.join("; "));
+    node.update_problem(ProblemKind::BrokerGroupRejected, summary);
 }
 
 /// Describes a quarantined topic of this broker group and the remedy, if there is one.
@@ -57,28 +66,19 @@ pub fn describe_quarantine(node: &Node) -> Option<String> {
     ))
 }
 
-fn report_outages(node: &Node, listed: &[BrokerGroup], outages: &mut OutageLog) {
+fn report_outages(node: &Node, listed: &[BrokerGroup]) {
     let is_listed = |id: u64| listed.iter().any(|other| other.broker_group_id == id);
+    let mut down = node.other_members();
     // A name server that does not list this broker group has just started or serves another cluster.
-    if !is_listed(node.raft.broker_group_id()) {
-        return;
-    }
-    let members = node.other_members();
-    let is_up: Vec<_> = members
+    let is_informed = is_listed(node.raft.broker_group_id());
+    down.retain(|member| is_informed && !is_listed(member.broker_group_id));
+    let problems = down
         .iter()
-        .map(|member| (member.name.clone(), is_listed(member.broker_group_id)))
-        .collect();
-    outages.retain(|outage| matches!(outage, Outage::BrokerGroup(name) if is_up.iter().any(|(member, _)| member == name)));
-    let down = members.into_iter().filter(|member| !is_listed(member.broker_group_id));
-    let down = down.map(|member| {
-        let cause = "no name server lists a leader".to_owned();
-        (Outage::BrokerGroup(member.name), cause)
-    });
-    outages.update(&down.collect());
-    node.set_broker_groups_up(is_up);
+        .map(|member| Problem::broker_group_down(&member.name, "no name server lists a leader"));
+    node.raft.problems.replace(ProblemKind::BrokerGroupDown, problems);
 }
 
-/// Shows in the node's status and log which configured values have no effect, until `stop` is cancelled.
+/// Reports which configured values have no effect, until `stop` is cancelled.
 pub fn report_ignored_settings(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut delay = POLL_INTERVAL;
@@ -88,7 +88,7 @@ pub fn report_ignored_settings(node: Node, stop: CancellationToken) -> BoxFuture
             texts.retain(|_| node.is_in_cluster());
             node.raft
                 .problems
-                .update(Problem::IgnoredSettings, (!texts.is_empty()).then(|| texts.join("; ")));
+                .update(ProblemKind::SettingIgnored, (!texts.is_empty()).then(|| texts.join("; ")));
             delay = until_aligned(POLL_INTERVAL);
         }
     })

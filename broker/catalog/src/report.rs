@@ -17,6 +17,8 @@ pub(crate) struct Report {
     pub(crate) version: Protobuf<wire::CatalogVersion>,
     /// Whether the copy lacks some entries of its version.
     pub(crate) is_partial: bool,
+    /// Whether a drain has emptied the broker group.
+    pub(crate) is_vacated: bool,
     /// Whether the configuration requires authentication, whatever the catalog says.
     pub(crate) is_auth_configured: bool,
     /// Whether the peer port requires a certificate, without which `require_auth` can be bypassed.
@@ -36,6 +38,7 @@ impl Report {
             state: catalog.published().state(broker_group_id).into(),
             version: Protobuf(catalog.header.version()),
             is_partial: catalog.is_partial,
+            is_vacated: catalog.is_vacated(),
             is_auth_configured: config.require_auth,
             authenticates_peers: config.authenticates_peers(),
         }

@@ -53,7 +53,7 @@ pub(crate) async fn read_topics(node: &Node) -> Result<Vec<Arc<wire::CatalogEntr
 }
 
 /// Returns whether this broker group owns the catalog, according to its own copy.
-pub(crate) fn is_owner(node: &Node) -> bool {
+pub fn is_owner(node: &Node) -> bool {
     node.catalog().owner().is_some_and(|owner| owner.name == node.config.broker_group)
         && node.is_in_cluster()
 }

@@ -1,17 +1,18 @@
-// The Clients page: the producers and consumers of all protocols, and their connections to each node.
+// The Clients page: the producers and consumers of all protocols, with their rates and their connections to each node.
 
-import { get } from './api.js';
-import { drawer } from './dialog.js';
+import { get, send, session } from './api.js';
+import { command, option } from './command.js';
+import { drawer, formDialog, missingFromPreview } from './dialog.js';
 import { h, link, refill, setQuery } from './dom.js';
-import { NONE, number, time, timeZone } from './format.js';
+import { byteRate, NONE, number, rate, time } from './format.js';
 import { t } from './i18n.js';
-import { pager, table } from './table.js';
-import { badge, card, field, keyValues, live, notice, pageHeader, segmented, tiles, toolbar } from './ui.js';
+import { pager, table, tableFooter } from './table.js';
+import { action, badge, card, field, keyValues, live, menu, notice, pageHeader, segmented, tiles, toolbar } from './ui.js';
 
 const PAGE_SIZE = 50;
 const SEARCH_LENGTH_MAX = 80;
 
-const PROTOCOLS = { grpc: 'gRPC', remoting: 'Remoting', amqp: 'AMQP' };
+const PROTOCOLS = { grpc: 'gRPC', remoting: 'Remoting', amqp: 'AMQP', http: 'HTTP' };
 const LANGUAGES = { JAVA: 'Java', CPP: 'C++', DOTNET: '.NET', GO: 'Go', GOLANG: 'Go', PYTHON: 'Python', RUST: 'Rust', NODE_JS: 'Node.js', OTHER: '', unknown: '' };
 const CONSUMER_TYPES = {
   PUSH_CONSUMER: t('Push consumer'),
@@ -28,20 +29,50 @@ function roles({ is_producer, groups, client_type }) {
 
 const library = ({ language, version }) => `${LANGUAGES[language] ?? language} ${version}`.trim() || NONE;
 const topicsOf = (client) => [...new Set([...client.published_topics, ...client.subscribed_topics])];
-const connectedMs = ({ connections }) => Math.min(...connections.map((it) => it.connected_ms));
 const host = ({ connections: [{ address }] }) => address.replace(/:\d+$/, '');
 
 /** Links to the first of `names`, and counts the others. */
 const firstOf = (names, page) => (names.length ? [link(names[0], page, names[0]), names.length > 1 && h('span', { class: 'muted' }, ` +${names.length - 1}`)] : NONE);
 
+const silentNotice = (nodes) => nodes.length > 0 && notice(t('The connections to these nodes are missing, because they did not respond: {0}', nodes.join(', ')), 'warning');
+
+function disconnect({ client_id, user }) {
+  const call = (execute) => send('POST', 'v1/clients/disconnect', { client_id, user, execute });
+  formDialog({
+    title: t('Disconnect {0}', client_id),
+    description: t('Most clients reconnect within seconds. To stop this one permanently, stop its process, limit the rate of its topic or consumer group, or disable its user.'),
+    tone: 'info',
+    destructive: true,
+    submit: t('Disconnect'),
+    command: () => command('client disconnect', [client_id], ...option('--user', user), '--execute'),
+    impact: async () => {
+      const preview = await call(false);
+      const count = preview.connections.reduce((sum, it) => sum + it.connection_count, 0);
+      return [
+        missingFromPreview(preview), silentNotice(preview.missing_nodes),
+        h('p', {}, t('Connections that will be closed: {0}, on {1}.', number(count), preview.connections.map((it) => it.node).join(', '))),
+        h('p', {}, t('Pending requests will fail, and unacknowledged messages can be redelivered.')),
+      ];
+    },
+    success: t('Client disconnected'),
+    run: async () => {
+      const { missing_nodes: nodes } = await call(true);
+      if (nodes.length > 0) throw new Error(t('The client may still be connected to nodes that did not respond: {0}', nodes.join(', ')));
+    },
+  });
+}
+
 function showDetails(client) {
   const names = (label, all, page) => all.length > 0 && [label, all.map((name, index) => [index > 0 && ', ', page ? link(name, page, name) : name])];
-  drawer({ title: client.client_id, subtitle: t('Client') },
+  const actions = session.may_change_cluster && action(t('Disconnect'), () => disconnect(client), { kind: 'danger' });
+  drawer({ title: client.client_id, subtitle: t('Client'), actions },
     keyValues([
       [t('Role'), roles(client)],
       [t('Protocol'), PROTOCOLS[client.protocol]],
       [t('SDK version'), library(client)],
       client.user && [t('User'), client.user],
+      [t('Produced'), `${rate(client.sent_per_second)} · ${byteRate(client.sent_bytes_per_second)}`],
+      [t('Consumed'), `${rate(client.received_per_second)} · ${byteRate(client.received_bytes_per_second)}`],
       names(t('Sends to'), client.published_topics, 'topics'),
       names(t('Producer groups'), client.producer_groups),
       names(t('Consumer groups'), client.groups, 'groups'),
@@ -60,36 +91,44 @@ function showDetails(client) {
     })));
 }
 
-/** The broker pages by client ID, so other orders are offered only if `isComplete`. */
-const clientTable = (clients, isFiltered, isComplete) => table({
-  label: t('Clients'),
-  rows: clients,
-  key: (it) => `${it.user}/${it.client_id}`,
-  onOpen: showDetails,
-  empty: isFiltered
-    ? { icon: 'search', title: t('No matches'), text: t('No connected client matches the search and the role.') }
-    : { icon: 'client', title: t('No clients are connected'), text: t('Producers and consumers appear here once they have connected. Callers of the HTTP API are not listed.') },
-  columns: [
+/** The broker sorts the clients: by ID in ascending order, or by a rate in descending order. */
+function clientTable(clients, filter, onOrder) {
+  const columns = [
     {
       title: t('Client ID'),
       cell: (it) => [h('span', { class: 'link client-id' }, it.client_id), h('span', { class: 'subtext narrow-only' }, (it.groups.length ? it.groups : topicsOf(it)).join(', '))],
       class: 'mono',
-      sort: (it) => it.client_id,
+      sort: 'ID',
     },
-    { title: t('Role'), cell: roles, sort: (it) => it.client_type },
-    { title: t('Protocol'), cell: (it) => PROTOCOLS[it.protocol], class: 'wide-only' },
-    { title: t('SDK version'), cell: library, sort: library, class: 'wide-only' },
+    { title: t('Produced'), cell: (it) => rate(it.sent_per_second), numeric: true, sort: 'SENT' },
+    { title: t('Consumed'), cell: (it) => rate(it.received_per_second), numeric: true, sort: 'RECEIVED' },
+    { title: t('Bytes'), help: t('Sent and received'), cell: (it) => byteRate(it.sent_bytes_per_second + it.received_bytes_per_second), numeric: true, sort: 'BYTES', class: 'wide-only' },
     { title: t('Topics'), cell: (it) => firstOf(topicsOf(it), 'topics'), class: 'wide-only' },
-    { title: t('Consumer group'), cell: (it) => firstOf(it.groups, 'groups'), sort: (it) => it.groups[0] ?? '', class: 'wide-only' },
+    { title: t('Consumer group'), cell: (it) => firstOf(it.groups, 'groups'), class: 'wide-only' },
+    { title: t('Protocol'), cell: (it) => [PROTOCOLS[it.protocol], library(it) !== NONE && h('span', { class: 'subtext' }, library(it))], class: 'wide-only' },
     clients.some((it) => it.user) && { title: t('User'), cell: (it) => it.user || NONE, class: 'wide-only' },
-    { title: t('Host'), cell: host, sort: host, class: 'mono wide-only' },
-    { title: t('Nodes'), cell: (it) => it.connections.length, numeric: true, class: 'wide-only' },
-    { title: `${t('Connected since')} (${timeZone()})`, cell: (it) => time(connectedMs(it), { zone: false }), sort: connectedMs, class: 'wide-only' },
-  ].map((column) => (isComplete ? column : column && { ...column, sort: undefined })),
-});
+    { title: t('Host'), cell: host, class: 'mono wide-only' },
+    session.may_change_cluster && { cell: (it) => menu(it.client_id, [{ text: t('Disconnect'), icon: 'sign-out', danger: true, onclick: () => disconnect(it) }]), class: 'actions wide-only' },
+  ].filter(Boolean);
+  return table({
+    label: t('Clients'),
+    rows: clients,
+    columns,
+    key: (it) => `${it.user}/${it.client_id}`,
+    onOpen: showDetails,
+    sort: { column: columns.findIndex((it) => it.sort === filter.order), descending: filter.order !== 'ID' },
+    onSort: (sort) => {
+      sort.descending = sort.column > 0;
+      onOrder(columns[sort.column].sort);
+    },
+    empty: filter.search || filter.role
+      ? { icon: 'search', title: t('No matches'), text: t('No connected client matches the search and the role.') }
+      : { icon: 'client', title: t('No clients are connected'), text: t('Producers and consumers appear here once they have connected.') },
+  });
+}
 
 export function clientsPage(_, query) {
-  const filter = { search: query.get('search') ?? '', role: query.get('role') ?? '' };
+  const filter = { search: query.get('search') ?? '', role: query.get('role') ?? '', order: query.get('order') ?? 'SENT' };
   /** The cursor of each page up to the current one. */
   let cursors = [''];
   const go = (next) => {
@@ -105,8 +144,9 @@ export function clientsPage(_, query) {
     const silent = nodes.filter((it) => it.client_count === undefined).map((it) => it.node);
     refill(perNode, tiles(nodes.map((it) => ({ label: it.node, value: it.client_count === undefined ? NONE : number(it.client_count) }))));
     return [
-      silent.length > 0 && toolbar(notice(t('The connections to these nodes are missing, because they did not respond: {0}', silent.join(', ')), 'warning')),
-      clientTable(clients, filter.search || filter.role, next === '' && cursors.length === 1),
+      silent.length > 0 && toolbar(silentNotice(silent)),
+      clientTable(clients, filter, (order) => setFilter({ order })),
+      filter.order !== 'ID' && clients.length === PAGE_SIZE && tableFooter(t('These are the {0} busiest clients. Sort by client ID to see all.', PAGE_SIZE)),
       (next !== '' || cursors.length > 1) && pager({
         text: t('Page {0}', cursors.length),
         onPrevious: cursors.length > 1 && (() => go(cursors.slice(0, -1))),
@@ -120,7 +160,7 @@ export function clientsPage(_, query) {
   });
   const role = segmented(t('Role'), { '': t('All'), PRODUCER: t('Producers'), CONSUMER: t('Consumers') }, filter.role, (value) => setFilter({ role: value }));
   return [
-    pageHeader({ title: t('Clients'), description: t('The producers and consumers that are connected to any node.') }),
+    pageHeader({ title: t('Clients'), description: t('The producers and consumers of all nodes. Rates are averages over the last 10 seconds.') }),
     card({ flush: true }, toolbar(search, role), list.element),
     card({ title: t('Clients per node'), description: t('The matching clients. Most clients connect to several nodes.'), flush: true }, perNode),
   ];

@@ -69,10 +69,10 @@ const checkboxes = (name, { label, choices, value }) => h('div', { class: 'field
  *   `progress(text)` shows a status, and returns false once the dialog is closed.
  * - `isValid(values)` returns whether the button is enabled.
  * - `changes(values)`, if given, returns the fields of an edit. While all are undefined, there is nothing to submit.
- * - `submit` is the text of the button, and `success` that of the toast afterwards. `onDone` replaces rendering the page again.
+ * - `submit` and `dismiss` are the texts of the buttons, and `success` that of the toast afterwards. `onDone` replaces rendering the page again.
  */
 export function formDialog({
-  title, description, tone, details, impact, fields = {}, command, preview, needsPreview = () => Boolean(preview), destructive, submit = title, success, run,
+  title, description, tone, details, impact, fields = {}, command, preview, needsPreview = () => Boolean(preview), destructive, submit = title, dismiss = t('Cancel'), success, run,
   isValid = () => true, changes, onDone = rerender,
 }) {
   const controls = Object.entries(fields).map(([name, { when, hasOption, half, ...options }]) => {
@@ -84,7 +84,7 @@ export function formDialog({
   const impactBox = impact && h('div', { 'aria-live': 'polite' }, loading());
   const impactShown = impact?.().then((content) => fill(impactBox, h('div', { class: 'preview' }, content)));
   impactShown?.catch((error) => fill(impactBox, errorNotice(error)));
-  const [cancelButton, submitButton] = [button(t('Cancel'), () => dialog.close()), button(submit, null, { type: 'submit' })];
+  const [cancelButton, submitButton] = [button(dismiss, () => dialog.close()), button(submit, null, { type: 'submit' })];
   const form = h('form', {},
     h('div', { class: 'dialog-header' }, h('h2', { id: 'dialog-title', class: 'grow' }, title), closeButton(() => dialog.close())),
     h('div', { class: 'dialog-body' }, description && (tone ? notice(description, tone) : h('p', { class: 'muted' }, description)), details, impactBox, controls.length > 0 && inputs, result, commandLine),

@@ -26,7 +26,7 @@ export const duration = (ms) => scaled(ms, DURATIONS);
 export const ago = (ms) => t('{0} ago', duration(ms));
 export const rate = (value) => t('{0}/s', number(value));
 export const bytes = (value) => scaled(value, SIZES);
-export const byteRate = (value) => t('{0}/s', bytes(value));
+export const byteRate = (value) => `${bytes(value)}/${t('s')}`;
 
 /** Formats a value that the broker may have omitted. */
 export const ifKnown = (value, format) => (value === undefined ? NONE : format(value));

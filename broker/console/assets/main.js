@@ -20,7 +20,7 @@ import { topicsPage } from './topics.js';
 import { button, emptyState, errorNotice, linkButton, notice, pageHeader, RETRY_MS } from './ui.js';
 import { usersPage } from './users.js';
 
-/** The sections of the sidebar. A page's `id` is the first path segment after `#/`. */
+/** The sections of the sidebar. A page's `id` is the first path segment after `#/`. It is listed only if the session has the flag `needs`. */
 const SECTIONS = [
   [null, [{ id: '', title: t('Overview'), icon: 'overview', render: overviewPage }]],
   [t('Messaging'), [
@@ -32,12 +32,12 @@ const SECTIONS = [
     { id: 'clients', title: t('Clients'), icon: 'client', render: clientsPage },
   ]],
   [t('Cluster'), [
-    { id: 'nodes', title: t('Nodes'), icon: 'node', render: nodesPage },
-    { id: 'name-servers', title: t('Name servers'), icon: 'name-server', render: nameServersPage },
-    { id: 'settings', title: t('Node settings'), icon: 'settings', render: settingsPage },
+    { id: 'nodes', title: t('Nodes'), icon: 'node', render: nodesPage, needs: 'sees_cluster' },
+    { id: 'name-servers', title: t('Name servers'), icon: 'name-server', render: nameServersPage, needs: 'sees_cluster' },
+    { id: 'settings', title: t('Node settings'), icon: 'settings', render: settingsPage, needs: 'sees_cluster' },
   ]],
   [t('Administration'), [
-    { id: 'users', title: t('Users'), icon: 'user', render: usersPage },
+    { id: 'users', title: t('Users'), icon: 'user', render: usersPage, needs: 'may_manage_users' },
     { id: 'api', title: t('HTTP API'), icon: 'code', render: referencePage },
   ]],
 ];
@@ -94,17 +94,20 @@ async function signOut() {
 }
 
 function sidebar() {
-  const section = ([title, pages]) => [
-    title && h('p', {}, title),
-    pages.map((page) => h('a', { href: `#/${page.id}`, onclick: () => setMenuOpen(false) }, icon(page.icon), page.title)),
-  ];
+  const section = ([title, all]) => {
+    const pages = all.filter(({ needs }) => !needs || session[needs]);
+    return pages.length > 0 && [
+      title && h('p', {}, title),
+      pages.map((page) => h('a', { href: `#/${page.id}`, onclick: () => setMenuOpen(false) }, icon(page.icon), page.title)),
+    ];
+  };
   const toggle = button(t('Menu'), () => setMenuOpen(toggle.ariaExpanded !== 'true'), { kind: 'ghost menu-toggle', iconOnly: true });
   return h('header', { class: 'sidebar' },
     button(t('Skip to content'), () => main.focus(), { kind: 'primary skip' }),
     h('div', { class: 'sidebar-top' }, h('a', { class: 'brand', href: '#/' }, brand()), h('span', { class: 'cluster-name' }, session.cluster), toggle),
     h('div', { class: 'sidebar-body' },
       h('div', { class: 'cluster' }, h('strong', {}, session.cluster), h('span', {}, t('Connected to {0}', `${session.broker_group}-${session.node_id}`))),
-      h('nav', { 'aria-label': t('Pages') }, SECTIONS.filter(([title]) => session.sees_cluster || title !== t('Cluster')).map(section)),
+      h('nav', { 'aria-label': t('Pages') }, SECTIONS.map(section)),
       h('div', { class: 'sidebar-footer' },
         session.user && h('div', { class: 'row' }, icon('user'), h('span', { class: 'grow' }, session.user),
           button(t('Sign out'), signOut, { kind: 'ghost', small: true, icon: 'sign-out', iconOnly: true })),

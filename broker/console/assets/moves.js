@@ -1,15 +1,81 @@
-// The card that shows the unfinished topic moves and the draining broker groups.
+// The card that shows the unfinished topic moves and the draining broker groups, and the dialogs that start and cancel a move.
 
-import { get } from './api.js';
+import { get, path, send, session } from './api.js';
+import { command, option } from './command.js';
+import { formDialog, ifChanged, missingFromPreview, toast } from './dialog.js';
 import { h, link, refill } from './dom.js';
 import { bytes, NONE, number } from './format.js';
 import { t } from './i18n.js';
 import { table } from './table.js';
-import { badge, card, meter, poll, status } from './ui.js';
+import { action, badge, card, meter, notice, poll, status } from './ui.js';
+
+const MIB = 1 << 20;
+
+/** Formats a rate in MiB per second as a size for the command line, which accepts no fractions. */
+const rateOption = (mib) => mib && (Number.isInteger(Number(mib)) ? `${Number(mib)}MiB` : `${Math.ceil(mib * MIB)}B`);
+const isSwitching = ({ phase }) => phase && !phase.endsWith('COPYING');
+
+/** Renders the moves of a plan, and the effects that applications can notice. */
+const planPreview = (plan) => [
+  missingFromPreview(plan),
+  plan.moves.length === 0 ? h('p', {}, t('The topic is already stored in these broker groups, so no data moves.')) : table({
+    label: t('Planned moves'),
+    rows: plan.moves,
+    columns: [
+      { title: t('From broker group'), cell: (it) => it.source || t('(new queues)') },
+      { title: t('To broker group'), cell: (it) => it.target },
+      { title: t('Size'), numeric: true, cell: (it) => bytes(it.bytes) },
+    ],
+  }),
+  plan.moves.some((it) => it.may_reorder)
+    && notice(t('The list of queues changes, which can reorder messages that a queue selector or a message group outside a FIFO topic keeps in order.'), 'warning'),
+  plan.moves.some((it) => it.source)
+    && h('p', {}, t('Broadcasting remoting consumers have no offsets for moved queues. For 24 hours, they start at the oldest message and receive duplicates, and later they can skip their backlog.')),
+];
+
+export async function moveTopic({ name, broker_groups: placement, is_pinned: wasPinned }) {
+  const cluster = await get('v1/cluster/broker-groups').catch((error) => toast(error.message, 'danger'));
+  if (!cluster) return;
+  const available = cluster.broker_groups.filter((it) => !it.is_draining).map((it) => it.name);
+  const pinChange = ({ pin }) => ifChanged(Boolean(pin), wasPinned);
+  const call = (values, execute) => send('POST', path`v1/topics/${name}/move`, {
+    targets: values.targets, bytes_per_second: values.rate && Math.ceil(values.rate * MIB), is_pinned: pinChange(values), execute,
+  });
+  formDialog({
+    title: t('Move topic {0}', name),
+    description: t('Clients keep running. Their requests pause during the switchover, and consumers can receive duplicates.'),
+    submit: t('Start move'),
+    fields: {
+      targets: { label: t('Broker groups that store the topic afterwards'), choices: [...new Set([...placement, ...available])].sort(), value: placement },
+      rate: { label: t('Copy rate limit (MiB/s)'), type: 'number', min: 0, step: 'any', optional: true, placeholder: '64', hint: t('0 means no limit.') },
+      pin: { label: t('Pin the topic, so that a rebalance does not move it'), type: 'checkbox', value: wasPinned },
+    },
+    isValid: ({ targets }) => targets.length > 0,
+    command: (values, execute) => command('topic move', [name], '--to', values.targets.join() || 'NAME', ...option('--rate', rateOption(values.rate)),
+      { true: '--pin', false: '--unpin' }[pinChange(values)], execute),
+    preview: async (values) => planPreview(await call(values, false)),
+    success: ({ targets }) => (targets.join() === placement.join() ? t('Topic updated') : t('The move has started.')),
+    run: async (values) => void await call(values, true),
+  });
+}
+
+const cancelMove = (topic) => formDialog({
+  title: t('Cancel the move of {0}', topic),
+  description: t('The topic stays where it is, and the partial copy is deleted. A move that has started to switch over still completes.'),
+  submit: t('Cancel move'),
+  dismiss: t('Keep moving'),
+  command: () => command('topic move', [topic], '--cancel'),
+  success: t('The move is being cancelled.'),
+  run: async () => {
+    const plan = await send('POST', path`v1/topics/${topic}/move`, { cancel: true, execute: true });
+    const { moves } = await get('v1/cluster/moves', { topic });
+    if (plan.moves.length === 0 || moves.some(isSwitching)) throw new Error(t('It is too late to cancel this move. Move the topic back once the move has ended.'));
+  },
+});
 
 function moveStatus({ phase, is_cancelled, error }) {
   if (error) return [status(t('Move failing'), 'danger'), h('p', { class: 'muted small' }, error)];
-  if (phase && !phase.endsWith('COPYING')) return status(t('Switching over'), 'info');
+  if (isSwitching({ phase })) return status(t('Switching over'), 'info');
   if (is_cancelled) return status(t('Cancelling'), 'warning');
   return phase ? status(t('Copying'), 'info') : status(t('Waiting to move'));
 }
@@ -32,6 +98,10 @@ const movesCard = ({ moves, move_count }, draining) => card({
     { title: t('Broker groups'), class: 'wide-only', cell: ({ source, target }) => `${source} → ${target}` },
     { title: t('Status'), cell: moveStatus },
     { title: t('Progress'), numeric: true, cell: progress },
+    session.may_change_cluster && {
+      class: 'actions',
+      cell: (it) => !it.is_cancelled && !isSwitching(it) && action(t('Cancel move'), () => cancelMove(it.topic), { small: true, subject: it.topic }),
+    },
   ],
 }));
 

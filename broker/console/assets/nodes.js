@@ -5,7 +5,7 @@ import { commandIn } from './command.js';
 import { confirmDelete, drawer, formDialog } from './dialog.js';
 import { h, href } from './dom.js';
 import { ago, bytes, ifKnown, NONE, number, rate, time } from './format.js';
-import { brokerGroupStatus, nodesUp, problemList, ROLES } from './health.js';
+import { brokerGroupStatus, nodesUp, problemList, problemPage, ROLES } from './health.js';
 import { t } from './i18n.js';
 import { movesSection } from './moves.js';
 import { storageSection } from './storage.js';
@@ -144,13 +144,13 @@ function brokerGroupCard(summary, { cluster = { other_broker_groups: [] }, probl
       { title: t('Status'), cell: nodeStatus },
       { title: t('Role'), cell: roleBadge },
       members.some((it) => it.status?.zone) && { title: t('Zone'), class: 'wide-only', cell: (it) => it.status?.zone || NONE },
-      problems.some((it) => it.kind === 'MIXED_VERSIONS') && { title: t('Version'), class: 'wide-only', cell: (it) => it.version || NONE },
+      problems.some((it) => it.kind === 'VERSIONS_DIFFER') && { title: t('Version'), class: 'wide-only', cell: (it) => it.version || NONE },
       ...LOAD_COLUMNS,
       { title: t('Entries behind'), numeric: true, class: 'wide-only', cell: (it) => (details && it.role !== 'LEADER' ? number(it.lag_entries) : NONE), sort: (it) => it.lag_entries },
       { title: t('Disk used'), numeric: true, class: 'wide-only', cell: disk, sort: diskUsed },
       { class: 'actions', cell: actions },
     ],
-  }), problemList(problems.filter(({ kind, subject }) => kind !== 'GROUP_LAGGING' && (subject === name || members.some((it) => it.broker_name === subject)))));
+  }), problemList(problems.filter((problem) => problemPage(problem) === '#/nodes' && [name, ...members.map((it) => it.broker_name)].includes(problem.subject))));
 }
 
 export const nodesPage = () => [

@@ -72,13 +72,18 @@ function figures(overview) {
 const server = (page, name, label, state) => h('a', { class: classes('server', state), href: page },
   icon(page === '#/name-servers' ? 'name-server' : state === 'leader' ? 'leader' : 'node'), h('strong', {}, name), h('span', {}, label));
 
-function topology({ name_servers: nameServers, broker_groups: brokerGroups }) {
+/** Shows when the first disk is full at the current rate, unless retention prevents that. */
+const diskForecast = ({ disk_full_after_ms: afterMs, disk_full_broker_group: brokerGroup, disk_full_node_id: nodeId, cluster }) => afterMs !== undefined
+  && h('a', { class: 'small', href: '#/topics?order=SIZE' }, t('The disk of node {0} will be full in {1}', `${brokerGroup || cluster.broker_group}-${nodeId}`, duration(afterMs)));
+
+function topology(overview) {
+  const { name_servers: nameServers, broker_groups: brokerGroups } = overview;
   const node = (brokerGroup) => ({ name, is_up, role }) => {
     if (brokerGroup.state === 'UNKNOWN') return server('#/nodes', name, t('Unknown'), 'unknown');
     return is_up ? server('#/nodes', name, ROLES[role] ?? t('Up'), role === 'LEADER' && 'leader') : server('#/nodes', name, t('Down'), 'down');
   };
   const nameServer = ({ address, unreachable }) => server('#/name-servers', address, unreachable ? t('Down') : t('Up'), unreachable && 'down');
-  return card({ title: t('Topology') }, h('div', { class: 'topology' },
+  return card({ title: t('Topology'), actions: diskForecast(overview) }, h('div', { class: 'topology' },
     nameServers.length > 0 && h('div', { class: 'tier name-servers' }, h('h3', {}, t('Name servers')), h('div', { class: 'servers' }, nameServers.map(nameServer))),
     h('ul', {}, brokerGroups.map((it) => h('li', {}, h('div', { class: 'tier' },
       h('div', { class: 'label' }, h('h3', {}, it.name), brokerGroupStatus(it)),

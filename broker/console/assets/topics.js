@@ -1,6 +1,6 @@
 // The topic list and the page of a topic.
 
-import { get, path, send } from './api.js';
+import { get, path, send, session } from './api.js';
 import { throughputCard } from './chart.js';
 import { command, option } from './command.js';
 import { confirmDelete, formDialog, ifChanged } from './dialog.js';
@@ -9,7 +9,7 @@ import { byteRate, bytes, DAY_MS, duration, HOUR_MS, ifKnown, MINUTE_MS, NONE, n
 import { groupStatus, lagScale, lagTone } from './health.js';
 import { t } from './i18n.js';
 import { impactPreview } from './impact.js';
-import { movesSection } from './moves.js';
+import { movesSection, moveTopic } from './moves.js';
 import { destinationKind, queuesCard } from './queues.js';
 import { sendDialog } from './send-message.js';
 import { remoteTable, table } from './table.js';
@@ -247,6 +247,7 @@ function topicPage(name, query) {
       linkButton(t('View messages'), href(['messages'], { topic: name }), { icon: 'message' }),
       menu(name, [
         { text: t('Edit'), icon: 'edit', onclick: () => editTopic(topic) },
+        session.may_change_cluster && topic.broker_groups.length > 0 && { text: t('Move'), icon: 'node', onclick: () => moveTopic(topic) },
         { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteTopic(name) },
       ], { small: false }),
     ],

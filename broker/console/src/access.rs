@@ -33,7 +33,7 @@ use tonic::Status;
 use crate::Console;
 use crate::error::error_response;
 use raftmq_admin::service as admin_api;
-use raftmq_core::request::{AuthContext, RequestName};
+use raftmq_core::request::{AuthContext, RequestName, Resources};
 use raftmq_core::service::Service;
 
 /// The lifetime of a browser session.
@@ -222,9 +222,15 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
         [] => service.config().client_advertise.to_string(),
         name_servers => name_servers.join(","),
     };
+    let may = |method| {
+        let access = AuthContext { request: RequestName::Method(method), ..access.clone() };
+        may_change && service.is_authorized(&access, Resources::default())
+    };
     let session = json!({
         "user": access.user.as_deref(),
         "may_change": may_change,
+        "may_change_cluster": may("move_topic"),
+        "may_manage_users": may("list_users"),
         "sees_cluster": service.visibility(&access).sees_cluster(),
         "cluster": service.config().cluster,
         "broker_group": service.config().broker_group,

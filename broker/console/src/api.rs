@@ -176,7 +176,7 @@ impl Route {
                 let handler = ConsoleHandler::new(
                     console.clone(),
                     access,
-                    address,
+                    parts.extensions.get::<ConnectionInfo>(),
                     is_from_browser,
                     broker_group,
                 );

@@ -1,10 +1,10 @@
 //! Implements the `Console` service, which the HTTP port offers in addition to the admin API.
 //! `raftmq/v1/console.proto` documents its methods.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmq_proto::{ClientKey, raftmq as wire};
+use raftmq_transport::ConnectionInfo;
 use tonic::{Request, Response, Status};
 
 use crate::{Console, health};
@@ -14,6 +14,7 @@ use raftmq_admin::service as admin_api;
 use raftmq_admin::service::AdminResult;
 use raftmq_admin::statistics::Statistics;
 use raftmq_core::admission::memory::request_budget_exceeded;
+use raftmq_core::clients::traffic::ClientConnection;
 use raftmq_core::consume::Ack;
 use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
@@ -38,6 +39,7 @@ pub(super) struct ConsoleHandler {
     console: Console,
     access: AuthContext,
     address: String,
+    connection: Option<ClientConnection>,
     /// Whether the request comes from a browser rather than a program.
     is_from_browser: bool,
     /// The broker group that the request selects, or `None` for all.
@@ -48,12 +50,13 @@ impl ConsoleHandler {
     pub(super) fn new(
         console: Console,
         access: AuthContext,
-        address: Option<SocketAddr>,
+        connection: Option<&ConnectionInfo>,
         is_from_browser: bool,
         broker_group: Option<String>,
     ) -> Self {
-        let address = address.map_or_else(String::new, |address| address.to_string());
-        Self { console, access, address, is_from_browser, broker_group }
+        let address = connection.map_or_else(String::new, |info| info.address.to_string());
+        let connection = connection.map(|info| ClientConnection::new("http", info));
+        Self { console, access, address, connection, is_from_browser, broker_group }
     }
 
     fn service(&self) -> &Service {
@@ -69,7 +72,12 @@ impl ConsoleHandler {
     fn request_context(&self, timeout: Duration) -> RequestContext {
         let anonymous =
             self.service().context(client_key(&self.access), self.address.clone(), timeout);
-        RequestContext { language: "OTHER".to_owned(), access: self.access.clone(), ..anonymous }
+        RequestContext {
+            language: "OTHER".to_owned(),
+            access: self.access.clone(),
+            connection: self.connection.clone(),
+            ..anonymous
+        }
     }
 
     fn audit<T>(&self, details: &admin_api::RequestJson, result: &Result<T, Status>) {
@@ -97,7 +105,7 @@ impl wire::console_server::Console for ConsoleHandler {
         let replica = Replica::new(self.service());
         let (overview, name_servers) =
             tokio::join!(statistics.overview(), replica.name_server_statuses());
-        let overview = health::assess(overview?, name_servers, replica.trusts_broker_groups());
+        let overview = health::complete(overview?, name_servers, replica.trusts_broker_groups());
         Ok(Response::new(if visibility.sees_cluster() {
             overview
         } else {
@@ -135,14 +143,6 @@ impl wire::console_server::Console for ConsoleHandler {
         let mut stats = self.statistics(REQUEST_TIMEOUT).topic(&request).await?;
         stats.groups.truncate(TOPIC_GROUPS_MAX);
         Ok(Response::new(stats))
-    }
-
-    async fn list_clients(
-        &self,
-        request: Request<wire::ListClientsRequest>,
-    ) -> AdminResult<wire::ListClientsResponse> {
-        self.authorize(Resources::default())?;
-        self.statistics(REQUEST_TIMEOUT).clients(request.get_ref()).await.map(Response::new)
     }
 
     async fn list_name_servers(

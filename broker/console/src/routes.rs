@@ -47,7 +47,8 @@ impl<S: Clone + Send + Sync + 'static> HttpRoute<S> {
 pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/overview", "Console/GetOverview", "get_overview"),
     ("GET", "/v1/traffic", "Console/GetTrafficHistory", "cluster_status"),
-    ("GET", "/v1/clients", "Console/ListClients", "list_clients"),
+    ("GET", "/v1/clients", "Admin/ListClients", "list_clients"),
+    ("POST", "/v1/clients/disconnect", "Admin/DisconnectClient", "disconnect_client"),
     ("GET", "/v1/name-servers", "Console/ListNameServers", "cluster_status"),
     ("GET", "/v1/cluster", "Admin/ClusterStatus", "cluster_status"),
     ("POST", "/v1/cluster/leader", "Admin/TransferLeader", "transfer_leader"),
@@ -55,12 +56,6 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("DELETE", "/v1/cluster/nodes/{node_id}", "Admin/RemoveNode", "remove_node"),
     ("GET", "/v1/cluster/nodes/{node_id}/settings", "Admin/ListSettings", "list_settings"),
     ("PATCH", "/v1/cluster/nodes/{node_id}/settings", "Admin/ChangeSetting", "change_setting"),
-    (
-        "GET",
-        "/v1/cluster/nodes/{node_id}/missing-topics",
-        "Admin/ListMissingTopics",
-        "list_missing_topics",
-    ),
     ("GET", "/v1/cluster/nodes/{node_id}/metrics", "Admin/GetMetrics", "get_metrics"),
     ("GET", "/v1/cluster/broker-groups", "Admin/ListBrokerGroups", "list_broker_groups"),
     ("GET", "/v1/cluster/settings", "Admin/GetClusterSettings", "get_cluster_settings"),

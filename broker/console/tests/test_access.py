@@ -61,6 +61,8 @@ def access(browser, cluster):
     browser.open("#/")
     browser.sees("Consumer lag")
     browser.look("team-overview")
+    pages = browser.texts(".sidebar nav a")
+    assert "Clients" in pages and "Users" not in pages and "Nodes" not in pages, pages
     browser.open("#/topics")
     browser.sees("orders")
     browser.open("#/users")
@@ -68,6 +70,7 @@ def access(browser, cluster):
     browser.press("Sign out")
     browser.sign_in()
     browser.sees("Topic:orders")
+    browser.sees("Users", "Nodes", within=".sidebar nav")
     browser.expect_errors("status of 401", "status of 403")
 
 

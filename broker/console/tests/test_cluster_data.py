@@ -5,9 +5,9 @@ import hmac
 import json
 import socket
 import struct
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
-from harness import SECRET, TIMEOUT_S, USER
+from harness import SECRET, TIMEOUT_S, USER, kill, until
 
 CLIENT_ROWS = "[aria-label=Clients] tbody tr"
 
@@ -38,6 +38,8 @@ def clients(browser, cluster):
             connections.enter_context(connect_producer(other, f"picker-{number:02}"))
         browser.open("#/clients?search=warehouse")
         browser.counts(CLIENT_ROWS, 50)
+        browser.sees("These are the 50 busiest clients")
+        browser.press("Client ID")
         browser.press("Next")
         browser.counts(CLIENT_ROWS, 1)
         browser.press("picker-50")
@@ -48,6 +50,35 @@ def clients(browser, cluster):
         browser.sees("No matches")
     browser.fill("main", search="billing")
     browser.sees("gRPC", "orders", "billing", within=CLIENT_ROWS)
+
+
+def noisy_client(browser, cluster):
+    """Finds the busiest producer and the busiest consumer, and disconnects a client from two nodes."""
+    first_row = lambda: browser.texts(CLIENT_ROWS)[0]
+    cluster.here.post("topics", {"name": "flood"})
+    words = ["bench", "send", "--topic=flood", "--rate=100", "--seconds=600", "--connections=1", f"--endpoint={cluster.here.client}"]
+    flood = cluster.run(words, cluster.directory / "flood.log", RAFTMQ_ACCESS_KEY=USER, RAFTMQ_SECRET_KEY=SECRET)
+    try:
+        browser.open("#/clients")
+        until("the flood is first", lambda: "flood" in first_row())
+        browser.look("clients-by-rate")
+        browser.press("Consumed")
+        until("a consumer is first", lambda: "orders" in first_row() and "order=RECEIVED" in browser.js("location.hash"))
+    finally:
+        kill(flood)
+    with connect_producer(cluster.here, "noisy") as first, connect_producer(cluster.follower(), "noisy") as second:
+        browser.open("#/clients?search=noisy")
+        browser.press("Disconnect", of="noisy")
+        browser.sees("Connections that will be closed: 2", "reconnect", within="dialog")
+        browser.look("disconnect")
+        browser.press("Cancel")
+        browser.press("noisy")
+        command = browser.act("Disconnect", "disconnect_client", preview="Connections that will be closed: 2")
+        assert f"client disconnect noisy --user {USER} --execute" in command, command
+        for connection in (first, second):
+            with suppress(ConnectionResetError):
+                assert connection.recv(4096) == b""
+    browser.sees("No matches")
 
 
 def name_servers(browser, cluster):
@@ -83,4 +114,4 @@ def node_settings(browser, cluster):
     browser.sees("No matches")
 
 
-PARTS = [clients, name_servers, node_settings]
+PARTS = [clients, noisy_client, name_servers, node_settings]

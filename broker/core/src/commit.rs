@@ -8,6 +8,7 @@ use raftmq_state::catalog::Kind;
 use raftmq_state::{ApplyError, command};
 use serde::{Deserialize, Serialize};
 
+use crate::clients::traffic::Transfer;
 use crate::consume::{Ack, ack};
 use crate::node::Node;
 use crate::node::placement::{BrokerGroupId, Placement};
@@ -65,6 +66,11 @@ impl BrokerRequest for Commit {
 
     fn payload_bytes(&self) -> usize {
         self.sends.iter().map(SendMessages::payload_bytes).sum()
+    }
+
+    fn transfer(&self, outcome: &Self::Response) -> Option<Transfer<'_>> {
+        let last = self.sends.last().filter(|_| outcome.is_ok())?;
+        Transfer::sent(&last.topic, self.sends.iter().flat_map(|send| &send.messages))
     }
 
     fn decoded_bytes(&self) -> usize {

@@ -380,6 +380,9 @@ pub trait Settings: fmt::Debug + Send + Sync {
     /// configuration file.
     fn list(&self) -> wire::ListSettingsResponse;
 
+    /// Returns the reason why a restart would fail, if there is one. Reads the configuration file.
+    fn restart_error(&self) -> Option<String>;
+
     /// Overrides one setting until the node restarts. Reads the configuration file.
     ///
     /// # Errors
@@ -583,7 +586,21 @@ impl Config {
 
     /// Returns the broker name of this node in routes: `<group>-<node id>`.
     pub fn broker_name(&self) -> String {
-        format!("{}-{}", self.broker_group, self.node_id)
+        self.node_name(self.node_id)
+    }
+
+    /// Returns the name of a node of this broker group, such as `broker-a-1`.
+    pub(crate) fn node_name(&self, node_id: u64) -> String {
+        format!("{}-{node_id}", self.broker_group)
+    }
+
+    /// Returns the names and the values of the labels that identify this node in every metric.
+    pub fn metric_labels(&self) -> [(&'static str, String); 3] {
+        [
+            ("cluster", self.cluster.clone()),
+            ("broker_group", self.broker_group.clone()),
+            ("node", self.broker_name()),
+        ]
     }
 }
 

@@ -10,6 +10,7 @@ use raftmq_proto::limits::{
 };
 use raftmq_proto::names::{NameError, shell_quote, topic_not_found_message};
 use raftmq_raft_store::ProposeError;
+use raftmq_transport::rejections;
 use serde::{Deserialize, Serialize};
 
 use raftmq_filter::FilterError;
@@ -547,9 +548,18 @@ impl RequestError {
         )
     }
 
-    /// Creates an error for an exceeded limit and increments `raftmq_requests_rejected_total`.
+    /// Creates an error for an exceeded limit, and records the rejection for the metrics and the problems.
     pub fn over_limit(limit: Limit) -> Self {
-        metrics::counter!("raftmq_requests_rejected_total", "cause" => limit.cause()).increment(1);
+        let cause = limit.cause();
+        metrics::counter!("raftmq_requests_rejected_total", "cause" => cause).increment(1);
+        match &limit {
+            // An operator has asked for these rejections.
+            Limit::SendRate { .. } => (),
+            Limit::TopicSize { topic, .. } | Limit::Outbox { topic, .. } => {
+                rejections::record(cause, Some(topic), &limit);
+            }
+            _ => rejections::record(cause, None, &limit),
+        }
         Self::OverLimit(limit)
     }
 }

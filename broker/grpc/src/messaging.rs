@@ -22,6 +22,7 @@ use raftmq_core::admission::memory::{
     MESSAGE_OVERHEAD_BYTES, RequestPermit, ResponsePermit, request_budget_exceeded,
 };
 use raftmq_core::api_types::parse_enum;
+use raftmq_core::clients::traffic::ClientConnection;
 use raftmq_core::consume::{
     Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetOffset,
     Position, QueryOffset,
@@ -109,13 +110,15 @@ impl MessagingService {
         let access = request.extensions().get::<AuthContext>().cloned().unwrap_or_default();
         let client_key = ClientKey::new(access.user.as_deref(), client_id);
         self.service.touch_client(&client_key);
-        let connection = request.extensions().get::<ConnectionInfo>().map(|info| info.address);
+        let connection = request.extensions().get::<ConnectionInfo>();
+        let address = connection.map(|info| info.address);
         Ok(RequestContext {
             language: language(metadata).to_owned(),
             namespace: header(metadata, names::NAMESPACE_HEADER).to_owned(),
-            response_permit: self.service.response_permit(connection, &client_key),
+            response_permit: self.service.response_permit(address, &client_key),
             client_key,
-            address: connection.map_or_else(String::new, |address| address.to_string()),
+            address: address.map_or_else(String::new, |address| address.to_string()),
+            connection: connection.map(|info| ClientConnection::new("grpc", info)),
             deadline: Instant::now() + timeout(metadata),
             access: AuthContext { request: RequestName::Method(method), ..access },
             awaited_request_id: None,

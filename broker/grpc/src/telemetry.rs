@@ -285,7 +285,9 @@ impl Session {
         let client_id = &self.caller.client_key;
         self.service.register_client(&self.caller, profile)?;
         if self.stream.is_none() {
-            self.stream = self.service.attach_stream(client_id, self.notifications.clone());
+            let connection = self.caller.connection.clone().map(|connection| connection.handle);
+            self.stream =
+                self.service.attach_stream(client_id, self.notifications.clone(), connection);
         }
         self.service.record_published_topics(client_id, topics);
         Ok(())

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use raftmq_admin::shared_ids::SharedIdFinder;
 use raftmq_core::clients::notification::{ClientQueryResponse, Notification};
+use raftmq_core::clients::traffic::ClientConnection;
 use raftmq_core::clients::{Profile, QueuedNotification};
 use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
@@ -183,12 +184,22 @@ impl Session {
             language,
             namespace: Default::default(),
             address,
+            connection: self
+                .connection_info
+                .as_ref()
+                .map(|info| ClientConnection::new("remoting", info)),
             deadline,
             response_permit,
             access: Default::default(),
             awaited_request_id: None,
             reads_own_log: false,
         }
+    }
+
+    /// Makes this connection a notification stream of the client `id`, and returns the stream's ID.
+    fn attach_stream(&self, id: &str) -> Option<u64> {
+        let connection = self.connection_info.as_ref().map(ConnectionInfo::handle);
+        self.service.attach_stream(id, self.notifications.clone(), connection)
     }
 
     /// Makes this connection receive the transaction checks of the producer groups in `profile`,
@@ -220,7 +231,7 @@ impl Session {
         if service.register_local_client(&producer.id, profile).is_ok()
             && !service.is_client_connected(&producer.id)
         {
-            service.attach_stream(&producer.id, self.notifications.clone());
+            self.attach_stream(&producer.id);
         }
     }
 
@@ -330,7 +341,9 @@ impl Session {
         if has_stream && self.service.is_client_connected(id) {
             return;
         }
-        let stream = self.service.attach_stream(id, self.notifications.clone());
+        let stream = self.attach_stream(id);
+        // Until now, the address of the connection has stood in for the client ID.
+        self.service.discard_client_rates(&caller.key_for(&self.peer_address_text));
         let id = id.clone();
         let language = language.clone();
         let access = access.clone();

@@ -185,8 +185,17 @@ impl Client {
 
     /// Connects anonymously with a client ID that no other connection may have.
     pub async fn connect_as(address: &str, client_id: &str) -> Result<Self, String> {
+        Self::connect_with(address, None, client_id).await
+    }
+
+    /// Connects with optional keys, and a client ID that no other connection of the user may have.
+    pub async fn connect_with(
+        address: &str,
+        keys: Option<(&str, &str)>,
+        client_id: &str,
+    ) -> Result<Self, String> {
         let desired = compound(0xf0, 1, &symbol("sole-connection-for-container"));
-        Self::open(address, None, client_id, &desired).await
+        Self::open(address, keys, client_id, &desired).await
     }
 
     async fn open(

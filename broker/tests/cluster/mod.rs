@@ -30,6 +30,14 @@ pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The broker's timeout for remoting requests in tests, which a stalled write does not reach.
 const REMOTING_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Returns whether the summary or the remedy of a problem in `status` contains `text`.
+pub fn has_problem(status: &wire::NodeStatusResponse, text: &str) -> bool {
+    status
+        .problems
+        .iter()
+        .any(|problem| problem.summary.contains(text) || problem.remedy.contains(text))
+}
+
 /// Restores the default timeout for remoting requests, for a test that waits for it to expire.
 pub fn use_default_remoting_timeout(config: &mut Config) {
     config.remoting_request_timeout = Config::default().remoting_request_timeout;
@@ -231,6 +239,12 @@ impl Cluster {
         let request = wire::ClusterStatusRequest {};
         let response = self.admin(index).await.cluster_status(request).await.unwrap();
         response.into_inner().members.into_iter().filter_map(|member| member.status).collect()
+    }
+
+    /// Returns the summary of the problem of `kind` that the status of the node at `index` lists.
+    pub async fn problem(&self, index: usize, kind: wire::ProblemKind) -> Option<String> {
+        let statuses = self.status(index).await;
+        statuses.iter().find_map(|status| status.problem_summary(kind)).map(str::to_owned)
     }
 
     /// Waits for a leader and returns its zero-based index.

@@ -14,6 +14,7 @@ use raftmq_raft_store::offline::{Recovery, Survivor, Target};
 use raftmq_state::Applier;
 
 use crate::cluster;
+use crate::cluster::has_problem;
 use crate::cluster::{Cluster, code, message, wait_for};
 
 const BODY_BYTES: usize = 10_000;
@@ -445,7 +446,7 @@ async fn a_node_can_join_a_single_node_that_has_a_corrupt_message() {
     })
     .await;
     wait_for("the new node reports the corruption", async || {
-        status_matches(&cluster, 1, |status| status.warnings.contains("corrupt")).await
+        status_matches(&cluster, 1, |status| has_problem(status, "corrupt")).await
     })
     .await;
     cluster.wait_for_convergence().await;
@@ -538,10 +539,8 @@ async fn a_group_with_one_disk_left_reports_the_recovery_command() {
         }
         for index in lost {
             wait_for("the status names the recovery command", async || {
-                status_matches(&cluster, index, |node| {
-                    node.warnings.contains("raftmq cluster recover")
-                })
-                .await
+                status_matches(&cluster, index, |node| has_problem(node, "raftmq cluster recover"))
+                    .await
             })
             .await;
         }

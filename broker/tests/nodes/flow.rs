@@ -514,13 +514,13 @@ async fn missing_topic_is_reported_until_it_is_created() {
     let mut client = cluster.client(0).await;
     assert_eq!(code(&route(&mut client, "new").await.status), Code::TopicNotFound);
     cluster::send(&mut client, vec![message("new", "id", "b")]).await;
-    let missing = async || {
-        let request = wire::ListMissingTopicsRequest { node_id: 1 };
-        cluster.admin(0).await.list_missing_topics(request).await.unwrap().into_inner().topics
-    };
-    assert_eq!(missing().await, [wire::MissingTopic { name: "new".to_owned(), requests: 2 }]);
+    let missing = async || cluster.problem(0, wire::ProblemKind::MissingTopic).await;
+    cluster::wait_for("the topic is reported", async || {
+        missing().await.is_some_and(|summary| summary.ends_with(": new (requests: 2)"))
+    })
+    .await;
     cluster.create_topic_and_group("new", "g").await;
-    assert!(missing().await.is_empty());
+    cluster::wait_for("the problem is cleared", async || missing().await.is_none()).await;
 }
 
 /// Regression test: a consumer in the namespace `staging` received messages from outside of it.

@@ -195,10 +195,11 @@ async fn a_pull_stops_before_a_message_that_only_another_member_wants() {
         assert_eq!(old.push_pull(0).await, (codes::SUCCESS, 2, 1), "{filter_type}");
         assert_eq!(old.push_pull(2).await, (codes::PULL_NOT_FOUND, 2, 0), "{filter_type}");
         assert_eq!(new.push_pull(2).await, (codes::SUCCESS, 6, 4), "{filter_type}");
-        let listed =
-            cluster.admin(leader).await.list_groups(wire::ListGroupsRequest::default()).await;
-        let conflicts = listed.unwrap().into_inner().filter_conflicts;
-        assert!(matches!(&conflicts[..], [only] if only.expressions.len() == 2), "{conflicts:?}");
+        cluster::wait_for("the conflict is reported", async || {
+            let summary = cluster.problem(leader, wire::ProblemKind::FilterConflict).await;
+            summary.is_some_and(|summary| summary.matches("\", \"").count() == 1)
+        })
+        .await;
 
         old.0.write_all(&pull_request(2, FLAG_SUSPEND).encode()).await.unwrap();
         drop(new);

@@ -13,6 +13,7 @@ use raftmq_proto::v2::pull_message_response::Content;
 use raftmq_proto::{raftmq as wire, v2};
 
 use crate::cluster;
+use crate::cluster::has_problem;
 use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource, wait_for};
 use crate::corruption::{accept_losses, flip_bit, segments};
 
@@ -136,7 +137,7 @@ async fn a_replaced_node_reads_the_store_and_an_outage_affects_only_old_data() {
     receive_all(&cluster, "new", "g", 10).await;
     wait_for("a node reports that it cannot see the store", async || {
         let statuses = cluster.status(replaced).await;
-        statuses.iter().any(|node| node.warnings.contains("this node does not see"))
+        statuses.iter().any(|node| has_problem(node, "this node does not see"))
     })
     .await;
 
@@ -225,7 +226,7 @@ async fn nodes_that_do_not_share_a_store_keep_their_local_segments() {
     let leader = cluster.leader().await;
     wait_for("the followers cannot see the offloaded segments", async || {
         let statuses = cluster.status(leader).await;
-        statuses.iter().filter(|node| node.warnings.contains("this node does not see")).count() == 2
+        statuses.iter().filter(|node| has_problem(node, "this node does not see")).count() == 2
     })
     .await;
     cluster.stop_node(leader).await;
@@ -302,13 +303,13 @@ async fn a_lost_object_that_blocks_retention_is_reported_until_accepted() {
     })
     .await;
     wait_for("the loss is reported", async || {
-        cluster.status(0).await.iter().any(|node| node.warnings.contains("raftmq cluster losses"))
+        cluster.status(0).await.iter().any(|node| has_problem(node, "raftmq cluster losses"))
     })
     .await;
     assert!(accept_losses(&cluster).await > 0);
     wait_for("retention resumes", async || {
         let statuses = cluster.status(0).await;
-        objects(&store).is_disjoint(&old) && statuses.iter().all(|node| node.warnings.is_empty())
+        objects(&store).is_disjoint(&old) && statuses.iter().all(|node| node.problems.is_empty())
     })
     .await;
 }

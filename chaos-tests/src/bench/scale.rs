@@ -570,12 +570,13 @@ impl Scale<'_> {
     /// metrics are unavailable.
     async fn slow_applies(&self) -> u64 {
         let page = metrics(&self.args.http).await;
-        let count = |name: &str| {
-            let line = page.lines().find_map(|line| line.strip_prefix(name));
-            line.and_then(|value| value.trim().parse::<u64>().ok()).unwrap_or(0)
+        let count = |bound: &str| {
+            let labels_end = format!("le=\"{bound}\"}} ");
+            let lines = page.lines().filter(|line| line.starts_with("raftmq_apply_seconds_bucket"));
+            let mut values = lines.filter_map(|line| line.split_once(&labels_end));
+            values.next().and_then(|(_, value)| value.parse::<u64>().ok()).unwrap_or(0)
         };
-        count("raftmq_apply_seconds_count")
-            .saturating_sub(count(r#"raftmq_apply_seconds_bucket{le="0.01"}"#))
+        count("+Inf").saturating_sub(count("0.01"))
     }
 
     async fn create_topics(&self, count: usize) -> anyhow::Result<()> {

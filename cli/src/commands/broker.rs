@@ -60,7 +60,8 @@ pub(crate) async fn run(args: BrokerArgs) -> Result<(), Failure> {
     let name = config.broker_name();
     // A killed process logs no shutdown, so only this line shows where a restart begins.
     tracing::info!(version = env!("CARGO_PKG_VERSION"), broker = %name, "starting the broker");
-    let starting = Broker::start(config, recorder::install()?);
+    let metrics = recorder::install(&config.metric_labels())?;
+    let starting = Broker::start(config, metrics);
     let broker = tokio::select! {
         started = starting => started
             .map_err(|error| Failure::failed(format!("failed to start {name}: {error}")))?,

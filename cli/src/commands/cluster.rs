@@ -2,7 +2,7 @@
 //! data loss.
 
 mod disk;
-mod drain_group;
+pub(crate) mod drain_group;
 mod losses;
 mod rebalance;
 mod recover;
@@ -28,7 +28,6 @@ use crate::parse;
 use crate::polling::{UNAVAILABLE_TIMEOUT, is_transient, tolerate_transient};
 use crate::progress::Progress;
 use crate::response::ResponseJson;
-use crate::status::{leader, statuses};
 
 pub const AFTER_HELP: &str = "\
 Examples:
@@ -55,7 +54,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Subcommand)]
 pub enum ClusterCommand {
-    /// Show every node of every broker group, with warnings about their problems
+    /// Show every node of every broker group, and their problems
     ///
     /// The exit code is 4 if a broker group is unreachable or has no leader.
     Status,
@@ -324,8 +323,15 @@ async fn drain_node(
         started_at.elapsed() >= wait && !permitted.as_ref().is_some_and(is_valid)
     };
     let mut progress = Progress::new(output, wait_for_clients.as_secs().max(1));
+    let mut was_voter = false;
     loop {
         let response = admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await;
+        if was_voter && has_left(admin, &response, node_id).await {
+            // A node that is removed during its drain has left the routes, but still has clients.
+            let waited = permitted.filter(is_valid).map(|(since, _)| since.elapsed());
+            tokio::time::sleep(wait_for_clients.saturating_sub(waited.unwrap_or_default())).await;
+            return Ok(TransferLeaderResult { leader_id: response.unwrap_or_default().leader_id });
+        }
         let broker_group = match response {
             Ok(broker_group) => broker_group,
             // The node that was queried may be a leader that is merely overloaded, so retry. If it
@@ -345,14 +351,15 @@ async fn drain_node(
             let text = format!("broker group {} has no node {node_id}", broker_group.broker_group);
             return Err(Failure::new(Exit::NotFound, text));
         }
+        was_voter = is_voter(&broker_group, node_id);
         let mut blockers = stop_blockers(&broker_group, node_id);
-        let leader_id = leader(&broker_group).map(|leader| leader.node_id);
+        let leader_id = broker_group.leader().map(|leader| leader.node_id);
         if leader_id.is_some() {
             leader_seen_at = Instant::now();
         }
         // Ask the leader for permission, because two concurrent drains would each see the other
         // nodes as ready. If the drained node is the leader, the request also transfers leadership.
-        let may_stop = blockers.is_empty() && is_voter(&broker_group, node_id);
+        let may_stop = blockers.is_empty() && was_voter;
         if (may_stop || leader_id == Some(node_id)) && broker_group.members.len() > 1 {
             let request =
                 TransferLeaderCommand { to_node_id: 0, from_node_id: node_id, is_stopping: true };
@@ -392,9 +399,26 @@ async fn drain_node(
     }
 }
 
+/// Returns whether a node is no longer a voter, given the `response` to a status request.
+async fn has_left(
+    admin: &Admin,
+    response: &Result<ClusterStatusResponse, AdminError>,
+    node_id: u64,
+) -> bool {
+    if let Ok(status) = response {
+        let is_listed = status.members.iter().any(|member| member.node_id == node_id);
+        return !is_listed || !is_voter(status, node_id);
+    }
+    // A removed node can no longer authenticate a request, but discovery needs no credentials.
+    admin.nodes().await.unwrap_or_default().iter().any(|node| {
+        let is_selected = admin.broker_group().is_none_or(|name| name == node.broker_group);
+        is_selected && node.node_id == node_id && !node.is_member
+    })
+}
+
 /// Returns whether a node is a voter. A node whose status is unknown counts as a voter.
 fn is_voter(broker_group: &ClusterStatusResponse, node_id: u64) -> bool {
-    let node_status = statuses(broker_group).find(|status| status.node_id == node_id);
+    let node_status = broker_group.statuses().find(|status| status.node_id == node_id);
     node_status.is_none_or(|status| status.is_voter())
 }
 
@@ -457,9 +481,13 @@ async fn skip_removal(admin: &Admin) -> Result<RemoveNodeResponse, Failure> {
 ///
 /// A removed node still forwards requests, but gets no heartbeats and takes seconds to notice a new
 /// leader. Leadership should therefore not change between two removals.
-async fn transfer_to_remaining(admin: &Admin, leaving: &[u64]) -> Result<(), AdminError> {
+pub(crate) async fn transfer_to_remaining(
+    admin: &Admin,
+    leaving: &[u64],
+) -> Result<(), AdminError> {
     let broker_group = admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await?;
-    let successor = statuses(&broker_group)
+    let successor = broker_group
+        .statuses()
         .find(|status| status.not_ready.is_empty() && !leaving.contains(&status.node_id));
     if let Some(successor) = successor
         && leaving.contains(&broker_group.leader_id)

@@ -4,7 +4,7 @@
 //! through [`redact_urls`], because settings and error messages may quote a URL with credentials.
 
 use std::fs::OpenOptions;
-use std::io;
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -32,7 +32,8 @@ use crate::{output, status};
 
 const AFTER_HELP: &str = "\
 Examples:
-  raftmq debug bundle --file bundle.tar.gz";
+  raftmq debug bundle --file bundle.tar.gz
+  raftmq debug bundle --file - > bundle.tar.gz";
 
 /// The directory that contains all files of an archive.
 const ROOT: &str = "raftmq-debug";
@@ -60,7 +61,7 @@ enum DebugCommand {
     /// The archive also contains the findings of `raftmq doctor`. If a server does not respond, the
     /// command writes the rest, names what is missing, and exits with code 4.
     Bundle {
-        /// Archive to create; it must not exist [default: raftmq-debug-TIME.tar.gz]
+        /// Archive to create, which must not exist, or - for standard output [default: raftmq-debug-TIME.tar.gz]
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
@@ -78,6 +79,11 @@ struct Bundle {
 pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
     let DebugCommand::Bundle { file } = args.command;
     let path = file.unwrap_or_else(|| format!("{ROOT}-{}.tar.gz", now_ms() / 1000).into());
+    let is_piped = path == Path::new("-");
+    if is_piped && io::stdout().is_terminal() {
+        let failure = Failure::usage("the archive is binary, but standard output is a terminal");
+        return Err(failure.hint("redirect it to a file; with kubectl exec, omit --tty"));
+    }
     let collector =
         Collector { admin: args.admin.admin(), endpoints: args.admin.endpoint.endpoints() };
     let mut bundle = Bundle::default();
@@ -91,15 +97,13 @@ pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
     if !bundle.missing.is_empty() {
         bundle.add("missing.txt", &output::lines(&bundle.missing));
     }
-    bundle.write(&path).map_err(|error| {
-        let exists = error.kind() == io::ErrorKind::AlreadyExists;
-        let exit = if exists { Exit::AlreadyExists } else { Exit::Failed };
-        Failure::new(exit, format!("failed to write {}: {error}", path.display()))
-    })?;
-    let file = path.display().to_string();
-    args.output.report(&json!({ "file": file, "missing": bundle.missing }), |_| {
-        format!("wrote {} to {file}", output::plural(bundle.files.len(), "file"))
-    })?;
+    if is_piped {
+        bundle.write(io::stdout().lock()).and_then(|mut out| out.flush()).map_err(|error| {
+            Failure::failed(format!("failed to write to standard output: {error}"))
+        })?;
+    } else {
+        bundle.save(&path, args.output)?;
+    }
     if bundle.missing.is_empty() {
         return Ok(());
     }
@@ -188,10 +192,23 @@ impl Bundle {
         Ok(())
     }
 
-    /// Creates the archive, which only its owner can read.
-    fn write(&self, path: &Path) -> io::Result<()> {
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-        let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
+    /// Creates the archive at `path`, which only its owner can read, and reports it.
+    fn save(&self, path: &Path, output: OutputArgs) -> Result<(), Failure> {
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+        file.and_then(|file| self.write(file)?.sync_all()).map_err(|error| {
+            let exists = error.kind() == io::ErrorKind::AlreadyExists;
+            let exit = if exists { Exit::AlreadyExists } else { Exit::Failed };
+            Failure::new(exit, format!("failed to write {}: {error}", path.display()))
+        })?;
+        let file = path.display().to_string();
+        output.report(&json!({ "file": file, "missing": self.missing }), |_| {
+            format!("wrote {} to {file}", output::plural(self.files.len(), "file"))
+        })
+    }
+
+    /// Writes the compressed archive to `writer`, and returns the writer.
+    fn write<W: Write>(&self, writer: W) -> io::Result<W> {
+        let mut archive = tar::Builder::new(GzEncoder::new(writer, Compression::default()));
         for (path, text) in &self.files {
             let mut header = tar::Header::new_gnu();
             header.set_size(text.len() as u64);
@@ -199,7 +216,7 @@ impl Bundle {
             header.set_mtime(now_ms() / 1000);
             archive.append_data(&mut header, path, text.as_bytes())?;
         }
-        archive.into_inner()?.finish()?.sync_all()
+        archive.into_inner()?.finish()
     }
 }
 

@@ -1,16 +1,19 @@
 //! `raftmq export` and `raftmq apply`: write the definitions of a cluster to a file, and back.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use clap::Args;
+use raftmq_client::Admin;
 use serde_json::json;
 
 use super::AdminArgs;
 use crate::confirm::ConfirmArgs;
-use crate::definitions::{self, Change, Definitions, Unlisted};
-use crate::exit::Failure;
+use crate::definitions::{self, Change, Definitions, Topology, Unlisted};
+use crate::exit::{Exit, Failure};
 use crate::output::{Format, OutputArgs, plural};
+use crate::parse;
 
 const EXPORT_HELP: &str = "\
 Examples:
@@ -28,6 +31,9 @@ Examples:
 Without --prune, resources that the file does not list are left alone. A key that is omitted has its
 default value, and the listed policies of a user replace its current policies. A topic without
 broker_groups keeps its placement. See docs/guides/definitions.md.";
+
+/// The interval at which `apply` checks that its file is unchanged, while it changes the topology.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The first lines of an exported file.
 const HEADER: &str = "\
@@ -49,7 +55,7 @@ pub struct ExportArgs {
     output: OutputArgs,
 }
 
-/// Create and update settings, topics, consumer groups, users and policies to match a TOML file.
+/// Make broker groups, settings, topics, consumer groups, users and policies match a TOML file.
 #[derive(Args)]
 #[command(after_help = APPLY_HELP)]
 pub struct ApplyArgs {
@@ -63,6 +69,9 @@ pub struct ApplyArgs {
     /// confirmation. Internal resources and your own user are kept
     #[arg(long)]
     prune: bool,
+    /// Time to wait for the declared broker groups and nodes; a drain can take longer
+    #[arg(long, default_value = "5m", value_parser = parse::duration, value_name = "DURATION")]
+    wait: Duration,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]
@@ -96,20 +105,65 @@ pub(crate) async fn export(args: ExportArgs) -> Result<(), Failure> {
 }
 
 pub(crate) async fn apply(args: ApplyArgs) -> Result<(), Failure> {
-    let file = read(&args.file)?;
-    let admin = args.admin.admin();
+    let (file, text) = read(&args.file)?;
     let output = args.output;
+    // The topology comes first, because a topic can name a new broker group.
+    let mut changes = Box::pin(apply_topology(&args, &file, &text)).await?;
+    let admin = args.admin.admin();
     let unlisted = if args.prune { Unlisted::Delete } else { Unlisted::Keep };
-    let changes = definitions::plan(&admin, &file, unlisted).await?;
-    let result = |applied: bool| json!({ "changes": changes, "applied": applied });
-    let diff: String = changes.iter().map(Change::text).collect();
-    if changes.is_empty() {
-        let text = "nothing changes: the cluster already matches the file";
-        return output.print(&result(false), |_| text.to_owned());
+    let others = definitions::plan(&admin, &file, unlisted).await?;
+    if !args.dry_run && !others.is_empty() {
+        apply_changes(&args, &admin, &others).await?;
     }
+    changes.extend(others);
+    let result = json!({ "changes": changes, "applied": !args.dry_run && !changes.is_empty() });
+    output.print(&result, |_| {
+        if changes.is_empty() {
+            "nothing changes: the cluster already matches the file".to_owned()
+        } else if args.dry_run {
+            let diff: String = changes.iter().map(Change::text).collect();
+            diff + "this is a dry run; nothing was changed"
+        } else {
+            format!("applied {}", plural(changes.len(), "change"))
+        }
+    })
+}
+
+/// Converges to the broker groups of `file`, which was parsed from `text`, and returns the changes.
+async fn apply_topology(
+    args: &ApplyArgs,
+    file: &Definitions,
+    text: &str,
+) -> Result<Vec<Change>, Failure> {
+    let declared = &file.broker_groups;
+    if declared.is_empty() {
+        return Ok(Vec::new());
+    }
+    let topology =
+        Topology { declared, admin: &args.admin, confirm: args.confirm, output: args.output };
     if args.dry_run {
-        return output.print(&result(false), |_| diff + "this is a dry run; nothing was changed");
+        return topology.preview().await;
     }
+    tokio::select! {
+        changes = topology.converge(args.wait) => changes,
+        () = wait_for_edit(&args.file, text) => {
+            let text = format!("{} has changed while it was being applied", args.file.display());
+            Err(Failure::new(Exit::Unavailable, text).hint("run the command again"))
+        }
+    }
+}
+
+/// Resolves when `path` is a regular file whose content differs from `text`.
+async fn wait_for_edit(path: &Path, text: &str) {
+    while !path.is_file() || !fs::read_to_string(path).is_ok_and(|current| current != text) {
+        tokio::time::sleep(FILE_CHECK_INTERVAL).await;
+    }
+}
+
+/// Shows `changes`, has them confirmed if they can lose or reorder messages, and applies them.
+async fn apply_changes(args: &ApplyArgs, admin: &Admin, changes: &[Change]) -> Result<(), Failure> {
+    let output = args.output;
+    let diff: String = changes.iter().map(Change::text).collect();
     let is_destructive = changes.iter().any(Change::is_destructive);
     if is_destructive || changes.iter().any(Change::may_reorder) {
         let question = if changes.iter().any(Change::is_deletion) {
@@ -119,13 +173,14 @@ pub(crate) async fn apply(args: ApplyArgs) -> Result<(), Failure> {
         } else {
             "Apply these changes, although they can reorder messages?"
         };
-        args.confirm.confirm(output, &result(false), |_| diff, question)?;
+        let preview = json!({ "changes": changes, "applied": false });
+        args.confirm.confirm(output, &preview, |_| diff, question)?;
     } else if output.output == Format::Text {
         output.report(&(), |()| diff)?;
     }
     let count = changes.len();
     for (done, change) in changes.iter().enumerate() {
-        change.apply(&admin).await.map_err(|error| {
+        change.apply(admin).await.map_err(|error| {
             Failure::from(error).details([format!(
                 "  the change of {} failed after {done} of {count} changes were applied; the same \
                  command applies the rest",
@@ -133,10 +188,11 @@ pub(crate) async fn apply(args: ApplyArgs) -> Result<(), Failure> {
             )])
         })?;
     }
-    output.print(&result(true), |_| format!("applied {}", plural(count, "change")))
+    Ok(())
 }
 
-fn read(path: &Path) -> Result<Definitions, Failure> {
+/// Returns the definitions at `path`, and their text.
+fn read(path: &Path) -> Result<(Definitions, String), Failure> {
     let (source, text) = if path == Path::new("-") {
         ("standard input".to_owned(), io::read_to_string(io::stdin()))
     } else {
@@ -148,5 +204,5 @@ fn read(path: &Path) -> Result<Definitions, Failure> {
         let policies: Vec<_> = user.policies.iter().map(|policy| policy.to_wire()).collect();
         super::policy::warn_about_overridden(name, &policies);
     }
-    Ok(file)
+    Ok((file, text))
 }

@@ -67,7 +67,9 @@ pub struct DevArgs {
 pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     let mut stop = std::pin::pin!(stop::requested()?);
     prepare(&args.data_dir, args.nodes)?;
-    let metrics = recorder::install()?;
+    // The nodes share the recorder, so its series belong to none of them.
+    let [cluster, broker_group, (node, _)] = node_config(&args, 1).metric_labels();
+    let metrics = recorder::install(&[cluster, broker_group, (node, "dev".to_owned())])?;
     let descriptors = raise_limit(args.nodes as usize + 1);
     let config = raftmq_namesrv::Config {
         listen: address(args.port),

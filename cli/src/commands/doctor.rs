@@ -6,14 +6,16 @@ mod symptom;
 use std::collections::BTreeSet;
 
 use clap::Args;
-use serde::Serialize;
+use raftmq_proto::raftmq::Problem;
+use raftmq_proto::raftmq::problem::Severity;
+use serde::{Serialize, Serializer};
 
 use super::AdminArgs;
-use crate::diagnose::health::SkippedCheck;
-use crate::diagnose::{Collector, Finding, health};
+use crate::diagnose::probes::SkippedCheck;
+use crate::diagnose::{Collector, probes};
 use crate::exit::Failure;
-use crate::output;
 use crate::output::OutputArgs;
+use crate::{moves, output, status};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -26,13 +28,13 @@ Examples:
 
 Run this command on a client's machine. Without an admin port, it checks only addresses,
 certificates and clocks, and lists the checks that it skipped.
-The exit code is 1 if a problem is found. That of a subcommand is 4 if a broker group is unreachable
-or has no leader.";
+The exit code is 1 for a warning or a critical problem. That of a subcommand is 4 if a broker group
+is unreachable or has no leader.";
 
 /// Check a cluster as clients on this machine see it, and suggest a fix for each problem.
 ///
-/// Connects to every address that brokers advertise to clients, and checks the versions, clocks,
-/// settings, disks and certificates of all nodes. Also reports old pending transactions.
+/// Lists the problems that the servers report. Also connects to every address that brokers advertise
+/// to clients, and compares the servers' clocks with this machine's clock.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct DoctorArgs {
@@ -50,10 +52,11 @@ pub struct DoctorArgs {
 
 #[derive(Serialize)]
 pub(super) struct Report {
-    findings: Vec<FindingView>,
+    #[serde(serialize_with = "serialize_problems")]
+    problems: Vec<Problem>,
     endpoint_count: usize,
     address_count: usize,
-    /// The number of nodes whose versions, clocks, settings and disks were checked.
+    /// The number of nodes whose problems are included.
     node_count: usize,
     /// The restricted topics and paused consumer groups. They are not problems, because an operator
     /// has set them on purpose.
@@ -63,10 +66,21 @@ pub(super) struct Report {
     unchecked: Vec<SkippedCheck>,
 }
 
-#[derive(Serialize)]
-struct FindingView {
-    problem: String,
-    fix: String,
+/// Serializes the problems as the HTTP API returns them.
+fn serialize_problems<S: Serializer>(
+    problems: &[Problem],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(problems.iter().map(|problem| {
+        serde_json::json!({
+            "severity": problem.severity().as_str_name(),
+            "kind": problem.kind().as_str_name(),
+            "subject": problem.subject,
+            "summary": problem.summary,
+            "remedy": problem.remedy,
+            "runbook": problem.runbook,
+        })
+    }))
 }
 
 pub(crate) async fn run(args: DoctorArgs) -> Result<(), Failure> {
@@ -77,30 +91,30 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<(), Failure> {
     }
     let report = check(&collector, args.topic.as_deref()).await;
     args.output.report(&report, text)?;
-    if report.findings.is_empty() { Ok(()) } else { Err(Failure::failed("problems were found")) }
+    // Any client can cause an info, for example with a mistyped topic name.
+    if report.problems.iter().all(|problem| problem.severity() == Severity::Info) {
+        return Ok(());
+    }
+    Err(Failure::failed("problems were found"))
 }
 
 pub(super) async fn check(collector: &Collector, topic: Option<&str>) -> Report {
-    let observations = Box::pin(collector.health(topic)).await;
-    let view = |Finding { problem, fix, .. }| FindingView { problem, fix };
+    let observations = Box::pin(collector.probe(topic)).await;
     let topology = &observations.topology;
-    let findings = health::diagnose(&observations);
+    let moves = moves::observe(&collector.admin, &topology.broker_groups).await;
     Report {
-        findings: findings.into_iter().map(view).collect(),
+        problems: probes::problems(&observations),
         endpoint_count: topology.endpoints.len(),
         address_count: observations.advertised.len(),
         node_count: topology.members().count(),
         restrictions: Box::pin(collector.restrictions(topology)).await,
-        moves: crate::moves::status_lines(&observations.moves),
+        moves: moves::status_lines(&moves),
         unchecked: observations.unchecked,
     }
 }
 
 pub(super) fn text(report: &Report) -> String {
-    let mut text = String::new();
-    for FindingView { problem, fix } in &report.findings {
-        text.push_str(&output::lines([problem, &format!("  {fix}")]));
-    }
+    let mut text = status::problems_text(&report.problems);
     if text.is_empty() {
         text.push_str("found nothing wrong\n");
     }
@@ -129,11 +143,11 @@ mod tests {
         let endpoint_count = 1;
         let address_count = 4;
         let node_count = 1;
-        let findings = Vec::new();
+        let problems = Vec::new();
         let unchecked = Vec::new();
         let restrictions = ["consumer group g is paused".to_owned()].into();
         let report = Report {
-            findings,
+            problems,
             endpoint_count,
             address_count,
             node_count,

@@ -17,6 +17,7 @@ const AFTER_HELP: &str = "\
 Examples:
   raftmq message send demo 'hello' --tag greeting --property lang=en
   raftmq message send demo - < file              read the body from standard input
+  raftmq message send demo --lines < file        send one message per line
   raftmq message send reminders 'now' --delay 90s    prints a recall handle
   raftmq message recall reminders HANDLE
   raftmq message receive demo --group readers --count 10 --wait 20s

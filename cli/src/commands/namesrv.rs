@@ -41,7 +41,7 @@ pub(crate) async fn run(args: NamesrvArgs) -> Result<(), Failure> {
     }
     let stop = stop::requested()?;
     config.descriptors = raise_limit(1);
-    let server = NameServer::start(config, recorder::install()?).await?;
+    let server = NameServer::start(config, recorder::install(&[])?).await?;
     systemd::notify_listening();
     stop.await;
     server.shutdown().await;

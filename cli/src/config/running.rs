@@ -181,6 +181,10 @@ impl Settings for RuntimeSettings {
         ListSettingsResponse { settings, restart_problem }
     }
 
+    fn restart_error(&self) -> Option<String> {
+        self.after_restart().err().map(|error| error.to_string())
+    }
+
     fn change(&self, key: &str, value: &str) -> Result<Setting, Box<dyn Error + Send + Sync>> {
         match key {
             logging::LOG_LEVEL => logging::set_level(value)?,

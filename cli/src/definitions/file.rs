@@ -1,6 +1,7 @@
 //! The format of a definitions file. A key that is omitted has its default value.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -34,6 +35,8 @@ const ALWAYS_EXPORTED: [&str; 3] = ["type", "queues", "super"];
 pub struct Definitions {
     /// The cluster-wide settings. Unlike other keys, one that is omitted is left unchanged.
     pub settings: BTreeMap<String, Value>,
+    /// The topology. It belongs to one installation, so it is never exported.
+    pub broker_groups: BTreeMap<String, BrokerGroupDefinition>,
     pub topics: BTreeMap<String, TopicDefinition>,
     pub groups: BTreeMap<String, GroupDefinition>,
     pub users: BTreeMap<String, UserDefinition>,
@@ -41,6 +44,16 @@ pub struct Definitions {
     /// under their topics instead.
     #[serde(skip)]
     pub(super) bound_groups: BTreeMap<String, BoundGroup>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table such as [broker_groups.broker-a]")]
+pub struct BrokerGroupDefinition {
+    /// The number of nodes, whose ids are 1 to this number.
+    pub nodes: NonZeroU8,
+    /// Whether the broker group is to be drained and removed from the catalog.
+    #[serde(default)]
+    pub retire: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -147,6 +160,15 @@ impl Definitions {
             topic.broker_groups.sort_unstable();
             topic.broker_groups.dedup();
             check("topic", name, topic.validate(name));
+            let retires = |group: &&String| {
+                file.broker_groups.get(*group).is_some_and(|declared| declared.retire)
+            };
+            if let Some(retiring) = topic.broker_groups.iter().find(retires) {
+                let text = format!(
+                    "broker group {retiring} retires; remove it from the topic's broker_groups"
+                );
+                check("topic", name, Err(Failure::usage(text)));
+            }
         }
         let mut bound_names = BTreeSet::new();
         for (name, topic) in &file.topics {
@@ -568,6 +590,13 @@ mod tests {
 
     fn parse(text: &str) -> Result<Definitions, String> {
         Definitions::parse(text, "f.toml", Path::new("")).map_err(|failure| failure.to_string())
+    }
+
+    #[test]
+    fn topic_cannot_be_placed_in_a_retiring_broker_group() {
+        let file = "broker_groups.b = { nodes = 1, retire = true }\ntopics.t.broker_groups = ['b']";
+        assert!(parse(file).unwrap_err().contains("topic t: broker group b retires"));
+        assert!(parse(&file.replace("true", "false")).is_ok());
     }
 
     #[test]

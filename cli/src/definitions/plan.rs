@@ -4,6 +4,7 @@
 mod bound_groups;
 mod prune;
 mod subscriptions;
+pub(super) mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -46,6 +47,8 @@ pub enum Unlisted {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ResourceKind {
     Cluster,
+    BrokerGroup,
+    Node,
     Topic,
     Group,
     Subscription,
@@ -57,6 +60,8 @@ impl fmt::Display for ResourceKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(match self {
             Self::Cluster => "cluster",
+            Self::BrokerGroup => "broker group",
+            Self::Node => "node",
             Self::Topic => "topic",
             Self::Group => "consumer group",
             Self::Subscription => "subscription",
@@ -72,7 +77,7 @@ impl Serialize for ResourceKind {
     }
 }
 
-/// The creation, update or deletion of one topic, consumer group or user.
+/// The creation, update or deletion of one resource, such as a topic.
 #[derive(Serialize)]
 pub struct Change {
     kind: ResourceKind,
@@ -216,7 +221,7 @@ pub(crate) async fn plan(
     if errors.is_empty() {
         return Ok(changes);
     }
-    Err(Failure::usage("nothing was changed, because the file cannot be applied:").details(errors))
+    Err(Failure::usage("no setting, topic, consumer group or user was changed, because the file cannot be applied:").details(errors))
 }
 
 /// Changes `placement` to the one that the topic will have after its unfinished moves, so that

@@ -11,22 +11,21 @@ use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, probe, remoting};
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, ConsumerLag, DescribeGroupRequest, DescribeTopicRequest,
-    DescribeTopicResponse, ListGroupsRequest, ListGroupsResponse, ListMissingTopicsRequest,
-    ListRoutesResponse, ListSettingsRequest, ListTopicsRequest, ListTransactionsRequest,
-    ListUsersRequest, MemberStatus, MissingTopic, RouteMember, TopicPermission, Transaction,
+    DescribeTopicResponse, ListGroupsRequest, ListRoutesResponse, ListTopicsRequest,
+    ListUsersRequest, RouteMember, TopicPermission,
 };
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::rpc;
 
-use super::health::{AdvertisedAddress, SkippedCheck};
 use super::liveness::{Endpoint, Topology, cause};
 use super::not_writable::{Sender, TopicSample};
-use super::{health, lag, listeners, not_writable, slow};
+use super::probes::{AdvertisedAddress, SkippedCheck};
+use super::{lag, listeners, not_writable, probes, slow};
 use crate::exit::{Exit, Failure};
 use crate::parse::now_ms;
+use crate::status;
 use crate::status::Overview;
-use crate::{moves, status};
 
 /// The timeout for connecting to a server and receiving its first response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,7 +48,7 @@ pub struct Collector {
 impl Collector {
     /// Probes every endpoint, node and advertised address. The route of `topic` supplies the
     /// addresses if no name server or admin port is reachable.
-    pub(crate) async fn health(&self, topic: Option<&str>) -> health::Observations {
+    pub(crate) async fn probe(&self, topic: Option<&str>) -> probes::Observations {
         let mut requested_ms = now_ms();
         let nodes = async { (status::overview(&self.admin).await, now_ms()) };
         let ((nodes, mut responded_ms), endpoints) = join(nodes, self.probe_endpoints()).await;
@@ -65,13 +64,6 @@ impl Collector {
             }
             Overview::default()
         });
-        let restart_problems = restart_problems(&self.admin, &broker_groups).await;
-        let oldest_transactions = oldest_transactions(&self.admin, &broker_groups).await;
-        let ListGroupsResponse { filter_conflicts, shared_client_ids, unordered, .. } =
-            member_conflicts(&self.admin, &broker_groups).await;
-        let (missing_topics, missing_consumer_groups) =
-            missing_resources(&self.admin, &broker_groups).await;
-        let moves = moves::observe(&self.admin, &broker_groups).await;
         let listener = listeners::of_endpoints(&endpoints).await;
         let mut topology = Topology { endpoints, broker_groups, missing };
         for broker_group in &mut topology.broker_groups {
@@ -94,18 +86,10 @@ impl Collector {
             requested_ms = before_ms;
             responded_ms = after_ms;
         }
-        health::Observations {
+        probes::Observations {
             topology,
             listener,
             advertised,
-            restart_problems,
-            oldest_transactions,
-            moves,
-            filter_conflicts,
-            shared_client_ids,
-            unordered,
-            missing_topics,
-            missing_consumer_groups,
             status_error,
             servers,
             requested_ms,
@@ -121,9 +105,7 @@ impl Collector {
         let admin = &self.admin;
         let broker_groups = &topology.broker_groups;
         let mut found = BTreeSet::new();
-        if broker_groups.is_empty()
-            || broker_groups.iter().any(|group| status::leader(group).is_none())
-        {
+        if broker_groups.is_empty() || broker_groups.iter().any(|group| group.leader().is_none()) {
             return found;
         }
         let topics = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS).await;
@@ -160,7 +142,7 @@ impl Collector {
     ) -> Result<lag::Observations, Failure> {
         let admin = &self.admin;
         let mut broker_groups = topology.broker_groups.iter();
-        let leaderless = broker_groups.find(|status| status::leader(status).is_none()).cloned();
+        let leaderless = broker_groups.find(|status| status.leader().is_none()).cloned();
         if leaderless.is_some() {
             return Ok(lag::Observations { leaderless, ..lag::Observations::default() });
         }
@@ -214,7 +196,7 @@ impl Collector {
         // A leaderless broker group could not respond, so assume that it has the topic too, unless
         // the topic's placement rules that out.
         let may_have_topic =
-            status::leader(&worst).is_none() && before.may_be_placed_in(&worst.broker_group);
+            worst.leader().is_none() && before.may_be_placed_in(&worst.broker_group);
         let broker_group =
             if may_have_topic || part_name.is_empty() || worst.broker_group == part_name {
                 worst
@@ -250,11 +232,11 @@ impl Collector {
     /// leader to a quorum, in the broker group that is likely the slowest.
     pub(crate) async fn latency(&self) -> Result<slow::Observations, Failure> {
         let mut broker_group = worst_broker_group(&self.admin).await?;
-        if status::statuses(&broker_group).any(|status| !status.listeners.is_empty()) {
+        if broker_group.statuses().any(|status| !status.listeners.is_empty()) {
             let listener = listeners::of_endpoints(&self.probe_endpoints().await).await;
             listeners::select(&mut broker_group, listener.as_deref());
         }
-        let leader = status::leader(&broker_group).map(|leader| leader.client_address.clone());
+        let leader = broker_group.leader().map(|leader| leader.client_address.clone());
         let Some(leader) = leader else {
             return Ok(slow::Observations { broker_group, ..slow::Observations::default() });
         };
@@ -316,9 +298,9 @@ async fn describe_one_part(
 async fn worst_broker_group(admin: &Admin) -> Result<ClusterStatusResponse, Failure> {
     let worst =
         status::overview(admin).await?.broker_groups.into_iter().max_by_key(|broker_group| {
-            let disk_waits = status::statuses(broker_group).map(|status| status.disk_wait_ms);
+            let disk_waits = broker_group.statuses().map(|status| status.disk_wait_ms);
             let is_degraded = broker_group.members.iter().any(|member| member.status.is_none());
-            (status::leader(broker_group).is_none(), is_degraded, disk_waits.max())
+            (broker_group.leader().is_none(), is_degraded, disk_waits.max())
         });
     worst.ok_or_else(|| {
         let name = admin.broker_group().unwrap_or_default();
@@ -372,99 +354,11 @@ fn addresses_without_status<'a>(
     let brokers = advertised.iter().filter(|target| target.error.is_none() && !target.is_remoting);
     addresses.extend(brokers.map(|broker| broker.address.as_str()));
     for broker_group in &topology.broker_groups {
-        for status in status::statuses(broker_group) {
+        for status in broker_group.statuses() {
             addresses.remove(status.client_address.as_str());
         }
     }
     addresses
-}
-
-/// Returns each reachable node with an admin client that targets its broker group.
-fn reachable_members<'a>(
-    admin: &Admin,
-    broker_groups: &'a [ClusterStatusResponse],
-) -> Vec<(Admin, &'a MemberStatus)> {
-    let members = broker_groups.iter().flat_map(|broker_group| {
-        let reachable = broker_group.members.iter().filter(|member| member.unreachable.is_empty());
-        reachable
-            .map(move |member| (admin.for_broker_group(broker_group.broker_group.as_str()), member))
-    });
-    members.collect()
-}
-
-/// Returns the missing topics and the missing consumer groups that clients recently requested, each
-/// with the node that they asked.
-async fn missing_resources(
-    admin: &Admin,
-    broker_groups: &[ClusterStatusResponse],
-) -> (Vec<(String, MissingTopic)>, Vec<(String, MissingTopic)>) {
-    let lists = reachable_members(admin, broker_groups).into_iter().map(async |(admin, member)| {
-        let request = ListMissingTopicsRequest { node_id: member.node_id };
-        let listed = admin.call(request, rpc::LIST_MISSING_TOPICS).await;
-        (member.broker_name.clone(), listed.unwrap_or_default())
-    });
-    let mut topics = Vec::new();
-    let mut groups = Vec::new();
-    for (broker, listed) in join_all(lists).await {
-        topics.extend(listed.topics.into_iter().map(|topic| (broker.clone(), topic)));
-        groups.extend(listed.consumer_groups.into_iter().map(|group| (broker.clone(), group)));
-    }
-    (topics, groups)
-}
-
-/// Describes each node that would fail to restart with its current configuration or certificates.
-async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]) -> Vec<String> {
-    let members = reachable_members(admin, broker_groups).into_iter();
-    let problems = members.map(async |(admin, member)| {
-        let request = ListSettingsRequest { node_id: member.node_id };
-        let problem = admin.call(request, rpc::LIST_SETTINGS).await.ok()?.restart_problem;
-        let text = format!("{} would fail to restart: {problem}", member.broker_name);
-        Some(text).filter(|_| !problem.is_empty())
-    });
-    join_all(problems).await.into_iter().flatten().collect()
-}
-
-/// Returns the oldest pending transaction of each broker group that has a leader. Ignores errors,
-/// because not every user may list transactions.
-async fn oldest_transactions(
-    admin: &Admin,
-    broker_groups: &[ClusterStatusResponse],
-) -> Vec<Transaction> {
-    let with_leader = broker_groups.iter().filter(|status| status::leader(status).is_some());
-    let oldest = with_leader.map(async |broker_group| {
-        let admin = admin.for_broker_group(broker_group.broker_group.as_str());
-        let request = ListTransactionsRequest { count: 1, ..Default::default() };
-        admin.call(request, rpc::LIST_TRANSACTIONS).await.ok()?.transactions.pop()
-    });
-    join_all(oldest).await.into_iter().flatten().collect()
-}
-
-/// Returns the filter conflicts and shared client IDs that the leaders report, each once. Failures
-/// are ignored, because not every user may list consumer groups.
-async fn member_conflicts(
-    admin: &Admin,
-    broker_groups: &[ClusterStatusResponse],
-) -> ListGroupsResponse {
-    let with_leader = broker_groups.iter().filter(|status| status::leader(status).is_some());
-    let listed = with_leader.map(async |broker_group| {
-        let admin = admin.for_broker_group(broker_group.broker_group.as_str());
-        let listed = admin.call(ListGroupsRequest::default(), rpc::LIST_GROUPS).await;
-        listed.unwrap_or_default()
-    });
-    let mut all = ListGroupsResponse::default();
-    for part in join_all(listed).await {
-        all.filter_conflicts.extend(part.filter_conflicts);
-        all.shared_client_ids.extend(part.shared_client_ids);
-        all.unordered.extend(part.unordered);
-    }
-    let mut seen = BTreeSet::new();
-    all.filter_conflicts
-        .retain(|conflict| seen.insert((conflict.group.clone(), conflict.topic.clone())));
-    seen.clear();
-    all.shared_client_ids.retain(|id| seen.insert((id.group.clone(), id.client_id.clone())));
-    seen.clear();
-    all.unordered.retain(|consumer| seen.insert((consumer.group.clone(), consumer.topic.clone())));
-    all
 }
 
 /// Returns every address that brokers advertise to the clients of `listener`.

@@ -69,10 +69,9 @@ pub fn has_offset_consumer(described: &DescribeGroupResponse) -> bool {
 
 pub fn diagnose(observations: &Observations) -> Finding {
     if let Some(broker_group) = &observations.leaderless {
-        let count = status::statuses(broker_group).count();
+        let count = broker_group.statuses().count();
         let all = broker_group.members.len();
-        let problem =
-            format!("messages are not delivered: {}", status::no_leader_text(broker_group));
+        let problem = format!("messages are not delivered: {}", broker_group.no_leader_text());
         let evidence = vec![format!("reachable nodes: {count} of {all}")];
         return Finding { evidence, ..Finding::new(problem, "raftmq cluster status") };
     }

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_client::probe;
 use raftmq_proto::listener::find;
-use raftmq_proto::raftmq::ClusterStatusResponse;
+use raftmq_proto::raftmq::{ClusterStatusResponse, Problem, ProblemKind};
 
-use super::Finding;
 use super::liveness::{Endpoint, Topology};
 
 /// Returns the named listener of the first reachable endpoint, if it has one.
@@ -25,7 +24,7 @@ pub(super) fn select(broker_group: &mut ClusterStatusResponse, listener: Option<
 }
 
 /// Reports each node that lacks the endpoint's listener, or one of another node of its cluster.
-pub(super) fn check(topology: &Topology, endpoint_listener: Option<&str>) -> Vec<Finding> {
+pub(super) fn check(topology: &Topology, endpoint_listener: Option<&str>) -> Vec<Problem> {
     let mut nodes = BTreeMap::new();
     for route in topology.routes() {
         for member in &route.members {
@@ -42,16 +41,18 @@ pub(super) fn check(topology: &Topology, endpoint_listener: Option<&str>) -> Vec
         let names = listeners.iter().map(|addresses| addresses.name.as_str());
         expected.entry(cluster).or_default().extend(names.chain(endpoint_listener));
     }
-    let mut findings = Vec::new();
+    let mut problems = Vec::new();
     for ((cluster, broker), listeners) in nodes {
-        for &name in &expected[&cluster] {
-            if find(listeners, Some(name)).is_none() {
-                findings.push(Finding::new(
-                    format!("{broker} lacks the listener {name}, whose clients cannot reach it"),
-                    "add it to `listeners` on that node, and restart it (docs/guides/listeners.md)",
-                ));
-            }
+        let lacking = expected[&cluster].iter().find(|name| find(listeners, Some(name)).is_none());
+        if let Some(name) = lacking {
+            let summary =
+                format!("{broker} lacks the listener {name}, whose clients cannot reach it");
+            let remedy =
+                "add it to `listeners` on that node, and restart it (docs/guides/listeners.md)";
+            problems.push(
+                Problem::new(ProblemKind::AddressUnusable, broker, summary).with_remedy(remedy),
+            );
         }
     }
-    findings
+    problems
 }

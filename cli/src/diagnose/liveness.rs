@@ -3,12 +3,11 @@
 
 use raftmq_client::RpcError;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, GroupRoute, MemberStatus, MissingBrokerGroup, MissingTopic,
+    ClusterStatusResponse, GroupRoute, MemberStatus, MissingBrokerGroup, MissingTopic, Problem,
 };
 use raftmq_proto::route::broker_group_of;
 
 use super::{Finding, doctor_command};
-use crate::status;
 
 /// The broker groups of a cluster, as name servers and admin ports report them.
 #[derive(Debug, Default)]
@@ -71,7 +70,7 @@ impl Topology {
     pub fn has_removed(&self, broker: &str) -> bool {
         self.broker_groups.iter().any(|broker_group| {
             broker_group.broker_group == broker_group_of(broker)
-                && status::leader(broker_group).is_some()
+                && broker_group.leader().is_some()
                 && !broker_group.members.iter().any(|member| member.broker_name == broker)
         })
     }
@@ -85,14 +84,6 @@ pub fn cause(error: &RpcError) -> String {
     }
 }
 
-/// Builds the finding for a broker group that is down.
-pub fn down_finding(
-    MissingBrokerGroup { name, reason }: &MissingBrokerGroup,
-    fix: &str,
-) -> Finding {
-    Finding::new(format!("broker group {name} is unavailable: {reason}"), fix)
-}
-
 /// Reports a broker group that is down, with `found` (the diagnosis of the reachable broker groups)
 /// as evidence. Returns `found` unchanged if no broker group is down.
 pub fn diagnose(topology: &Topology, found: Finding) -> Finding {
@@ -101,7 +92,7 @@ pub fn diagnose(topology: &Topology, found: Finding) -> Finding {
     evidence.insert(0, format!("in the other broker groups: {} ({})", found.problem, found.fix));
     let endpoint = topology.endpoints.iter().find(|endpoint| endpoint.response.is_ok());
     let fix = endpoint.map_or("raftmq doctor".to_owned(), |found| doctor_command(&found.address));
-    Finding { evidence, ..down_finding(&down, &fix) }
+    Finding { problem: Problem::broker_group_down(&down.name, &down.reason).summary, fix, evidence }
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use raftmq_proto::raftmq::{ClusterStatusResponse, DescribeTopicResponse, User};
 use raftmq_proto::v2::{Code, MessageType};
 
 use super::{Finding, doctor_command, is_at_rate_limit, per_second};
-use crate::status;
 
 /// The start of the finding for a topic that accepts messages.
 pub const HEALTHY: &str = "found nothing wrong";
@@ -91,7 +90,7 @@ pub fn diagnose(observations: &Observations) -> Finding {
         Ok(()) => format!("clients get a route to the topic at {endpoint}"),
         Err(error) => format!("clients get no route to the topic at {endpoint}: {error}"),
     });
-    let leader = match status::leader(&observations.broker_group) {
+    let leader = match observations.broker_group.leader() {
         Some(leader) => {
             format!("node {} of {} leads", leader.node_id, observations.broker_group.broker_group)
         }
@@ -128,8 +127,8 @@ fn check_sender(sender: &Sender, topic: &str) -> Option<Finding> {
 
 fn find_cause(observations: &Observations, rate: f64) -> Finding {
     let status = "raftmq cluster status";
-    if status::leader(&observations.broker_group).is_none() {
-        return Finding::new(status::no_leader_text(&observations.broker_group), status);
+    if observations.broker_group.leader().is_none() {
+        return Finding::new(observations.broker_group.no_leader_text(), status);
     }
     let name = &observations.topic;
     let quoted_name = names::shell_quote(&observations.topic);

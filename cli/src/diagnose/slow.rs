@@ -9,7 +9,7 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq::{ClusterStatusResponse, NodeStatusResponse};
 
 use super::{Finding, host};
-use crate::{output, status};
+use crate::output;
 
 /// A disk counts as slow if a recent log append waited this long for it. A good disk flushes in a
 /// few milliseconds.
@@ -37,7 +37,7 @@ pub fn diagnose(observations: &Observations) -> Finding {
     };
     let quorum_time = output::duration(observations.quorum_round_trip);
     let quorum_line = format!("the leader reaches a quorum in {quorum_time}");
-    let disks = status::statuses(&observations.broker_group).map(|status| {
+    let disks = observations.broker_group.statuses().map(|status| {
         let NodeStatusResponse { node_id, disk_wait_ms, .. } = status;
         let role = status.role();
         let unapplied = status.commit_index.saturating_sub(status.applied_index);
@@ -51,14 +51,13 @@ pub fn diagnose(observations: &Observations) -> Finding {
 }
 
 fn find_cause(observations: &Observations) -> Finding {
-    let Some(leader) = status::leader(&observations.broker_group) else {
-        let cause =
-            format!("sends are blocked: {}", status::no_leader_text(&observations.broker_group));
+    let Some(leader) = observations.broker_group.leader() else {
+        let cause = format!("sends are blocked: {}", observations.broker_group.no_leader_text());
         return Finding::new(cause, "raftmq cluster status");
     };
     let leader_id = leader.node_id;
     let followers =
-        status::statuses(&observations.broker_group).filter(|status| status.node_id != leader_id);
+        observations.broker_group.statuses().filter(|status| status.node_id != leader_id);
     let mut followers: Vec<_> = followers.filter(|status| status.is_voter()).collect();
     followers.sort_by_key(|status| status.disk_wait_ms);
     let bench = |status: &NodeStatusResponse| {

@@ -346,8 +346,11 @@ fn config_show_reports_sources_and_values_after_restart() {
     assert_ne!(shown[0]["restart_problem"].as_str().unwrap(), "", "{shown}");
     let admin = format!("{host}:{}", PORT + 2);
     let client = format!("{host}:{PORT}");
-    let doctor = raftmq(&["doctor", "--admin", &admin, "--endpoint", &client]);
-    assert!(doctor.out().contains("broker-a-1 would fail to restart"), "{}", doctor.out());
+    crate::cluster::eventually("the invalid file is reported", || {
+        let doctor = raftmq(&["doctor", "--admin", &admin, "--endpoint", &client]).out();
+        assert!(!doctor.contains("long-secret-key"), "{doctor}");
+        doctor.contains("broker-a-1 would fail to restart").then_some(())
+    });
     assert!(!shown.to_string().contains("long-secret-key"), "{shown}");
 
     let changed = config("set log_level debug").json();

@@ -30,10 +30,6 @@ fn assert_fails(cluster: &Cluster, line: &str, code: i32, text: &str) {
     assert!(output.code() == code && output.err().contains(text), "{line}: {output:?}");
 }
 
-fn wait_for_warning(cluster: &Cluster, text: &str) {
-    eventually(text, || cluster.status_of(0)?["warnings"].as_str()?.contains(text).then_some(()));
-}
-
 fn wait_for_topic(cluster: &Cluster, name: &str) {
     cluster.leader();
     eventually("the topic arrives", || topics(cluster).contains(name).then_some(()));
@@ -155,7 +151,7 @@ fn restored_copy_changes_nothing_in_the_cluster() {
 
     test.name_server.clone_from(&a.name_server);
     restart(&mut test);
-    wait_for_warning(a, "rejects broker group test");
+    a.wait_for_problem(0, "rejects broker group test");
     assert_intact(a);
     let first = a.cli("catalog admit test").preview()["removed"][0].clone();
     assert_eq!(first, json!({  "kind": "TOPIC", "name": "own", "message_count": 1 }));
@@ -212,11 +208,11 @@ fn emptied_or_restored_member_needs_an_admission() {
     let location = back_up(a);
     wipe(b);
     b.run(0);
-    wait_for_warning(a, "it has empty data directories");
+    a.wait_for_problem(0, "it has empty data directories");
     change_without_b(a, "topic create newer --broker-groups a,b");
 
     restore(&location, "b", b);
-    wait_for_warning(a, "it is detached");
+    a.wait_for_problem(0, "it is detached");
     assert_eq!(a.ok("catalog admit b --execute")["kept_message_count"], 2);
     assert!(topics(b).contains("newer"));
     assert_intact(a);
@@ -235,7 +231,7 @@ fn backup_that_is_admitted_as_another_member_gets_the_topics_of_that_member() {
     restore(&back_up(a), "a", b);
     change_until(a, "catalog admit b --execute", |_| is_member(b));
     assert_eq!(topics(b), BTreeSet::from(["of-b".to_owned()]));
-    wait_for_warning(b, "raftmq topic undelete of-a-quarantined");
+    b.wait_for_problem(0, "raftmq topic undelete of-a-quarantined");
 }
 
 #[test]
@@ -247,9 +243,9 @@ fn backup_from_before_the_second_broker_group_needs_an_admission() {
     let BrokerGroups { a, b, .. } = &mut cluster;
     a.ok("topic create later --broker-groups a,b");
     restore(&location, "a", a);
-    wait_for_warning(a, "raftmq catalog promote");
+    a.wait_for_problem(0, "raftmq catalog promote");
     b.ok("catalog promote b --execute");
-    wait_for_warning(b, "raftmq catalog admit a");
+    b.wait_for_problem(0, "raftmq catalog admit a");
     b.ok("catalog admit a --execute");
     wait_for_topic(a, "later");
 }
@@ -267,8 +263,8 @@ fn early_backup_founds_no_cluster_while_a_later_member_is_down() {
         a.nodes[0].log().contains("no name server lists a leader").then_some(())
     });
     restore(&location, "a", a);
-    // This warning appears once the route of the previous process has expired.
-    wait_for_warning(a, "is detached");
+    // This problem appears once the route of the previous process has expired.
+    a.wait_for_problem(0, "is detached");
     assert_fails(a, "topic delete t --execute", 4, "is detached");
 }
 
@@ -282,7 +278,7 @@ fn whole_cluster_is_restored_from_its_backups() {
     name_servers.run_name_server(0);
     restore(&location, "b", b);
     change_until(a, "catalog promote a --execute", |_| is_member(a));
-    wait_for_warning(a, "raftmq catalog admit b");
+    a.wait_for_problem(0, "raftmq catalog admit b");
     a.ok("catalog admit b --execute");
     wait_for_membership(b);
     assert_eq!(client("message receive t --group g --count 2", &a.name_server).len(), 2);
@@ -300,7 +296,7 @@ fn forgotten_broker_group_is_rejected_when_it_returns() {
     a.ok("cluster drain-broker-group b --forget --execute");
     a.ok("topic create ordered --type fifo");
     b.run(0);
-    wait_for_warning(b, "it is detached");
+    b.wait_for_problem(0, "it is detached");
     assert_fails(b, "topic delete ordered --execute", 4, "is detached");
     assert_eq!(a.cli("catalog admit b").preview()["removed"][0]["name"], "ordered");
 }
@@ -323,13 +319,10 @@ fn settings_apply_to_all_broker_groups_and_survive_restarts() {
         assert!(shown.contains(setting), "{shown}");
     }
     let ignored = "ignores the configured retention_size = 1MiB";
-    wait_for_warning(b, ignored);
+    b.wait_for_problem(0, ignored);
     let doctor = printed(a, &format!("doctor --endpoint {}", a.name_server));
     assert!(doctor.contains(ignored), "{doctor}");
-    assert!(
-        doctor.contains("flush differs between broker groups: async in b; sync in a"),
-        "{doctor}"
-    );
+    a.wait_for_problem(0, "flush differs between broker groups: async at b; sync at a");
 
     assert_fails(a, "config set retention 1h", 6, "--execute");
     assert_fails(a, "config set retention_size 1GiB", 6, "--execute");
@@ -439,14 +432,14 @@ fn diverged_member_detaches_and_its_admission_deletes_nothing() {
     change_until(b, "topic update %DLQ%g --retention 1h --execute", |_| has_retention(b));
 
     restart(a);
-    wait_for_warning(b, "raftmq catalog admit a");
+    b.wait_for_problem(0, "raftmq catalog admit a");
     assert_eq!(a.group_status(0)["catalog"]["state"], "CATALOG_STATE_DETACHED");
     let rejected = command(&["message", "send", "t", "x", "--endpoint", &a.nodes[0].client()])
         .output()
         .unwrap();
     assert!(rejected.err().contains("is detached"), "{rejected:?}");
     change_until(b, "catalog admit a --execute", |_| owner(a) == "b");
-    wait_for_warning(a, "raftmq topic undelete t-quarantined");
+    a.wait_for_problem(0, "raftmq topic undelete t-quarantined");
     eventually("the retention arrives", || has_retention(a).then_some(()));
 }
 
@@ -530,8 +523,8 @@ fn new_leader_waits_for_a_fetch_before_it_applies_its_retention() {
     a.nodes[0].kill();
     *b.options.last_mut().unwrap() = "--retention-check-interval=1s".to_owned();
     restart(b);
-    // The warning takes 5 s, which covers several rounds of retention.
-    wait_for_warning(b, "its owner, broker group a, is unavailable");
+    // The problem takes 5 s, which covers several rounds of retention.
+    b.wait_for_problem(0, "its owner, broker group a, is unavailable");
     assert_eq!(b.ok("topic describe t --broker-group b")["queues"][0]["message_count"], 1);
 }
 
@@ -544,7 +537,7 @@ fn broker_group_waits_for_the_founder_and_names_the_remedy() {
     b.name_server = name_servers.nodes[0].client();
     b.run(0);
     let remedy = "set `founder` to b";
-    wait_for_warning(&b, remedy);
+    b.wait_for_problem(0, remedy);
     let secured = Secured::start();
     let mut without_users = secured.run("b", &["--require-auth"]);
     without_users.cli_env.extend(without_users.node_env.clone());
@@ -566,7 +559,7 @@ fn edited_configuration_of_the_founder_applies_unless_the_setting_is_pinned() {
     shows(a, " retention 2h flag");
     shows(b, " retention 2h catalog");
     b.ok("config set retention 5h");
-    wait_for_warning(a, "raftmq config unset retention");
+    a.wait_for_problem(0, "raftmq config unset retention");
     assert_fails(b, "config unset retention", 6, "--execute");
     b.ok("config unset retention --execute");
     shows(a, " retention 2h flag");
@@ -600,7 +593,7 @@ fn outage_holds_only_the_until_consumed_topics_that_the_missing_broker_group_sha
     let options = ["--retention=1s", "--segment-size=4KiB", "--retention-check-interval=200ms"];
     a.options.extend(options.map(str::to_owned));
     restart(a);
-    wait_for_warning(a, "that broker group b stores too, such as t");
+    a.wait_for_problem(0, "that broker group b stores too, such as t");
     let first_offset = |topic: &str| {
         send("filler", &"x".repeat(2000), &endpoint);
         a.ok(&format!("topic describe {topic} --broker-group a"))["queues"][0]["min_offset"].clone()

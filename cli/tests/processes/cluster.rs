@@ -59,8 +59,11 @@ pub trait NodeExt {
 
 impl NodeExt for Node {
     fn counter(&self, name: &str) -> u64 {
-        let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok();
-        self.http_get("/metrics").lines().find_map(value).unwrap_or(0)
+        let value = |line: &str| {
+            let (series, value) = line.rsplit_once(' ')?;
+            value.parse::<u64>().ok().filter(|_| series.split('{').next() == Some(name))
+        };
+        self.http_get("/metrics").lines().filter_map(value).sum()
     }
 
     fn http_get(&self, path: &str) -> String {
@@ -171,12 +174,12 @@ impl Cluster {
         self.nodes[node].kill();
         std::fs::remove_dir_all(&self.nodes[node].site.data_directory).unwrap();
         self.run(node);
-        self.wait_for_warning(node, "was removed from the broker group");
+        self.wait_for_problem(node, "was removed from the broker group");
     }
 
-    pub fn wait_for_warning(&self, node: usize, text: &str) {
+    pub fn wait_for_problem(&self, node: usize, text: &str) {
         eventually(text, || {
-            self.status_of(node)?["warnings"].as_str()?.contains(text).then_some(())
+            self.status_of(node)?["problems"].to_string().contains(text).then_some(())
         });
     }
 

@@ -1,12 +1,13 @@
-//! Tests of shell completions, man pages, local times, unknown variables and
-//! `message receive --follow`.
+//! Tests of shell completions, man pages, help sections, local times, unknown variables,
+//! `message send --lines` and `message receive --follow`.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
 use raftmq_test_cluster::process::Process;
 
-use crate::cluster::{Cluster, NodeExt, OutputExt, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, command, eventually, spawn};
+use crate::json::peeked_bodies;
 
 #[test]
 fn completions_and_man_pages_cover_subcommands() {
@@ -20,6 +21,36 @@ fn completions_and_man_pages_cover_subcommands() {
     let page = std::fs::read_to_string(pages.join("raftmq-topic-create.1")).unwrap();
     assert!(page.contains("queues") && page.contains("endpoint"), "{page}");
     assert!(pages.join("raftmq.1").exists());
+}
+
+#[test]
+fn help_lists_the_commands_in_sections() {
+    for flag in ["-h", "--help"] {
+        let help = command(&[flag]).output().unwrap().out();
+        let (_, rest) = help.split_once("\n\nMessaging:\n  topic ").unwrap();
+        let (section, _) = rest.split_once("\n\nSecurity:\n").unwrap();
+        assert!(section.contains("\n  client ") && !section.contains("\n  backup "), "{help}");
+        assert!(help.lines().all(|line| line.len() <= 100 && !line.contains('\x1b')), "{help}");
+    }
+}
+
+#[test]
+fn send_sends_each_line_and_names_the_line_that_fails() {
+    let cluster = Cluster::start(1);
+    cluster.ok("topic create lines --queues 1");
+    let send = |input: &[u8]| {
+        let mut send = command(&["message", "send", "lines", "--lines", "--endpoint"]);
+        send.arg(cluster.nodes[0].client()).stdin(Stdio::piped());
+        let mut child = spawn(send);
+        child.stdin.take().unwrap().write_all(input).unwrap();
+        child.wait_with_output().unwrap()
+    };
+    let sent = send(b"one\n\ntwo words\r\nthree");
+    assert_eq!((sent.code(), sent.out().lines().count()), (0, 3), "{sent:?}");
+    let failed = send(&[b"four\n", &vec![b'x'; 5 << 20][..], b"\nfive\n"].concat());
+    assert!(failed.code() != 0 && failed.err().contains("line 2: "), "{failed:?}");
+    let stored = peeked_bodies(&cluster.ok("message peek lines --count 9"));
+    assert_eq!(stored, ["one", "two words", "three", "four"]);
 }
 
 #[test]

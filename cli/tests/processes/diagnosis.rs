@@ -90,13 +90,13 @@ fn consumer_of_an_unknown_group_is_logged_and_reported_by_doctor() {
     let endpoint = cluster.nodes[0].client();
     let mut receive = command(&["message", "receive", "t", "--group", "biling"]);
     assert_eq!(receive.args(["--endpoint", &endpoint]).output().unwrap().code(), 3);
-    let found = doctor_findings(&cluster);
-    assert!(found[0].contains("consumer group biling does not exist"), "{found:?}");
+    cluster.wait_for_problem(0, "their consumer group does not exist: biling");
+    assert_eq!(doctor_findings(&cluster).len(), 1);
     eventually("the rejection is logged", || {
         cluster.nodes[0].log().contains("whose consumer group does not exist").then_some(())
     });
     cluster.ok("group create biling");
-    assert_eq!(doctor_findings(&cluster), [""; 0]);
+    eventually("there are no findings", || doctor_findings(&cluster).is_empty().then_some(()));
 }
 
 #[test]
@@ -155,6 +155,11 @@ fn debug_bundle_covers_all_servers_names_missing_ones_and_has_no_secrets() {
     }
     assert_eq!(archive.matches("\nraftmq_build_info{").count(), 3);
     assert!(!archive.contains("# failed to read") && !archive.contains(key));
+
+    let piped = cluster.cli("debug bundle --file -");
+    let mut unread = &piped.stdout[..];
+    let archive = std::io::read_to_string(flate2::bufread::GzDecoder::new(&mut unread)).unwrap();
+    assert!(archive.contains("status.json") && unread.is_empty(), "{}", piped.err());
 
     let victim = cluster.follower();
     cluster.nodes[victim].kill();
@@ -253,8 +258,7 @@ fn node_reports_the_loss_of_its_commit_log() {
             .then_some(())
     });
     eventually("the node responds", || cluster.status_of(victim));
-    let metrics = cluster.nodes[victim].http_get("/metrics");
-    assert!(metrics.contains("\nraftmq_log_lost_total 1\n"), "{metrics}");
+    assert_eq!(cluster.nodes[victim].counter("raftmq_log_lost_total"), 1);
 }
 
 #[test]
@@ -324,9 +328,12 @@ fn doctor_reports_a_group_only_while_it_consumes_a_fifo_topic_concurrently() {
     for mode in ["true", "false", "auto"] {
         let updated = cluster.ok(&format!("group update readers --fifo {mode}"));
         assert_eq!(updated["settings"]["fifo"], mode == "true", "{updated}");
-        let findings = doctor_findings(&cluster);
-        let is_reported = findings.iter().any(|problem| problem.contains("readers is concurrent"));
-        assert_eq!(is_reported, mode == "false", "{mode}: {findings:?}");
+        eventually(mode, || {
+            let findings = doctor_findings(&cluster);
+            let is_reported =
+                findings.iter().any(|problem| problem.contains("readers is concurrent"));
+            (is_reported == (mode == "false")).then_some(())
+        });
     }
 }
 
@@ -335,7 +342,8 @@ fn doctor_findings(cluster: &Cluster) -> Vec<String> {
     let endpoint = cluster.nodes[cluster.leader()].client();
     let output = cluster.cli(&format!("doctor --endpoint {endpoint}"));
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let is_healthy = report["findings"].as_array().unwrap().is_empty();
+    let is_healthy =
+        report["problems"].as_array().unwrap().iter().all(|problem| problem["severity"] == "INFO");
     assert_eq!(output.status.code(), Some(i32::from(!is_healthy)), "{report}");
     findings(&report)
 }
@@ -343,8 +351,8 @@ fn doctor_findings(cluster: &Cluster) -> Vec<String> {
 /// Returns the findings of a doctor report, ignoring disk space, because the test machine's disk
 /// may be nearly full.
 fn findings(report: &Value) -> Vec<String> {
-    let findings = report["findings"].as_array().unwrap();
-    let problems = findings.iter().map(|finding| finding["problem"].as_str().unwrap().to_owned());
+    let findings = report["problems"].as_array().unwrap();
+    let problems = findings.iter().map(|finding| finding["summary"].as_str().unwrap().to_owned());
     problems.filter(|problem| !problem.contains("nearly full")).collect()
 }
 

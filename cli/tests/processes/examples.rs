@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -17,6 +18,7 @@ use raftmq_workload::direct::{DirectConsumer, DirectProducer};
 
 use self::Outcome::{Exits, Runs, Skipped};
 use crate::binary::{Server, start_dev};
+use crate::client_rates::connect_producer;
 use crate::cluster::{Cluster, OutputExt, command, eventually};
 use crate::groups::wait_for_membership;
 
@@ -52,6 +54,7 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq topic update orders --queues 32 --retention 12h", Exits(6, "--execute")),
     ("raftmq config set retention 24h", Exits(6, "--execute")),
     ("raftmq cluster remove-node 4", Exits(6, "--execute")),
+    ("raftmq client disconnect *", Exits(6, "--execute")),
     ("raftmq group delete GROUP", Exits(6, "--execute")),
     ("raftmq group reset-offset *", Exits(6, "--execute")),
     ("raftmq dlq redrive GROUP", Exits(6, "--execute")),
@@ -71,12 +74,8 @@ const ADDED_OPTIONS: &[(&str, &str)] = &[
 ];
 
 /// The pages whose commands are executed.
-const RUNBOOKS: [&str; 4] = [
-    "docs/guides/runbooks.md",
-    "docs/runbooks/nodes.md",
-    "docs/runbooks/storage.md",
-    "docs/runbooks/clients.md",
-];
+const RUNBOOKS: [&str; 3] =
+    ["docs/guides/runbooks.md", "docs/runbooks/problems.md", "docs/runbooks/trends.md"];
 
 /// The resources that examples use without creating them.
 const DEFINITIONS: &str = "
@@ -145,8 +144,10 @@ fn indented_commands(text: &str) -> Vec<String> {
 fn help_examples(path: &[&str], examples: &mut Vec<String>) {
     let help = command(path).arg("--help").output().unwrap().out();
     examples.extend(indented_commands(&help));
-    let list = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let entries = list.take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("   "));
+    // The top-level help has several sections of commands, and its options follow them.
+    let (first, end) = if path.is_empty() { ("Servers:", "Options:") } else { ("Commands:", "") };
+    let list = help.lines().skip_while(|line| *line != first).take_while(|line| *line != end);
+    let entries = list.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     let names = entries.filter_map(|line| line.split_whitespace().next());
     for name in names.filter(|name| *name != "help") {
         help_examples(&[path, &[name]].concat(), examples);
@@ -160,6 +161,8 @@ struct Fixture {
     /// Further servers that single examples need.
     broker_groups: Vec<Cluster>,
     dev_clusters: Vec<Server>,
+    /// The connection of the client that an example disconnects.
+    producer: Option<TcpStream>,
     dir: PathBuf,
     /// The values of placeholders that are only known at run time.
     values: BTreeMap<&'static str, String>,
@@ -190,6 +193,7 @@ impl Fixture {
             name_server,
             broker_groups: Default::default(),
             dev_clusters: Default::default(),
+            producer: None,
             dir,
             values: Default::default(),
         };
@@ -306,6 +310,10 @@ impl Fixture {
             ["message", "recall", topic, ..] => {
                 let sent = self.setup(&format!("raftmq message send {topic} x --delay 1h -o json"));
                 self.values.insert("HANDLE", sent.json()["recall_handle"].as_str().unwrap().into());
+            }
+            ["client", "disconnect", client_id, ..] => {
+                let broker = self.cluster.nodes[0].client();
+                self.producer = Some(connect_producer(&broker, &self.substitute(client_id)));
             }
             ["dlq", "peek" | "redrive" | "purge", group, ..] => self.add_dead_letter(group),
             ["transaction", "commit" | "rollback", ..] => self.open_transaction(),

@@ -322,7 +322,7 @@ fn broker_with_a_duplicate_group_name_cannot_delete_topics() {
     stray.run(0);
     eventually("the name conflict is reported", || {
         let status = stray.status_of(0)?;
-        status["warnings"].as_str()?.contains("belongs to another broker group").then_some(())
+        status["problems"].to_string().contains("belongs to another broker group").then_some(())
     });
     assert_ne!(stray.cli("topic create t").code(), 0);
     assert_ne!(stray.cli("topic delete t --execute").code(), 0);

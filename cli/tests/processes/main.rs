@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod address;
+mod alerts;
 mod amqp;
 #[path = "../../../broker/tests/amqp_client/mod.rs"]
 mod amqp_client;
@@ -11,6 +12,7 @@ mod backup;
 mod binary;
 mod catalog;
 mod client;
+mod client_rates;
 mod clocks;
 mod cluster;
 mod conventions;
@@ -32,5 +34,6 @@ mod recover;
 mod released;
 mod routing;
 mod security;
+mod topology;
 mod wait;
 mod whole_cluster;

@@ -165,7 +165,7 @@ fn a_group_grows_and_shrinks_under_load() {
     eventually("node 2 reports its removal", || {
         let status = cluster.status_of(1)?;
         let warns =
-            status["warnings"].as_str()?.contains("node 2 was removed from the broker group");
+            status["problems"].to_string().contains("node 2 was removed from the broker group");
         (status["membership"] == "NONE" && warns).then_some(())
     });
     cluster.send(1);
@@ -387,7 +387,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
         (0 < fetched.as_u64()? && fetched.as_u64() < total.as_u64() && total.as_u64()? > 2 << 20)
             .then_some(status)
     });
-    let problem = status["warnings"].as_str().unwrap();
+    let problem = status["not_ready"].as_str().unwrap();
     assert!(problem.contains("fetching missing data: "), "{problem}");
     let response = cluster.nodes[node].http_get("/startupz");
     assert!(response.starts_with("HTTP/1.0 503"), "{response}");
@@ -421,7 +421,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
 
     eventually("the initial member reports that its configuration is out of date", || {
         let status = cluster.status_of(0)?;
-        status["warnings"].as_str()?.contains("`members` names only this node").then_some(())
+        status["problems"].to_string().contains("`members` names only this node").then_some(())
     });
 }
 
@@ -576,7 +576,8 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
     stray.nodes[0].stop();
     stray.name_server = address.clone();
     stray.run(0);
-    let warns = |text: &str| stray.status_of(0)?["warnings"].as_str()?.contains(text).then_some(());
+    let warns =
+        |text: &str| stray.status_of(0)?["problems"].to_string().contains(text).then_some(());
     eventually("the second group is rejected", || warns("belongs to another cluster"));
     assert_eq!(route(), Some(real.nodes[0].client()));
 
@@ -622,7 +623,7 @@ fn new_nodes_wait_for_a_stopped_member_instead_of_creating_a_group() {
         cluster.run(node);
     }
     for node in added {
-        cluster.wait_for_warning(node, &format!("waiting for {}:", cluster.nodes[old].peer()));
+        cluster.wait_for_problem(node, &format!("waiting for {}:", cluster.nodes[old].peer()));
     }
     cluster.run(old);
     cluster.wait_for_voters(&[1, 2, 3]);
@@ -640,7 +641,7 @@ fn new_nodes_join_once_a_quorum_of_the_members_runs() {
     cluster.nodes[0].kill();
     for id in [4, 5] {
         let node = cluster.run_new(id);
-        cluster.wait_for_warning(node, "has no leader");
+        cluster.wait_for_problem(node, "has no leader");
     }
     cluster.run(0);
     eventually("both nodes are voters", || (cluster.voters() == [1, 2, 3, 4, 5]).then_some(()));
@@ -655,7 +656,7 @@ fn new_node_joins_neither_of_two_groups_with_its_name() {
     stray.join(2);
     cluster.nodes.append(&mut stray.nodes);
     let node = cluster.run_new(3);
-    cluster.wait_for_warning(node, "belong to different broker groups");
+    cluster.wait_for_problem(node, "belong to different broker groups");
     cluster.nodes[1].kill();
     cluster.wait_for_voters(&[1, 3]);
 }
@@ -672,7 +673,7 @@ fn removed_nodes_join_only_after_they_are_readmitted() {
     cluster.run(successor);
     for node in 0..3 {
         cluster.run(node);
-        cluster.wait_for_warning(node, "was removed from the broker group");
+        cluster.wait_for_problem(node, "was removed from the broker group");
     }
     cluster.wait_for_voters(&[4]);
 

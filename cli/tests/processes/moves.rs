@@ -433,7 +433,7 @@ fn move_whose_source_is_restored_keeps_both_copies() {
 
     restore(&location, "b", source);
     admit(target, "b", source);
-    target.wait_for_warning(0, "raftmq topic undelete t-quarantined");
+    target.wait_for_problem(0, "raftmq topic undelete t-quarantined");
     wait_for_placement(target, "t", &["a"]);
     assert_delivers(target, &ids);
 }

@@ -16,7 +16,7 @@ fn start() -> (Cluster, Cluster) {
     let mut name_server = Cluster::new(1);
     brokers.name_server = name_server.nodes[0].client();
     brokers.run(0);
-    wait_for_line(&brokers.nodes[0], &["node problem detected", &brokers.nodes[1].peer()]);
+    wait_for_line(&brokers.nodes[0], &["problem detected", &brokers.nodes[1].peer()]);
     (1..3).for_each(|node| brokers.run(node));
     name_server.run_name_server(0);
     let node = &name_server.nodes[0];
@@ -104,7 +104,7 @@ fn dead_and_hung_servers_are_named_once() {
     // Only the leader registers with name servers, and a stall can move leadership to `hung`.
     eventually("the leader names the name server", || {
         brokers.make_leader(brokers.nodes[leader].id);
-        let texts = ["node problem detected", &brokers.name_server];
+        let texts = ["problem detected", &brokers.name_server];
         (count_lines(&brokers.nodes[leader], &texts) > 0).then_some(())
     });
 
@@ -137,18 +137,16 @@ fn dead_broker_group_is_in_the_log_and_the_metrics() {
         wait_for_line(&brokers.nodes[0], &["broker is ready"]);
         brokers
     });
-    let wait_for_gauge = |value: u8| {
-        let sample = format!(r#"target_broker_group="broker-b"}} {value}"#);
-        eventually(&sample, || a.nodes[0].http_get("/metrics").contains(&sample).then_some(()));
-    };
-    wait_for_gauge(1);
+    let sample = r#"kind="broker_group_down",severity="critical",subject="broker-b"} 1"#;
+    a.ok("topic create t --broker-groups broker-a");
+    eventually("broker-b has joined", || b.cli("topic describe t").status.success().then_some(()));
     b.nodes[0].kill();
-    wait_for_line(&a.nodes[0], &["broker group is down", "broker-b"]);
-    wait_for_gauge(0);
+    wait_for_line(&a.nodes[0], &["problem detected", "broker_group_down", "broker-b"]);
+    assert!(a.nodes[0].http_get("/metrics").contains(sample));
     b.run(0);
-    wait_for_line(&a.nodes[0], &["broker group is up again", "broker-b"]);
-    wait_for_gauge(1);
-    assert_eq!(count_lines(&a.nodes[0], &["broker group is down"]), 1);
+    wait_for_line(&a.nodes[0], &["problem cleared", "broker_group_down", "broker-b"]);
+    assert!(!a.nodes[0].http_get("/metrics").contains(sample));
+    assert_eq!(count_lines(&a.nodes[0], &["problem detected", "broker_group_down"]), 1);
     assert_logs_are_clean([&a, &b], &[]);
 }
 
@@ -170,19 +168,21 @@ fn scraped_metrics_have_help_and_unambiguous_labels() {
         let labels = format!(r#""http",request_code="{request}",response_code="{response}"}} 1"#);
         assert!(page.contains(&labels), "no {labels} in:\n{page}");
     }
-    let node_labels = format!(r#"broker_group="broker-a",node_id="{}"}} 1"#, leader.id);
-    let is_leader = page.lines().find(|line| line.starts_with("raftmq_raft_is_leader"));
-    assert!(is_leader.unwrap().ends_with(&node_labels), "{page}");
+    let node_labels = format!(
+        r#"cluster="DefaultCluster",broker_group="broker-a",node="broker-a-{}""#,
+        leader.id
+    );
+    assert!(page.contains(&format!("\nraftmq_raft_is_leader{{{node_labels}}} 1\n")), "{page}");
 
-    for node in [leader, &name_server.nodes[0]] {
+    for (node, node_labels) in [(leader, node_labels.as_str()), (&name_server.nodes[0], "")] {
         let page = eventually("the process metrics are sampled", || {
             Some(node.http_get("/metrics")).filter(|page| page.contains("process_threads"))
         });
         for name in ["resident_memory_bytes", "open_fds", "start_time_seconds"] {
             assert!(node.counter(&format!("process_{name}")) > 0, "{name}: {page}");
         }
-        assert!(page.contains("\nprocess_cpu_seconds_total "), "{page}");
-        assert_types_and_labels_are_documented(&page);
+        assert!(page.contains("\nprocess_cpu_seconds_total"), "{page}");
+        assert_types_and_labels_are_documented(&page, node_labels);
         for line in page.lines() {
             if let Some((name, _)) =
                 line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
@@ -211,25 +211,26 @@ fn documented_metrics() -> BTreeMap<String, [String; 3]> {
     text.lines().filter_map(metric).collect()
 }
 
-/// Asserts that every series of a `scrape` has the type and the labels on the reference page.
-fn assert_types_and_labels_are_documented(scrape: &str) {
+/// Asserts that every series of a `scrape` has the formatted `node_labels`, and the type and the
+/// other labels on the reference page.
+fn assert_types_and_labels_are_documented(scrape: &str, node_labels: &str) {
     let documented = documented_metrics();
     let mut expected = BTreeSet::new();
-    for line in scrape.lines() {
+    let (_headers, body) = scrape.split_once("\r\n\r\n").unwrap();
+    for line in body.lines() {
         if let Some((name, kind)) =
             line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
         {
             let row = documented.get(name);
             let [documented_kind, labels, _] = row.unwrap_or_else(|| panic!("no row for {name}"));
             assert_eq!(kind, documented_kind, "{name}");
-            let node_labels = if name.starts_with("rocketmq_") {
-                "cluster, node_type, node_id, member_id"
-            } else {
-                "cluster, broker_group, node_id"
-            };
-            let labels = labels.replace("*node*", node_labels).replace('`', "");
-            expected = labels.split_terminator(", ").map(str::to_owned).collect();
+            expected = labels.replace('`', "").split_terminator(", ").map(str::to_owned).collect();
+            if name.starts_with("rocketmq_") {
+                expected.extend(["node_type", "node_id"].map(str::to_owned));
+            }
         } else if !line.is_empty() && !line.starts_with('#') {
+            assert!(line.contains(node_labels), "{line}");
+            let line = line.replacen(node_labels, "", 1);
             let before_values = line.split('"').filter_map(|part| part.strip_suffix('='));
             let labels = before_values.filter_map(|part| part.rsplit(['{', ',']).next());
             let labels = labels.filter(|label| *label != "le").map(str::to_owned);

@@ -312,7 +312,7 @@ fn recovered_group_asks_for_the_old_folder_before_its_first_tiering_round() {
     cluster.options = vec![tiered_storage_url, "--retention-check-interval=1h".to_owned()];
     cluster.run(0);
     eventually("the status has the reminder", || {
-        cluster.status_of(0)?["warnings"].as_str()?.contains("keep that folder").then_some(())
+        cluster.status_of(0)?["problems"].to_string().contains("keep that folder").then_some(())
     });
 }
 

@@ -8,7 +8,7 @@ use crate::cluster::{Cluster, NodeExt, client, eventually};
 use crate::groups::{BrokerGroups, bodies, send};
 
 /// Starts two broker groups, with the topic `of-a` in `a` and the topic `of-b` in `b`.
-fn start() -> BrokerGroups {
+pub fn start() -> BrokerGroups {
     let mut cluster = BrokerGroups::start();
     cluster.run_b();
     cluster.a.ok("group create g");
@@ -35,7 +35,7 @@ fn receive(via: &Cluster, topic: &str) -> Value {
 }
 
 /// Commits a transaction that acknowledges a new message of each of `inputs`, and sends to `of-b`.
-fn forward(via: &Cluster, id: &str, inputs: &[&str]) -> Value {
+pub fn forward(via: &Cluster, id: &str, inputs: &[&str]) -> Value {
     let ack = |topic: &&str| {
         send(topic, "input", &via.nodes[0].client());
         json!({ "topic": topic, "group": "g", "receipt_handles": [receive(via, topic)] })
@@ -75,7 +75,7 @@ fn committed_sends_wait_for_their_broker_group_unless_their_topic_is_deleted() {
     assert_eq!(forward(a, "first", &["of-a"])["status"]["code"], "OK");
     a.nodes[0].kill();
     a.run(0);
-    a.wait_for_warning(0, "to topic of-b wait in the outbox");
+    a.wait_for_problem(0, "to topic of-b wait in the outbox");
     b.run(0);
     eventually("the output arrives", || {
         b.cli("message find of-b --id first").status.success().then_some(())

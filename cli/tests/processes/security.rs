@@ -393,7 +393,7 @@ fn restart_does_not_disable_authentication() {
     cluster.options = vec!["--require-auth=false".to_owned()];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
-    cluster.wait_for_warning(0, "ignores the configured require_auth = false");
+    cluster.wait_for_problem(0, "ignores the configured require_auth = false");
 
     cluster.cli_env.clear();
     assert!(!cluster.cli("cluster status").status.success(), "an unsigned request must fail");

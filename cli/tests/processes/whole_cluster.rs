@@ -408,3 +408,25 @@ fn drain_over_http_requires_a_broker_group() {
     assert_eq!(drained["plan"]["executed"], false, "{drained}");
     assert_eq!(drained["is_empty"], false, "{drained}");
 }
+
+#[test]
+fn overview_counts_the_dead_letters_of_the_last_hour_after_a_restart() {
+    let mut cluster = Cluster::start(1);
+    cluster.ok("topic create jobs --queues 1");
+    cluster.ok("group create g --max-attempts 1");
+    client("message send jobs x --count 3", &cluster.nodes[0].client());
+    let receive = "message receive jobs --group g --count 3 --no-ack --invisible-duration 10s";
+    client(receive, &cluster.nodes[0].client());
+    let wait_for_count = |cluster: &Cluster, count: u64| {
+        eventually(&format!("the overview counts {count} dead letters"), || {
+            (get(cluster, "overview")["dead_letter_count"] == count).then_some(())
+        });
+    };
+    wait_for_count(&cluster, 3);
+    cluster.nodes[0].stop();
+    cluster.run(0);
+    cluster.leader();
+    wait_for_count(&cluster, 3);
+    cluster.ok("dlq purge g --execute");
+    wait_for_count(&cluster, 0);
+}

@@ -10,7 +10,9 @@
 {{- fail "serviceAccount.annotations has no effect with pod.serviceAccountName; annotate the existing account instead" }}
 {{- end }}
 {{- $taken := dict }}
+{{- $has_staying := false }}
 {{- range $group, $broker := include "raftmq.brokerGroups" . | fromJson }}
+{{- $has_staying = or $has_staying (not $broker.retire) }}
 {{- $ports := toString $broker.nodePorts }}
 {{- if and (eq $.Values.external.access "nodePorts") (hasKey $taken $ports) }}
 {{- fail (printf "%s and %s have the same node ports: set brokerGroups.%s.nodePorts to 30, 31 or 32" (get $taken $ports) $group $group) }}
@@ -22,8 +24,9 @@
 {{- if gt (len $broker.name) 52 }}
 {{- fail (printf "%s exceeds the limit of 52 characters for a StatefulSet name; choose a shorter name for the release or the broker group" $broker.name) }}
 {{- end }}
-{{- else }}
-{{- fail "brokerGroups must contain at least one broker group" }}
+{{- end }}
+{{- if not $has_staying }}
+{{- fail "brokerGroups must contain at least one broker group that does not retire" }}
 {{- end }}
 {{- end }}
 
@@ -252,7 +255,7 @@ volumes, and `volumes` and `mounts` are those that the chart adds. It presents t
 certificate, because the admin port rejects that of the name servers.
 */}}
 {{- define "raftmq.commandPod" -}}
-restartPolicy: Never
+restartPolicy: {{ .restartPolicy | default "Never" }}
 {{ include "raftmq.pod" (dict "root" .root "account" .root.Release.Name) }}
 containers:
   - name: {{ .component }}
@@ -278,6 +281,14 @@ volumes:
   {{- with concat (.volumes | default list) (.values.extraVolumes | default list) }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
+{{- end }}
+
+{{/* The volume with the topology that `raftmq apply` reads, and its mount. A subPath would get no updates. */}}
+{{- define "raftmq.topologyVolume" -}}
+{name: topology, configMap: {name: {{ .Release.Name }}-topology}}
+{{- end }}
+{{- define "raftmq.topologyMount" -}}
+{name: topology, mountPath: /etc/raftmq/topology, readOnly: true}
 {{- end }}
 
 {{/* The name of the broker group that founds the cluster. */}}

@@ -40,6 +40,16 @@ automountServiceAccountToken: false
 {{- $members = append $members (printf "%d=%s-%d:8082" $node $name $node) }}
 {{- end }}
 ---
+# A node reads this list when it starts. It is not part of the pod template, so that a different
+# number of nodes restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-members
+  labels: {{- $labels | nindent 4 }}
+data:
+  members: {{ join "," $members | quote }}
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -52,7 +62,8 @@ spec:
   selector: {{ $selector }}
   ports:
     - {name: http, port: 8084, targetPort: http}
-{{- range $node := untilStep 1 (int (add1 $broker.nodes)) 1 }}
+{{- /* After the broker group has shrunk, two more nodes need their addresses until they have stopped. */}}
+{{- range $node := untilStep 1 (int (add1 (min 7 (add $broker.nodes 2)))) 1 }}
 ---
 apiVersion: v1
 kind: Service
@@ -151,7 +162,7 @@ spec:
         - podSelector:
             matchLabels: {{ include "raftmq.selector" (dict "root" $) }}
             matchExpressions:
-              - {key: app.kubernetes.io/component, operator: In, values: [broker, definitions, backup, scaling, test]}
+              - {key: app.kubernetes.io/component, operator: In, values: [broker, apply, backup, test]}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -214,7 +225,8 @@ spec:
             {{- with $broker.leaderZone }}
             - {name: RAFTMQ_LEADER_ZONE, value: {{ quote . }}}
             {{- end }}
-            - {name: RAFTMQ_MEMBERS, value: {{ join "," $members | quote }}}
+            - name: RAFTMQ_MEMBERS
+              valueFrom: {configMapKeyRef: {name: {{ $name }}-members, key: members}}
             - {name: RAFTMQ_NAME_SERVERS, value: {{ join "," $name_servers | quote }}}
             - {name: RAFTMQ_CLIENT_LISTEN, value: "[::]:8081"}
             - {name: RAFTMQ_REMOTING_LISTEN, value: "[::]:10911"}

@@ -36,10 +36,10 @@ use crate::commit_log::{FlushMode, Identity, LogPosition};
 use crate::group_id::new_group_id;
 use crate::network::probe::{fetch_statuses, is_empty_node, node_from_status};
 use crate::network::{TargetIdentity, peer_client};
-use crate::problems::Problem;
 use crate::timer::until_aligned;
 use crate::types::{self, Node, NodeId};
 use raftmq_env::time::Instant;
+use raftmq_proto::raftmq::ProblemKind;
 use tonic::Status;
 
 /// The interval between join attempts shortly after startup.
@@ -78,7 +78,7 @@ pub(super) async fn maintain_membership(member: Arc<Member>) {
         }
         let pause = if member.is_settled() {
             // Clear an earlier join rejection, which a peer sends if it cannot reach this node yet.
-            member.problems.clear(Problem::Membership);
+            member.problems.clear(ProblemKind::NodeNotMember);
             if Instant::now() >= epoch_due && !member.is_only_voter() {
                 epoch_due = Instant::now() + EPOCH_INTERVAL;
                 let _ = member.log.increment_epoch().await;
@@ -101,13 +101,13 @@ pub(super) async fn maintain_membership(member: Arc<Member>) {
 /// Returns whether this node, the sole voter, is not a copy of a node that is still running.
 async fn is_sole_instance(member: &Member) -> bool {
     let Err(JoinError(reason, message)) = member.check_moved(&join_request(member)).await else {
-        member.problems.clear(Problem::Membership);
+        member.problems.clear(ProblemKind::NodeNotMember);
         return true;
     };
     match reason {
         Reason::Fatal => member.stop_permanently(message).await,
         Reason::RetryLater | Reason::NotAMember => {
-            member.problems.set(Problem::Membership, message)
+            member.problems.set(ProblemKind::NodeNotMember, message)
         }
     }
     false
@@ -146,7 +146,7 @@ async fn join_or_create(member: &Member) -> Leadership {
              ones, or remove them from `members`",
             groups.into_values().collect::<Vec<_>>().join(", ")
         );
-        member.problems.set(Problem::Membership, text);
+        member.problems.set(ProblemKind::NodeNotMember, text);
         return Leadership::None;
     }
     // Contact the leader last, so that its response takes precedence.
@@ -192,11 +192,11 @@ async fn create_if_all_are_empty(
             "waiting for {}: a broker group is created when all initial members are up and empty",
             missing.join(", ")
         );
-        member.problems.set(Problem::Membership, text);
+        member.problems.set(ProblemKind::NodeNotMember, text);
     } else if !is_empty_node(&member.status()) {
         let text = "this node has lost part of its log, and no member of its broker group is \
                     reachable";
-        member.problems.set(Problem::Membership, text.to_owned());
+        member.problems.set(ProblemKind::NodeNotMember, text.to_owned());
     } else if nodes.keys().next() == Some(&config.node_id) {
         create_group(member, nodes).await;
     }
@@ -260,7 +260,7 @@ async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
             }
         }
     }
-    member.problems.update(Problem::Membership, rejection);
+    member.problems.update(ProblemKind::NodeNotMember, rejection);
     leadership
 }
 
@@ -289,14 +289,14 @@ async fn send_join_request(member: &Member, contact: &str) -> Result<wire::JoinR
     let mut request = Box::pin(client.join(join_request(member)));
     let mut result = tokio::time::timeout(JOIN_NOTICE_DELAY, &mut request).await;
     if result.is_err() {
-        if !member.is_member() {
+        // The reason for an earlier rejection is more precise.
+        if !member.is_member() && !member.problems.contains(ProblemKind::NodeNotMember) {
             let text = format!(
                 "waiting for {contact} to admit this node; if this node replaces one with the same \
                  node id, the leader first checks for {} s that the old node has stopped",
                 TAKEOVER_DELAY.as_secs()
             );
-            // The reason for an earlier rejection is more precise.
-            member.problems.set_if_absent(Problem::Membership, text);
+            member.problems.set(ProblemKind::NodeNotMember, text);
         }
         result = tokio::time::timeout(JOIN_TIMEOUT - JOIN_NOTICE_DELAY, request).await;
     }
@@ -372,12 +372,16 @@ impl Member {
         let committed = metrics.cluster_committed.map(|id| id.index);
         let applied = self.applied().index();
         let lag = committed.unwrap_or(0).saturating_sub(applied);
+        let progress = &self.segments.peers.progress;
+        let fetch_total_bytes = progress.total_bytes.load(Ordering::Relaxed);
         if let Some(full) = self.disk_full_message() {
             full
         } else if self.is_quarantined() {
             "this node is rebuilding its state".to_owned()
-        } else if self.segments.peers.progress.total_bytes.load(Ordering::Relaxed) > 0 {
-            "this node is fetching segments".to_owned()
+        } else if fetch_total_bytes > 0 {
+            let fetched_mib = progress.bytes.load(Ordering::Relaxed) >> 20;
+            let total_mib = fetch_total_bytes >> 20;
+            format!("this node is fetching missing data: {fetched_mib} of about {total_mib} MiB")
         } else if !is_voter || !self.is_member() {
             "this node is not a voter of its broker group".to_owned()
         } else if metrics.state == ServerState::Leader && !has_quorum {
@@ -416,7 +420,7 @@ impl Member {
             let node_id = self.config.node_id;
             let broker_group_id = format!("{group_id:016x}");
             tracing::info!(node_id, broker_group_id, "node joined the broker group");
-            self.problems.clear(Problem::Membership);
+            self.problems.clear(ProblemKind::NodeNotMember);
             self.update_election_timer();
         }
     }
@@ -473,8 +477,7 @@ impl Member {
             text = format!("{text}; after a restart, this node follows the broker group's log");
             (self.config.on_fatal)(&error.unwrap_or_else(|| io::Error::other(text.clone())));
         } else {
-            let problem = format!("{text}; delete the data of the node whose log is wrong");
-            self.problems.set(Problem::ConflictingHistory, problem);
+            self.problems.set(ProblemKind::LogConflict, text.clone());
         }
         Err(Status::failed_precondition(text))
     }

@@ -9,7 +9,6 @@ use raftmq_env::{fs, task};
 
 use super::Member;
 use crate::ballast;
-use crate::problems::Problem;
 use crate::timer::sleep_aligned;
 
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,8 +20,7 @@ pub(super) async fn watch_free_space(member: Arc<Member>) {
         sleep_aligned(FREE_SPACE_INTERVAL).await;
         let oldest = member.log.flushes().oldest_pending();
         metrics::gauge!("raftmq_log_oldest_unflushed_seconds").set(oldest.as_secs_f64());
-        let full = member.disk_full_message();
-        if full.is_some() {
+        if member.disk_full_message().is_some() {
             let directory = member.config.directory.clone();
             let release = move || ballast::release(&directory, fs::space(&directory)?);
             let released = task::spawn_blocking(release).await;
@@ -30,7 +28,6 @@ pub(super) async fn watch_free_space(member: Arc<Member>) {
                 tracing::warn!(%error, "failed to delete the ballast file");
             }
         }
-        member.problems.update(Problem::DiskFull, full);
     }
 }
 

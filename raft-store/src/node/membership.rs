@@ -20,6 +20,7 @@ use openraft::{ChangeMembers, ServerState};
 use prost::Message;
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::ProblemKind;
 use raftmq_proto::raftmq::join_response::Reason;
 use tokio::sync::MutexGuard;
 
@@ -30,7 +31,6 @@ use crate::network::probe::{
     STATUS_TIMEOUT, accepts_connections, fetch_verified_status, request_status,
 };
 use crate::node::recovery::startup_log_server::volume_from_error;
-use crate::problems::Problem;
 use crate::timer::sleep_aligned;
 use crate::types::{Membership, Node, NodeId};
 use crate::{feature_level, types};
@@ -437,11 +437,10 @@ impl Member {
         let has_others = voters.any(|node_id| node_id != self.config.node_id);
         if has_others && self.config.members.len() == 1 {
             let text = "`members` names only this node, which would create a second broker group \
-                        after losing its disk; add the other nodes to `members` and restart this \
-                        node";
-            self.problems.set(Problem::MembersSetting, text.to_owned());
+                        after losing its disk";
+            self.problems.set(ProblemKind::MembersIncomplete, text.to_owned());
         } else {
-            self.problems.clear(Problem::MembersSetting);
+            self.problems.clear(ProblemKind::MembersIncomplete);
         }
         if has_others != identity.has_peers {
             // A failed log write terminates the process.

@@ -341,6 +341,7 @@ impl RaftGroup {
         let rate = config.recovery_bytes_per_second.load(Ordering::Relaxed);
         let (role_sender, role_changes) = watch::channel(());
         runtime.spawn(signal_role_changes(raft.server_metrics(), role_sender));
+        let problems = Problems::new(format!("{}-{}", config.group, config.node_id));
         let member = Arc::new(Member {
             config,
             raft,
@@ -379,7 +380,7 @@ impl RaftGroup {
             health,
             follower: Default::default(),
             clock,
-            problems: Problems::default(),
+            problems,
             exit_reason,
             transfer_subscriber: Mutex::default(),
             stopping: Mutex::default(),

@@ -32,16 +32,16 @@ async fn poll_outages(member: Arc<Member>) {
         } else {
             Box::pin(probe_peers(&member)).await
         };
-        let problems = member.problems.current();
-        current
-            .extend(problems.into_iter().map(|(problem, text)| (Outage::Problem(problem), text)));
+        for problem in member.current_problems() {
+            current.insert(Outage::Problem(problem.kind(), problem.subject), problem.summary);
+        }
         // A node that was removed does not count as reachable again.
         log.retain(|outage| match outage {
             Outage::Peer(node_id, _) | Outage::Replication(node_id, _) => {
                 member.is_member() && member.address_book.get(*node_id).is_some()
             }
             Outage::Leader => member.is_member(),
-            Outage::BrokerGroup(_) | Outage::Problem(_) => true,
+            Outage::Problem(..) => true,
         });
         // The outage of a node that was replaced continues, or ends, at its new address.
         let address = |node_id, old: String| {

@@ -3,8 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use openraft::ServerState;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::problem;
 use raftmq_proto::raftmq::node_status_response::Membership;
+use raftmq_proto::raftmq::{self as wire, Problem, ProblemKind};
 
 use super::Member;
 use crate::feature_level;
@@ -89,6 +90,19 @@ impl Member {
         known.map_or(self.config.feature_level, |node| node.feature_level)
     }
 
+    /// Returns the problems that components have reported, and those of the log and the snapshots.
+    pub(super) fn current_problems(&self) -> Vec<Problem> {
+        let found = [
+            self.disk_full_message().map(|summary| (ProblemKind::DiskLow, summary)),
+            self.failed_installation().map(|summary| (ProblemKind::SnapshotFailed, summary)),
+            self.segments.failure_summary(),
+        ];
+        let own = |(kind, summary)| Problem::new(kind, self.problems.node_name(), summary);
+        problem::normalize(
+            found.into_iter().flatten().map(own).chain(self.problems.current()).collect(),
+        )
+    }
+
     /// Returns the status of this node.
     pub fn status(&self) -> wire::NodeStatusResponse {
         let metrics = self.metrics();
@@ -119,20 +133,6 @@ impl Member {
         let progress = &self.segments.peers.progress;
         let fetched_bytes = progress.bytes.load(Ordering::Relaxed);
         let fetch_total_bytes = progress.total_bytes.load(Ordering::Relaxed);
-        let warnings = match &metrics.running_state {
-            Err(fatal) => fatal.to_string(),
-            Ok(()) if fetch_total_bytes > 0 => format!(
-                "fetching missing data: {} of about {} MiB",
-                fetched_bytes >> 20,
-                fetch_total_bytes >> 20
-            ),
-            Ok(()) => {
-                let found =
-                    self.failed_installation().into_iter().chain(self.segments.failure_summary());
-                let reported = self.problems.current();
-                reported.into_values().chain(found).collect::<Vec<_>>().join("; ")
-            }
-        };
         let matched = metrics.replication.iter().flatten();
         wire::NodeStatusResponse {
             node_id,
@@ -155,7 +155,7 @@ impl Member {
             remoting_port: self.config.remoting_port,
             listeners: self.config.listeners.clone(),
             peer_address: self.config.local_peer_address(),
-            warnings,
+            problems: self.current_problems(),
             fetched_bytes,
             fetch_total_bytes,
             snapshot_index: metrics.snapshot.map_or(0, |id| id.index),
@@ -189,6 +189,7 @@ impl Member {
             zone: self.config.zone.clone().unwrap_or_default(),
             is_fit_to_lead: self.is_fit_to_lead(),
             pinned_term: self.pinned_term.load(Ordering::Relaxed),
+            has_leader_contact: self.has_leader_contact(),
             same_state_as: self.matching_peers.lock().clone(),
         }
     }

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmq_proto::raftmq::ProblemKind;
+
 use tokio::sync::watch;
 
 use super::{Leadership, Member};
 use crate::clock::{self, Clock};
-use crate::problems::Problem;
 use crate::timer::sleep_aligned;
 
 const ADJUSTMENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,12 +34,11 @@ pub(super) async fn run(member: Arc<Member>, leadership: watch::Receiver<Leaders
         let skew_ms = system_ms.abs_diff(wall_ms);
         let text = (skew_ms > REPORTED_SKEW_MS).then(|| {
             format!(
-                "this node's clock is {} s {} the time of its broker group, which it uses instead; \
-                 check its time synchronization",
+                "this node's clock is {} s {} the time of its broker group, which it uses instead",
                 (skew_ms + 500) / 1000,
                 if system_ms > wall_ms { "ahead of" } else { "behind" }
             )
         });
-        member.problems.update(Problem::ClockSkew, text);
+        member.problems.update(ProblemKind::ClockSkew, text);
     }
 }

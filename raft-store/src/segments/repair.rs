@@ -16,6 +16,7 @@ use std::time::Duration;
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_env::{fs, task};
+use raftmq_proto::raftmq::ProblemKind;
 use tokio::sync::Notify;
 
 use super::{CHUNK_BYTES, FetchError, Frames, Location, Segments, Sources, take_consecutive};
@@ -155,23 +156,25 @@ impl Segments {
     }
 
     /// Describes failed repairs for the node status.
-    pub(crate) fn failure_summary(&self) -> Option<String> {
+    pub(crate) fn failure_summary(&self) -> Option<(ProblemKind, String)> {
         let unavailable = self.unavailable();
         if let Some(first) = unavailable.first() {
             let count: u64 = unavailable.iter().map(|range| range.end - range.start).sum();
-            return Some(format!(
+            let summary = format!(
                 "{count} log entries, the first at index {}, are corrupt or missing on every node \
-                 and in the object store; see `raftmq cluster losses --broker-group NAME`",
+                 and in the object store",
                 first.start
-            ));
+            );
+            return Some((ProblemKind::EntriesLost, summary));
         }
         let pending = self.repairs.pending.lock();
         let (index, repair) = pending.iter().find(|(_, repair)| repair.failed.is_some())?;
         let error =
             if repair.error.is_empty() { "no reachable node has it" } else { &repair.error };
-        Some(format!(
+        let summary = format!(
             "log entry {index} is corrupt or missing on this node and not repaired yet: {error}"
-        ))
+        );
+        Some((ProblemKind::LogCorrupt, summary))
     }
 
     /// Schedules a repair for each local segment that the files do not cover.

@@ -7,6 +7,7 @@ use raftmq_raft_store::{ChangeError, MemberInfo};
 use tonic::Status;
 
 use super::run_blocking;
+use crate::problems;
 use raftmq_core::admission::disk;
 use raftmq_core::node::Node;
 
@@ -16,11 +17,15 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// cluster status, and any web console page that shows it, waits for every member.
 const UNREACHABLE_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Collects the status of all members of the broker group concurrently.
 pub async fn status(
     node: &Node,
     _: wire::ClusterStatusRequest,
 ) -> Result<wire::ClusterStatusResponse, Status> {
+    Ok(collect_status(node).await)
+}
+
+/// Collects the status of all members of the broker group concurrently, and lists their problems.
+pub(crate) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
     let mut members = node.raft.members();
     let voter_count = members.iter().filter(|member| member.voter).count() as u32;
     let absent_nodes = absent_nodes(node, members.iter().map(|member| member.node_id).collect());
@@ -56,7 +61,7 @@ pub async fn status(
     let (mut members, absent_nodes) =
         futures::future::join(futures::future::join_all(requests), absent_nodes).await;
     fill_replication_lag(&mut members);
-    Ok(wire::ClusterStatusResponse {
+    let mut status = wire::ClusterStatusResponse {
         cluster: node.config.cluster.clone(),
         broker_group: node.config.broker_group.clone(),
         leader_id: reported_leader_id(&members, voter_count),
@@ -69,7 +74,9 @@ pub async fn status(
         backup_begun_ms: node.backup_begun_ms().unwrap_or(0),
         absent_nodes,
         ..Default::default()
-    })
+    };
+    status.problems = problems::of_broker_group(&status, &node.raft.members());
+    status
 }
 
 /// Returns the leader that the member with the highest term reports. Returns 0 if a majority is
@@ -159,15 +166,6 @@ pub async fn settings(
         Ok(listed)
     })
     .await
-}
-
-/// Lists the topics and consumer groups that clients recently requested from this node and that
-/// still do not exist.
-pub async fn missing_topics(
-    node: &Node,
-    _: wire::ListMissingTopicsRequest,
-) -> Result<wire::ListMissingTopicsResponse, Status> {
-    Ok(node.missing_resources())
 }
 
 /// Returns the metrics of this node.

@@ -326,66 +326,15 @@ pub async fn list(
     if !request.local {
         node.refresh_remote_consumers().await;
     }
-    let shared = shared_client_ids(node, None).await.into_iter().map(|id| wire::SharedClientId {
-        group: id.group,
-        client_id: ClientKey::id_of(&id.client_id).to_owned(),
-        process_addresses: id.addresses,
-    });
-    let shared_client_ids: Vec<_> = shared.collect();
     run_blocking(node, move |node| {
         let groups = node.state.map_groups(|group| (group.id(), to_wire(node, group)));
         // A broadcasting client is reported under its broadcasting group.
         let groups = groups.into_iter().filter(|(id, _)| node.broadcast_member(*id).is_none());
         let mut groups: Vec<_> = groups.map(|(_, group)| group).collect();
         groups.sort_by(|left, right| left.name.cmp(&right.name));
-        let mut filter_conflicts = raftmq_core::compat::filter_conflicts(node);
-        filter_conflicts.retain(|conflict| !names::is_derived_group(&conflict.group));
-        Ok(wire::ListGroupsResponse {
-            unordered: unordered_consumers(node, &groups),
-            groups,
-            lags: lags(node),
-            filter_conflicts,
-            shared_client_ids,
-            ..Default::default()
-        })
+        Ok(wire::ListGroupsResponse { groups, lags: lags(node), ..Default::default() })
     })
     .await
-}
-
-/// Returns each consumer group that consumes a FIFO topic without order, with one such topic.
-fn unordered_consumers(
-    node: &Node,
-    groups: &[wire::ConsumerGroup],
-) -> Vec<wire::UnorderedConsumer> {
-    let configured = groups.iter().filter(|group| !names::is_derived_group(&group.name));
-    let unordered = configured.filter_map(|group| {
-        let clients = node.clients.clients_in_group(&group.name);
-        let members = clients
-            .iter()
-            .filter(|(_, client)| client.is_alive())
-            .filter_map(|(_, client)| client.profile.groups.get(&group.name));
-        let pullers: Vec<_> = members
-            .filter(|member| member.pushes && !member.receives && !member.broadcasts)
-            .collect();
-        let state = node.state.read();
-        let mut consumed = state.consumer_states.ids_for_group(state.group(&group.name)?.id());
-        consumed.find_map(|ids| {
-            let topic = &state.topics.get(&ids.topic)?.record;
-            let is_pulled = pullers.iter().any(|member| member.filters.contains_key(&topic.name));
-            // A push consumer that pulls keeps the order only with an orderly listener, which locks its queues.
-            let is_unordered = if is_pulled {
-                state.consumer_states.get(&ids)?.locks.is_empty()
-            } else {
-                !state.keeps_order(ids)
-            };
-            (topic.settings().is_fifo() && is_unordered).then(|| wire::UnorderedConsumer {
-                group: group.name.clone(),
-                topic: topic.name.clone(),
-                has_concurrent_listener: is_pulled,
-            })
-        })
-    });
-    unordered.collect()
 }
 
 /// Returns the lag of each consumer group that has any.

@@ -11,6 +11,7 @@
 pub(crate) mod backups;
 mod balance;
 pub(crate) mod catalog;
+pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod dead_letters;
 pub(crate) mod drain;

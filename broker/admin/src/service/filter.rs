@@ -36,15 +36,15 @@ unfiltered! {
     Topic, ResetOffsetResponse, DeadLettersResponse, ResolveTransactionResponse,
     PeekMessagesResponse, ListClusterResponse, CreateSubscriptionResponse,
     DeleteSubscriptionResponse, DeadLetterMessageResponse,
-    // The handler filters this response.
-    ListTransactionsResponse,
+    // The handler filters these responses.
+    ListTransactionsResponse, ListClientsResponse,
     // These responses need a super user or a permission on the cluster.
-    ClusterStatusResponse, ListSettingsResponse, ListMissingTopicsResponse,
+    ClusterStatusResponse, ListSettingsResponse,
     GetMetricsResponse, Setting, ClusterSettings, UpdateClusterSettingsResponse, CatalogStatus,
     PromoteCatalogResponse, AdmitBrokerGroupResponse, DrainBrokerGroupResponse, MovePlan,
     TransferLeaderResult, ReadmitNodeResponse, RemoveNodeResponse, TriggerSnapshotResponse,
     AcceptClockJumpResponse, ListLossesResponse, AcceptLossResponse, User, DeleteUserResponse,
-    ListUsersResponse, BackupPosition, RecordBackupResponse,
+    ListUsersResponse, BackupPosition, RecordBackupResponse, DisconnectClientResponse,
 }
 
 impl<A: Filter> Filter for Option<A> {
@@ -101,23 +101,11 @@ impl Filter for wire::ConsumerGroup {
 
 impl Filter for wire::ListGroupsResponse {
     fn retain_visible(&mut self, visibility: &Visibility) {
-        let Self {
-            groups,
-            filter_conflicts,
-            shared_client_ids,
-            unordered,
-            lags,
-            missing_broker_groups: _,
-        } = self;
-        let sees =
-            |group: &str, topic: &str| visibility.sees_group(group) && visibility.sees_topic(topic);
+        let Self { groups, lags, missing_broker_groups: _ } = self;
         groups.retain(|group| visibility.sees_group(&group.name));
         for group in groups {
             group.retain_visible(visibility);
         }
-        filter_conflicts.retain(|conflict| sees(&conflict.group, &conflict.topic));
-        shared_client_ids.retain(|shared| visibility.sees_group(&shared.group));
-        unordered.retain(|consumer| sees(&consumer.group, &consumer.topic));
         lags.retain(|lag| visibility.sees_group(&lag.group));
     }
 }

@@ -113,6 +113,35 @@ pub(super) fn any<R, A: Default>(_: &R, parts: Parts<A>) -> Merged<A> {
     }
 }
 
+pub(super) fn clients(
+    request: &wire::ListClientsRequest,
+    parts: Parts<wire::ListClientsResponse>,
+) -> Merged<wire::ListClientsResponse> {
+    let (listed, missing_broker_groups) = parts.reduce(|sum, part| {
+        sum.clients.extend(part.clients);
+        sum.nodes.extend(part.nodes);
+        if sum.next.is_empty() {
+            sum.next = part.next;
+        }
+    });
+    handlers::clients::into_page(
+        request,
+        wire::ListClientsResponse { missing_broker_groups, ..listed },
+    )
+}
+
+pub(super) fn disconnected(
+    _: &wire::DisconnectClientRequest,
+    parts: Parts<wire::DisconnectClientResponse>,
+) -> Merged<wire::DisconnectClientResponse> {
+    let (mut sum, missing_broker_groups) = parts.reduce(|sum, part| {
+        sum.connections.extend(part.connections);
+        sum.missing_nodes.extend(part.missing_nodes);
+    });
+    sum.connections.sort_by(|left, right| left.node.cmp(&right.node));
+    Ok(wire::DisconnectClientResponse { missing_broker_groups, ..sum })
+}
+
 /// Keeps the highest count, because each broker group counts all topics of the catalog. A missing
 /// broker group is ignored, so that the retention can be extended during an outage.
 pub(super) fn update_settings(
@@ -267,19 +296,12 @@ merge! {
     add |sum, part| {
         sum.groups.extend(part.groups);
         sum.lags.extend(part.lags);
-        sum.unordered.extend(part.unordered);
-        sum.filter_conflicts.extend(part.filter_conflicts);
-        sum.shared_client_ids.extend(part.shared_client_ids);
     },
     finish |merged| {
         combine(&mut merged.groups, |group| group.name.clone(), |_, _| ());
         combine(&mut merged.lags, |lag| lag.group.clone(), |sum, part| {
             sum.lag_count += part.lag_count;
         });
-        combine(&mut merged.filter_conflicts, |conflict| (conflict.group.clone(), conflict.topic.clone()), |_, _| ());
-        combine(&mut merged.unordered, |consumer| consumer.group.clone(), |_, _| ());
-        let key = |id: &wire::SharedClientId| (id.group.clone(), id.client_id.clone());
-        combine(&mut merged.shared_client_ids, key, |_, _| ());
     },
 }
 
@@ -580,4 +602,8 @@ pub(super) fn moves(
 merge! {
     status(_: ClusterStatusRequest) -> ClusterStatusResponse,
     add |sum, part| sum.other_broker_groups.push(part),
+    finish |merged| {
+        let statuses = std::iter::once(&*merged).chain(&merged.other_broker_groups);
+        merged.problems = crate::problems::of_cluster(statuses, &merged.missing_broker_groups);
+    },
 }

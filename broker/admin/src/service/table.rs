@@ -253,12 +253,15 @@ admin_methods! {
     MESSAGE_HISTORY: message_history(MessageHistoryRequest) -> MessageHistoryResponse
         { history::history, HereIf(local), about topic(topic), across all by history }
 
+    LIST_CLIENTS: list_clients(ListClientsRequest) -> ListClientsResponse
+        { clients::list, AnyMember, pages by visibility, across all by clients }
+    DISCONNECT_CLIENT: disconnect_client(DisconnectClientRequest) -> DisconnectClientResponse
+        { clients::disconnect, AnyMember, previews if |asked| (!asked.execute), across all by disconnected }
+
     // The status is small, and operators need it most when the node is overloaded.
     CLUSTER_STATUS: cluster_status(ClusterStatusRequest) -> ClusterStatusResponse
         { cluster::status, AnyMember, reserves 0, across all_over_http by status }
     LIST_SETTINGS: list_settings(ListSettingsRequest) -> ListSettingsResponse { cluster::settings, Member(node_id) }
-    LIST_MISSING_TOPICS: list_missing_topics(ListMissingTopicsRequest) -> ListMissingTopicsResponse
-        { cluster::missing_topics, Member(node_id) }
     GET_METRICS: get_metrics(GetMetricsRequest) -> GetMetricsResponse { cluster::metrics, Member(node_id) }
     CHANGE_SETTING: change_setting(ChangeSettingRequest) -> Setting { cluster::change_setting, Member(node_id) }
     GET_CLUSTER_SETTINGS: get_cluster_settings(GetClusterSettingsRequest) -> ClusterSettings { catalog::settings, ConfirmedLeader }

@@ -5,13 +5,11 @@
 //! - `part` computes one broker group's part of a response, and `merge` combines the parts.
 //! - `snapshot` caches statistics about topics and consumer groups, and `listing` pages them.
 //! - `sampler` records the time series, and `series` compacts and resamples them.
-//! - `clients` pages the connected clients.
 //! - `activity` fetches what only the leader knows, and `load` measures the nodes.
 //!
 //! Snapshots and time series are kept in the memory of each node, and are lost on restart.
 
 mod activity;
-mod clients;
 mod listing;
 mod load;
 mod merge;
@@ -115,18 +113,6 @@ impl Statistics {
     ) -> BoxFuture<'a, Result<wire::TopicStats, Status>> {
         Box::pin(async move {
             Ok(merge::topic_stats(self.parts::<wire::TopicStats>("describe_topic", request).await?))
-        })
-    }
-
-    /// Returns a page of the connected clients.
-    pub fn clients<'a>(
-        &'a self,
-        request: &'a wire::ListClientsRequest,
-    ) -> BoxFuture<'a, Result<wire::ListClientsResponse, Status>> {
-        Box::pin(async move {
-            let filter = clients::filter(request)?;
-            let parts = self.parts::<wire::ListClientsResponse>("cluster_status", request).await?;
-            Ok(clients::merge(parts, &filter))
         })
     }
 

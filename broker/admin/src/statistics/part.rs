@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use tonic::{Code, Request, Status};
 
 use super::activity::{Activity, GetActivity};
-use super::clients;
 use super::listing::{self, Listing};
 use super::load::{self, GetLoad};
 use super::sampler::Subject;
@@ -80,7 +79,6 @@ parts! {
     "get_overview": get_overview(GetOverviewRequest) -> OverviewPart;
     "get_series": get_series(GetSeriesRequest) -> Series;
     "get_topic_stats": get_topic_stats(GetTopicStatsRequest) -> TopicStats;
-    "list_clients": list_clients(ListClientsRequest) -> ListClientsResponse;
     "page_topics": search(PageRequest) -> PageTopicsResponse;
     "page_groups": search(PageRequest) -> PageGroupsResponse;
     "list_delayed": list_delayed(ListDelayedRequest) -> ListDelayedResponse;
@@ -285,7 +283,7 @@ impl PartHandler {
             topic_count,
             group_count,
             lagging: lagging.filter(|group| group.lag_count > 0).cloned().collect(),
-            dead_letter_count: self.stats.new_dead_letters(&snapshot),
+            dead_letter_count: snapshot.recent_dead_letter_count,
             disk_full_after_ms: first_full.map(|(after_ms, _)| after_ms),
             disk_full_node_id: first_full.map_or(0, |(_, node_id)| node_id),
             cluster: Some(cluster),
@@ -340,15 +338,6 @@ impl PartHandler {
             groups,
             ..Default::default()
         })
-    }
-
-    async fn list_clients(
-        &self,
-        request: wire::ListClientsRequest,
-    ) -> Result<wire::ListClientsResponse, Status> {
-        let pages =
-            self.node().list_clients(clients::filter(&request)?, self.visibility.clone()).await;
-        Ok(clients::part(&self.node().config.broker_group, pages))
     }
 
     /// Returns all rows of the list `L` that match the request's search text.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
-use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::Leadership;
 
@@ -32,8 +32,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(50);
 /// The minimum time window for computing a rate.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(10);
 const MINUTE: Duration = Duration::from_secs(60);
-/// The number of dead-letter counts to keep: one per minute for an hour.
-const SAMPLES_MAX: usize = 60;
+/// The age up to which a dead letter counts as recent.
+const RECENT_MS: u64 = 3_600_000;
 /// The approximate bytes that building a snapshot allocates for each topic and consumer group.
 const ROW_BYTES: usize = 512;
 
@@ -51,8 +51,6 @@ pub(super) struct Stats {
 struct History {
     /// The last two per-minute snapshots, oldest first.
     snapshots: VecDeque<Arc<StatsSnapshot>>,
-    /// The cumulative number of dead letters in each minute, oldest first.
-    dead_letters: VecDeque<u64>,
     /// The Unix time in milliseconds at which this node learned of the current leader, or 0 if
     /// there is no leader.
     leader_since_ms: u64,
@@ -65,7 +63,8 @@ pub(super) struct StatsSnapshot {
     build_time: Duration,
     pub(super) topics: Vec<Row<TopicId, wire::TopicSummary>>,
     pub(super) groups: Vec<Row<GroupId, wire::GroupSummary>>,
-    dead_letters: u64,
+    /// The number of stored messages that were dead-lettered in the last hour.
+    pub(super) recent_dead_letter_count: u64,
     passed: PassedCounts,
 }
 
@@ -117,8 +116,10 @@ impl Stats {
         let groups = largest(&snapshot.groups, |group| group.lag_count as f64).map(Subject::Group);
         self.sampler.set_busy(&topics.chain(groups).collect::<Vec<_>>());
         let mut history = self.history.lock();
-        push_bounded(&mut history.dead_letters, snapshot.dead_letters, SAMPLES_MAX);
-        push_bounded(&mut history.snapshots, snapshot, 2);
+        if history.snapshots.len() == 2 {
+            history.snapshots.pop_front();
+        }
+        history.snapshots.push_back(snapshot);
     }
 
     /// Returns a snapshot no older than [`SNAPSHOT_TTL`], or `None` if the node is shutting down.
@@ -189,12 +190,6 @@ impl Stats {
     pub(super) fn leader_since_ms(&self) -> u64 {
         self.history.lock().leader_since_ms
     }
-
-    /// Returns the number of messages dead-lettered since the oldest sample.
-    pub(super) fn new_dead_letters(&self, snapshot: &StatsSnapshot) -> u64 {
-        let oldest = self.history.lock().dead_letters.front().copied();
-        oldest.map_or(0, |oldest| snapshot.dead_letters.saturating_sub(oldest))
-    }
 }
 
 /// Returns the IDs of up to [`BUSY_MAX`] rows with the largest positive `value`.
@@ -202,13 +197,6 @@ fn largest<Id: Copy, T>(rows: &[Row<Id, T>], value: fn(&T) -> f64) -> impl Itera
     let mut found: Vec<_> = rows.iter().filter(|row| value(&row.stats) > 0.0).collect();
     found.sort_by(|left, right| value(&right.stats).total_cmp(&value(&left.stats)));
     found.into_iter().take(BUSY_MAX).map(|row| row.id)
-}
-
-fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, len_max: usize) {
-    if queue.len() == len_max {
-        queue.pop_front();
-    }
-    queue.push_back(item);
 }
 
 impl StatsSnapshot {
@@ -241,7 +229,7 @@ impl StatsSnapshot {
             build_time: self.build_time,
             topics,
             groups,
-            dead_letters: 0,
+            recent_dead_letter_count: 0,
             passed: PassedCounts::new(),
         }
     }
@@ -262,9 +250,10 @@ impl StatsSnapshot {
         let seconds =
             baseline.map_or(f64::INFINITY, |baseline| (at - baseline.taken_at).as_secs_f64());
         let (groups, passed) = group_rows(node, baseline, seconds);
-        let (topics, dead_letters) = topic_rows(node, baseline, seconds, &passed);
+        let topics = topic_rows(node, baseline, seconds, &passed);
+        let recent_dead_letter_count = count_recent_dead_letters(node);
         let build_time = at.elapsed();
-        Self { taken_at: at, build_time, topics, groups, dead_letters, passed }
+        Self { taken_at: at, build_time, topics, groups, recent_dead_letter_count, passed }
     }
 }
 
@@ -306,27 +295,49 @@ fn group_rows(
     (groups, passed)
 }
 
-/// Returns a row for each topic, and the cumulative number of dead letters.
+/// Counts the stored messages that were dead-lettered in the last hour. Blocks on the state store.
+fn count_recent_dead_letters(node: &Node) -> u64 {
+    let since_ms = node.log_time().saturating_sub(RECENT_MS).get();
+    let topics = node.state.filter_map_topics(|topic| {
+        (topic.is_dead_letter_topic() && topic.is_local())
+            .then(|| (topic.id(), topic.queues.clone()))
+    });
+    let store = node.raft.store();
+    let mut count = 0;
+    for (topic_id, queues) in topics {
+        for (queue_id, queue) in QueueId::all().zip(queues) {
+            let first = raftmq_state::offset_at(store, topic_id, queue_id, queue, since_ms);
+            // Redriven and purged messages leave holes, so only the rest of the queue needs no scan.
+            let holes_end = queue.holes_end.max(first);
+            if first < holes_end {
+                raftmq_state::index_entries(store, topic_id, queue_id, first, holes_end, |_, _| {
+                    count += 1;
+                    true
+                });
+            }
+            count += queue.count_from(holes_end);
+        }
+    }
+    count
+}
+
+/// Returns a row for each topic.
 fn topic_rows(
     node: &Node,
     baseline: Option<&StatsSnapshot>,
     seconds: f64,
     passed: &PassedCounts,
-) -> (Vec<Row<TopicId, wire::TopicSummary>>, u64) {
+) -> Vec<Row<TopicId, wire::TopicSummary>> {
     let mut consumers = HashMap::<TopicId, u32>::new();
     for ids in passed.keys() {
         *consumers.entry(ids.topic).or_default() += 1;
     }
     let rows = baseline.into_iter().flat_map(|baseline| &baseline.topics);
     let totals = rows.map(|row| (row.id, row.total)).collect::<HashMap<TopicId, u64>>();
-    let mut dead_letters = 0;
     let mut topics = node.state.filter_map_topics(|topic| {
         let record = &topic.record;
         let queues = &topic.queues;
         let total = queues.iter().map(|queue| queue.max.get()).sum::<u64>();
-        if topic.is_dead_letter_topic() {
-            dead_letters += total;
-        }
         if !topic.is_local() {
             return None;
         }
@@ -352,7 +363,7 @@ fn topic_rows(
         Some(Row { id: record.id(), total, stats })
     });
     topics.sort_by(|left, right| left.stats.name.cmp(&right.stats.name));
-    (topics, dead_letters)
+    topics
 }
 
 #[cfg(test)]

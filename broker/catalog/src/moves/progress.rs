@@ -41,6 +41,7 @@ pub(super) fn record_start(node: &Node, move_id: u64, copied_bytes: u64) {
 }
 
 pub(super) fn record_step(node: &Node, move_id: u64, bytes: u64) {
+    metrics::counter!("raftmq_move_copied_bytes_total").increment(bytes);
     update(node, move_id, |progress| {
         *progress =
             MoveProgress { copied_bytes: progress.copied_bytes + bytes, ..Default::default() };

@@ -16,9 +16,8 @@ use lru::LruCache;
 use raftmq_env::time::Instant;
 use raftmq_proto::ClientKey;
 use raftmq_transport::{BytesByOwner, Requester, Tenant, UserId};
-use tokio::sync::mpsc;
 
-use super::notify::QueuedNotification;
+use super::notify::Stream;
 use super::profile::{ClientOptions, ConnectionLabels, Member, Profile, TopicFilter};
 use super::sources::{HEARTBEAT_TTL, HeartbeatSource, HeartbeatSources};
 
@@ -38,8 +37,8 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(25);
 pub struct Client {
     pub profile: Profile,
     pub last_seen: Instant,
-    /// The open notification streams, each with its stream ID.
-    pub(super) streams: Vec<(u64, mpsc::Sender<QueuedNotification>)>,
+    /// The open notification streams.
+    pub(super) streams: Vec<Stream>,
     /// The Unix time in milliseconds since which the client has had a stream without interruption.
     pub(super) connected_ms: u64,
     /// The `ip:port` from which the client last registered on this node. The address in the profile

@@ -1,5 +1,6 @@
 //! Lists the clients that are connected to this node, for operators.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
 
 use raftmq_proto::ClientKey;
@@ -7,12 +8,42 @@ use raftmq_proto::names::RETRY_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use super::index::Client;
+use super::traffic::{ClientRates, ObservedClient};
 use super::{ClientRegistry, Profile};
 
 /// The maximum number of names in each list of a [`ClientSummary`].
 pub const NAMES_MAX: usize = 20;
 /// The producer group that every Java remoting client reports, even if it only consumes.
 const INTERNAL_PRODUCER_GROUP: &str = "CLIENT_INNER_PRODUCER";
+
+/// The order of a listing. Every order but `Id` puts the busiest client first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientOrder {
+    /// By ID and user.
+    #[default]
+    Id,
+    /// By the messages sent per second.
+    Sent,
+    /// By the messages received per second.
+    Received,
+    /// By the bytes sent and received per second.
+    Bytes,
+}
+
+impl ClientOrder {
+    /// Compares the rates of two clients. Among equals, the one with more messages comes first, so
+    /// that idle clients are last in every order but `Id`.
+    pub fn compare(self, left: &ClientRates, right: &ClientRates) -> Ordering {
+        let value: fn(&ClientRates) -> f64 = match self {
+            Self::Id => return Ordering::Equal,
+            Self::Sent => |rates| rates.sent_per_second,
+            Self::Received => |rates| rates.received_per_second,
+            Self::Bytes => |rates| rates.sent_bytes_per_second + rates.received_bytes_per_second,
+        };
+        let messages = |rates: &ClientRates| rates.sent_per_second + rates.received_per_second;
+        value(right).total_cmp(&value(left)).then(messages(right).total_cmp(&messages(left)))
+    }
+}
 
 /// Selects a page of clients.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -25,7 +56,9 @@ pub struct ClientFilter {
     pub only_producers: bool,
     /// Whether the client must be a consumer.
     pub only_consumers: bool,
-    /// The encoded `ClientKey` after which the page starts, or empty for the first page.
+    /// The order of the clients.
+    pub order: ClientOrder,
+    /// The encoded `ClientKey` after which a page in the order `Id` starts, or empty for the first page.
     pub after: String,
     /// The maximum number of clients.
     pub count: usize,
@@ -49,7 +82,7 @@ struct GroupTopics {
 /// A page of one node's clients.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ClientPage {
-    /// The clients, sorted by ID and user.
+    /// The clients, in the order of the filter.
     pub clients: Vec<ClientSummary>,
     /// The number of matching clients on all pages.
     pub total_count: u64,
@@ -68,7 +101,7 @@ pub struct ClientSummary {
     pub language: String,
     /// The version of the client library, or empty if it is unknown.
     pub version: String,
-    /// Whether the client has declared itself a producer.
+    /// Whether the client has declared itself a producer, or has recently sent messages.
     pub is_producer: bool,
     /// The first topics to which the client has sent messages.
     pub published_topics: Vec<String>,
@@ -86,6 +119,8 @@ pub struct ClientSummary {
     pub connected_ms: u64,
     /// The number of open connections.
     pub connection_count: u32,
+    /// The client's rates at this node.
+    pub rates: ClientRates,
 }
 
 /// Returns the value by which the client with an encoded `ClientKey` is sorted: its ID and its user.
@@ -101,16 +136,23 @@ impl ClientRegistry {
         filter: &ClientFilter,
         topics_of: impl Fn(&str) -> Vec<String>,
     ) -> ClientPage {
+        let rates = self.traffic.rates();
+        let rates_of = |key: &str| rates.get(key).copied().unwrap_or_default();
         let mut keys: Vec<_> = {
             let index = self.index.lock();
             let connected = index.by_id.iter().filter(|(_, client)| client.is_connected());
             connected.map(|(key, _)| key.clone()).collect()
         };
+        keys.extend(rates.keys().cloned());
         let _permit = self.memory.working_permit(keys.iter().map(|key| key.len() + 24).sum());
         if let Some(user) = &filter.user {
             keys.retain(|key| ClientKey::user_of(key) == Some(user.as_str()));
         }
         keys.sort_unstable_by(|left, right| sort_key(left).cmp(&sort_key(right)));
+        keys.dedup();
+        if filter.order != ClientOrder::Id {
+            keys.sort_by(|left, right| filter.order.compare(&rates_of(left), &rates_of(right)));
+        }
         let mut page = ClientPage::default();
         let mut topics_by_group = HashMap::new();
         let no_topics = GroupTopics::default();
@@ -131,13 +173,17 @@ impl ClientRegistry {
                     GroupTopics { is_match, first }
                 })
             });
+            let observed = rates.get(&key).and_then(|_| self.traffic.client(&key));
             let index = self.index.lock();
-            let Some(client) = index.by_id.peek(&key) else { continue };
-            if is_match(&key, client, group_topics, filter) {
-                page.total_count += 1;
-                if page.clients.len() < filter.count && sort_key(&key) > sort_key(&filter.after) {
-                    page.clients.push(summarize(&key, client, &group_topics.first));
-                }
+            let registered = index.by_id.peek(&key);
+            let observed = observed.as_ref();
+            let client = ListedClient { key: &key, registered, observed, group_topics };
+            if (registered.is_none() && observed.is_none()) || !client.is_match(filter) {
+                continue;
+            }
+            page.total_count += 1;
+            if page.clients.len() < filter.count && sort_key(&key) > sort_key(&filter.after) {
+                page.clients.push(client.summarize(rates_of(&key)));
             }
         }
         page
@@ -170,45 +216,102 @@ fn first_names<'a>(
     first.into_iter().take(NAMES_MAX).cloned().collect()
 }
 
-fn is_producer(profile: &Profile) -> bool {
-    profile.options.is_producer || producer_groups(profile).next().is_some()
+/// A client that is registered, has recent traffic, or both.
+struct ListedClient<'a> {
+    key: &'a str,
+    registered: Option<&'a Client>,
+    observed: Option<&'a ObservedClient>,
+    group_topics: &'a GroupTopics,
 }
 
-fn is_match(key: &str, client: &Client, group_topics: &GroupTopics, filter: &ClientFilter) -> bool {
-    let profile = &client.profile;
-    let mut names = client
-        .published_topics
-        .iter()
-        .chain(producer_groups(profile))
-        .chain(profile.groups.keys())
-        .chain(subscribed_topics(profile));
-    (!filter.only_producers || is_producer(profile))
-        && (!filter.only_consumers || !profile.groups.is_empty())
-        && (group_topics.is_match
-            || filter.is_in(key)
-            || filter.is_in(&client.local_address)
-            || names.any(|name| filter.is_in(name)))
-}
+impl ListedClient<'_> {
+    fn profile(&self) -> Option<&Profile> {
+        self.registered.map(|client| &client.profile)
+    }
 
-fn summarize(key: &str, client: &Client, group_topics: &[String]) -> ClientSummary {
-    let profile = &client.profile;
-    let subscribed = subscribed_topics(profile).chain(group_topics);
-    let mut is_truncated = false;
-    ClientSummary {
-        key: key.to_owned(),
-        protocol: profile.protocol.clone(),
-        client_type: profile.client_type.clone(),
-        language: profile.language.clone(),
-        version: format!("{:.64}", profile.release),
-        is_producer: is_producer(profile),
-        published_topics: first_names(client.published_topics.iter(), &mut is_truncated),
-        producer_groups: first_names(producer_groups(profile), &mut is_truncated),
-        groups: first_names(profile.groups.keys(), &mut is_truncated),
-        subscribed_topics: first_names(subscribed, &mut is_truncated),
-        is_truncated,
-        address: client.local_address.clone(),
-        connected_ms: client.connected_ms,
-        connection_count: client.streams.len() as u32,
+    fn latest_topic(&self) -> Option<&String> {
+        self.observed.map(|client| &client.topic).filter(|topic| !topic.is_empty())
+    }
+
+    fn published_topics(&self) -> impl Iterator<Item = &String> {
+        let declared = self.registered.into_iter().flat_map(|client| &client.published_topics);
+        self.latest_topic().into_iter().chain(declared)
+    }
+
+    fn producer_groups(&self) -> impl Iterator<Item = &String> {
+        self.profile().into_iter().flat_map(producer_groups)
+    }
+
+    /// Returns the consumer groups. An unregistered client has only the group of its latest receive.
+    fn groups(&self) -> impl Iterator<Item = &String> {
+        let unregistered = self.observed.filter(|_| self.registered.is_none());
+        let latest = unregistered.map(|client| &client.group).filter(|group| !group.is_empty());
+        self.profile().into_iter().flat_map(|profile| profile.groups.keys()).chain(latest)
+    }
+
+    fn subscribed_topics(&self) -> impl Iterator<Item = &String> {
+        self.profile().into_iter().flat_map(subscribed_topics)
+    }
+
+    fn is_producer(&self) -> bool {
+        self.profile().is_some_and(|profile| profile.options.is_producer)
+            || self.producer_groups().next().is_some()
+            || self.latest_topic().is_some()
+    }
+
+    /// Returns the address of the most recent connection, the time since which the client has been
+    /// connected, and the number of its connections.
+    fn connections(&self) -> (&str, u64, usize) {
+        let observed_count = self.observed.map_or(0, |client| client.open_connections().count());
+        match (self.registered.filter(|client| client.is_connected()), self.observed) {
+            (Some(client), _) => (
+                &client.local_address,
+                client.connected_ms,
+                observed_count.max(client.streams.len()),
+            ),
+            (None, Some(client)) => (&client.address, client.since_ms, observed_count),
+            (None, None) => ("", 0, 0),
+        }
+    }
+
+    fn is_match(&self, filter: &ClientFilter) -> bool {
+        let (address, ..) = self.connections();
+        let mut names = self
+            .published_topics()
+            .chain(self.producer_groups())
+            .chain(self.groups())
+            .chain(self.subscribed_topics());
+        (!filter.only_producers || self.is_producer())
+            && (!filter.only_consumers || self.groups().next().is_some())
+            && (self.group_topics.is_match
+                || filter.is_in(self.key)
+                || filter.is_in(address)
+                || names.any(|name| filter.is_in(name)))
+    }
+
+    fn summarize(&self, rates: ClientRates) -> ClientSummary {
+        let profile = self.profile();
+        let observed_protocol = self.observed.map_or("", |client| client.protocol);
+        let (address, connected_ms, connection_count) = self.connections();
+        let subscribed = self.subscribed_topics().chain(&self.group_topics.first);
+        let mut is_truncated = false;
+        ClientSummary {
+            key: self.key.to_owned(),
+            protocol: profile.map_or(observed_protocol, |profile| &profile.protocol).to_owned(),
+            client_type: profile.map(|profile| profile.client_type.clone()).unwrap_or_default(),
+            language: profile.map(|profile| profile.language.clone()).unwrap_or_default(),
+            version: profile.map(|profile| format!("{:.64}", profile.release)).unwrap_or_default(),
+            is_producer: self.is_producer(),
+            published_topics: first_names(self.published_topics(), &mut is_truncated),
+            producer_groups: first_names(self.producer_groups(), &mut is_truncated),
+            groups: first_names(self.groups(), &mut is_truncated),
+            subscribed_topics: first_names(subscribed, &mut is_truncated),
+            is_truncated,
+            address: address.to_owned(),
+            connected_ms,
+            connection_count: connection_count as u32,
+            rates,
+        }
     }
 }
 
@@ -234,7 +337,7 @@ mod tests {
             (ClientKey::new(Some("bob"), "b"), remoting),
         ] {
             clients.register(&key, profile, None).unwrap();
-            clients.stream_opened(&key, stream.clone());
+            clients.stream_opened(&key, stream.clone(), None);
         }
         clients.register("elsewhere", test_profile(TestClient::Producer, &[]), Some(2)).unwrap();
         let list = |filter| clients.list(&filter, |_| vec!["Orders".to_owned()]);

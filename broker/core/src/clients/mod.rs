@@ -12,6 +12,7 @@
 //!
 //! One mutex guards the whole registry, so large listings are copied in batches.
 
+pub mod disconnect;
 mod filters;
 mod groups;
 mod index;
@@ -20,6 +21,7 @@ pub mod notification;
 mod notify;
 mod profile;
 mod sources;
+pub mod traffic;
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
@@ -42,6 +44,7 @@ pub use self::profile::{ClientOptions, ConsumeFrom, LiteSupport, Member, Profile
 pub use self::profile::{TestClient, test_profile};
 pub(crate) use self::profile::{has_key, key_hash, key_hashes};
 use self::sources::{HeartbeatSource, HeartbeatSources};
+use self::traffic::ClientTraffic;
 use crate::admission::memory::MemoryBudget;
 use crate::error::{Limit, RequestError};
 use raftmq_raft_store::clock;
@@ -65,6 +68,7 @@ const FILTER_SIGNALS: usize = 1024;
 /// The registry of all clients known to this node.
 pub struct ClientRegistry {
     index: Mutex<ClientIndex>,
+    pub(crate) traffic: ClientTraffic,
     memory: Arc<MemoryBudget>,
     started: Instant,
     /// The counter for stream IDs, client query IDs and round-robin selection of producers.
@@ -96,6 +100,7 @@ impl ClientRegistry {
     pub(crate) fn new(memory: Arc<MemoryBudget>) -> Self {
         Self {
             index: Mutex::new(ClientIndex::new(memory.limits.client_bytes)),
+            traffic: ClientTraffic::new(),
             memory,
             started: Instant::now(),
             next_id: AtomicU64::new(0),
@@ -599,7 +604,7 @@ mod tests {
             "the producer has no stream"
         );
         let (stream, mut receiver) = mpsc::channel(1);
-        clients.stream_opened("p", stream);
+        clients.stream_opened("p", stream, None);
         assert!(
             clients.notify(&producer, &notification, |_, _| true).is_some()
                 && receiver.try_recv().is_ok()
@@ -619,7 +624,7 @@ mod tests {
         clients.register("p", test_profile(TestClient::Producer, &[]), None).unwrap();
         clients.record_published_topics("p", (0..TOPICS_MAX).map(|number| number.to_string()));
         let (stream, mut receiver) = mpsc::channel(1);
-        clients.stream_opened("p", stream);
+        clients.stream_opened("p", stream, None);
         let last = "4095".to_owned();
         let notification = Notification::LiteTopicTaken("l".to_owned());
         assert!(clients.notify(&Recipient::ProducerOf(last), &notification, |_, _| true).is_some());
@@ -638,7 +643,7 @@ mod tests {
         clients.register("gone", remoting_profile(1 << 20), None).unwrap();
         clients.register("here", remoting_profile(1), None).unwrap();
         let (stream, _receiver) = mpsc::channel(1);
-        clients.stream_opened("here", stream);
+        clients.stream_opened("here", stream, None);
         let bytes_max = clients.memory.limits.client_bytes;
         assert!(clients.register("large", remoting_profile(bytes_max), None).is_err());
         assert!(clients.register("here", remoting_profile(bytes_max), None).is_err());
@@ -658,7 +663,7 @@ mod tests {
             let mut profile = Profile { address, ..test_profile(TestClient::Remoting, &["g"]) };
             profile.producer_groups.insert("x".repeat(clients.memory.limits.client_bytes * 2 / 15));
             let is_accepted = clients.register(id, profile, None).is_ok();
-            clients.stream_opened(id, stream.clone());
+            clients.stream_opened(id, stream.clone(), None);
             is_accepted
         };
         assert!(

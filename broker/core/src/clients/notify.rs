@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raftmq_transport::ConnectionHandle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{ClientRegistry, Profile};
@@ -18,6 +19,15 @@ pub(crate) const CLIENT_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A queued notification and the permit for its memory.
 pub type QueuedNotification = (Notification, Arc<ResponsePermit>);
+
+/// An open notification stream of a client.
+#[derive(Clone, Debug)]
+pub(super) struct Stream {
+    id: u64,
+    sender: mpsc::Sender<QueuedNotification>,
+    /// The connection that carries the stream, or `None` in tests.
+    pub(super) connection: Option<ConnectionHandle>,
+}
 
 /// A notification target: client ID, client address and stream.
 type Target = (String, String, mpsc::Sender<QueuedNotification>);
@@ -64,7 +74,7 @@ impl ClientRegistry {
         let index = self.index.lock();
         let stream = |id: &String| {
             let client = index.by_id.peek(id)?;
-            let (_, stream) = match recipient {
+            let stream = match recipient {
                 // Rotate through the streams: several processes may share a client ID, and perhaps
                 // only one of them runs the producer.
                 Recipient::ProducerIn(_) => {
@@ -72,7 +82,7 @@ impl ClientRegistry {
                 }
                 _ => client.streams.last()?,
             };
-            let target = || (id.clone(), client.profile.address.clone(), stream.clone());
+            let target = || (id.clone(), client.profile.address.clone(), stream.sender.clone());
             is_eligible(id, &client.profile).then(target)
         };
         let ids = match recipient {
@@ -160,8 +170,8 @@ impl ClientRegistry {
             let index = self.index.lock();
             for group in groups {
                 for (id, client) in index.subscribing_members(group) {
-                    for (_, stream) in &client.streams {
-                        let target = (id.clone(), client.profile.address.clone(), stream.clone());
+                    for Stream { sender, .. } in &client.streams {
+                        let target = (id.clone(), client.profile.address.clone(), sender.clone());
                         targets.push((group, target));
                     }
                 }
@@ -182,21 +192,26 @@ impl ClientRegistry {
 
     /// Attaches a notification stream to a client. Returns the stream ID, or `None` if the client
     /// is not registered.
-    pub fn stream_opened(&self, id: &str, stream: mpsc::Sender<QueuedNotification>) -> Option<u64> {
+    pub fn stream_opened(
+        &self,
+        id: &str,
+        sender: mpsc::Sender<QueuedNotification>,
+        connection: Option<ConnectionHandle>,
+    ) -> Option<u64> {
         let number = self.next_id.fetch_add(1, Ordering::Relaxed);
         let mut index = self.index.lock();
         let client = index.by_id.get_mut(id)?;
         if client.streams.is_empty() {
             client.connected_ms = clock::system_ms();
         }
-        client.streams.push((number, stream));
+        client.streams.push(Stream { id: number, sender, connection });
         Some(number)
     }
 
     /// Detaches a stream and returns whether the client has no streams left on this node.
     pub fn stream_closed(&self, id: &str, number: u64) -> bool {
         self.index.lock().by_id.get_mut(id).is_none_or(|client| {
-            client.streams.retain(|(open, _)| *open != number);
+            client.streams.retain(|stream| stream.id != number);
             client.streams.is_empty()
         })
     }
@@ -216,7 +231,7 @@ mod tests {
             let id = format!("p{id}");
             clients.register(&id, test_profile(TestClient::Producer, &[]), None).unwrap();
             clients.record_published_topics(&id, ["t".to_owned()]);
-            clients.stream_opened(&id, stream.clone());
+            clients.stream_opened(&id, stream.clone(), None);
         }
         let producers = Recipient::ProducerOf("t".to_owned());
         let tried = |first| {
@@ -234,7 +249,7 @@ mod tests {
         producer.producer_groups.insert("g".to_owned());
         clients.register("p", producer.clone(), None).unwrap();
         let (stream, mut receiver) = mpsc::channel(1);
-        clients.stream_opened("p", stream);
+        clients.stream_opened("p", stream, None);
         let notification = Notification::LiteTopicTaken("l".to_owned());
         let notify = |producer_group: &str| {
             clients

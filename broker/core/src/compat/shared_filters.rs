@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use raftmq_filter::{Filter, SHORT_BYTES_MAX};
 use raftmq_proto::ids::GroupTopic;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::problem::SUBJECTS_MAX;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::Command;
 use raftmq_transport::Requester;
 
@@ -24,8 +25,6 @@ use crate::request::queue::find_consumer;
 /// The time after a restart within which every live member sends a heartbeat. Clients send one
 /// every 30 s.
 const RESTART_GRACE: Duration = Duration::from_secs(35);
-/// The maximum number of conflicts that [`filter_conflicts`] returns.
-const CONFLICTS_MAX: usize = 100;
 /// The maximum number of filters that are listed for one conflict.
 const LISTED_FILTERS_MAX: usize = 4;
 /// The number of characters to which a listed filter is shortened.
@@ -162,21 +161,34 @@ pub(crate) async fn store_filters(
     Ok(())
 }
 
-/// Returns the topics for which the remoting members of a group have different filters. This scans
-/// all members, so it must run on a blocking thread.
-pub fn filter_conflicts(node: &Node) -> Vec<wire::FilterConflict> {
-    let conflict = |(group, topic): (String, String)| {
-        let subscriptions = live_subscriptions(node, &group, &topic);
+/// Returns a problem for each consumer group whose remoting members have different filters for a topic.
+/// This scans all members, so it must run on a blocking thread.
+pub fn filter_conflicts(node: &Node) -> Vec<wire::Problem> {
+    let conflict = |group: &str, topic: &str| {
+        let subscriptions = live_subscriptions(node, group, topic);
         let filters = subscriptions.iter().filter_map(Filter::from_subscription);
         let canonical: BTreeSet<String> = filters.map(|filter| filter.text().1).collect();
-        let listed = canonical.iter().take(LISTED_FILTERS_MAX);
-        let expressions =
-            listed.map(|text| text.chars().take(LISTED_CHARS_MAX).collect()).collect();
-        (canonical.len() > 1).then_some(wire::FilterConflict { group, topic, expressions })
+        if canonical.len() < 2 {
+            return None;
+        }
+        // The debug format escapes the control characters that a client may have sent.
+        let shorten =
+            |text: &String| format!("{:?}", String::from_iter(text.chars().take(LISTED_CHARS_MAX)));
+        let listed: Vec<_> = canonical.iter().take(LISTED_FILTERS_MAX).map(shorten).collect();
+        let summary = format!(
+            "the members of consumer group {group} have different filters for topic {topic}: {}; a \
+             queue stops at the first message that only another member wants",
+            listed.join(", ")
+        );
+        Some(wire::Problem::new(wire::ProblemKind::FilterConflict, group, summary))
     };
-    let subscribed = node.clients.groups_with_several_members().into_iter().flat_map(|group| {
-        let topics = node.clients.subscribed_topics(&group).into_iter();
-        topics.map(move |topic| (group.clone(), topic))
+    let groups = node.clients.groups_with_several_members().into_iter();
+    let configured = groups.filter(|group| !names::is_derived_group(group));
+    let conflicts = configured.filter_map(|group| {
+        node.clients
+            .subscribed_topics(&group)
+            .into_iter()
+            .find_map(|topic| conflict(&group, &topic))
     });
-    subscribed.filter_map(conflict).take(CONFLICTS_MAX).collect()
+    conflicts.take(SUBJECTS_MAX).collect()
 }

@@ -371,7 +371,7 @@ pub async fn sweep(node: &Node, leading_for: Duration) {
         let queue_ids = queue_ids.into_iter().map(QueueId::get).collect();
         let expire = wire::ExpireLiteTopics { topic_id: topic_id.get(), queue_ids };
         if let Ok(Ok(count)) = node.proposer.execute(expire).await {
-            metrics::counter!("raftmq_lite_topics_expired_total", node.labels()).increment(count);
+            metrics::counter!("raftmq_lite_topics_expired_total").increment(count);
         }
     }
 }

@@ -19,10 +19,11 @@ use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
 
 /// Renders all series except those in the `metrics` crate's global recorder, in the Prometheus text
-/// format. Blocks on reads of the state store.
-pub fn collect(node: &Node, timers: &mut TimerCache) -> String {
-    let mut page = MetricsPage::new(&node.labels(), &node.rocketmq_labels());
+/// format. `problems` are those of the node's broker group. Blocks on reads of the state store.
+pub fn collect(node: &Node, problems: &[wire::Problem], timers: &mut TimerCache) -> String {
+    let mut page = MetricsPage::new(&node.config.metric_labels(), &node.rocketmq_labels());
     let status = node.raft.status();
+    write_problems(problems, &mut page);
     write_process(node, &status, &mut page);
     write_raft(node, &status, &mut page);
     write_storage(node, &status, &mut page);
@@ -40,14 +41,21 @@ pub fn collect(node: &Node, timers: &mut TimerCache) -> String {
     page.into_text()
 }
 
+fn write_problems(problems: &[wire::Problem], page: &mut MetricsPage) {
+    for problem in problems {
+        let kind = problem.kind().label();
+        let severity = problem.severity().label();
+        let labels = [("kind", &*kind), ("severity", &*severity), ("subject", &*problem.subject)];
+        page.add_gauge("raftmq_problem", &labels, 1);
+    }
+}
+
 fn write_process(node: &Node, status: &wire::NodeStatusResponse, page: &mut MetricsPage) {
     page.add_gauge("raftmq_build_info", &[("version", &status.version)], 1);
     page.add_gauge("raftmq_uptime_seconds", &[], node.clients.uptime().as_secs());
-    page.add_gauge("raftmq_time_seconds", &[], raftmq_raft_store::clock::system_ms() / 1000);
-    // An ignored setting affects no client, so it raises no alert.
-    let harmless_count =
-        usize::from(node.raft.problems.contains(raftmq_raft_store::Problem::IgnoredSettings));
-    page.add_gauge("raftmq_healthy", &[], (status.warnings.len() <= harmless_count).into());
+    let time_seconds = raftmq_raft_store::clock::system_ms() as f64 / 1e3;
+    page.add_sample(("raftmq_time_seconds", "gauge"), "", &[], time_seconds);
+    page.add_gauge("raftmq_ready", &[], status.not_ready.is_empty().into());
     let components = [
         ("requests", node.memory.request_bytes() as u64),
         ("responses", node.memory.response_bytes() as u64),
@@ -88,8 +96,13 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
     // lets alerts distinguish its later shutdown from an outage.
     page.add_gauge("raftmq_draining", &[], node.state.read().catalog.is_draining().into());
     for (follower, matched) in &status.matched_index {
+        // A leader does not know the position of a follower that has not responded in its term.
+        if *follower == status.node_id || *matched == 0 {
+            continue;
+        }
         let lag = status.last_log_index.saturating_sub(*matched);
-        page.add_gauge("raftmq_raft_follower_lag", &[("follower_id", &follower.to_string())], lag);
+        let follower = node.config.node_name(*follower);
+        page.add_gauge("raftmq_raft_follower_lag", &[("follower", &follower)], lag);
     }
 }
 
@@ -100,12 +113,13 @@ fn write_broker_groups(node: &Node, page: &mut MetricsPage) {
         page.add_gauge("raftmq_catalog_revision", &[], catalog.version().revision);
         page.add_gauge("raftmq_catalog_is_owner", &[], is_owner.into());
     }
+    let move_count = {
+        let catalog = &node.state.read().catalog;
+        catalog.moving_from(catalog.local_member_id, "").count()
+    };
+    page.add_gauge("raftmq_moves", &[], move_count as u64);
     page.add_gauge("raftmq_outbox_bytes", &[], node.state.read().outbox.bytes());
     page.add_gauge("raftmq_catalog_is_member", &[], node.is_in_cluster().into());
-    let others = node.cluster_view.is_group_up.lock().clone();
-    for (name, is_up) in others.into_iter().chain([(node.config.broker_group.clone(), true)]) {
-        page.add_gauge("raftmq_broker_group_up", &[("target_broker_group", &name)], is_up.into());
-    }
 }
 
 fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut MetricsPage) {

@@ -1,9 +1,8 @@
 //! A writer for the Prometheus text exposition format.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 
-use metrics::Label;
 use raftmq_proto::metric_help;
 
 /// The output of one scrape. It is rebuilt each time, so the series of a deleted topic, group or
@@ -19,9 +18,12 @@ pub(crate) struct MetricsPage {
 }
 
 impl MetricsPage {
-    pub fn new(node_labels: &[Label], rocketmq_labels: &[Label]) -> Self {
-        let [node_labels, rocketmq_labels] = [node_labels, rocketmq_labels].map(|labels| {
-            let labels = labels.iter().map(|label| format_label((label.key(), label.value())));
+    /// Creates a page whose series all have `node_labels`. The `rocketmq_` metrics also have
+    /// `rocketmq_labels`.
+    pub fn new(node_labels: &[(&str, String)], rocketmq_labels: &[(&str, String)]) -> Self {
+        let all_labels = [node_labels, rocketmq_labels].concat();
+        let [node_labels, rocketmq_labels] = [node_labels, &all_labels].map(|labels| {
+            let labels = labels.iter().map(|(label, value)| format_label((*label, value.as_str())));
             labels.collect::<Vec<_>>().join(",")
         });
         Self { node_labels, rocketmq_labels, metrics: BTreeMap::new() }
@@ -45,7 +47,7 @@ impl MetricsPage {
         (name, kind): (&'static str, &str),
         suffix: &str,
         labels: &[(&str, &str)],
-        value: u64,
+        value: impl Display,
     ) {
         let lines = self.metrics.entry(name).or_insert_with(|| {
             let help = metric_help::get(name).map(|help| format!("# HELP {name} {help}\n"));
@@ -78,7 +80,7 @@ mod tests {
 
     #[test]
     fn series_are_grouped_by_metric_and_labels_are_escaped() {
-        let mut page = MetricsPage::new(&[Label::new("cluster", "c")], &[]);
+        let mut page = MetricsPage::new(&[("cluster", "c".to_owned())], &[]);
         page.add_gauge("b", &[("name", "a\"\\")], 1);
         page.add_gauge("a", &[], 2);
         page.add_sample(("b", "gauge"), "_more", &[("name", "x"), ("other", "y")], 3);

@@ -13,7 +13,7 @@ type RequestLabels = [&'static str; 3];
 
 /// A node's handles to the series of `rocketmq_rpc_latency_milliseconds`.
 ///
-/// Looking up a series in the recorder means building, hashing and comparing seven labels, so each
+/// Looking up a series in the recorder means building, hashing and comparing five labels, so each
 /// series is looked up only for its first request. The recorder must be installed by then.
 #[derive(Default)]
 pub(crate) struct RequestLatencies(RwLock<HashMap<RequestLabels, Histogram, RandomState>>);

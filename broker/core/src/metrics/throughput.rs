@@ -27,17 +27,21 @@ pub struct ConsumedVolume {
     pub bytes: f64,
 }
 
-/// A sliding window counter: the messages of the current minute, which started at `begin`, and of
-/// the previous minute.
+/// A sliding window counter: the messages of the current period of `SECONDS`, which started at
+/// `begin`, and of the previous period.
 #[derive(Debug)]
-struct MinuteWindow {
+pub(crate) struct SlidingWindow<const SECONDS: u64> {
     begin: Instant,
     current: ConsumedVolume,
     previous: ConsumedVolume,
 }
 
-impl MinuteWindow {
-    fn new() -> Self {
+type MinuteWindow = SlidingWindow<60>;
+
+impl<const SECONDS: u64> SlidingWindow<SECONDS> {
+    const PERIOD: Duration = Duration::from_secs(SECONDS);
+
+    pub(crate) fn new() -> Self {
         Self {
             begin: Instant::now(),
             current: ConsumedVolume::default(),
@@ -47,16 +51,27 @@ impl MinuteWindow {
 
     fn rotate(&mut self, now: Instant) {
         let elapsed = now.saturating_duration_since(self.begin);
-        if elapsed >= MINUTE {
+        if elapsed >= Self::PERIOD {
             let current = std::mem::take(&mut self.current);
-            self.previous = if elapsed < 2 * MINUTE { current } else { ConsumedVolume::default() };
-            self.begin += MINUTE * (elapsed.as_secs() / MINUTE.as_secs()) as u32;
+            self.previous =
+                if elapsed < 2 * Self::PERIOD { current } else { ConsumedVolume::default() };
+            self.begin += Self::PERIOD * (elapsed.as_secs() / SECONDS) as u32;
         }
     }
 
-    fn estimate(&self) -> ConsumedVolume {
-        let previous_weight = 1.0 - self.begin.elapsed().as_secs_f64() / MINUTE.as_secs_f64();
-        let blend = |current, previous| current + previous * previous_weight.max(0.0);
+    /// Adds `count` messages with a total size of `bytes`.
+    pub(crate) fn add(&mut self, now: Instant, count: u64, bytes: u64) {
+        self.rotate(now);
+        self.current.messages += count as f64;
+        self.current.bytes += bytes as f64;
+    }
+
+    /// Returns an estimate of the volume in the period that ends at `now`.
+    pub(crate) fn estimate(&mut self, now: Instant) -> ConsumedVolume {
+        self.rotate(now);
+        let elapsed = now.saturating_duration_since(self.begin);
+        let previous_weight = 1.0 - elapsed.as_secs_f64() / Self::PERIOD.as_secs_f64();
+        let blend = |current, previous| current + previous * previous_weight;
         ConsumedVolume {
             messages: blend(self.current.messages, self.previous.messages),
             bytes: blend(self.current.bytes, self.previous.bytes),
@@ -107,16 +122,15 @@ impl Throughput {
     pub(crate) fn record_sent_bytes(&self, topic_id: TopicId, bytes: u64, sent_at: Instant) {
         let mut sent = self.sent.lock();
         let window = sent.entry(topic_id).or_insert_with(MinuteWindow::new);
-        window.rotate(sent_at);
-        window.current.bytes += bytes as f64;
+        window.add(sent_at, 0, bytes);
     }
 
     /// Returns an estimate of the bytes that were sent to a topic in the last minute.
     pub(crate) fn sent_bytes(&self, topic_id: TopicId) -> f64 {
-        self.sent.lock().get_mut(&topic_id).map_or(0.0, |window| {
-            window.rotate(Instant::now());
-            window.estimate().bytes
-        })
+        self.sent
+            .lock()
+            .get_mut(&topic_id)
+            .map_or(0.0, |window| window.estimate(Instant::now()).bytes)
     }
 
     /// Returns the topics to which messages were sent recently.
@@ -129,9 +143,7 @@ impl Throughput {
         self.delivered.fetch_add(count, Ordering::Relaxed);
         let mut consumed = self.consumed.lock();
         let window = consumed.entry(ids).or_insert_with(MinuteWindow::new);
-        window.rotate(Instant::now());
-        window.current.messages += count as f64;
-        window.current.bytes += bytes as f64;
+        window.add(Instant::now(), count, bytes);
     }
 
     /// Returns a group's deliveries in the last minute from one topic, or from all topics if
@@ -144,8 +156,7 @@ impl Throughput {
         let mut sum = ConsumedVolume::default();
         let mut consumed = self.consumed.lock();
         for (_, window) in consumed.range_mut(range) {
-            window.rotate(Instant::now());
-            let ConsumedVolume { messages, bytes } = window.estimate();
+            let ConsumedVolume { messages, bytes } = window.estimate(Instant::now());
             sum.messages += messages;
             sum.bytes += bytes;
         }

@@ -96,9 +96,9 @@ impl Node {
         self.is_in_cluster() && self.leading_term().is_some_and(|term| term <= started_term)
     }
 
-    /// Sets the values of `raftmq_broker_group_up`, by the name of each other broker group.
-    pub fn set_broker_groups_up(&self, is_up: Vec<(String, bool)>) {
-        *self.cluster_view.is_group_up.lock() = is_up;
+    /// Records the result of a check of this broker group: a problem if there is a `summary`, or else none.
+    pub fn update_problem(&self, kind: wire::ProblemKind, summary: Option<String>) {
+        self.raft.problems.update_for(kind, &self.config.broker_group, summary);
     }
 
     /// Returns the other members of the cluster, sorted by name. A broker group that is not a member

@@ -32,9 +32,6 @@ pub struct ClusterView {
     pub(super) cached_groups: Mutex<Option<(Instant, Arc<[wire::BrokerGroup]>)>>,
     /// See [`Node::forwarded_count`].
     pub(crate) forwarded_count: AtomicU64,
-    /// The name of each other broker group, and whether the last response of a name server listed
-    /// it. Only the leader keeps it up to date.
-    pub(crate) is_group_up: Mutex<Vec<(String, bool)>>,
     pub(crate) remote_consumers: RemoteConsumers,
     pub(super) directory: Mutex<Directory>,
     /// See [`Node::start_retention`].

@@ -33,7 +33,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use metrics::Label;
 use raftmq_env::sync::Mutex;
 use raftmq_env::task;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
@@ -234,24 +233,10 @@ impl Node {
         self.raft.applied().position.map_or(0, |position| position.index)
     }
 
-    /// Returns the labels that identify this node in `raftmq_` metrics.
-    pub(crate) fn labels(&self) -> Vec<Label> {
-        vec![
-            Label::new("cluster", self.config.cluster.clone()),
-            Label::new("broker_group", self.config.broker_group.clone()),
-            Label::new("node_id", self.config.node_id.to_string()),
-        ]
-    }
-
-    /// Returns the labels that identify this node in `rocketmq_` metrics. RocketMQ's dashboards
-    /// expect the name of the broker group in `node_id`.
-    pub(crate) fn rocketmq_labels(&self) -> Vec<Label> {
-        vec![
-            Label::new("cluster", self.config.cluster.clone()),
-            Label::new("node_type", "broker"),
-            Label::new("node_id", self.config.broker_group.clone()),
-            Label::new("member_id", self.config.node_id.to_string()),
-        ]
+    /// Returns the additional labels of `rocketmq_` metrics, on which RocketMQ's dashboards select.
+    /// They expect the name of the broker group in `node_id`.
+    pub(crate) fn rocketmq_labels(&self) -> [(&'static str, String); 2] {
+        [("node_type", "broker".to_owned()), ("node_id", self.config.broker_group.clone())]
     }
 
     /// Records the latency of a client request, with the node labels that RocketMQ dashboards
@@ -263,7 +248,7 @@ impl Node {
         response: &'static str,
         latency: Duration,
     ) {
-        let labels = || self.rocketmq_labels();
+        let labels = || self.rocketmq_labels().iter().map(Into::into).collect();
         self.request_latencies.record([protocol, request, response], labels, latency);
     }
 
@@ -276,15 +261,23 @@ impl Node {
         }
     }
 
-    /// Returns the topics and consumer groups that clients have recently requested from this node
-    /// and that still do not exist.
-    pub fn missing_resources(&self) -> wire::ListMissingTopicsResponse {
+    /// Returns the topics that clients have recently requested from this node and that still do not exist.
+    pub fn missing_topics(&self) -> Vec<wire::MissingTopic> {
         let mut topics = self.missing_topics.lock().recent(clock::system_ms());
-        let mut consumer_groups = self.missing_consumer_groups.lock().recent(clock::system_ms());
         let state = self.state.read();
-        topics.retain(|topic| state.topic(&topic.name).is_none());
-        consumer_groups.retain(|group| state.group(&group.name).is_none());
-        wire::ListMissingTopicsResponse { topics, consumer_groups }
+        topics.retain(|topic| {
+            state.topic(&topic.name).is_none()
+                && state.catalog.get(wire::catalog_entry::Kind::Topic, &topic.name).is_none()
+        });
+        topics
+    }
+
+    /// Like [`Self::missing_topics`], for consumer groups.
+    pub fn missing_consumer_groups(&self) -> Vec<wire::MissingTopic> {
+        let mut groups = self.missing_consumer_groups.lock().recent(clock::system_ms());
+        let state = self.state.read();
+        groups.retain(|group| state.group(&group.name).is_none());
+        groups
     }
 
     /// Records that the client at `address` was rejected because its consumer group does not exist,
@@ -425,6 +418,7 @@ impl Node {
             http_address: config.advertised_http_address(),
             listeners: config.advertised_listeners(),
             is_detached,
+            is_member: self.raft.is_member(),
             is_serving: is_voter
                 && !is_detached
                 && self.raft.is_member()

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raftmq_env::sync::Mutex;
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::Problem;
+use raftmq_proto::raftmq::ProblemKind;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -33,5 +33,5 @@ pub(crate) struct LastSplit(pub(crate) Mutex<Option<Instant>>);
 /// Shows in the status for two minutes that a transaction has received from several broker groups.
 pub(crate) fn report_split_transaction(node: &Node, text: String) {
     *node.extension::<LastSplit>().0.lock() = Some(Instant::now());
-    node.raft.problems.set(Problem::SplitTransaction, text);
+    node.update_problem(ProblemKind::SplitTransaction, Some(text));
 }

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::message;
 use crate::admission::disk::DiskReservation;
+use crate::clients::traffic::Transfer;
 use crate::compat::send_retries;
 use crate::consume::lite_topics;
 use crate::log::Record;
@@ -125,6 +126,10 @@ impl BrokerRequest for SendMessages {
     fn payload_bytes(&self) -> usize {
         // A length prefix and a queue ID take at most five bytes each.
         self.messages.iter().map(|message| message.bytes().len() + 10).sum()
+    }
+
+    fn transfer(&self, _: &Vec<Stored>) -> Option<Transfer<'_>> {
+        Transfer::sent(&self.topic, self.messages.iter())
     }
 
     fn decoded_bytes(&self) -> usize {

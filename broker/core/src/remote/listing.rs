@@ -1,4 +1,4 @@
-//! Lists the clients that are connected to each node of the broker group.
+//! Lists and disconnects the clients that are connected to each node of the broker group.
 
 use std::time::Duration;
 
@@ -8,12 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Destination;
 use super::visibility::Visibility;
+use crate::clients::disconnect::{ClosedConnections, Disconnect};
 use crate::clients::listing::{ClientFilter, ClientPage};
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandlerFuture, Receiver, RequestContext, Resources};
 
-/// The timeout for a node to list its clients.
-const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a node to list or disconnect its clients.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a node that the leader cannot reach.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -37,6 +38,28 @@ impl BrokerRequest for ListClients {
         _: &'a RequestContext,
     ) -> HandlerFuture<'a, Self::Response> {
         Box::pin(async move { Ok(node.list_local_clients(self).await) })
+    }
+}
+
+impl BrokerRequest for Disconnect {
+    const NAME: &'static str = "disconnect-local-client";
+    const RECEIVER: Receiver = Receiver::AnyNode;
+    /// The connections of each selected client, or `None` if the node is stopping.
+    type Response = Option<Vec<ClosedConnections>>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    fn handle<'a>(
+        &'a self,
+        node: &'a Node,
+        _: &'a RequestContext,
+    ) -> HandlerFuture<'a, Self::Response> {
+        let request = self.clone();
+        Box::pin(async move {
+            Ok(node.spawn_blocking(move |node| node.clients.disconnect(&request)).await)
+        })
     }
 }
 
@@ -80,19 +103,38 @@ impl Node {
         filter: ClientFilter,
         visibility: Visibility,
     ) -> BoxFuture<'_, Vec<(u64, Option<ClientPage>)>> {
+        self.call_members(ListClients(filter, visibility))
+    }
+
+    /// Returns the ID of each member with the connections that it has closed, or with `None` if it does
+    /// not respond.
+    pub fn disconnect_client(
+        &self,
+        request: Disconnect,
+    ) -> BoxFuture<'_, Vec<(u64, Option<Vec<ClosedConnections>>)>> {
+        self.call_members(request)
+    }
+
+    /// Executes `request` on all members concurrently.
+    fn call_members<C, T>(&self, request: C) -> BoxFuture<'_, Vec<(u64, Option<T>)>>
+    where
+        C: BrokerRequest<Response = Option<T>>,
+        T: Send + 'static,
+    {
         Box::pin(async move {
-            let request = &ListClients(filter, visibility);
-            let pages = self.raft.members().into_iter().map(|member| async move {
-                if member.node_id == self.config.node_id {
-                    return (member.node_id, self.list_local_clients(request).await);
-                }
-                let timeout =
-                    if member.unreachable { UNREACHABLE_TIMEOUT } else { LISTING_TIMEOUT };
-                let destination = Destination::member(self, &member.peer_address);
-                let page = self.call_peer(destination, request, timeout).await;
-                (member.node_id, page.ok().flatten())
+            let request = &request;
+            let responses = self.raft.members().into_iter().map(|member| async move {
+                let timeout = if member.unreachable { UNREACHABLE_TIMEOUT } else { MEMBER_TIMEOUT };
+                let response = if member.node_id == self.config.node_id {
+                    let context = RequestContext::internal(self, timeout);
+                    request.handle(self, &context).await.ok()
+                } else {
+                    let destination = Destination::member(self, &member.peer_address);
+                    self.call_peer(destination, request, timeout).await.ok()
+                };
+                (member.node_id, response.flatten())
             });
-            join_all(pages).await
+            join_all(responses).await
         })
     }
 }

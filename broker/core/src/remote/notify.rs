@@ -346,7 +346,7 @@ mod tests {
             };
             node.clients.register(user, profile, None).unwrap();
             let (stream, receiver) = mpsc::channel(4);
-            node.clients.stream_opened(user, stream);
+            node.clients.stream_opened(user, stream, None);
             receiver
         };
         let mut unauthorized = connect("other");

@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::admission::memory::ResponsePermit;
+use crate::clients::traffic::{ClientConnection, Transfer};
 pub use crate::error::HandleError;
 pub(crate) use crate::error::{InvalidLabel, validate_label};
 pub use crate::error::{InvalidMessage, Limit, RequestError, Restriction, has_control_chars};
@@ -179,6 +180,11 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns the messages that the client has sent or received with this request, for its rates.
+    fn transfer(&self, _response: &Self::Response) -> Option<Transfer<'_>> {
+        None
+    }
+
     /// Executes the request on the node that [`Self::RECEIVER`] names.
     ///
     /// # Errors
@@ -279,6 +285,8 @@ pub struct RequestContext {
     pub namespace: String,
     /// The client's address as `host:port`.
     pub address: String,
+    /// The client's connection, or `None` if the request comes from a node.
+    pub connection: Option<ClientConnection>,
     /// The time after which the client no longer waits for a response.
     pub deadline: Instant,
     /// The permit that charges the response against the node's memory budget.
@@ -303,6 +311,7 @@ impl RequestContext {
             language: String::new(),
             namespace: String::new(),
             address,
+            connection: None,
             deadline: Instant::now() + timeout,
             access: AuthContext::default(),
             awaited_request_id: None,

@@ -259,8 +259,9 @@ impl Node {
     /// has no users, so the key of the configured first user unlocks the reason, and nothing else.
     fn non_member_text(&self, signed: &SignedRequest<'_>) -> String {
         let is_bootstrap_user = self.verify_bootstrap_user(signed) == Some(true);
-        let reason = is_bootstrap_user.then(|| self.raft.status().warnings);
-        match reason.filter(|reason| !reason.is_empty()) {
+        let status = is_bootstrap_user.then(|| self.raft.status());
+        match status.as_ref().and_then(|own| own.problem_summary(wire::ProblemKind::NodeNotMember))
+        {
             Some(reason) => format!("this node is not a member of its broker group: {reason}"),
             None => {
                 "this node is not a member of its broker group and may not have all users; try \
@@ -273,10 +274,10 @@ impl Node {
     /// Like [`Self::non_member_text`], for a broker group that has not joined a cluster.
     fn new_broker_group_text(&self, signed: &SignedRequest<'_>) -> String {
         let is_bootstrap_user = self.verify_bootstrap_user(signed) == Some(true);
-        let warnings = is_bootstrap_user.then(|| self.raft.status().warnings);
-        let reason = warnings.filter(|warnings| !warnings.is_empty());
-        let reason = reason
-            .as_deref()
+        let status = is_bootstrap_user.then(|| self.raft.status());
+        let reason = status
+            .as_ref()
+            .and_then(|own| own.problem_summary(wire::ProblemKind::CatalogUnavailable))
             .unwrap_or("check its `founder` and `name_servers`, and the log of its leader");
         format!("this broker group has no users until it joins a cluster: {reason}")
     }

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_proto::ClientKey;
+use raftmq_transport::ConnectionHandle;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Service;
 use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
+use crate::clients::traffic::Transfer;
 use crate::clients::{ConsumeFrom, FilterLookup, Profile, QueuedNotification};
 use crate::consume;
 use crate::request::{RequestContext, RequestError};
@@ -106,10 +108,28 @@ impl Service {
         state.topic(topic).is_none_or(|topic| !topic.is_lite())
     }
 
-    /// Attaches a notification stream to a client. Returns the stream ID, or `None` if the client
-    /// is not registered.
-    pub fn attach_stream(&self, id: &str, stream: mpsc::Sender<QueuedNotification>) -> Option<u64> {
-        self.node.clients.stream_opened(id, stream)
+    /// Attaches the notification stream of a connection to a client. Returns the stream ID, or
+    /// `None` if the client is not registered.
+    pub fn attach_stream(
+        &self,
+        id: &str,
+        stream: mpsc::Sender<QueuedNotification>,
+        connection: Option<ConnectionHandle>,
+    ) -> Option<u64> {
+        self.node.clients.stream_opened(id, stream, connection)
+    }
+
+    /// Adds the messages of a successful request to the rates of its client.
+    pub(super) fn record_transfer(&self, caller: &RequestContext, transfer: Option<Transfer<'_>>) {
+        if let (Some(connection), Some(transfer)) = (&caller.connection, transfer) {
+            let traffic = &self.node.clients.traffic;
+            traffic.record(&caller.client_key, &caller.address, connection, transfer);
+        }
+    }
+
+    /// Discards the rates that were measured under a key that its client no longer uses.
+    pub fn discard_client_rates(&self, id: &str) {
+        self.node.clients.traffic.remove(id);
     }
 
     /// Detaches a stream, and returns whether the client has no streams left on this node.

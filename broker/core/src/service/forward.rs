@@ -620,7 +620,7 @@ mod tests {
         node.proposer.propose(&raftmq_state::command::Command::CreateTopic(topic)).await.unwrap();
         node.clients.register("c", test_profile(TestClient::Remoting, &["g"]), None).unwrap();
         let (stream, mut notifications) = mpsc::channel(1);
-        node.clients.stream_opened("c", stream);
+        node.clients.stream_opened("c", stream, None);
         let wait = Duration::from_secs(20);
         let context = RequestContext::new(&node, ClientKey::new(None, "c"), String::new(), wait);
         let context = RequestContext { awaited_request_id: Some(7), ..context };

@@ -610,7 +610,7 @@ mod tests {
         let profile = test_profile(TestClient::Remoting, &["g"]);
         let changed = node.clients.register("c", profile, None).unwrap();
         let (stream, mut receiver) = mpsc::channel(1);
-        node.clients.stream_opened("c", stream);
+        node.clients.stream_opened("c", stream, None);
         node.clients.mark_changed(changed);
         let become_leader = async {
             tokio::time::sleep(3 * NOTIFY_INTERVAL).await;
@@ -633,7 +633,7 @@ mod tests {
         let profile = test_profile(TestClient::Remoting, &["g"]);
         let changed = node.clients.register("c", profile, None).unwrap();
         let (stream, mut receiver) = mpsc::channel(1);
-        node.clients.stream_opened("c", stream);
+        node.clients.stream_opened("c", stream, None);
         node.clients.mark_changed(changed);
         assert!(notify_changes(&node).now_or_never().is_none());
         assert!(receiver.try_recv().is_ok());

@@ -127,7 +127,20 @@ impl Service {
         context: &'a RequestContext,
         request: &'a C,
     ) -> impl Future<Output = Result<C::Response, RequestError>> + Send + use<'a, C> {
-        self.call_any(None, context, request).map_ok(registry::downcast::<C>)
+        self.call_any(None, context, request)
+            .map_ok(move |response| self.complete(context, request, response))
+    }
+
+    /// Restores the type of a response, and adds its messages to the rates of the client.
+    fn complete<C: BrokerRequest>(
+        &self,
+        context: &RequestContext,
+        request: &C,
+        response: AnyResponse,
+    ) -> C::Response {
+        let response = registry::downcast::<C>(response);
+        self.record_transfer(context, request.transfer(&response));
+        response
     }
 
     fn call_any<'a>(
@@ -344,6 +357,12 @@ async fn handle_as_leader(
 ) -> Result<AnyResponse, HandleError> {
     let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
     let outcome = handle_while_authorized(node, context, request).await;
+    // The applier enforces this limit, and it runs on every node.
+    if let Err(HandleError::Rejected(RequestError::Rejected(error))) = &outcome
+        && let raftmq_state::ApplyError::TooManyLiteTopics { topic, .. } = error
+    {
+        raftmq_transport::rejections::record("lite_topics", Some(topic), error);
+    }
     let needs_confirmation =
         matches!(&outcome, Err(HandleError::Rejected(error)) if error.depends_on_state());
     if needs_confirmation

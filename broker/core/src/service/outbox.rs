@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::Problem;
+use raftmq_proto::raftmq::{Problem, ProblemKind};
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_state::catalog::Kind;
 use raftmq_state::command::CHANGES_MAX;
@@ -34,8 +34,6 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(30);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for which a stream must fail before the status reports it. It covers an election.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
-/// The maximum number of blocked streams that the status names. That many can fill the outbox.
-const REPORTED_STREAMS_MAX: usize = (BYTES_MAX / STREAM_BYTES_MAX) as usize;
 /// The time for which the status reports a rejected transaction.
 const SPLIT_REPORT_TIME: Duration = Duration::from_secs(120);
 
@@ -58,8 +56,8 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
                 () = supervise(&node) => (),
             }
             node.extension::<Reports>().blocked.lock().clear();
-            node.raft.problems.clear(Problem::Outbox);
-            node.raft.problems.clear(Problem::SplitTransaction);
+            node.raft.problems.clear(ProblemKind::OutboxBlocked);
+            node.raft.problems.clear(ProblemKind::SplitTransaction);
         }
     })
 }
@@ -107,21 +105,17 @@ fn report(node: &Node) {
         .take_if(|at| at.elapsed() >= SPLIT_REPORT_TIME)
         .is_some()
     {
-        node.raft.problems.clear(Problem::SplitTransaction);
+        node.raft.problems.clear(ProblemKind::SplitTransaction);
     }
     let blocked = reports.blocked.lock();
     let lasting = blocked.iter().filter(|(_, (since, _))| since.elapsed() >= REPORT_DELAY);
-    let texts: Vec<_> = lasting
-        .take(REPORTED_STREAMS_MAX)
-        .map(|(stream, (_, error))| {
-            format!(
-                "the sends of committed transactions to topic {} wait in the outbox: {error}",
-                stream.topic
-            )
-        })
-        .collect();
-    let text = (!texts.is_empty()).then(|| texts.join("; "));
-    node.raft.problems.update(Problem::Outbox, text);
+    let problems = lasting.map(|(wire::OutboxStream { topic, .. }, (_, error))| {
+        let summary = format!(
+            "the sends of committed transactions to topic {topic} wait in the outbox: {error}"
+        );
+        Problem::new(ProblemKind::OutboxBlocked, topic, summary)
+    });
+    node.raft.problems.replace(ProblemKind::OutboxBlocked, problems);
 }
 
 struct Forwarder {

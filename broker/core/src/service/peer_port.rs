@@ -17,6 +17,7 @@ use super::create::AutoCreate;
 use super::forward::serve_connection;
 use super::registry::RequestRegistry;
 use super::{discovery, members, read_index, throughput};
+use crate::clients::disconnect::Disconnect;
 use crate::compat::start;
 use crate::node::Node;
 use crate::peers::BrokerGroupCheck;
@@ -69,6 +70,7 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<notify::QueryClient>();
     registry.register::<notify::NotifyMembers>();
     registry.register::<listing::ListClients>();
+    registry.register::<Disconnect>();
     registry.register::<remote_consumers::ListConsumers>();
     registry
 }

@@ -110,7 +110,7 @@ impl RequestName {
             // These responses contain only what the caller's `Visibility` includes.
             "list_topics" | "list_groups" | "list_dead_letters" | "list_moves" | "list_clients"
             | "list_subscriptions" | "get_overview" => ANY_USER,
-            "list_all_configs" | "list_missing_topics" => cluster(&[List, Get]),
+            "list_all_configs" => cluster(&[List, Get]),
             "cluster_status"
             | "list_settings"
             | "get_cluster_settings"
@@ -119,7 +119,7 @@ impl RequestName {
             | "list_losses" => cluster(&[Get]),
             "transfer_leader" | "readmit_node" | "remove_node" | "trigger_snapshot"
             | "change_setting" | "transfer_catalog" | "drain_broker_group" | "move_topic"
-            | "rebalance_cluster" => cluster(&[Update]),
+            | "rebalance_cluster" | "disconnect_client" => cluster(&[Update]),
 
             "create_user" | "update_user" | "delete_user" | "list_users" | "update_policies" => {
                 SUPER_USER
@@ -163,7 +163,6 @@ impl RequestName {
                     | "get_overview"
                     | "list_broker_groups"
                     | "list_settings"
-                    | "list_missing_topics"
                     | "list_losses"
                     | "get_metrics"
                     | "promote_catalog"

@@ -6,7 +6,7 @@ use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::registry::{AnyRequest, AnyResponse, downcast};
+use super::registry::{AnyRequest, AnyResponse};
 use super::{
     BACKOFF_MAX, BACKOFF_MIN, DEADLINE_MARGIN, Service, forward, reauthorize, retry_on_leader,
 };
@@ -68,7 +68,8 @@ impl Service {
         context: &'a RequestContext,
         request: &'a C,
     ) -> impl Future<Output = Result<C::Response, RequestError>> + Send + use<'a, C> {
-        self.call_any(Some(broker_group), context, request).map_ok(downcast::<C>)
+        self.call_any(Some(broker_group), context, request)
+            .map_ok(move |response| self.complete(context, request, response))
     }
 
     /// Returns the broker group of this node.

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::{Service, check_anonymous, forward};
 use crate::clients::ConsumeFrom;
+use crate::clients::traffic::Transfer;
 use crate::compat::Progress;
 use crate::compat::start::{CheckNewQueue, GetSubscriptionTime, NewQueue};
 use crate::consume::{
@@ -119,6 +120,9 @@ impl Service {
                 return Err(RequestError::OffsetOutside { offset: pull.offset, min, max });
             }
             if !waits_here || self.ends(&pulled, deadline) {
+                // A follower reads without `Self::call`, so a pull is counted here.
+                let messages = pulled.messages.iter().map(|queued| &queued.message);
+                self.record_transfer(context, Transfer::received(&pull.group, messages));
                 return Ok(PullStep::Done(pulled));
             }
             context.response_permit.resize(0);

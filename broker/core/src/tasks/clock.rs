@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::ProblemKind;
 use raftmq_proto::time::LogTime;
-use raftmq_raft_store::Problem;
 use raftmq_raft_store::clock::UNCONFIRMED_DOWNTIME_MAX_MS;
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_state::command::Command;
@@ -24,7 +24,7 @@ pub(super) async fn run(node: &Node) {
     loop {
         let is_leader = node.leading_term().is_some();
         let jump_ms = if is_leader { node.unconfirmed_jump_ms() } else { 0 };
-        node.raft.problems.update(Problem::ClockJump, (jump_ms > 0).then(|| describe(jump_ms)));
+        node.update_problem(ProblemKind::ClockJump, (jump_ms > 0).then(|| describe(jump_ms)));
         node.wait_for_leadership().await;
         let now = node.raft.clock().now();
         let step_ms = now.offset_ms - node.state.clock_history().offset_ms();
@@ -44,8 +44,7 @@ pub(super) async fn run(node: &Node) {
 
 fn describe(jump_ms: u64) -> String {
     format!(
-        "the clock has jumped ahead by {}, which retention does not count as elapsed time; correct \
-         the clock, or if the broker group was down for that long, run `raftmq cluster accept-clock-jump`",
+        "the clock has jumped ahead by {}, which retention does not count as elapsed time",
         duration_text(Duration::from_secs(jump_ms / 60_000 * 60))
     )
 }

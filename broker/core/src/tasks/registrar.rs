@@ -14,10 +14,12 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use raftmq_env::net::Channel;
+use raftmq_env::sync::Mutex;
 use raftmq_env::{net, task};
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
-use raftmq_proto::raftmq::{DiscoveredNode, GroupRoute, RegisterRequest, RegisterResponse};
-use raftmq_raft_store::Problem;
+use raftmq_proto::raftmq::{
+    DiscoveredNode, GroupRoute, Problem, ProblemKind, RegisterRequest, RegisterResponse,
+};
 use raftmq_raft_store::timer::sleep_aligned;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -95,7 +97,7 @@ async fn follow_addresses(node: &Node) {
             let _aborted = task.await;
             node.peers.close_name_server_channel(&address);
             node.record_listing(&address, None);
-            node.raft.problems.clear(Problem::Registration(address));
+            report(node, &address, None);
         }
         for address in current {
             tasks.entry(address).or_insert_with_key(|address| {
@@ -164,7 +166,7 @@ async fn send_heartbeat(node: &Node, name_server: &str, session: &mut Session) {
     let revision = node.state.read().revision;
     let started_at = Instant::now();
     let mut attempt = Attempt::Failed(revision);
-    let mut warning = None;
+    let mut failure = None;
     if node.leading_term().is_none() || !node.is_in_cluster() {
         *session = Session::default();
         reserve_name(node, name_server).await;
@@ -174,16 +176,42 @@ async fn send_heartbeat(node: &Node, name_server: &str, session: &mut Session) {
         } else if started_at.elapsed() >= CONNECT_TIMEOUT {
             attempt = Attempt::TimedOut;
         }
-        warning = Some(format!("failed to register with name server {name_server}: {error}"));
+        failure = Some(format!("failed to register with name server {name_server}: {error}"));
     } else {
         attempt = Attempt::Accepted(revision);
     }
-    node.raft.problems.update(Problem::Registration(name_server.to_owned()), warning);
+    report(node, name_server, failure);
     node.name_servers.send_modify(|attempts| {
         if let Some(last) = attempts.get_mut(name_server) {
             *last = attempt;
         }
     });
+}
+
+/// The reason why the last registration has failed, by the address of the name server.
+#[derive(Default)]
+struct Failures(Mutex<BTreeMap<String, String>>);
+
+/// Records the outcome of a registration with `name_server`, and updates the node's problems.
+fn report(node: &Node, name_server: &str, failure: Option<String>) {
+    let name_servers = node.name_servers();
+    let failures = node.extension::<Failures>();
+    let mut failures = failures.0.lock();
+    match failure {
+        Some(failure) => failures.insert(name_server.to_owned(), failure),
+        None => failures.remove(name_server),
+    };
+    let kind = ProblemKind::NameServerUnavailable;
+    let problems = failures.iter().map(|(address, failure)| Problem::new(kind, address, failure));
+    node.raft.problems.replace(kind, problems);
+    let has_route = name_servers.iter().any(|address| !failures.contains_key(address));
+    let summary = (!has_route).then(|| {
+        let name = &node.config.broker_group;
+        format!(
+            "no name server has the route of broker group {name}, so new clients cannot find it"
+        )
+    });
+    node.update_problem(ProblemKind::NoRoutes, summary);
 }
 
 /// Announces this node's addresses. A failure is not reported, because the leader's registration

@@ -9,7 +9,8 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::{Problem, ProposeError};
+use raftmq_proto::raftmq::ProblemKind;
+use raftmq_raft_store::ProposeError;
 use raftmq_state::catalog::Kind;
 use raftmq_state::command::{self, Command, EncodedCommand};
 use raftmq_state::retention::Rule;
@@ -129,10 +130,15 @@ pub(super) async fn adopt(node: &Node) -> Result<(), ProposeError> {
 fn hold(node: &Node, topics: &[SharedTopic]) {
     *node.cluster_view.remote_consumers.held_topics.lock() =
         topics.iter().map(|topic| topic.record.id()).collect();
-    let text = topics.first().map(|topic| format!(
-"retention keeps the consumed messages of the until-consumed topics that broker group {} \
-             stores too, such as {}, because it does not respond; start or forget it", topic.broker_groups.join(", "), topic.record.name));
-    node.raft.problems.update(Problem::HeldTopics, text);
+    let summary = topics.first().map(|topic| {
+        format!(
+            "retention keeps the consumed messages of the until-consumed topics that broker group {} \
+             stores too, such as {}, because it does not respond",
+            topic.broker_groups.join(", "),
+            topic.record.name
+        )
+    });
+    node.update_problem(ProblemKind::RetentionHeld, summary);
 }
 
 struct SharedTopic {

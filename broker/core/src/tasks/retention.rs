@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raftmq_proto::ids::TopicQueue;
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::Problem;
+use raftmq_proto::raftmq::ProblemKind;
 use raftmq_raft_store::state::manifest;
 use raftmq_raft_store::timer::{sleep_aligned, until_aligned};
 use raftmq_state::command::Command;
@@ -55,7 +55,7 @@ async fn run_rounds(node: &Node, stop: &CancellationToken) {
         let may_expire = remote_consumers::adopt(node).await.is_ok() && node.may_expire_messages();
         let started = Instant::now();
         has_more = may_expire && run_round(node).await;
-        report_space_holders(node).await;
+        report_full_disk(node).await;
         pause = if has_more { Duration::ZERO } else { started.elapsed() * PAUSE_FACTOR };
         pause = pause.min(node.config.retention_interval);
         if is_leader {
@@ -64,7 +64,7 @@ async fn run_rounds(node: &Node, stop: &CancellationToken) {
         if let Err(error) = node.raft.reclaim(disk::is_low_on_space(node)).await {
             tracing::warn!(%error, "failed to delete expired segments");
         }
-        node.raft.problems.update(Problem::TieredStorage, node.raft.tier_failure());
+        node.raft.problems.update(ProblemKind::TieredStorageFailed, node.raft.tier_failure());
     }
 }
 
@@ -127,13 +127,15 @@ async fn expire_messages(node: &Node) {
     }
 }
 
-/// Names in the leader's status what holds the disk space, for as long as it rejects sends.
-async fn report_space_holders(node: &Node) {
-    let mut text = None;
-    if node.leading_term().is_some() && node.disk_budget.send_block_reason().is_some() {
-        text = node.spawn_blocking(disk::describe_holders).await.flatten();
+/// Reports for as long as the leader rejects sends which disk is full, and what holds its space.
+async fn report_full_disk(node: &Node) {
+    let mut summary = node.leading_term().and_then(|_| node.disk_budget.send_block_reason());
+    if let Some(summary) = &mut summary
+        && let Some(holders) = node.spawn_blocking(disk::describe_holders).await.flatten()
+    {
+        *summary = format!("{summary}; {holders}");
     }
-    node.raft.problems.update(Problem::SpaceHolders, text);
+    node.update_problem(ProblemKind::DiskFull, summary);
 }
 
 /// Marks the trimmed segments as expired.

@@ -22,8 +22,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::ProblemKind;
+use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::manifest::{SegmentRecord, State};
-use raftmq_raft_store::{LogIndex, Problem};
 use tokio_util::sync::CancellationToken;
 
 use super::{cleaner, retention};
@@ -116,14 +117,14 @@ async fn upload_due_segments(
     Ok(())
 }
 
-/// Warns in the node's status that `count` inherited segments still exist only in the old broker
-/// group's folder. Clears the warning if `count` is 0.
+/// Reports that `count` inherited segments still exist only in the old broker
+/// group's folder. Clears the problem if `count` is 0.
 fn report_inherited(node: &Node, count: usize) {
     let text = format!(
         "{count} segments are still being copied from an older broker group's folder in \
-         tiered_storage_url; keep that folder"
+         tiered_storage_url"
     );
-    node.raft.problems.update(Problem::InheritedSegments, (count > 0).then_some(text));
+    node.update_problem(ProblemKind::SegmentsInherited, (count > 0).then_some(text));
 }
 
 /// Returns the first log index at or after `from` that this broker group has not uploaded, and the

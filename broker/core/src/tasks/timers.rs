@@ -100,7 +100,7 @@ async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<FiredTimers, Han
 }
 
 fn handle_fired(node: &Node, fired: FiredTimers, checks: &mpsc::Sender<TransactionCheck>) {
-    let lateness = metrics::histogram!("raftmq_delay_lateness_seconds", node.labels());
+    let lateness = metrics::histogram!("raftmq_delay_lateness_seconds");
     for late_ms in fired.late_ms {
         lateness.record(late_ms as f64 / 1e3);
     }

@@ -246,7 +246,7 @@ async fn member_list_is_rejected_while_responses_are_unread() {
     for number in 0..100 {
         let id = format!("{number:0100}");
         node.clients.register(&id, test_profile(TestClient::Remoting, &["g"]), None).unwrap();
-        node.clients.stream_opened(&id, notifications.clone());
+        node.clients.stream_opened(&id, notifications.clone(), None);
     }
     let session = session(&node);
     let list_members = async || {

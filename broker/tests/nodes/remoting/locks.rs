@@ -117,13 +117,12 @@ async fn two_processes_with_one_client_id_get_one_lock_and_are_reported() {
     let mut admin = cluster.admin(leader).await;
     let addresses = [&holder, &second].map(|client| client.0.local_addr().unwrap().to_string());
     // The leader omits the clients of a node that responds slowly.
-    cluster::wait_for("both listings report the two processes", async || {
+    cluster::wait_for("the description and the status report the two processes", async || {
         let describe = wire::DescribeGroupRequest { name: "g".into(), ..Default::default() };
         let clients = admin.describe_group(describe).await.unwrap().into_inner().clients;
-        let listed = admin.list_groups(wire::ListGroupsRequest::default()).await.unwrap();
-        let shared = listed.into_inner().shared_client_ids;
+        let summary = cluster.problem(leader, wire::ProblemKind::SharedClientId).await;
         clients.first().is_some_and(|client| client.process_addresses == addresses)
-            && shared.first().is_some_and(|id| id.process_addresses == addresses)
+            && summary.is_some_and(|summary| summary.contains(&addresses.join(", ")))
     })
     .await;
 

@@ -460,7 +460,8 @@ impl Checks {
         };
         // A node that rebuilds its state goes back to a peer's snapshot and reapplies the later
         // entries, so its indexes may decrease.
-        let is_rebuilding = status.warnings.contains("rebuilding its state");
+        let problem = status.problem_summary(raftmq_proto::raftmq::ProblemKind::StateDiffers);
+        let is_rebuilding = problem.is_some_and(|summary| summary.contains("rebuilding its state"));
         let has_regressed = now.committed < last.committed || now.applied < last.applied;
         if now.term < last.term || has_regressed && !is_rebuilding {
             trace::violation(format_args!(

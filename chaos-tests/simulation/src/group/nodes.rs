@@ -600,7 +600,7 @@ pub async fn wait_for_rejoin(group: &BrokerGroup) {
     if !wait_for_healthy(group, REJOIN_TIMEOUT).await {
         let state = |node_id| {
             let status = group.node(node_id)?.1.raft().status();
-            Some((status.membership(), status.applied_index, status.warnings))
+            Some((status.membership(), status.applied_index, status.problems))
         };
         let states: Vec<_> = group.ids().map(state).collect();
         trace::violation(format_args!(

@@ -479,7 +479,11 @@ impl Operator {
             tokio::time::sleep(2 * group.plan.retention_interval).await;
             let is_copied = || {
                 group.leader_node().is_some_and(|(_, broker)| {
-                    !broker.raft().status().warnings.contains("older broker group")
+                    broker
+                        .raft()
+                        .status()
+                        .problem_summary(raftmq_proto::raftmq::ProblemKind::SegmentsInherited)
+                        .is_none()
                 })
             };
             if !eventually(REJOIN_TIMEOUT, is_copied).await {

@@ -9,12 +9,16 @@ use raftmq_proto::raftmq::{DrainBrokerGroupRequest, DrainBrokerGroupResponse, Li
 use raftmq_proto::rpc;
 use tonic::Code;
 
+use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::moves::{self, MoveOptions, MoveProgress, POLL_INTERVAL};
 use crate::output::OutputArgs;
 use crate::polling::{UNAVAILABLE_TIMEOUT, tolerate_transient};
 use crate::response::ResponseJson;
 use crate::{output, parse};
+
+/// The default of `--quiet-period`.
+const QUIET_PERIOD: Duration = Duration::from_secs(35);
 
 #[derive(Args)]
 pub struct DrainGroupArgs {
@@ -74,6 +78,18 @@ pub(crate) async fn run(
     let json = ResponseJson::new(&remaining).with("can_be_removed", !args.options.no_wait);
     output.print(&json, |_| text)?;
     Failure::check_complete(&remaining.missing_broker_groups)
+}
+
+/// Drains the broker group `name` with the default options, and removes it from the cluster.
+pub(crate) async fn retire(admin: &Admin, name: &str, output: OutputArgs) -> Result<(), Failure> {
+    let args = DrainGroupArgs {
+        name: name.to_owned(),
+        cancel: false,
+        forget: false,
+        quiet_period: QUIET_PERIOD,
+        options: MoveOptions { rate: None, no_wait: false, confirm: ConfirmArgs { execute: true } },
+    };
+    drain(&args, admin, output).await.map(drop)
 }
 
 /// Repeats the drain request until the cluster has forgotten the broker group, and returns the last

@@ -1,15 +1,15 @@
-//! `raftmq cluster status`: shows the nodes of all broker groups, and warns about their problems.
+//! `raftmq cluster status`: shows the nodes of all broker groups, and their problems.
 
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{
-    CatalogStatus, ClusterStatusResponse, MemberStatus, MissingBrokerGroup, NodeStatusResponse,
+    CatalogStatus, ClusterStatusResponse, MemberStatus, NodeStatusResponse,
 };
 
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
 use crate::response::ResponseJson;
-use crate::status::{Overview, has_formed};
+use crate::status::Overview;
 use crate::{moves, output, status};
 
 pub(crate) async fn run(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
@@ -51,11 +51,11 @@ pub fn json(overview: &Overview) -> ResponseJson {
     let mut first = statuses.next().unwrap_or_default();
     first.other_broker_groups = statuses.collect();
     first.missing_broker_groups.clone_from(&overview.missing);
+    first.problems = overview.problems();
     ResponseJson::new(&first)
 }
 
-/// Formats every broker group in `overview`. Unreachable
-/// broker groups come last.
+/// Formats the reachable broker groups of `overview`, then the unreachable ones, and then all problems.
 pub fn text(overview: &Overview) -> String {
     let Overview { broker_groups, missing, listed } = overview;
     let copies = broker_groups.iter().filter_map(|status| status.catalog.as_ref());
@@ -66,11 +66,15 @@ pub fn text(overview: &Overview) -> String {
         broker_group_text(status, is_draining, newest)
     });
     let cluster = broker_groups.first().map_or("", |status| status.cluster.as_str());
-    let unreachable = missing.iter().map(|MissingBrokerGroup { name, reason }| {
-        let title = format!("cluster {cluster}, broker group {name}: unreachable");
-        output::lines([title, format!("warning: {reason}")])
+    let unreachable = missing.iter().map(|down| {
+        output::lines([format!("cluster {cluster}, broker group {}: unreachable", down.name)])
     });
-    reachable.chain(unreachable).collect::<Vec<_>>().join("\n")
+    let mut sections: Vec<_> = reachable.chain(unreachable).collect();
+    let problems = overview.problems();
+    if !problems.is_empty() {
+        sections.push(status::problems_text(&problems));
+    }
+    sections.join("\n")
 }
 
 /// Formats one broker group. `newest_revision` is the highest catalog revision in the cluster.
@@ -90,24 +94,16 @@ fn broker_group_text(
     let title =
         format!("cluster {cluster}, broker group {name}: {leader}, {voters}, {level}{draining}");
 
-    let mut warnings = Vec::new();
-    if has_formed(status) && status::leader(status).is_none() {
-        warnings.push(status::no_leader_text(status));
-    }
-    let absent = status::absent_node_warnings(status).into_iter();
-    warnings.extend(absent.map(|(problem, fix)| format!("{problem}: {fix}")));
-    warnings.extend(members.iter().filter_map(|member| member_warning(member, status)));
-    let warnings = warnings.iter().map(|text| format!("warning: {text}"));
     let catalog = status.catalog.as_ref().map(|copy| catalog_text(copy, newest_revision));
-    let lines = [title].into_iter().chain(catalog).chain(leader_zone_text(status)).chain(warnings);
+    let lines = [title].into_iter().chain(catalog).chain(leader_zone_text(status));
     output::lines(lines) + &member_table(members)
 }
 
 fn leader_zone_text(broker_group: &ClusterStatusResponse) -> Option<String> {
-    let leader = status::leader(broker_group)?;
+    let leader = broker_group.leader()?;
     let zone = leader.leader_zone()?;
-    let is_overridden = leader.zone != zone
-        && status::statuses(broker_group).any(|own| own.pinned_term == leader.term);
+    let is_overridden =
+        leader.zone != zone && broker_group.statuses().any(|own| own.pinned_term == leader.term);
     let note = if is_overridden { " (overridden by a manual transfer)" } else { "" };
     Some(format!("preferred leader zone: {zone}{note}"))
 }
@@ -123,32 +119,6 @@ fn catalog_text(copy: &CatalogStatus, newest_revision: u64) -> String {
         lag => format!(" ({lag} behind)"),
     };
     format!("catalog: owner {owner}, epoch {epoch}, revision {revision}{note}")
-}
-
-/// Describes the problems of a member, or returns `None` if it is healthy.
-///
-/// A state hash that differs from that of the first member at the same applied index is the most
-/// serious problem, so it is listed first.
-fn member_warning(member: &MemberStatus, broker_group: &ClusterStatusResponse) -> Option<String> {
-    let MemberStatus { node_id, peer_address, unreachable, .. } = member;
-    let Some(own) = &member.status else {
-        return Some(format!("node {node_id} is unreachable at {peer_address}: {unreachable}"));
-    };
-    let mut problems = Vec::new();
-    let first =
-        status::statuses(broker_group).find(|other| other.applied_index == own.applied_index);
-    if first.is_some_and(|first| first.state_hash != own.state_hash) {
-        problems.push(format!("STATE DIFFERS at index {}", own.applied_index));
-    }
-    if own.disk_total_bytes > 0 && own.disk_free_bytes < member.disk_reserve_bytes {
-        let reserve = output::bytes(member.disk_reserve_bytes);
-        problems
-            .push(format!("disk nearly full, less than {reserve} free: the leader rejects sends"));
-    }
-    if !own.warnings.is_empty() {
-        problems.push(own.warnings.clone());
-    }
-    (!problems.is_empty()).then(|| format!("node {node_id}: {}", problems.join("; ")))
 }
 
 fn member_table(members: &[MemberStatus]) -> String {
@@ -208,7 +178,7 @@ fn feature_level_text(broker_group: &ClusterStatusResponse) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::status::{by_broker_group, no_leader_text};
+    use crate::status::by_broker_group;
     use raftmq_proto::raftmq::RaftRole;
 
     pub fn member(node_id: u64, applied_index: u64, state_hash: u64) -> MemberStatus {
@@ -236,14 +206,6 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn state_divergence_at_the_same_index_is_reported() {
-        let text = text_of(vec![member(1, 10, 7), member(2, 10, 8), member(3, 9, 6)]);
-        let warnings: Vec<_> = text.lines().filter(|line| line.starts_with("warning")).collect();
-        assert_eq!(warnings, ["warning: node 2: STATE DIFFERS at index 10"]);
-        assert!(text_of(vec![member(1, 10, 7)]).contains(": no leader, 3 voters"));
-    }
-
-    #[test]
     fn two_groups_with_one_name_are_both_shown() {
         let response = |broker_group_id, count| ClusterStatusResponse {
             broker_group: "broker-a".to_owned(),
@@ -257,29 +219,6 @@ pub(super) mod tests {
         let broker_groups =
             broker_groups.iter().map(|group| (group.broker_group_id, group.members.len()));
         assert_eq!(broker_groups.collect::<Vec<_>>(), [(5, 3), (6, 1)]);
-    }
-
-    #[test]
-    fn pending_election_is_distinguished_from_lost_quorum() {
-        let unreachable_member = |node_id| MemberStatus {
-            node_id,
-            unreachable: "timed out".to_owned(),
-            ..MemberStatus::default()
-        };
-        let broker_group =
-            |members| ClusterStatusResponse { members, voter_count: 3, ..Default::default() };
-        let text = no_leader_text(&broker_group(vec![
-            unreachable_member(1),
-            member(2, 10, 7),
-            member(3, 10, 7),
-        ]));
-        assert!(text.contains("node 1 is unreachable, and the others have not elected one yet"));
-        let text = no_leader_text(&broker_group(vec![
-            unreachable_member(1),
-            unreachable_member(2),
-            member(3, 10, 7),
-        ]));
-        assert!(text.ends_with("nodes 1, 2 are unreachable, and a majority of 3 voters is needed"));
     }
 
     #[test]
@@ -303,30 +242,6 @@ pub(super) mod tests {
         assert!(text_of(vec![member.clone()]).contains("leaving"));
         member.status.as_mut().unwrap().membership = Membership::None.into();
         assert!(!text_of(vec![member]).contains("leaving"));
-    }
-
-    #[test]
-    fn nearly_full_disk_is_reported() {
-        let mut member = member(1, 10, 7);
-        let status = member.status.as_mut().unwrap();
-        status.disk_free_bytes = 70 << 20;
-        status.disk_total_bytes = 300 << 20;
-        assert!(!text_of(vec![member.clone()]).contains("disk nearly full"));
-        member.disk_reserve_bytes = 75 << 20;
-        assert!(text_of(vec![member]).contains("node 1: disk nearly full, less than 75.0 MiB"));
-    }
-
-    #[test]
-    fn unreachable_member_shows_the_error() {
-        let unreachable_member = MemberStatus {
-            node_id: 2,
-            unreachable: "connection refused".to_owned(),
-            ..MemberStatus::default()
-        };
-        let text = text_of(vec![member(1, 10, 7), unreachable_member, member(3, 10, 7)]);
-        let line = text.lines().nth(1).unwrap();
-        assert!(line.starts_with("warning: node 2 is unreachable"), "{text}");
-        assert!(line.ends_with("connection refused"), "{text}");
     }
 
     #[test]

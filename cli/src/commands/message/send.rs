@@ -1,6 +1,6 @@
 //! `raftmq message send`: sends messages and shows where they were stored.
 
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -19,7 +19,12 @@ pub struct SendArgs {
     topic: String,
 
     /// Message body; - reads it from standard input, and '' deletes the key from a compacted topic
-    body: String,
+    #[arg(required_unless_present = "lines")]
+    body: Option<String>,
+
+    /// Send each line of standard input as one message, in order, and skip empty lines
+    #[arg(long, conflicts_with_all = ["body", "count"])]
+    lines: bool,
 
     /// Message tag, which consumers can filter by
     #[arg(long)]
@@ -65,8 +70,8 @@ pub struct SendArgs {
 }
 
 pub(crate) async fn run(args: SendArgs, output: OutputArgs) -> Result<(), Failure> {
-    let body = read_body(&args.body)?;
-    if body.is_empty() && args.keys.is_empty() {
+    let body = args.body.as_deref().map(read_body).transpose()?;
+    if body.as_ref().is_some_and(Bytes::is_empty) && args.keys.is_empty() {
         return Err(Failure::usage(
             "the body is empty; send at least one byte, or add --key to delete a key from a \
              compacted topic",
@@ -74,32 +79,61 @@ pub(crate) async fn run(args: SendArgs, output: OutputArgs) -> Result<(), Failur
     }
     let options = ProducerOptions::new(args.endpoint.endpoints(), &*args.topic);
     let producer = Producer::start(options).await?;
-    let sent = send(&producer, &args, &body, output).await;
+    let sent = match body {
+        Some(body) => send_copies(&producer, &args, body, output).await,
+        None => send_lines(&producer, &args, output).await,
+    };
     producer.close().await;
     sent
+}
+
+async fn send_copies(
+    producer: &Producer,
+    args: &SendArgs,
+    body: Bytes,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    for _ in 0..args.count {
+        send(producer, args, body.clone(), output).await?;
+    }
+    Ok(())
+}
+
+/// Sends each line as soon as it is complete, without its line ending. Stops at the first failure.
+async fn send_lines(
+    producer: &Producer,
+    args: &SendArgs,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    for (number, line) in (1_u64..).zip(BufReader::new(std::io::stdin()).split(b'\n')) {
+        let mut line = line?;
+        line.pop_if(|last| *last == b'\r');
+        if !line.is_empty() {
+            let sent = send(producer, args, line.into(), output).await;
+            sent.map_err(|failure| failure.about(&format!("line {number}")))?;
+        }
+    }
+    Ok(())
 }
 
 async fn send(
     producer: &Producer,
     args: &SendArgs,
-    body: &Bytes,
+    body: Bytes,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    for _ in 0..args.count {
-        let message = OutgoingMessage {
-            tag: args.tag.clone(),
-            keys: args.keys.clone(),
-            properties: args.properties.iter().cloned().collect(),
-            message_group: args.message_group.clone(),
-            deliver_at: args.delay.map(|delay| SystemTime::now() + delay).or(args.at),
-            priority: args.priority,
-            lite_topic: args.lite_topic.clone(),
-            ..OutgoingMessage::new(body.clone())
-        };
-        let sent = producer.send(&message).await?;
-        output.report(&SentView::from(sent), text)?;
-    }
-    Ok(())
+    let message = OutgoingMessage {
+        tag: args.tag.clone(),
+        keys: args.keys.clone(),
+        properties: args.properties.iter().cloned().collect(),
+        message_group: args.message_group.clone(),
+        deliver_at: args.delay.map(|delay| SystemTime::now() + delay).or(args.at),
+        priority: args.priority,
+        lite_topic: args.lite_topic.clone(),
+        ..OutgoingMessage::new(body)
+    };
+    let sent = producer.send(&message).await?;
+    output.report(&SentView::from(sent), text)
 }
 
 fn read_body(body: &str) -> Result<Bytes, Failure> {

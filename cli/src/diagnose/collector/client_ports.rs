@@ -8,7 +8,7 @@ use raftmq_client::{probe, remoting};
 use tokio::time::timeout;
 
 use super::{PROBE_TIMEOUT, ProbeTarget};
-use crate::diagnose::health::{ServerInfo, SkippedCheck};
+use crate::diagnose::probes::{ServerInfo, SkippedCheck};
 use crate::parse;
 use crate::parse::now_ms;
 

@@ -20,10 +20,15 @@ pub(super) fn is_list(request: &Request) -> bool {
         "subscriptions",
     ];
     match request {
-        Request::Admin { method, .. } => {
-            ["ListTopics", "ListGroups", "ListDeadLetters", "ListMoves", "ListSubscriptions"]
-                .contains(&method.name())
-        }
+        Request::Admin { method, .. } => [
+            "ListTopics",
+            "ListGroups",
+            "ListDeadLetters",
+            "ListMoves",
+            "ListSubscriptions",
+            "ListClients",
+        ]
+        .contains(&method.name()),
         Request::Http { line, .. } => {
             paths.iter().any(|path| line.starts_with(&format!("GET /v1/{path}?")))
         }

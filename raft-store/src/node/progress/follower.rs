@@ -13,6 +13,7 @@ use futures::stream::FuturesUnordered;
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::ProblemKind;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -21,7 +22,6 @@ use crate::clock;
 use crate::latency::{Latencies, SLOW};
 use crate::network::{self, RaftClient, TargetIdentity};
 use crate::node::Member;
-use crate::problems::Problem;
 use crate::timer::until_aligned;
 use crate::types::{Node, NodeId};
 
@@ -190,10 +190,10 @@ pub(super) fn demote(member: &Member, latency: Duration) {
     member.update_election_timer();
     let text = format!(
         "this node stepped down as leader because its writes waited for {} ms, and avoids the role \
-         until it has been healthy for a minute; check its disk, its network and its CPU limit",
+         until it has been healthy for a minute",
         latency.as_millis()
     );
-    member.problems.set(Problem::Demoted, text);
+    member.problems.set(ProblemKind::LeaderDemoted, text);
 }
 
 /// Runs the trials that the leader requests.
@@ -324,10 +324,11 @@ pub(in crate::node) async fn ping_leader(member: Arc<Member>) {
             _ => false,
         };
         *follower.unreachable_term.lock() = is_unreachable.then_some(metrics.vote.leader_id.term);
-        let text = "this node receives heartbeats, but its requests do not reach the leader; check \
-                    the firewall and the MTU between them, and whether either process hangs";
+        let text = "this node receives heartbeats, but its requests do not reach the leader";
         let is_reported = is_unreachable && member.receives_heartbeats();
-        member.problems.update(Problem::LeaderUnreachable, is_reported.then(|| text.to_owned()));
+        member
+            .problems
+            .update(ProblemKind::LeaderUnreachable, is_reported.then(|| text.to_owned()));
         review_demotion(&member, is_unreachable);
     }
 }
@@ -344,7 +345,7 @@ fn review_demotion(member: &Member, is_cut_off: bool) {
     let has_recovered = demotion.faulty_at.elapsed() >= RECOVERY_TIME;
     *member.follower.demotion.lock() = (!has_recovered).then_some(demotion);
     if has_recovered {
-        member.problems.clear(Problem::Demoted);
+        member.problems.clear(ProblemKind::LeaderDemoted);
     }
     member.update_election_timer();
 }

@@ -14,13 +14,13 @@ use raftmq_env::task;
 use raftmq_env::time::Instant;
 use raftmq_proto::checksum::Checksummed as _;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::ProblemKind;
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
 
 use crate::network::probe::STATUS_TIMEOUT;
 use crate::node::server::snapshot::{ChunkStream, guarded_stream};
 use crate::node::{Member, install};
-use crate::problems::Problem;
 use crate::segments::{CHUNK_BYTES, Peers, Sources};
 use crate::snapshot::Incoming;
 use crate::timer::sleep_aligned;
@@ -127,8 +127,7 @@ async fn compare(
     });
     let sources: Vec<_> =
         differing.into_iter().filter(is_quorum).map(|status| status.peer_address.clone()).collect();
-    member.problems.update(Problem::StateDiffers, problem.clone());
-    metrics::gauge!("raftmq_state_differs").set(f64::from(problem.is_some()));
+    member.problems.update(ProblemKind::StateDiffers, problem.clone());
     Some((problem?, sources)).filter(|(_, sources)| !sources.is_empty())
 }
 
@@ -137,7 +136,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
     tracing::error!(reason, "this node is quarantined and is rebuilding its state");
     metrics::counter!("raftmq_state_rebuilds_total").increment(1);
     let problem = format!("this node is rebuilding its state, because {reason}");
-    member.problems.set(Problem::StateDiffers, problem);
+    member.problems.set(ProblemKind::StateDiffers, problem);
     member.set_quarantined(true);
     for attempt in 0.. {
         // This is a no-op unless the node is the leader.
@@ -159,7 +158,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
         tokio::time::sleep(INTERVAL).await;
     }
     tracing::warn!("this node has rebuilt its state and is serving again");
-    member.problems.clear(Problem::StateDiffers);
+    member.problems.clear(ProblemKind::StateDiffers);
     member.set_quarantined(false);
 }
 

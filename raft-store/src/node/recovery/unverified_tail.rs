@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::ProblemKind;
 use tonic::Status;
 
 use crate::commit_log::LogPosition;
 use crate::network::probe::fetch_verified_status;
 use crate::node::{Member, Metrics};
-use crate::problems::Problem;
 use crate::types::{self, Node};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -27,12 +27,12 @@ pub(crate) async fn verify_tail(member: Arc<Member>) {
     }
     let text = "the log tail may be lost; this node starts no election until a leader or all \
                 other voters have reported their log positions";
-    member.problems.set(Problem::UnverifiedTail, text.to_owned());
+    member.problems.set(ProblemKind::LogUnverified, text.to_owned());
     while !is_log_complete(&member).await {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     match member.log.mark_tail_verified().await {
-        Ok(()) => member.problems.clear(Problem::UnverifiedTail),
+        Ok(()) => member.problems.clear(ProblemKind::LogUnverified),
         Err(error) => tracing::warn!(%error, "failed to mark the log complete; elections stay off"),
     }
     member.update_election_timer();

@@ -38,6 +38,7 @@ use self::wait::Wakeup;
 use super::broadcast;
 use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
 use crate::clients::LiteSupport;
+use crate::clients::traffic::Transfer;
 use crate::dispatch::{
     DeliveryProgress, Dispatcher, FilterResults, Holder, Selector, Turn, Waiter, Window,
     WindowPermit, WindowRequest,
@@ -143,6 +144,10 @@ impl BrokerRequest for Receive {
         messages: &'a mut Vec<Delivered>,
     ) -> Option<HandlerFuture<'a, ()>> {
         Some(Box::pin(local_bodies::restore(node, caller, messages)))
+    }
+
+    fn transfer(&self, messages: &Vec<Delivered>) -> Option<Transfer<'_>> {
+        Transfer::received(&self.group, messages.iter().map(|delivered| &delivered.placed.message))
     }
 
     fn receipt_handles(&self, response: &Vec<Delivered>) -> Vec<String> {

@@ -155,7 +155,7 @@ impl Cleaner {
 
     /// Returns the oldest segment, if the plan is to clean it.
     fn choose(&mut self, node: &Node) -> Option<Chosen> {
-        let held_index = metrics::gauge!("raftmq_retention_held_index", node.labels());
+        let held_index = metrics::gauge!("raftmq_retention_held_index");
         if !self.log.is_due() {
             held_index.set(0);
             return None;
@@ -358,10 +358,8 @@ async fn relocate(node: &Node, mut records: &[LiveRecord]) -> Option<()> {
             }));
         }
         node.proposer.propose(&Command::Relocate(Relocate { records: relocated })).await.ok()?;
-        metrics::counter!("raftmq_relocated_records_total", node.labels())
-            .increment(batch.len() as u64);
-        metrics::counter!("raftmq_relocated_bytes_total", node.labels())
-            .increment(scan::copy_bytes(batch));
+        metrics::counter!("raftmq_relocated_records_total").increment(batch.len() as u64);
+        metrics::counter!("raftmq_relocated_bytes_total").increment(scan::copy_bytes(batch));
     }
     Some(())
 }

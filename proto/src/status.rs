@@ -1,0 +1,62 @@
+//! The quorum and the leader of a broker group, according to the statuses of its nodes.
+
+use crate::raftmq::{ClusterStatusResponse, NodeStatusResponse, ProblemKind};
+
+impl ClusterStatusResponse {
+    /// Returns the self-reported status of each reachable node.
+    pub fn statuses(&self) -> impl Iterator<Item = &NodeStatusResponse> {
+        self.members.iter().filter_map(|member| member.status.as_ref())
+    }
+
+    /// Returns whether the responding node knows the members of its broker group. It does not until
+    /// the broker group has been created and has admitted the node.
+    pub fn has_formed(&self) -> bool {
+        self.voter_count > 0
+    }
+
+    /// Returns whether a majority of the voters is reachable.
+    pub fn has_quorum(&self) -> bool {
+        self.statuses().filter(|status| status.is_voter()).count() * 2 > self.voter_count as usize
+    }
+
+    /// Returns whether the node with `status` leads the latest term. A partitioned node may still
+    /// claim to lead an older term.
+    pub fn is_led_by(&self, status: &NodeStatusResponse) -> bool {
+        status.is_leader() && self.statuses().all(|other| other.term <= status.term)
+    }
+
+    /// Returns the leader's status, or `None` if there is no quorum or no reachable node is the leader.
+    pub fn leader(&self) -> Option<&NodeStatusResponse> {
+        if !self.has_quorum() {
+            return None;
+        }
+        self.statuses().find(|status| self.is_led_by(status))
+    }
+
+    /// Returns a sentence that explains why the broker group has no leader.
+    pub fn no_leader_text(&self) -> String {
+        let name = &self.broker_group;
+        if let Some(own) = self.statuses().next().filter(|_| !self.has_formed()) {
+            let reason =
+                own.problem_summary(ProblemKind::NodeNotMember).unwrap_or("it is starting");
+            return format!("node {} has not joined broker group {name}: {reason}", own.node_id);
+        }
+        let missing = self.members.iter().filter(|member| member.status.is_none());
+        let missing: Vec<_> = missing.map(|member| member.node_id.to_string()).collect();
+        let nodes = match &*missing {
+            [] => {
+                return format!(
+                    "broker group {name} has no leader, although all its nodes are reachable"
+                );
+            }
+            [one] => format!("node {one} is unreachable"),
+            all => format!("nodes {} are unreachable", all.join(", ")),
+        };
+        let reason = if self.has_quorum() {
+            "the others have not elected one yet, which takes two seconds".to_owned()
+        } else {
+            format!("a majority of {} voters is needed", self.voter_count)
+        };
+        format!("broker group {name} has no leader: {nodes}, and {reason}")
+    }
+}
