@@ -16,7 +16,7 @@ use raftmq_test_cluster::{eventually_blocking, launch};
 use serde_json::{Value, json};
 
 use crate::catalog::admit;
-use crate::cluster::{Cluster, NodeExt, OutputExt, TEST_TIMEOUT, client, command, eventually};
+use crate::cluster::{Cluster, NodeExt, TEST_TIMEOUT, client, command, eventually};
 use crate::groups::BrokerGroups;
 use crate::routing::forward;
 
