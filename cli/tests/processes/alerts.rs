@@ -282,10 +282,11 @@ fn time_passes_for_a_certificate_and_a_backup() {
     cluster.shim(0, 0);
     fs::remove_file(format!("{directory}/tls/node.key")).unwrap();
     prometheus.expect(cluster, &["warning restart_would_fail broker-a-1"]);
-    cluster.node_env = cluster.shim(DAY_S, 0);
+    cluster.node_env = cluster.shim(40 * DAY_S, 0);
     restart(cluster, 0, &[]);
     prometheus.expect(cluster, &["warning clock_jump broker-a"]);
     cluster.ok("cluster accept-clock-jump --execute");
+    cluster.ok(&format!("backup create {directory}/backups"));
     prometheus.expect(cluster, &[]);
 }
 
