@@ -324,6 +324,7 @@ fn full_and_corrupt_disk() {
     // Each entry has its own segment.
     client("message send t to-be-corrupted", &cluster.nodes[0].client());
     cluster.send(0);
+    cluster.nodes[0].stop();
     for file in fs::read_dir(volume.0.join("data/log")).unwrap().map(|file| file.unwrap().path()) {
         let mut bytes = fs::read(&file).unwrap_or_default();
         if let Some(at) = bytes.windows(15).position(|window| window == b"to-be-corrupted") {
@@ -331,6 +332,7 @@ fn full_and_corrupt_disk() {
             fs::write(file, bytes).unwrap();
         }
     }
+    cluster.run(0);
     prometheus.expect(cluster, &["critical entries_lost broker-a-1"]);
     let losses: Value = serde_json::from_slice(&cluster.cli("cluster losses").stdout).unwrap();
     let first = &losses["unavailable"][0]["first_index"];

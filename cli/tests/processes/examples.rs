@@ -313,7 +313,7 @@ impl Fixture {
             }
             ["client", "disconnect", client_id, ..] => {
                 let broker = self.cluster.nodes[0].client();
-                self.producer = Some(connect_producer(&broker, &self.substitute(client_id)));
+                self.producer = Some(connect_producer(&broker, client_id));
             }
             ["dlq", "peek" | "redrive" | "purge", group, ..] => self.add_dead_letter(group),
             ["transaction", "commit" | "rollback", ..] => self.open_transaction(),
