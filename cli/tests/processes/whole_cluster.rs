@@ -290,11 +290,11 @@ fn console_data_covers_all_broker_groups_and_their_outage() {
     );
     assert_eq!(overview["broker_groups"][1]["nodes"][0]["name"], "b-1");
     name_servers.nodes[0].kill();
-    let problems = &wait_for(["HEALTHY", "DOWN"], 1, 1)["problems"];
-    assert_eq!(
-        json!([problems[0]["kind"], problems[1]["kind"]]),
-        json!(["BROKER_GROUP_DOWN", "NAME_SERVER_DOWN"])
-    );
+    eventually("both outages are problems", || {
+        let kinds = column(&wait_for(["HEALTHY", "DOWN"], 1, 1)["problems"], "kind");
+        (kinds == json!(["BROKER_GROUP_DOWN", "NO_ROUTES", "NAME_SERVER_UNAVAILABLE"]))
+            .then_some(())
+    });
     assert_eq!(column(&get(a, "traffic")["missing_broker_groups"], "name"), json!(["b"]));
 }
 
