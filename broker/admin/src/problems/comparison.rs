@@ -33,7 +33,7 @@ pub(super) fn of_broker_groups(cluster: &str, statuses: &[ClusterStatusResponse]
     let leaders =
         statuses.iter().filter_map(|status| Some((status.broker_group.clone(), status.leader()?)));
     let mut problems =
-        compare(cluster, "broker groups", &Vec::from_iter(leaders), &INDIVIDUAL_SETTINGS);
+        compare(cluster, "broker groups", &leaders.collect::<Vec<_>>(), &INDIVIDUAL_SETTINGS);
     if let Some(protected) = statuses.iter().find(|status| status.backup_begun_ms > 0) {
         for status in statuses.iter().filter(|status| status.backup_begun_ms == 0) {
             let name = &status.broker_group;

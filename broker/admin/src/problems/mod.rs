@@ -92,7 +92,7 @@ async fn all_statuses(node: &Node) -> Vec<ClusterStatusResponse> {
     let requests = running.map(|other| {
         node.call_peer(Destination::leader_of(&other.route), &GetStatus, STATUS_TIMEOUT)
     });
-    let responses = join_all(Vec::from_iter(requests)).await;
+    let responses = join_all(requests.collect::<Vec<_>>()).await;
     let mut statuses = vec![cluster::collect_status(node).await];
     statuses.extend(responses.into_iter().flatten().map(|Protobuf(status)| status));
     statuses

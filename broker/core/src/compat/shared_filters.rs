@@ -172,8 +172,9 @@ pub fn filter_conflicts(node: &Node) -> Vec<wire::Problem> {
             return None;
         }
         // The debug format escapes the control characters that a client may have sent.
-        let shorten =
-            |text: &String| format!("{:?}", String::from_iter(text.chars().take(LISTED_CHARS_MAX)));
+        let shorten = |text: &String| {
+            format!("{:?}", text.chars().take(LISTED_CHARS_MAX).collect::<String>())
+        };
         let listed: Vec<_> = canonical.iter().take(LISTED_FILTERS_MAX).map(shorten).collect();
         let summary = format!(
             "the members of consumer group {group} have different filters for topic {topic}: {}; a \
