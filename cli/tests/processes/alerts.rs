@@ -282,6 +282,7 @@ fn time_passes_for_a_certificate_and_a_backup() {
     cluster.shim(0, 0);
     fs::remove_file(format!("{directory}/tls/node.key")).unwrap();
     prometheus.expect(cluster, &["warning restart_would_fail broker-a-1"]);
+    cluster.nodes[0].stop();
     cluster.node_env = cluster.shim(40 * DAY_S, 0);
     restart(cluster, 0, &[]);
     prometheus.expect(cluster, &["warning clock_jump broker-a"]);
