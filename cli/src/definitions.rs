@@ -26,7 +26,7 @@ use raftmq_proto::rpc;
 pub use self::file::Definitions;
 use self::file::{SubscriptionDefinition, UserDefinition};
 use self::jms::BoundGroup;
-pub(crate) use self::plan::{Change, Unlisted, plan};
+pub(crate) use self::plan::{Change, Unlisted, announce, plan};
 pub(crate) use self::topology::Topology;
 use self::value::Text;
 use crate::exit::Failure;

@@ -12,7 +12,7 @@ use super::AdminArgs;
 use crate::confirm::ConfirmArgs;
 use crate::definitions::{self, Change, Definitions, Topology, Unlisted};
 use crate::exit::{Exit, Failure};
-use crate::output::{Format, OutputArgs, plural};
+use crate::output::{OutputArgs, plural};
 use crate::parse;
 
 const EXPORT_HELP: &str = "\
@@ -107,11 +107,12 @@ pub(crate) async fn export(args: ExportArgs) -> Result<(), Failure> {
 pub(crate) async fn apply(args: ApplyArgs) -> Result<(), Failure> {
     let (file, text) = read(&args.file)?;
     let output = args.output;
-    // The topology comes first, because a topic can name a new broker group.
-    let mut changes = Box::pin(apply_topology(&args, &file, &text)).await?;
-    let admin = args.admin.admin();
     let unlisted = if args.prune { Unlisted::Delete } else { Unlisted::Keep };
-    let others = definitions::plan(&admin, &file, unlisted).await?;
+    // The topology comes first, because a topic can name a new broker group.
+    let mut changes = Box::pin(apply_topology(&args, &file, unlisted, &text)).await?;
+    let admin = args.admin.admin();
+    let pending: &[Change] = if args.dry_run { &changes } else { &[] };
+    let others = definitions::plan(&admin, &file, unlisted, pending).await?;
     if !args.dry_run && !others.is_empty() {
         apply_changes(&args, &admin, &others).await?;
     }
@@ -133,14 +134,14 @@ pub(crate) async fn apply(args: ApplyArgs) -> Result<(), Failure> {
 async fn apply_topology(
     args: &ApplyArgs,
     file: &Definitions,
+    unlisted: Unlisted,
     text: &str,
 ) -> Result<Vec<Change>, Failure> {
-    let declared = &file.broker_groups;
-    if declared.is_empty() {
+    if file.broker_groups.is_empty() {
         return Ok(Vec::new());
     }
     let topology =
-        Topology { declared, admin: &args.admin, confirm: args.confirm, output: args.output };
+        Topology { file, unlisted, admin: &args.admin, confirm: args.confirm, output: args.output };
     if args.dry_run {
         return topology.preview().await;
     }
@@ -162,22 +163,16 @@ async fn wait_for_edit(path: &Path, text: &str) {
 
 /// Shows `changes`, has them confirmed if they can lose or reorder messages, and applies them.
 async fn apply_changes(args: &ApplyArgs, admin: &Admin, changes: &[Change]) -> Result<(), Failure> {
-    let output = args.output;
-    let diff: String = changes.iter().map(Change::text).collect();
-    let is_destructive = changes.iter().any(Change::is_destructive);
-    if is_destructive || changes.iter().any(Change::may_reorder) {
-        let question = if changes.iter().any(Change::is_deletion) {
-            "Apply these changes, and delete the resources and messages shown?"
-        } else if is_destructive {
-            "Apply these changes, although they can delete messages?"
-        } else {
-            "Apply these changes, although they can reorder messages?"
-        };
-        let preview = json!({ "changes": changes, "applied": false });
-        args.confirm.confirm(output, &preview, |_| diff, question)?;
-    } else if output.output == Format::Text {
-        output.report(&(), |()| diff)?;
-    }
+    let question = if changes.iter().any(Change::is_deletion) {
+        Some("Apply these changes, and delete the resources and messages shown?")
+    } else if changes.iter().any(Change::is_destructive) {
+        Some("Apply these changes, although they can delete messages?")
+    } else if changes.iter().any(Change::may_reorder) {
+        Some("Apply these changes, although they can reorder messages?")
+    } else {
+        None
+    };
+    definitions::announce(changes, question, args.confirm, args.output)?;
     let count = changes.len();
     for (done, change) in changes.iter().enumerate() {
         change.apply(admin).await.map_err(|error| {

@@ -147,6 +147,11 @@ pub struct PolicyDefinition {
 }
 
 impl Definitions {
+    /// Returns whether the file defines nothing but broker groups.
+    pub(super) fn is_only_topology(&self) -> bool {
+        *self == Self { broker_groups: self.broker_groups.clone(), ..Self::default() }
+    }
+
     /// Parses and validates the text of the file `source`, and reads the secret keys that it refers
     /// to. Relative paths start at `directory`.
     pub fn parse(text: &str, source: &str, directory: &Path) -> Result<Self, Failure> {
@@ -331,9 +336,12 @@ impl TopicDefinition {
         if names::is_system_topic(name) {
             return Err(Failure::usage("the broker manages this topic; remove it from the file"));
         }
-        if !self.deduplicate_by.is_empty() && self.broker_groups.len() > 1 {
-            let text = "deduplicate_by needs one broker group; name only one in broker_groups";
-            return Err(Failure::usage(text));
+        let settings = self.create_request(name, true).settings.unwrap_or_default();
+        if self.broker_groups.len() > 1 && !settings.can_be_spread() {
+            return Err(Failure::usage(
+                "a FIFO, lite or compacted topic, a topic with deduplicate_by and a JMS \
+                 destination are stored in one broker group; name only one in broker_groups",
+            ));
         }
         check_positive([("queues", self.queue_count()), ("max_lite_topics", self.max_lite_topics)])
     }

@@ -21,6 +21,7 @@ use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
 use raftmq_state::retention::{self, LimitsChange};
 use serde::Serialize;
+use serde_json::json;
 use toml::Value;
 use tonic::Code;
 
@@ -29,7 +30,9 @@ use super::{Definitions, read_subscriptions, read_topics_and_groups, read_users}
 use crate::commands::impact;
 use crate::commands::topic::Retention;
 use crate::config::cluster;
+use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
+use crate::output::{Format, OutputArgs};
 use crate::response::ResponseJson;
 use crate::{moves, output};
 
@@ -151,7 +154,7 @@ enum Request {
 }
 
 /// Returns the changes that make the cluster match `file`, in the order in which to apply them. It
-/// changes nothing.
+/// changes nothing. `pending` has the changes of the topology that have yet to precede them.
 ///
 /// # Errors
 /// Fails if a broker group does not respond, or with a list of all changes that cannot be applied.
@@ -159,7 +162,10 @@ pub(crate) async fn plan(
     admin: &Admin,
     file: &Definitions,
     unlisted: Unlisted,
+    pending: &[Change],
 ) -> Result<Vec<Change>, Failure> {
+    let changing = pending.iter().filter(|change| change.kind == ResourceKind::BrokerGroup);
+    let changing: Vec<&str> = changing.map(|change| change.name.as_str()).collect();
     let (mut cluster, missing) = read_topics_and_groups(admin).await?;
     Failure::check_complete(&missing)?;
     let wanted = cluster::from_table(&file.settings)?;
@@ -185,7 +191,8 @@ pub(crate) async fn plan(
             }
         }
         if cluster.topics.get(name) != Some(topic) {
-            changes.push(plan_topic(admin, name, cluster.topics.get(name), topic, limits).await?);
+            let existing = cluster.topics.get(name);
+            changes.push(plan_topic(admin, name, existing, topic, limits, &changing).await?);
         }
     }
     changes.extend(settings);
@@ -221,7 +228,24 @@ pub(crate) async fn plan(
     if errors.is_empty() {
         return Ok(changes);
     }
-    Err(Failure::usage("no setting, topic, consumer group or user was changed, because the file cannot be applied:").details(errors))
+    Err(Failure::usage("the file cannot be applied:").details(errors))
+}
+
+/// Shows the diff of `changes`, and has it confirmed if there is a `question`.
+pub(crate) fn announce(
+    changes: &[Change],
+    question: Option<&str>,
+    confirm: ConfirmArgs,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let diff: String = changes.iter().map(Change::text).collect();
+    if let Some(question) = question {
+        let preview = json!({ "changes": changes, "applied": false });
+        confirm.confirm(output, &preview, |_| diff, question)?;
+    } else if !changes.is_empty() && output.output == Format::Text {
+        output.report(&(), |()| diff)?;
+    }
+    Ok(())
 }
 
 /// Changes `placement` to the one that the topic will have after its unfinished moves, so that
@@ -280,16 +304,20 @@ async fn plan_settings(
     Ok(Some(change))
 }
 
+/// `changing` names the broker groups that are about to be admitted or retired, or to stop draining.
+/// Until then, the servers can neither accept them as a placement nor preview a move.
 async fn plan_topic(
     admin: &Admin,
     name: &str,
     from: Option<&TopicDefinition>,
     to: &TopicDefinition,
     limits: LimitsChange,
+    changing: &[&str],
 ) -> Result<Change, Failure> {
     let mut change = Change::new(ResourceKind::Topic, name, from, to);
     let mut validation = to.create_request(name, true);
-    if from.is_some() {
+    validation.broker_groups.retain(|broker_group| !changing.contains(&broker_group.as_str()));
+    if from.is_some() && changing.is_empty() {
         // The preview of the move validates a new placement.
         validation.broker_groups.clear();
     }
@@ -345,8 +373,10 @@ async fn plan_topic(
             is_pinned: Some(true),
             ..Default::default()
         };
-        let preview = admin.call(request.clone(), rpc::MOVE_TOPIC).await;
-        change.moves = change.check(preview)?.unwrap_or_default().moves;
+        if changing.is_empty() {
+            let preview = admin.call(request.clone(), rpc::MOVE_TOPIC).await;
+            change.moves = change.check(preview)?.unwrap_or_default().moves;
+        }
         change.requests.push(Request::MoveTopic(MoveTopicRequest { execute: true, ..request }));
     }
     Ok(change)

@@ -14,25 +14,26 @@ use raftmq_proto::raftmq::{
     DrainBrokerGroupRequest, ListBrokerGroupsRequest, ReadmitNodeRequest, RemoveNodeRequest,
 };
 use raftmq_proto::rpc;
-use serde_json::json;
 use tonic::Code;
 
-use super::Change;
-use super::file::BrokerGroupDefinition;
-use super::plan::topology::{Nodes, Observed, Operation, Remaining, Step, remaining};
+use super::plan::topology::{
+    Declared, Nodes, Observed, Operation, Remaining, Step, check_one_remains, remaining,
+};
+use super::{Change, Definitions, Unlisted, announce, plan};
 use crate::commands::AdminArgs;
 use crate::commands::cluster::{drain_group, transfer_to_remaining};
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, Failure};
-use crate::output::{self, Format, OutputArgs};
+use crate::output::{self, OutputArgs};
 use crate::{logging, moves};
 
 /// The pause between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The declared broker groups of a file, and the options of the command that applies them.
+/// A file that declares broker groups, and the options of the command that applies it.
 pub struct Topology<'a> {
-    pub declared: &'a BTreeMap<String, BrokerGroupDefinition>,
+    pub file: &'a Definitions,
+    pub unlisted: Unlisted,
     pub admin: &'a AdminArgs,
     pub confirm: ConfirmArgs,
     pub output: OutputArgs,
@@ -53,10 +54,10 @@ impl Topology<'_> {
     /// Returns the changes that [`Self::converge`] would make.
     ///
     /// # Errors
-    /// Fails if the state of a broker group is unknown, or if it would lose too many nodes.
+    /// Fails if the state of a broker group is unknown, or if the declared topology is not allowed.
     pub(crate) async fn preview(&self) -> Result<Vec<Change>, Failure> {
-        let observation = self.observe(self.declared.keys()).await?;
-        let remaining = remaining(self.declared, &observation.broker_groups)?;
+        let observation = self.observe(&self.file.broker_groups).await?;
+        let remaining = remaining(&self.file.broker_groups, &observation.broker_groups)?;
         if !remaining.obstacles.is_empty() {
             return Err(unfinished("the topology cannot be compared now", &remaining.obstacles));
         }
@@ -66,25 +67,37 @@ impl Topology<'_> {
     /// Changes the cluster until it has the declared topology, and returns the changes.
     ///
     /// # Errors
-    /// Fails if a step is not confirmed or a drain fails, or if the topology is not reached within
-    /// `wait`, which does not include drains.
+    /// Fails without any change if the file cannot be applied. Fails if a step is not confirmed or a
+    /// drain fails, or if the topology is not reached within `wait`, which does not include drains.
     pub(crate) async fn converge(&self, wait: Duration) -> Result<Vec<Change>, Failure> {
-        let mut declared = self.declared.clone();
+        let mut declared = self.file.broker_groups.clone();
+        // With nothing else to validate, a broker group that is down does not delay the others.
+        let mut is_validated = self.file.is_only_topology() && self.unlisted == Unlisted::Keep;
         let mut announced = Vec::new();
         let mut seen_members = BTreeSet::new();
         let mut reported = Vec::new();
         let mut started_at = Instant::now();
         loop {
-            let observation = self.observe(declared.keys()).await?;
+            let observation = self.observe(&declared).await?;
             let remaining = remaining(&declared, &observation.broker_groups)?;
             if remaining.is_empty() {
-                self.warn_about_unlisted(&observation);
+                self.warn_about_undeclared(&observation);
                 return Ok(announced.iter().map(Step::to_change).collect());
             }
             check_no_other_writer(&observation, &remaining, &mut seen_members)?;
-            self.announce(&remaining, &mut announced)?;
-            let mut reasons = remaining.obstacles;
-            for step in &remaining.due {
+            // A new broker group joins without a step, so the servers know it by now.
+            if !is_validated && remaining.obstacles.is_empty() {
+                let pending: Vec<Change> = remaining.steps().map(Step::to_change).collect();
+                Box::pin(plan(&self.admin.admin(), self.file, self.unlisted, &pending)).await?;
+                is_validated = true;
+            }
+            let mut due: &[Step] = &[];
+            if is_validated {
+                self.announce_new(&remaining, &mut announced)?;
+                due = &remaining.due;
+            }
+            let mut reasons = remaining.obstacles.clone();
+            for step in due {
                 if step.operation == Operation::Retire {
                     drain_group::retire(&observation.admin, &step.broker_group, self.output)
                         .await?;
@@ -92,8 +105,7 @@ impl Topology<'_> {
                     declared.remove(&step.broker_group);
                     started_at = Instant::now();
                 } else {
-                    let reason = observation.request(step, &remaining.due).await;
-                    let reason = reason.or_else(reason_to_wait)?;
+                    let reason = observation.request(step, due).await.or_else(reason_to_wait)?;
                     reasons.push(format!("{}: {reason}", step.to_change().resource()));
                 }
             }
@@ -109,24 +121,23 @@ impl Topology<'_> {
     }
 
     /// Shows the steps that are not in `announced` yet, and has them confirmed if necessary.
-    fn announce(&self, remaining: &Remaining, announced: &mut Vec<Step>) -> Result<(), Failure> {
+    fn announce_new(
+        &self,
+        remaining: &Remaining,
+        announced: &mut Vec<Step>,
+    ) -> Result<(), Failure> {
         let steps: Vec<Step> =
             remaining.steps().filter(|step| !announced.contains(step)).cloned().collect();
         let changes: Vec<Change> = steps.iter().map(Step::to_change).collect();
-        let diff: String = changes.iter().map(Change::text).collect();
-        if steps.iter().any(Step::needs_confirmation) {
-            let preview = json!({ "changes": changes, "applied": false });
-            self.confirm.confirm(self.output, &preview, |_| diff, "Change the topology?")?;
-        } else if !steps.is_empty() && self.output.output == Format::Text {
-            self.output.report(&(), |()| diff)?;
-        }
+        let question = steps.iter().any(Step::needs_confirmation).then_some("Change the topology?");
         announced.extend(steps);
-        Ok(())
+        announce(&changes, question, self.confirm, self.output)
     }
 
-    fn warn_about_unlisted(&self, observation: &Observation) {
-        let unlisted = observation.catalog.iter().filter(|name| !self.declared.contains_key(*name));
-        logging::print(&output::lines(unlisted.map(|name| {
+    fn warn_about_undeclared(&self, observation: &Observation) {
+        let declared = &self.file.broker_groups;
+        let undeclared = observation.catalog.iter().filter(|name| !declared.contains_key(*name));
+        logging::print(&output::lines(undeclared.map(|name| {
             format!(
                 "warning: broker group {name} is not declared, but remains a member of the cluster; \
                  to remove it, declare it with `retire` while its nodes are running"
@@ -134,7 +145,7 @@ impl Topology<'_> {
         })));
     }
 
-    async fn observe(&self, names: impl Iterator<Item = &String>) -> Result<Observation, Failure> {
+    async fn observe(&self, declared: &Declared) -> Result<Observation, Failure> {
         // A new client discovers the nodes again.
         let admin = moves::tolerant_admin(&self.admin.admin());
         let mut observation = Observation {
@@ -144,7 +155,8 @@ impl Topology<'_> {
             broker_groups: BTreeMap::new(),
         };
         let obstacle = observation.read_cluster().await.err().map(reason_to_wait).transpose()?;
-        for name in names {
+        check_one_remains(declared, &observation.catalog)?;
+        for name in declared.keys() {
             let observed = match &obstacle {
                 Some(reason) => Ok(Observed::Unknown(reason.clone())),
                 None if observation.catalog.contains(name) => observation.read_member(name).await,
@@ -236,8 +248,11 @@ impl Observation {
                 }
             }
             Operation::RemoveNode(node_id) => {
-                let own = due.iter().filter(|other| other.broker_group == *name);
-                let leaving: Vec<u64> = own.filter_map(removed_node_id).collect();
+                let leaving = due.iter().filter_map(|other| match other.operation {
+                    Operation::RemoveNode(id) if other.broker_group == *name => Some(id),
+                    _ => None,
+                });
+                let leaving: Vec<u64> = leaving.collect();
                 // If this fails, a leaving leader chooses its successor itself.
                 let _ = transfer_to_remaining(&admin, &leaving).await;
                 admin.call(RemoveNodeRequest { node_id, execute: true }, rpc::REMOVE_NODE).await?;
@@ -270,13 +285,6 @@ impl Observation {
         let request = AdmitBrokerGroupRequest { execute: true, fingerprint, ..request };
         self.admin.call(request, rpc::ADMIT_BROKER_GROUP).await?;
         Ok("it is joining the cluster".to_owned())
-    }
-}
-
-fn removed_node_id(step: &Step) -> Option<u64> {
-    match step.operation {
-        Operation::RemoveNode(node_id) => Some(node_id),
-        _ => None,
     }
 }
 

@@ -674,6 +674,11 @@ fn removed_nodes_join_only_after_they_are_readmitted() {
     for node in 0..3 {
         cluster.run(node);
         cluster.wait_for_problem(node, "was removed from the broker group");
+        let remedy = format!(
+            "delete its data, or let it join again with `raftmq cluster readmit-node {} ",
+            cluster.nodes[node].id
+        );
+        cluster.wait_for_problem(node, &remedy);
     }
     cluster.wait_for_voters(&[4]);
 

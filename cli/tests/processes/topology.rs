@@ -66,6 +66,9 @@ fn broker_group_converges_to_the_declared_number_of_nodes() {
     assert_eq!(cluster.voters(), [1, 2, 3, 4, 5]);
     assert_prints(&file.apply(&nodes(3), "--dry-run"), 0, "- node broker-a-4\n- node broker-a-5\n");
     assert_prints(&file.apply(&nodes(3), ""), 6, "- node broker-a-5\n");
+    let invalid = format!("{}\ntopics.t.queues = 1", nodes(3));
+    assert_prints(&file.apply(&invalid, "--execute"), 2, "topic t: queues cannot change");
+    assert_prints(&file.apply(&nodes(3), "--prune --execute"), 2, "would delete everything");
     assert_eq!(cluster.voters(), [1, 2, 3, 4, 5]);
 
     // Node 5 leads, and node 4 misses its own removal.
@@ -128,10 +131,12 @@ fn broker_group_is_retired_only_by_its_mark_and_can_return() {
     const MARKED: &str = "broker_groups = { a = { nodes = 1, retire = true }, b.nodes = 1 }";
     let BrokerGroups { name_servers, mut a, mut b } = BrokerGroups::start();
     let file = File::new(&name_servers);
-    b.run(0);
     let with_topics =
         format!("{BOTH}\ntopics = {{ t.broker_groups = ['a'], u.broker_groups = ['b'] }}");
-    assert_prints(&file.apply(&with_topics, ""), 0, "+ topic u\n");
+    let mut adding = file.start(&with_topics, "");
+    wait_for_line(&mut adding, "broker group b: ");
+    b.run(0);
+    assert_prints(&adding.wait_with_output().unwrap(), 0, "+ topic u\n");
     client("message send t kept", &file.endpoint);
 
     // A broker group that is only omitted stays a member, whether it runs or not.
@@ -142,6 +147,15 @@ fn broker_group_is_retired_only_by_its_mark_and_can_return() {
     a.run(0);
     eventually("broker group a is back", || (file.apply(BOTH, "").code() == 0).then_some(()));
 
+    // A member that the file does not declare can take the data.
+    let only_mark = "broker_groups.a = { nodes = 1, retire = true }";
+    assert_prints(&file.apply(only_mark, "--dry-run"), 0, "    + retire = true\n");
+    let all_marked = format!("{only_mark}\nbroker_groups.b = {{ nodes = 1, retire = true }}");
+    for options in ["--dry-run", "--execute"] {
+        let rejected = file.apply(&all_marked, options);
+        assert_prints(&rejected, 2, "retires every broker group of the cluster (a, b)");
+    }
+
     assert_prints(&file.apply(MARKED, ""), 6, "    + retire = true\n");
     assert_prints(&file.apply(MARKED, "--execute"), 0, "applied 1 change");
     wait_for_placement(&b, "t", &["b"]);
@@ -150,8 +164,18 @@ fn broker_group_is_retired_only_by_its_mark_and_can_return() {
     let without = file.apply(ONLY_B, "");
     assert_eq!((without.code(), without.err().contains("not declared")), (0, false));
 
-    assert_prints(&file.apply(BOTH, "--execute"), 0, "+ broker group a\n");
-    b.ok("topic move t --to a --execute");
+    // Topics may name a broker group that the same file admits, but no unknown one.
+    let returning =
+        format!("{BOTH}\ntopics.t.broker_groups = ['a']\ntopics.v.broker_groups = ['a']");
+    for topic in ["topics.u.broker_groups = ['a', 'c']", "topics.w.broker_groups = ['c']"] {
+        let invalid = file.apply(&format!("{returning}\n{topic}"), "--execute");
+        assert_prints(&invalid, 3, "the cluster has no broker group c");
+    }
+    let fifo = format!("{BOTH}\ntopics.w = {{ type = 'fifo', broker_groups = ['a', 'b'] }}");
+    assert_prints(&file.apply(&fifo, "--execute"), 2, "name only one in broker_groups");
+    assert_prints(&file.apply(&returning, "--dry-run"), 0, "+ broker group a\n");
+    assert_prints(&file.apply(&returning, "--execute"), 0, "applied 3 changes");
+    wait_for_placement(&b, "t", &["a"]);
 
     b.ok("cluster drain-broker-group b --no-wait --execute");
     assert_prints(&file.apply(BOTH, "--execute"), 0, "    + retire = false\n");

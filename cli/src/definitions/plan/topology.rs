@@ -3,9 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Action, Change, Difference, ResourceKind};
+use super::{Action, Change, ResourceKind};
 use crate::definitions::file::BrokerGroupDefinition;
 use crate::exit::Failure;
+
+/// The broker groups of a file, by name.
+pub type Declared = BTreeMap<String, BrokerGroupDefinition>;
 
 /// What the cluster reports about a broker group.
 #[derive(Clone, Debug)]
@@ -103,13 +106,28 @@ impl Remaining {
     }
 }
 
+/// Fails if no broker group would remain. `members` has the broker groups of the catalog, and is
+/// empty if they are unknown. A member that is not declared remains.
+pub fn check_one_remains(declared: &Declared, members: &BTreeSet<String>) -> Result<(), Failure> {
+    let retires = |name: &String| declared.get(name).is_some_and(|definition| definition.retire);
+    if members.is_empty() || !members.iter().chain(declared.keys()).all(retires) {
+        return Ok(());
+    }
+    let names = members.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+    let text = format!(
+        "the file retires every broker group of the cluster ({names}), but one must remain to take \
+         the data"
+    );
+    Err(Failure::usage(text).hint("remove `retire` from a broker group, or declare a new one"))
+}
+
 /// Returns what remains to be done for the `declared` broker groups. `observed` has an entry for each.
 ///
 /// # Errors
 /// Fails if a broker group would lose half of its voters or more. Its nodes may already be stopping,
 /// so only the removal of a minority is certain to keep a quorum.
 pub fn remaining(
-    declared: &BTreeMap<String, BrokerGroupDefinition>,
+    declared: &Declared,
     observed: &BTreeMap<String, Observed>,
 ) -> Result<Remaining, Failure> {
     let mut remaining = Remaining::default();
@@ -151,33 +169,20 @@ impl Step {
     /// Returns the entry of the diff that describes this step. It has no requests.
     pub fn to_change(&self) -> Change {
         let name = &self.broker_group;
-        let (kind, name, action) = match self.operation {
-            Operation::AddNode(id) => (ResourceKind::Node, format!("{name}-{id}"), Action::Create),
-            Operation::RemoveNode(id) => {
-                (ResourceKind::Node, format!("{name}-{id}"), Action::Delete)
-            }
-            Operation::Admit => (ResourceKind::BrokerGroup, name.clone(), Action::Create),
-            Operation::CancelDrain | Operation::Retire => {
-                (ResourceKind::BrokerGroup, name.clone(), Action::Update)
-            }
+        let no_keys = BTreeMap::<&str, bool>::new();
+        let node =
+            |id: u64| Change::new(ResourceKind::Node, &format!("{name}-{id}"), None, &no_keys);
+        let mark = |retire: bool| {
+            let from = BTreeMap::from([("retire", !retire)]);
+            let to = BTreeMap::from([("retire", retire)]);
+            Change::new(ResourceKind::BrokerGroup, name, Some(&from), &to)
         };
-        let mut differences = Vec::new();
-        if action == Action::Update {
-            let retires = self.operation == Operation::Retire;
-            let from = Some((!retires).into());
-            differences.push(Difference { key: "retire".into(), from, to: Some(retires.into()) });
-        }
-        Change {
-            kind,
-            name,
-            action,
-            differences,
-            loss: None,
-            moves: Vec::new(),
-            shortens_retention: false,
-            exposed_topic_count: 0,
-            requests: Vec::new(),
-            errors: Vec::new(),
+        match self.operation {
+            Operation::AddNode(id) => node(id),
+            Operation::RemoveNode(id) => Change { action: Action::Delete, ..node(id) },
+            Operation::Admit => Change::new(ResourceKind::BrokerGroup, name, None, &no_keys),
+            Operation::CancelDrain => mark(false),
+            Operation::Retire => mark(true),
         }
     }
 }
