@@ -195,7 +195,7 @@ impl BrokerRequest for Pull {
                     return Err(RequestError::OnlyLiteConsumers(self.topic.clone()).into());
                 }
                 let found = find_queue(node, &self.topic, self.queue_id)?;
-                // Register before reading the queue, so that no wakeup is lost.
+                // The queue's end is read again after the registration, so that no wake-up is lost.
                 let mut waiter =
                     node.pulls.register(TopicQueue::new(found.topic_id, found.queue_id));
                 let found = find_queue(node, &self.topic, self.queue_id)?;

@@ -41,6 +41,30 @@ struct Resume {
     unchecked: Option<QueueOffset>,
 }
 
+/// One read of a long poll.
+struct Attempt {
+    /// The client's pull, at the offset of this attempt and without its wait.
+    pull: Pull,
+    is_long_poll: bool,
+    deadline: Instant,
+    /// Whether the pull waits at this node. Otherwise it waits at the leader.
+    waits_here: bool,
+    /// See [`Resume::unchecked`].
+    unchecked: Option<QueueOffset>,
+}
+
+impl Attempt {
+    fn new(original: &Pull, resume: Option<Resume>, deadline: Instant, waits_here: bool) -> Self {
+        let mut pull = Pull { wait: Duration::ZERO, ..original.clone() };
+        if let Some(resume) = resume {
+            pull.offset = resume.offset.get() as i64;
+            pull.commit = None;
+        }
+        let unchecked = resume.and_then(|resume| resume.unchecked);
+        Self { pull, is_long_poll: !original.wait.is_zero(), deadline, waits_here, unchecked }
+    }
+}
+
 /// The outcome of one attempt.
 pub enum PullStep {
     /// The pull is complete.
@@ -108,9 +132,11 @@ impl Service {
             let waits_here = waiter.is_some()
                 && !self.follower_reads.is_lagging()
                 && (context.awaited_request_id.is_none() || self.node.leading_term().is_some());
-            let leader_deadline = (!waits_here).then_some(deadline);
-            let (pulled, unchecked) =
-                self.read_once(context, pull, state.0, deadline, leader_deadline).await?;
+            let attempt = Attempt::new(pull, state.0, deadline, waits_here);
+            let (pulled, unchecked) = match self.read_own_log(context, &attempt).await {
+                Some(read) => read,
+                None => (self.read_at_leader(context, attempt).await?, None),
+            };
             if let Some(resume) = state.0
                 && pull.reader.is_none()
                 && ![TopicId(0), resume.topic_id].contains(&pulled.topic_id)
@@ -143,58 +169,58 @@ impl Service {
             || self.node.stop.is_cancelled()
     }
 
-    /// Reads from the own log if possible, and otherwise at the leader, where the pull waits until
-    /// `leader_deadline`, if any. Also returns the next [`Resume::unchecked`].
-    async fn read_once(
+    /// Serves `attempt` from this follower's log, or returns `None` if it needs the leader. Also returns
+    /// the next [`Resume::unchecked`].
+    async fn read_own_log(
         &self,
         context: &RequestContext,
-        pull: &Pull,
-        resume: Option<Resume>,
-        deadline: Instant,
-        leader_deadline: Option<Instant>,
-    ) -> Result<(Pulled, Option<QueueOffset>), RequestError> {
-        let node = &self.node;
-        let mut attempt = Pull { wait: Duration::ZERO, ..pull.clone() };
-        if let Some(resume) = resume {
-            attempt.offset = resume.offset.get() as i64;
-            attempt.commit = None;
+        attempt: &Attempt,
+    ) -> Option<(Pulled, Option<QueueOffset>)> {
+        let Attempt { pull, .. } = attempt;
+        if !self.may_serve(context) {
+            return None;
         }
-        let mut unchecked = resume.and_then(|resume| resume.unchecked);
-        if self.may_serve(context)
-            && let Some(read) = attempt.read_at_follower(node, context).await
-        {
-            let start = QueueOffset(attempt.offset as u64);
-            let has_skipped = start + (read.pulled.messages.len() as u64) < read.pulled.next_offset;
-            let ends = self.ends(&read.pulled, deadline);
-            let mut pending = unchecked;
-            if has_skipped && pull.shares_offsets(node, context) {
-                pending.get_or_insert(start);
-            }
-            let is_served = match (ends, leader_deadline) {
-                // A pull that does not wait must see every acknowledged send (docs/decisions/0038).
-                _ if pull.wait.is_zero() && read.pulled.next_offset >= read.pulled.max_offset => {
-                    false
-                }
-                (true, _) => pending.is_none() || self.check_skip(context, pull, &read).await,
-                (false, None) => true,
-                (false, Some(_)) => false,
-            };
-            if is_served {
-                self.follower_reads.record_read(QueueId(pull.queue_id as u32), &read);
-                return Ok((read.pulled, pending));
-            }
+        let read = pull.read_at_follower(&self.node, context).await?;
+        // A pull that does not wait must see every acknowledged send (docs/decisions/0038).
+        if !attempt.is_long_poll && read.pulled.next_offset >= read.pulled.max_offset {
+            return None;
         }
+        let start = QueueOffset(pull.offset as u64);
+        let has_skipped = start + (read.pulled.messages.len() as u64) < read.pulled.next_offset;
+        let mut unchecked = attempt.unchecked;
+        if has_skipped && pull.shares_offsets(&self.node, context) {
+            unchecked.get_or_insert(start);
+        }
+        let is_served = if self.ends(&read.pulled, attempt.deadline) {
+            unchecked.is_none() || self.check_skip(context, pull, &read).await
+        } else {
+            attempt.waits_here
+        };
+        if !is_served {
+            return None;
+        }
+        self.follower_reads.record_read(QueueId(pull.queue_id as u32), &read);
+        Some((read.pulled, unchecked))
+    }
+
+    /// Executes `attempt` at the leader, which also checks the messages that this node has skipped.
+    async fn read_at_leader(
+        &self,
+        context: &RequestContext,
+        attempt: Attempt,
+    ) -> Result<Pulled, RequestError> {
+        let Attempt { mut pull, deadline, waits_here, unchecked, .. } = attempt;
         context.response_permit.resize(0);
-        if let Some(first) = unchecked.take() {
-            attempt.offset = first.get() as i64;
+        if let Some(first) = unchecked {
+            pull.offset = first.get() as i64;
         }
-        if let Some(deadline) = leader_deadline {
-            attempt.wait = deadline.saturating_duration_since(Instant::now());
+        if !waits_here {
+            pull.wait = deadline.saturating_duration_since(Instant::now());
         } else if let Some(ids) = self.subscription_at_follower(&pull.group, &pull.topic) {
             self.follower_reads.record_interest(ids);
         }
-        attempt.applied_index = node.applied_index();
-        Ok((self.call(context, &attempt).await?, None))
+        pull.applied_index = self.node.applied_index();
+        self.call(context, &pull).await
     }
 
     /// Returns whether this node is a follower that may serve a client from its own state.
