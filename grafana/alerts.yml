@@ -6,13 +6,17 @@
 groups:
   - name: raftmq-problems
     rules:
-      # Every node exports the problems of its broker group. A node that is not ready may be cut off
-      # from a healthy majority, so its view counts only if the broker group has no ready node.
+      # Every node exports the problems of its broker group, but a node that is cut off blames its peers.
+      # Like the CLI, this rule uses the view of a ready leader, or else of the ready nodes, or else of all.
       - record: raftmq:problem
         expr: |
           max by (cluster, kind, severity, subject) (
             raftmq_problem
             unless on (cluster, node) (raftmq_ready == 0 and on (cluster, broker_group) raftmq_ready == 1)
+            unless on (cluster, node) (
+              raftmq_raft_is_leader == 0
+              and on (cluster, broker_group) (raftmq_raft_is_leader == 1 and on (cluster, node) raftmq_ready == 1)
+            )
           )
       - alert: RaftmqCriticalProblem
         expr: raftmq:problem{severity="critical"}

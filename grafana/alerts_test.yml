@@ -18,6 +18,23 @@ tests:
             exp_annotations:
               summary: "Cluster c has the problem no_leader at a. Run raftmq cluster status for its remedy."
               runbook_url: docs/runbooks/problems.md#no_leader
+  # Node 3 cannot reach its leader, and its view counts only after the leader has stopped being ready.
+  - interval: 1m
+    input_series:
+      - {series: 'raftmq_problem{cluster="c", broker_group="a", node="a-3", kind="node_unreachable", severity="warning", subject="a-1"}', values: '1x20'}
+      - {series: 'raftmq_raft_is_leader{cluster="c", broker_group="a", node="a-1"}', values: '1x20'}
+      - {series: 'raftmq_raft_is_leader{cluster="c", broker_group="a", node="a-3"}', values: '0x20'}
+      - {series: 'raftmq_ready{cluster="c", broker_group="a", node="a-1"}', values: '1x9 0x10'}
+      - {series: 'raftmq_ready{cluster="c", broker_group="a", node="a-3"}', values: '1x20'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: RaftmqProblem, exp_alerts: []}
+      - eval_time: 13m
+        alertname: RaftmqProblem
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, kind: node_unreachable, subject: a-1}
+            exp_annotations:
+              summary: "Cluster c has the problem node_unreachable at a-1. Run raftmq cluster status for its remedy."
+              runbook_url: docs/runbooks/problems.md#node_unreachable
   # A short restart raises no alert, and two reporting nodes raise one.
   - interval: 1m
     input_series:

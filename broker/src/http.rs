@@ -63,11 +63,11 @@ async fn metrics_text(
     timers: Arc<Mutex<TimerCache>>,
 ) -> Option<String> {
     // This can wait for a peer, so it must precede the lock.
-    let problems = raftmq_admin::problems::current(&node).await;
+    let status = raftmq_admin::problems::broker_group_status(&node).await;
     // The blocking task owns the guard, so the lock stays held even if the client disconnects.
     let mut timers = timers.lock_owned().await;
     let text = node.spawn_blocking(move |node| {
-        let gauge_text = gauges::collect(node, &problems, &mut timers);
+        let gauge_text = gauges::collect(node, &status, &mut timers);
         metrics.render() + &gauge_text
     });
     text.await

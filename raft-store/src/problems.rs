@@ -66,7 +66,7 @@ impl Problems {
         lasting.map(|(problem, _)| problem.clone()).collect()
     }
 
-    /// Returns the name of this node, which is the subject of its own problems.
+    /// Returns the name of this node, which is the subject of the node's problems.
     pub(crate) fn node_name(&self) -> &str {
         &self.node_name
     }

@@ -104,7 +104,8 @@ async fn state_lock_is_never_held_for_long() {
 
     let stop = CancellationToken::new();
     let redelivery_task = tokio::spawn(redelivery::run(node.clone(), stop.clone()));
-    gauges::collect(&node, &[], &mut TimerCache::default());
+    let status = crate::problems::broker_group_status(&node).await;
+    gauges::collect(&node, &status, &mut TimerCache::default());
     lite_topics::sweep(&node, Duration::ZERO).await;
     let describe = wire::DescribeGroupRequest { name: "g".to_owned(), ..Default::default() };
     let described = AdminService::new(node.clone(), AdminOrigin::ThisNode)

@@ -590,7 +590,7 @@ impl Config {
     }
 
     /// Returns the name of a node of this broker group, such as `broker-a-1`.
-    pub(crate) fn node_name(&self, node_id: u64) -> String {
+    pub fn node_name(&self, node_id: u64) -> String {
         format!("{}-{node_id}", self.broker_group)
     }
 

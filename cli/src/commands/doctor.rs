@@ -28,7 +28,7 @@ Examples:
 
 Run this command on a client's machine. Without an admin port, it checks only addresses,
 certificates and clocks, and lists the checks that it skipped.
-The exit code is 1 for a warning or a critical problem. That of a subcommand is 4 if a broker group
+The exit code is 1 for a warning or a critical problem. A subcommand exits with 4 if a broker group
 is unreachable or has no leader.";
 
 /// Check a cluster as clients on this machine see it, and suggest a fix for each problem.

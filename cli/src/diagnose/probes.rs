@@ -1,4 +1,4 @@
-//! Adds the problems that only a probe from a client's machine reveals to those that the servers report.
+//! Extends the servers' list of problems with the results of probes from a client's machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,7 +70,7 @@ fn with_connection_remedy(problem: Problem, cause: &str, remedy: &str) -> Proble
     problem.with_remedy(exit::certificate_hint_or(cause, remedy))
 }
 
-/// Returns the problems that the servers report and those that the probes reveal, most severe first.
+/// Returns the problems that the servers report or the probes reveal, most severe first.
 pub fn problems(observations: &Observations) -> Vec<Problem> {
     let topology = &observations.topology;
     let mut found = problems::of_cluster(&topology.broker_groups, &topology.down_groups());

@@ -1,6 +1,10 @@
 //! Causes problems in real processes, and checks that the status, `raftmq doctor`, the console and the
 //! alerts of a real Prometheus server all show them, and that they clear afterwards.
 
+mod clients;
+mod network;
+mod storage;
+
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -18,9 +22,18 @@ use serde_json::{Value, json};
 use crate::catalog::admit;
 use crate::cluster::{Cluster, NodeExt, TEST_TIMEOUT, client, command, eventually};
 use crate::groups::BrokerGroups;
+use crate::recover::corrupt;
 use crate::routing::forward;
 
 const DAY_S: i64 = 86_400;
+/// The timeout for the views to change. Some problems stay for two minutes after their last cause.
+const VIEW_TIMEOUT: Duration = TEST_TIMEOUT.saturating_add(Duration::from_secs(120));
+
+/// The kinds of problem that no test here causes, each with the reason.
+const UNTESTED_KINDS: [(&str, &str); 2] = [
+    ("address_unusable", "only `raftmq doctor` shows it, because it needs a probe from a client"),
+    ("shared_name_server", "only `raftmq doctor` shows it, because it concerns two clusters"),
+];
 
 /// A Prometheus server with the project's alerts.
 struct Prometheus {
@@ -90,7 +103,7 @@ impl Prometheus {
                 "alerts {alerts:?}, status {status:?}, doctor {doctor:?}, console {console:?}"
             ))
         };
-        eventually_blocking(&format!("the problems {expected:?}"), TEST_TIMEOUT, check).unwrap();
+        eventually_blocking(&format!("the problems {expected:?}"), VIEW_TIMEOUT, check).unwrap();
     }
 }
 
@@ -149,6 +162,32 @@ fn restart_with_shim(cluster: &mut Cluster, node: usize, options: &[&str]) {
     cluster.node_env = cluster.shim(0, 0);
     restart(cluster, node, options);
     cluster.node_env.clear();
+}
+
+#[test]
+fn every_kind_of_problem_has_a_test_or_a_reason() {
+    let sources = [
+        include_str!("alerts.rs"),
+        include_str!("alerts/clients.rs"),
+        include_str!("alerts/network.rs"),
+        include_str!("alerts/storage.rs"),
+    ]
+    .concat();
+    let kinds =
+        raftmq_proto::json::descriptors().get_enum_by_name("raftmq.v1.ProblemKind").unwrap();
+    for kind in kinds.values().filter(|kind| kind.number() != 0) {
+        let kind = kind.name().to_lowercase();
+        let is_expected = ["critical", "warning", "info"]
+            .iter()
+            .any(|severity| sources.contains(&format!("\"{severity} {kind} ")));
+        match UNTESTED_KINDS.iter().find(|(untested, _)| *untested == kind) {
+            Some((_, reason)) => assert!(!is_expected, "a test expects {kind}, although {reason}"),
+            None => assert!(
+                is_expected,
+                "no test expects {kind}; add one, or list it in UNTESTED_KINDS"
+            ),
+        }
+    }
 }
 
 #[test]
@@ -265,6 +304,8 @@ fn limits_and_mistakes_of_clients() {
 #[ignore = "needs Prometheus: make extended SHARD=alerts"]
 fn time_passes_for_a_certificate_and_a_backup() {
     let cluster = &mut Cluster::start(1);
+    // A jump of the clock is a problem only while retention keeps a message because of it.
+    cluster.send(0);
     let directory = cluster.dir.path().display().to_string();
     // Certificates are valid for one year.
     let mut init_security =
@@ -287,7 +328,9 @@ fn time_passes_for_a_certificate_and_a_backup() {
     restart(cluster, 0, &[]);
     prometheus.expect(cluster, &["warning clock_jump broker-a"]);
     cluster.ok("cluster accept-clock-jump --execute");
-    cluster.ok(&format!("backup create {directory}/backups"));
+    // The command records the time of the backup, so its clock must be ahead too.
+    let mut backup = cluster.command(&format!("backup create {directory}/backups"));
+    assert!(backup.envs(cluster.node_env.clone()).output().unwrap().status.success());
     prometheus.expect(cluster, &[]);
 }
 
@@ -326,13 +369,7 @@ fn full_and_corrupt_disk() {
     client("message send t to-be-corrupted", &cluster.nodes[0].client());
     cluster.send(0);
     cluster.nodes[0].stop();
-    for file in fs::read_dir(volume.0.join("data/log")).unwrap().map(|file| file.unwrap().path()) {
-        let mut bytes = fs::read(&file).unwrap_or_default();
-        if let Some(at) = bytes.windows(15).position(|window| window == b"to-be-corrupted") {
-            bytes[at] ^= 1;
-            fs::write(file, bytes).unwrap();
-        }
-    }
+    corrupt(&volume.0.join("data"), "to-be-corrupted");
     cluster.run(0);
     prometheus.expect(cluster, &["critical entries_lost broker-a-1"]);
     let losses: Value = serde_json::from_slice(&cluster.cli("cluster losses").stdout).unwrap();
@@ -394,6 +431,7 @@ fn mistakes_across_broker_groups() {
     a.ok(&format!("backup create {backups}"));
     prometheus.expect(a, &[]);
 
+    a.ok("topic move of-b --to a --execute");
     crate::catalog::restore(&backups, "b", b);
     // A detached broker group is no part of the cluster, so the commands ask both broker groups.
     b.wait_for_problem(0, "BROKER_GROUP_DETACHED");
@@ -403,6 +441,8 @@ fn mistakes_across_broker_groups() {
         expected.iter().all(|problem| alerts.contains(*problem)).then_some(())
     });
     admit(a, "b", b);
+    prometheus.expect(a, &["warning topic_quarantined b"]);
+    b.ok("topic undelete of-b-quarantined --as found");
     a.ok(&format!("backup create {backups}"));
     prometheus.expect(a, &[]);
 }
@@ -445,7 +485,11 @@ fn rolling_restart_move_and_drain_raise_nothing_critical() {
         a.ok("topic move t --to b --execute");
         a.ok("cluster drain-broker-group b --quiet-period 3s --execute");
         prometheus.expect(a, &[]);
-        b.nodes.iter_mut().for_each(NodeExt::stop);
+        b.nodes[..2].iter_mut().for_each(NodeExt::stop);
+        eventually("the alerts show that b has lost its quorum", || {
+            (prometheus.query(r#"ALERTS{kind="node_unreachable"}"#)?.len() == 2).then_some(())
+        });
+        b.nodes[2].stop();
         eventually("b is no longer scraped", || {
             prometheus.query(r#"raftmq_ready{broker_group="b"}"#)?.is_empty().then_some(())
         });

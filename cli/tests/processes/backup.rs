@@ -389,7 +389,7 @@ fn default_backup_dir(cluster: &Cluster) -> String {
 
 /// Starts a single-node group with topic `t` that moves each closed segment to tiered storage
 /// immediately. Also returns the tiered storage directory.
-fn start_tiered() -> (Cluster, PathBuf) {
+pub fn start_tiered() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::new(1);
     let tier = cluster.dir.path().join("tier");
     let options =
@@ -402,7 +402,7 @@ fn start_tiered() -> (Cluster, PathBuf) {
     (cluster, tier)
 }
 
-fn wait_for_tiering(cluster: &Cluster) {
+pub fn wait_for_tiering(cluster: &Cluster) {
     eventually("all closed segments are only in tiered storage", || {
         let mut segments = paths(&cluster.nodes[0].site.data_directory.join("log"));
         segments.retain(|path| path.extension().is_some_and(|extension| extension == "log"));

@@ -15,7 +15,7 @@ use crate::cluster::{Cluster, NodeExt, OutputExt, client, eventually};
 use crate::json::stored_parts;
 
 /// Broker options under which a few MiB of messages trigger retention.
-const SMALL_LOG: [&str; 3] =
+pub const SMALL_LOG: [&str; 3] =
     ["--segment-size=1MiB", "--retention-check-interval=200ms", "--retention-size=4MiB"];
 
 /// Checks that the recovered broker group works. It adds two nodes, makes each of them and the
@@ -71,7 +71,7 @@ fn bodies(messages: &[Value]) -> BTreeSet<&str> {
     messages.iter().map(|message| message["body"].as_str().unwrap()).collect()
 }
 
-fn wait_for_equal_states(cluster: &Cluster) {
+pub fn wait_for_equal_states(cluster: &Cluster) {
     eventually("the state hashes are equal", || {
         let broker_group = cluster.group_status(cluster.leader());
         let members = broker_group["members"].as_array()?;
@@ -137,12 +137,21 @@ fn poison(data: &Path, text: &str) -> u64 {
 
 /// Flips a bit in the length field of the first log entry that holds `text`, so that a reader must
 /// search for the start of the next entry. Returns the log index of the corrupted entry.
-fn corrupt(data: &Path, text: &str) -> u64 {
+pub fn corrupt(data: &Path, text: &str) -> u64 {
     let entry = find_entry(data, text);
     let mut bytes = std::fs::read(&entry.path).unwrap();
     bytes[entry.offset as usize + 9] ^= 1;
     std::fs::write(&entry.path, bytes).unwrap();
     entry.index
+}
+
+/// Makes the state of a stopped node diverge, by deleting the index entries of all queues.
+pub fn diverge(data: &Path) {
+    let store = StateStore::open(&data.join("state")).unwrap();
+    let mut batch = store.batch(store.applied().state_hash);
+    batch.delete_range(&[3], &[4]);
+    store.write(batch, store.applied().position.unwrap()).unwrap();
+    store.flush().unwrap();
 }
 
 /// Returns the command that executes the recovery of which `report` is the dry run.
@@ -390,15 +399,7 @@ fn node_with_a_diverged_state_store_rebuilds_it() {
     let sent = messages(&cluster, "orders");
     let diverged = cluster.follower();
     cluster.nodes[diverged].stop();
-    let store =
-        StateStore::open(&cluster.nodes[diverged].site.data_directory.join("state")).unwrap();
-    let mut batch = store.batch(store.applied().state_hash);
-    // Make the state diverge by deleting the key range that holds the index entries of all queues.
-    batch.delete_range(&[3], &[4]);
-    store.write(batch, store.applied().position.unwrap()).unwrap();
-    store.flush().unwrap();
-    drop(store);
-
+    diverge(&cluster.nodes[diverged].site.data_directory);
     cluster.run(diverged);
     eventually("the node has started", || cluster.status_of(diverged));
     wait_for_equal_states(&cluster);

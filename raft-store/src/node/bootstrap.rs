@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 
@@ -252,7 +253,7 @@ async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
                         peer_address: response.leader_peer_address.clone(),
                     };
                 }
-                rejection = Some(response.rejection.clone()).filter(|text| !text.is_empty());
+                rejection = rejection_problem(member, &response);
                 handle_join_response(member, response).await;
             }
             Err(status) => {
@@ -260,8 +261,26 @@ async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
             }
         }
     }
-    member.problems.update(ProblemKind::NodeNotMember, rejection);
+    member.problems.replace(ProblemKind::NodeNotMember, rejection);
     leadership
+}
+
+/// Returns the problem of this node if `response` rejects its join request.
+fn rejection_problem(member: &Member, response: &wire::JoinResponse) -> Option<wire::Problem> {
+    if response.rejection.is_empty() {
+        return None;
+    }
+    let name = member.problems.node_name();
+    let problem = wire::Problem::new(ProblemKind::NodeNotMember, name, &response.rejection);
+    if response.reason() != Reason::NotAMember {
+        return Some(problem);
+    }
+    Some(problem.with_remedy(format!(
+        "stop the node and delete its data, or let it join again with `raftmq cluster \
+         readmit-node {} --broker-group {}`",
+        member.config.node_id,
+        shell_quote(&member.config.group)
+    )))
 }
 
 fn join_request(member: &Member) -> wire::JoinRequest {

@@ -18,7 +18,6 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 use prost::Message;
-use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::ProblemKind;
 use raftmq_proto::raftmq::join_response::Reason;
@@ -173,11 +172,7 @@ impl Member {
             return Ok(());
         }
         if removed_node_ids(membership).contains(&node_id) {
-            let text = format!(
-                "node {node_id} was removed from the broker group; stop its process, or let it \
-                 join again with: raftmq cluster readmit-node {node_id} --broker-group {}",
-                shell_quote(&self.config.group)
-            );
+            let text = format!("node {node_id} was removed from the broker group");
             return Err(JoinError(Reason::NotAMember, text));
         }
         check_idle(&metrics, node_id).map_err(retry_later)?;

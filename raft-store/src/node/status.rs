@@ -90,7 +90,7 @@ impl Member {
         known.map_or(self.config.feature_level, |node| node.feature_level)
     }
 
-    /// Returns the problems that components have reported, and those of the log and the snapshots.
+    /// Returns the problems of the log and the snapshots, and the problems that components have reported.
     pub(super) fn current_problems(&self) -> Vec<Problem> {
         let found = [
             self.disk_full_message().map(|summary| (ProblemKind::DiskLow, summary)),

@@ -35,7 +35,7 @@ pub(crate) async fn list(
     };
     let mut listed = wire::ListClientsResponse::default();
     for (node_id, page) in node.list_clients(filter, visibility).await {
-        let name = node_name(node, node_id);
+        let name = node.config.node_name(node_id);
         let client_count = page.as_ref().map(|page| page.total_count);
         let clients = page.into_iter().flat_map(|page| page.clients);
         listed.clients.extend(clients.map(|client| to_wire(&name, client)));
@@ -75,11 +75,11 @@ pub(crate) async fn disconnect(
     let mut response = wire::DisconnectClientResponse { executed: execute, ..Default::default() };
     for (node_id, clients) in node.disconnect_client(selection).await {
         let Some(clients) = clients else {
-            response.missing_nodes.push(node_name(node, node_id));
+            response.missing_nodes.push(node.config.node_name(node_id));
             continue;
         };
         response.connections.extend(clients.into_iter().map(|closed| wire::ClosedConnections {
-            node: node_name(node, node_id),
+            node: node.config.node_name(node_id),
             user: closed.user.unwrap_or_default(),
             connection_count: closed.count,
         }));
@@ -92,10 +92,6 @@ pub(crate) async fn disconnect(
         )));
     }
     Ok(response)
-}
-
-fn node_name(node: &Node, node_id: u64) -> String {
-    format!("{}-{node_id}", node.config.broker_group)
 }
 
 fn page_size(request: &wire::ListClientsRequest) -> Result<usize, Status> {

@@ -48,7 +48,7 @@ pub(crate) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
         let disk_bytes = status.as_ref().map_or(0, |status| status.disk_total_bytes);
         wire::MemberStatus {
             node_id: member.node_id,
-            broker_name: format!("{}-{}", node.config.broker_group, member.node_id),
+            broker_name: node.config.node_name(member.node_id),
             peer_address: member.peer_address,
             unreachable,
             status,
@@ -64,7 +64,6 @@ pub(crate) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
     let mut status = wire::ClusterStatusResponse {
         cluster: node.config.cluster.clone(),
         broker_group: node.config.broker_group.clone(),
-        leader_id: reported_leader_id(&members, voter_count),
         members,
         voter_count,
         broker_group_id: node.raft.broker_group_id(),
@@ -75,19 +74,22 @@ pub(crate) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
         absent_nodes,
         ..Default::default()
     };
+    status.leader_id = reported_leader_id(&status);
     status.problems = problems::of_broker_group(&status, &node.raft.members());
+    // A drained broker group has no topics, and loses its quorum when an operator stops its nodes.
+    if node.state.read().catalog.is_vacated() {
+        status.problems.retain(|problem| problem.kind() != wire::ProblemKind::NoLeader);
+    }
     status
 }
 
 /// Returns the leader that the member with the highest term reports. Returns 0 if a majority is
 /// unreachable, because a leader cannot make progress without one.
-fn reported_leader_id(members: &[wire::MemberStatus], voter_count: u32) -> u64 {
-    let statuses = members.iter().filter_map(|member| member.status.as_ref());
-    let reachable_count = statuses.clone().filter(|status| status.is_voter()).count();
-    if reachable_count * 2 <= voter_count as usize {
+fn reported_leader_id(broker_group: &wire::ClusterStatusResponse) -> u64 {
+    if !broker_group.has_quorum() {
         return 0;
     }
-    let informed = statuses.filter(|status| status.leader_id != 0);
+    let informed = broker_group.statuses().filter(|status| status.leader_id != 0);
     informed.max_by_key(|status| status.term).map_or(0, |status| status.leader_id)
 }
 
@@ -297,7 +299,12 @@ mod tests {
                 wire::NodeStatusResponse { term, leader_id, membership, ..Default::default() };
             wire::MemberStatus { status: Some(status), ..Default::default() }
         };
-        assert_eq!(reported_leader_id(&[member(3, 1), member(4, 2), member(5, 0)], 3), 2);
-        assert_eq!(reported_leader_id(&[member(3, 1), wire::MemberStatus::default()], 3), 0);
+        let leader_id = |members| {
+            let status =
+                wire::ClusterStatusResponse { members, voter_count: 3, ..Default::default() };
+            reported_leader_id(&status)
+        };
+        assert_eq!(leader_id(vec![member(3, 1), member(4, 2), member(5, 0)]), 2);
+        assert_eq!(leader_id(vec![member(3, 1), wire::MemberStatus::default()]), 0);
     }
 }

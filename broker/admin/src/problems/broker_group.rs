@@ -14,7 +14,7 @@ use super::comparison;
 /// The smallest number of voters with which a broker group tolerates a failure.
 const REDUNDANT_VOTER_COUNT: u32 = 3;
 
-/// Returns the problems that the nodes report, and those that their statuses reveal together.
+/// Returns the problems that the nodes report, and the problems that a comparison of the nodes reveals.
 /// `members` is the membership of the responding node, which knows whom the leader cannot reach.
 pub(crate) fn of_broker_group(
     status: &ClusterStatusResponse,
@@ -23,9 +23,13 @@ pub(crate) fn of_broker_group(
     let mut problems: Vec<_> = status.statuses().flat_map(|own| own.problems.clone()).collect();
     if !status.has_formed() {
         let kind = ProblemKind::NodeNotMember;
+        // The problem that a node reports itself comes first, because it has the precise remedy.
         let subjects = status.members.iter().map(|member| member.broker_name.as_str());
-        let unjoined = subjects.map(|name| Problem::new(kind, name, status.no_leader_text()));
-        return normalize(unjoined.chain(problems).collect());
+        problems.extend(subjects.map(|name| Problem::new(kind, name, "")));
+        for unjoined in problems.iter_mut().filter(|problem| problem.kind() == kind) {
+            unjoined.summary = status.no_leader_text();
+        }
+        return normalize(problems);
     }
     let no_leader = check_leader(status);
     for member in status.members.iter().filter(|member| !member.leaving) {

@@ -1,9 +1,9 @@
 //! The problems of a cluster: the one list that the status, `raftmq doctor`, the console and the metric
 //! `raftmq_problem` show.
 //!
-//! Each component records the problems that it meets in its node's status. [`run`] adds those that need
+//! Each component records its problems in the status of its node. [`run`] adds the problems that need
 //! a periodic check. A request for the status of a broker group collects the lists of its nodes, and adds
-//! what only their comparison reveals.
+//! the problems that only a comparison of the nodes reveals.
 //!
 //! - `broker_group` and `comparison` are pure functions of statuses.
 //! - `node` checks the resources of one node, and `clients` checks consumers, transactions and moves.
@@ -47,9 +47,9 @@ pub fn of_cluster<'a>(
     normalize(down.chain(reported).collect())
 }
 
-/// Returns the problems of the broker group of `node`, most severe first.
-pub fn current(node: &Node) -> BoxFuture<'_, Vec<Problem>> {
-    Box::pin(async move { cluster::collect_status(node).await.problems })
+/// Returns the status of the broker group of `node`, which includes its problems.
+pub fn broker_group_status(node: &Node) -> BoxFuture<'_, ClusterStatusResponse> {
+    Box::pin(cluster::collect_status(node))
 }
 
 /// Runs the periodic checks until `stop` is cancelled.

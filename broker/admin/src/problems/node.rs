@@ -3,12 +3,11 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use bytesize::ByteSize;
-use raftmq_core::admission::disk;
+use raftmq_core::admission::disk::DiskUsage;
 use raftmq_core::config::duration_text;
 use raftmq_core::node::Node;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::{MissingTopic, NodeStatusResponse, Problem, ProblemKind};
+use raftmq_proto::raftmq::{MissingTopic, Problem, ProblemKind};
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_transport::rejections;
 
@@ -61,7 +60,6 @@ fn find(node: &Node) -> Vec<Problem> {
     let name = node.config.broker_name();
     let status = node.raft.status();
     let mut found = limit_problems(&name);
-    found.extend(check_disk_space(&name, &status));
     if status.disk_wait_ms > DISK_WAIT_MAX_MS {
         let summary =
             format!("a write of {name} has waited for the disk for {} ms", status.disk_wait_ms);
@@ -76,6 +74,10 @@ fn find(node: &Node) -> Vec<Problem> {
             status.certificate_ends_ms,
             status.clock_ms,
         ));
+    }
+    let disk = DiskUsage::from_status(status);
+    if disk.is_nearly_full() {
+        found.push(Problem::new(ProblemKind::DiskLow, &name, disk.to_string()));
     }
     found.extend(check_backup(node));
     found.extend(missing_topics_problem(&name, node.missing_topics()));
@@ -106,21 +108,6 @@ fn limit_problems(name: &str) -> Vec<Problem> {
         problems.push(Problem::new(ProblemKind::LimitReached, name, limits_of_node.join(". ")));
     }
     problems
-}
-
-pub(super) fn check_disk_space(name: &str, status: &NodeStatusResponse) -> Option<Problem> {
-    let reserve_bytes = disk::reserve_bytes(status.disk_total_bytes);
-    // The leader accepts sends again only once the free space exceeds the reserve by 25%.
-    if status.disk_free_bytes >= reserve_bytes + reserve_bytes / 4 {
-        return None;
-    }
-    let summary = format!(
-        "the disk of {name} ({}) is nearly full: {} free, and sends are rejected below {}",
-        status.data_dir,
-        ByteSize(status.disk_free_bytes),
-        ByteSize(reserve_bytes)
-    );
-    Some(Problem::new(ProblemKind::DiskLow, name, summary))
 }
 
 /// Returns the problem of `subject` if its `certificate` expires soon or has expired. Both times are

@@ -149,6 +149,19 @@ fn absent_node_is_a_problem_if_it_waits_or_is_needed_for_redundancy() {
 }
 
 #[test]
+fn node_without_a_membership_keeps_its_own_remedy() {
+    let problems = after(|status| {
+        status.members.truncate(1);
+        status.voter_count = 0;
+        let member = &mut status.members[0];
+        let removed = Problem::new(ProblemKind::NodeNotMember, &member.broker_name, "removed");
+        member.status.as_mut().unwrap().problems = vec![removed.with_remedy("stop it")];
+    });
+    assert_eq!(titles(&problems), ["warning node_not_member a-1"]);
+    assert_eq!(problems[0].remedy, "stop it");
+}
+
+#[test]
 fn majority_in_one_zone_and_empty_leader_zone_are_problems() {
     let in_zones = |zones: [&str; 3]| {
         after(|status| {
@@ -204,17 +217,6 @@ fn cluster_lists_a_missing_broker_group_once() {
     status.problems = vec![Problem::broker_group_down("b", "no name server lists a leader")];
     let missing = MissingBrokerGroup { name: "b".to_owned(), reason: "timed out".to_owned() };
     assert_eq!(titles(&of_cluster([&status], &[missing])), ["critical broker_group_down b"]);
-}
-
-#[test]
-fn disk_is_low_until_sends_resume() {
-    let is_low = |disk_free_bytes| {
-        let status =
-            NodeStatusResponse { disk_free_bytes, disk_total_bytes: 1000, ..Default::default() };
-        node::check_disk_space("a-1", &status).is_some()
-    };
-    assert_eq!([311, 312].map(is_low), [true, false]);
-    assert_eq!(node::check_disk_space("a-1", &NodeStatusResponse::default()), None);
 }
 
 #[test]

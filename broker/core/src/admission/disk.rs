@@ -48,7 +48,8 @@ pub struct DiskUsage {
 }
 
 impl DiskUsage {
-    pub(crate) fn from_status(status: wire::NodeStatusResponse) -> Self {
+    /// Returns the disk usage that a node reports in its status.
+    pub fn from_status(status: wire::NodeStatusResponse) -> Self {
         Self {
             node_id: status.node_id,
             directory: status.data_dir,
@@ -69,23 +70,39 @@ impl DiskUsage {
         }
         self.free_bytes as i64 - self.reserve_bytes()
     }
+
+    /// Returns the free space above the reserve at which rejected sends resume. This hysteresis
+    /// prevents flapping between accepting and rejecting sends.
+    fn hysteresis_bytes(&self) -> i64 {
+        self.reserve_bytes() / 4
+    }
+
+    /// Returns whether the free space is below the level at which rejected sends resume.
+    pub fn is_nearly_full(&self) -> bool {
+        self.spare_bytes() < self.hysteresis_bytes()
+    }
+
+    /// Returns the reason and the remedy for a request that this disk blocks.
+    fn block_reason(&self) -> String {
+        format!(
+            "{self}; sends resume when {} MiB are free, so let consumers catch up, delete topics, \
+             or enlarge the disk",
+            (self.reserve_bytes() + self.hysteresis_bytes()) >> 20
+        )
+    }
 }
 
 impl fmt::Display for DiskUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mib = |bytes: u64| bytes >> 20;
-        let reserve = reserve_bytes(self.total_bytes);
         write!(
             f,
             "the disk of node {} ({}) is nearly full: {} of {} MiB are free, and the last {} MiB \
-             are reserved for consumers and cleanup; sends resume when {} MiB are free, so let \
-             consumers catch up, delete topics, or enlarge the disk",
+             are reserved for consumers and cleanup",
             self.node_id,
             self.directory,
-            mib(self.free_bytes),
-            mib(self.total_bytes),
-            mib(reserve),
-            mib(reserve + reserve / 4),
+            self.free_bytes >> 20,
+            self.total_bytes >> 20,
+            self.reserve_bytes() >> 20,
         )
     }
 }
@@ -163,7 +180,7 @@ impl DiskBudget {
     /// Returns the reason why sends are rejected, or `None` if they are accepted.
     pub fn send_block_reason(&self) -> Option<String> {
         let is_exhausted = self.spare_bytes.load(Ordering::Relaxed) <= 0;
-        is_exhausted.then(|| self.fullest_disk.read().to_string())
+        is_exhausted.then(|| self.fullest_disk.read().block_reason())
     }
 
     /// Returns the reason why deliveries are suspended, or `None` if they are allowed.
@@ -172,7 +189,7 @@ impl DiskBudget {
             return None;
         }
         let disk = self.fullest_disk.read();
-        (disk.spare_bytes() < -disk.reserve_bytes() / 2).then(|| disk.to_string())
+        (disk.spare_bytes() < -disk.reserve_bytes() / 2).then(|| disk.block_reason())
     }
 
     /// Returns the number of bytes that must be freed on the fullest disk for its free space to
@@ -223,8 +240,7 @@ impl DiskBudget {
     pub fn update(&self, fullest_disk: DiskUsage, written_bytes: i64) {
         let was_exhausted = self.spare_bytes.load(Ordering::Relaxed) <= 0;
         let mut spare = self.remaining_bytes(&fullest_disk, written_bytes);
-        if was_exhausted && spare < fullest_disk.reserve_bytes() / 4 {
-            // Hysteresis prevents flapping between accepting and rejecting sends.
+        if was_exhausted && spare < fullest_disk.hysteresis_bytes() {
             spare = spare.min(0);
         }
         match (self.is_logged.swap(spare <= 0, Ordering::Relaxed), spare <= 0) {
@@ -266,6 +282,13 @@ mod tests {
         assert_eq!(reserve_bytes(20 << 20), 5 << 20);
         assert_eq!(reserve_bytes(10 * GIB), GIB);
         assert_eq!(reserve_bytes(1000 * GIB), 2 * GIB);
+    }
+
+    #[test]
+    fn disk_is_nearly_full_until_sends_resume() {
+        assert!(disk(1, GIB / 4 * 5 - 1).is_nearly_full());
+        assert!(!disk(1, GIB / 4 * 5).is_nearly_full());
+        assert!(!DiskUsage::default().is_nearly_full(), "no limit applies to an unknown size");
     }
 
     #[test]

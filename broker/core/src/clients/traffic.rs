@@ -41,7 +41,7 @@ impl ClientConnection {
     }
 }
 
-/// The messages that one request has transferred.
+/// The messages that a request has transferred.
 #[derive(Clone, Copy, Debug)]
 pub struct Transfer<'a> {
     direction: Direction,
@@ -99,7 +99,7 @@ pub struct ClientRates {
     pub received_bytes_per_second: f64,
 }
 
-/// What the requests of a client reveal about it.
+/// The properties of a client that its requests reveal.
 #[derive(Clone, Debug)]
 pub(super) struct ObservedClient {
     pub(super) protocol: &'static str,

@@ -184,7 +184,9 @@ pub fn filter_conflicts(node: &Node) -> Vec<wire::Problem> {
         Some(wire::Problem::new(wire::ProblemKind::FilterConflict, group, summary))
     };
     let groups = node.clients.groups_with_several_members().into_iter();
-    let configured = groups.filter(|group| !names::is_derived_group(group));
+    // Clients may report consumer groups that do not exist, which must not become label values.
+    let existing = groups.filter(|group| node.state.read().group(group).is_some());
+    let configured = existing.filter(|group| !names::is_derived_group(group));
     let conflicts = configured.filter_map(|group| {
         node.clients
             .subscribed_topics(&group)

@@ -19,14 +19,23 @@ use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
 
 /// Renders all series except those in the `metrics` crate's global recorder, in the Prometheus text
-/// format. `problems` are those of the node's broker group. Blocks on reads of the state store.
-pub fn collect(node: &Node, problems: &[wire::Problem], timers: &mut TimerCache) -> String {
+/// format. Blocks on reads of the state store.
+///
+/// # Panics
+/// Panics if `broker_group` lacks the status of `node`. A node always includes its own status.
+pub fn collect(
+    node: &Node,
+    broker_group: &wire::ClusterStatusResponse,
+    timers: &mut TimerCache,
+) -> String {
     let mut page = MetricsPage::new(&node.config.metric_labels(), &node.rocketmq_labels());
-    let status = node.raft.status();
-    write_problems(problems, &mut page);
-    write_process(node, &status, &mut page);
-    write_raft(node, &status, &mut page);
-    write_storage(node, &status, &mut page);
+    let local = broker_group.members.iter().find(|member| member.node_id == node.config.node_id);
+    let status = local.and_then(|member| member.status.as_ref());
+    let status = status.expect("a node includes its own status");
+    write_problems(&broker_group.problems, &mut page);
+    write_process(node, status, &mut page);
+    write_raft(node, status, &mut page);
+    write_storage(node, status, &mut page);
     write_lite_topics(node, &mut page);
     write_connections(node, &mut page);
     node.counters.write(&node.state, &mut page);
@@ -143,7 +152,8 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     page.add_gauge("rocketmq_consumer_group_number", &[], group_count as u64);
     let log = node.raft.log();
     let local = [("storage_type", "local"), ("storage_medium", "disk")];
-    let unapplied_bytes = log.bytes_after(status.applied_index) as u64;
+    // The log has grown since `status` was read, because a scrape can wait for a peer.
+    let unapplied_bytes = log.bytes_after(node.applied_index()) as u64;
     page.add_gauge("raftmq_clock_jump_seconds", &[], node.unconfirmed_jump_ms() / 1000);
     let age_ms = if oldest_ms > 0 { node.age_ms(LogTime(oldest_ms), node.log_time()) } else { 0 };
     page.add_gauge("rocketmq_storage_size_bytes", &local, status.log_bytes);

@@ -371,7 +371,7 @@ impl Node {
         let voters = members.into_iter().filter(|member| member.voter);
         let members = voters.map(|member| RouteMember {
             node_id: member.node_id,
-            broker_name: format!("{}-{}", self.config.broker_group, member.node_id),
+            broker_name: self.config.node_name(member.node_id),
             client_address: member.client_address,
             is_unavailable: member.unreachable || (member.draining && staying > 1),
             remoting_port: member.remoting_port,

@@ -117,8 +117,8 @@ async fn upload_due_segments(
     Ok(())
 }
 
-/// Reports that `count` inherited segments still exist only in the old broker
-/// group's folder. Clears the problem if `count` is 0.
+/// Reports that `count` inherited segments still exist only in the old broker group's folder.
+/// Clears the problem if `count` is 0.
 fn report_inherited(node: &Node, count: usize) {
     let text = format!(
         "{count} segments are still being copied from an older broker group's folder in \

@@ -18,7 +18,7 @@ use crate::response::ResponseJson;
 use crate::{output, parse};
 
 /// The default of `--quiet-period`.
-const QUIET_PERIOD: Duration = Duration::from_secs(35);
+const QUIET_PERIOD: &str = "35s";
 
 #[derive(Args)]
 pub struct DrainGroupArgs {
@@ -36,7 +36,7 @@ pub struct DrainGroupArgs {
 
     /// Time without client requests after which the empty broker group is removed; clients refresh
     /// their routes every 30 s
-    #[arg(long, default_value = "35s", value_parser = parse::duration, value_name = "DURATION")]
+    #[arg(long, default_value = QUIET_PERIOD, value_parser = parse::duration, value_name = "DURATION")]
     quiet_period: Duration,
 
     #[command(flatten)]
@@ -86,7 +86,7 @@ pub(crate) async fn retire(admin: &Admin, name: &str, output: OutputArgs) -> Res
         name: name.to_owned(),
         cancel: false,
         forget: false,
-        quiet_period: QUIET_PERIOD,
+        quiet_period: parse::duration(QUIET_PERIOD).expect("the default is a duration"),
         options: MoveOptions { rate: None, no_wait: false, confirm: ConfirmArgs { execute: true } },
     };
     drain(&args, admin, output).await.map(drop)

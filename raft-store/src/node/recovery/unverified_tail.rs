@@ -55,6 +55,8 @@ async fn is_log_complete(member: &Member) -> bool {
 /// Returns the highest last log position of the other voters, or `None` unless all report one.
 async fn max_peer_position(member: &Member, metrics: &Metrics) -> Option<LogPosition> {
     let membership = &metrics.membership_config;
+    // Raft's first metrics have no membership, which must not pass for the absence of other voters.
+    membership.voter_ids().next()?;
     let others = membership.voter_ids().filter(|node_id| *node_id != member.config.node_id);
     let others = others.map(|node_id| {
         let recorded = || membership.get_node(&node_id).cloned().unwrap_or_default();
