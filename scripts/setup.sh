@@ -2,7 +2,8 @@
 # setup.sh REQUIREMENT...: installs the requirements that are missing, with apt-get, dnf or brew.
 # It prints each install command before it runs it, and is silent when nothing is missing.
 #
-#   build    a C++ compiler, libclang and RocksDB; with ROCKSDB_COMPILE=1, no system RocksDB
+#   build    a C++ compiler, libclang and RocksDB. Without root or with ROCKSDB_COMPILE=1, it installs
+#            no RocksDB, and Cargo compiles the bundled one.
 #   test     `build`, Clippy, rustfmt, and the base utilities that the tests call
 #   others   see `require` below
 
@@ -58,13 +59,20 @@ run() {
     "$@"
 }
 
+# Returns whether this user can install packages. sudo may ask for a password.
+can_install() {
+    case $manager in
+    "") return 1 ;;
+    brew) has brew ;;
+    *) [ "$(id -u)" -eq 0 ] || { has sudo && sudo true; } ;;
+    esac
+}
+
 install_packages() {
     [ ${#packages[@]} -gt 0 ] || return 0
+    can_install || fail "cannot install the missing packages; ask an administrator to run: $manager install ${packages[*]}"
     local root=(env)
-    if [ "$manager" != brew ] && [ "$(id -u)" -ne 0 ]; then
-        has sudo || fail "sudo is missing; run as root: $manager install ${packages[*]}"
-        root=(sudo env)
-    fi
+    [ "$(id -u)" -eq 0 ] || root=(sudo env)
     case $manager in
     apt-get)
         run "${root[@]}" apt-get update -qq
@@ -72,10 +80,7 @@ install_packages() {
             apt-get install -y -qq --no-install-recommends "${packages[@]}"
         ;;
     dnf) run "${root[@]}" dnf install -y "${packages[@]}" ;;
-    brew)
-        has brew || fail "Homebrew is missing; install it, or set ROCKSDB_COMPILE=1 to compile RocksDB"
-        run brew install "${packages[@]}"
-        ;;
+    brew) run brew install "${packages[@]}" ;;
     esac
     packages=()
 }
@@ -164,7 +169,9 @@ require() {
             has_libclang || add libclang-dev clang-devel
         fi
         if [ "${ROCKSDB_COMPILE:-}" != 1 ]; then
-            rocksdb_directory > /dev/null || add librocksdb-dev rocksdb-devel rocksdb
+            if ! rocksdb_directory > /dev/null && can_install; then
+                add librocksdb-dev rocksdb-devel rocksdb
+            fi
             install_packages
             configure_rocksdb
         fi
