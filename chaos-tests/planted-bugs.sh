@@ -14,37 +14,8 @@ source "$(dirname "$0")/../scripts/common.sh"
 patch=$PWD/chaos-tests/planted-bugs.patch
 copy=$CARGO_TARGET_DIR/planted
 
-# The copy is a Git repository whose index holds the unpatched source.
 create_copy() {
-    rm -rf "$copy.new"
-    mkdir -p "$copy.new" "$copy"
-    git ls-files -z --cached --others --exclude-standard \
-        | tar --create --null --ignore-failed-read --files-from=- \
-        | tar --extract --directory="$copy.new"
-    git -C "$copy.new" init --quiet
-    git -C "$copy.new" add --all
-    local status=0
-    git -C "$copy.new" apply --quiet --reject "$patch" || status=$?
-    # Unchanged files keep their modification time, so that Cargo rebuilds only what changed.
-    (cd "$copy.new" && git ls-files --cached --others) | while read -r file; do
-        if [ -f "$copy/$file" ] && cmp -s "$copy.new/$file" "$copy/$file"; then
-            touch --reference="$copy/$file" "$copy.new/$file"
-        else
-            touch --no-dereference "$copy.new/$file"
-        fi
-    done
-    if [ -d "$copy/target" ]; then
-        mv "$copy/target" "$copy.new/"
-    elif [ -d "$CARGO_TARGET_DIR/debug/deps" ]; then
-        # Reuses the compiled dependencies, but not our own crates.
-        mkdir "$copy.new/target"
-        tar --create --format=posix --directory="$CARGO_TARGET_DIR" --exclude='*raftmq*' \
-            --exclude='*.dwo' debug/.fingerprint debug/build debug/deps \
-            | tar --extract --directory="$copy.new/target"
-    fi
-    rm -rf "$copy"
-    mv "$copy.new" "$copy"
-    [ $status -eq 0 ] || fail "the patch does not apply; resolve the .rej files in $copy, then run: $0 save"
+    create_patched_copy "$patch" "$copy" "resolve the .rej files in $copy, then run: $0 save"
 }
 
 build_copy() {

@@ -63,6 +63,38 @@ build_dist() {
     ROCKSDB_COMPILE=1 cargo build --profile dist --locked --package raftmq --features object-store
 }
 
+# create_patched_copy PATCH COPY REMEDY: copies the source to the directory COPY, and applies PATCH there.
+# The copy is a Git repository whose index holds the unpatched source.
+create_patched_copy() {
+    local patch=$1 copy=$2 remedy=$3 status=0 file
+    rm -rf "$copy.new"
+    mkdir -p "$copy.new" "$copy"
+    git ls-files -z --cached --others --exclude-standard \
+        | tar --create --format=posix --null --ignore-failed-read --files-from=- \
+        | tar --extract --directory="$copy.new"
+    git -C "$copy.new" init --quiet
+    git -C "$copy.new" add --all
+    git -C "$copy.new" apply --quiet --reject "$patch" || status=$?
+    # Unchanged files keep their modification time, so that Cargo rebuilds only what changed.
+    if [ -d "$copy/target" ]; then
+        (cd "$copy.new" && git ls-files --cached --others) | while read -r file; do
+            if [ -f "$copy/$file" ] && cmp -s "$copy.new/$file" "$copy/$file"; then
+                touch --reference="$copy/$file" "$copy.new/$file"
+            else
+                touch --no-dereference "$copy.new/$file"
+            fi
+        done
+        mv "$copy/target" "$copy.new/"
+    elif [ -d "$CARGO_TARGET_DIR/debug/deps" ]; then
+        mkdir "$copy.new/target"
+        (cd "$CARGO_TARGET_DIR" && tar --create --format=posix debug/.fingerprint debug/build debug/deps/lib*) \
+            | tar --extract --directory="$copy.new/target"
+    fi
+    rm -rf "$copy"
+    mv "$copy.new" "$copy"
+    [ $status -eq 0 ] || fail "$patch does not apply; $remedy"
+}
+
 # Installs the toolchains of the official clients and builds a driver for each of them.
 build_client_drivers() {
     local directory client

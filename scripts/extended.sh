@@ -15,13 +15,21 @@ chaos_shard() {
     chaos-tests/run.sh suite "$1" --shard "$2" --jobs 5 --seed "${SEED:-1}"
 }
 
-# Without OLD, the drill restarts this version. A debug build has a test-only feature level, so
-# the group can still raise its feature level by one.
-upgrade_drill() {
+# Builds a debug binary that adds a field and a feature level to this version, and sets NEW to it.
+build_next_version() {
+    local patch=$PWD/chaos-tests/next-version.patch copy=$CARGO_TARGET_DIR/next-version
+    create_patched_copy "$patch" "$copy" "apply the .rej files in $copy by hand, and save its \`git diff\` as the patch"
+    (cd "$copy" && scripts/setup.sh test && CARGO_TARGET_DIR=$copy/target cargo_workspace build --test docs)
+    NEW=$copy/target/debug/raftmq
+}
+
+# The candidate stands in for a missing OLD or NEW. If both are missing, it is the old version.
+upgrade() {
+    local candidate=${SERVER_BINARY:-$CARGO_TARGET_DIR/debug/raftmq}
     build_debug
-    local old=${OLD:-$CARGO_TARGET_DIR/debug/raftmq} level
-    level=$("$old" broker --print-config | sed -n 's/^feature_level = //p')
-    SERVER_BINARY=$CARGO_TARGET_DIR/debug/raftmq OLD_SERVER_BINARY=$old RAFTMQ_FEATURE_LEVEL=$level chaos-tests/run.sh drill upgrade --seed "${SEED:-1}"
+    [ -n "${OLD:-}${NEW:-}" ] || build_next_version
+    NEW_SERVER_BINARY=$(realpath "${NEW:-$candidate}") SERVER_BINARY=$(realpath "${OLD:-$candidate}") \
+        cargo_workspace test --test upgrade -- --nocapture
 }
 
 # client_wait_scenarios K: the part of the ignored client scenarios that belongs to shard failover-K.
@@ -34,8 +42,8 @@ client_wait_scenarios() {
 }
 
 object_store() {
-    cargo test --locked --package raftmq --package raftmq-raft-store --features raftmq/object-store \
-        --lib --bins --test docs -- backup objects
+    cargo test --locked --package raftmq --package raftmq-ops --package raftmq-raft-store \
+        --features raftmq/object-store --lib --bins --test docs -- backup objects
     python3 benchmarks/object_store.py "${SERVER_BINARY:-$CARGO_TARGET_DIR/debug/raftmq}"
 }
 
@@ -114,9 +122,8 @@ run_shard() {
         RAFTMQ_LITE_TOPICS=100000 cargo_workspace test --test nodes many_lite_topics
         cargo_workspace test --test processes -- --ignored --skip write_data_fixture --skip alerts:: --nocapture --test-threads 1
         ;;
-    upgrade) ## a rolling downgrade and upgrade under load; OLD=path/to/raftmq names the last release
-        build_client_drivers
-        upgrade_drill
+    upgrade) ## a rolling upgrade and a rollback under `raftmq verify`, between the binaries OLD=PATH and NEW=PATH
+        upgrade
         ;;
     interop) ## Apache RocketMQ: the differential test, and migration in both directions; Spring Cloud Stream, Camel and RocketMQ Connect
         build_client_drivers
@@ -141,6 +148,9 @@ run_shard() {
     package) ## `make release`, then the artifacts in a clean Debian under systemd; RELEASE=DIR skips the build; needs root
         [ -n "${RELEASE:-}" ] || deploy/release.sh
         deploy/package-test.sh
+        ;;
+    platforms) ## type-checks the workspace for macOS and arm64 Linux; needs rustup
+        scripts/platforms.sh
         ;;
     lint) ## dependencies, shell scripts, the GitHub workflow, the injected bugs, the documentation site, the chart and the dashboards
         scripts/setup.sh cargo-deny shellcheck actionlint python helm prometheus

@@ -11,6 +11,8 @@ check_format() {
     cargo fmt --all --check
     git apply --check chaos-tests/planted-bugs.patch \
         || fail "chaos-tests/planted-bugs.patch no longer applies; see docs/internals/planted-bugs.md"
+    git apply --check chaos-tests/next-version.patch \
+        || fail "chaos-tests/next-version.patch no longer applies; \`make extended SHARD=upgrade\` shows how to update it"
 }
 
 lint() {

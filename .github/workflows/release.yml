@@ -28,6 +28,7 @@ jobs:
             fail "the tag is $GITHUB_REF_NAME, but Cargo.toml has version $version"
           grep -q "^## $version (20" CHANGELOG.md || fail "CHANGELOG.md has no section \"## $version (DATE)\""
           [ -f "broker/state/tests/released/$version.tar.gz" ] || fail "the data fixture of $version is missing"
+          [ ! -s broker/tests/protocol/fixtures/unreleased.txt ] || fail "the protocol fixture is still called unreleased.txt"
 
   build:
     needs: check

@@ -97,7 +97,7 @@ const CLIENTS_NOT_IN_CI: &[&str] = &["go", "node", "rust"];
 /// The plans that the `ci` suite does not run under their default load. They run under other loads,
 /// repeat a fault many times to measure its impact, or have a separate shard.
 const NOT_IN_CI: &[&str] =
-    &["kills", "faults", "slow-restart", "leader-kills", "power-cuts", "upgrade", "move"];
+    &["kills", "faults", "slow-restart", "leader-kills", "power-cuts", "move"];
 
 #[cfg(test)]
 mod tests {

@@ -38,7 +38,6 @@ pub(super) const EXCLUDED_PLANS: &[(&str, &str)] = &[
     ("kills", "kill-leader, kill-all"),
     ("faults", "pause-leader, partitions, power-cut-all, rolling-restart"),
     ("slow-restart", "rolling-restart"),
-    ("upgrade", "rolling-restart"),
     ("leader-kills", "kill-leader"),
     ("power-cuts", "power-cut-all"),
 ];

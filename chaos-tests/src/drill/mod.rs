@@ -77,7 +77,9 @@ impl Drill {
             expect.sends_may_fail = false;
         }
         expect.required.extend(self.required_checkers);
-        expect.skipped.extend((!self.is_ordered).then_some(Checker::Order));
+        if !self.is_ordered {
+            expect.skipped.insert(Checker::Order);
+        }
         expect
     }
 

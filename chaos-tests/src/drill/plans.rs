@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmq_history::check::{Checker, Expectations};
 use raftmq_test_cluster::cluster::ClusterSize;
-use raftmq_workload::{Churn, Fifo, Flood, Placed, Queue, Redelivery, Retried};
+use raftmq_workload::{Churn, Flood, Placed, Queue, Redelivery, Retried};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
@@ -23,7 +23,7 @@ use crate::fault::{
     ClockFault, Corruption, DiskFault, Fault, GrayFault, Interruption, LinkFault, PartitionKind,
     Port, Target,
 };
-use crate::load::{Definitions, Official, moving};
+use crate::load::{Definitions, moving};
 
 const THREE_BROKERS: ClusterSize = ClusterSize { name_servers: 2, brokers: 3 };
 const FIVE_BROKERS: ClusterSize = ClusterSize { name_servers: 2, brokers: 5 };
@@ -44,38 +44,6 @@ const BASELINE: Drill = Drill {
     expect: fault_free,
     is_ordered: true,
     benchmark: false,
-};
-
-/// The drill (chaos test) that the `upgrade` shard of `make extended` runs. It is not part of any
-/// suite of drills, because it needs an older binary.
-const UPGRADE: Drill = Drill {
-    name: "upgrade",
-    description: "Downgrades each server to OLD_SERVER_BINARY, upgrades it again, then raises \
-            the feature level: no send of an official gRPC or remoting client fails.",
-    needs: &[
-        Requirement::Client(Client::Java),
-        Requirement::Client(Client::RemotingJava),
-        Requirement::Client(Client::RemotingGo),
-        Requirement::OldBinary,
-    ],
-    workloads: || {
-        let official = |client| Official { rate_per_s: 20, ..Official::new(client) };
-        vec![
-            Box::new(Fifo::default()),
-            Box::new(official(Client::Java)),
-            Box::new(official(Client::RemotingJava)),
-            Box::new(official(Client::RemotingGo)),
-        ]
-    },
-    plan: |_| {
-        let faults = [Fault::Downgrade, Fault::Upgrade, Fault::RaiseLevel];
-        faults.map(|fault| step(fault, 3.0, 5.0)).into()
-    },
-    // The FIFO checker needs a fault-free period.
-    load_after_heal: Duration::from_secs(10),
-    required_checkers: &[Checker::FifoOrder],
-    expect: no_failed_sends,
-    ..BASELINE
 };
 
 const CATALOG: Drill = Drill {
@@ -223,7 +191,6 @@ pub const PLANS: &[Drill] = &[
         expect: no_failed_sends,
         ..BASELINE
     },
-    UPGRADE,
     CATALOG,
     MOVE,
     Drill {

@@ -188,8 +188,7 @@ pub(super) async fn corrupt_files(
     let name = testbed.cluster.name(broker).to_owned();
     // Record the node as wiped even if it loses only part of its log, because it then rejoins the
     // broker group as if its disk were empty.
-    let wiped: Vec<&String> =
-        Some(&name).filter(|_| kind != Corruption::TornWrite).into_iter().collect();
+    let wiped = if kind == Corruption::TornWrite { Vec::new() } else { vec![&name] };
     testbed.record_start_with(vec![name.clone()], json!({ "emptied": wiped }));
     testbed.cluster.kill(broker)?;
     let data = testbed.cluster.data_directory(broker).to_owned();

@@ -25,7 +25,6 @@ mod process;
 mod snapshot;
 mod starve;
 mod testbed;
-mod upgrade;
 mod votes;
 
 use std::time::Duration;
@@ -60,14 +59,6 @@ pub enum Fault {
     /// A rolling restart in which each broker stays down until it drops out of the routes, as in a
     /// reboot. The next broker stops after clients have had time to reconnect.
     SlowRollingRestart,
-    /// Restarts each broker, then each name server, with the binary of an older version.
-    Downgrade,
-    /// Restarts each broker, then each name server, with the binary of the current version.
-    Upgrade,
-    /// Restarts each broker with the highest feature level (format version) that its binary
-    /// accepts, and waits until the broker group reaches that level. A debug build accepts an extra
-    /// level that exists only for tests.
-    RaiseLevel,
     /// Kills and immediately restarts a random broker every 0.5 to 3 seconds.
     RestartStorm,
     /// Keeps a follower down until it needs a snapshot, then restarts it and makes it the leader.
@@ -132,7 +123,6 @@ impl Fault {
             Self::Pause(target) => return format!("pause-{}", target.name()),
             Self::PowerCut(target) => return format!("power-cut-{}", target.name()),
             Self::RollingRestart | Self::SlowRollingRestart => "rolling-restart",
-            Self::Downgrade | Self::Upgrade | Self::RaiseLevel => "rolling-restart",
             Self::RestartStorm => "restart-storm",
             Self::Lag => "lag",
             Self::KillNameServers => "kill-name-servers",
@@ -172,9 +162,6 @@ impl Fault {
             Self::SlowRollingRestart => {
                 process::rolling_restart(testbed, process::REBOOT_DOWNTIME, duration).await
             }
-            Self::Downgrade => upgrade::downgrade(testbed, duration).await,
-            Self::Upgrade => upgrade::upgrade(testbed, duration).await,
-            Self::RaiseLevel => upgrade::raise_level(testbed, duration).await,
             Self::RestartStorm => process::restart_storm(testbed).await,
             Self::Lag => process::lag(testbed, duration).await,
             Self::KillNameServers => name_server::kill(testbed, duration).await,

@@ -12,7 +12,7 @@ use super::{Effect, Testbed};
 /// seconds.
 const ROUTE_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn names(testbed: &Testbed) -> Vec<String> {
+fn names(testbed: &Testbed) -> Vec<String> {
     (1..=testbed.cluster.name_server_count()).map(|number| format!("namesrv-{number}")).collect()
 }
 

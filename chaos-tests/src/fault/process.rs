@@ -105,25 +105,12 @@ pub(super) async fn rolling_restart(
 ) -> anyhow::Result<Effect> {
     let total = testbed.cluster.size();
     testbed.record_start(0..total);
-    // Clients must reconnect to a restarted broker before the next one stops. Their gRPC reconnect
-    // backoff grows to at most the broker's downtime, so pause for that long.
-    let restarted = restart_brokers(testbed, downtime, downtime).await?;
-    tokio::time::sleep(duration).await;
-    let evidence = format!("{restarted} of {total} brokers were restarted");
-    Ok(Effect { observed: restarted == total, evidence })
-}
-
-/// Restarts one broker at a time, and returns the number of brokers with a new process id. Each
-/// broker stays down for `downtime`, and the next one stops `pause` after it has caught up.
-pub(super) async fn restart_brokers(
-    testbed: &mut Testbed,
-    downtime: Duration,
-    pause: Duration,
-) -> anyhow::Result<usize> {
     let mut restarted = 0;
-    for broker in 0..testbed.cluster.size() {
+    for broker in 0..total {
         if broker > 0 {
-            tokio::time::sleep(pause).await;
+            // Clients must reconnect to a restarted broker before the next one stops. Their gRPC
+            // reconnect backoff grows to at most the broker's downtime, so pause for that long.
+            tokio::time::sleep(downtime).await;
         }
         let before = testbed.cluster.pid(broker).context("the broker is down")?;
         testbed.cluster.stop(broker).await?;
@@ -132,7 +119,9 @@ pub(super) async fn restart_brokers(
         testbed.cluster.wait_for_catch_up(broker).await?;
         restarted += usize::from(testbed.cluster.pid(broker) != Some(before));
     }
-    Ok(restarted)
+    tokio::time::sleep(duration).await;
+    let evidence = format!("{restarted} of {total} brokers were restarted");
+    Ok(Effect { observed: restarted == total, evidence })
 }
 
 pub(super) async fn restart_storm(testbed: &mut Testbed) -> anyhow::Result<Effect> {

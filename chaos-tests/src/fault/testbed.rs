@@ -65,8 +65,6 @@ pub enum Requirement {
     Shim,
     /// An official client and the toolchain that builds its driver, the program that wraps it.
     Client(Client),
-    /// The binary of an older version, named by `OLD_SERVER_BINARY`.
-    OldBinary,
 }
 
 impl Requirement {
@@ -78,7 +76,6 @@ impl Requirement {
             Self::Volumes => "volumes",
             Self::Shim => "shim",
             Self::Client(client) => client.name(),
-            Self::OldBinary => "older",
         }
     }
 }
