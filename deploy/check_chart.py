@@ -128,6 +128,11 @@ def main():
     variables = preferring["spec"]["template"]["spec"]["containers"][0]["env"]
     require({"name": "RAFTMQ_LEADER_ZONE", "value": "east"} in variables, "leaderZone does not reach the brokers")
 
+    balancer = one["Service", "raftmq-broker-clients"]["spec"]
+    require("publishNotReadyAddresses" not in balancer, "the load balancer would select pods that are not ready")
+    advertised = {"name": "RAFTMQ_LOAD_BALANCER", "value": "raftmq-broker-clients.$(POD_NAMESPACE).svc:8081"}
+    require(advertised in variables, "the brokers do not advertise the load balancer")
+
     for values, expected in WRONG:
         refused = run("--values=-", input=json.dumps(values))
         if refused.returncode == 0 or expected not in refused.stderr:

@@ -16,7 +16,7 @@
 
 #![allow(missing_docs)]
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +33,8 @@ use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
 use raftmq_test_cluster::site::{LOCALHOST_PORT_COUNT, ServerPlacement};
 use raftmq_test_cluster::{eventually, paths, report_measurement};
 use raftmq_workload::{ExternalOperation, monotonic_ns};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Sends per second of each producer. It is low, so that 16 producers and their consumers leave two
 /// cores mostly idle.
@@ -70,6 +72,8 @@ enum Failure {
 enum Addresses {
     Ips,
     Names,
+    /// Host names and a load balancer, as in the Helm chart.
+    Balanced,
 }
 
 #[derive(Clone, Copy)]
@@ -89,6 +93,10 @@ impl Cell {
                 }
             }
         }
+        // The test's load balancer has no health checks, so it cannot detect a frozen node.
+        for role in [Role::Leader, Role::Follower] {
+            cells.push(Self { role, failure: Failure::Killed, addresses: Addresses::Balanced });
+        }
         cells
     }
 
@@ -96,20 +104,16 @@ impl Cell {
     fn name(self) -> String {
         let role = if self.role == Role::Leader { "leader" } else { "follower" };
         let failure = if self.failure == Failure::Killed { "killed" } else { "frozen" };
-        let addresses = if self.addresses == Addresses::Ips { "ips" } else { "names" };
+        let addresses = match self.addresses {
+            Addresses::Ips => "ips",
+            Addresses::Names => "names",
+            Addresses::Balanced => "balanced",
+        };
         format!("{role}-{failure}-{addresses}")
     }
 
-    fn title(self) -> String {
-        let role = if self.role == Role::Leader { "Leader" } else { "Follower" };
-        let failure = if self.failure == Failure::Killed { "killed" } else { "frozen" };
-        let addresses =
-            if self.addresses == Addresses::Ips { "IP addresses" } else { "host names" };
-        format!("{role} {failure}, {addresses}")
-    }
-
     /// Returns the number of sends that may fail, or `None` if the client cannot avoid failures.
-    /// `docs/reference/compatibility.md` cites the client code behind each exception.
+    /// `docs/reference/compatibility.md` describes each exception.
     fn failed_sends_max(self, client: Client, mode: SendMode) -> Option<usize> {
         use SendMode::{Ordered, Plain};
         let knows_only_leader = client.is_remoting()
@@ -119,6 +123,11 @@ impl Cell {
             _ if self.failure == Failure::Frozen => None,
             // The client has no other address until it polls its routes.
             (Role::Leader, _, _) if knows_only_leader => None,
+            // The Rust client does not retry, and loses the sends around the moment of the crash.
+            (_, _, Client::Rust) if self.addresses == Addresses::Balanced => {
+                Some(RATE as usize / 2)
+            }
+            _ if self.addresses == Addresses::Balanced => Some(0),
             // Ordered sends go through followers, which wait for the next leader.
             (Role::Leader, Ordered, _) => Some(0),
             // The Rust client does not retry sends.
@@ -126,11 +135,7 @@ impl Cell {
             // The client loses an in-flight send if another thread replaces its broken connection.
             (Role::Follower, Plain, Client::RemotingJava | Client::RemotingJava4) => Some(1),
             (_, Plain, _) | (_, Ordered, Client::Java | Client::Go) => Some(0),
-            // These clients accept lists of IP addresses, but not of host names.
-            (_, Ordered, Client::Python | Client::Node) => {
-                (self.addresses == Addresses::Ips).then_some(0)
-            }
-            // A remoting client knows one address for each queue.
+            // The other clients know one address for each queue.
             (_, Ordered, _) => None,
         }
     }
@@ -192,11 +197,24 @@ async fn run_cell(
     downtime: Duration,
 ) -> anyhow::Result<Vec<String>> {
     let directory = paths::scratch(&format!("failover-{}", cell.name()))?;
-    let mut cluster = start_cluster(&directory, cell.addresses).await?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let load_balancer = format!("localhost:{}", listener.local_addr()?.port());
+    let mut cluster = start_cluster(&directory, cell.addresses, &load_balancer).await?;
     let leader = cluster.wait_for_leader().await?;
+    // The follower with the highest ID serves the most queues of remoting clients.
+    let follower = (0..cluster.size()).rfind(|node| *node != leader).context("no follower")?;
+    let node = if cell.role == Role::Leader { leader } else { follower };
+    // The load balancer prefers the node that will fail, so that all of its clients are affected.
+    let mut backends = cluster.client_addresses();
+    backends.rotate_left(node);
+    let _load_balancer = AbortOnDropHandle::new(tokio::spawn(balance(listener, backends)));
     let mut flows = Vec::new();
     let mut producers = Vec::new();
     for &client in clients {
+        // Remoting clients never get the load balancer.
+        if cell.addresses == Addresses::Balanced && client.is_remoting() {
+            continue;
+        }
         let driver = Driver::start(client, &cluster.endpoint(), &directory.join(client.name()))?;
         let driver = Arc::new(driver);
         for mode in [SendMode::Plain, SendMode::Ordered] {
@@ -211,9 +229,6 @@ async fn run_cell(
     }
     tokio::time::sleep(WARM_UP).await;
 
-    // The follower with the highest ID serves the most queues of remoting clients.
-    let follower = (0..cluster.size()).rfind(|node| *node != leader).context("no follower")?;
-    let node = if cell.role == Role::Leader { leader } else { follower };
     let failed_ns = monotonic_ns();
     match cell.failure {
         Failure::Killed => cluster.kill(node)?,
@@ -240,7 +255,7 @@ async fn run_cell(
     if let Err(error) = wait_for_deliveries(&flows, &sent).await {
         problems.push(format!("{error:#}"));
     }
-    let mut table = format!("\n### {}\n\n{TABLE_HEADER}", cell.title());
+    let mut table = format!("\n### {}\n\n{TABLE_HEADER}", cell.name());
     for (flow, sends) in flows.iter().zip(&sent) {
         table += &evaluate(cell, &cluster, &timeline, flow, sends, &mut problems).await?;
     }
@@ -253,17 +268,41 @@ async fn run_cell(
     Ok(problems)
 }
 
-/// Starts a cluster, and waits until its routes list every node as reachable.
-async fn start_cluster(directory: &Path, addresses: Addresses) -> anyhow::Result<Cluster> {
+/// Forwards each TCP connection to the first of `backends` that accepts it.
+async fn balance(listener: TcpListener, backends: Vec<String>) -> std::io::Result<()> {
+    loop {
+        let (mut client, _) = listener.accept().await?;
+        let backends = backends.clone();
+        tokio::spawn(async move {
+            for backend in backends {
+                let Ok(mut server) = TcpStream::connect(backend).await else { continue };
+                client.set_nodelay(true)?;
+                server.set_nodelay(true)?;
+                return tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop);
+            }
+            Ok(())
+        });
+    }
+}
+
+/// Starts a cluster, and waits until its routes list every node as reachable. The brokers advertise
+/// `load_balancer` only with [`Addresses::Balanced`].
+async fn start_cluster(
+    directory: &Path,
+    addresses: Addresses,
+    load_balancer: &str,
+) -> anyhow::Result<Cluster> {
     let size = ClusterSize::default();
     let first_port = free_localhost_ports(size.brokers as u16 * LOCALHOST_PORT_COUNT)?;
     let site_for = |name: &str| {
         let node_id = name.strip_prefix("broker-").and_then(|id| id.parse::<u16>().ok());
         let port = node_id.map(|node_id| first_port + (node_id - 1) * LOCALHOST_PORT_COUNT);
-        let localhost_port = port.filter(|_| addresses == Addresses::Names);
+        let localhost_port = if addresses == Addresses::Ips { None } else { port };
         ServerPlacement { localhost_port, ..ServerPlacement::loopback(directory, name) }
     };
-    let cluster = Cluster::start_at(directory, size, &[], site_for).await?;
+    let option = format!("--load-balancer={load_balancer}");
+    let option = (addresses == Addresses::Balanced).then_some(option.as_str());
+    let cluster = Cluster::start_at(directory, size, option.as_slice(), site_for).await?;
     eventually("all brokers in the routes", START_TIMEOUT, async || {
         let routes = cluster.routes().await?;
         let members = routes.iter().flatten().flat_map(|route| &route.members);
@@ -278,7 +317,7 @@ async fn start_cluster(directory: &Path, addresses: Addresses) -> anyhow::Result
 /// Returns the first of `count` consecutive free ports on 127.0.0.1. They are below the range of
 /// ephemeral ports, so that no client occupies one while its broker is down.
 fn free_localhost_ports(count: u16) -> anyhow::Result<u16> {
-    let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+    let is_free = |port| std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     let mut firsts = (12_000..15_000).step_by(count.into());
     firsts.find(|&first| (first..first + count).all(is_free)).context("no ports are free")
 }

@@ -23,7 +23,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     raftmq/broker-group: broker-a
 spec:
   podSelector:
@@ -63,7 +63,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     raftmq/broker-group: broker-a
 spec:
   # A three-node broker group keeps its quorum with one node down.
@@ -79,7 +79,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 automountServiceAccountToken: false
 ---
 # A node reads this list when it starts. It is not part of the pod template, so that a different
@@ -92,7 +92,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     raftmq/broker-group: broker-a
 data:
   members: "1=raftmq-broker-1:8082,2=raftmq-broker-2:8082,3=raftmq-broker-3:8082"
@@ -105,7 +105,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     raftmq/broker-group: broker-a
 spec:
   # The headless Service of the StatefulSet. Metrics scrapers use it to discover the pods.
@@ -115,6 +115,22 @@ spec:
   ports:
     - {name: http, port: 8084, targetPort: http}
 ---
+# The load balancer for clients that cannot fail over by themselves. It selects only ready pods.
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftmq-broker-clients
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.3.0
+    raftmq/broker-group: broker-a
+spec:
+  selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: broker, raftmq/broker-group: broker-a}
+  ports:
+    - {name: client, port: 8081, targetPort: client}
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -123,7 +139,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -150,7 +166,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -177,7 +193,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -204,7 +220,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -231,7 +247,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -258,7 +274,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     raftmq/broker-group: broker-a
 spec:
   serviceName: raftmq-broker
@@ -275,7 +291,7 @@ spec:
         app.kubernetes.io/component: broker
         app.kubernetes.io/instance: raftmq
         app.kubernetes.io/name: raftmq
-        app.kubernetes.io/version: 0.2.0
+        app.kubernetes.io/version: 0.3.0
         raftmq/broker-group: broker-a
       annotations:
         prometheus.io/port: "8084"
@@ -305,7 +321,7 @@ spec:
       terminationGracePeriodSeconds: 180
       containers:
         - name: broker
-          image: "raftmq:0.2.0"
+          image: "raftmq:0.3.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -327,6 +343,7 @@ spec:
             # The name includes the namespace, so that clients in other namespaces can resolve it.
             # It omits the cluster domain, which differs between clusters.
             - {name: RAFTMQ_CLIENT_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8081"}
+            - {name: RAFTMQ_LOAD_BALANCER, value: "raftmq-broker-clients.$(POD_NAMESPACE).svc:8081"}
             # The admin port is never exposed outside the cluster.
             - {name: RAFTMQ_ADMIN_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8083"}
             - {name: RAFTMQ_BROKER_GROUP, value: broker-a}

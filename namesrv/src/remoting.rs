@@ -201,14 +201,15 @@ fn topic_route(
     let mut missing = None;
     for placement in table.placements(topic, now)? {
         // A route lists no address of an unreachable group.
-        match placement.route.on_listener(listener.filter(|_| !placement.is_unreachable)) {
+        let listener = if placement.is_unreachable { None } else { listener };
+        match placement.route.on_listener(listener) {
             Ok(route) => routes.push((route, placement)),
             Err(error) => missing = Some(error),
         }
     }
     // Every group reports the clients' internal topics, even one that these clients never use.
     let may_omit = !routes.is_empty() && names::is_routable_before_creation(topic);
-    if let Some(error) = missing.filter(|_| !may_omit) {
+    if !may_omit && let Some(error) = missing {
         return Err(NoRoute::Listener(error));
     }
     let placements: Vec<_> =

@@ -1,8 +1,8 @@
 //! Builds the topic routes and assignments that gRPC clients receive.
 //!
 //! Each node of a broker group is listed as a separate broker, because most clients retry a failed
-//! send on another broker name. Where a client retries on the same broker, that broker also lists
-//! the addresses of other nodes, so that the client's gRPC library can reconnect to one of them.
+//! send on another broker name. Where a client retries on the same broker, that broker has the
+//! address of a load balancer or a list of nodes, so that the client can reconnect to another node.
 //!
 //! Every node accepts every request, and the leader chooses the queue that stores a message. The
 //! listed queues only steer traffic: by default, the leader is listed with the topic's queue count
@@ -88,6 +88,25 @@ pub fn owner_unavailable(owner: &str, message: String) -> Status {
 /// Returns the name of the owner if `status` was created by [`owner_unavailable`].
 pub fn unavailable_owner(status: &Status) -> Option<&str> {
     status.metadata().get(UNAVAILABLE_OWNER_TRAILER)?.to_str().ok()
+}
+
+/// The trailer that says why the one broker group that an admin request needs is unavailable.
+const OUTAGE_TRAILER: &str = "raftmq-outage-bin";
+
+/// Returns the status for an admin request that needs the unavailable broker groups `missing`.
+pub fn outage(missing: &[MissingBrokerGroup], message: String) -> Status {
+    let mut status = Status::unavailable(message);
+    if let [only] = missing {
+        let reason = MetadataValue::from_bytes(only.reason.as_bytes());
+        status.metadata_mut().insert_bin(OUTAGE_TRAILER, reason);
+    }
+    status
+}
+
+/// Returns the reason in a `status` that [`outage`] created for one broker group.
+pub fn outage_reason(status: &Status) -> Option<String> {
+    let reason = status.metadata().get_bin(OUTAGE_TRAILER)?.to_bytes().ok()?;
+    String::from_utf8(reason.to_vec()).ok()
 }
 
 /// Returns the broker groups that the headers of an admin response report as missing.
@@ -201,28 +220,19 @@ pub fn message_queues(
     let brokers = members.iter().filter(|member| !is_avoided(member)).map(|&member| {
         let mut nodes = ring_from(member, &members);
         nodes.sort_by_key(|node| is_avoided(node));
-        (member, shape.endpoints(route, &nodes, needs_fallback))
+        (member, shape.endpoints(route, topic, &nodes, needs_fallback))
     });
     let brokers: Vec<_> = brokers.collect();
-    let is_interleaved = matches!(shape, Shape::Python { .. } | Shape::Node | Shape::Cpp);
-    let queue_count = u64::from(if shape == Shape::Cpp { 1 } else { topic.queue_count });
-    let node_count = brokers.len() as u64;
-    // Without interleaving, the leader (if listed) gets all queues and every other node gets one.
+    // The leader, if it is listed, gets all queues, and every other node gets one.
     let first_node_queues = match brokers.first() {
-        Some((first, _)) if first.node_id == route.leader_id => queue_count,
+        _ if matches!(shape, Shape::Python | Shape::Cpp) => 1,
+        Some((first, _)) if first.node_id == route.leader_id => u64::from(topic.queue_count),
         _ => 1,
     };
-    let count = if is_interleaved {
-        queue_count * node_count
-    } else {
-        (first_node_queues + node_count).saturating_sub(1)
-    };
+    let count = (first_node_queues + brokers.len() as u64).saturating_sub(1);
     (0..count).map(move |index| {
-        let (node, id) = match is_interleaved {
-            true => (index % node_count, index / node_count),
-            false if index < first_node_queues => (0, index),
-            false => (index - first_node_queues + 1, 0),
-        };
+        let (node, id) =
+            if index < first_node_queues { (0, index) } else { (index - first_node_queues + 1, 0) };
         let (member, endpoints) = &brokers[node as usize];
         let queue = message_queue(member, endpoints.clone(), topic, resource, id as i32);
         MessageQueue { permission: Permission::from(topic.permission()).into(), ..queue }
@@ -280,7 +290,7 @@ pub fn assignments(
     let shape = shape.for_assignments(route);
     let assign = |&member| {
         let nodes = ring_from(member, &members);
-        let endpoints = shape.endpoints(route, &nodes, has_message_groups(topic));
+        let endpoints = shape.endpoints(route, topic, &nodes, has_message_groups(topic));
         let queue = message_queue(member, endpoints, topic, resource, ANY_QUEUE);
         Assignment { message_queue: Some(queue) }
     };
@@ -383,7 +393,6 @@ mod tests {
     }
 
     const JAVA: Shape = Shape::Java { period: 0 };
-    const PYTHON: Shape = Shape::Python { accepts_lists: true };
 
     fn fifo() -> RouteTopic {
         RouteTopic { message_types: vec![MessageType::Fifo.into()], ..topic() }
@@ -454,7 +463,7 @@ mod tests {
         read_only.iter_mut().for_each(|queue| queue.set_permission(Permission::Read));
         for (listed, shape) in [
             (queues(&route(2), &fifo(), JAVA), JAVA),
-            (queues(&route(2), &topic(), PYTHON), PYTHON),
+            (queues(&route(2), &topic(), Shape::Python), Shape::Python),
             (read_only, JAVA),
         ] {
             assert_eq!(prefer_leaders(listed.clone(), shape), listed);
@@ -466,30 +475,32 @@ mod tests {
         let route = route(2);
         let resource = Resource::default();
         let huge = RouteTopic { queue_count: u32::MAX, ..topic() };
-        for shape in [Shape::Go, PYTHON] {
-            assert_eq!(message_queues(&route, &huge, &resource, shape).take(9).count(), 9);
+        assert_eq!(message_queues(&route, &huge, &resource, Shape::Go).take(9).count(), 9);
+    }
+
+    #[test]
+    fn python_routes_have_one_queue_per_node() {
+        let queues = queues(&route(2), &topic(), Shape::Python);
+        let names: Vec<_> = queues.iter().map(name_of).collect();
+        assert_eq!(names, ["broker-a-2", "broker-a-1", "broker-a-3"]);
+    }
+
+    #[test]
+    fn only_clients_that_cannot_fail_over_get_the_load_balancer() {
+        let balanced = GroupRoute { load_balancer: "all:1".to_owned(), ..named(2) };
+        for (shape, topic) in [
+            (Shape::OneAddress, topic()),
+            (Shape::Go, topic()),
+            (Shape::Cpp, topic()),
+            (Shape::Python, fifo()),
+        ] {
+            assert_eq!(brokers(&balanced, &topic, shape), ["all:1"], "{shape:?}");
+            assert_eq!(assigned(&balanced, &topic, shape), ["all:1"; 3], "{shape:?}");
         }
-    }
-
-    #[test]
-    fn python_routes_interleave_brokers() {
-        let queues = queues(&route(2), &topic(), PYTHON);
-        let names: Vec<_> =
-            queues.into_iter().filter_map(|queue| queue.broker).map(|b| b.name).collect();
-        assert_eq!(names.len(), 12);
-        assert!(names.windows(2).all(|pair| pair[0] != pair[1]));
-    }
-
-    #[test]
-    fn nodejs_brokers_list_two_addresses_with_a_scheme_prefix() {
-        assert_eq!(
-            brokers(&route(2), &topic(), Shape::Node),
-            [
-                "ipv4:127.0.0.1:8083 127.0.0.1:8084",
-                "ipv4:127.0.0.1:8082 127.0.0.1:8083",
-                "ipv4:127.0.0.1:8084 127.0.0.1:8082",
-            ]
-        );
+        for (shape, topic) in [(JAVA, fifo()), (Shape::Direct, fifo()), (Shape::Python, topic())] {
+            assert_eq!(brokers(&balanced, &topic, shape), brokers(&named(2), &topic, shape));
+            assert_eq!(assigned(&balanced, &topic, shape), ["n1:1", "n2:1", "n3:1"], "{shape:?}");
+        }
     }
 
     #[test]
@@ -519,14 +530,8 @@ mod tests {
             brokers(&route(2), &fifo(), JAVA),
             ["127.0.0.1:8082 127.0.0.1:8084", "127.0.0.1:8084 127.0.0.1:8082"]
         );
-        assert_eq!(
-            brokers(&route(2), &fifo(), PYTHON),
-            ["127.0.0.1:8082,127.0.0.1:8084@x?:0", "127.0.0.1:8084,127.0.0.1:8082@x?:0"]
-        );
         // Other sends are retried on another broker, so most can go directly to the leader.
-        for shape in [JAVA, PYTHON] {
-            assert_eq!(brokers(&route(2), &topic(), shape)[0], "127.0.0.1:8083");
-        }
+        assert_eq!(brokers(&route(2), &topic(), JAVA)[0], "127.0.0.1:8083");
     }
 
     #[test]
@@ -564,7 +569,7 @@ mod tests {
     fn address_lists_omit_unreachable_nodes() {
         let mut route = route(3);
         route.members[0].is_unavailable = true;
-        for shape in [JAVA, PYTHON, Shape::Go, Shape::Node] {
+        for shape in [JAVA, Shape::Go] {
             for broker in brokers(&route, &topic(), shape) {
                 let lists = ["8082", "8083", "8084"].map(|port| broker.contains(port));
                 assert_eq!(lists, [false, true, true], "{shape:?}: {broker}");
@@ -585,11 +590,6 @@ mod tests {
 
     #[test]
     fn brokers_have_one_address_if_the_client_cannot_use_the_list() {
-        for shape in [PYTHON, Shape::Node] {
-            assert_eq!(brokers(&named(2), &fifo(), shape), ["n1:1", "n3:1"]);
-        }
-        let with_tls = Shape::Python { accepts_lists: false };
-        assert_eq!(brokers(&route(2), &fifo(), with_tls), ["127.0.0.1:8082", "127.0.0.1:8084"]);
         let with_addresses = |address: &dyn Fn(u64) -> String| {
             let mut route = route(1);
             for member in &mut route.members {
@@ -613,7 +613,7 @@ mod tests {
         for (before, mut after) in [(route(1), route(3)), (named(1), named(3))] {
             after.term += 1;
             after.members[0].is_unavailable = true;
-            for shape in [Shape::OneAddress, JAVA, PYTHON, Shape::Go, Shape::Node] {
+            for shape in [Shape::OneAddress, JAVA, Shape::Go] {
                 assert_eq!(assigned(&before, &fifo(), shape), assigned(&after, &fifo(), shape));
             }
         }

@@ -62,6 +62,17 @@ spec:
   selector: {{ $selector }}
   ports:
     - {name: http, port: 8084, targetPort: http}
+---
+# The load balancer for clients that cannot fail over by themselves. It selects only ready pods.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-clients
+  labels: {{- $labels | nindent 4 }}
+spec:
+  selector: {{ $selector }}
+  ports:
+    - {name: client, port: 8081, targetPort: client}
 {{- /* After the broker group has shrunk, two more nodes need their addresses until they have stopped. */}}
 {{- range $node := untilStep 1 (int (add1 (min 7 (add $broker.nodes 2)))) 1 }}
 ---
@@ -204,6 +215,9 @@ spec:
             # The name includes the namespace, so that clients in other namespaces can resolve it.
             # It omits the cluster domain, which differs between clusters.
             - {name: RAFTMQ_CLIENT_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8081"}
+            {{- if not (hasKey ($broker.env | default dict) "RAFTMQ_LOAD_BALANCER") }}
+            - {name: RAFTMQ_LOAD_BALANCER, value: "{{ $name }}-clients.$(POD_NAMESPACE).svc:8081"}
+            {{- end }}
             {{- if ne $external.access "none" }}
             {{- $host := eq $external.access "loadBalancers" | ternary "$(POD_NAME)" $name }}
             {{- $advertise := printf "advertise=%s.%s:8081 remoting_advertise_port=10911" $host $external.domain }}

@@ -23,7 +23,9 @@ impl RouteTable {
         self.nodes.insert(key, (node, now));
         if self.nodes.len() > NODES_MAX {
             let oldest = self.nodes.iter().min_by_key(|(_, (_, announced_at))| *announced_at);
-            oldest.map(|(key, _)| key.clone()).and_then(|key| self.nodes.remove(&key));
+            if let Some(key) = oldest.map(|(key, _)| key.clone()) {
+                self.nodes.remove(&key);
+            }
         }
     }
 

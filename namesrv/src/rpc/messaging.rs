@@ -443,9 +443,7 @@ fn until_broker_fails(commands: BoxStream<TelemetryCommand>) -> BoxStream<Teleme
 /// Returns the layout of queues and broker addresses in a route that suits the client's SDK. The
 /// SDKs of different languages choose brokers and fail over differently.
 fn shape<T>(request: &Request<T>) -> Shape {
-    let connection = request.extensions().get::<ConnectionInfo>();
-    let is_encrypted = connection.is_some_and(|connection| connection.is_encrypted);
-    Shape::for_client(request.metadata(), is_encrypted, SystemTime::now())
+    Shape::for_client(request.metadata(), SystemTime::now())
 }
 
 /// Returns the client's listener. A broker that forwards a request names the listener in a header,
