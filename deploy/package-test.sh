@@ -29,6 +29,10 @@ part_files() {
     diff <(helm template raftmq "$work/chart") <(helm template raftmq "$release/raftmq-$version.tgz")
 
     skopeo inspect --config "oci-archive:$image" | jq --exit-status '.config.User == "10001:10001"'
+    # The process tests run the Dockerfile's default command.
+    same "environment and default command of the image" "$(grep -E '^(ENV|CMD) ' deploy/Dockerfile)" \
+        "$(skopeo inspect --config "oci-archive:$image" |
+            jq -r '.config | "ENV \(.Env | join(" "))", "CMD \(.Cmd | tojson)"')"
     mkdir "$work/oci"
     tar --extract --file "$image" --directory "$work/oci"
     umoci raw unpack --image "$work/oci:$version" "$work/image"

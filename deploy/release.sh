@@ -114,7 +114,8 @@ build_image() {
         --history.created_by "make release" "$work/layer.tar"
     umoci config --image "$image" --no-history --created "$created" --config.user 10001:10001 \
         --config.workingdir /data --config.entrypoint /usr/bin/raftmq --config.env PATH=/usr/bin \
-        --config.exposedports 8081/tcp --config.exposedports 5672/tcp \
+        --config.cmd dev --config.env RAFTMQ_DEV_LISTEN=0.0.0.0 \
+        --config.exposedports 8081/tcp --config.exposedports 5672/tcp --config.exposedports 8184/tcp \
         "$label.title=RaftMQ" "$label.description=Raft-replicated message broker for RocketMQ clients" \
         "$label.licenses=Apache-2.0" "$label.version=$version" "$label.created=$created" \
         "$label.revision=$(git describe --always --abbrev=40 --dirty --exclude '*')"

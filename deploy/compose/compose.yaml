@@ -10,7 +10,7 @@
 name: raftmq
 
 x-raftmq: &raftmq
-  image: ${IMAGE:-raftmq:0.2.0}
+  image: ${IMAGE:-raftmq:0.3.0}
   # No image is published, so an image with this name in a registry is somebody else's.
   pull_policy: never
   read_only: true
@@ -32,6 +32,7 @@ x-broker-environment: &broker-environment
   RAFTMQ_DATA_DIR: /data
   RAFTMQ_MEMBERS: 1=127.0.0.1:8182,2=127.0.0.1:8282,3=127.0.0.1:8382
   RAFTMQ_NAME_SERVERS: 127.0.0.1:8081
+  RAFTMQ_OPEN_CONSOLE: "true"
 
 services:
   # This file defines no named listener, so the same addresses serve clients on the host and the other

@@ -5,17 +5,19 @@
 //!
 //! Without access control, local users have full access. If other hosts can reach the port,
 //! directly or through a proxy, it serves only metadata and statistics: no message contents, no
-//! users and no changes.
+//! users and no changes. The setting `open_console` treats those hosts as local users.
 //!
 //! `raftmq-core` authorizes the authenticated requests.
 
 use std::collections::{HashMap, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
+use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -126,7 +128,9 @@ pub(super) async fn authenticate(
     let from = connection.map(|connection| connection.address.ip().to_canonical());
     let from = from.unwrap_or(AuthContext::default().from);
     if !service.settings().require_auth() {
-        let is_local = is_loopback(&service.config().http_listen) && !is_forwarded(headers);
+        let config = service.config();
+        let is_local =
+            (config.open_console || is_loopback(&config.http_listen)) && !is_forwarded(headers);
         return if is_local || request.reads_metadata_only() {
             Ok(AuthContext { from, request, ..AuthContext::default() })
         } else {
@@ -143,23 +147,31 @@ pub(super) async fn authenticate(
     access.map_err(|error| admin_api::auth_status(&error))
 }
 
-/// Rejects a request whose `Host` header does not name this machine. It guards a loopback port
-/// without access control against DNS rebinding, in which a web page makes its own host name resolve
-/// to 127.0.0.1.
+/// Rejects a request whose `Host` header does not name this machine. It guards a port that gives
+/// full access without access control against DNS rebinding, in which a web page makes its own host
+/// name resolve to 127.0.0.1. An open console also accepts IP addresses, which involve no DNS.
 pub(super) async fn require_local_host(
     service: axum::extract::State<Service>,
     request: Request,
     next: Next,
 ) -> Response {
     let host = request.headers().get(header::HOST);
+    let is_accepted =
+        |host: &str| is_loopback(host) || (service.config().open_console && is_ip_address(host));
     if !service.settings().require_auth()
-        && host.is_some_and(|host| !host.to_str().is_ok_and(is_loopback))
+        && host.is_some_and(|host| !host.to_str().is_ok_and(is_accepted))
     {
         let text = "this port accepts only the host names localhost, 127.0.0.1 and [::1] while \
                     access control is disabled; use one of them, or set require_auth = true";
         return error_response(&Status::permission_denied(text));
     }
     next.run(request).await
+}
+
+/// Returns whether the value of a `Host` header is an IP address, with or without a port.
+fn is_ip_address(host: &str) -> bool {
+    let authority = host.parse::<Authority>();
+    authority.is_ok_and(|parts| parts.host().trim_matches(['[', ']']).parse::<IpAddr>().is_ok())
 }
 
 fn header_str(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
@@ -189,7 +201,10 @@ fn is_cross_site(headers: &HeaderMap) -> bool {
 /// Parses HTTP basic authentication credentials, as sent by `curl --user`.
 fn basic_credentials(headers: &HeaderMap) -> Option<Credentials> {
     let (scheme, keys) = header_str(headers, header::AUTHORIZATION)?.split_once(' ')?;
-    let keys = STANDARD.decode(keys).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    let keys = STANDARD.decode(keys).ok()?;
     String::from_utf8(keys).ok()?.parse().ok()
 }
 
@@ -281,7 +296,9 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
 
 pub(super) async fn sign_out(State(console): State<Console>, parts: Parts) -> Response {
     let service = &console.service;
-    if let Some(id) = cookie(service, &parts.headers).filter(|_| !is_cross_site(&parts.headers)) {
+    if !is_cross_site(&parts.headers)
+        && let Some(id) = cookie(service, &parts.headers)
+    {
         console.sessions.0.lock().by_digest.remove(&digest(id));
     }
     cookie_response(&parts, service, "", Duration::ZERO)

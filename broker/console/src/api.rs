@@ -156,7 +156,7 @@ impl Route {
         let broker_group = pairs.find(|(name, _)| name == BROKER_GROUP_PARAMETER);
         let broker_group = broker_group.map(|(_, name)| name.into_owned());
         if let Some(name) = &broker_group {
-            let value = name.parse().ok().filter(|_| name.is_ascii() && name.len() <= 255);
+            let value = if name.is_ascii() && name.len() <= 255 { name.parse().ok() } else { None };
             let invalid = || invalid_request(&"broker_group is not the name of a broker group");
             message.metadata_mut().insert(BROKER_GROUP_HEADER, value.ok_or_else(invalid)?);
         }

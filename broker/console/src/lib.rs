@@ -36,7 +36,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
-use axum::middleware::{Next, from_fn, map_response};
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::Response;
 use raftmq_transport::{ConnectionInfo, Plaintext, is_loopback};
 use tonic::Status;
@@ -136,7 +136,9 @@ impl Console {
     pub fn router(self, public: Router) -> Router {
         let config = self.service.config();
         let needs_tls = config.plaintext == Some(Plaintext::None);
-        let local_service = is_loopback(&config.http_listen).then(|| self.service.clone());
+        let is_local_port = is_loopback(&config.http_listen);
+        let is_open = config.open_console;
+        let host_check = from_fn_with_state(self.service.clone(), access::require_local_host);
         let mut router = HttpRoute::router(Self::routes())
             .fallback(api::unknown_path)
             .method_not_allowed_fallback(api::method_not_allowed)
@@ -144,12 +146,15 @@ impl Console {
         if needs_tls {
             router = router.layer(from_fn(require_tls));
         }
-        router = public.merge(router.layer(map_response(add_security_headers)));
-        if let Some(service) = local_service {
-            router = router
-                .layer(axum::middleware::from_fn_with_state(service, access::require_local_host));
+        router = router.layer(map_response(add_security_headers));
+        if is_local_port {
+            public.merge(router).layer(host_check)
+        } else if is_open {
+            // Other containers reach the metrics and the probes by a host name.
+            public.merge(router.layer(host_check))
+        } else {
+            public.merge(router)
         }
-        router
     }
 }
 

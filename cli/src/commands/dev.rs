@@ -1,15 +1,21 @@
 //! `raftmq dev`: runs a name server and a broker group in a single process.
 
+mod demo;
+
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use clap::builder::ArgPredicate;
 use clap::{ArgAction, Args};
 use futures::future::{join_all, select_all, try_join_all};
 use raftmq_broker::{Broker, Config, Member};
 use raftmq_namesrv::NameServer;
+use raftmq_transport::NamedListener;
 
-use crate::config::RuntimeSettings;
+use self::demo::Demo;
+use crate::config::{RuntimeSettings, remoting_address};
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
 use crate::{memory, output, recorder, stop};
@@ -23,6 +29,8 @@ const REMOTING_NAME_SERVER_PORT: u16 = 9876;
 const REMOTING_BROKER_PORT: u16 = 10_911;
 /// The standard AMQP port, which the first node opens if the name server has its default port.
 const AMQP_PORT: u16 = 5672;
+/// The name of the listener that `--listen` adds to the name server and the first node.
+const LISTENER: &str = "published";
 
 const AFTER_HELP: &str = "\
 Ports, with --port 8081:
@@ -32,6 +40,9 @@ Ports, with --port 8081:
                      peer port, admin port (--admin) and HTTP port (console and metrics)
   9876               RocketMQ 4 clients; with a different --port, they use that port instead
   5672               JMS and AMQP 1.0 clients; with a different --port, they use a client port
+
+With --listen, node 1 serves port 8081, and the ports 8081, 5672 and 8184 work behind any port
+mapping. RocketMQ 4 clients also need the ports 9876, 10911, 10914 and 10917.
 
 Ctrl-C shuts down gracefully; a restart with the same --data-dir keeps all data.";
 
@@ -43,8 +54,9 @@ pub struct DevArgs {
     #[arg(long, default_value = "./data", value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Number of brokers in the broker group, typically 1, 3 or 5
+    /// Number of brokers in the broker group, typically 1, 3 or 5; with --listen, the default is 1
     #[arg(long, default_value_t = 3, value_name = "COUNT",
+          default_value_if("listen", ArgPredicate::IsPresent, "1"),
           value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
 
@@ -52,6 +64,20 @@ pub struct DevArgs {
     #[arg(long, default_value_t = PORT_DEFAULT, value_name = "PORT",
           value_parser = clap::value_parser!(u16).range(2..=64_000))]
     port: u16,
+
+    /// Serve clients and the console on this address, without authentication; the container image
+    /// sets 0.0.0.0
+    #[arg(long, env = "RAFTMQ_DEV_LISTEN", value_name = "IP")]
+    listen: Option<IpAddr>,
+
+    /// Address at which RocketMQ 4 (remoting) clients reach port 10911 of --listen [default:
+    /// 127.0.0.1:10911]
+    #[arg(long, requires = "listen", value_name = "HOST:PORT", value_parser = remoting_address)]
+    advertise: Option<(String, u16)>,
+
+    /// Add sample topics and consumer groups with steady traffic
+    #[arg(long)]
+    demo: bool,
 
     /// Create unknown topics automatically on first use
     #[arg(long, default_value_t = true, value_name = "BOOL", num_args = 0..=1,
@@ -71,14 +97,9 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     let [cluster, broker_group, (node, _)] = node_config(&args, 1).metric_labels();
     let metrics = recorder::install(&[cluster, broker_group, (node, "dev".to_owned())])?;
     let descriptors = raise_limit(args.nodes as usize + 1);
-    let config = raftmq_namesrv::Config {
-        listen: address(args.port),
-        remoting_listen: (args.port == PORT_DEFAULT).then(|| address(REMOTING_NAME_SERVER_PORT)),
-        http_listen: address(args.port - 1),
-        descriptors,
-        ..raftmq_namesrv::Config::default()
-    };
-    let name_server = NameServer::start(config, metrics.clone()).await?;
+    let config = raftmq_namesrv::Config { descriptors, ..name_server_config(&args) };
+    let name_server =
+        NameServer::start(config, metrics.clone()).await.map_err(super::namesrv::start_failure)?;
     let memory_limit_bytes = memory::detect_limit().map(|bytes| bytes / args.nodes);
     let start = |node_id| {
         let mut config = Config { descriptors, ..node_config(&args, node_id) };
@@ -107,8 +128,8 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     result
 }
 
-/// Prints the startup banner once clients can find a leader, then exits the process if a node
-/// fails.
+/// Prints the startup banner once clients can find a leader, and runs the demo. Exits the process
+/// if a node fails.
 async fn serve(
     args: &DevArgs,
     name_server: &NameServer,
@@ -118,7 +139,15 @@ async fn serve(
     let announce = async {
         join_all(brokers.iter().map(Broker::ready)).await;
         name_server.ready().await;
+        let demo = if args.demo {
+            Some(Box::pin(Demo::start(name_server_address(args))).await?)
+        } else {
+            None
+        };
         output::print(&banner(args))?;
+        if let Some(demo) = demo {
+            demo.run().await;
+        }
         std::future::pending().await
     };
     tokio::select! {
@@ -163,6 +192,31 @@ fn directory(data_dir: &Path, node_id: u64) -> PathBuf {
     data_dir.join(format!("node-{node_id}"))
 }
 
+/// Returns the address at which the nodes reach the name server. With `--listen`, the first node
+/// takes its usual port.
+fn name_server_address(args: &DevArgs) -> String {
+    address(args.port + u16::from(args.listen.is_some()))
+}
+
+fn name_server_config(args: &DevArgs) -> raftmq_namesrv::Config {
+    let mut config = raftmq_namesrv::Config {
+        listen: name_server_address(args),
+        http_listen: address(args.port - 1),
+        ..raftmq_namesrv::Config::default()
+    };
+    if args.port == PORT_DEFAULT {
+        match args.listen {
+            None => config.remoting_listen = Some(address(REMOTING_NAME_SERVER_PORT)),
+            Some(ip) => config.listeners.push(NamedListener {
+                name: LISTENER.to_owned(),
+                listen: SocketAddr::new(ip, REMOTING_NAME_SERVER_PORT).to_string(),
+                ..NamedListener::default()
+            }),
+        }
+    }
+    config
+}
+
 fn node_config(args: &DevArgs, node_id: u64) -> Config {
     let port = |node_id: u64| args.port + 100 * node_id as u16;
     let member = |node_id| Member { node_id, peer_address: address(port(node_id) + 1) };
@@ -173,7 +227,7 @@ fn node_config(args: &DevArgs, node_id: u64) -> Config {
         PORT_DEFAULT => REMOTING_BROKER_PORT + 10 * (node_id as u16 - 1),
         _ => client + 10,
     };
-    Config {
+    let mut config = Config {
         node_id,
         members: (1..=args.nodes).map(member).collect(),
         client_listen: address(client),
@@ -183,12 +237,36 @@ fn node_config(args: &DevArgs, node_id: u64) -> Config {
         peer_listen: address(client + 1),
         admin_listen: address(client + 2),
         http_listen: address(client + 3),
-        name_servers: vec![address(args.port)],
+        name_servers: vec![name_server_address(args)],
+        // No password is checked, and a mapped port hides that a client is local.
+        amqp_plaintext_passwords: args.listen.is_some(),
         auto_create_topics: args.auto_create_topics,
         auto_create_groups: args.auto_create_groups,
         stated_keys: ["auto_create_topics", "auto_create_groups"].map(str::to_owned).into(),
         ..Config::single(directory(&args.data_dir, node_id))
+    };
+    if node_id == 1
+        && let Some(ip) = args.listen
+    {
+        let published = |port| SocketAddr::new(ip, port).to_string();
+        let (host, remoting_port) = args.advertise.clone().unwrap_or((HOST.to_owned(), remoting));
+        // The other nodes lack this listener, so its routes list only the first node, which forwards
+        // requests to the leader.
+        config.listeners.push(NamedListener {
+            name: LISTENER.to_owned(),
+            listen: published(args.port),
+            advertise: Some(format!("{host}:{}", args.port)),
+            remoting_listen: Some(published(remoting)),
+            remoting_advertise_port: Some(remoting_port),
+            echoes_endpoints: true,
+            ..NamedListener::default()
+        });
+        config.remoting_listen = None;
+        config.amqp_listen = config.amqp_listen.map(|_| published(AMQP_PORT));
+        config.http_listen = published(client + 3);
+        config.open_console = true;
     }
+    config
 }
 
 fn address(port: u16) -> String {
@@ -205,6 +283,16 @@ fn banner(args: &DevArgs) -> String {
         PORT_DEFAULT => String::new(),
         port => format!(" --endpoint {HOST}:{port}"),
     };
+    let (exposure, place) = match args.listen {
+        Some(ip) => (
+            format!(
+                "These ports listen on {ip} without authentication. Behind a port mapping, use the \
+                 mapped ports.\n"
+            ),
+            "on this host or in this container",
+        ),
+        None => (String::new(), "in another terminal"),
+    };
     format!(
         "\
 RaftMQ is ready: {nodes}, data in {data_dir}
@@ -213,8 +301,8 @@ RaftMQ is ready: {nodes}, data in {data_dir}
   URI for JMS and AMQP 1.0 clients  amqp://{HOST}:{amqp}
   console, in a browser             http://{HOST}:{http}
   metrics                           http://{HOST}:{http}/metrics
-
-Next, in another terminal:
+{exposure}
+Next, {place}:
   raftmq topic create demo{endpoint}
   raftmq message send demo 'hello'{endpoint}
 
@@ -237,6 +325,9 @@ mod tests {
             data_dir: "data".into(),
             nodes,
             port,
+            listen: None,
+            advertise: None,
+            demo: false,
             auto_create_topics: true,
             auto_create_groups: false,
         }
