@@ -17,7 +17,6 @@ pub mod dev;
 pub mod dlq;
 pub mod doctor;
 pub mod group;
-pub mod impact;
 pub mod init_security;
 pub mod lite;
 pub mod log;
@@ -28,6 +27,7 @@ pub mod mirror;
 pub mod namesrv;
 pub mod policy;
 pub mod profile;
+mod recovery;
 pub mod subscription;
 pub mod topic;
 pub mod transaction;
@@ -38,7 +38,7 @@ pub mod version;
 use clap::{Args, Subcommand};
 use raftmq_client::{Admin, addresses};
 
-use crate::exit::Failure;
+use crate::exit::{self, Failure};
 use crate::output::{COMMON_OPTIONS, OutputArgs};
 
 /// The options that select the brokers for an admin command.
@@ -61,13 +61,14 @@ impl AdminArgs {
     pub fn admin(&self) -> Admin {
         // An --endpoint flag also overrides admin ports from a variable or a profile, which may
         // belong to another cluster.
-        let default =
-            profile::addresses().admin.as_ref().filter(|_| self.endpoint.endpoint.is_none());
+        let default = match self.endpoint.endpoint {
+            Some(_) => None,
+            None => profile::addresses().admin.as_ref(),
+        };
         let admin = match self.admin.as_ref().or(default) {
             Some(ports) => Admin::new(addresses(ports)),
             None => Admin::discover(self.endpoint.endpoints()),
         };
-        let admin = admin.on_missing(crate::exit::record_missing);
         match &self.broker_group {
             Some(name) => admin.for_broker_group(name),
             None => admin,
@@ -85,6 +86,18 @@ pub struct AdminCommand<C: Subcommand> {
     admin: AdminArgs,
     #[command(flatten)]
     output: OutputArgs,
+}
+
+impl<C: Subcommand> AdminCommand<C> {
+    /// Runs the subcommand with `run`, and then fails if a broker group has missed its changes.
+    pub(crate) async fn run(
+        self,
+        run: impl AsyncFnOnce(C, Admin, OutputArgs) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let admin = self.admin.admin();
+        Box::pin(run(self.command, admin.clone(), self.output)).await?;
+        exit::check_published(&admin)
+    }
 }
 
 /// The consistency option of commands that read topics, consumer groups or messages.

@@ -6,7 +6,6 @@
 //! from the file. Unknown keys in the file are errors. Durations and sizes have units (`units`).
 
 mod broker;
-pub mod cluster;
 mod listeners;
 mod namesrv;
 mod running;
@@ -26,6 +25,7 @@ use crate::exit::Failure;
 use crate::variables;
 
 pub use broker::{BrokerSettings, to_file as broker_to_file};
+pub use listeners::remoting_address;
 pub use namesrv::{NamesrvSettings, to_file as namesrv_to_file};
 pub use running::{EnvArgIds, RuntimeSettings};
 
@@ -235,8 +235,9 @@ fn read_file<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, Fa
             |reason: &str| Failure::usage(format!("{path} is invalid at line {line}: {reason}"));
         // serde's message has the form "unknown field `a`, expected one of `b`, `c`".
         let mut names = reason.split('`').skip(1).step_by(2);
-        let Some(key) = names.next().filter(|_| reason.starts_with("unknown field")) else {
-            return invalid(reason);
+        let key = match names.next() {
+            Some(key) if reason.starts_with("unknown field") => key,
+            _ => return invalid(reason),
         };
         invalid(&format!("unknown setting `{key}`")).hint(match variables::suggestion(key, names) {
             Some(known) => format!("did you mean `{known}`?"),

@@ -7,12 +7,11 @@
 use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
-use raftmq_proto::raftmq::MissingBrokerGroup;
+use raftmq_ops::ResponseJson;
 use serde::Serialize;
 
 use crate::exit::{Exit, Failure};
 use crate::output::{self, Format, OutputArgs};
-use crate::response::ResponseJson;
 
 /// The `--execute` option of every destructive command.
 #[derive(Args, Clone, Copy, Debug, Default)]
@@ -70,11 +69,4 @@ impl ConfirmArgs {
             _ => Err(Failure::new(Exit::Unconfirmed, "cancelled; nothing was changed")),
         }
     }
-}
-
-/// Returns one line for each broker group that a preview does not include.
-pub fn missing_text(missing: &[MissingBrokerGroup]) -> String {
-    output::lines(missing.iter().map(|MissingBrokerGroup { name, reason }| {
-        format!("warning: these counts do not include broker group {name}: {reason}")
-    }))
 }

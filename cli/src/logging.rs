@@ -28,7 +28,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
 
-use crate::escaping;
+use crate::output;
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -50,7 +50,7 @@ pub const SERVER_FILTER: &str = "info";
 const OPENRAFT_DIRECTIVE: &str = "openraft=off";
 /// The directive that hides the warnings of h2 about the pings that `raftmq_transport` sends itself.
 const PING_DIRECTIVE: &str = "h2::proto::ping_pong=off";
-/// The default log filter of commands that are not servers.
+/// The default log filter of `raftmq dev`, and of commands that are not servers.
 pub const COMMAND_FILTER: &str = "warn";
 
 /// The name of the log level setting, which can be changed at run time.
@@ -110,7 +110,7 @@ struct EscapedStderr;
 impl Write for EscapedStderr {
     /// The subscriber passes one complete line to each call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let text = escaping::lines([String::from_utf8_lossy(line).trim_end()]);
+        let text = output::lines([String::from_utf8_lossy(line).trim_end()]);
         io::stderr().write_all(text.as_bytes()).map(|()| line.len())
     }
 
@@ -142,7 +142,7 @@ pub fn dropped_lines() -> u64 {
 
 /// Prints text that is not a log line to standard error.
 pub fn print(text: &str) {
-    let text = escaping::escape_each_line(text);
+    let text = output::escape_each_line(text);
     match QUEUES.get() {
         // An error means that the process is already exiting.
         Some(queues) => drop(queues.priority.clone().write_all(text.as_bytes())),
@@ -267,8 +267,8 @@ pub fn abort_on_panic() {
     let _ = setrlimit(Resource::Core, Rlimit { current, maximum });
     std::panic::set_hook(Box::new(|panic| {
         let corruption = panic.payload().downcast_ref::<CorruptStateStore>();
-        if let Some(CorruptStateStore(reason)) =
-            corruption.filter(|_| !IS_STOPPING.load(Ordering::Relaxed))
+        if let Some(CorruptStateStore(reason)) = corruption
+            && !IS_STOPPING.load(Ordering::Relaxed)
         {
             tracing::error!(reason, "state store is corrupt; restarting to rebuild it");
             flush();
@@ -278,7 +278,9 @@ pub fn abort_on_panic() {
         }
         let backtrace = std::backtrace::Backtrace::force_capture();
         tracing::error!(%panic, %backtrace, "panicked; aborting the process");
-        if let Some(entry_index) = applying_index().filter(|_| corruption.is_none()) {
+        if corruption.is_none()
+            && let Some(entry_index) = applying_index()
+        {
             tracing::error!(
                 entry_index,
                 remedy = "if every node panics at this entry, run `raftmq cluster recover --skip-entry INDEX`",

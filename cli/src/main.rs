@@ -4,32 +4,24 @@
 //! Tokio runtime. The servers (`dev`, `namesrv` and `broker`) run until they receive a shutdown
 //! signal, log through background threads, and abort on a panic.
 //!
-//! - `commands` and `bench` implement the subcommands.
-//! - `backup` has the logic of the `backup` command, `copy` that of `migrate` and `mirror`, and
-//!   `diagnose` that of `doctor`.
-//! - `definitions` has the file format and the diff of `export` and `apply`.
+//! - `commands` and `bench` implement the subcommands. [`raftmq_ops`] has the logic of the larger
+//!   ones.
 //! - `config` merges flags, environment variables and the TOML file into a server configuration.
 //! - `output` prints results to standard output as text or JSON. Logs, progress bars and errors go
-//!   to standard error. `escaping` keeps the text that they quote from controlling the terminal.
-//! - `response` gives an admin response the JSON form that it has in the HTTP API.
+//!   to standard error.
 //! - `help` lists the commands in sections.
-//! - `exit` defines `Failure`, the error type of every command, and the exit codes.
+//! - `exit` reports a `Failure`, the error type of every command.
 //!
 //! Doc comments on clap types are the `--help` text. Async functions are at most `pub(crate)`,
 //! because rustc generates code for every `pub async fn`, even in a test build that never calls it.
 
 #![allow(rustdoc::invalid_html_tags, reason = "the doc comments of arguments are `--help` text")]
 
-mod backup;
 mod bench;
 mod commands;
 mod config;
 mod confirm;
-mod copy;
-mod definitions;
 mod descriptors;
-mod diagnose;
-mod escaping;
 mod exit;
 mod help;
 mod logging;
@@ -44,8 +36,6 @@ mod recorder;
 mod reference_test;
 #[cfg(test)]
 mod repository;
-mod response;
-mod status;
 mod stop;
 mod systemd;
 mod variables;
@@ -187,15 +177,19 @@ fn main() -> ExitCode {
         restrict_umask();
     }
     if cli.command.is_server() {
-        logging::init(cli.log_format, logging::SERVER_FILTER, logging::queued_stderr());
+        let filter = match cli.command {
+            Command::Dev(_) => logging::COMMAND_FILTER,
+            _ => logging::SERVER_FILTER,
+        };
+        logging::init(cli.log_format, filter, logging::queued_stderr());
         logging::abort_on_panic();
     } else {
         logging::init(cli.log_format, logging::COMMAND_FILTER, logging::escaped_stderr());
     }
     variables::warn_about_unknown(Cli::command);
-    let code = match run(cli.command, cli.profile).and_then(|()| exit::check_missing()) {
+    let code = match run(cli.command, cli.profile) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
+        Err(failure) => exit::report(&failure),
     };
     logging::flush();
     code
@@ -217,21 +211,21 @@ async fn dispatch(command: Command) -> Result<(), Failure> {
         Command::Dev(args) => Box::pin(commands::dev::run(args)).await,
         Command::Namesrv(args) => Box::pin(commands::namesrv::run(args)).await,
         Command::Broker(args) => Box::pin(commands::broker::run(*args)).await,
-        Command::Topic(args) => Box::pin(commands::topic::run(args)).await,
-        Command::Group(args) => Box::pin(commands::group::run(args)).await,
-        Command::Subscription(args) => Box::pin(commands::subscription::run(args)).await,
+        Command::Topic(args) => args.run(commands::topic::run).await,
+        Command::Group(args) => args.run(commands::group::run).await,
+        Command::Subscription(args) => args.run(commands::subscription::run).await,
         Command::Message(args) => Box::pin(commands::message::run(*args)).await,
-        Command::Dlq(args) => Box::pin(commands::dlq::run(args)).await,
-        Command::LiteTopic(args) => Box::pin(commands::lite::run(args)).await,
-        Command::Transaction(args) => Box::pin(commands::transaction::run(args)).await,
-        Command::Client(args) => Box::pin(commands::client::run(args)).await,
-        Command::User(args) => Box::pin(commands::user::run(args)).await,
-        Command::Policy(args) => Box::pin(commands::policy::run(args)).await,
+        Command::Dlq(args) => args.run(commands::dlq::run).await,
+        Command::LiteTopic(args) => args.run(commands::lite::run).await,
+        Command::Transaction(args) => args.run(commands::transaction::run).await,
+        Command::Client(args) => args.run(commands::client::run).await,
+        Command::User(args) => args.run(commands::user::run).await,
+        Command::Policy(args) => args.run(commands::policy::run).await,
         Command::Profile(args) => commands::profile::run(args),
         Command::InitSecurity(args) => commands::init_security::run(args),
-        Command::Cluster(args) => Box::pin(commands::cluster::run(args)).await,
-        Command::Catalog(args) => Box::pin(commands::catalog::run(args)).await,
-        Command::Config(args) => Box::pin(commands::config::run(args)).await,
+        Command::Cluster(args) => args.run(commands::cluster::run).await,
+        Command::Catalog(args) => args.run(commands::catalog::run).await,
+        Command::Config(args) => args.run(commands::config::run).await,
         Command::Backup(args) => Box::pin(commands::backup::run(*args)).await,
         Command::Doctor(args) => Box::pin(commands::doctor::run(args)).await,
         Command::Verify(args) => Box::pin(commands::verify::run(args)).await,

@@ -1,20 +1,18 @@
 //! Previews topic moves, shows their progress, and waits for them. `topic move`,
-//! `cluster rebalance`, `cluster drain-broker-group`, `apply` and the diagnostics share this module.
+//! `cluster rebalance` and `cluster drain-broker-group` share this module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use futures::future::join_all;
 use raftmq_client::{Admin, AdminError};
+use raftmq_ops::impact::missing_text;
+pub use raftmq_ops::moves::*;
 use raftmq_proto::names::shell_quote;
-use raftmq_proto::raftmq::{
-    ClusterStatusResponse, ListMovesRequest, ListMovesResponse, ListTopicsRequest, MovePhase,
-    MovePlan, TopicMove,
-};
+use raftmq_proto::raftmq::{ListMovesRequest, ListTopicsRequest, MovePlan, TopicMove};
 use raftmq_proto::rpc;
 
-use crate::confirm::{self, ConfirmArgs};
+use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
 use crate::polling::tolerate_transient;
@@ -29,10 +27,6 @@ const TOPIC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The time for which a copy of the catalog may still show the old placement after a move.
 const CATALOG_LAG_MAX: Duration = Duration::from_secs(5);
-/// The time for which a diagnostic command waits for the moves of one broker group.
-const OBSERVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum number of moves that a status lists.
-const STATUS_MOVES_MAX: usize = 20;
 
 /// The options of every command that starts moves.
 #[derive(Args, Clone, Copy)]
@@ -45,12 +39,6 @@ pub struct MoveOptions {
     pub no_wait: bool,
     #[command(flatten)]
     pub confirm: ConfirmArgs,
-}
-
-/// Returns a client that covers the cluster, and for which a missing broker group does not fail the
-/// command. A move outlasts the failure of a leader.
-pub fn tolerant_admin(admin: &Admin) -> Admin {
-    admin.for_all_broker_groups().on_missing(|_| ())
 }
 
 /// Formats the preview of a plan.
@@ -83,93 +71,7 @@ pub fn plan_text(plan: &MovePlan) -> String {
         )
     }));
     text += &output::lines(warnings(&plan.moves));
-    text + &confirm::missing_text(&plan.missing_broker_groups)
-}
-
-fn omitted_text(move_count: u64, shown: usize) -> Option<String> {
-    let omitted = move_count.saturating_sub(shown as u64);
-    (omitted > 0).then(|| format!("and {}", output::plural(omitted, "more move")))
-}
-
-/// Returns one line for each effect of `moves` that applications can notice.
-pub fn warnings(moves: &[TopicMove]) -> Vec<String> {
-    let mut lines = Vec::new();
-    let reordering = moves.iter().filter(|planned| planned.may_reorder);
-    let topics: BTreeSet<_> = reordering.map(|planned| planned.topic.as_str()).collect();
-    if !topics.is_empty() {
-        lines.push(format!(
-            "warning: the list of queues changes, which can reorder messages that a queue selector \
-             or a message group outside a FIFO topic keeps in order, in these topics: {}",
-            Vec::from_iter(topics).join(", ")
-        ));
-    }
-    if moves.iter().any(|planned| !planned.source.is_empty()) {
-        let note = "note: broadcasting remoting consumers have no offsets for moved queues; for 24 \
-                    hours, they start at the oldest message and receive duplicates, and later they \
-                    can skip their backlog";
-        lines.push(note.to_owned());
-    }
-    lines
-}
-
-/// Describes an unfinished move on one line.
-fn progress_text(unfinished: &TopicMove) -> String {
-    let TopicMove { topic, source, target, error, .. } = unfinished;
-    let state = if unfinished.phase() != MovePhase::Copying {
-        "switching over".to_owned()
-    } else if unfinished.is_cancelled {
-        "cancelling".to_owned()
-    } else if unfinished.phase.is_none() {
-        "waiting".to_owned()
-    } else {
-        let copied = output::bytes(unfinished.copied_bytes);
-        format!("copied {copied} of {}", output::bytes(unfinished.bytes))
-    };
-    let retry = if error.is_empty() { "" } else { "; retrying after an error: " };
-    format!("topic {topic} is moving from {source} to {target}: {state}{retry}{error}")
-}
-
-/// Returns one line for each drain, and for each of the first moves.
-pub fn status_lines(listed: &ListMovesResponse) -> Vec<String> {
-    let draining = listed.draining_broker_groups.iter();
-    let mut lines: Vec<_> =
-        draining.map(|name| format!("broker group {name} is draining")).collect();
-    lines.extend(listed.moves.iter().take(STATUS_MOVES_MAX).map(progress_text));
-    lines.extend(omitted_text(listed.move_count, STATUS_MOVES_MAX));
-    lines
-}
-
-/// Lists the moves and drains for a diagnostic command, with failing and running moves first. It
-/// asks only the broker groups that have a leader, so that an outage does not delay the diagnosis,
-/// and ignores errors.
-pub(crate) async fn observe(
-    admin: &Admin,
-    broker_groups: &[ClusterStatusResponse],
-) -> ListMovesResponse {
-    let admin = tolerant_admin(admin).with_timeout(OBSERVE_TIMEOUT);
-    let mut requests = Vec::new();
-    for broker_group in broker_groups {
-        if broker_group.leader().is_some() {
-            let admin = admin.for_broker_group(broker_group.broker_group.as_str());
-            requests.push(async move {
-                admin.call(ListMovesRequest::default(), rpc::LIST_MOVES).await.unwrap_or_default()
-            });
-        }
-    }
-    let mut all = ListMovesResponse::default();
-    for part in join_all(requests).await {
-        all.moves.extend(part.moves);
-        all.move_count = all.move_count.max(part.move_count);
-        all.draining_broker_groups.extend(part.draining_broker_groups);
-    }
-    // Only the source knows the progress of a move, so its entry sorts before the duplicates.
-    all.moves.sort_by_key(|listed| (listed.error.is_empty(), listed.phase.is_none()));
-    let mut seen = BTreeSet::new();
-    all.moves.retain(|listed| seen.insert((listed.topic.clone(), listed.source.clone())));
-    all.move_count = all.move_count.max(all.moves.len() as u64);
-    all.draining_broker_groups.sort_unstable();
-    all.draining_broker_groups.dedup();
-    all
+    text + &missing_text(&plan.missing_broker_groups)
 }
 
 /// Shows the progress of moves as a bar or, without a terminal, as occasional lines.
@@ -260,7 +162,10 @@ async fn poll(
     topics: &BTreeSet<String>,
     progress: &mut MoveProgress,
 ) -> Result<Option<Placements>, AdminError> {
-    let topic = topics.first().filter(|_| topics.len() == 1).cloned().unwrap_or_default();
+    let topic = match topics.first() {
+        Some(only) if topics.len() == 1 => only.clone(),
+        _ => String::new(),
+    };
     let mut listed = admin.call(ListMovesRequest { topic }, rpc::LIST_MOVES).await?;
     let is_truncated = listed.move_count > listed.moves.len() as u64;
     listed.moves.retain(|unfinished| topics.contains(&unfinished.topic));
@@ -332,11 +237,5 @@ mod tests {
         assert!(unmoved_topics(&[planned("t", "a", "b")], &placements).contains("t"));
         let completed = [planned("t", "c", "d"), planned("t", "d", "b"), planned("t", "", "a")];
         assert!(unmoved_topics(&completed, &placements).is_empty());
-    }
-
-    #[test]
-    fn progress_includes_the_error() {
-        let failing = TopicMove { error: "the disk is full".to_owned(), ..planned("t", "a", "b") };
-        assert!(progress_text(&failing).ends_with("after an error: the disk is full"));
     }
 }

@@ -1,60 +1,17 @@
-//! Parsers for command-line values: durations, timestamps, queue positions, rates and properties.
+//! Parsers for command-line values: timestamps, queue positions, rates and properties.
+//! [`raftmq_ops::parse`] has those for the values that files also contain.
 
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+pub use raftmq_ops::parse::*;
 use raftmq_proto::raftmq::Start;
 use raftmq_proto::raftmq::start::Kind;
 
 use crate::exit::Failure;
 use crate::{logging, output};
-
-/// Parses an integer with a unit: `500ms`, `10s`, `5m`, `2h` or `3d`. Only 0 needs no unit. The
-/// result is at most `i64::MAX` milliseconds, so that adding it to a timestamp cannot overflow.
-pub fn duration(text: &str) -> Result<Duration, Failure> {
-    let invalid = || {
-        Failure::usage(format!(
-            "invalid duration {text:?}: expected a value such as 500ms, 10s, 5m, 2h or 3d"
-        ))
-    };
-    let digits = text.trim_end_matches(|character: char| !character.is_ascii_digit());
-    let unit_ms = match &text[digits.len()..] {
-        "" if digits == "0" => 1,
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(invalid()),
-    };
-    let count: u64 = digits.parse().map_err(|_| invalid())?;
-    let ms = count.checked_mul(unit_ms).filter(|ms| i64::try_from(*ms).is_ok());
-    ms.map(Duration::from_millis).ok_or_else(invalid)
-}
-
-/// Parses at least one duration, separated by spaces or commas.
-pub fn durations(text: &str) -> Result<Vec<Duration>, Failure> {
-    let parts = text.split([' ', ',']).filter(|part| !part.is_empty());
-    let durations = parts.map(duration).collect::<Result<Vec<_>, _>>()?;
-    if durations.is_empty() {
-        return Err(Failure::usage("expected a list of durations, such as '1s 5s 1m'"));
-    }
-    Ok(durations)
-}
-
-/// Parses a size with a unit, such as `64MiB`, `1.5GB` or Kubernetes' `10Gi`, into bytes. Only 0
-/// needs no unit. `64M` is rejected, because programs disagree on whether it is a power of two.
-pub fn size(text: &str) -> Result<u64, Failure> {
-    let has_unit = text == "0" || text.ends_with(['B', 'i']);
-    let size = text.parse::<bytesize::ByteSize>().ok().filter(|_| has_unit);
-    size.map(|size| size.0).filter(|bytes| i64::try_from(*bytes).is_ok()).ok_or_else(|| {
-        Failure::usage(format!(
-            "invalid size {text:?}: expected a value with a unit, such as 64MiB, 10GB or 512B"
-        ))
-    })
-}
 
 /// Parses a non-zero duration. An interval of 0 would turn a polling loop into a busy loop.
 pub fn interval(text: &str) -> Result<Duration, Failure> {
@@ -118,16 +75,19 @@ fn time(
     relative: impl Fn(Duration) -> Option<SystemTime>,
 ) -> Result<SystemTime, Failure> {
     let invalid = || Failure::usage(format!("invalid time {text:?}: expected {TIME_FORMS}"));
-    let time = if let Some(duration) = duration(text).ok().filter(|_| text != "0") {
+    let time = if text != "0"
+        && let Ok(duration) = duration(text)
+    {
         relative(duration).and_then(|time| Timestamp::try_from(time).ok())
     } else if let Ok(number) = text.parse::<i64>() {
-        Timestamp::from_millisecond(number).ok().filter(|_| text.len() == 13)
+        if text.len() == 13 { Timestamp::from_millisecond(number).ok() } else { None }
     } else if let Ok(timestamp) = text.parse::<Timestamp>() {
         Some(timestamp)
-    } else {
+    } else if text.contains('[') {
         // A bracket names a zone, which the parser of local times would ignore.
+        None
+    } else {
         let local = text.parse::<DateTime>().ok().or_else(|| mqadmin_time(text));
-        let local = local.filter(|_| !text.contains('['));
         let local = zone.to_ambiguous_timestamp(local.ok_or_else(invalid)?);
         Some(local.unambiguous().map_err(|_| {
             Failure::usage(format!(
@@ -163,19 +123,6 @@ pub fn position(text: &str) -> Result<Start, Failure> {
     Ok(Start { kind: kind.into(), timestamp_ms })
 }
 
-/// Converts `time` to Unix time in milliseconds. Fails unless the result is positive.
-pub fn unix_time_ms(time: SystemTime) -> Result<u64, Failure> {
-    match time.duration_since(SystemTime::UNIX_EPOCH).map(|since| since.as_millis()) {
-        Ok(ms @ 1..) => u64::try_from(ms).map_err(Failure::usage),
-        Ok(0) | Err(_) => Err(Failure::usage("the time must be after 1970-01-01T00:00:00Z")),
-    }
-}
-
-/// Returns the Unix time in milliseconds according to the local clock, which may be skewed.
-pub fn now_ms() -> u64 {
-    unix_time_ms(SystemTime::now()).unwrap_or_default()
-}
-
 /// Parses a positive per-second rate such as `100/s`.
 pub fn rate(text: &str) -> Result<u32, Failure> {
     match text.strip_suffix("/s").map(str::parse) {
@@ -199,23 +146,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_a_unit() {
-        assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(duration("10s"), Ok(Duration::from_secs(10)));
-        assert_eq!(duration("3d"), Ok(Duration::from_secs(3 * 86_400)));
-        for invalid in ["", "10", "s", "1.5s", "10 s", "99999999999999999999d", "-1s"] {
-            assert!(duration(invalid).is_err(), "{invalid}");
-        }
-        assert!(duration("0s").is_ok() && interval("1ms").is_ok() && interval("0s").is_err());
-    }
-
-    #[test]
-    fn sizes_have_a_unit() {
-        let sizes = ["64MiB", "10Gi", "1.5 GB", "7B", "0"].map(|text| size(text).unwrap());
-        assert_eq!(sizes, [64 << 20, 10 << 30, 1_500_000_000, 7, 0]);
-        for invalid in ["", "64", "64M", "64Mb", "-1MiB", "MiB", "99999999999PiB"] {
-            assert!(size(invalid).is_err(), "{invalid}");
-        }
+    fn interval_is_not_zero() {
+        assert!(interval("1ms").is_ok() && interval("0s").is_err());
     }
 
     #[test]

@@ -27,6 +27,11 @@ impl Progress {
         Self(bar.with_style(style.progress_chars("#.")))
     }
 
+    /// Changes the number of steps.
+    pub fn set_total(&mut self, total: u64) {
+        self.0.set_length(total.max(1));
+    }
+
     /// Returns whether the bar is invisible, as it is without a terminal.
     pub fn is_hidden(&self) -> bool {
         self.0.is_hidden()

@@ -91,7 +91,9 @@ fn argument_row(argument: &Arg) -> String {
             help += &format!(" [default: {defaults}]");
         }
     }
-    if let Some(variable) = argument.get_env().filter(|_| !argument.is_hide_env_set()) {
+    if !argument.is_hide_env_set()
+        && let Some(variable) = argument.get_env()
+    {
         help += &format!(" [env: {}]", variable.to_string_lossy());
     }
     row(&[&format!("`{short}{argument}`"), help.trim()])
@@ -101,58 +103,17 @@ fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|inner| inner.get_name() != "help" && !inner.is_hide_set())
 }
 
-/// Returns the table that links to the subcommands of the command `name`.
-fn subcommand_table(name: &str, command: &Command) -> String {
-    let rows = subcommands(command).map(|inner| {
-        let name = format!("{name} {}", inner.get_name());
-        let link = format!("[`{name}`](#{})", name.replace(' ', "-"));
-        row(&[&link, &inner.get_about().unwrap().to_string()])
-    });
-    format!("\n| command | description |\n|---|---|\n{}", rows.collect::<String>())
-}
-
-/// Returns the section for the command `name`, followed by the sections for its subcommands.
-fn command_section(name: &str, command: &Command) -> String {
-    let about = command.get_long_about().or(command.get_about()).unwrap().to_string();
-    let level = "#".repeat(name.split(' ').count());
-    let mut text = format!("\n{level} {name}\n\n{}.\n", escape(about.trim_end_matches('.')));
-    if command.has_subcommands() {
-        text += &subcommand_table(name, command);
-    } else {
-        text += &format!("\n```text\n{}\n```\n", command.clone().render_usage());
-        let settings = match name {
-            "raftmq broker" => Some(settings::<BrokerSettings>()),
-            "raftmq namesrv" => Some(settings::<NamesrvSettings>()),
-            _ => None,
-        };
-        let is_listed = |argument: &&Arg| {
-            let mut settings = settings.iter().flat_map(Command::get_arguments);
-            !argument.is_hide_set()
-                && argument.get_id() != "help"
-                && !settings.any(|setting| setting.get_id() == argument.get_id())
-        };
-        let (common, own): (Vec<_>, Vec<_>) = command
-            .get_arguments()
-            .filter(is_listed)
-            .partition(|argument| argument.get_help_heading() == Some(COMMON_OPTIONS));
-        if !own.is_empty() {
-            text += "\n| argument | description |\n|---|---|\n";
-            text.extend(own.into_iter().map(argument_row));
-        }
-        if settings.is_some() {
-            text += "\nEvery [setting](settings.md) is also an option.\n";
-        }
-        let flags = common.iter().map(|option| format!("`--{}`", option.get_long().unwrap()));
-        let flags = flags.collect::<Vec<_>>().join(", ");
-        text += &format!("\n[Common options](#common-options): {flags}.\n");
-    }
-    if let Some(notes) = command.get_after_long_help().or(command.get_after_help()) {
-        text += &format!("\n```text\n{notes}\n```\n");
+/// Returns a table row for the command `name` and for each of its subcommands, except for those
+/// that require a subcommand.
+fn command_rows(name: &str, command: &Command) -> String {
+    let mut rows = String::new();
+    if !command.is_subcommand_required_set() {
+        rows += &row(&[&format!("`{name}`"), &command.get_about().unwrap().to_string()]);
     }
     for inner in subcommands(command) {
-        text += &command_section(&format!("{name} {}", inner.get_name()), inner);
+        rows += &command_rows(&format!("{name} {}", inner.get_name()), inner);
     }
-    text
+    rows
 }
 
 /// Adds the common options of `command` and its subcommands to `options`, each flag once.
@@ -174,11 +135,8 @@ fn cli_page_matches_the_help_text() {
     collect_common_options(&cli, &mut options);
     let mut text = String::from("\n## Common options\n\n| option | description |\n|---|---|\n");
     text.extend(options.into_iter().map(argument_row));
-    text += "\n## Commands\n";
-    text += &subcommand_table("raftmq", &cli);
-    for command in subcommands(&cli) {
-        text += &command_section(&format!("raftmq {}", command.get_name()), command);
-    }
+    text += "\n## Commands\n\n| command | description |\n|---|---|\n";
+    text += &command_rows("raftmq", &cli);
     update("docs/reference/cli.md", &text);
 }
 

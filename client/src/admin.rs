@@ -13,21 +13,19 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{DiscoveredNode, MissingBrokerGroup, PortKind};
 use raftmq_proto::route::{
     BROKER_GROUP_HEADER, is_unknown_broker_group, missing_broker_groups, missing_name_servers,
-    unavailable_owner,
+    outage_reason, unavailable_owner,
 };
 use raftmq_proto::rpc::{self, AnyMessage, AnyRpc, AnyValue, Rpc};
 use raftmq_proto::signature::Credentials;
 use raftmq_transport::is_loopback;
-use tonic::metadata::AsciiMetadataValue;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
-use tracing::warn;
 
-use super::RpcError;
 use super::connection::{RESPONSE_BYTES_MAX, broker_channel};
-use super::discovery::{PROBE_TIMEOUT, ProbeError, discover, identify};
-use super::error::{find_source, root_cause};
-use super::security::is_tls_mismatch;
+use super::discovery::{PROBE_TIMEOUT, discover, identify, wrong_port};
+use super::error::find_source;
+use super::{ConnectError, RpcError};
 
 /// The default request timeout. It exceeds the duration of an election, so that a request succeeds
 /// during one.
@@ -65,17 +63,29 @@ pub struct Admin {
     /// The broker group that requests target, or `None` if none is selected. An empty name selects
     /// the group of the responding node.
     broker_group: Option<String>,
-    /// See [`Self::on_missing`].
-    on_missing: fn(Missing),
+    /// See [`Self::missing`].
+    missing: Arc<Mutex<Missing>>,
 }
 
-/// A part of the cluster that a successful response does not cover.
-#[derive(Debug)]
-pub enum Missing {
-    /// A broker group that did not respond, or has not applied a change yet.
-    BrokerGroup(MissingBrokerGroup),
-    /// The `host:port` of a name server whose routes do not reflect a change yet.
-    NameServer(String),
+/// The servers that do not reflect a successful change yet, each listed once.
+#[derive(Clone, Debug, Default)]
+pub struct Missing {
+    /// The broker groups that have not applied it.
+    pub broker_groups: Vec<MissingBrokerGroup>,
+    /// The `host:port` of the name servers whose routes lack it.
+    pub name_servers: Vec<String>,
+}
+
+impl Missing {
+    /// Adds the servers that the `headers` of a response list.
+    fn add(&mut self, headers: &MetadataMap) {
+        self.broker_groups.extend(missing_broker_groups(headers));
+        self.broker_groups.sort_by(|one, other| one.name.cmp(&other.name));
+        self.broker_groups.dedup();
+        self.name_servers.extend(missing_name_servers(headers));
+        self.name_servers.sort();
+        self.name_servers.dedup();
+    }
 }
 
 /// The error of a failed admin request.
@@ -85,13 +95,13 @@ pub enum AdminError {
     ///
     /// Contains each address that was tried, with its error.
     #[error("{}: {}", unreachable_summary(.0), list_causes(.0))]
-    Unreachable(Vec<(String, String)>),
+    Unreachable(Vec<(String, ConnectError)>),
     /// At least one node responded, but none can serve the request now, usually because there is no
     /// leader. The request had no effect.
     ///
     /// Contains each address that was tried, with its error.
     #[error("no broker can serve the request now: {}", list_causes(.0))]
-    Unavailable(Vec<(String, String)>),
+    Unavailable(Vec<(String, ConnectError)>),
     /// A broker was reached but timed out or failed. The request may have taken effect.
     #[error("{address} did not complete the request: {message}")]
     Unknown {
@@ -121,8 +131,8 @@ pub enum AdminError {
     InvalidBrokerGroup(String),
 }
 
-fn unreachable_summary(causes: &[(String, String)]) -> &'static str {
-    if causes.iter().any(|(_, cause)| is_tls_mismatch(cause)) {
+fn unreachable_summary(causes: &[(String, ConnectError)]) -> &'static str {
+    if causes.iter().any(|(_, cause)| cause.is_tls_mismatch()) {
         "the TLS settings do not match those of the server"
     } else {
         "no broker is reachable"
@@ -130,10 +140,10 @@ fn unreachable_summary(causes: &[(String, String)]) -> &'static str {
 }
 
 /// Formats each distinct cause once, after the addresses that it applies to.
-fn list_causes(causes: &[(String, String)]) -> String {
-    let mut merged: Vec<(String, &str)> = Vec::new();
+fn list_causes(causes: &[(String, ConnectError)]) -> String {
+    let mut merged: Vec<(String, &ConnectError)> = Vec::new();
     for (address, cause) in causes {
-        match merged.iter_mut().find(|(_, known)| known == cause) {
+        match merged.iter_mut().find(|(_, known)| *known == cause) {
             Some((addresses, _)) => *addresses += &format!(", {address}"),
             None => merged.push((address.clone(), cause)),
         }
@@ -163,14 +173,7 @@ impl Admin {
             timeout: TIMEOUT,
             credentials: super::credentials(),
             broker_group: None,
-            on_missing: |missing| match missing {
-                Missing::BrokerGroup(MissingBrokerGroup { name, reason }) => {
-                    warn!(broker_group = name, reason, "a request did not cover a broker group")
-                }
-                Missing::NameServer(name_server) => {
-                    warn!(name_server, "a name server does not reflect the change yet")
-                }
-            },
+            missing: Arc::default(),
         }
     }
 
@@ -338,18 +341,19 @@ impl Admin {
         address: &str,
         channel: Channel,
         expected: Option<&DiscoveredNode>,
-    ) -> Result<bool, ProbeError> {
+    ) -> Result<bool, ConnectError> {
         let response =
             Box::pin(identify(address, channel, PROBE_TIMEOUT.min(self.timeout))).await?;
         if !matches!(response.port(), PortKind::Admin | PortKind::Unspecified) {
-            return Err(ProbeError::WrongPort(Box::new(response)));
+            return Err(wrong_port(&response));
         }
         match (response.nodes.first(), expected) {
             (Some(found), Some(expected)) if !found.is_described_by(expected) => {
-                Err(ProbeError::OtherNode {
-                    node_id: expected.node_id,
-                    broker_group: expected.broker_group.clone(),
-                })
+                let DiscoveredNode { node_id, broker_group, .. } = expected;
+                Err(ConnectError::Unreachable(format!(
+                    "another node responds at the admin address of node {node_id} of broker group \
+                     {broker_group}; correct its admin_listen or admin_advertise"
+                )))
             }
             (found, _) => Ok(found.is_none_or(|node| node.is_serving)),
         }
@@ -376,10 +380,20 @@ impl Admin {
         self.broker_group.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// Sets the function that is called with each server that the headers of a successful
-    /// response report as missing. By default, a warning is logged.
-    pub fn on_missing(self, on_missing: fn(Missing)) -> Self {
-        Self { on_missing, ..self }
+    /// Returns the servers that have missed a change made with this client, or with one that was
+    /// derived from it.
+    pub fn missing(&self) -> Missing {
+        self.missing.lock().clone()
+    }
+
+    /// Returns a client whose changes do not count in this client's [`Self::missing`].
+    pub fn ignoring_missing(&self) -> Self {
+        Self { missing: Arc::default(), ..self.clone() }
+    }
+
+    /// Returns a client that discovers the nodes again.
+    pub fn rediscovering(&self) -> Self {
+        Self { discovered: Arc::default(), unresponsive: Arc::default(), ..self.clone() }
     }
 
     /// Sets the timeout of each request.
@@ -444,7 +458,6 @@ impl Admin {
     ) -> Result<Res, AdminError> {
         let broker_group = self.broker_group.as_deref().map(broker_group_header).transpose()?;
         let mut causes = Vec::new();
-        let mut has_responded = false;
         // The number of nodes that do not know the selected broker group.
         let mut unknown_count = 0;
         let mut targets = VecDeque::from(self.targets().await?);
@@ -465,10 +478,11 @@ impl Admin {
                     continue;
                 }
                 Ok(_) => self.unresponsive.lock().remove(&address),
-                Err(error) => {
-                    let mut cause = error.to_string();
-                    if expected.is_some_and(|node| is_local_only(&node)) {
-                        cause += "; this node accepts admin commands only from its own host (admin_listen)";
+                Err(mut cause) => {
+                    if let ConnectError::Unreachable(text) = &mut cause
+                        && expected.is_some_and(|node| is_local_only(&node))
+                    {
+                        *text += "; this node accepts admin commands only from its own host (admin_listen)";
                     }
                     self.unresponsive.lock().insert(address.clone());
                     causes.push((address, cause));
@@ -490,22 +504,14 @@ impl Admin {
             };
             let status = match result {
                 Ok(response) => {
-                    let headers = response.metadata();
-                    missing_broker_groups(headers)
-                        .into_iter()
-                        .map(Missing::BrokerGroup)
-                        .for_each(self.on_missing);
-                    missing_name_servers(headers)
-                        .into_iter()
-                        .map(Missing::NameServer)
-                        .for_each(self.on_missing);
+                    self.missing.lock().add(response.metadata());
                     return Ok(response.into_inner());
                 }
                 Err(status) => status,
             };
             let message = status.message().to_owned();
             if let Some(error) = find_source::<tonic::ConnectError>(&status) {
-                causes.push((address, root_cause(error)));
+                causes.push((address, ConnectError::of(error)));
                 continue;
             }
             match status.code() {
@@ -522,8 +528,8 @@ impl Admin {
                         });
                         targets.truncate(1);
                     }
-                    has_responded = true;
-                    causes.push((address, message));
+                    let outage = outage_reason(&status).map(String::into_boxed_str);
+                    causes.push((address, ConnectError::Declined { message, outage }));
                 }
                 Code::NotFound if asks_all && is_unknown_broker_group(&status) => {
                     if targets.is_empty() && causes.len() == unknown_count {
@@ -534,10 +540,11 @@ impl Admin {
                         });
                     }
                     unknown_count += 1;
-                    has_responded = true;
-                    causes.push((address, message));
+                    causes.push((address, ConnectError::Declined { message, outage: None }));
                 }
-                Code::Unimplemented => causes.push((address, UNIMPLEMENTED_CAUSE.to_owned())),
+                Code::Unimplemented => {
+                    causes.push((address, ConnectError::WrongPort(UNIMPLEMENTED_CAUSE.to_owned())))
+                }
                 Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
                     return Err(AdminError::Unknown { address, message });
                 }
@@ -545,15 +552,21 @@ impl Admin {
             }
         }
         *self.discovered.lock() = None;
-        Err(if has_responded {
-            AdminError::Unavailable(causes)
-        } else {
-            AdminError::Unreachable(causes)
-        })
+        Err(AdminError::of_nodes(causes))
     }
 }
 
 impl AdminError {
+    /// Returns the error of a request that no node has taken. `causes` has each address that was
+    /// tried.
+    pub fn of_nodes(causes: Vec<(String, ConnectError)>) -> Self {
+        if causes.iter().any(|(_, cause)| matches!(cause, ConnectError::Declined { .. })) {
+            Self::Unavailable(causes)
+        } else {
+            Self::Unreachable(causes)
+        }
+    }
+
     /// Returns whether a broker reported that the requested resource does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Rejected { code: Code::NotFound, .. })
@@ -569,7 +582,7 @@ fn is_local_only(node: &DiscoveredNode) -> bool {
 /// without the header the responding node would apply the request to its own broker group.
 fn broker_group_header(name: &str) -> Result<AsciiMetadataValue, AdminError> {
     // Parsing accepts non-ASCII bytes, but the server cannot decode them.
-    let value = name.parse().ok().filter(|_| name.is_ascii());
+    let value = if name.is_ascii() { name.parse().ok() } else { None };
     value.ok_or_else(|| AdminError::InvalidBrokerGroup(name.to_owned()))
 }
 
@@ -590,7 +603,9 @@ mod tests {
             "no broker is reachable: 127.0.0.1:1, 127.0.0.1:2 (Connection refused (os error 111))"
         );
         let causes = [("a", "x"), ("b", "y"), ("c", "x")];
-        let causes = causes.map(|(address, cause)| (address.to_owned(), cause.to_owned()));
+        let causes = causes.map(|(address, cause)| {
+            (address.to_owned(), ConnectError::Unreachable(cause.to_owned()))
+        });
         assert_eq!(list_causes(&causes), "a, c (x); b (y)");
     }
 

@@ -11,35 +11,14 @@ use raftmq_proto::raftmq::{DiscoverRequest, DiscoverResponse, DiscoveredNode, Po
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::AdminError;
 use super::connection::{RESPONSE_BYTES_MAX, channel};
-use super::error::root_cause;
 use super::security::connection_problem;
+use super::{AdminError, ConnectError};
 
 /// The time after which a server that does not respond is considered hung.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which slower servers are awaited once a server has listed nodes.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
-
-/// The reason why an address does not lead to the server that is wanted.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ProbeError {
-    /// The server did not respond within this time.
-    #[error("no response within {0:?}")]
-    Timeout(Duration),
-    /// The connection failed with this cause.
-    #[error("{0}")]
-    Connect(String),
-    /// The port is of another kind, as this response shows.
-    #[error("{}", wrong_port(.0))]
-    WrongPort(Box<DiscoverResponse>),
-    /// The admin address of this node leads to another node.
-    #[error(
-        "another node responds at the admin address of node {node_id} of broker group \
-         {broker_group}; correct its admin_listen or admin_advertise"
-    )]
-    OtherNode { node_id: u64, broker_group: String },
-}
 
 /// Asks the server at `address` what it is. A server that rejects the request counts as running,
 /// and yields an empty response. The error is the reason why no server responded.
@@ -47,20 +26,27 @@ pub(crate) async fn identify(
     address: &str,
     channel: Channel,
     timeout: Duration,
-) -> Result<DiscoverResponse, ProbeError> {
+) -> Result<DiscoverResponse, ConnectError> {
     let mut client = DiscoveryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let status = match tokio::time::timeout(timeout, client.discover(DiscoverRequest {})).await {
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => status,
-        Err(_) => return Err(ProbeError::Timeout(timeout)),
+        Err(_) => return Err(ConnectError::timed_out(timeout)),
     };
     // A status from the server has no source, unlike a local transport error.
-    let Some(cause) = status.source().map(root_cause) else { return Ok(Default::default()) };
-    Err(ProbeError::Connect(connection_problem(address, &cause).await.unwrap_or(cause)))
+    let Some(cause) = status.source().map(ConnectError::of) else { return Ok(Default::default()) };
+    if matches!(cause, ConnectError::ServerCertificate(_)) {
+        return Err(cause);
+    }
+    Err(connection_problem(address).await.unwrap_or(cause))
 }
 
 /// Explains why a port of the given kind is not the port that was wanted.
-pub(crate) fn wrong_port(response: &DiscoverResponse) -> String {
+pub(crate) fn wrong_port(response: &DiscoverResponse) -> ConnectError {
+    ConnectError::WrongPort(wrong_port_text(response))
+}
+
+fn wrong_port_text(response: &DiscoverResponse) -> String {
     let (kind, node) = match (response.port(), response.nodes.first()) {
         (PortKind::NameServer, _) => {
             return "this is a name server, not an admin port; pass it in --endpoint".to_owned();
@@ -90,7 +76,6 @@ pub(crate) async fn discover(addresses: &[String]) -> Result<Vec<DiscoveredNode>
     let mut own = Vec::<DiscoveredNode>::new();
     let mut listed = Vec::new();
     let mut causes = Vec::new();
-    let mut has_responded = false;
     let mut deadline = None;
     loop {
         let next = match deadline {
@@ -103,14 +88,14 @@ pub(crate) async fn discover(addresses: &[String]) -> Result<Vec<DiscoveredNode>
         let mut response = match result {
             Ok(response) => response,
             Err(error) => {
-                causes.push((address, error.to_string()));
+                causes.push((address, error));
                 continue;
             }
         };
         match response.port() {
             PortKind::NameServer if response.nodes.is_empty() => {
-                has_responded = true;
-                causes.push((address, "no broker has registered with this name server".to_owned()));
+                let message = "no broker has registered with this name server".to_owned();
+                causes.push((address, ConnectError::Declined { message, outage: None }));
                 continue;
             }
             PortKind::NameServer => listed.append(&mut response.nodes),
@@ -128,18 +113,17 @@ pub(crate) async fn discover(addresses: &[String]) -> Result<Vec<DiscoveredNode>
         }
         deadline.get_or_insert_with(|| Instant::now() + GRACE_PERIOD);
         // The referrals of referrals would name the same servers.
-        for referral in response.referrals.into_iter().filter(|_| addresses.contains(&address)) {
+        if !addresses.contains(&address) {
+            continue;
+        }
+        for referral in response.referrals {
             if let (true, Ok(channel)) = (queried.insert(referral.clone()), channel(&referral)) {
                 pending.push(query(referral, channel));
             }
         }
     }
     let nodes = merge(own, listed);
-    match (nodes.is_empty(), has_responded) {
-        (false, _) => Ok(nodes),
-        (true, true) => Err(AdminError::Unavailable(causes)),
-        (true, false) => Err(AdminError::Unreachable(causes)),
-    }
+    if nodes.is_empty() { Err(AdminError::of_nodes(causes)) } else { Ok(nodes) }
 }
 
 /// Merges what brokers reported about themselves with what name servers listed, which is less

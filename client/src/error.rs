@@ -1,10 +1,11 @@
 //! Request errors, and whether a failed request may still have taken effect.
 
 use std::error::Error;
-use std::iter;
 use std::time::Duration;
+use std::{io, iter};
 
 use raftmq_proto::v2::{Code, Status};
+use raftmq_transport::is_certificate_error;
 
 /// The error of a failed gRPC request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,8 +24,8 @@ pub enum RpcError {
     Connect {
         /// The server, as `host:port`.
         address: String,
-        /// The root cause, as text.
-        cause: String,
+        /// The reason.
+        cause: ConnectError,
     },
     /// No response arrived within the timeout. The server may have received the request.
     #[error("{address} did not respond to {rpc} within {timeout:?}")]
@@ -68,6 +69,60 @@ pub enum RpcError {
         /// A description of the violation.
         problem: String,
     },
+}
+
+/// The reason why an address does not lead to a server that takes the request.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectError {
+    /// The connection failed or timed out, or leads to another node.
+    #[error("{0}")]
+    Unreachable(String),
+    /// This process rejects the server's certificate.
+    #[error("{0}")]
+    ServerCertificate(String),
+    /// The server rejects this process's certificate.
+    #[error(
+        "this port rejected the client certificate: it has expired, is from another CA or is not \
+         an operator's, or this is a peer port, which accepts only brokers"
+    )]
+    ClientCertificate,
+    /// Only one side uses TLS, or the port requires a client certificate.
+    #[error("{0}")]
+    TlsMismatch(&'static str),
+    /// The port serves something else. The text names the right port.
+    #[error("{0}")]
+    WrongPort(String),
+    /// The server responded, but cannot serve the request now.
+    #[error("{message}")]
+    Declined {
+        /// The server's error message.
+        message: String,
+        /// The reason why the one broker group that the request needs is unavailable.
+        outage: Option<Box<str>>,
+    },
+}
+
+impl ConnectError {
+    /// Classifies a failed connection by the innermost source of `error`, which says for example
+    /// `Connection refused` instead of `transport error`.
+    pub fn of(error: &(dyn Error + 'static)) -> Self {
+        let root = sources(error).last().unwrap_or(error);
+        if root.downcast_ref::<io::Error>().is_some_and(is_certificate_error) {
+            Self::ServerCertificate(root.to_string())
+        } else {
+            Self::Unreachable(root.to_string())
+        }
+    }
+
+    /// Returns the error for a server that has not responded within `timeout`.
+    pub fn timed_out(timeout: Duration) -> Self {
+        Self::Unreachable(format!("no response within {timeout:?}"))
+    }
+
+    /// Returns whether other TLS settings of this process would remedy the error.
+    pub fn is_tls_mismatch(&self) -> bool {
+        matches!(self, Self::TlsMismatch(_) | Self::ClientCertificate)
+    }
 }
 
 /// Whether a failed request may have taken effect.
@@ -145,7 +200,7 @@ impl RpcError {
     ) -> Self {
         let address = address.to_owned();
         if let Some(error) = find_source::<tonic::ConnectError>(status) {
-            return Self::Connect { address, cause: root_cause(error) };
+            return Self::Connect { address, cause: ConnectError::of(error) };
         }
         if find_source::<tonic::TimeoutExpired>(status).is_some()
             || status.code() == tonic::Code::DeadlineExceeded
@@ -162,12 +217,6 @@ impl RpcError {
         };
         Self::Transport { address, rpc, cause }
     }
-}
-
-/// Returns the message of the innermost source, for example `Connection refused` instead of
-/// `transport error`.
-pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
-    sources(error).last().unwrap_or(error).to_string()
 }
 
 /// Returns the first error of type `E` in the source chain of `error`.

@@ -12,7 +12,7 @@ use tonic::metadata::AsciiMetadataValue;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The value of `x-mq-language`, which servers also use in metrics. Apache's servers reject unknown
 /// languages. `RUST` is not used, because RaftMQ would then withhold messages larger than 4 MiB,
-/// which the official Rust client cannot receive.
+/// which the official Rust client cannot receive. `OTHER` also gets routes with node addresses.
 const LANGUAGE: &str = "OTHER";
 
 /// The identity of one client instance. Servers key all state about the client by its ID.

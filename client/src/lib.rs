@@ -108,13 +108,13 @@ mod session;
 
 pub use admin::{Admin, AdminError, Missing};
 pub use consumer::{Consumer, ConsumerOptions, ReceiveOptions, Received};
-pub use error::{Outcome, RpcError};
+pub use error::{ConnectError, Outcome, RpcError};
 pub use message::{Delivery, OutgoingMessage};
 pub use message_id::{MessageId, ParseMessageIdError};
 pub use producer::{FailedAttempt, Producer, ProducerOptions, SendError, SendReceipt};
 pub use pull::{PullOptions, Pulled};
 pub use route::{Broker, Queue, Route};
-pub use security::{Security, UnpairedVariable, credentials, is_tls_mismatch};
+pub use security::{Security, UnpairedVariable, credentials};
 
 use std::time::Duration;
 

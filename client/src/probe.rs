@@ -12,7 +12,7 @@ use super::connection::{Connection, RESPONSE_BYTES_MAX, await_response, channel}
 use super::discovery::{identify, wrong_port};
 use super::identity::Identity;
 use super::security::connection_problem;
-use super::{REQUEST_TIMEOUT, Route, RpcError};
+use super::{ConnectError, REQUEST_TIMEOUT, Route, RpcError};
 
 /// Returns the route of `topic` as the name server or broker at `address` reports it to clients.
 ///
@@ -57,10 +57,10 @@ pub async fn date(address: &str) -> Option<String> {
     Some(date.to_owned())
 }
 
-/// Explains why a client request to `address` failed with `cause`, if the reason is a TLS mismatch
+/// Explains why a client request to `address` failed, if the reason is a TLS mismatch
 /// or a port that does not serve clients.
-pub async fn port_problem(address: &str, cause: &str) -> Option<String> {
-    if let Some(problem) = connection_problem(address, cause).await {
+pub async fn port_problem(address: &str) -> Option<ConnectError> {
+    if let Some(problem) = connection_problem(address).await {
         return Some(problem);
     }
     let response = identify(address, channel(address).ok()?, Duration::from_secs(1)).await.ok()?;

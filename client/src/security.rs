@@ -13,6 +13,7 @@ use raftmq_transport::{Plaintext, TlsError, init_operator_tls, probe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::ConnectError;
 use super::connection::channel;
 
 static INSTALLED: OnceLock<Security> = OnceLock::new();
@@ -113,46 +114,37 @@ fn bootstrap_user() -> Option<Credentials> {
     bootstrap_user.trim_end().parse().ok()
 }
 
-/// Explains why a gRPC connection to `address` failed with `cause`, if the port accepts connections
+/// Explains why a gRPC connection to `address` failed, if the port accepts connections
 /// but expects something else. A server closes such a connection without giving a reason, so this
 /// function tests which protocols the port responds to.
-pub(crate) async fn connection_problem(address: &str, cause: &str) -> Option<String> {
+pub(crate) async fn connection_problem(address: &str) -> Option<ConnectError> {
     let security = INSTALLED.get().cloned().unwrap_or_default();
-    // These errors of the TLS library already name the cause.
-    if cause.contains("certificate") {
-        return None;
-    }
     let responds_to = async |request| first_byte(address, request).await.ok();
     let problem = if responds_to(probe::HTTP2).await? == Some(0) {
         if security.tls_ca.is_none() || responds_to(probe::TLS).await?.is_some() {
             return None;
         }
-        "this port does not use TLS, but a CA file is set"
+        ConnectError::TlsMismatch("this port does not use TLS, but a CA file is set")
     } else if responds_to(probe::HTTP1).await? == Some(b'H') {
-        "this is an HTTP port; use the gRPC port of a name server or broker, by default 8081"
+        let text =
+            "this is an HTTP port; use the gRPC port of a name server or broker, by default 8081";
+        ConnectError::WrongPort(text.to_owned())
     } else if responds_to(probe::REMOTING).await? == Some(0) {
-        "this is a remoting port; use the gRPC port of the same server, by default 8081"
+        let text = "this is a remoting port; use the gRPC port of the same server, by default 8081";
+        ConnectError::WrongPort(text.to_owned())
     } else if responds_to(probe::TLS).await? != Some(TLS_ALERT) {
         return None;
     } else if security.tls_ca.is_none() {
-        "this port requires TLS"
+        ConnectError::TlsMismatch("this port requires TLS")
     } else if !closes_connections(address).await {
         // The failure was transient, such as a timeout or a reset by an overloaded server.
         return None;
     } else if security.tls_identity.is_none() {
-        "this port requires TLS with a client certificate"
+        ConnectError::TlsMismatch("this port requires TLS with a client certificate")
     } else {
-        "this port rejected the client certificate: it has expired, is from another CA or is not \
-         an operator's, or this is a peer port, which accepts only brokers"
+        ConnectError::ClientCertificate
     };
-    Some(problem.to_owned())
-}
-
-/// Returns whether `cause` is a result of the diagnosis above that other TLS settings would remedy.
-pub fn is_tls_mismatch(cause: &str) -> bool {
-    ["requires TLS", "does not use TLS", "rejected the client certificate"]
-        .iter()
-        .any(|problem| cause.contains(&format!("this port {problem}")))
+    Some(problem)
 }
 
 /// Returns whether another connection with the TLS settings of this process fails promptly too. A

@@ -25,7 +25,7 @@ const BLOCK_BYTES: u32 = 1 << 20;
 const SEQUENTIAL_BLOCKS: u32 = 512;
 const FILE: &str = "raftmq-bench-disk.tmp";
 /// The p99 flush latency up to which a disk is fast. `raftmq doctor latency` uses the same threshold.
-const FAST_P99: Duration = Duration::from_millis(crate::diagnose::slow::SLOW_DISK_WAIT_MS);
+const FAST_P99: Duration = Duration::from_millis(raftmq_ops::diagnose::SLOW_DISK_WAIT_MS);
 
 #[derive(Args)]
 pub struct DiskArgs {
@@ -57,8 +57,9 @@ struct Report {
 
 pub(crate) async fn run(args: DiskArgs, output: OutputArgs) -> Result<(), Failure> {
     let duration = duration_from_seconds("--seconds", args.seconds)?;
-    let measured = tokio::task::spawn_blocking(move || measure(&args.dir, duration)).await;
-    let report = measured.map_err(Failure::failed)??;
+    let task = tokio::task::spawn_blocking(move || measure(&args.dir, duration));
+    let measured = task.await.map_err(Failure::failed)?;
+    let report = measured?;
     output.print(&report, |report| {
         let limit = crate::output::duration(FAST_P99);
         let verdict = if report.is_fast_enough {

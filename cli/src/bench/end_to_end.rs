@@ -262,7 +262,9 @@ impl Run {
             let bytes = body.get(8 * position..8 * position + 8)?;
             Some(u64::from_be_bytes(bytes.try_into().ok()?))
         };
-        (field(0)? == self.id).then_some(())?;
+        if field(0)? != self.id {
+            return None;
+        }
         Some((field(1)?, self.started + Duration::from_nanos(field(2)?)))
     }
 

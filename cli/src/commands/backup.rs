@@ -4,20 +4,20 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
+use raftmq_ops::backup::recovery::{MissingView, ScratchDir, until_interrupted};
+use raftmq_ops::backup::{
+    self, BackupSet, BackupStore, KeepRules, Manifest, PrunePlan, RestorePlan,
+};
 use raftmq_raft_store::offline::{Recovery, Report};
 use serde::Serialize;
 
 use super::AdminArgs;
-use crate::backup::manifest::Manifest;
-use crate::backup::recovery::{MissingView, ScratchDir, next_steps, until_interrupted};
-use crate::backup::{
-    BackupSet, BackupStore, KeepRules, PrunePlan, RestorePlan, TransferMeter, manifest, set,
-};
+use super::recovery::{self, next_steps};
 use crate::config::units::RateSetting;
 use crate::confirm::ConfirmArgs;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::output::{COMMON_OPTIONS, OutputArgs, Table};
-use crate::{backup, output, parse};
+use crate::{output, parse, stop};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -146,7 +146,8 @@ impl BackupArgs {
 
 pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
     let output = args.output;
-    let meter = || TransferMeter::new(output, args.bytes_per_second.0);
+    recovery::name_entry_on_panic();
+    let meter = || recovery::meter(output, args.bytes_per_second.0);
     let broker_group = args.admin.broker_group.as_deref();
     match args.command {
         BackupCommand::Create { location, skip_tiered } => {
@@ -162,7 +163,7 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
             Box::pin(backup::create(&args.admin.admin(), &store, skip_tiered, &meter, report)).await
         }
         BackupCommand::List { location } => {
-            let all = manifest::all(&BackupStore::open(&location.place)?).await?;
+            let all = backup::list(&BackupStore::open(&location.place)?).await?;
             let backups: Vec<_> = (all.iter())
                 .filter(|backup| broker_group.is_none_or(|key| backup.belongs_to(key)))
                 .map(|backup| {
@@ -175,16 +176,17 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
             let store = BackupStore::open(&location.place)?;
             let tier = tiered_storage_url.as_deref().map(BackupStore::open).transpose()?;
             let name = selection.backup.as_deref();
-            let all = manifest::all(&store).await?;
-            for backups in select_for_verify(&all, name, broker_group)? {
+            let all = backup::list(&store).await?;
+            for backups in backup::list_for_verify(&all, name, broker_group)? {
                 let verify = async {
                     let plan = RestorePlan::new(&backups, u64::MAX)?;
                     let scratch = ScratchDir::new(scratch.clone())?;
                     plan.verify(&store, tier.as_ref(), &scratch.0, meter()).await
                 };
                 let subject = backups.last().map_or_else(String::new, Manifest::name);
-                let report =
-                    until_interrupted(verify).await.map_err(|failure| failure.about(&subject))?;
+                let report = until_interrupted(stop::requested()?, verify)
+                    .await
+                    .map_err(|failure| failure.about(&subject))?;
                 let count = report.objects.len();
                 let view = VerifiedView {
                     restored: RestoredView::new(&all, &backups, &report, None),
@@ -213,9 +215,9 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
             allow_data_loss,
         } => {
             let store = BackupStore::open(&location.place)?;
-            let all = manifest::all(&store).await?;
+            let all = backup::list(&store).await?;
             let name = selection.backup.as_deref();
-            let backups = set::list_for_restore(&all, name, broker_group, until.is_none())?;
+            let backups = backup::list_for_restore(&all, name, broker_group, until.is_none())?;
             let until_ms = until.map(parse::unix_time_ms).transpose()?.unwrap_or(u64::MAX);
             let plan = RestorePlan::new(&backups, until_ms)?;
             let mut recovery = Recovery::default();
@@ -243,29 +245,6 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
     }
 }
 
-/// Returns the result of [`set::list_for_restore`] for each backup to verify: for all parts of
-/// a set, unless `broker_group` or a backup outside a set is selected.
-fn select_for_verify(
-    all: &[Manifest],
-    name: Option<&str>,
-    broker_group: Option<&str>,
-) -> Result<Vec<Vec<Manifest>>, Failure> {
-    let is_single = |backup: &Manifest| backup.set.is_empty() && name == Some(&*backup.name());
-    if broker_group.is_some() || all.is_empty() || all.iter().any(is_single) {
-        return Ok(vec![set::list_for_restore(all, name, broker_group, true)?]);
-    }
-    let is_selected = |backup: &Manifest| name.is_none_or(|name| backup.name() == name);
-    let Some(set) = BackupSet::newest(all, is_selected) else {
-        let text =
-            format!("there is no complete backup set {}", name.unwrap_or("in this location"));
-        return Err(Failure::new(Exit::NotFound, text)
-            .hint("run `raftmq backup create`, or verify one broker group with --broker-group"));
-    };
-    (set.parts.iter())
-        .map(|part| set::list_for_restore(all, name, Some(&part.broker_group_id), true))
-        .collect()
-}
-
 async fn prune(
     store: &BackupStore,
     rules: &KeepRules<'_>,
@@ -276,7 +255,7 @@ async fn prune(
     if !confirm.execute {
         confirm.confirm(output, &preview, prune_text, "Delete them permanently?")?;
     }
-    output.print(&preview.execute(store, rules).await?, prune_text)
+    output.print(&preview.execute(store, rules, stop::requested()?).await?, prune_text)
 }
 
 fn prune_text(plan: &PrunePlan) -> String {

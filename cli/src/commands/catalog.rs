@@ -9,7 +9,6 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
-use super::AdminCommand;
 use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::{self, OutputArgs, Table};
@@ -46,13 +45,15 @@ pub enum CatalogCommand {
     },
 }
 
-pub(crate) async fn run(args: AdminCommand<CatalogCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    let output = args.output;
-    match args.command {
+pub(crate) async fn run(
+    command: CatalogCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    match command {
         CatalogCommand::Transfer { name } => {
             let status = admin.call(TransferCatalogRequest { name }, rpc::TRANSFER_CATALOG).await?;
-            output.print_response(&status, |status| {
+            output.print_change(&admin, &status, |status| {
                 format!("broker group {} owns the catalog", status.owner)
             })
         }
@@ -78,7 +79,7 @@ async fn promote(
         &format!("Promote broker group {name}?"),
     )?;
     // The lost owner is expected to be missing, and the preview has named it.
-    let promoted = admin.clone().on_missing(drop).call(request(true), rpc::PROMOTE_CATALOG).await?;
+    let promoted = admin.ignoring_missing().call(request(true), rpc::PROMOTE_CATALOG).await?;
     output.print_response(&promoted, |_| format!("broker group {name} owns the catalog"))
 }
 
@@ -134,7 +135,9 @@ async fn admit(
     let request =
         AdmitBrokerGroupRequest { execute: true, fingerprint: preview.fingerprint, ..request };
     let admitted = admin.call(request, rpc::ADMIT_BROKER_GROUP).await?;
-    output.print_response(&admitted, |_| format!("broker group {name} is a member of the cluster"))
+    output.print_change(admin, &admitted, |_| {
+        format!("broker group {name} is a member of the cluster")
+    })
 }
 
 fn admission_text(name: &str, preview: &AdmitBrokerGroupResponse) -> String {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand, ValueEnum};
 use raftmq_client::Admin;
+use raftmq_ops::impact::missing_text;
 use raftmq_proto::raftmq::list_clients_request::Order;
 use raftmq_proto::raftmq::{
     ConnectedClient, DisconnectClientRequest, DisconnectClientResponse, ListClientsRequest,
@@ -11,8 +12,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
-use super::AdminCommand;
-use crate::confirm::{self, ConfirmArgs};
+use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, Failure};
 use crate::output::{self, OutputArgs, Table};
 
@@ -77,11 +77,14 @@ pub struct DisconnectArgs {
     confirm: ConfirmArgs,
 }
 
-pub(crate) async fn run(args: AdminCommand<ClientCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    match args.command {
-        ClientCommand::List(list_args) => list(list_args, &admin, args.output).await,
-        ClientCommand::Disconnect(selected) => disconnect(selected, &admin, args.output).await,
+pub(crate) async fn run(
+    command: ClientCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    match command {
+        ClientCommand::List(list_args) => list(list_args, &admin, output).await,
+        ClientCommand::Disconnect(selected) => disconnect(selected, &admin, output).await,
     }
 }
 
@@ -215,5 +218,5 @@ fn preview_text(preview: &DisconnectClientResponse) -> String {
     table.text_or("")
         + "the client's pending requests will fail, and its unacknowledged messages can be redelivered\n"
         + &output::lines(warnings)
-        + &confirm::missing_text(&preview.missing_broker_groups)
+        + &missing_text(&preview.missing_broker_groups)
 }

@@ -2,7 +2,7 @@
 //! data loss.
 
 mod disk;
-pub(crate) mod drain_group;
+pub(super) mod drain_group;
 mod losses;
 mod rebalance;
 mod recover;
@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use raftmq_client::{Admin, AdminError};
+use raftmq_ops::ResponseJson;
+use raftmq_ops::membership::transfer_to_remaining;
 use raftmq_proto::raftmq::{
     AcceptClockJumpRequest, AcceptClockJumpResponse, ClusterStatusRequest, ClusterStatusResponse,
     ReadmitNodeRequest, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderCommand,
@@ -19,7 +21,6 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
-use super::AdminCommand;
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, Failure};
 use crate::moves::MoveOptions;
@@ -27,7 +28,6 @@ use crate::output::OutputArgs;
 use crate::parse;
 use crate::polling::{UNAVAILABLE_TIMEOUT, is_transient, tolerate_transient};
 use crate::progress::Progress;
-use crate::response::ResponseJson;
 
 pub const AFTER_HELP: &str = "\
 Examples:
@@ -160,11 +160,13 @@ pub enum ClusterCommand {
     AcceptClockJump(ConfirmArgs),
 }
 
-pub(crate) async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
-    let mut admin = args.admin.admin();
-    let output = args.output;
+pub(crate) async fn run(
+    command: ClusterCommand,
+    mut admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
     if !matches!(
-        args.command,
+        command,
         ClusterCommand::Status
             | ClusterCommand::Disk
             | ClusterCommand::Losses
@@ -190,7 +192,7 @@ pub(crate) async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failur
         };
         report(ResponseJson::new(&removed).with("node_id", node_id), text)
     };
-    match args.command {
+    match command {
         ClusterCommand::Status => status::run(&admin, output).await,
         ClusterCommand::TransferLeader { to, from } => {
             let request = TransferLeaderCommand {
@@ -364,7 +366,9 @@ async fn drain_node(
             let request =
                 TransferLeaderCommand { to_node_id: 0, from_node_id: node_id, is_stopping: true };
             let permission = admin.call(request, rpc::TRANSFER_LEADER).await;
-            blockers.extend(permission.err().map(|error| error.to_string()));
+            if let Err(error) = permission {
+                blockers.push(error.to_string());
+            }
         }
         if blockers.is_empty() {
             let since = permitted.filter(is_valid).map_or_else(Instant::now, |(since, _)| since);
@@ -471,31 +475,10 @@ async fn wait_for_voter(admin: &Admin, output: OutputArgs, node_id: u64) -> Resu
 /// Returns the result of removing a node that was not found, unless the whole broker group is
 /// unknown, which has the same error code.
 async fn skip_removal(admin: &Admin) -> Result<RemoveNodeResponse, Failure> {
-    let overview = Box::pin(crate::status::overview(admin)).await?;
+    let overview = Box::pin(raftmq_ops::status::overview(admin)).await?;
     status::check_selection(admin, &overview)?;
-    crate::status::check_available(&overview.broker_groups, &overview.missing)?;
+    raftmq_ops::status::check_available(&overview.broker_groups, &overview.missing)?;
     Ok(RemoveNodeResponse::default())
-}
-
-/// Transfers leadership to a ready node that stays, if the leader is among the `leaving` nodes.
-///
-/// A removed node still forwards requests, but gets no heartbeats and takes seconds to notice a new
-/// leader. Leadership should therefore not change between two removals.
-pub(crate) async fn transfer_to_remaining(
-    admin: &Admin,
-    leaving: &[u64],
-) -> Result<(), AdminError> {
-    let broker_group = admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await?;
-    let successor = broker_group
-        .statuses()
-        .find(|status| status.not_ready.is_empty() && !leaving.contains(&status.node_id));
-    if let Some(successor) = successor
-        && leaving.contains(&broker_group.leader_id)
-    {
-        let request = TransferLeaderCommand { to_node_id: successor.node_id, ..Default::default() };
-        admin.call(request, rpc::TRANSFER_LEADER).await?;
-    }
-    Ok(())
 }
 
 /// Removes one of the `leaving` nodes and waits until it is no longer a member. Returns the last

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use clap::Subcommand;
 use futures::future::join_all;
 use raftmq_client::{Admin, AdminError};
+use raftmq_ops::{ResponseJson, impact, settings};
 use raftmq_proto::raftmq::setting::Source;
 use raftmq_proto::raftmq::{
     ChangeSettingRequest, ClusterStatusRequest, ListSettingsRequest, ListSettingsResponse,
@@ -13,13 +14,10 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
-use super::{AdminCommand, impact};
-use crate::config::cluster;
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, Failure};
 use crate::output;
-use crate::output::Table;
-use crate::response::ResponseJson;
+use crate::output::{OutputArgs, Table};
 
 pub const AFTER_HELP: &str = "\
 Examples:
@@ -83,21 +81,25 @@ enum SettingsError {
 /// A node's id with its settings, or with the reason why it is unreachable.
 type NodeSettings = (u64, Result<ListSettingsResponse, SettingsError>);
 
-pub(crate) async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    let output = args.output;
-    let (key, value, node, confirm) = match args.command {
+pub(crate) async fn run(
+    command: ConfigCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let (key, value, node, confirm) = match command {
         ConfigCommand::Show { node } => {
             return show(&admin.for_one_broker_group().await?, node, output).await;
         }
-        ConfigCommand::Set { key, value, node, .. } if !cluster::keys().contains(&key.as_str()) => {
+        ConfigCommand::Set { key, value, node, .. }
+            if !settings::keys().contains(&key.as_str()) =>
+        {
             return set_on_nodes(&admin.for_one_broker_group().await?, key, value, node, output)
                 .await;
         }
         ConfigCommand::Set { key, value, node, confirm } => (key, Some(value), node, confirm),
         ConfigCommand::Unset { key, confirm } => (key, None, None, confirm),
     };
-    if node.is_some() || args.admin.broker_group.is_some() {
+    if node.is_some() || admin.broker_group().is_some() {
         return Err(Failure::usage(format!(
             "{key} applies to the whole cluster; omit --node and --broker-group"
         )));
@@ -109,7 +111,7 @@ fn of_node(admin: &Admin, json: ResponseJson, node_id: u64) -> ResponseJson {
     json.with("broker_group", admin.broker_group().unwrap_or_default()).with("node_id", node_id)
 }
 
-async fn show(admin: &Admin, node: Option<u64>, output: output::OutputArgs) -> Result<(), Failure> {
+async fn show(admin: &Admin, node: Option<u64>, output: OutputArgs) -> Result<(), Failure> {
     let members = members(admin, node).await?;
     let nodes = join_all(members.iter().map(|member| settings(admin, member))).await;
     let json = nodes.iter().map(|(node_id, listed)| match listed {
@@ -129,7 +131,7 @@ async fn set_on_nodes(
     key: String,
     value: String,
     node: Option<u64>,
-    output: output::OutputArgs,
+    output: OutputArgs,
 ) -> Result<(), Failure> {
     let mut nodes: Vec<NodeSettings> = Vec::new();
     let mut json = Vec::new();
@@ -163,11 +165,11 @@ async fn set_cluster_wide(
     key: &str,
     value: Option<&str>,
     confirm: ConfirmArgs,
-    output: output::OutputArgs,
+    output: OutputArgs,
 ) -> Result<(), Failure> {
     let mut change = UpdateClusterSettingsRequest::default();
     match value {
-        Some(value) => cluster::set(change.settings.get_or_insert_default(), key, value)?,
+        Some(value) => settings::set(change.settings.get_or_insert_default(), key, value)?,
         None if key == "require_auth" => {
             let failure = Failure::usage("require_auth is never pinned");
             return Err(failure.hint("disable it with `raftmq config set require_auth false`"));
@@ -197,7 +199,7 @@ async fn set_cluster_wide(
         confirm.confirm_response(output, &preview, text, "Change the retention?")?;
     }
     let updated = admin.call(request(true), rpc::UPDATE_CLUSTER_SETTINGS).await?;
-    output.print_response(&updated, |_| format!("{key} is {value} in the whole cluster"))
+    output.print_change(admin, &updated, |_| format!("{key} is {value} in the whole cluster"))
 }
 
 /// Returns the members of the broker group that `admin` connects to, or just the node `only`.

@@ -13,6 +13,8 @@ use clap::{Args, Subcommand};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use raftmq_client::{Admin, probe};
+use raftmq_ops::diagnose::{Collector, host};
+use raftmq_ops::status;
 use raftmq_proto::raftmq::{
     GetMetricsRequest, ListRoutesResponse, ListSettingsRequest, MemberStatus,
 };
@@ -24,11 +26,10 @@ use tokio::net::TcpStream;
 
 use super::cluster::status as cluster_status;
 use super::{AdminArgs, DEFAULT_ENDPOINT, doctor};
-use crate::diagnose::{Collector, host};
 use crate::exit::{Exit, Failure};
+use crate::output;
 use crate::output::OutputArgs;
 use crate::parse::now_ms;
-use crate::{output, status};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -91,7 +92,7 @@ pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
     for address in &collector.endpoints {
         Box::pin(bundle.add_name_server(address)).await?;
     }
-    let report = Box::pin(doctor::check(&collector, None)).await;
+    let report = Box::pin(collector.check(None)).await;
     bundle.add("doctor.txt", &doctor::text(&report));
     bundle.add("version.txt", concat!("raftmq ", env!("CARGO_PKG_VERSION"), "\n"));
     if !bundle.missing.is_empty() {

@@ -6,14 +6,15 @@ use std::{fs, io};
 
 use clap::Args;
 use raftmq_client::Admin;
+use raftmq_ops::definitions::{self, Change, Definitions, Operator, Topology, Unlisted};
 use serde_json::json;
 
 use super::AdminArgs;
+use super::cluster::drain_group;
 use crate::confirm::ConfirmArgs;
-use crate::definitions::{self, Change, Definitions, Topology, Unlisted};
-use crate::exit::{Exit, Failure};
-use crate::output::{OutputArgs, plural};
-use crate::parse;
+use crate::exit::{self, Exit, Failure};
+use crate::output::{self, Format, OutputArgs, plural};
+use crate::{logging, parse};
 
 const EXPORT_HELP: &str = "\
 Examples:
@@ -93,10 +94,9 @@ pub(crate) async fn export(args: ExportArgs) -> Result<(), Failure> {
     let file = path.display().to_string();
     fs::write(&path, text)
         .map_err(|error| Failure::failed(format!("failed to write {file}: {error}")))?;
-    let Definitions { topics, groups, users, .. } = definitions;
-    let topics = topics.len();
-    let groups = groups.len();
-    let users = users.len();
+    let topics = definitions.topic_count();
+    let groups = definitions.group_count();
+    let users = definitions.users().len();
     let summary =
         json!({ "file": file, "topic_count": topics, "group_count": groups, "user_count": users });
     args.output.print(&summary, |_| {
@@ -108,9 +108,10 @@ pub(crate) async fn apply(args: ApplyArgs) -> Result<(), Failure> {
     let (file, text) = read(&args.file)?;
     let output = args.output;
     let unlisted = if args.prune { Unlisted::Delete } else { Unlisted::Keep };
-    // The topology comes first, because a topic can name a new broker group.
-    let mut changes = Box::pin(apply_topology(&args, &file, unlisted, &text)).await?;
     let admin = args.admin.admin();
+    // The topology comes first, because a topic can name a new broker group.
+    let mut changes = Box::pin(apply_topology(&args, &admin, &file, unlisted, &text)).await?;
+    let admin = admin.rediscovering();
     let pending: &[Change] = if args.dry_run { &changes } else { &[] };
     let others = definitions::plan(&admin, &file, unlisted, pending).await?;
     if !args.dry_run && !others.is_empty() {
@@ -127,31 +128,71 @@ pub(crate) async fn apply(args: ApplyArgs) -> Result<(), Failure> {
         } else {
             format!("applied {}", plural(changes.len(), "change"))
         }
-    })
+    })?;
+    exit::check_published(&admin)
 }
 
 /// Converges to the broker groups of `file`, which was parsed from `text`, and returns the changes.
 async fn apply_topology(
     args: &ApplyArgs,
+    admin: &Admin,
     file: &Definitions,
     unlisted: Unlisted,
     text: &str,
 ) -> Result<Vec<Change>, Failure> {
-    if file.broker_groups.is_empty() {
+    if !file.has_topology() {
         return Ok(Vec::new());
     }
-    let topology =
-        Topology { file, unlisted, admin: &args.admin, confirm: args.confirm, output: args.output };
+    let topology = Topology { file, unlisted, admin };
     if args.dry_run {
         return topology.preview().await;
     }
     tokio::select! {
-        changes = topology.converge(args.wait) => changes,
+        changes = topology.converge(args.wait, args) => changes,
         () = wait_for_edit(&args.file, text) => {
             let text = format!("{} has changed while it was being applied", args.file.display());
             Err(Failure::new(Exit::Unavailable, text).hint("run the command again"))
         }
     }
+}
+
+impl Operator for ApplyArgs {
+    fn announce(&self, changes: &[Change], needs_confirmation: bool) -> Result<(), Failure> {
+        let question = needs_confirmation.then_some("Change the topology?");
+        show_diff(changes, question, self.confirm, self.output)
+    }
+
+    fn report_wait(&self, reason: &str) {
+        logging::print(&output::lines([format!("waiting: {reason}")]));
+    }
+
+    fn report_undeclared(&self, name: &str) {
+        logging::print(&output::lines([format!(
+            "warning: broker group {name} is not declared, but remains a member of the cluster; \
+             to remove it, declare it with `retire` while its nodes are running"
+        )]));
+    }
+
+    async fn retire(&self, admin: &Admin, name: &str) -> Result<(), Failure> {
+        drain_group::retire(admin, name, self.output).await
+    }
+}
+
+/// Shows the diff of `changes`, and has it confirmed if there is a `question`.
+fn show_diff(
+    changes: &[Change],
+    question: Option<&str>,
+    confirm: ConfirmArgs,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let diff: String = changes.iter().map(Change::text).collect();
+    if let Some(question) = question {
+        let preview = json!({ "changes": changes, "applied": false });
+        confirm.confirm(output, &preview, |_| diff, question)?;
+    } else if !changes.is_empty() && output.output == Format::Text {
+        output.report(&(), |()| diff)?;
+    }
+    Ok(())
 }
 
 /// Resolves when `path` is a regular file whose content differs from `text`.
@@ -172,7 +213,7 @@ async fn apply_changes(args: &ApplyArgs, admin: &Admin, changes: &[Change]) -> R
     } else {
         None
     };
-    definitions::announce(changes, question, args.confirm, args.output)?;
+    show_diff(changes, question, args.confirm, args.output)?;
     let count = changes.len();
     for (done, change) in changes.iter().enumerate() {
         change.apply(admin).await.map_err(|error| {
@@ -195,8 +236,7 @@ fn read(path: &Path) -> Result<(Definitions, String), Failure> {
     };
     let text = text.map_err(|error| Failure::usage(format!("failed to read {source}: {error}")))?;
     let file = Definitions::parse(&text, &source, path.parent().unwrap_or(path))?;
-    for (name, user) in &file.users {
-        let policies: Vec<_> = user.policies.iter().map(|policy| policy.to_wire()).collect();
+    for (name, policies) in file.users() {
         super::policy::warn_about_overridden(name, &policies);
     }
     Ok((file, text))

@@ -10,10 +10,9 @@ use raftmq_proto::raftmq::{DeadLetterQueueStatus, DeadLettersRequest, ListDeadLe
 use raftmq_proto::rpc;
 
 use self::sweep::SweepAction;
-use super::AdminCommand;
 use crate::exit::Failure;
 use crate::output;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 
 pub const AFTER_HELP: &str = "\
 Examples:
@@ -38,10 +37,12 @@ pub enum DlqCommand {
     Purge(sweep::SweepArgs),
 }
 
-pub(crate) async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    let output = args.output;
-    match args.command {
+pub(crate) async fn run(
+    command: DlqCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    match command {
         DlqCommand::List => {
             let request = ListDeadLettersRequest {};
             let listed = admin.call(request, rpc::LIST_DEAD_LETTERS).await?;

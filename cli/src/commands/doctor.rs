@@ -3,19 +3,15 @@
 
 mod symptom;
 
-use std::collections::BTreeSet;
-
 use clap::Args;
-use raftmq_proto::raftmq::Problem;
+use raftmq_ops::diagnose::{Collector, Report, SkippedCheck};
+use raftmq_ops::status;
 use raftmq_proto::raftmq::problem::Severity;
-use serde::{Serialize, Serializer};
 
 use super::AdminArgs;
-use crate::diagnose::probes::SkippedCheck;
-use crate::diagnose::{Collector, probes};
 use crate::exit::Failure;
+use crate::output;
 use crate::output::OutputArgs;
-use crate::{moves, output, status};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -50,67 +46,19 @@ pub struct DoctorArgs {
     output: OutputArgs,
 }
 
-#[derive(Serialize)]
-pub(super) struct Report {
-    #[serde(serialize_with = "serialize_problems")]
-    problems: Vec<Problem>,
-    endpoint_count: usize,
-    address_count: usize,
-    /// The number of nodes whose problems are included.
-    node_count: usize,
-    /// The restricted topics and paused consumer groups. They are not problems, because an operator
-    /// has set them on purpose.
-    restrictions: BTreeSet<String>,
-    /// Descriptions of the drains and the unfinished moves.
-    moves: Vec<String>,
-    unchecked: Vec<SkippedCheck>,
-}
-
-/// Serializes the problems as the HTTP API returns them.
-fn serialize_problems<S: Serializer>(
-    problems: &[Problem],
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    serializer.collect_seq(problems.iter().map(|problem| {
-        serde_json::json!({
-            "severity": problem.severity().as_str_name(),
-            "kind": problem.kind().as_str_name(),
-            "subject": problem.subject,
-            "summary": problem.summary,
-            "remedy": problem.remedy,
-            "runbook": problem.runbook,
-        })
-    }))
-}
-
 pub(crate) async fn run(args: DoctorArgs) -> Result<(), Failure> {
     let collector =
         Collector { admin: args.admin.admin(), endpoints: args.admin.endpoint.endpoints() };
     if let Some(symptom) = args.symptom {
         return Box::pin(symptom::run(symptom, &collector, args.output)).await;
     }
-    let report = check(&collector, args.topic.as_deref()).await;
+    let report = collector.check(args.topic.as_deref()).await;
     args.output.report(&report, text)?;
     // Any client can cause an info, for example with a mistyped topic name.
     if report.problems.iter().all(|problem| problem.severity() == Severity::Info) {
         return Ok(());
     }
     Err(Failure::failed("problems were found"))
-}
-
-pub(super) async fn check(collector: &Collector, topic: Option<&str>) -> Report {
-    let observations = Box::pin(collector.probe(topic)).await;
-    let topology = &observations.topology;
-    let moves = moves::observe(&collector.admin, &topology.broker_groups).await;
-    Report {
-        problems: probes::problems(&observations),
-        endpoint_count: topology.endpoints.len(),
-        address_count: observations.advertised.len(),
-        node_count: topology.members().count(),
-        restrictions: Box::pin(collector.restrictions(topology)).await,
-        moves: moves::status_lines(&moves),
-        unchecked: observations.unchecked,
-    }
 }
 
 pub(super) fn text(report: &Report) -> String {

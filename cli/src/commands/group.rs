@@ -10,20 +10,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{ArgGroup, Subcommand};
+use raftmq_client::Admin;
+use raftmq_ops::impact;
 use raftmq_proto::raftmq::{
     Backoff, DeleteGroupRequest, GroupSettings, ListGroupsRequest, ListGroupsResponse,
     UpdateGroupRequest,
 };
 use raftmq_proto::rpc;
-use serde::{Deserialize, Serialize};
 
-pub use self::create::{ATTEMPTS_DEFAULT, parse_backoff_update};
 use self::settings::{backoff_text, order_text, start_text};
-use super::{AdminCommand, ReadArgs, impact, messages_per_second};
+use super::{ReadArgs, messages_per_second};
 use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 use crate::parse;
 
 pub const AFTER_HELP: &str = "\
@@ -49,8 +49,7 @@ pub enum FifoMode {
 }
 
 /// The mode in which a consumer group distributes messages among its gRPC consumers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum GroupMode {
     /// Deliver each message to one consumer
     Clustering,
@@ -59,10 +58,6 @@ pub enum GroupMode {
 }
 
 impl GroupMode {
-    pub fn of(settings: &GroupSettings) -> Self {
-        if settings.broadcasts() { Self::Broadcasting } else { Self::Clustering }
-    }
-
     pub fn broadcasts(self) -> bool {
         self == Self::Broadcasting
     }
@@ -94,7 +89,7 @@ pub enum GroupCommand {
         /// Delay before each retry: a list such as 1s,5s,30s,
         /// exponential:initial=5s,max=2h,multiplier=2, or the word default for the client API's
         /// backoff
-        #[arg(long, value_parser = parse_backoff_update, value_name = "DELAYS")]
+        #[arg(long, value_parser = parse::backoff_update, value_name = "DELAYS")]
         backoff: Option<Backoff>,
         /// Maximum lite topic subscriptions per client and topic, up to 100000
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
@@ -151,10 +146,12 @@ pub enum GroupCommand {
     },
 }
 
-pub(crate) async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    let output = args.output;
-    match args.command {
+pub(crate) async fn run(
+    command: GroupCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    match command {
         GroupCommand::Create(create) => create::run(create, &admin, output).await,
         GroupCommand::Update {
             name,
@@ -191,7 +188,7 @@ pub(crate) async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure>
                 }),
             };
             let group = admin.call(request, rpc::UPDATE_GROUP).await?;
-            output.print_response(&group, |group| {
+            output.print_change(&admin, &group, |group| {
                 let name = &group.name;
                 let settings = group.settings();
                 let attempts = settings.max_attempts();
@@ -229,7 +226,7 @@ pub(crate) async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure>
                 confirm.confirm_response(output, &preview, text, &question)?;
             }
             let deleted = admin.call(request(true), rpc::DELETE_GROUP).await?;
-            output.print_response(&deleted, |_| format!("consumer group {name} is deleted"))
+            output.print_change(&admin, &deleted, |_| format!("consumer group {name} is deleted"))
         }
     }
 }

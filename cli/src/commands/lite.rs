@@ -1,16 +1,17 @@
 //! `raftmq lite-topic`: lists lite topics, the named queues within a topic of type lite.
 
 use clap::Subcommand;
+use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
     ListLiteTopicsRequest, ListLiteTopicsResponse, LiteTopic, LiteTopicGroup,
 };
 use raftmq_proto::rpc;
 
-use super::{AdminCommand, ReadArgs};
+use super::ReadArgs;
 use crate::exit::Failure;
 use crate::output;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 
 pub const AFTER_HELP: &str = "\
 Examples:
@@ -35,10 +36,12 @@ pub enum LiteCommand {
     },
 }
 
-pub(crate) async fn run(args: AdminCommand<LiteCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    let output = args.output;
-    let LiteCommand::List { topic, from, limit, read } = args.command;
+pub(crate) async fn run(
+    command: LiteCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let LiteCommand::List { topic, from, limit, read } = command;
     let request = ListLiteTopicsRequest {
         topic: topic.clone(),
         from_name: from,

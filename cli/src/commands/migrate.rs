@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use clap::Args;
 use raftmq_client::remoting::Cluster;
+use raftmq_ops::copy::migrate::settings::{self, SettingDifference};
+use raftmq_ops::copy::migrate::{Migration, PendingMessages, Report, acl};
+use raftmq_ops::definitions::Definitions;
 
 use super::init_security::write_secret;
-use crate::copy::migrate::settings::{self, SettingDifference};
-use crate::copy::migrate::{Migration, PendingMessages, Report, acl};
-use crate::definitions::Definitions;
 use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
@@ -78,7 +78,9 @@ pub(crate) async fn run(args: MigrateArgs) -> Result<(), Failure> {
     let migration = Migration::start(from, to, args.topics).await?;
     match differences {
         Ok(differences) => {
-            differences.iter().try_for_each(|found| args.output.report(found, difference_text))?
+            for found in &differences {
+                args.output.report(found, difference_text)?;
+            }
         }
         Err(error) => {
             tracing::warn!(%error, "failed to compare the settings; compare them manually")
@@ -171,7 +173,10 @@ async fn report(mut migration: Migration, once: bool, output: OutputArgs) -> Res
         let is_stuck = error_text.is_some() && copied == copied_before;
         copied_before = copied;
         stuck_count = if is_stuck { stuck_count + 1 } else { 0 };
-        if let Some(error_text) = error_text.filter(|_| once && stuck_count >= STUCK_REPORTS_MAX) {
+        if once
+            && stuck_count >= STUCK_REPORTS_MAX
+            && let Some(error_text) = error_text
+        {
             return Err(Failure::failed(format!("the copy is not making progress: {error_text}")));
         }
     }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftmq_client::remoting::Cluster;
+use raftmq_ops::copy::mirror::{Mirror, Report};
 use serde_json::json;
 
-use crate::copy::mirror::{Mirror, Report};
 use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
@@ -69,7 +69,9 @@ async fn mirror(args: MirrorArgs) -> Result<(), Failure> {
     // The second argument is a topic unless it ends with a port. A topic name may contain colons.
     let has_port =
         |text: &str| text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    topics.extend(other.take_if(|argument| !argument.split(',').any(has_port)));
+    if let Some(topic) = other.take_if(|argument| !argument.split(',').any(has_port)) {
+        topics.push(topic);
+    }
     let other = other.unwrap_or_else(|| endpoint.endpoints().join(","));
     let mut mirror =
         Mirror::start([one, other].map(Cluster::new), topics.into_iter().collect()).await?;

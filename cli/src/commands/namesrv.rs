@@ -41,24 +41,23 @@ pub(crate) async fn run(args: NamesrvArgs) -> Result<(), Failure> {
     }
     let stop = stop::requested()?;
     config.descriptors = raise_limit(1);
-    let server = NameServer::start(config, recorder::install(&[])?).await?;
+    let server = NameServer::start(config, recorder::install(&[])?).await.map_err(start_failure)?;
     systemd::notify_listening();
     stop.await;
     server.shutdown().await;
     Ok(())
 }
 
-impl From<StartError> for Failure {
-    fn from(error: StartError) -> Self {
-        let in_use = matches!(
-            &error,
-            StartError::Bind { source, .. } if source.kind() == std::io::ErrorKind::AddrInUse
-        );
-        let failure = Failure::failed(error);
-        if in_use {
-            failure.hint("is another raftmq process running? Stop it, or choose other ports")
-        } else {
-            failure
-        }
+/// Describes why a name server has not started.
+pub(super) fn start_failure(error: StartError) -> Failure {
+    let in_use = matches!(
+        &error,
+        StartError::Bind { source, .. } if source.kind() == std::io::ErrorKind::AddrInUse
+    );
+    let failure = Failure::failed(error);
+    if in_use {
+        failure.hint("is another raftmq process running? Stop it, or choose other ports")
+    } else {
+        failure
     }
 }

@@ -1,15 +1,15 @@
 //! `raftmq policy`: manages the access control policies of users.
 
 use clap::{Subcommand, ValueEnum};
+use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{ListUsersRequest, Policy, UpdatePoliciesRequest, User};
 use raftmq_proto::rpc;
-use serde::{Deserialize, Serialize};
 
-use super::{AdminCommand, ReadArgs};
+use super::ReadArgs;
 use crate::exit::{Exit, Failure};
 use crate::logging;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 
 pub const AFTER_HELP: &str = "\
 Examples:
@@ -60,10 +60,7 @@ pub enum PolicyCommand {
     },
 }
 
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize,
-)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Decision {
     /// Allow the actions
     #[default]
@@ -72,10 +69,12 @@ pub enum Decision {
     Deny,
 }
 
-pub(crate) async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    let output = args.output;
-    let request = match args.command {
+pub(crate) async fn run(
+    command: PolicyCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let request = match command {
         PolicyCommand::List { user, read } => {
             let request = ListUsersRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
@@ -86,7 +85,6 @@ pub(crate) async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure
             let advice = similar.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
             users.retain(|candidate| user.as_ref().is_none_or(|user| *user == candidate.name));
             if let (Some(user), []) = (&user, &users[..]) {
-                crate::exit::check_missing()?;
                 return Err(Failure::new(
                     Exit::NotFound,
                     format!("user {user} does not exist{advice}"),
@@ -116,7 +114,7 @@ pub(crate) async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure
         logging::print(&format!("warning: {}\n", crate::output::escape(&notice)));
     }
     warn_about_overridden(&user.name, &user.policies);
-    output.print_response(&user, |user| text(std::slice::from_ref(user)))
+    output.print_change(&admin, &user, |user| text(std::slice::from_ref(user)))
 }
 
 /// Prints a warning for each allow policy that can never apply.

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use raftmq_client::Admin;
+use raftmq_ops::impact;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::raftmq::{
     CreateSubscriptionRequest, DeadLetterMessageRequest, DeleteSubscriptionRequest,
@@ -9,7 +10,6 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
-use super::{AdminCommand, impact};
 use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
@@ -88,10 +88,12 @@ impl SubscriptionName {
     }
 }
 
-pub(crate) async fn run(args: AdminCommand<SubscriptionCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    let output = args.output;
-    match args.command {
+pub(crate) async fn run(
+    command: SubscriptionCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    match command {
         SubscriptionCommand::List { group, topic } => {
             let request = ListSubscriptionsRequest {
                 group: group.unwrap_or_default(),

@@ -4,8 +4,11 @@ mod move_topic;
 
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::{ArgGroup, Args, Subcommand};
 use raftmq_client::Admin;
+use raftmq_ops::impact;
+use raftmq_ops::topic::{Retention, TopicType, parse_permission, validate_new_name};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
     CreateTopicRequest, DeleteTopicRequest, DescribeTopicRequest, DescribeTopicResponse,
@@ -15,7 +18,7 @@ use raftmq_proto::raftmq::{
 use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
 
-use super::{AdminCommand, ReadArgs, impact, messages_per_second};
+use super::{ReadArgs, messages_per_second};
 use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
@@ -112,7 +115,8 @@ pub struct CreateArgs {
     broker_groups: Vec<String>,
     /// Message type that the topic accepts; mixed accepts normal, fifo, delay and transaction
     /// messages
-    #[arg(long = "type", value_enum, ignore_case = true, default_value_t, value_name = "TYPE")]
+    #[arg(long = "type", value_parser = type_parser(), ignore_case = true,
+          default_value = TopicType::NORMAL.name, value_name = "TYPE")]
     kind: TopicType,
     /// Send rate limit, in messages per second; 0 means no limit
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
@@ -175,125 +179,24 @@ pub struct UpdateArgs {
     confirm: ConfirmArgs,
 }
 
-pub fn parse_permission(text: &str) -> Result<TopicPermission, Failure> {
-    use TopicPermission::{NoAccess, ReadOnly, ReadWrite, WriteOnly};
-    let mut all = [ReadWrite, ReadOnly, WriteOnly, NoAccess].into_iter();
-    all.find(|permission| permission.name() == text)
-        .ok_or_else(|| Failure::usage("expected read-write, read-only, write-only or none"))
+/// Returns the parser of `--type`, which also lists the types in the help text.
+fn type_parser() -> impl TypedValueParser<Value = TopicType> {
+    let values = TopicType::ALL.map(|kind| PossibleValue::new(kind.name).help(kind.description));
+    PossibleValuesParser::new(values).try_map(|name| TopicType::parse(&name))
 }
 
-/// The retention of a topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retention {
-    /// Messages are kept for this many milliseconds. With 0, the cluster's retention applies.
-    Time(u64),
-    /// Messages also outlive the cluster's retention until every consumer group has consumed them.
-    UntilConsumed,
-}
-
-impl Retention {
-    pub const UNTIL_CONSUMED: &str = "until-consumed";
-
-    pub fn of(settings: &TopicSettings) -> Self {
-        if settings.until_consumed() {
-            Self::UntilConsumed
-        } else {
-            Self::Time(settings.retention_ms())
-        }
-    }
-
-    pub fn parse(text: &str) -> Result<Self, Failure> {
-        if text == Self::UNTIL_CONSUMED {
-            return Ok(Self::UntilConsumed);
-        }
-        let time = parse::duration(text)
-            .map_err(|error| Failure::usage(format!("{error}, or use {}", Self::UNTIL_CONSUMED)))?;
-        Ok(Self::Time(time.as_millis() as u64))
-    }
-
-    /// Returns settings in which only this retention is present.
-    pub fn settings(self) -> TopicSettings {
-        match self {
-            Self::Time(ms) => TopicSettings { retention_ms: Some(ms), ..Default::default() },
-            Self::UntilConsumed => {
-                TopicSettings { until_consumed: Some(true), ..Default::default() }
-            }
-        }
-    }
-}
-
-/// The topic type, which determines the messages that a topic accepts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum TopicType {
-    /// Ordinary messages
-    #[default]
-    Normal,
-    /// Messages that are delivered in order within their message group
-    Fifo,
-    /// Messages with a delay or a delivery time
-    Delay,
-    /// Messages that are delivered when their transaction is committed
-    Transaction,
-    /// Messages with a priority; higher priorities are delivered first
-    Priority,
-    /// Messages addressed to a lite topic, a named queue that clients subscribe to
-    Lite,
-    /// Normal messages with one key each; only the newest message per key is kept, and an empty
-    /// body deletes the key
-    Compacted,
-    /// Normal, fifo, delay and transaction messages
-    Mixed,
-    /// A JMS queue: keeps each message until one consumer has consumed it
-    JmsQueue,
-    /// A JMS topic: keeps each message until all its durable subscriptions have consumed it
-    JmsTopic,
-}
-
-impl TopicType {
-    const MIXED: [MessageType; 4] =
-        [MessageType::Normal, MessageType::Fifo, MessageType::Delay, MessageType::Transaction];
-
-    pub fn message_types(self) -> &'static [MessageType] {
-        match self {
-            TopicType::Normal | TopicType::Compacted => &[MessageType::Normal],
-            TopicType::Fifo => &[MessageType::Fifo],
-            TopicType::Delay => &[MessageType::Delay],
-            TopicType::Transaction => &[MessageType::Transaction],
-            TopicType::Priority => &[MessageType::Priority],
-            TopicType::Lite => &[MessageType::Lite],
-            TopicType::Mixed | TopicType::JmsQueue | TopicType::JmsTopic => &Self::MIXED,
-        }
-    }
-
-    pub fn destination_kind(self) -> DestinationKind {
-        match self {
-            TopicType::JmsQueue => DestinationKind::Queue,
-            TopicType::JmsTopic => DestinationKind::Topic,
-            _ => DestinationKind::Unspecified,
-        }
-    }
-}
-
-/// Validates the name of a new topic, whose allowed characters depend on its kind.
-pub fn validate_new_name(name: &str, kind: DestinationKind) -> Result<(), Failure> {
-    if kind != DestinationKind::Unspecified {
-        return names::validate_new_destination(name).map_err(Failure::usage);
-    }
-    names::validate_new_topic(name).map_err(|error| match names::validate_new_destination(name) {
-        Ok(()) => Failure::usage(format!("{error}, unless the type is jms-queue or jms-topic")),
-        Err(_) => Failure::usage(error),
-    })
-}
-
-pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    let output = args.output;
+pub(crate) async fn run(
+    command: TopicCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
     let ms = |duration: Duration| duration.as_millis() as u64;
-    match args.command {
+    match command {
         TopicCommand::Create(create) => {
-            validate_new_name(&create.name, create.kind.destination_kind())?;
+            validate_new_name(&create.name, create.kind.destination_kind)?;
             let mut broker_groups = create.broker_groups;
-            let is_ordered = matches!(create.kind, TopicType::Fifo | TopicType::Compacted);
+            let is_ordered =
+                create.kind.compacted || create.kind.message_types == [MessageType::Fifo];
             if is_ordered && broker_groups.is_empty() {
                 broker_groups.extend(admin.broker_group().map(str::to_owned));
             }
@@ -306,15 +209,15 @@ pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure>
                 settings: Some(TopicSettings {
                     message_types: create
                         .kind
-                        .message_types()
+                        .message_types
                         .iter()
                         .copied()
                         .map(i32::from)
                         .collect(),
                     unconsumed_bytes_max: create.max_size,
                     send_rate_max: Some(create.max_send_rate),
-                    compacted: Some(create.kind == TopicType::Compacted),
-                    destination_kind: Some(create.kind.destination_kind().into()),
+                    compacted: Some(create.kind.compacted),
+                    destination_kind: Some(create.kind.destination_kind.into()),
                     lite_topics_max: Some(create.max_lite_topics.unwrap_or_default()),
                     lite_expiration_ms: Some(create.lite_expiration.map_or(0, ms)),
                     deduplication_property: create.deduplicate_by,
@@ -322,7 +225,7 @@ pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure>
                 }),
             };
             let created = admin.call(request, rpc::CREATE_TOPIC).await?;
-            output.print_response(&created, created_text)
+            output.print_change(&admin, &created, created_text)
         }
         TopicCommand::Update(update) => {
             let request = UpdateTopicRequest {
@@ -344,7 +247,7 @@ pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure>
             }
             let updated = admin.call(request, rpc::UPDATE_TOPIC).await?;
             Failure::check_complete(&updated.missing_broker_groups)?;
-            output.print_response(&updated, |updated| {
+            output.print_change(&admin, &updated, |updated| {
                 updated_text(&updated.topic.clone().unwrap_or_default())
             })
         }
@@ -380,13 +283,13 @@ pub(crate) async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure>
             }
             let deleted = admin.call(request(true), rpc::DELETE_TOPIC).await?;
             Failure::check_complete(&deleted.missing_broker_groups)?;
-            output.print_response(&deleted, |_| format!("topic {name} is deleted"))
+            output.print_change(&admin, &deleted, |_| format!("topic {name} is deleted"))
         }
         TopicCommand::Undelete { name: deleted_name, new_name } => {
             let name = new_name.unwrap_or_else(|| deleted_name.clone());
             let request = UndeleteTopicRequest { name, deleted_name };
             let topic = admin.call(request, rpc::UNDELETE_TOPIC).await?;
-            output.print_response(&topic, |topic| format!("topic {} is restored", topic.name))
+            output.print_change(&admin, &topic, |topic| format!("topic {} is restored", topic.name))
         }
     }
 }
@@ -667,13 +570,13 @@ fn lite_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
 mod tests {
     use super::*;
 
-    fn topic_of(kind: TopicType) -> Topic {
-        let message_types = kind.message_types().iter().copied().map(i32::from).collect();
-        let compacted = kind == TopicType::Compacted;
+    fn topic_of(kind: &str) -> Topic {
+        let kind = TopicType::parse(kind).unwrap();
+        let message_types = kind.message_types.iter().copied().map(i32::from).collect();
         Topic {
             settings: Some(TopicSettings {
                 message_types,
-                compacted: Some(compacted),
+                compacted: Some(kind.compacted),
                 ..Default::default()
             }),
             ..Topic::default()
@@ -683,14 +586,14 @@ mod tests {
     #[test]
     fn suggested_send_command_matches_the_topic_type() {
         for (kind, option) in [
-            (TopicType::Normal, "'hello'\n"),
-            (TopicType::Fifo, "'hello' --message-group"),
-            (TopicType::Delay, "'hello' --delay"),
-            (TopicType::Transaction, "in a transaction"),
-            (TopicType::Priority, "'hello' --priority"),
-            (TopicType::Lite, "--lite-topic s1 'hello'"),
-            (TopicType::Compacted, "'hello' --key"),
-            (TopicType::Mixed, "'hello'\n"),
+            ("normal", "'hello'\n"),
+            ("fifo", "'hello' --message-group"),
+            ("delay", "'hello' --delay"),
+            ("transaction", "in a transaction"),
+            ("priority", "'hello' --priority"),
+            ("lite", "--lite-topic s1 'hello'"),
+            ("compacted", "'hello' --key"),
+            ("mixed", "'hello'\n"),
         ] {
             let text = created_text(&topic_of(kind));
             assert!(text.contains(option), "{text}");
@@ -712,10 +615,11 @@ mod tests {
 
     #[test]
     fn a_topic_of_several_types_is_mixed() {
-        assert_eq!(type_name(&topic_of(TopicType::Fifo)), "FIFO");
-        assert_eq!(type_name(&topic_of(TopicType::Compacted)), "COMPACTED");
-        assert_eq!(type_name(&topic_of(TopicType::Mixed)), "MIXED");
-        let names = TopicType::Mixed.message_types().iter().map(|kind| kind.as_str_name());
+        assert_eq!(type_name(&topic_of("fifo")), "FIFO");
+        assert_eq!(type_name(&topic_of("compacted")), "COMPACTED");
+        assert_eq!(type_name(&topic_of("mixed")), "MIXED");
+        let names =
+            TopicType::parse("mixed").unwrap().message_types.iter().map(|kind| kind.as_str_name());
         assert_eq!(names.collect::<Vec<_>>(), ["NORMAL", "FIFO", "DELAY", "TRANSACTION"]);
     }
 }

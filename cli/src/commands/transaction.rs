@@ -8,7 +8,6 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
-use super::AdminCommand;
 use crate::exit::Failure;
 use crate::output;
 use crate::output::{OutputArgs, Table};
@@ -50,10 +49,12 @@ pub struct ResolveArgs {
     transaction_id: String,
 }
 
-pub(crate) async fn run(args: AdminCommand<TransactionCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    let output = args.output;
-    match args.command {
+pub(crate) async fn run(
+    command: TransactionCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    match command {
         TransactionCommand::List { topic, count } => {
             let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };
             let listed = admin.call(request, rpc::LIST_TRANSACTIONS).await?;

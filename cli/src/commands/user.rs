@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use raftmq_client::Admin;
+use raftmq_ops::ResponseJson;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
     CreateUserRequest, DeleteUserRequest, ListUsersRequest, Secret, UpdateUserRequest, User,
@@ -10,11 +11,10 @@ use raftmq_proto::rpc;
 use rand::RngExt;
 use rand::distr::Alphanumeric;
 
-use super::{AdminCommand, ReadArgs};
+use super::ReadArgs;
 use crate::config::SecretString;
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
-use crate::response::ResponseJson;
 
 /// The length of a generated secret key, in characters.
 const SECRET_KEY_LEN: usize = 32;
@@ -86,10 +86,12 @@ pub enum UserCommand {
     },
 }
 
-pub(crate) async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
-    let admin = args.admin.admin();
-    let output = args.output;
-    match args.command {
+pub(crate) async fn run(
+    command: UserCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    match command {
         UserCommand::Create { name, secret_key, is_super } => {
             names::validate_user(&name).map_err(Failure::usage)?;
             let generated = secret_key.is_none().then(generate_secret_key);
@@ -97,7 +99,7 @@ pub(crate) async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> 
             let secret = generated.clone().or(given).map(|key| Secret { key });
             let request = CreateUserRequest { name, secret, is_super, disabled: false };
             let user = admin.call(request, rpc::CREATE_USER).await?;
-            let mut json = ResponseJson::new(&user);
+            let mut json = ResponseJson::of_change(&admin, &user);
             if let Some(key) = &generated {
                 json = json.with("secret_key", key.as_str());
             }
@@ -109,7 +111,7 @@ pub(crate) async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> 
             let request =
                 UpdateUserRequest { name, secret, is_super, disabled, ..Default::default() };
             let user = admin.call(request, rpc::UPDATE_USER).await?;
-            output.print_response(&user, |user| format!("user {} is updated", user.name))
+            output.print_change(&admin, &user, |user| format!("user {} is updated", user.name))
         }
         UserCommand::RotateKey { name, secret_key } => {
             rotate_key(&admin, output, name, secret_key).await
@@ -118,7 +120,7 @@ pub(crate) async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> 
             let request =
                 UpdateUserRequest { name, keep_previous_key: Some(false), ..Default::default() };
             let user = admin.call(request, rpc::UPDATE_USER).await?;
-            output.print_response(&user, |user| {
+            output.print_change(&admin, &user, |user| {
                 format!("only the newest key of user {} is valid", user.name)
             })
         }
@@ -131,8 +133,9 @@ pub(crate) async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> 
         UserCommand::Delete { name } => {
             let request = DeleteUserRequest { name: name.clone() };
             let deleted = admin.call(request, rpc::DELETE_USER).await?;
-            output
-                .print_response(&deleted, |_| format!("user {name} is deleted, with its policies"))
+            output.print_change(&admin, &deleted, |_| {
+                format!("user {name} is deleted, with its policies")
+            })
         }
     }
 }
@@ -149,7 +152,7 @@ async fn rotate_key(
     let request =
         UpdateUserRequest { name, secret, keep_previous_key: Some(true), ..Default::default() };
     let user = admin.call(request, rpc::UPDATE_USER).await?;
-    let mut json = ResponseJson::new(&user);
+    let mut json = ResponseJson::of_change(admin, &user);
     let outcome = if user.secret_changed { "has a new key" } else { "already has this key" };
     let mut text = format!("user {} {outcome}", user.name);
     if let Some(key) = &generated {

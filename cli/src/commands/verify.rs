@@ -99,7 +99,7 @@ impl VerifyArgs {
 
 pub(crate) async fn run(args: VerifyArgs) -> Result<(), Failure> {
     // The operator stops nodes on purpose, so an incomplete response is no failure of the command.
-    let admin = args.admin.admin().on_missing(drop);
+    let admin = args.admin.admin().ignoring_missing();
     let broker_groups = client_addresses(&admin).await?;
     args.check_size(broker_groups.len())?;
     let names = broker_groups.keys().cloned().collect::<Vec<_>>().join(", ");
@@ -137,7 +137,7 @@ pub(crate) async fn run(args: VerifyArgs) -> Result<(), Failure> {
     };
     let deleted = resources.delete().await;
     if let (Err(_), Err(leftover)) = (&outcome, &deleted) {
-        leftover.report();
+        crate::exit::report(leftover);
     }
     outcome.and(deleted)
 }

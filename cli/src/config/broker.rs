@@ -10,7 +10,7 @@ use raftmq_broker::{
 use raftmq_proto::limits::{SECRET_KEY_BYTES_MAX, STRONG_KEY_BYTES_MIN};
 use raftmq_proto::names;
 use raftmq_proto::signature::Credentials;
-use raftmq_state::command::{FEATURE_LEVEL, TEST_FEATURE_LEVEL};
+use raftmq_state::command::FEATURE_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use super::listeners::REMOTING_PORTS;
@@ -96,7 +96,13 @@ impl BrokerSettings {
         config.peer_listen = bind_address(&config.peer_listen);
         config.admin_listen = bind_address(&config.admin_listen);
         config.http_listen = bind_address(&config.http_listen);
-        config.client_advertise = advertised(self.client_advertise, &config.client_listen)?;
+        config.client_advertise =
+            self.client_advertise.unwrap_or_else(|| config.client_listen.clone());
+        check_advertised("client_advertise", &config.client_advertise)?;
+        config.load_balancer.take_if(|address| address.is_empty());
+        if let Some(address) = &config.load_balancer {
+            check_advertised("load_balancer", address)?;
+        }
         config.members = match self.members.map(without_blanks) {
             Some(members) if !members.is_empty() => parse_members(&members, config.node_id)?,
             _ => {
@@ -153,17 +159,13 @@ fn bootstrap_user(text: &SecretString) -> Result<Credentials, Failure> {
     }
 }
 
-/// Returns the address to advertise to clients, which defaults to `listen`. Rejects wildcard hosts
-/// and port 0.
-fn advertised(configured: Option<String>, listen: &str) -> Result<String, Failure> {
-    let advertise = configured.unwrap_or_else(|| listen.to_owned());
-    if is_wildcard(host("client_advertise", &advertise)?) || advertise.ends_with(":0") {
-        let message = format!("clients cannot connect to {advertise}");
-        return Err(Failure::usage(message).hint(
-            "set client_advertise to the host and port at which clients can reach this node",
-        ));
+/// Rejects a wildcard host and port 0 in the setting `key`, which is advertised to clients.
+fn check_advertised(key: &str, address: &str) -> Result<(), Failure> {
+    if is_wildcard(host(key, address)?) || address.ends_with(":0") {
+        return Err(Failure::usage(format!("clients cannot connect to {address}"))
+            .hint(format!("set {key} to a host and port that clients can reach")));
     }
-    Ok(advertise)
+    Ok(())
 }
 
 fn parse_members(members: &[String], node_id: u64) -> Result<Vec<Member>, Failure> {
@@ -263,7 +265,9 @@ fn validate(config: &Config) -> Result<(), Failure> {
     if config.remoting_advertise_port.is_some() && config.remoting_listen.is_none() {
         return Err(Failure::usage("remoting_advertise_port requires remoting_listen"));
     }
-    if let Some(risk) = config.auth_bypass().filter(|_| config.require_auth) {
+    if config.require_auth
+        && let Some(risk) = config.auth_bypass()
+    {
         let text = format!("require_auth can be bypassed: {risk}");
         return Err(Failure::usage(text).hint(
             "set tls_ca (`raftmq init-security` generates the certificates), or set \
@@ -273,8 +277,7 @@ fn validate(config: &Config) -> Result<(), Failure> {
     if config.feature_level == 0 {
         return Err(Failure::usage("feature_level is 0, but the lowest feature level is 1"));
     }
-    let highest_level = if cfg!(debug_assertions) { TEST_FEATURE_LEVEL } else { FEATURE_LEVEL };
-    if config.feature_level > highest_level {
+    if config.feature_level > FEATURE_LEVEL {
         let version = env!("CARGO_PKG_VERSION");
         return Err(Failure::usage(format!(
             "feature_level is {}, but raftmq {version} supports at most {FEATURE_LEVEL}",
@@ -342,7 +345,12 @@ mod tests {
 
     #[test]
     fn common_settings_use_the_keys_of_the_config_file() {
-        let flags = ["--name-servers=n1:1", "--allow-plaintext=all", "--leader-zone=a"];
+        let flags = [
+            "--name-servers=n1:1",
+            "--allow-plaintext=all",
+            "--leader-zone=a",
+            "--load-balancer=all:1",
+        ];
         let config = config(&flags).unwrap();
         let file: toml::Table = toml::from_str(&to_file(&config).unwrap()).unwrap();
         for (key, value) in config.group_wide_settings() {
@@ -423,6 +431,7 @@ mod tests {
         assert!(error.contains("set client_advertise"), "{error}");
         for invalid in ["http://host:9", "host:9/path", "user@host:9", "a:1,b:2", "host:0"] {
             assert!(config(&[&format!("--client-advertise={invalid}")]).is_err(), "{invalid}");
+            assert!(config(&[&format!("--load-balancer={invalid}")]).is_err(), "{invalid}");
         }
         let flags = [
             "--client-listen=0.0.0.0:8081",
@@ -473,10 +482,9 @@ mod tests {
         let with_level = |level: u32| config(&[&format!("--feature-level={level}")]);
         let error = with_level(0).unwrap_err();
         assert!(error.contains("the lowest feature level is 1"), "{error}");
-        let error = with_level(TEST_FEATURE_LEVEL + 1).unwrap_err();
+        let error = with_level(FEATURE_LEVEL + 1).unwrap_err();
         assert!(error.contains(&format!("supports at most {FEATURE_LEVEL}")), "{error}");
         assert_eq!(with_level(FEATURE_LEVEL).unwrap().feature_level, FEATURE_LEVEL);
-        assert_eq!(with_level(TEST_FEATURE_LEVEL).is_ok(), cfg!(debug_assertions));
         assert_eq!(config(&[]).unwrap().feature_level, FEATURE_LEVEL);
     }
 

@@ -36,6 +36,18 @@ pub(super) fn for_broker(entries: Option<Vec<String>>) -> Result<Vec<NamedListen
     Ok(listeners)
 }
 
+/// Parses the host and the first port at which remoting clients reach a listener.
+pub fn remoting_address(address: &str) -> Result<(String, u16), String> {
+    let host = host("address", address).map_err(|failure| failure.to_string())?;
+    if is_wildcard(host) {
+        return Err(format!("clients cannot connect to {host}"));
+    }
+    let port = address[host.len() + 1..].parse().ok().filter(|port| REMOTING_PORTS.contains(port));
+    let (first, last) = REMOTING_PORTS.into_inner();
+    let port = port.ok_or_else(|| format!("the port must be between {first} and {last}"))?;
+    Ok((host.to_owned(), port))
+}
+
 /// Converts a listener back to its entry.
 pub(super) fn to_text(listener: &NamedListener) -> String {
     let optional = [
@@ -146,6 +158,14 @@ mod tests {
                     remoting_advertise_port=20 admin_advertise=h:3 proxy=10.0.0.0/8 proxy=::1/128";
         assert_eq!(to_text(&for_broker(entries(text)).unwrap()[0]), text);
         assert!(for_name_server(entries(text)).is_err());
+    }
+
+    #[test]
+    fn remoting_address_must_be_reachable() {
+        assert_eq!(remoting_address("[::1]:20911"), Ok(("[::1]".to_owned(), 20_911)));
+        for address in ["host", "0.0.0.0:10911", "host:65535"] {
+            assert!(remoting_address(address).is_err(), "{address}");
+        }
     }
 
     #[test]

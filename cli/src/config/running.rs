@@ -142,7 +142,7 @@ impl RuntimeSettings {
         config.tls.check(raftmq_transport::Role::Broker)?;
         let mut values = fields(&BrokerSettings::from_config(&config));
         // An omitted cluster-wide setting changes nothing.
-        let cluster_wide = super::cluster::keys();
+        let cluster_wide = raftmq_ops::settings::keys();
         values.retain(|key, _| {
             config.stated_keys.contains(key) || !cluster_wide.contains(&key.as_str())
         });

@@ -45,7 +45,7 @@ macro_rules! setting_with_unit {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                deserialize_text(deserializer)?.parse().map_err(D::Error::custom)
+                parse::deserialize_text(deserializer)?.parse().map_err(D::Error::custom)
             }
         }
 
@@ -101,13 +101,4 @@ impl SettingValue<Arc<AtomicU64>> for RateSetting {
     fn from_field(field: &Arc<AtomicU64>) -> Option<Self> {
         Some(Self(field.load(Relaxed)))
     }
-}
-
-/// Reads a TOML value of any type as text, so that the error for a bare number comes from a parser
-/// that can name the units.
-pub fn deserialize_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    Ok(match toml::Value::deserialize(deserializer)? {
-        toml::Value::String(text) => text,
-        other => other.to_string(),
-    })
 }

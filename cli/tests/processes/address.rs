@@ -164,6 +164,15 @@ fn profile_connects_to_a_secured_cluster() {
         2,
         "error: the TLS settings do not match",
     );
+    assert_eq!(run(&format!("init-security other --directory {directory}/other")).code(), 0);
+    let other_ca = format!("{directory}/other/ca.crt");
+    for line in [list, format!("message send t x --endpoint {endpoint}")] {
+        assert_fails(
+            &with(&[("RAFTMQ_TLS_CA", &other_ca)], &line),
+            4,
+            "hint: renew the certificate",
+        );
+    }
 
     let added = run(&format!("init-security new --directory {directory}")).out();
     assert!(added.contains("kept the CA") && added.contains("1 server certificate:"), "{added}");

@@ -14,7 +14,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use raftmq_state::command::TEST_FEATURE_LEVEL;
 use raftmq_test_cluster::process::Process;
 use raftmq_test_cluster::{eventually_blocking, launch};
 use serde_json::{Value, json};
@@ -30,9 +29,10 @@ const DAY_S: i64 = 86_400;
 const VIEW_TIMEOUT: Duration = TEST_TIMEOUT.saturating_add(Duration::from_secs(120));
 
 /// The kinds of problem that no test here causes, each with the reason.
-const UNTESTED_KINDS: [(&str, &str); 2] = [
+const UNTESTED_KINDS: [(&str, &str); 3] = [
     ("address_unusable", "only `raftmq doctor` shows it, because it needs a probe from a client"),
     ("shared_name_server", "only `raftmq doctor` shows it, because it concerns two clusters"),
+    ("versions_differ", "it needs two versions, which only the `upgrade` shard has"),
 ];
 
 /// A Prometheus server with the project's alerts.
@@ -204,14 +204,9 @@ fn stopped_and_misconfigured_nodes() {
     cluster.run(2);
     prometheus.expect(cluster, &[]);
 
-    let level = format!("--feature-level={TEST_FEATURE_LEVEL}");
-    restart(cluster, 1, &["--flush=async", "--zone=x", &level]);
+    restart(cluster, 1, &["--flush=async", "--zone=x"]);
     restart(cluster, 2, &["--zone=x"]);
-    let differences = [
-        "warning settings_differ broker-a",
-        "warning zones_unbalanced broker-a",
-        "info versions_differ broker-a",
-    ];
+    let differences = ["warning settings_differ broker-a", "warning zones_unbalanced broker-a"];
     prometheus.expect(cluster, &differences);
     restart(cluster, 1, &[]);
     prometheus.expect(cluster, &[]);

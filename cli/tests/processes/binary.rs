@@ -819,7 +819,7 @@ fn command_runners(port: u16) -> (impl Fn(&str) -> Output, impl Fn(&str) -> Outp
 
 /// Returns a port below the ephemeral range. It depends on the process id, because tests run in
 /// several processes at once.
-fn next_port() -> u16 {
+pub(crate) fn next_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = std::process::id().wrapping_mul(7).wrapping_add(NEXT.fetch_add(1, Relaxed));
     10_000 + (number.wrapping_mul(211) % 20_000) as u16

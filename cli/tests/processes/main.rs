@@ -19,6 +19,7 @@ mod conventions;
 mod definitions;
 mod destinations;
 mod destructive;
+mod dev;
 mod diagnosis;
 mod examples;
 mod fake;

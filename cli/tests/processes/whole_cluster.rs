@@ -335,10 +335,16 @@ fn missing_broker_group_is_named_until_it_is_forgotten() {
         "transaction list",
         "cluster losses",
         "group reset-offset g --topic t --to latest --execute",
-        "topic create u",
     ] {
         assert_missing(a, line);
     }
+    let created: Value = serde_json::from_str(&assert_missing(a, "topic create u")).unwrap();
+    assert_eq!(column(&created["missing_broker_groups"], "name"), json!(["b"]), "{created}");
+    let status = a.cli("cluster status").err();
+    assert!(
+        status.contains("b is missing: ") && !status.contains("missing: broker group b"),
+        "{status}"
+    );
     for path in
         ["overview", "cluster", "topics", "groups/g", "delayed", "topics/t/messages/find?key=in-b"]
     {

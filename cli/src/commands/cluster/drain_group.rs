@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftmq_client::{Admin, AdminError};
+use raftmq_ops::ResponseJson;
 use raftmq_proto::raftmq::{DrainBrokerGroupRequest, DrainBrokerGroupResponse, ListMovesRequest};
 use raftmq_proto::rpc;
 use tonic::Code;
@@ -14,7 +15,6 @@ use crate::exit::Failure;
 use crate::moves::{self, MoveOptions, MoveProgress, POLL_INTERVAL};
 use crate::output::OutputArgs;
 use crate::polling::{UNAVAILABLE_TIMEOUT, tolerate_transient};
-use crate::response::ResponseJson;
 use crate::{output, parse};
 
 /// The default of `--quiet-period`.

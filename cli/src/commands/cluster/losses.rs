@@ -3,11 +3,10 @@
 
 use clap::Args;
 use raftmq_client::Admin;
+use raftmq_ops::backup::recovery::{self, EntriesView, LossView};
 use raftmq_proto::raftmq::{AcceptLossRequest, IndexRange, ListLossesRequest, ListLossesResponse};
 use raftmq_proto::rpc;
 
-use crate::backup::recovery;
-use crate::backup::recovery::{EntriesView, LossView};
 use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::OutputArgs;

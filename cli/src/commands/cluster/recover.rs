@@ -12,18 +12,19 @@ use std::time::SystemTime;
 
 use clap::Args;
 use futures::future::join_all;
+use raftmq_ops::backup;
+use raftmq_ops::backup::recovery::{self, MissingView, ScratchDir};
 use raftmq_proto::names;
 use raftmq_raft_store::commit_log::inspect::Corruption;
 use raftmq_raft_store::offline::{Recovery, Report, Survivor, Target};
 use raftmq_state::command;
 use serde::Serialize;
 
-use crate::backup::recovery;
-use crate::backup::recovery::{MissingView, ScratchDir};
+use crate::commands::recovery::{meter, name_entry_on_panic, next_steps};
 use crate::exit::{Exit, Failure};
 use crate::output::{OutputArgs, Table};
 use crate::progress::LogProgress;
-use crate::{backup, output};
+use crate::{output, stop};
 
 #[derive(Args)]
 pub struct RecoverArgs {
@@ -132,12 +133,14 @@ pub(crate) async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Fai
         }
         ensure_no_member_is_running(&survivors).await?;
     }
-    let scratch = (!args.execute).then(|| ScratchDir::new(args.scratch.clone())).transpose()?;
+    let stop = stop::requested()?;
+    let scratch = if args.execute { None } else { Some(ScratchDir::new(args.scratch.clone())?) };
     let target = match scratch.as_ref().map(|dir| &dir.0).or(args.into.as_ref()) {
         Some(directory) => Target::empty(directory)?,
         None => Target::replacing(best)?,
     };
-    let report = recovery::until_interrupted(merge(&args, &survivors, &target, output)).await;
+    let work = merge(&args, &survivors, &target, output);
+    let report = recovery::until_interrupted(stop, work).await;
     let report =
         report.or_else(|failure| target.discard().map_err(Failure::from).and(Err(failure)))?;
     let mut view = RecoveryView {
@@ -188,6 +191,8 @@ async fn merge(
     target: &Target,
     output: OutputArgs,
 ) -> Result<Report, Failure> {
+    name_entry_on_panic();
+    let mut meter = meter(output, 0);
     let mut recovery = Recovery::default();
     let group_id = survivors[0].group_id;
     recovery.is_dry_run = !args.execute;
@@ -196,14 +201,14 @@ async fn merge(
     let mut bytes = survivors.iter().map(|survivor| survivor.bytes).sum();
     if let Some(url) = &args.backup {
         let group_id = format!("{group_id:016x}");
-        bytes += backup::add_newest(&mut recovery, url, &group_id, target, output).await?;
+        bytes += backup::add_newest(&mut recovery, url, &group_id, target, &mut meter).await?;
     }
     if let Some(url) = &args.tiered_storage_url {
         let store = backup::BackupStore::open(url)?;
         store.check_directory()?;
         recovery.add_object_store(store.objects().clone(), group_id);
     }
-    recovery::run(recovery, target, output, bytes).await
+    recovery::run(recovery, target, &mut meter, bytes).await
 }
 
 /// Returns whether corruption may have destroyed entries after the node's last intact entry. The
@@ -295,7 +300,7 @@ fn text(view: &RecoveryView, args: &RecoverArgs, name: &str) -> String {
         });
         format!(
             "{data_dir} holds a new broker group.\n{}{}",
-            recovery::next_steps(name, data_dir),
+            next_steps(name, data_dir),
             old.unwrap_or_default()
         )
     } else {

@@ -1,6 +1,8 @@
 //! `raftmq cluster status`: shows the nodes of all broker groups, and their problems.
 
 use raftmq_client::{Admin, AdminError};
+use raftmq_ops::ResponseJson;
+use raftmq_ops::status::{self, Overview};
 use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{
     CatalogStatus, ClusterStatusResponse, MemberStatus, NodeStatusResponse,
@@ -8,9 +10,7 @@ use raftmq_proto::raftmq::{
 
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
-use crate::response::ResponseJson;
-use crate::status::Overview;
-use crate::{moves, output, status};
+use crate::{moves, output};
 
 pub(crate) async fn run(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     let overview = status::overview(admin).await.map_err(|error| match error {
@@ -178,7 +178,7 @@ fn feature_level_text(broker_group: &ClusterStatusResponse) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::status::by_broker_group;
+    use raftmq_ops::status::by_broker_group;
     use raftmq_proto::raftmq::RaftRole;
 
     pub fn member(node_id: u64, applied_index: u64, state_hash: u64) -> MemberStatus {

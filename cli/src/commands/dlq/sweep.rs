@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftmq_client::{Admin, AdminError};
+use raftmq_ops::impact::missing_text;
 use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq::{
     DeadLettersRequest, DeadLettersResponse, DescribeTopicRequest, DescribeTopicResponse,
@@ -18,7 +19,7 @@ use raftmq_proto::v2::{FilterExpression, FilterType};
 use tracing::warn;
 
 use super::check_group;
-use crate::confirm::{ConfirmArgs, missing_text};
+use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::parse;
@@ -175,7 +176,8 @@ async fn sweep_cluster(
     execute: bool,
 ) -> Result<DeadLettersResponse, Failure> {
     let mut swept = DeadLettersResponse { executed: execute, ..Default::default() };
-    let throttle = Throttle { started: Instant::now(), rate: args.rate.filter(|_| execute) };
+    let rate = if execute { args.rate } else { None };
+    let throttle = Throttle { started: Instant::now(), rate };
     let Some(described) = topic else { return Ok(swept) };
     // Queues name their broker group only if the request has covered several.
     let covers_several = described.queues.iter().any(|queue| !queue.broker_group.is_empty());

@@ -1,4 +1,4 @@
-//! `raftmq group create`, and the parsing of retry backoff policies.
+//! `raftmq group create`: creates a consumer group.
 
 use std::time::Duration;
 
@@ -13,9 +13,6 @@ use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::parse;
 
-/// The default maximum number of delivery attempts.
-pub const ATTEMPTS_DEFAULT: u32 = GroupSettings::ATTEMPTS_DEFAULT;
-
 #[derive(Args)]
 pub struct CreateArgs {
     /// Consumer group name: up to 120 letters, digits and % | - _
@@ -23,7 +20,7 @@ pub struct CreateArgs {
 
     /// Maximum delivery attempts before a message moves to the dead-letter topic %DLQ%<group>, 1 to
     /// 1000
-    #[arg(long, default_value_t = ATTEMPTS_DEFAULT, value_name = "COUNT",
+    #[arg(long, default_value_t = GroupSettings::ATTEMPTS_DEFAULT, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: u32,
 
@@ -47,7 +44,7 @@ pub struct CreateArgs {
 
     /// Delay before each retry: a list such as 1s,5s,30s, whose last delay repeats, or
     /// exponential:initial=5s,max=2h,multiplier=2 [default: the client API's backoff]
-    #[arg(long, value_parser = parse_backoff, value_name = "DELAYS")]
+    #[arg(long, value_parser = parse::backoff, value_name = "DELAYS")]
     backoff: Option<Backoff>,
 
     /// Start position in a topic that the group has not consumed before: earliest, latest, or a time
@@ -107,7 +104,7 @@ pub(crate) async fn run(
         }),
     };
     let created = admin.call(request, rpc::CREATE_GROUP).await?;
-    output.print_response(&created, |group| format!("consumer group {} is ready", group.name))
+    output.print_change(admin, &created, |group| format!("consumer group {} is ready", group.name))
 }
 
 fn validate_new_name(name: &str) -> Result<(), Failure> {
@@ -123,48 +120,13 @@ fn validate_new_name(name: &str) -> Result<(), Failure> {
     }
 }
 
-/// Parses the `--backoff` value of `group update`, which also accepts `default`.
-pub fn parse_backoff_update(text: &str) -> Result<Backoff, Failure> {
-    if text == "default" { Ok(Backoff::default()) } else { parse_backoff(text) }
-}
-
-/// Parses a list such as `1s,5s,30s`, or `exponential:` followed by overrides of
-/// `initial=1s,max=2h,multiplier=2`.
-fn parse_backoff(text: &str) -> Result<Backoff, Failure> {
-    let ms = |text: &str| parse::duration(text).map(|duration| duration.as_millis() as u64);
-    let Some(parts) = text.strip_prefix("exponential") else {
-        let delays_ms = text.split(',').map(ms).collect::<Result<_, _>>()?;
-        return Ok(Backoff { delays_ms, ..Backoff::default() });
-    };
-    let mut backoff =
-        Backoff { initial_ms: 1_000, max_ms: 2 * 3_600_000, multiplier: 2.0, ..Backoff::default() };
-    for part in parts.trim_start_matches(':').split(',').filter(|part| !part.is_empty()) {
-        match part.split_once('=') {
-            Some(("initial", value)) => backoff.initial_ms = ms(value)?,
-            Some(("max", value)) => backoff.max_ms = ms(value)?,
-            Some(("multiplier", value)) => {
-                backoff.multiplier = value.parse().map_err(|_| {
-                    Failure::usage(format!("invalid multiplier {value:?}: expected a number"))
-                })?;
-            }
-            _ => {
-                return Err(Failure::usage(format!(
-                    "invalid backoff parameter {part:?}: expected a value such as \
-                     exponential:initial=5s,max=2h,multiplier=2"
-                )));
-            }
-        }
-    }
-    Ok(backoff)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::commands::group::settings::backoff_text;
 
     fn text(option: &str) -> String {
-        backoff_text(Some(&parse_backoff(option).unwrap()))
+        backoff_text(Some(&parse::backoff(option).unwrap()))
     }
 
     #[test]
@@ -176,7 +138,7 @@ mod tests {
         );
         assert_eq!(text("exponential"), "1.0 s to 2.0 h, multiplier 2");
         for invalid in ["", "5", "1s,", "exponential:least=1s", "exponential:multiplier=x"] {
-            assert!(parse_backoff(invalid).is_err(), "{invalid}");
+            assert!(parse::backoff(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use raftmq_client::Admin;
+use raftmq_ops::status::lag_text;
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::{
     ConsumerLag, DescribeGroupRequest, DescribeGroupResponse, GroupClient, QueueProgress,
@@ -14,7 +15,6 @@ use crate::commands::{ReadArgs, messages_per_second, queue_name};
 use crate::exit::Failure;
 use crate::output;
 use crate::output::{OutputArgs, Table};
-use crate::status::lag_text;
 
 pub(crate) async fn run(
     name: String,

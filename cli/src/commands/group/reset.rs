@@ -2,13 +2,14 @@
 
 use clap::Args;
 use raftmq_client::Admin;
+use raftmq_ops::impact::missing_text;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::raftmq::{ResetOffsetRequest, ResetOffsetResponse, ResetQueue};
 use raftmq_proto::rpc;
 
 use crate::commands::queue_name;
-use crate::confirm::{ConfirmArgs, missing_text};
+use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
 use crate::{output, parse};

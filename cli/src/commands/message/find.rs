@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use raftmq_client::{Admin, AdminError};
+use raftmq_ops::ResponseJson;
 use raftmq_proto::names::DEAD_LETTER_PREFIX;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::MessageState;
@@ -23,7 +24,6 @@ use crate::commands::{AdminArgs, ReadArgs};
 use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
 use crate::progress::Progress;
-use crate::response::ResponseJson;
 use crate::{logging, output, parse, stop};
 
 /// The pause between two requests of `--follow` while no messages are waiting.

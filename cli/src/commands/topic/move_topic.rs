@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use raftmq_client::Admin;
+use raftmq_ops::ResponseJson;
 use raftmq_proto::raftmq::{
     DescribeTopicRequest, ListMovesRequest, MovePhase, MoveTopicRequest, TopicMove,
 };
@@ -12,7 +13,6 @@ use raftmq_proto::rpc;
 use crate::exit::Failure;
 use crate::moves::{self, MoveOptions};
 use crate::output::OutputArgs;
-use crate::response::ResponseJson;
 
 #[derive(Args)]
 pub struct MoveArgs {

@@ -12,7 +12,6 @@ use std::io::Write;
 use std::process::Stdio;
 use std::time::Duration;
 
-use raftmq_state::command::TEST_FEATURE_LEVEL;
 use raftmq_test_cluster::eventually_blocking;
 use raftmq_test_cluster::process::Process;
 use serde_json::Value;
@@ -161,18 +160,15 @@ const PRODUCERS: &[Case] = &[
         cause: "user shop may not send to t",
     },
     Case {
-        fault: "a node holds the feature level back",
+        fault: "all nodes are in one zone",
         inject: |scenario| {
-            // Start a new broker group of two nodes. Only the first supports the next feature level
-            // (format version), so the second keeps the group from reaching it.
             *scenario = Scenario::new(2);
-            scenario.cluster.options = vec![format!("--feature-level={TEST_FEATURE_LEVEL}")];
+            scenario.cluster.options = vec!["--zone=x".to_owned()];
             scenario.cluster.run(0);
-            scenario.cluster.options.clear();
             scenario.cluster.run(1);
         },
         command: "doctor",
-        cause: "feature_level differs between the nodes of broker-a: 1 at node 2",
+        cause: "zone x has 2 of the 2 voters of broker-a",
     },
 ];
 

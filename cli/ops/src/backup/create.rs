@@ -1,0 +1,312 @@
+//! Creates a backup: copies a snapshot, preferably from a follower, and the log entries that no
+//! earlier backup contains. The node serves entries in tiered storage like local ones.
+
+use std::cmp::Ordering;
+use std::time::{Duration, Instant};
+
+use raftmq_client::{Admin, AdminError};
+use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{
+    BackupPosition, BackupSource, BeginBackupRequest, GetBackupPositionRequest, ReadLogRequest,
+    ReadSnapshotFileRequest,
+};
+use raftmq_proto::rpc;
+use raftmq_raft_store::commit_log::format;
+use raftmq_raft_store::commit_log::format::{Frame, FrameKind};
+use tonic::{Status, Streaming};
+
+use super::manifest;
+use super::manifest::{LogPart, Manifest, SnapshotFile, aborted};
+use super::meter::TransferMeter;
+use super::store::BackupStore;
+use crate::{Exit, Failure, parse};
+
+/// The target size of one log part, which is buffered in memory.
+const PART_BYTES: usize = 64 << 20;
+/// The request timeout. It exceeds the one minute that a node allows for building a snapshot.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
+/// The time for which a backup waits until a follower has applied what its leader has.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Reads the position of the broker group that `admin` selects from its leader.
+pub(super) async fn position(admin: &Admin) -> Result<BackupPosition, Failure> {
+    Ok(admin.call(GetBackupPositionRequest {}, rpc::GET_BACKUP_POSITION).await?)
+}
+
+/// Copies one broker group, with all writes that were acknowledged before the call, and returns the
+/// unwritten manifest. The caller must hold the location's lock.
+pub(super) async fn copy(
+    admin: &Admin,
+    broker_group: &str,
+    store: &BackupStore,
+    skip_tiered: bool,
+    mut meter: TransferMeter,
+    previous_pass: Option<&Manifest>,
+) -> Result<Manifest, Failure> {
+    let begun_ms = parse::now_ms();
+    // The node retains the snapshot and the log after it while this stream is open.
+    let (node, mut guard) = begin(admin, broker_group).await?;
+    let source = guard.message().await.map_err(stream_error)?;
+    let source = source.ok_or_else(|| interrupted("the node offered no snapshot"))?;
+    let snapshot_bytes: u64 = source.files.iter().map(|file| file.size_bytes).sum();
+    let needed = (!skip_tiered).then_some(source.needed_first_index);
+    let first_index = source.message_first_index.min(needed.unwrap_or(u64::MAX));
+    let tiered_bytes = if skip_tiered { 0 } else { source.tiered_bytes };
+    meter.set_total(snapshot_bytes + source.log_bytes + tiered_bytes);
+    let mut transfer = Transfer { node, store, meter, earlier_end: None, has_diverged: false };
+    let snapshot = transfer.snapshot(&source).await?;
+    let broker_group_id = format!("{:016x}", source.broker_group_id);
+    let previous_pass = previous_pass.filter(|part| part.broker_group_id == broker_group_id);
+    let earlier = match previous_pass {
+        Some(part) => Some(part.clone()),
+        None => manifest::newest_for_group(store, &broker_group_id).await?,
+    };
+    transfer.earlier_end = earlier.as_ref().map(Manifest::last);
+    let mut timeline = earlier.as_ref().map_or(0, |earlier| earlier.timeline);
+    let mut log = earlier.map_or_else(Vec::new, |earlier| earlier.log);
+    // Drop the parts whose entries retention has deleted.
+    log.retain(|part| part.last_index >= first_index);
+    if log.first().zip(needed).is_some_and(|(part, needed)| part.first_index > needed) {
+        tracing::warn!("the previous backup lacks old messages; copying the whole log again");
+        log.clear();
+    }
+    let mut intact_count = 0;
+    // A repeated pass must be short, so it does not check the files again.
+    while intact_count < log.len()
+        && (previous_pass.is_some() || store.has(&log[intact_count].content).await?)
+    {
+        transfer.meter.advance(log[intact_count].content.bytes);
+        intact_count += 1;
+    }
+    if intact_count < log.len() {
+        tracing::warn!(
+            "a file of the previous backup is missing or corrupt; copying the log again from there"
+        );
+        log.truncate(intact_count);
+    }
+    let (log, end) = transfer.log(log, first_index).await?;
+    drop(guard);
+    if transfer.has_diverged {
+        tracing::warn!("the log does not continue the previous backup, which pruning will keep");
+        timeline += 1;
+    }
+    Ok(Manifest {
+        cluster: source.cluster,
+        broker_group: source.broker_group,
+        broker_group_id,
+        node_id: source.node_id,
+        begun_ms,
+        log,
+        with_tiered: needed.is_some(),
+        timeline,
+        snapshot_id: source.snapshot_id,
+        snapshot,
+        catalog_epoch: end.catalog_epoch,
+        catalog_revision: end.catalog_revision,
+        ..Manifest::new()
+    })
+}
+
+/// Requests a snapshot from the first reachable follower, falling back to the leader.
+async fn begin(
+    admin: &Admin,
+    broker_group: &str,
+) -> Result<(Admin, Streaming<BackupSource>), Failure> {
+    let nodes = admin.per_node_of(broker_group).await?;
+    if nodes.is_empty() {
+        return Err(Failure::new(Exit::Unavailable, "no running node of it was found")
+            .hint("list the broker groups with `raftmq cluster status`"));
+    }
+    let mut causes = Vec::new();
+    for at_leader in [false, true] {
+        causes.clear();
+        for node in &nodes {
+            let node = node.clone().with_timeout(REQUEST_TIMEOUT);
+            match node
+                .open_stream(BeginBackupRequest { at_leader }, AdminClient::begin_backup)
+                .await
+            {
+                Ok(source) => return Ok((node, source)),
+                Err(AdminError::Unreachable(cause) | AdminError::Unavailable(cause)) => {
+                    causes.extend(cause);
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    Err(AdminError::of_nodes(causes).into())
+}
+
+struct Transfer<'a> {
+    node: Admin,
+    store: &'a BackupStore,
+    meter: TransferMeter,
+    /// The last log part of the previous backup, even if this backup does not reuse it.
+    earlier_end: Option<LogPart>,
+    /// Whether this backup starts a new [`Manifest::timeline`].
+    has_diverged: bool,
+}
+
+impl Transfer<'_> {
+    async fn snapshot(&mut self, source: &BackupSource) -> Result<Vec<SnapshotFile>, Failure> {
+        let mut files = Vec::new();
+        for file in &source.files {
+            let request = ReadSnapshotFileRequest {
+                snapshot_id: source.snapshot_id.clone(),
+                name: file.name.clone(),
+            };
+            let read = self.node.open_stream(request, AdminClient::read_backup_file);
+            let mut chunks = read.await?;
+            let mut bytes = Vec::new();
+            while let Some(chunk) = chunks.message().await.map_err(stream_error)? {
+                if chunk.crc32c != crc32c::crc32c(&chunk.data) {
+                    return Err(interrupted("checksum mismatch in a snapshot chunk"));
+                }
+                self.meter.advance_throttled(chunk.data.len()).await;
+                bytes.extend_from_slice(&chunk.data);
+            }
+            if bytes.len() as u64 != file.size_bytes {
+                return Err(interrupted(&format!("{} is truncated", file.name)));
+            }
+            let content = self.meter.watch(self.store, self.store.put(&bytes)).await?;
+            files.push(SnapshotFile { name: file.name.clone(), content });
+        }
+        Ok(files)
+    }
+
+    /// Copies the committed entries that follow `parts`, or that start at `first_index` if `parts`
+    /// is empty. The copy ends at the leader's current position, which is also returned.
+    async fn log(
+        &mut self,
+        mut parts: Vec<LogPart>,
+        mut first_index: u64,
+    ) -> Result<(Vec<LogPart>, BackupPosition), Failure> {
+        let mut target = position(&self.node).await?;
+        let mut waiting_since = None;
+        loop {
+            let last_index = target.applied_index;
+            if let Some(restart_index) = self.copy_log(&mut parts, first_index, last_index).await? {
+                parts.clear();
+                first_index = restart_index;
+                target = position(&self.node).await?;
+                waiting_since = None;
+            } else if parts.last().is_some_and(|part| part.last_index >= last_index) {
+                break;
+            } else if waiting_since.get_or_insert_with(Instant::now).elapsed() < CATCH_UP_TIMEOUT {
+                tokio::time::sleep(CATCH_UP_INTERVAL).await;
+            } else {
+                return Err(interrupted(&format!("the node has not applied entry {last_index}")));
+            }
+        }
+        let last = parts.last().ok_or_else(|| interrupted("the node has no log entries"))?;
+        if self.earlier_end.as_ref().is_some_and(|end| last.last_index < end.last_index) {
+            self.has_diverged = true;
+        }
+        Ok((parts, target))
+    }
+
+    /// Makes one attempt to copy the log. Returns `Some(index)` if the copy must restart from that
+    /// index.
+    async fn copy_log(
+        &mut self,
+        parts: &mut Vec<LogPart>,
+        first_index: u64,
+        last_index: u64,
+    ) -> Result<Option<u64>, Failure> {
+        let previous = parts.last().cloned();
+        let mut next = previous.as_ref().map_or(first_index, |part| part.last_index);
+        let request =
+            ReadLogRequest { first_index: next, next_index: last_index + 1, ..Default::default() };
+        let read = self.node.open_stream(request, AdminClient::read_backup_log);
+        let mut chunks = read.await?;
+        let mut is_behind = previous.is_some();
+        let mut builder =
+            LogPartBuilder { frames: Vec::new(), part: previous.clone().unwrap_or_default() };
+        while let Some(chunk) = chunks.message().await.map_err(stream_error)? {
+            is_behind = false;
+            self.meter.advance_throttled(chunk.frames.len()).await;
+            if chunk.first_index > next {
+                // Retention has deleted entries during the backup, and the snapshot may still refer
+                // to them. The command that trimmed them is committed by now, so the next attempt
+                // copies it too.
+                return Ok(Some(chunk.first_index));
+            }
+            for (frame, raw) in format::decode_frames(chunk.frames).map_err(Failure::failed)? {
+                next = frame.index + 1;
+                if self.earlier_end.as_ref().is_some_and(|end| contradicts(&frame, end)) {
+                    self.has_diverged = true;
+                }
+                match previous.as_ref().filter(|part| part.last_index == frame.index) {
+                    Some(part) if !contradicts(&frame, part) => (),
+                    // The reused parts contain entries that the broker group has lost.
+                    Some(_) => {
+                        self.has_diverged = true;
+                        return Ok(Some(first_index));
+                    }
+                    None => builder.add(&frame, &raw),
+                }
+                if builder.frames.len() >= PART_BYTES {
+                    parts.push(self.meter.watch(self.store, builder.store(self.store)).await?);
+                }
+            }
+        }
+        if is_behind {
+            let text = "the node lacks entries that the previous backup contains";
+            return Err(Failure::new(Exit::Unavailable, text)
+                .hint("retry once the node has caught up: `raftmq cluster status`"));
+        }
+        if !builder.frames.is_empty() {
+            parts.push(self.meter.watch(self.store, builder.store(self.store)).await?);
+        }
+        Ok(None)
+    }
+}
+
+/// Returns whether `frame` cannot belong to the same log as the last entry of `part`.
+fn contradicts(frame: &Frame, part: &LogPart) -> bool {
+    match frame.index.cmp(&part.last_index) {
+        Ordering::Less => false,
+        // A node on older disks can reach the same term again, with other entries.
+        Ordering::Equal => {
+            let checksum = crc32c::crc32c(&frame.body);
+            frame.term != part.last_term || checksum != part.last_body_crc32c
+        }
+        // Terms never decrease within a log, but a placeholder has no term.
+        Ordering::Greater => frame.kind != FrameKind::Placeholder && frame.term < part.last_term,
+    }
+}
+
+/// Buffers the entries of the next log part.
+struct LogPartBuilder {
+    frames: Vec<u8>,
+    part: LogPart,
+}
+
+impl LogPartBuilder {
+    fn add(&mut self, frame: &Frame, raw: &[u8]) {
+        if self.frames.is_empty() {
+            self.part.first_index = frame.index;
+        }
+        self.frames.extend_from_slice(raw);
+        self.part.last_index = frame.index;
+        self.part.last_term = frame.term;
+        self.part.last_body_crc32c = crc32c::crc32c(&frame.body);
+        self.part.last_written_ms =
+            manifest::written_ms(frame).unwrap_or(self.part.last_written_ms);
+    }
+
+    async fn store(&mut self, store: &BackupStore) -> Result<LogPart, Failure> {
+        self.part.content = store.put(&self.frames).await?;
+        self.frames.clear();
+        Ok(self.part.clone())
+    }
+}
+
+fn interrupted(cause: &str) -> Failure {
+    aborted(format!("the backup was interrupted: {cause}"))
+}
+
+fn stream_error(status: Status) -> Failure {
+    interrupted(status.message())
+}

@@ -1,0 +1,104 @@
+//! Plans the deletions of `raftmq apply --prune`.
+
+use raftmq_client::{Admin, AdminError};
+use raftmq_proto::raftmq::{
+    DeleteGroupRequest, DeleteTopicRequest, DeleteUserRequest, Impact, ListUsersRequest, User,
+};
+use raftmq_proto::{names, rpc};
+use tonic::Code;
+
+use super::{Action, Change, Request, ResourceKind, is_caller};
+use crate::Failure;
+use crate::definitions::Definitions;
+
+/// Returns the deletions of the resources that `file` does not list, and that the caller may delete.
+/// `cluster` already omits the resources that brokers manage.
+pub(super) async fn plan(
+    admin: &Admin,
+    cluster: &Definitions,
+    file: &Definitions,
+) -> Result<Vec<Change>, Failure> {
+    if file.topics.is_empty() && file.groups.is_empty() && file.users.is_empty() {
+        let text =
+            "the file defines no topic, consumer group or user, so --prune would delete everything";
+        return Err(Failure::usage(text).hint("check the file, or omit --prune"));
+    }
+    // Users come first, so that their clients cannot create the other resources again.
+    let mut changes = plan_users(admin, file).await?;
+    for name in cluster.groups.keys() {
+        if file.groups.contains_key(name) || names::validate_new_consumer_group(name).is_err() {
+            continue;
+        }
+        let request = |execute| DeleteGroupRequest { name: name.clone(), execute };
+        if let Some(preview) = if_allowed(admin.call(request(false), rpc::DELETE_GROUP).await)? {
+            Failure::check_complete(&preview.missing_broker_groups)?;
+            let request = Request::DeleteGroup(request(true));
+            changes.push(deletion(ResourceKind::Group, name, request, preview.impact));
+        }
+    }
+    for name in cluster.topics.keys().filter(|name| !file.topics.contains_key(*name)) {
+        let request = |execute| DeleteTopicRequest { name: name.clone(), execute };
+        if let Some(preview) = if_allowed(admin.call(request(false), rpc::DELETE_TOPIC).await)? {
+            Failure::check_complete(&preview.missing_broker_groups)?;
+            let request = Request::DeleteTopic(request(true));
+            changes.push(deletion(ResourceKind::Topic, name, request, preview.impact));
+        }
+    }
+    Ok(changes)
+}
+
+async fn plan_users(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Failure> {
+    let listed = if_allowed(admin.call(ListUsersRequest::default(), rpc::LIST_USERS).await)?;
+    let (kept, unlisted): (Vec<User>, Vec<User>) = listed
+        .unwrap_or_default()
+        .users
+        .into_iter()
+        .partition(|user| file.users.contains_key(&user.name) || is_caller(&user.name));
+    let is_super = |user: &User| user.is_super && !user.disabled;
+    let caller = kept.iter().find(|user| is_caller(&user.name) && is_super(user));
+    if let Some(User { name, .. }) = caller
+        && file.users.get(name).is_some_and(|user| !user.is_enabled_super_user())
+    {
+        let text = format!("the file disables or demotes {name}, the user that runs this command");
+        return Err(Failure::usage(text).hint("run --prune as a user that remains a super user"));
+    }
+    let keeps_super_user =
+        caller.is_some() || file.users.values().any(|user| user.is_enabled_super_user());
+    if !unlisted.is_empty() && !keeps_super_user {
+        let text = "--prune would leave no enabled super user";
+        return Err(Failure::usage(text).hint("add a user with super = true to the file"));
+    }
+    let delete = |user: &User| {
+        let request = Request::DeleteUser(DeleteUserRequest { name: user.name.clone() });
+        deletion(ResourceKind::User, &user.name, request, None)
+    };
+    Ok(unlisted.iter().map(delete).collect())
+}
+
+/// Returns `None` if the caller lacks the permission, as for another team's topic that it consumes.
+pub(super) fn if_allowed<T>(result: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
+    match result {
+        Err(AdminError::Rejected { code: Code::PermissionDenied, .. }) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+pub(super) fn deletion(
+    kind: ResourceKind,
+    name: &str,
+    request: Request,
+    loss: Option<Impact>,
+) -> Change {
+    Change {
+        kind,
+        name: name.to_owned(),
+        action: Action::Delete,
+        differences: Vec::new(),
+        loss,
+        moves: Vec::new(),
+        shortens_retention: false,
+        exposed_topic_count: 0,
+        requests: vec![request],
+        errors: Vec::new(),
+    }
+}
