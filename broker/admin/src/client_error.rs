@@ -5,6 +5,7 @@ use raftmq_core::request::RequestError;
 use raftmq_proto::v2;
 use tonic::{Code, Status};
 
+use crate::handlers::{group_not_found, topic_not_found};
 use crate::service::auth_status;
 
 /// The metadata key under which a status keeps the client API code of its error.
@@ -17,7 +18,11 @@ pub fn to_status(error: &RequestError) -> Status {
     let code = i32::from(api_types::code(error));
     let mut status = match code / 100 {
         401 => auth_status(error),
-        404 => Status::not_found(text),
+        404 => match error {
+            RequestError::TopicNotFound(name) => topic_not_found(name),
+            RequestError::GroupNotFound(name) => group_not_found(name),
+            _ => Status::not_found(text),
+        },
         403 if matches!(error, RequestError::Restricted(_)) => Status::failed_precondition(text),
         403 | 429 => Status::resource_exhausted(text),
         400..500 => Status::invalid_argument(text),

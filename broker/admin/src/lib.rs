@@ -9,6 +9,7 @@
 //! - [`replica`] reads this node's state for a protocol that has its own admin responses.
 //! - [`statistics`] computes the lists, rates and time series that the console shows.
 
+mod absent;
 pub mod client_error;
 pub mod handlers;
 pub mod problems;

@@ -153,7 +153,8 @@ export function historyCard({ title, unit, load, charts: specifications, query }
       return undefined;
     } catch (error) {
       plots.hidden = true;
-      if (!state.textContent.endsWith(error.message)) fill(state, errorNotice(error));
+      const shown = errorNotice(error);
+      if (state.textContent !== shown.textContent) fill(state, shown);
       return error;
     }
   };

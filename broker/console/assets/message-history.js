@@ -14,10 +14,12 @@ const EVENTS = {
   STORED: [t('Stored')],
   DUE: [t('Became due')],
   COMMITTED: [t('Transaction committed')],
+  SELECTED: [t('Selected for a consumer')],
   DELIVERED: [t('Delivered'), 'info'],
   REPEATED: [t('Delivered again for a retried request'), 'info'],
   HELD_BACK: [t('Deferred')],
   FILTERED: [t('Filtered out')],
+  ACK_REQUESTED: [t('Acknowledgement requested')],
   ACKED: [t('Acknowledged'), 'ok'],
   INVISIBLE_CHANGED: [t('Invisible time changed'), 'info'],
   RENEWED: [t('Invisible time renewed'), 'info'],
@@ -63,10 +65,13 @@ const CAUSES = {
   TOO_LATE: t('The consumer responded too late.'),
 };
 
+/** The events that move the offset of a group. */
+const OFFSET_KINDS = ['OFFSET_RESET', 'OFFSET_COMMITTED', 'STARTED_AFTER'];
+
 /** Explains why a message was dead-lettered at `event`. `previous` is the preceding event of the same group. */
 function cause(event, previous) {
-  if (event.attempt === 0) return t('A pull consumer rejected it, or had no retries left.');
-  return CAUSES[previous?.kind] ?? (event.time_ms >= previous?.until_ms ? t('The consumer did not acknowledge it in time.') : t('The consumer rejected it.'));
+  if (!previous || [...OFFSET_KINDS, 'SENT_BACK', 'DUE', 'REDRIVEN'].includes(previous.kind)) return t('A pull consumer rejected it, or had no retries left.');
+  return CAUSES[previous.kind] ?? (event.time_ms >= previous.until_ms ? t('The consumer did not acknowledge it in time.') : t('The consumer rejected it.'));
 }
 
 const placeText = ({ topic, offset, ...queue }) => (offset > Number.MAX_SAFE_INTEGER ? topic : t('{0}, queue {1}, offset {2}', topic, queueName(queue), offset));
@@ -78,7 +83,7 @@ const groupOf = ({ group, kind, place }) => group || (kind !== 'STORED' && /^%(?
  * Returns whether `event` reports a failure. Consumers change the invisible time both for a retry and for more processing time.
  * Only in the second case does the `next` event continue the attempt.
  */
-const isFailure = (event, next) => event.kind === 'INVISIBLE_CHANGED' && (next?.attempt !== event.attempt || next.kind === 'DEAD_LETTERED');
+const isFailure = (event, next) => event.kind === 'INVISIBLE_CHANGED' && (!next || next.attempt !== event.attempt || ['SELECTED', 'DELIVERED', 'DEAD_LETTERED'].includes(next.kind));
 
 /** Returns what happens at the `until_ms` of an event. */
 function untilText(event, next) {
@@ -94,9 +99,10 @@ const timeline = (events, place) => h('ol', { class: 'timeline' }, events.map((e
   const before = index ? events[index - 1].place : place;
   const details = [
     event.attempt > 0 && t('attempt {0}', event.attempt), event.count > 1 && t('{0} times', event.count), event.client_id,
-    ['OFFSET_RESET', 'OFFSET_COMMITTED', 'STARTED_AFTER'].includes(event.kind) && t('next offset {0}', event.cursor),
+    OFFSET_KINDS.includes(event.kind) && t('next offset {0}', event.cursor),
     event.until_ms > 0 && [untilText(event, next), ' ', time(event.until_ms)],
     event.place && (!before || placeText(before) !== placeText(event.place)) && placeText(event.place),
+    event.kind === 'SELECTED' && t('No receipt proves that the consumer received it.'),
     event.kind === 'DEAD_LETTERED' && cause(event, events[index - 1]),
   ].filter(Boolean);
   return h('li', { class: tone },

@@ -82,6 +82,9 @@ function describe({ topic, by, what = '', from, to, order, lite_topic }, isTail)
   };
 }
 
+/** Resolves to whether `topic` is known to be of type LITE. */
+const isLite = (topic) => get(path`v1/topics/${topic}`).then((it) => it.topic.settings.message_types.includes('LITE'), () => false);
+
 /** Creates the results of one search. It loads its first page at once. */
 function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
   const { topic } = values;
@@ -162,8 +165,9 @@ function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
     const isVisible = !last || !isTail;
     element.ariaBusy = String(isVisible);
     const error = await load().catch((thrown) => thrown);
+    const isLiteTopicNeeded = error?.status === 400 && !values.lite_topic && await isLite(topic);
     element.ariaBusy = 'false';
-    if (error?.message.includes('--lite-topic')) onLiteTopicNeeded(Object.assign(error, { message: t('Enter a lite topic, or search by message ID or key.') }));
+    if (isLiteTopicNeeded) onLiteTopicNeeded(Object.assign(error, { message: t('Enter a lite topic, or search by message ID or key.') }));
     render(error);
     return error;
   };

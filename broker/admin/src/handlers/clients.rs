@@ -58,7 +58,10 @@ pub(crate) fn into_page(
     listed.clients.sort_by(|left, right| order.compare(&rates(left), &rates(right)));
     let has_more = listed.clients.len() > count || !listed.next.is_empty();
     listed.clients.truncate(count);
-    if let Some(last) = listed.clients.last().filter(|_| has_more && order == ClientOrder::Id) {
+    if has_more
+        && order == ClientOrder::Id
+        && let Some(last) = listed.clients.last()
+    {
         let user = Some(last.user.as_str()).filter(|user| !user.is_empty());
         listed.next = ClientKey::new(user, &last.client_id).to_string();
     }

@@ -70,7 +70,7 @@ pub(crate) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
         feature_level: node.raft.feature_level(),
         responding_node_id: local_id,
         catalog: Some(raftmq_catalog::status(node)),
-        backup_begun_ms: node.backup_begun_ms().unwrap_or(0),
+        backup_begun_ms: node.backup_begun_at().unwrap_or_default().get(),
         absent_nodes,
         ..Default::default()
     };

@@ -142,7 +142,7 @@ impl Found {
         let attributes = self.message.as_ref().and_then(super::messages::attributes_of);
         let message = self.message.map(|queued| match self.details.queue_id {
             Some(_) => api_types::queued(queued, &api_types::resource(topic)),
-            None => api_types::pending(queued.message, topic, queued.stored_ms),
+            None => api_types::pending(queued.message, topic, queued.stored_at),
         });
         wire::FoundMessage { message, attributes, ..self.details }
     }
@@ -436,8 +436,11 @@ pub(super) fn group_states(
     let store = node.raft.store();
     let consumed = state.read().consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>();
     state.flat_map_in_steps(&consumed, |state, ids| {
+        if !entry.is_for(ids.group) {
+            return None;
+        }
         let group = state.groups.get(&ids.group)?.name.clone();
-        let cursor = state.cursor(*ids, queue_id).filter(|_| entry.is_for(ids.group))?;
+        let cursor = state.cursor(*ids, queue_id)?;
         let is_blocked = || {
             let hash = entry.message_group_hash;
             cursor.blocked_count > 0

@@ -381,14 +381,18 @@ pub async fn describe(
     let expired = node.state.flat_map_in_steps(&consumed, |state, ids| {
         let consumer_state = state.consumer_states.get(ids)?;
         let count = consumer_state.expired_count(term);
+        if count == 0 {
+            return None;
+        }
         let last_ms_ago = now_ms.saturating_sub(consumer_state.last_expired_ms());
-        let topic = state.topics.get(&ids.topic).filter(|_| count > 0)?.record.name.clone();
+        let topic = state.topics.get(&ids.topic)?.record.name.clone();
         Some(wire::ExpiredMessages { topic, count, last_ms_ago })
     });
     let progress = run_blocking(node, move |node| {
         let mut progress = Vec::new();
         for ids in consumed {
-            let member = node.broadcast_member(ids.group).filter(|_| ids.group != group_id);
+            let member =
+                if ids.group == group_id { None } else { node.broadcast_member(ids.group) };
             let client_id = member.map(|(_, client_id)| client_id).unwrap_or_default();
             for (topic_id, mut queue) in topic_progress(node, ids) {
                 queue.client_id.clone_from(&client_id);
@@ -416,7 +420,7 @@ pub async fn describe(
             process_addresses: shared.get(client_id).cloned().unwrap_or_default(),
         })
     });
-    let unreadable = || node.raft.tier_read_failure().filter(|_| has_remote_backlog);
+    let unreadable = || if has_remote_backlog { node.raft.tier_read_failure() } else { None };
     let block_reason =
         node.disk_budget.delivery_block_reason().or_else(unreadable).unwrap_or_default();
     Ok(wire::DescribeGroupResponse {

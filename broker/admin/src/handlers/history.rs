@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::commit_log::ReadError;
@@ -209,8 +210,10 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
                         Visibility::Delayed(due_ms) => event.until_ms = due_ms,
                         Visibility::OnCommit(_) => event.half = true,
                     }
-                    let from = sent_back_from(&message.message_id)
-                        .filter(|_| names::group_of_topic(&names.topic(send.topic_id)).is_some());
+                    let is_group_topic =
+                        names::group_of_topic(&names.topic(send.topic_id)).is_some();
+                    let from =
+                        if is_group_topic { sent_back_from(&message.message_id) } else { None };
                     let sent_back_from = from.and_then(|from| position_at(node, from));
                     return Ok(SendInfo { event, position, sent_back_from });
                 }
@@ -338,11 +341,14 @@ impl Scan<'_> {
                         .map_err(data_loss)?;
                 response.read_until_ms = response.read_until_ms.max(time_ms);
                 let log_index = LogIndex(frame.index);
-                for (topic_id, copy) in self.history.replay_entry(log_index, time_ms, &commands) {
+                for (topic_id, copy) in
+                    self.history.replay_entry(log_index, LogTime(time_ms), &commands)
+                {
                     self.follow(topic_id, copy, log_index);
                 }
             }
         }
+        self.confirm(next >= self.end);
         // A pull consumer can send a message back before its group has an offset in the queue.
         let observed: BTreeSet<_> =
             self.states.iter().map(|(index, id, _)| (*index, *id)).collect();
@@ -364,6 +370,23 @@ impl Scan<'_> {
         response.outcomes = self.states.iter().map(outcome).collect();
         response.events = self.history.into_events();
         Ok(response)
+    }
+
+    /// Confirms events with the current state. `is_complete` says whether the replay has reached the
+    /// end of the log.
+    fn confirm(&mut self, is_complete: bool) {
+        for (index, group_id, reported) in &self.states {
+            let key = (*index, *group_id);
+            let QueuePosition { topic_id, queue_id, offset, .. } = self.history.positions[*index];
+            let state = self.node.state.read();
+            let cursor = state.cursor(GroupTopic::new(*group_id, topic_id), queue_id);
+            if let Some(record) = cursor.and_then(|cursor| cursor.inflight.get(&offset)?.inflight())
+            {
+                self.history.confirm_delivery(key, record);
+            } else if is_complete && reported.state() == State::Passed {
+                self.history.confirm_passed(key);
+            }
+        }
     }
 
     /// Reads the states of the consumer groups at the positions that are new.
@@ -541,6 +564,69 @@ mod tests {
     use raftmq_core::node::test_util::{
         occupy_blocking_thread, single_node_fixture, with_one_blocking_thread,
     };
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn pops_that_the_state_machine_rejected_are_not_reported_as_deliveries() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let topic =
+            wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
+        let group = wire::CreateGroup { name: "g".to_owned(), settings: Some(Default::default()) };
+        let message = |offset: u64| {
+            let message = wire::Message { message_id: offset.to_string(), ..Default::default() };
+            NewMessage {
+                message_id: offset.to_string().into(),
+                message_group_hash: 7,
+                record: raftmq_core::log::Record::new(message).bytes().clone(),
+                ..Default::default()
+            }
+        };
+        let send = command::Send { topic_id: TopicId(1), messages: (0..3).map(message).collect() };
+        let pop = |offset: u64, predicted_tags| {
+            let part = wire::QueuePop {
+                from_offset: offset,
+                next_offset: offset + 1,
+                taken: vec![offset],
+                taken_message_groups: vec![7],
+                predicted_tags,
+                ..Default::default()
+            };
+            Command::Pop(wire::Pop {
+                group_id: 1,
+                topic_id: 1,
+                queues: vec![part],
+                visible_at_ms: (node.log_time() + 600_000).get(),
+                ..Default::default()
+            })
+        };
+        for command in [
+            Command::CreateTopic(topic),
+            Command::CreateGroup(group),
+            Command::Send(send),
+            pop(0, Vec::new()),
+            // The first message of the message group is unconsumed, so this one is deferred.
+            pop(1, Vec::new()),
+            // The predicted tag is wrong.
+            pop(2, vec![9]),
+        ] {
+            node.proposer.propose(&command).await.unwrap();
+        }
+        // The scan ends at the applied index, which may lag behind the reply to a proposal.
+        node.proposer.propose(&Command::Renew(wire::Renew::default())).await.unwrap();
+        let names = Names::from_state(&node.state);
+        for (offset, kind, state) in [
+            (0, Kind::Delivered, State::InFlight),
+            (1, Kind::Selected, State::HeldBack),
+            (2, Kind::Selected, State::NotReached),
+        ] {
+            let request = wire::MessageHistoryRequest { offset, ..Default::default() };
+            let response = read(&node, TopicId(1), names.clone(), &request).unwrap();
+            let kinds: Vec<_> = response.events.iter().map(wire::HistoryEvent::kind).collect();
+            assert_eq!(response.outcomes[0].state(), state);
+            assert_eq!(kinds, [Kind::Stored, kind]);
+        }
+        raft.shutdown().await;
+    }
 
     /// If cancellation released the permit, retries could start ever more concurrent scans.
     #[test]

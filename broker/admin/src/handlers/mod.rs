@@ -43,6 +43,7 @@ use tonic::Status;
 
 pub use self::groups::ATTEMPTS_MAX;
 pub use self::topics::topic_to_wire;
+use crate::absent;
 use raftmq_core::log::Record;
 use raftmq_core::node::Node;
 use raftmq_core::remote::visibility::Visibility;
@@ -137,9 +138,8 @@ fn propose_error_status(error: ProposeError) -> Status {
 fn apply_error_status(error: ApplyError) -> Status {
     let text = error.to_string();
     match error {
-        ApplyError::TopicNotFound | ApplyError::GroupNotFound | ApplyError::UserNotFound(_) => {
-            Status::not_found(text)
-        }
+        ApplyError::TopicNotFound | ApplyError::GroupNotFound => Status::not_found(text),
+        ApplyError::UserNotFound(name) => absent::status(Kind::User, &name, text),
         ApplyError::CatalogChanged => Status::aborted(text),
         ApplyError::Invalid(_) => Status::internal(text),
         ApplyError::Exists(_) => Status::already_exists(text),
@@ -242,10 +242,11 @@ fn or_not_found(named: Status) -> impl FnOnce(Status) -> Status {
 
 /// Returns a `NOT_FOUND` status that tells the user how to create the topic.
 pub fn topic_not_found(name: &str) -> Status {
-    Status::not_found(RequestError::TopicNotFound(name.to_owned()).to_string())
+    absent::status(Kind::Topic, name, RequestError::TopicNotFound(name.to_owned()).to_string())
 }
 
 /// Returns a `NOT_FOUND` status that tells the user how to create the consumer group.
 pub fn group_not_found(name: &str) -> Status {
-    Status::not_found(RequestError::GroupNotFound(name.to_owned()).to_string())
+    let text = RequestError::GroupNotFound(name.to_owned()).to_string();
+    absent::status(Kind::ConsumerGroup, name, text)
 }

@@ -1,29 +1,24 @@
-//! Reconstructs the delivery history of one message by replaying commands.
+//! Builds the history of one message from the commands that name it. The caller reads the log.
 //!
-//! A command in the Raft log records what the leader decided or a client requested; whether it took
-//! effect is known only when the state machine applies it. This module therefore repeats the state
-//! machine's rules, which [`Delivery`] implements, for a single message. The caller reads the log.
-//!
-//! The replay does not see other messages. It therefore wrongly reports a delivery if the leader
-//! selected a FIFO message that the state machine then deferred (left for later delivery), because
-//! an earlier message of the same message group was still unconsumed. It does the same if the
-//! leader predicted the offsets of new messages for a pop, and the prediction failed. Neither leads
-//! to a wrong outcome: only a real delivery has a receipt with which a consumer can end it.
+//! A command records what the leader decided or a client requested. Whether it took effect can
+//! depend on other messages, so an event states an effect only if the log or the current state
+//! proves it. Otherwise the event states the decision or the request, or is omitted.
 
-mod returns;
+mod selections;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftmq_proto::ClientKey;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
 
+use self::selections::{Selection, Status};
 use raftmq_core::compat::sent_back::sent_back_from;
 use raftmq_core::log::Record;
 use raftmq_state::command::{Command, NewMessage, Visibility};
-use raftmq_state::{Delivery, IndexEntry, Inflight, PopContext, Renewal, SharedState, command};
+use raftmq_state::{IndexEntry, SharedState, command};
 
 /// A position of the message in a queue, with its index entry.
 #[derive(Clone, Copy, Debug)]
@@ -97,36 +92,46 @@ pub struct History {
     pub(crate) last_redrive: BTreeMap<TopicId, LogIndex>,
     /// The last entry that changed a topic, and thus possibly its retention.
     pub(crate) last_topic_update: LogIndex,
-    /// The delivery state, by (index in `positions`, consumer group ID).
-    group_states: BTreeMap<(usize, GroupId), GroupState>,
+    group_states: BTreeMap<Key, GroupState>,
     events: Vec<wire::HistoryEvent>,
     /// The latest entry timestamp. As in the state machine, it never decreases.
-    time_ms: u64,
+    time: LogTime,
     /// The log index of the current entry.
     log_index: LogIndex,
 }
 
-/// The replayed state of one consumer group for one position of the message.
+/// An index in [`History::positions`], and a consumer group.
+type Key = (usize, GroupId);
+
+/// What the log shows about one consumer group and one position of the message.
 #[derive(Debug, Default)]
 struct GroupState {
-    /// The group's next offset in the queue, or `None` if it is unknown.
-    cursor: Option<QueueOffset>,
-    /// The start of the pops with predicted offsets since the last other pop. Any of them may have
-    /// failed, so the cursor lies between this offset and `cursor`.
-    predicted_from: Option<QueueOffset>,
-    delivery: Option<Delivery>,
-    /// The last delivery that the leader selected but the replay rejected, with its event. A
-    /// receipt for it proves that the replay was wrong.
-    rejected: Option<(Inflight, wire::HistoryEvent)>,
-    /// The delivery that a commit has acknowledged, unless the state machine rejected the commit
-    /// because of another message.
-    committed: Option<Delivery>,
+    selections: Vec<Selection>,
     /// Whether a command has been seen that may have moved the cursor past the message.
     is_touched: bool,
-    /// The event with which the group finished the message, if it has.
-    end: Option<wire::HistoryEvent>,
+    end: End,
     /// The log index of the last offset reset, and whether it awaits a consumer's confirmation.
     reset: Option<(LogIndex, bool)>,
+}
+
+/// The cause of a group's having passed the message, if the state shows that it has.
+#[derive(Debug, Default)]
+enum End {
+    /// No command has finished the message.
+    #[default]
+    Open,
+    /// Several commands may have finished the message.
+    Unknown,
+    Event(wire::HistoryEvent),
+}
+
+impl End {
+    fn event(&self) -> Option<&wire::HistoryEvent> {
+        match self {
+            Self::Event(event) => Some(event),
+            Self::Open | Self::Unknown => None,
+        }
+    }
 }
 
 /// The reason for which a command sets cursors.
@@ -157,7 +162,7 @@ impl History {
 
     /// Returns the event with which a group finished the message at `positions[index]`.
     pub(crate) fn end(&self, index: usize, group_id: GroupId) -> Option<&wire::HistoryEvent> {
-        self.group_states.get(&(index, group_id))?.end.as_ref()
+        self.group_states.get(&(index, group_id))?.end.event()
     }
 
     /// Returns whether any command may have moved a group's cursor past `positions[index]`.
@@ -166,8 +171,11 @@ impl History {
     }
 
     /// Iterates over the arguments for which [`Self::end`] has an event.
-    pub(crate) fn ended(&self) -> impl Iterator<Item = (usize, GroupId)> {
-        self.group_states.iter().filter(|(_, state)| state.end.is_some()).map(|(key, _)| *key)
+    pub(crate) fn ended(&self) -> impl Iterator<Item = Key> {
+        self.group_states
+            .iter()
+            .filter(|(_, state)| state.end.event().is_some())
+            .map(|(key, _)| *key)
     }
 
     /// Returns whether the message was redriven from the group of `dead_lettered` after that event.
@@ -179,8 +187,7 @@ impl History {
         })
     }
 
-    pub(crate) fn into_events(mut self) -> Vec<wire::HistoryEvent> {
-        self.events.sort_by_key(|event| event.log_index);
+    pub(crate) fn into_events(self) -> Vec<wire::HistoryEvent> {
         self.events
     }
 
@@ -190,12 +197,12 @@ impl History {
     pub(crate) fn replay_entry<'a>(
         &mut self,
         log_index: LogIndex,
-        time_ms: u64,
+        time: LogTime,
         commands: &'a [(u64, Command)],
     ) -> Vec<(TopicId, &'a NewMessage)> {
         let mut copies = Vec::new();
         self.log_index = log_index;
-        self.time_ms = self.time_ms.max(time_ms);
+        self.time = self.time.max(time);
         for (ordinal, command) in commands {
             self.replay_command(log_index.get() * command::COMMANDS_MAX as u64 + ordinal, command);
             if let Command::Send(send) = command
@@ -226,7 +233,7 @@ impl History {
             Visibility::Delayed(due_ms) => (Kind::SentBack, due_ms),
             _ => (Kind::DeadLettered, 0),
         };
-        self.push_end(index, group_id, kind, |event| event.until_ms = until_ms);
+        self.push_end((index, group_id), kind, |event| event.until_ms = until_ms);
         true
     }
 
@@ -255,8 +262,12 @@ impl History {
                 let reason = Move { kind, confirms: Some(commit.reset_index), overrides: None };
                 self.move_cursors(commit.ids(), &commit.queues, reason);
             }
-            Command::TrimThrough(_) => {
-                self.group_states.values_mut().for_each(|state| state.cursor = None);
+            Command::DeleteSubscription(delete) => {
+                self.close_all(Status::Over, |_, ids| ids == delete.ids());
+            }
+            // A topic rejects the commands of its consumers while it moves.
+            Command::ExportTopic(export) => {
+                self.close_all(Status::Uncertain, |topic, _| topic == export.topic);
             }
             Command::Discard(purge) => _ = self.last_purge.insert(purge.topic_id(), self.log_index),
             Command::Redrive(redrive) => {
@@ -267,11 +278,6 @@ impl History {
                 for effect in update.effects.iter().cloned().filter_map(Command::from_effect) {
                     self.replay_command(nonce, &effect);
                 }
-            }
-            // Retention moves cursors past the messages that it deletes. The replay does not know
-            // how far, so it forgets all cursors.
-            Command::Trim(_) | Command::TrimQueues(_) => {
-                self.group_states.values_mut().for_each(|state| state.cursor = None);
             }
             _ => (),
         }
@@ -303,225 +309,11 @@ impl History {
             } else {
                 Kind::Due
             };
-            let from = redriven_from.filter(|_| kind == Kind::Redriven);
+            let from = if kind == Kind::Redriven { redriven_from } else { None };
             let topic = from.and_then(|topic_id| self.names.topics.get(&topic_id));
             let group = topic.and_then(|name| names::group_of_topic(name)).unwrap_or_default();
             let event = wire::HistoryEvent { group: group.into(), ..self.event(kind, position) };
             self.events.push(event);
-        }
-    }
-
-    fn pop(&mut self, nonce: u64, pop: &wire::Pop) {
-        for (index, position) in self.positions.clone().into_iter().enumerate() {
-            if position.topic_id != pop.topic_id() {
-                continue;
-            }
-            for part in pop.queues.iter().filter(|part| part.queue_id() == position.queue_id) {
-                self.pop_queue(nonce, pop, part, index);
-            }
-        }
-    }
-
-    /// Replays a pop for one queue, in the same order as the state machine: deferred messages that
-    /// are discarded (`dropped`), deliveries repeated after a lost response (`reread`), deliveries
-    /// of expired or deferred messages (`again`), and finally new messages at the cursor.
-    fn pop_queue(&mut self, nonce: u64, pop: &wire::Pop, part: &wire::QueuePop, index: usize) {
-        let time_ms = self.time_ms;
-        let offset = self.positions[index].offset.get();
-        if part.again.contains(&offset) {
-            self.retract_commit(index, pop.group_id());
-        }
-        let state = self.group_states.entry((index, pop.group_id())).or_default();
-        let mut events = Vec::new();
-        let context = PopContext::new(pop, nonce, time_ms);
-        if part.dropped.contains(&offset)
-            && state.delivery.as_ref().is_some_and(|delivery| delivery.is_visible(time_ms))
-        {
-            state.delivery = None;
-            events.push((Kind::Filtered, 0));
-        }
-        if part.reread.contains(&offset)
-            && let Some(record) =
-                state.delivery.as_ref().and_then(|delivery| context.retried_delivery(delivery))
-        {
-            events.push((Kind::Repeated, record.attempt));
-            state.delivery = Some(record.into());
-        }
-        let mut rejected = None;
-        if part.again.contains(&offset) {
-            match state.delivery.as_ref().and_then(|delivery| context.next_delivery(delivery)) {
-                Some(record) => {
-                    events.push((Kind::Delivered, record.attempt));
-                    state.delivery = Some(record.into());
-                }
-                None => rejected = Some(context.first_delivery(0)),
-            }
-        }
-        let is_covered = (part.from_offset..part.next_offset).contains(&offset);
-        let has_started_after =
-            state.end.as_ref().is_some_and(|end| end.kind() == Kind::StartedAfter);
-        // A pop that does not start at the group's cursor is stale, for example after a leader
-        // change, and delivers no new messages.
-        let at_cursor = state.cursor.is_none_or(|cursor| cursor == part.from_offset())
-            || is_covered && has_started_after
-            || state
-                .predicted_from
-                .is_some_and(|from| (Some(from)..state.cursor).contains(&Some(part.from_offset())));
-        if part.next_offset != part.from_offset && at_cursor {
-            let from = state.predicted_from.unwrap_or(part.from_offset());
-            state.predicted_from = (!part.predicted_tags.is_empty()).then_some(from);
-            state.cursor = Some(part.next_offset());
-            if is_covered {
-                let (kind, delivery) = if part.held.contains(&offset) {
-                    (Kind::HeldBack, Some(Delivery::Deferred { message_group_hash: 0 }))
-                } else if part.taken.contains(&offset) {
-                    let is_import = pop.imported_attempts > 0;
-                    let kind = if is_import { Kind::HeldBack } else { Kind::Delivered };
-                    (kind, Some(context.first_delivery(0).into()))
-                } else {
-                    (Kind::Filtered, None)
-                };
-                events.push((kind, delivery.as_ref().map_or(0, Delivery::attempt)));
-                state.delivery = delivery;
-                state.end = None;
-            } else if part.from_offset > offset && !state.is_touched {
-                // Nothing has moved the cursor past the message, so it was created beyond it.
-                events.push((Kind::StartedAfter, 0));
-            }
-        } else if part.taken.contains(&offset) {
-            rejected = Some(context.first_delivery(0));
-        }
-        state.is_touched |= is_covered;
-        let describe = |event: &mut wire::HistoryEvent| {
-            ClientKey::id_of(&pop.client_id).clone_into(&mut event.client_id);
-            event.until_ms = pop.visible_at_ms;
-        };
-        let group_id = pop.group_id();
-        for (kind, attempt) in events {
-            match kind {
-                Kind::Filtered => self.push_end(index, group_id, kind, |_| ()),
-                Kind::StartedAfter => {
-                    self.push_end(index, group_id, kind, |event| event.cursor = part.from_offset);
-                }
-                _ if attempt == 0 => _ = self.push_event(index, group_id, kind, attempt),
-                _ => describe(self.push_event(index, group_id, kind, attempt)),
-            }
-        }
-        if let Some(record) = rejected {
-            let mut event = self.event(Kind::Delivered, &self.positions[index]);
-            event.group = self.names.group(group_id);
-            event.attempt = record.attempt;
-            describe(&mut event);
-            self.group_states.entry((index, group_id)).or_default().rejected =
-                Some((record, event));
-        }
-    }
-
-    fn ack(&mut self, ack: &wire::Ack) {
-        let receipt = &ack.receipt.unwrap_or_default();
-        let time_ms = self.time_ms;
-        let Some((index, state)) = self.state_for_receipt(receipt) else { return };
-        // Without a delivery, this is a duplicate acknowledgement, which succeeds with no effect.
-        let Some(delivery) = &state.delivery else { return };
-        let attempt = delivery.attempt();
-        if delivery.is_receipt_valid(receipt.nonce, time_ms) {
-            state.delivery = None;
-            let kind = if ack.filtered {
-                Kind::Filtered
-            } else if ack.expired {
-                Kind::Expired
-            } else {
-                Kind::Acked
-            };
-            self.push_end(index, receipt.group_id(), kind, |event| event.attempt = attempt);
-        } else {
-            self.push_event(index, receipt.group_id(), Kind::TooLate, attempt);
-        }
-    }
-
-    fn change_invisible(&mut self, nonce: u64, change: &wire::ChangeInvisible) {
-        let receipt = change.receipt.unwrap_or_default();
-        let time_ms = self.time_ms;
-        let Some((index, state)) = self.state_for_receipt(&receipt) else { return };
-        let Some(delivery) = &state.delivery else { return };
-        let attempt = delivery.attempt();
-        let (kind, until_ms) = match delivery.change_invisible(change, nonce, time_ms) {
-            None => (Kind::TooLate, 0),
-            Some(record) => {
-                state.delivery = Some(record.into());
-                (Kind::InvisibleChanged, change.visible_at_ms)
-            }
-        };
-        self.push_event(index, receipt.group_id(), kind, attempt).until_ms = until_ms;
-    }
-
-    fn dead_letter(&mut self, command: &wire::DeadLetter) {
-        let receipt = command.receipt.unwrap_or_default();
-        if command.exhausted
-            && let Some((index, _)) = self.state_for_receipt(&receipt)
-        {
-            self.retract_commit(index, receipt.group_id());
-        }
-        let time_ms = self.time_ms;
-        let Some((index, state)) = self.state_for_receipt(&receipt) else { return };
-        let Some(delivery) = &state.delivery else { return };
-        let attempt = delivery.attempt();
-        if delivery.should_dead_letter(command, time_ms) {
-            state.delivery = None;
-            let describe = |event: &mut wire::HistoryEvent| event.attempt = attempt;
-            self.push_end(index, receipt.group_id(), Kind::DeadLettered, describe);
-        } else if !command.exhausted {
-            // With `exhausted`, the leader issued the command, so no client made a late request.
-            self.push_event(index, receipt.group_id(), Kind::TooLate, attempt);
-        }
-    }
-
-    fn renew(&mut self, renew: &wire::Renew) {
-        for (receipt, renewal) in Renewal::all(renew) {
-            let Some((index, state)) = self.state_for_receipt(receipt) else { continue };
-            let delivery = state.delivery.as_ref();
-            let record = delivery.and_then(|delivery| delivery.renew(receipt.nonce, renewal));
-            let Some(record) = record else { continue };
-            let client_id = record.client_id().map_or("", |key| ClientKey::id_of(key)).to_owned();
-            let attempt = record.attempt;
-            state.delivery = Some(record.into());
-            if !matches!(renewal, Renewal::Until(_)) {
-                continue;
-            }
-            // Renewals occur every few seconds while a consumer works, so consecutive ones are
-            // merged into one event.
-            let group = self.names.group(receipt.group_id());
-            let place = Some(self.names.position(&self.positions[index]));
-            let last =
-                self.events.iter_mut().rfind(|event| event.group == group && event.place == place);
-            let event = match last {
-                Some(last) if last.kind() == Kind::Renewed => last,
-                _ => {
-                    let event = self.push_event(index, receipt.group_id(), Kind::Renewed, attempt);
-                    event.client_id = client_id;
-                    event
-                }
-            };
-            event.count += 1;
-            event.until_ms = renew.visible_at_ms;
-        }
-    }
-
-    fn release_client(&mut self, release: &wire::ReleaseClient) {
-        let mut released = Vec::new();
-        for ((index, group_id), state) in &mut self.group_states {
-            let delivery = state.delivery.as_ref();
-            let Some(record) = delivery.and_then(|delivery| delivery.release(*group_id, release))
-            else {
-                continue;
-            };
-            released.push((*index, *group_id, record.attempt));
-            state.delivery = Some(record.into());
-        }
-        for (index, group_id, attempt) in released {
-            let event = self.push_event(index, group_id, Kind::Released, attempt);
-            ClientKey::id_of(&release.client_id).clone_into(&mut event.client_id);
-            event.until_ms = release.visible_at_ms;
         }
     }
 
@@ -531,13 +323,13 @@ impl History {
                 continue;
             }
             for queue in queues.iter().filter(|queue| queue.queue_id() == position.queue_id) {
-                self.move_cursor(index, ids.group, queue.offset(), reason);
+                self.move_cursor((index, ids.group), queue.offset(), reason);
             }
         }
     }
 
-    fn move_cursor(&mut self, index: usize, group_id: GroupId, cursor: QueueOffset, reason: Move) {
-        let state = self.group_states.entry((index, group_id)).or_default();
+    fn move_cursor(&mut self, key: Key, cursor: QueueOffset, reason: Move) {
+        let state = self.group_states.entry(key).or_default();
         if let Some((reset_index, is_pending)) = &mut state.reset {
             if reason.overrides.is_some_and(|known| reset_index.get() > known)
                 || *is_pending && reason.confirms.is_some_and(|known| reset_index.get() != known)
@@ -549,25 +341,27 @@ impl History {
         if reason.kind == Kind::OffsetReset {
             state.reset = Some((self.log_index, true));
         }
-        let only_advances = reason.confirms.is_some();
-        if only_advances && state.cursor.is_some_and(|previous| previous > cursor) {
-            return;
-        }
-        state.cursor = Some(cursor);
-        state.predicted_from = None;
-        let is_inflight = |delivery: &Delivery| !delivery.is_visible(self.time_ms);
-        if only_advances && state.delivery.as_ref().is_some_and(is_inflight) {
-            return;
-        }
-        let is_revoked = state.delivery.take().is_some();
-        state.rejected = None;
-        state.committed = None;
-        if cursor > self.positions[index].offset {
-            if state.end.is_none() {
-                self.push_end(index, group_id, reason.kind, |event| event.cursor = cursor.get());
+        let is_past = cursor > self.positions[key.0].offset;
+        let was_in_flight = state.may_be_in_flight();
+        if reason.confirms.is_some() && (!is_past || was_in_flight) {
+            // A command that only advances ends a delivery or not, depending on other messages.
+            if is_past {
+                state.close(Status::Uncertain);
             }
-        } else if is_revoked || !only_advances && state.end.take().is_some() {
-            self.push_event(index, group_id, reason.kind, 0).cursor = cursor.get();
+            return;
+        }
+        state.close(Status::Over);
+        let describe = |event: &mut wire::HistoryEvent| event.cursor = cursor.get();
+        if !is_past {
+            let was_ended = !matches!(std::mem::take(&mut state.end), End::Open);
+            if was_ended || was_in_flight {
+                describe(self.push_event(key, reason.kind, 0));
+            }
+        } else if matches!(state.end, End::Open) {
+            self.push_end(key, reason.kind, describe);
+        } else if state.end.event().is_some_and(|end| end.kind() == Kind::AckRequested) {
+            // The group is now past the message, whether or not the acknowledgement took effect.
+            state.end = End::Unknown;
         }
     }
 
@@ -577,43 +371,25 @@ impl History {
         self.positions.iter().position(is_wanted)
     }
 
-    /// Returns the position index and the group state that a receipt refers to. The state's
-    /// delivery may be another one than that of the receipt.
-    fn state_for_receipt(&mut self, receipt: &wire::Receipt) -> Option<(usize, &mut GroupState)> {
-        let index =
-            self.position_index((receipt.topic_id(), receipt.queue_id(), receipt.offset()))?;
-        let state = self.group_states.get_mut(&(index, receipt.group_id()))?;
-        let is_proven = |(record, _): &mut (Inflight, _)| record.nonce == receipt.nonce;
-        if let Some((record, event)) = state.rejected.take_if(is_proven) {
-            state.delivery = Some(record.into());
-            state.end = None;
-            self.events.push(event);
-        }
-        Some((index, state))
+    fn state(&mut self, key: Key) -> &mut GroupState {
+        self.group_states.entry(key).or_default()
     }
 
     /// Adds the event with which a group finishes the message. `describe` fills in its details.
-    fn push_end(
-        &mut self,
-        index: usize,
-        group_id: GroupId,
-        kind: Kind,
-        describe: impl FnOnce(&mut wire::HistoryEvent),
-    ) {
-        let event = self.push_event(index, group_id, kind, 0);
+    fn push_end(&mut self, key: Key, kind: Kind, describe: impl FnOnce(&mut wire::HistoryEvent)) {
+        let event = self.push_event(key, kind, 0);
         describe(event);
-        let end = Some(event.clone());
-        let state = self.group_states.entry((index, group_id)).or_default();
+        let end = End::Event(event.clone());
+        let state = self.state(key);
         state.end = end;
         state.is_touched = true;
     }
 
-    /// Adds an event of a consumer group at `positions[index]`, and returns it so that the caller
-    /// can fill in further fields.
+    /// Adds an event of a consumer group, and returns it so that the caller can fill in further
+    /// fields.
     fn push_event(
         &mut self,
-        index: usize,
-        group_id: GroupId,
+        (index, group_id): Key,
         kind: Kind,
         attempt: u32,
     ) -> &mut wire::HistoryEvent {
@@ -627,7 +403,7 @@ impl History {
         wire::HistoryEvent {
             kind: kind.into(),
             log_index: self.log_index.get(),
-            time_ms: self.time_ms,
+            time_ms: self.time.get(),
             place: Some(self.names.position(position)),
             ..Default::default()
         }

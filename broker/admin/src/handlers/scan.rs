@@ -220,12 +220,12 @@ impl Scan {
             let is_at_limit = scanned_count >= self.limit
                 || scanned_bytes >= READ_BYTES_MAX
                 || scanned_count > 0 && started.elapsed() >= SCAN_TIMEOUT;
-            let Some(((_, queue_id, offset), entry)) = next.filter(|_| matches.len() < count)
-            else {
+            let Some(((_, queue_id, offset), entry)) = next else {
                 break (progress(self.cursor.clone()), false);
             };
-            if is_at_limit {
-                break (progress(self.cursor.clone()), true);
+            let is_full = matches.len() >= count;
+            if is_full || is_at_limit {
+                break (progress(self.cursor.clone()), !is_full);
             }
             let mut read_bytes = 0;
             let mut is_lost = false;
@@ -314,7 +314,7 @@ impl<'a> Merge<'a> {
             is_forward,
             heads: BTreeMap::new(),
             read_ahead_count: (READ_AHEAD_ENTRIES / queues.len().max(1)).clamp(2, 256),
-            end: start.filter(|_| is_forward).unwrap_or_default().key,
+            end: if is_forward { start.unwrap_or_default().key } else { Default::default() },
             offset_sum: 0,
             passed: 0,
             remaining: 0,

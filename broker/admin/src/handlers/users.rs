@@ -80,7 +80,7 @@ fn update_keys(
         )));
     }
     let replaced = std::mem::replace(&mut user.secret, request.secret.clone());
-    user.previous_secret = replaced.filter(|_| request.keep_previous_key());
+    user.previous_secret = if request.keep_previous_key() { replaced } else { None };
     Ok(())
 }
 

@@ -134,7 +134,7 @@ pub fn certificate_problem(
 
 fn check_backup(node: &Node) -> Option<Problem> {
     node.leading_term()?;
-    let age_ms = node.wall_time().get().saturating_sub(node.backup_begun_ms()?);
+    let age_ms = node.wall_time().ms_since(node.backup_begun_at()?);
     let name = &node.config.broker_group;
     (age_ms > BACKUP_AGE_MAX_MS).then(|| {
         let summary =

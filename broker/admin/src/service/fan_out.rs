@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join, join_all};
-use raftmq_proto::route::unknown_broker_group;
+use raftmq_proto::route::{outage, unknown_broker_group};
 use raftmq_proto::{names, raftmq as wire};
 use tonic::{Code, Status};
 
@@ -214,7 +214,7 @@ impl<'a> BrokerGroups<'a> {
                 "the requested resource may be in a broker group that is missing: {reasons}"
             )),
             _ if self.is_local_only() => error,
-            Code::Unavailable if !missing.is_empty() => Status::unavailable(reasons),
+            Code::Unavailable if !missing.is_empty() => outage(&missing, reasons),
             Code::Unavailable | Code::Unknown => {
                 Status::new(error.code(), format!("broker group {name}: {}", error.message()))
             }

@@ -110,8 +110,9 @@ impl Call {
         visibility: Visibility,
     ) -> Result<AnyValue, Status> {
         let mut response = self.message.handle(node, permit, visibility.clone()).await?;
-        let Some(filter) = self.filter.filter(|_| !visibility.sees_all_names()) else {
-            return Ok(response);
+        let filter = match self.filter {
+            Some(filter) if !visibility.sees_all_names() => filter,
+            _ => return Ok(response),
         };
         let filtered = run_blocking(node, move |_| {
             filter(&mut response, &visibility);

@@ -158,7 +158,8 @@ impl AdminService {
                 let result = service.execute_within_budget(call, request, permit).await;
                 let error = result.as_ref().err();
                 let is_expected = |error: &Status| {
-                    Some(error.code()) == service.expected || error.message() == USE_A_FOLLOWER
+                    Some(error.code()) == service.expected
+                        || error.metadata().contains_key(USE_A_FOLLOWER)
                 };
                 if !error.is_some_and(is_expected) {
                     audit_change(&access, &description, error.map(Status::message));
@@ -383,7 +384,7 @@ impl AdminService {
                 .await
                 .map_err(|error| Status::unavailable(error.to_string()))?;
         }
-        let changes = call.changes.filter(|_| !call.is_preview);
+        let changes = if call.is_preview { None } else { call.changes };
         if changes.is_some_and(|part| part != CatalogPart::LostOwner) {
             raftmq_catalog::sync(node).await?;
             // The request may have been authorized against a copy that lacked a revocation.
@@ -437,11 +438,14 @@ impl AdminService {
             return Ok(None);
         }
         let member = self.node.raft.members().into_iter().find(|member| member.node_id == node_id);
-        let member = member.filter(|_| metadata.insert(LAST_HOP_HEADER, 1.into()).is_none());
-        let channel = member.and_then(|member| self.node.peers.peer_channel(&member.peer_address));
         let unknown =
             || Status::not_found(format!("node {node_id} is not a member of the broker group"));
-        channel.ok_or_else(unknown).map(Some)
+        let member = member.ok_or_else(unknown)?;
+        if metadata.contains_key(LAST_HOP_HEADER) {
+            return Err(unknown());
+        }
+        metadata.insert(LAST_HOP_HEADER, 1.into());
+        self.node.peers.peer_channel(&member.peer_address).ok_or_else(unknown).map(Some)
     }
 }
 
@@ -542,8 +546,8 @@ mod tests {
         tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
         let remote = Leadership::Remote { term: 1, node_id: 2, peer_address };
         let (_leaders, leadership) = watch::channel(remote);
-        let mut follower = node.clone();
-        follower.leadership = leadership;
+        let (follower, follower_raft, _follower_directory) = single_node_fixture().await;
+        let follower = follower.with_leadership(leadership);
         let follower = AdminService::new(follower, AdminOrigin::AdminPort);
         let create = wire::CreateTopicRequest { name: "t".to_owned(), ..Default::default() };
         let mut create = Request::new(create);
@@ -553,6 +557,7 @@ mod tests {
         let created = node.wait_for_applied(|state| state.topic("t").map(|topic| topic.id()));
         let created = tokio::time::timeout(Duration::from_secs(30), created).await;
         created.expect("the leader should complete the change");
+        follower_raft.shutdown().await;
         raft.shutdown().await;
     }
 }

@@ -1,8 +1,10 @@
 //! Adds "did you mean" to admin errors about a topic, consumer group or user that does not exist.
 
 use raftmq_proto::names;
-use tonic::{Code, Status};
+use raftmq_proto::raftmq::catalog_entry::Kind;
+use tonic::Status;
 
+use crate::absent;
 use raftmq_core::node::Node;
 use raftmq_core::request::{AuthContext, RequestName, Resources};
 
@@ -11,24 +13,20 @@ const CANDIDATES_MAX: usize = 2000;
 
 /// Replaces the advice in a `NOT_FOUND` error with a similar name that the caller may see.
 ///
-/// The error may come from any node, so the name is taken from its text. The node that received the
-/// request calls this function, because policies depend on the caller's address.
+/// The error may come from any node. The node that received the request calls this function,
+/// because policies depend on the caller's address.
 pub(super) async fn add(node: &Node, access: &AuthContext, error: Status) -> Status {
-    if error.code() != Code::NotFound {
-        return error;
-    }
-    let Some((subject, _)) = error.message().split_once(" does not exist") else { return error };
-    let subject = subject.to_owned();
+    let Some((kind, name)) = absent::item(&error) else { return error };
     let access = access.clone();
     let suggested = node.spawn_blocking(move |node| {
-        let (kind, name) = subject.rsplit_once(' ')?;
-        let similar = similar_name(node, &access, kind, name)?;
-        Some(Status::not_found(format!("{subject} does not exist; did you mean {similar}?")))
+        let similar = similar_name(node, &access, kind, &name)?;
+        let noun = kind.noun();
+        Some(Status::not_found(format!("{noun} {name} does not exist; did you mean {similar}?")))
     });
     suggested.await.flatten().unwrap_or(error)
 }
 
-fn similar_name(node: &Node, access: &AuthContext, kind: &str, name: &str) -> Option<String> {
+fn similar_name(node: &Node, access: &AuthContext, kind: Kind, name: &str) -> Option<String> {
     // A typing error rarely changes both ends of a name, or its length by much.
     let ends = |text: &str| {
         [text.bytes().next(), text.bytes().next_back()].map(|end| Some(end?.to_ascii_lowercase()))
@@ -44,20 +42,20 @@ fn similar_name(node: &Node, access: &AuthContext, kind: &str, name: &str) -> Op
         node.is_authorized(&access, resources)
     };
     let mut candidates: Vec<String> = match kind {
-        "topic" => node.state.filter_map_topics(|topic| candidate(&topic.record.name)),
-        "consumer group" => {
+        Kind::Topic => node.state.filter_map_topics(|topic| candidate(&topic.record.name)),
+        Kind::ConsumerGroup => {
             node.state.map_groups(|group| candidate(&group.name)).into_iter().flatten().collect()
         }
-        "user" if may("list_users", Resources::default()) => {
+        Kind::User if may("list_users", Resources::default()) => {
             node.acl.borrow().users().filter_map(|user| candidate(&user.name)).collect()
         }
-        _ => return None,
+        Kind::User => return None,
     };
     let visibility = node.visibility(access);
     candidates.retain(|other| match kind {
-        "topic" => visibility.sees_topic(other),
-        "consumer group" => visibility.sees_group(other),
-        _ => true,
+        Kind::Topic => visibility.sees_topic(other),
+        Kind::ConsumerGroup => visibility.sees_group(other),
+        Kind::User => true,
     });
     candidates.truncate(CANDIDATES_MAX);
     names::suggestion(name, candidates.iter().map(String::as_str)).map(str::to_owned)

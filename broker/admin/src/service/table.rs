@@ -73,7 +73,9 @@ macro_rules! admin_methods {
                 let mut call = Call::new(stringify!($call), Target::$at $((message.$which))?, Box::new(typed));
                 call.rpc = Some(Rpc::<wire::$request, wire::$response>::erase(rpc::$rpc));
                 call.filter = Some(filter::apply::<wire::$response>);
-                $(call.changes = Some(CatalogPart::$kind)$(.filter(|_| is_catalog_topic(&message.$name)))?;)?
+                $($(if is_catalog_topic(&message.$name))? {
+                    call.changes = Some(CatalogPart::$kind);
+                })?
                 $(call.reserved_bytes = $reserved;)?
                 $(call.scope = merge::$scope(&*message);)?
                 $(

@@ -73,7 +73,9 @@ fn add_group(sum: &mut wire::GroupSummary, part: wire::GroupSummary) {
 pub(super) fn topics(parts: Parts<wire::PageTopicsResponse>) -> wire::PageTopicsResponse {
     let parts = parts.label(|part, name| {
         for topic in &mut part.topics {
-            topic.broker_groups.extend((!name.is_empty()).then(|| name.to_owned()));
+            if !name.is_empty() {
+                topic.broker_groups.push(name.to_owned());
+            }
         }
     });
     let (mut merged, missing_broker_groups) =
@@ -176,7 +178,9 @@ pub(super) fn delayed_pages(
         messages.extend(page.messages);
     }
     messages.sort_by_cached_key(position);
-    ends.extend(messages.get(count - 1).filter(|_| messages.len() > count).and_then(position));
+    if messages.len() > count {
+        ends.extend(messages.get(count - 1).and_then(position));
+    }
     let end = ends.into_iter().min();
     messages.retain(|message| end.is_none() || position(message) <= end);
     let end = end.map(|(due_ms, log_index, offset)| wire::Timer { due_ms, log_index, offset });

@@ -62,79 +62,153 @@ fn receipt(log_index: u64) -> wire::Receipt {
     }
 }
 
-/// Replays each (time, command) pair as one entry. Returns the kind and attempt of each event.
-fn replay(commands: Vec<(u64, Command)>) -> Vec<(Kind, u32)> {
+/// Replays each (time, command) pair as one entry, starting with entry 11.
+fn history_of(commands: Vec<(u64, Command)>) -> History {
     let mut history = history();
     for (log_index, (time_ms, command)) in (11..).zip(commands) {
-        history.replay_entry(LogIndex(log_index), time_ms, &[(0, command)]);
+        history.replay_entry(LogIndex(log_index), LogTime(time_ms), &[(0, command)]);
     }
+    history
+}
+
+/// Returns the kind and attempt of each event.
+fn events(history: History) -> Vec<(Kind, u32)> {
     history.into_events().iter().map(|event| (event.kind(), event.attempt)).collect()
 }
 
+fn replay(commands: Vec<(u64, Command)>) -> Vec<(Kind, u32)> {
+    events(history_of(commands))
+}
+
+fn ack(log_index: u64) -> Command {
+    Command::Ack(wire::Ack { receipt: Some(receipt(log_index)), ..Default::default() })
+}
+
+fn commit(log_index: u64) -> Command {
+    let header = wire::CommitHeader { receipts: vec![receipt(log_index)], ..Default::default() };
+    Command::Commit(command::Commit { header, sends: Vec::new() })
+}
+
+const KEY: Key = (0, IDS.group);
+const SELECTED: (Kind, u32) = (Kind::Selected, 0);
+
 #[test]
-fn delivery_after_a_failed_prediction_is_reported() {
-    let predicted = wire::QueuePop { predicted_tags: vec![0], ..first_delivery(4, 5) };
-    let commands = vec![(100, pop(predicted, 200, "")), (100, pop(first_delivery(4, 6), 200, ""))];
-    assert_eq!(replay(commands), [(Kind::Delivered, 1)]);
+fn fifo_message_that_the_state_machine_deferred_is_not_reported_as_delivered() {
+    let deferred = (100, pop(first_delivery(0, 8), 900, ""));
+    assert_eq!(replay(vec![deferred.clone()]), [SELECTED]);
+    let commands = vec![deferred, (101, pop(redelivery(), 900, "")), (102, ack(12))];
+    assert_eq!(replay(commands), [SELECTED, (Kind::Delivered, 0), (Kind::Acked, 0)]);
 }
 
 #[test]
-fn commands_without_effect_produce_no_events() {
-    let ack = |log_index| {
-        Command::Ack(wire::Ack {
-            receipt: Some(receipt(log_index)),
-            filtered: false,
-            expired: false,
-        })
-    };
+fn failed_prediction_is_not_reported_as_delivered() {
+    let predicted = wire::QueuePop { predicted_tags: vec![0], ..first_delivery(5, 6) };
+    let real = first_delivery(4, 6);
+    let commands = vec![(100, pop(predicted, 200, "")), (100, pop(real, 200, "")), (101, ack(12))];
+    assert_eq!(replay(commands), [SELECTED, (Kind::Delivered, 1), (Kind::Acked, 1)]);
+}
+
+#[test]
+fn stale_pop_is_not_reported_as_delivered() {
+    let stale = || (100, pop(first_delivery(4, 8), 200, ""));
+    let real = || (100, pop(first_delivery(3, 8), 200, ""));
+    let delivered = (Kind::Delivered, 1);
+    let acked = (Kind::Acked, 1);
+    assert_eq!(replay(vec![stale(), real(), (101, ack(12))]), [SELECTED, delivered, acked]);
+    assert_eq!(replay(vec![real(), stale(), (101, ack(11))]), [delivered, SELECTED, acked]);
+}
+
+#[test]
+fn message_that_never_reached_the_consumer_is_not_reported_as_delivered() {
+    let after = |command| replay(vec![(1, pop(first_delivery(0, 8), 9, "c")), (2, command)]);
+    let lost = wire::Renew { lost: vec![receipt(11)], ..Default::default() };
+    assert_eq!(after(Command::Renew(lost)), [SELECTED]);
+    let receipt = Some(receipt(11));
+    let filtered = wire::Ack { receipt, filtered: true, expired: false };
+    assert_eq!(after(Command::Ack(filtered)), [SELECTED, (Kind::Filtered, 1)]);
+    let unreadable = wire::ChangeInvisible { receipt, undelivered: true, ..Default::default() };
+    assert_eq!(
+        after(Command::ChangeInvisible(unreadable)),
+        [SELECTED, (Kind::InvisibleChanged, 1)]
+    );
+}
+
+#[test]
+fn unproven_selection_is_not_reported_as_released() {
+    let release = wire::ReleaseClient { client_id: "c".to_owned(), ..Default::default() };
+    let commands =
+        vec![(1, pop(first_delivery(0, 8), 9, "c")), (2, Command::ReleaseClient(release))];
+    assert_eq!(replay(commands), [SELECTED]);
+}
+
+#[test]
+fn current_state_proves_a_delivery_and_its_attempt() {
+    let mut history =
+        history_of(vec![(1, pop(first_delivery(0, 8), 9, "")), (9, pop(redelivery(), 20, ""))]);
+    let nonce = receipt(12).nonce;
+    let record = wire::InflightRecord { attempt: 2, nonce, ..Default::default() };
+    history.confirm_delivery(KEY, raftmq_state::Delivery::from(record).inflight().unwrap());
+    assert_eq!(events(history), [SELECTED, (Kind::Delivered, 2)]);
+}
+
+#[test]
+fn late_acknowledgement_proves_its_delivery_and_a_repeated_one_is_not_listed() {
     let commands = vec![
-        (100, pop(first_delivery(0, 3), 200, "")),
-        // This pop is stale after a leader change: it does not start at the cursor.
-        (100, pop(first_delivery(4, 8), 200, "")),
-        (100, pop(first_delivery(3, 8), 200, "")),
-        // The message is still invisible.
-        (199, pop(redelivery(), 300, "")),
+        (100, pop(first_delivery(0, 8), 200, "")),
+        (200, ack(11)),
         (200, pop(redelivery(), 300, "")),
-        (201, ack(13)),
-        (202, ack(15)),
-        // A duplicate acknowledgement has no effect.
-        (203, ack(15)),
+        (202, ack(13)),
+        (203, ack(13)),
     ];
     let expected =
-        [(Kind::Delivered, 1), (Kind::Delivered, 2), (Kind::TooLate, 2), (Kind::Acked, 2)];
+        [(Kind::Delivered, 1), (Kind::TooLate, 1), (Kind::Delivered, 2), (Kind::Acked, 2)];
     assert_eq!(replay(commands), expected);
 }
 
 #[test]
-fn receipt_proves_a_delivery_that_the_replay_had_rejected() {
-    let ack =
-        Command::Ack(wire::Ack { receipt: Some(receipt(12)), filtered: false, expired: false });
-    // The first pop was stale, which the replay cannot know.
-    let stale = pop(first_delivery(4, 8), 200, "");
-    let real = pop(first_delivery(3, 8), 200, "");
-    let events = replay(vec![(100, stale), (100, real), (101, ack)]);
-    assert_eq!(events.last(), Some(&(Kind::Acked, 1)));
+fn acknowledgement_of_a_delivery_that_may_have_been_replaced_is_only_a_request() {
+    let commands = vec![
+        (1, pop(first_delivery(0, 8), 9, "c")),
+        (9, pop(redelivery(), 20, "d")),
+        (10, ack(11)),
+    ];
+    assert_eq!(replay(commands), [(Kind::Delivered, 1), SELECTED, (Kind::AckRequested, 0)]);
 }
 
 #[test]
-fn acknowledgement_by_the_leader_is_reported_as_filtering() {
-    let ack =
-        Command::Ack(wire::Ack { receipt: Some(receipt(11)), filtered: true, expired: false });
-    let events = replay(vec![(1, pop(first_delivery(0, 8), 9, "")), (2, ack)]);
-    assert_eq!(events.last(), Some(&(Kind::Filtered, 1)));
-}
-
-#[test]
-fn transaction_acknowledges_a_message_unless_it_is_delivered_again() {
-    let commit = |log_index| {
-        let header =
-            wire::CommitHeader { receipts: vec![receipt(log_index)], ..Default::default() };
-        Command::Commit(command::Commit { header, sends: Vec::new() })
+fn commit_is_an_acknowledgement_only_if_nothing_else_explains_the_state() {
+    let when_passed = |later: Vec<(u64, Command)>| {
+        let first = vec![(1, pop(first_delivery(0, 8), 9, "")), (2, commit(11))];
+        let mut history = history_of([first, later].concat());
+        history.confirm_passed(KEY);
+        let end = history.end(0, IDS.group).map(wire::HistoryEvent::kind);
+        (events(history)[1].0, end)
     };
-    let first = pop(first_delivery(0, 8), 9, "");
-    let second = pop(redelivery(), 20, "");
-    let events = replay(vec![(1, first), (2, commit(11)), (10, second), (11, commit(13))]);
-    assert_eq!(events, [(Kind::Delivered, 1), (Kind::Delivered, 2), (Kind::Acked, 2)]);
+    assert_eq!(when_passed(Vec::new()), (Kind::Acked, Some(Kind::Acked)));
+    let redelivered = vec![(10, pop(redelivery(), 20, "")), (11, commit(13))];
+    assert_eq!(when_passed(redelivered), (Kind::AckRequested, Some(Kind::Acked)));
+    let exhausted = wire::DeadLetter { receipt: Some(receipt(11)), exhausted: true };
+    assert_eq!(when_passed(vec![(10, Command::DeadLetter(exhausted))]), (Kind::AckRequested, None));
+    let reset = wire::SetOffsets {
+        group_id: IDS.group.get(),
+        topic_id: IDS.topic.get(),
+        queues: vec![wire::QueueOffset { queue_id: 0, offset: 8 }],
+        is_reset: true,
+        reset_index: None,
+    };
+    assert_eq!(when_passed(vec![(3, Command::SetOffsets(reset))]), (Kind::AckRequested, None));
+}
+
+#[test]
+fn acknowledgement_during_a_move_is_only_a_request() {
+    let export =
+        wire::ExportTopic { topic: Names::default().topic(IDS.topic), ..Default::default() };
+    let commands = vec![
+        (1, pop(first_delivery(0, 8), 9, "")),
+        (2, Command::ExportTopic(export)),
+        (3, ack(11)),
+    ];
+    assert_eq!(replay(commands), [(Kind::Delivered, 1), (Kind::AckRequested, 0)]);
 }
 
 #[test]
@@ -142,8 +216,9 @@ fn returned_message_is_visible_at_once() {
     let release = wire::Release { failed: vec![receipt(11)], ..Default::default() };
     let first = pop(first_delivery(0, 8), 900, "");
     let second = pop(redelivery(), 900, "");
-    let events = replay(vec![(1, first), (2, Command::Release(release)), (3, second)]);
-    assert_eq!(events, [(Kind::Delivered, 1), (Kind::Returned, 1), (Kind::Delivered, 2)]);
+    let events =
+        replay(vec![(1, first), (2, Command::Release(release)), (3, second), (4, ack(13))]);
+    assert_eq!(events[..3], [(Kind::Delivered, 1), (Kind::Returned, 1), (Kind::Delivered, 2)]);
 }
 
 #[test]
@@ -176,32 +251,35 @@ fn commits_are_distinguished_from_starts_and_resets() {
 fn suspended_message_is_redelivered_as_the_same_attempt() {
     let change = |suspended| {
         let receipt = Some(receipt(11));
-        let change = wire::ChangeInvisible { receipt, visible_at_ms: 5, suspended };
+        let change =
+            wire::ChangeInvisible { receipt, visible_at_ms: 5, suspended, undelivered: false };
         let commands = vec![
             (1, pop(first_delivery(0, 8), 9, "")),
             (2, Command::ChangeInvisible(change)),
             (5, pop(redelivery(), 9, "")),
+            (6, ack(13)),
         ];
-        replay(commands).last().copied()
+        replay(commands)[2]
     };
-    assert_eq!(change(true), Some((Kind::Delivered, 1)));
-    assert_eq!(change(false), Some((Kind::Delivered, 2)));
+    assert_eq!(change(true), (Kind::Delivered, 1));
+    assert_eq!(change(false), (Kind::Delivered, 2));
 }
 
 #[test]
 fn retried_invisible_time_change_keeps_the_same_receipt() {
     let change = |log_index, visible_at_ms| {
         let receipt = Some(receipt(log_index));
-        Command::ChangeInvisible(wire::ChangeInvisible { receipt, visible_at_ms, suspended: false })
+        Command::ChangeInvisible(wire::ChangeInvisible {
+            receipt,
+            visible_at_ms,
+            ..Default::default()
+        })
     };
     let commands = vec![
         (1, pop(first_delivery(0, 8), 9, "")),
         (2, change(11, 19)),
         (3, change(11, 29)),
-        (
-            28,
-            Command::Ack(wire::Ack { receipt: Some(receipt(12)), filtered: false, expired: false }),
-        ),
+        (28, ack(12)),
     ];
     let changed = (Kind::InvisibleChanged, 1);
     assert_eq!(replay(commands), [(Kind::Delivered, 1), changed, changed, (Kind::Acked, 1)]);
@@ -214,9 +292,9 @@ fn retried_invisible_time_change_keeps_the_same_receipt() {
 fn unmatched_messages_are_skipped_and_deferred_ones_delivered_later() {
     let unwanted = wire::QueuePop { taken: Vec::new(), ..first_delivery(0, 8) };
     assert_eq!(replay(vec![(1, pop(unwanted, 9, ""))]), [(Kind::Filtered, 0)]);
-    let deferred = wire::QueuePop { held: vec![5], ..first_delivery(0, 8) };
-    let commands = vec![(1, pop(deferred, 9, "")), (2, pop(redelivery(), 9, ""))];
-    assert_eq!(replay(commands), [(Kind::HeldBack, 0), (Kind::Delivered, 1)]);
+    let deferred = wire::QueuePop { held: vec![5], taken: Vec::new(), ..first_delivery(0, 8) };
+    let commands = vec![(1, pop(deferred, 9, "")), (2, pop(redelivery(), 9, "")), (3, ack(12))];
+    assert_eq!(replay(commands), [(Kind::HeldBack, 0), (Kind::Delivered, 1), (Kind::Acked, 1)]);
 }
 
 #[test]
@@ -244,7 +322,7 @@ fn consecutive_renewals_are_merged_into_one_event() {
         Command::DeadLetter(dead_letter),
     ];
     for (log_index, command) in (11..).zip(commands) {
-        history.replay_entry(LogIndex(log_index), log_index, &[(0, command)]);
+        history.replay_entry(LogIndex(log_index), LogTime(log_index), &[(0, command)]);
     }
     let events = history.into_events();
     let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();
