@@ -161,7 +161,7 @@ def backlog_rate(lines, verb):
 
 
 def missed(lines):
-    """Yields a message for each target in docs/internals/performance.md that was missed."""
+    """Yields a message for each target that was missed."""
     for row in lines:
         if "beside" in row:
             if row["rate_ratio"] < 0.85:

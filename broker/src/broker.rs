@@ -354,6 +354,7 @@ async fn bind(
 fn advertised_hosts(config: &Config) -> Vec<String> {
     let named = config.listeners.iter().map(NamedListener::advertised_address);
     let addresses = std::iter::once(config.client_advertise.as_str()).chain(named);
+    let addresses = addresses.chain(config.load_balancer.as_deref());
     addresses.map(|address| host_of(address).to_owned()).collect()
 }
 

@@ -30,6 +30,7 @@ mod tasks;
 pub use broker::{Broker, StartError};
 pub use fatal::{exit_immediately, fatal_exit, set_fatal_exit_hook};
 pub use http::http_routes;
+pub use peers::requests;
 pub use raftmq_core::broker_settings;
 pub use raftmq_core::config::{
     Config, FlushMode, Member, Plaintext, RemotingRoute, Settings, Timing, Tls,

@@ -6,7 +6,7 @@ use raftmq_core::service::RequestRegistry;
 use raftmq_raft_store::PeerRoutes;
 
 /// Returns the request types that a node accepts from other nodes.
-pub(crate) fn requests() -> RequestRegistry {
+pub fn requests() -> RequestRegistry {
     let mut registry = service::core_requests();
     raftmq_admin::problems::register_requests(&mut registry);
     raftmq_admin::shared_ids::register_requests(&mut registry);

@@ -264,7 +264,9 @@ impl Runner {
         let begin = Instant::now();
         let verdicts = stream::iter(suite.shard.select(&drills))
             .map(async |drill| {
-                if let Some(missing) = probe::missing(drill.needs).filter(|_| suite.allow_missing) {
+                if suite.allow_missing
+                    && let Some(missing) = probe::missing(drill.needs)
+                {
                     say!("{:<42} SKIPPED  unmet requirement: {missing}", drill.name);
                     return Verdict::Pass;
                 }

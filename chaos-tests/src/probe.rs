@@ -1,6 +1,5 @@
 //! Detects which requirements of the drills (chaos tests) this machine meets.
 
-use raftmq_test_cluster::paths;
 use raftmq_test_cluster::shim::Shim;
 use serde::Serialize;
 
@@ -45,10 +44,6 @@ fn probe_for(need: Requirement) -> ProbeResult {
             Shim::create().map(drop).map_err(|error| format!("{error:#}")),
         ),
         Requirement::Client(client) => ("an official client", client.supported()),
-        Requirement::OldBinary => (
-            "the binary of an earlier release: upgrades",
-            paths::older_binary().map(drop).map_err(|error| format!("{error:#}")),
-        ),
     };
     ProbeResult { name: need.name(), about, missing: result.err() }
 }

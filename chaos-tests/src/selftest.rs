@@ -63,8 +63,7 @@ pub async fn run(
         .await
 }
 
-/// Parses the table, whose columns are the name, the defect, the broken guarantee, the drill and
-/// the checkers.
+/// Parses the table, whose columns are the name, the defect, the drill and the checkers.
 fn bugs() -> impl Iterator<Item = Bug> {
     BUG_TABLE.lines().filter_map(|line| {
         let (name, rest) = line.strip_prefix("| `")?.split_once('`')?;

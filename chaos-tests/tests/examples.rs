@@ -22,6 +22,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 /// The time allowed for a consumer to start and to receive all messages.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(120);
 const MESSAGE_COUNT: usize = 3;
+/// The example that is only compiled, because it needs a container engine.
+const TESTCONTAINERS: &str = "testcontainers";
 
 /// Runs before each command. Tools such as `go run` start child processes, so the whole process
 /// group is killed when the test closes the shell's standard input or exits. The variables that
@@ -36,7 +38,10 @@ fn main() -> anyhow::Result<ExitCode> {
     let mut trials = Vec::new();
     for entry in fs::read_dir(EXAMPLES)? {
         let entry = entry?;
-        if entry.file_type()?.is_dir() {
+        if entry.file_name() == TESTCONTAINERS {
+            let run = || compile_testcontainers().map_err(|error| format!("{error:#}").into());
+            trials.push(Trial::test("testcontainers_example_compiles", run));
+        } else if entry.file_type()?.is_dir() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let test = format!("{}_example_receives_what_it_sent", name.replace('-', "_"));
             let run = move || run_example(&name).map_err(|error| format!("{error:#}").into());
@@ -55,10 +60,7 @@ async fn run_example(name: &str) -> anyhow::Result<()> {
     let [setup @ .., send, receive] = commands.as_slice() else {
         bail!("the commands of {name} must end with a producer and a consumer");
     };
-    let directory = paths::scratch(&format!("example-{name}"))?;
-    let mut copy = Command::new("cp");
-    copy.arg("-R").arg(format!("{EXAMPLES}/{name}")).arg(&directory);
-    ensure!(copy.status()?.success(), "failed to copy the example: {copy:?}");
+    let directory = copy_example(name)?;
 
     // As with `raftmq dev`, nothing creates the topic and the consumer group beforehand.
     let options = ["--auto-create-topics=true", "--auto-create-groups=true"];
@@ -87,6 +89,24 @@ async fn run_example(name: &str) -> anyhow::Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn compile_testcontainers() -> anyhow::Result<()> {
+    let directory = copy_example(TESTCONTAINERS)?;
+    let environment = build_environment(TESTCONTAINERS)?;
+    let shell =
+        Shell { working_directory: directory.join(TESTCONTAINERS), logs: directory, environment };
+    shell.run("compile", "mvn --quiet test-compile").await.map(drop)
+}
+
+/// Copies an example into a new directory, and returns that directory.
+fn copy_example(name: &str) -> anyhow::Result<PathBuf> {
+    let directory = paths::scratch(&format!("example-{name}"))?;
+    let mut copy = Command::new("cp");
+    copy.arg("-R").arg(format!("{EXAMPLES}/{name}")).arg(&directory);
+    ensure!(copy.status()?.success(), "failed to copy the example: {copy:?}");
+    Ok(directory)
 }
 
 /// Runs the README's sections on single features, which reuse the Python example's installation.

@@ -122,8 +122,12 @@ impl CatalogEntry {
 
     /// Returns the members that store a topic or will receive it.
     pub fn present_and_future_members(&self) -> BTreeSet<u64> {
-        let placed = self.placement.iter().copied().filter(|_| !self.is_deleted());
-        placed.chain(self.moves().iter().map(|planned| planned.target_member_id)).collect()
+        let mut members: BTreeSet<_> =
+            self.moves().iter().map(|planned| planned.target_member_id).collect();
+        if !self.is_deleted() {
+            members.extend(&self.placement);
+        }
+        members
     }
 
     /// Returns the member for each slot of a topic. The slots of a lost member fall to the others.

@@ -169,6 +169,7 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("http_address", LABEL_BYTES_MAX, Code::BadRequest),
     ("broker_group", LABEL_BYTES_MAX, Code::BadRequest),
     ("leader_peer_address", LABEL_BYTES_MAX, Code::BadRequest),
+    ("load_balancer", LABEL_BYTES_MAX, Code::BadRequest),
     ("removed_topics", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     // Console requests.
     ("search", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),

@@ -52,7 +52,8 @@ impl GroupRoute {
     /// Fails if no available node has the listener.
     pub fn on_listener(&self, listener: Option<&str>) -> Result<Cow<'_, Self>, MissingListener> {
         let Some(name) = listener else { return Ok(Cow::Borrowed(self)) };
-        let mut route = self.clone();
+        // The load balancer belongs to the default listener.
+        let mut route = Self { load_balancer: String::new(), ..self.clone() };
         let members = route.members.into_iter();
         route.members = members.filter_map(|member| member.on_listener(listener)).collect();
         if route.members.iter().all(|member| member.is_unavailable) {
@@ -100,7 +101,9 @@ mod tests {
             client_address: "public:1".to_owned(),
             ..Default::default()
         });
+        route.load_balancer = "private:1".to_owned();
         let outside = route.on_listener(Some("outside")).unwrap().into_owned();
+        assert_eq!(outside.load_balancer, "");
         assert_eq!([0, 1, 2].map(|index| address(&outside, index)), ["public:1"; 3]);
         route.members[1].is_unavailable = true;
         assert!(route.on_listener(Some("outside")).is_err());

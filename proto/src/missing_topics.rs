@@ -54,7 +54,9 @@ impl MissingTopics {
         if self.by_name.len() >= TOPICS_MAX {
             let oldest = self.by_name.iter().min_by_key(|(_, requests)| requests.last_ms);
             let oldest = oldest.map(|(name, _)| name.clone());
-            oldest.and_then(|name| self.by_name.remove(&name));
+            if let Some(name) = oldest {
+                self.by_name.remove(&name);
+            }
         }
         self.by_name.insert(topic.to_owned(), Requests { count: count + 1, last_ms: now_ms });
         if now_ms >= self.period_end_ms {

@@ -346,8 +346,11 @@ pub fn qualified_name(resource: &Resource) -> String {
 /// Strips `namespace` from a qualified topic or consumer group name. Other names, including those
 /// of retry and dead-letter topics, are returned unchanged.
 pub fn without_namespace<'a>(namespace: &str, name: &'a str) -> &'a str {
+    if namespace.is_empty() {
+        return name;
+    }
     let rest = name.strip_prefix(namespace).and_then(|rest| rest.strip_prefix(NAMESPACE_SEPARATOR));
-    rest.filter(|_| !namespace.is_empty()).unwrap_or(name)
+    rest.unwrap_or(name)
 }
 
 /// Returns the name of the retry topic, from which the group's remoting consumers read the messages

@@ -36,7 +36,9 @@ impl ClusterStatusResponse {
     /// Returns a sentence that explains why the broker group has no leader.
     pub fn no_leader_text(&self) -> String {
         let name = &self.broker_group;
-        if let Some(own) = self.statuses().next().filter(|_| !self.has_formed()) {
+        if !self.has_formed()
+            && let Some(own) = self.statuses().next()
+        {
             let reason =
                 own.problem_summary(ProblemKind::NodeNotMember).unwrap_or("it is starting");
             return format!("node {} has not joined broker group {name}: {reason}", own.node_id);

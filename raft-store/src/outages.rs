@@ -79,7 +79,9 @@ impl OutageLog {
             let age = progress.since.elapsed();
             let is_logged = !progress.logged.is_empty();
             let Some(cause) = current.get(outage) else {
-                lines.extend(is_logged.then(|| (outage.clone(), Phase::Ended, age)));
+                if is_logged {
+                    lines.push((outage.clone(), Phase::Ended, age));
+                }
                 return false;
             };
             // The description of a problem can change.

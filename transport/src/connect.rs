@@ -19,8 +19,8 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{self, ClientConfig};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::service_fn;
 use tracing::debug;
@@ -52,6 +52,23 @@ enum Framing {
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
+
+/// A server's certificate is valid, but has a lesser role than the connection requires.
+#[derive(Debug, thiserror::Error)]
+#[error("the certificate of {address} identifies {found}, not {required}")]
+struct WrongRole {
+    address: String,
+    found: Role,
+    required: Role,
+}
+
+/// Returns whether a connection has failed because this process rejects the server's certificate.
+pub fn is_certificate_error(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|inner| {
+        inner.is::<WrongRole>()
+            || matches!(inner.downcast_ref(), Some(rustls::Error::InvalidCertificate(_)))
+    })
+}
 
 /// Returns whether the host in `host:port` is `localhost` or a loopback IP address.
 pub fn is_loopback(address: &str) -> bool {
@@ -144,8 +161,8 @@ async fn try_connect_tls(
         let stream = TlsConnector::from(config).connect(name, tcp).await?;
         let found = role_from_chain(stream.get_ref().1.peer_certificates());
         if found < required {
-            let text = format!("the certificate of {address} identifies {found}, not {required}");
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
+            let error = WrongRole { address: address.to_owned(), found, required };
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, error));
         }
         Ok(stream)
     };

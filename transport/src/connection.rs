@@ -180,7 +180,9 @@ impl AsyncWrite for Connection {
 
     #[allow(deprecated, reason = "only a linger timeout blocks the thread, and this clears it")]
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Some(tcp) = self.transport.client_socket().filter(|_| self.resets_on_drop) {
+        if self.resets_on_drop
+            && let Some(tcp) = self.transport.client_socket()
+        {
             // Restore the normal close, because a reset would discard unsent data.
             tcp.set_linger(None)?;
         }

@@ -59,7 +59,8 @@ pub use accept::{Incoming, Listener};
 pub use authority::{Authority, IssuedCertificate};
 pub use budgeted_service::{AdmissionError, BudgetedService};
 pub use connect::{
-    broker_channel, broker_crc_channel, broker_stream, channel, crc_channel, is_loopback, stream,
+    broker_channel, broker_crc_channel, broker_stream, channel, crc_channel, is_certificate_error,
+    is_loopback, stream,
 };
 pub use connection::Connection;
 pub use connection_slots::{ConnectionHandle, ConnectionInfo, RequestGuard, track_response};

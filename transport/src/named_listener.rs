@@ -20,6 +20,9 @@ pub struct NamedListener {
     pub admin_advertise: Option<String>,
     /// The networks whose connections must begin with a header of the PROXY protocol.
     pub proxies: Vec<IpNet>,
+    /// Whether a broker's gRPC routes and assignments repeat the endpoints that the client was
+    /// configured with, so that the listener works behind any port mapping. Only `raftmq dev` sets it.
+    pub echoes_endpoints: bool,
 }
 
 impl NamedListener {

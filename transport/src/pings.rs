@@ -82,7 +82,7 @@ pub fn confirm_arrival(mut response: Response<Body>) -> Response<Body> {
                         frame.map(|frame| frame.map_data(|data| hold_data_until_sent(data, guard)));
                     return Some((frame, Some((frames, watch))));
                 }
-                let arrival = watch.is_only_stream.then(|| watch.subscribe()).flatten();
+                let arrival = if watch.is_only_stream { watch.subscribe() } else { None };
                 drop((frames, watch));
                 if let Some(arrival) = arrival {
                     let _unconfirmed = timeout(TRAILERS_DELAY_MAX, arrival).await;

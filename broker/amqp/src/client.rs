@@ -220,7 +220,9 @@ impl Client {
     pub(crate) fn count_consumer(&self, group: &str, change: isize) {
         let mut groups = self.groups.lock();
         let count = groups.remove(group).unwrap_or(0).saturating_add_signed(change);
-        groups.extend((count > 0).then(|| (group.to_owned(), count)));
+        if count > 0 {
+            groups.insert(group.to_owned(), count);
+        }
         drop(groups);
         // The profile is only shown, so a full registry does not fail the link.
         let _full = self.register();

@@ -49,8 +49,12 @@ impl Dispositions {
         let mut next = self.next.lock();
         let is_idle = next.is_none();
         let (outcomes, tickets) = next.get_or_insert_default();
-        tickets.extend(outcomes.is_empty().then(|| self.all.begin(0)));
-        tickets.extend((settled.settlement != Settlement::Ack).then(|| self.returns.begin(0)));
+        if outcomes.is_empty() {
+            tickets.push(self.all.begin(0));
+        }
+        if settled.settlement != Settlement::Ack {
+            tickets.push(self.returns.begin(0));
+        }
         outcomes.push(settled);
         is_idle
     }

@@ -440,8 +440,10 @@ impl Fetcher<'_> {
         let mut pending = VecDeque::new();
         let mut records = Vec::new();
         for Delivered { placed, receipt_handle, attempt, is_redelivered, .. } in messages {
-            let extension = placed.message.extension.as_ref().filter(|_| !placed.is_dead_letter);
-            let expires_at_ms = extension.map_or(0, |extension| extension.expires_at_ms);
+            let expires_at_ms = match &placed.message.extension {
+                Some(extension) if !placed.is_dead_letter => extension.expires_at_ms,
+                _ => 0,
+            };
             pending.push_back(Unsettled {
                 origin: origin.clone(),
                 receipt_handle,

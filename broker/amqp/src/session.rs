@@ -31,7 +31,7 @@ use crate::protocol::{
     Attach, Condition, Destination, Error, IncomingDelivery, LinkId, TransactionId,
 };
 use crate::stale_prefetch::StalePrefetch;
-use crate::transaction::Transaction;
+use crate::transaction::{Ending, Transaction};
 
 const BATCH_MESSAGES_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -260,7 +260,10 @@ impl Worker {
                 Ok(())
             }
             Some(transaction) => {
-                transaction.commit(&self.client, &mut self.commit_location).await?
+                match transaction.commit(&self.client, &mut self.commit_location).await? {
+                    Ending::Committed => Ok(()),
+                    Ending::RolledBack(error) => Err(error),
+                }
             }
         };
         self.respond(delivery, outcome);

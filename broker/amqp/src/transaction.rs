@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use raftmq_core::commit::{self, Commit};
+use raftmq_core::commit::{self, Commit, Outcome};
 use raftmq_core::consume::{Ack, Settlement};
 use raftmq_core::produce::SendMessages;
 use raftmq_core::request::{RequestError, RequestName};
@@ -29,6 +29,12 @@ use crate::settlement;
 
 /// The pause before a rollback that the placement causes. It costs no attempt, so the client would spin.
 const MISPLACED_PAUSE: Duration = Duration::from_secs(1);
+
+/// How an attempt to commit a transaction has ended.
+pub(crate) enum Ending {
+    Committed,
+    RolledBack(Error),
+}
 
 /// A link from which a transaction has consumed.
 struct Input {
@@ -130,44 +136,44 @@ impl Transaction {
         Ok(commit::check_size(self.bytes + self.settled.len() * commit::OPERATION_BYTES_MIN)?)
     }
 
-    /// Commits the transaction. The inner error means that it was rolled back, and the outer error that its
-    /// outcome is unknown. `location` is the broker group of the session's last commit, which this updates.
+    /// Commits the transaction. An error means that its outcome is unknown. `location` is the broker
+    /// group of the session's last commit, which this updates.
     pub(crate) async fn commit(
         mut self,
         client: &Client,
         location: &mut Option<BrokerGroupId>,
-    ) -> Result<Result<(), Error>, Error> {
+    ) -> Result<Ending, Error> {
         let mut outcome = self.check();
         let mut settlement = Settlement::Fail;
         if self.has_recalled {
             let text = "the transaction has consumed a message that was prefetched before a rejected commit; \
                         receive again to get its message group in order";
             outcome = Err(Error::new(Condition::NotAllowed, text));
-        } else if outcome.is_ok() {
-            let executed = execute(client, self.take_request(), location).await?;
-            let is_misplaced = matches!(executed, Err(RequestError::Misplaced(_)));
-            outcome = executed.map_err(Error::from);
+        } else if outcome.is_ok()
+            && let Outcome::Aborted(reason) = execute(client, self.take_request(), location).await?
+        {
+            let is_misplaced = matches!(reason, RequestError::Misplaced(_));
+            let error = Error::from(reason);
             if is_misplaced {
                 sleep(MISPLACED_PAUSE).await;
             }
             // Neither a move nor backpressure may turn the consumed messages into dead letters.
-            if is_misplaced
-                || outcome.as_ref().is_err_and(|error| error.condition == Condition::ResourceLimit)
-            {
+            if is_misplaced || error.condition == Condition::ResourceLimit {
                 settlement = Settlement::Release;
             }
+            outcome = Err(error);
         }
         if let Err(error) = outcome {
             self.return_in_order(client, settlement).await;
             // Qpid JMS reports the standard condition as "in doubt", and any other as a rollback.
             let condition =
                 if client.is_jms() { error.condition } else { Condition::TransactionRollback };
-            return Ok(Err(Error::new(condition, error.description)));
+            return Ok(Ending::RolledBack(Error::new(condition, error.description)));
         }
         self.inputs.values().for_each(|input| input.consumer.end_recovery());
         self.settled.retain(|settled| settled.settlement != Settlement::Ack);
         settlement::commit(client, self.settled).await;
-        Ok(Ok(()))
+        Ok(Ending::Committed)
     }
 
     fn take_request(&mut self) -> Commit {
@@ -214,9 +220,9 @@ async fn execute(
     client: &Client,
     mut commit: Commit,
     location: &mut Option<BrokerGroupId>,
-) -> Result<Result<(), RequestError>, Error> {
+) -> Result<Outcome, Error> {
     if commit.sends.is_empty() && commit.acks.is_empty() {
-        return Ok(Ok(()));
+        return Ok(Outcome::Committed);
     }
     // Every attempt must go to the same broker group, because only that one deduplicates it.
     let previous = Some(client.service.commit_location(&commit, *location));
@@ -233,16 +239,16 @@ async fn execute(
             .boxed()
         };
         match client.retry("commit", &call).await? {
-            Err(RequestError::OverLimit(_) | RequestError::DiskFull(_))
+            Outcome::Aborted(RequestError::OverLimit(_) | RequestError::DiskFull(_))
                 if Instant::now() < deadline =>
             {
                 sleep(RETRY_INTERVAL).await
             }
             // This node has stored the receipt handles, so only a move or a restore invalidates them.
-            Err(RequestError::ForeignReceipt) => {
+            Outcome::Aborted(RequestError::ForeignReceipt) => {
                 let text =
                     "a topic of the transaction was moved or restored; repeat the transaction";
-                return Ok(Err(RequestError::Misplaced(text.to_owned())));
+                return Ok(Outcome::Aborted(RequestError::Misplaced(text.to_owned())));
             }
             outcome => return Ok(outcome),
         }

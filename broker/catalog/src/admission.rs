@@ -108,7 +108,7 @@ impl Admit {
         let applicant = find_applicant(node, name).await?;
         let catalog = node.catalog();
         let member = catalog.member_named(name);
-        let replaced = member.filter(|_| applicant.member_in(&catalog).is_none());
+        let replaced = if applicant.member_in(&catalog).is_none() { member } else { None };
         if let Some(replaced) = replaced
             && (*name == node.config.broker_group
                 || peer::describe(node, replaced.broker_group_id).await.is_some())

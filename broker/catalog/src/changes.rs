@@ -198,8 +198,11 @@ pub(crate) async fn submit(node: &Node, change: Change) -> Result<()> {
 }
 
 pub(crate) async fn call_owner<C: BrokerRequest>(node: &Node, request: &C) -> Result<C::Response> {
+    if !node.is_in_cluster() {
+        return Err(CatalogError::Conflict);
+    }
     let catalog = node.catalog();
-    let owner = catalog.owner().filter(|_| node.is_in_cluster()).ok_or(CatalogError::Conflict)?;
+    let owner = catalog.owner().ok_or(CatalogError::Conflict)?;
     peer::call(node, owner.broker_group_id, request, SUBMIT_TIMEOUT).await.map_err(|status| {
         CatalogError::OutcomeUnknown(format!(
             "the catalog owner, broker group {}, did not respond ({})",

@@ -88,7 +88,7 @@ fn quarantine(state: &State, entry: &wire::CatalogEntry) -> Vec<Effect> {
     let name = entry.name.clone();
     // The copy is already deleted if the topic has been restored under another name.
     let Some(deleted) = state.deleted_with_uid(entry.id) else {
-        return Vec::from_iter(may_exist(state, &name).then(|| set_aside(name)));
+        return if may_exist(state, &name) { vec![set_aside(name)] } else { Vec::new() };
     };
     vec![
         Effect::UndeleteTopic(wire::UndeleteTopic { topic_id: deleted.id, name: name.clone() }),

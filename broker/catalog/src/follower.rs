@@ -174,7 +174,10 @@ async fn follow(
     listing: Option<wire::ListClusterResponse>,
 ) -> Result<()> {
     let has_listing = listing.is_some();
-    let listed = listing.filter(|_| node.trusts_broker_groups()).unwrap_or_default().broker_groups;
+    let listed = match listing {
+        Some(listing) if node.trusts_broker_groups() => listing.broker_groups,
+        _ => Vec::new(),
+    };
     let deadline = Instant::now() + RELAY_TIMEOUT;
     let owner = || node.catalog().owner().expect("the catalog of a member has an owner").clone();
     let mut cause = None;

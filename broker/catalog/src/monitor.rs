@@ -84,8 +84,11 @@ pub fn report_ignored_settings(node: Node, stop: CancellationToken) -> BoxFuture
         let mut delay = POLL_INTERVAL;
         // The first pause lets a restarted leader store its values.
         while stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_some() {
-            let mut texts = settings::ignored(&node.config, &node.catalog());
-            texts.retain(|_| node.is_in_cluster());
+            let texts = if node.is_in_cluster() {
+                settings::ignored(&node.config, &node.catalog())
+            } else {
+                Vec::new()
+            };
             node.raft
                 .problems
                 .update(ProblemKind::SettingIgnored, (!texts.is_empty()).then(|| texts.join("; ")));

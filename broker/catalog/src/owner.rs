@@ -118,7 +118,12 @@ async fn commit_pending(node: Node) {
     let next = || shared.pending.lock().pop_front();
     let mut writer = match Writer::acquire_as_owner(&node).await {
         Ok(writer) => writer,
-        Err(error) => return drop(next().map(|change| change.reply.send(Err(error)))),
+        Err(error) => {
+            if let Some(change) = next() {
+                let _ = change.reply.send(Err(error));
+            }
+            return;
+        }
     };
     let mut users = node.state.read().acl.clone();
     let mut changed = BTreeSet::new();

@@ -82,9 +82,14 @@ pub(crate) fn ignored(config: &Config, catalog: &wire::CatalogHeader) -> Vec<Str
 pub fn resolve(setting: &mut wire::Setting, config: &Config, catalog: &wire::CatalogHeader) {
     let key = setting.key.as_str();
     let value = catalog.settings().and_then(|settings| cluster_setting_text(&settings, key));
-    let Some(value) = value.filter(|_| key != REQUIRE_AUTH || !config.require_auth) else {
-        setting.after_restart.take_if(|_| key == REQUIRE_AUTH && catalog.requires_auth());
-        return;
+    let value = match value {
+        Some(value) if key != REQUIRE_AUTH || !config.require_auth => value,
+        _ => {
+            if key == REQUIRE_AUTH && catalog.requires_auth() {
+                setting.after_restart = None;
+            }
+            return;
+        }
     };
     let is_pinned = cluster_setting_text(&catalog.pinned(), key).is_some();
     let is_configurable = if key == REQUIRE_AUTH {

@@ -9,6 +9,7 @@ use md5::{Digest, Md5};
 use prost_types::Timestamp;
 use raftmq_filter::Filter;
 use raftmq_proto::limits::TIME_MS_MAX;
+use raftmq_proto::time::WallTime;
 use raftmq_proto::{raftmq as wire, v2};
 use raftmq_transport::Requester;
 
@@ -145,19 +146,20 @@ pub fn resource(name: &str) -> v2::Resource {
     v2::Resource { name: name.to_owned(), ..Default::default() }
 }
 
-/// Converts a delayed or half message of `topic` that was stored at `stored_ms` but is not in a
+/// Converts a delayed or half message of `topic` that was stored at `stored_at` but is not in a
 /// queue yet.
-pub fn pending(message: Record, topic: &str, stored_ms: u64) -> v2::Message {
+pub fn pending(message: Record, topic: &str, stored_at: WallTime) -> v2::Message {
     let mut message = to_client(message);
-    message.system_properties.get_or_insert_default().store_timestamp = Some(timestamp(stored_ms));
+    message.system_properties.get_or_insert_default().store_timestamp =
+        Some(timestamp(stored_at.get()));
     message.topic = Some(resource(topic));
     message
 }
 
 /// Converts a queued message of `topic`, including its queue position.
 pub fn queued(queued: QueuedMessage, topic: &v2::Resource) -> v2::Message {
-    let QueuedMessage { message, queue_id, offset, stored_ms, is_dead_letter } = queued;
-    let born_ms = message.born_ms.unwrap_or(stored_ms);
+    let QueuedMessage { message, queue_id, offset, stored_at, is_dead_letter } = queued;
+    let born_ms = message.born_ms.unwrap_or(stored_at.get());
     let mut message = to_client(message);
     let properties = message.system_properties.get_or_insert_default();
     properties.born_timestamp = Some(timestamp(born_ms));
@@ -169,7 +171,7 @@ pub fn queued(queued: QueuedMessage, topic: &v2::Resource) -> v2::Message {
     }
     properties.queue_id = queue_id.get() as i32;
     properties.queue_offset = Some(offset.get() as i64);
-    properties.store_timestamp = Some(timestamp(stored_ms));
+    properties.store_timestamp = Some(timestamp(stored_at.get()));
     message.topic = Some(topic.clone());
     message
 }

@@ -5,7 +5,7 @@ use raftmq_env::time::Instant;
 use raftmq_proto::names::{self, shell_quote};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::catalog::Kind;
-use raftmq_state::{ApplyError, command};
+use raftmq_state::{ApplyError, Decision, command};
 use serde::{Deserialize, Serialize};
 
 use crate::clients::traffic::Transfer;
@@ -37,6 +37,15 @@ pub struct Commit {
     pub acks: Vec<Ack>,
 }
 
+/// The final outcome of a [`Commit`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Outcome {
+    /// This or an earlier attempt has committed the transaction.
+    Committed,
+    /// The transaction is aborted for this reason, so no attempt with its ID commits it.
+    Aborted(RequestError),
+}
+
 /// Checks the size of a transaction.
 ///
 /// # Errors
@@ -53,8 +62,7 @@ pub fn check_size(bytes: usize) -> Result<(), RequestError> {
 
 impl BrokerRequest for Commit {
     const NAME: &'static str = "commit-transaction";
-    /// An error means that the transaction is aborted, so no attempt with its ID commits it.
-    type Response = Result<(), RequestError>;
+    type Response = Outcome;
 
     fn resources(&self) -> Resources<'_> {
         Resources { topic: self.topics().next(), group: None }
@@ -69,7 +77,8 @@ impl BrokerRequest for Commit {
     }
 
     fn transfer(&self, outcome: &Self::Response) -> Option<Transfer<'_>> {
-        let last = self.sends.last().filter(|_| outcome.is_ok())?;
+        let Outcome::Committed = outcome else { return None };
+        let last = self.sends.last()?;
         Transfer::sent(&last.topic, self.sends.iter().flat_map(|send| &send.messages))
     }
 
@@ -101,18 +110,14 @@ impl BrokerRequest for Commit {
                 id: caller.key_for(&self.id).to_string().into(),
                 ..Default::default()
             };
-            let outcome = self.propose_until_stable(node, caller, &header).await;
-            let error = match outcome {
+            let error = match self.propose_until_stable(node, caller, &header).await {
+                Ok(()) => return Ok(Outcome::Committed),
                 Err(HandleError::Rejected(error)) => error,
-                outcome => return outcome.map(Ok),
+                Err(error) => return Err(error),
             };
             // An earlier attempt may have committed before the reason for this rejection arose.
-            let abort = command::Commit {
-                header: wire::CommitHeader { aborts: true, ..header },
-                sends: Vec::new(),
-            };
-            if node.proposer.execute(abort).await?? {
-                return Ok(Ok(()));
+            if abort_unless_committed(node, header).await? == Decision::Committed {
+                return Ok(Outcome::Committed);
             }
             if self
                 .topics()
@@ -121,7 +126,7 @@ impl BrokerRequest for Commit {
             {
                 return Err(ApplyError::TopicMoved.into());
             }
-            Ok(Err(self.explain_move(node, error)))
+            Ok(Outcome::Aborted(self.explain_move(node, error)))
         })
     }
 }
@@ -252,7 +257,8 @@ impl Commit {
 
         let topic_ids: Vec<_> = sends.iter().map(|send| send.topic_id).collect();
         let receipts = header.receipts.clone();
-        if !node.proposer.execute(command::Commit { header, sends }).await?? {
+        let decision = node.proposer.execute(command::Commit { header, sends }).await??;
+        if decision == Decision::Aborted {
             let text =
                 "an earlier attempt has rolled the transaction back; repeat it with a new id";
             return Err(RequestError::Invalid(text.to_owned()).into());
@@ -266,6 +272,15 @@ impl Commit {
         }
         Ok(())
     }
+}
+
+/// Aborts a transaction that has not ended yet, and returns how it has ended.
+async fn abort_unless_committed(
+    node: &Node,
+    header: wire::CommitHeader,
+) -> Result<Decision, HandleError> {
+    let header = wire::CommitHeader { aborts: true, ..header };
+    Ok(node.proposer.execute(command::Commit { header, sends: Vec::new() }).await??)
 }
 
 /// Returns whether this broker group knows that the temporary destination of `send` no longer exists.

@@ -91,6 +91,11 @@ macro_rules! broker_settings {
              client_listen]"
             => client_advertise: String = "127.0.0.1:8081".to_owned();
 
+        load_balancer("HOST:PORT"): String,
+            "Address of a TCP load balancer in front of the client ports of this broker group, \
+             which is advertised to the gRPC clients that cannot fail over by themselves"
+            => load_balancer: Option<String> = None;
+
         // Remoting clients see a broker group as three broker names, each with its own port.
         remoting_listen("HOST:PORT"): String,
             "Listen address for RocketMQ 4 (remoting) clients; the broker serves them on this \
@@ -160,6 +165,11 @@ macro_rules! broker_settings {
             "Listen address for the web console, metrics and health probes"
             => http_listen: String = "127.0.0.1:8084".to_owned();
 
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        open_console("BOOL"): bool,
+            "Without require_auth, let every host that can reach http_listen read messages and make \
+             changes; intended for a container on a developer's machine"
+            => open_console: bool = false;
 
         #[arg(value_delimiter = ',')]
         name_servers("HOST:PORT"): Vec<String>,
@@ -487,6 +497,11 @@ impl Config {
         member.on_listener(listener).unwrap_or_default()
     }
 
+    /// Returns whether `listener` has [`NamedListener::echoes_endpoints`].
+    pub fn echoes_endpoints(&self, listener: Option<&str>) -> bool {
+        self.listeners.iter().any(|named| named.echoes_endpoints && listener == Some(&named.name))
+    }
+
     /// Returns the configured values of the settings that the catalog can override. Use
     /// `Node::settings` for the values that are in effect.
     pub fn cluster_settings(&self) -> wire::ClusterSettings {
@@ -540,6 +555,7 @@ impl Config {
             ("local_retention_size", size_text(self.local_retention_bytes)),
             ("leader_zone", self.leader_zone.as_deref().unwrap_or("none").to_owned()),
             ("leader_return_delay", duration_text(self.leader_return_delay)),
+            ("load_balancer", self.load_balancer.as_deref().unwrap_or("none").to_owned()),
             ("remoting_route", format!("{:?}", self.remoting_route).to_lowercase()),
         ];
         settings.into_iter().chain(tiered_storage_url).collect()
@@ -572,7 +588,9 @@ impl Config {
         let named = self.listeners.iter();
         let named = named.flat_map(|named| named.remoting_listen.iter().chain([&named.listen]));
         let named = named.map(|port| ("listeners", port, has_user_auth, client_risk));
-        let ports = ports.into_iter().chain(remoting).chain(amqp).chain(named);
+        let console = ("http_listen", &self.http_listen, has_user_auth, "has full access");
+        let console = self.open_console.then_some(console);
+        let ports = ports.into_iter().chain(remoting).chain(amqp).chain(named).chain(console);
         let open = ports.filter(|(_, port, is_protected, _)| !is_protected && !is_loopback(port));
         open.map(|(key, port, _, risk)| format!("any host that can reach {port} ({key}) {risk}"))
             .collect()
@@ -638,32 +656,35 @@ pub fn select_settings(
     settings: &wire::ClusterSettings,
     keep: impl Fn(&str) -> bool,
 ) -> wire::ClusterSettings {
+    fn select<T: Clone + Default>(is_kept: bool, value: &T) -> T {
+        if is_kept { value.clone() } else { T::default() }
+    }
     wire::ClusterSettings {
-        require_auth: settings.require_auth.filter(|_| keep("require_auth")),
-        signature_age_max_ms: settings.signature_age_max_ms.filter(|_| keep("signature_age_max")),
-        amqp_plaintext_passwords: settings
-            .amqp_plaintext_passwords
-            .filter(|_| keep("amqp_plaintext_passwords")),
-        auto_create_topics: settings.auto_create_topics.filter(|_| keep("auto_create_topics")),
-        auto_create_groups: settings.auto_create_groups.filter(|_| keep("auto_create_groups")),
-        retention_ms: settings.retention_ms.filter(|_| keep("retention")),
-        retention_bytes: settings.retention_bytes.filter(|_| keep("retention_size")),
-        transaction_timeout_ms: settings
-            .transaction_timeout_ms
-            .filter(|_| keep("transaction_timeout")),
-        transaction_check_interval_ms: settings
-            .transaction_check_interval_ms
-            .filter(|_| keep("transaction_check_interval")),
-        transaction_check_max: settings
-            .transaction_check_max
-            .filter(|_| keep("transaction_check_max")),
-        delay_max_ms: settings.delay_max_ms.filter(|_| keep("delay_max")),
-        message_bytes_max: settings.message_bytes_max.filter(|_| keep("message_size_max")),
-        delay_levels_ms: if keep("delay_levels") {
-            settings.delay_levels_ms.clone()
-        } else {
-            Vec::new()
-        },
+        require_auth: select(keep("require_auth"), &settings.require_auth),
+        signature_age_max_ms: select(keep("signature_age_max"), &settings.signature_age_max_ms),
+        amqp_plaintext_passwords: select(
+            keep("amqp_plaintext_passwords"),
+            &settings.amqp_plaintext_passwords,
+        ),
+        auto_create_topics: select(keep("auto_create_topics"), &settings.auto_create_topics),
+        auto_create_groups: select(keep("auto_create_groups"), &settings.auto_create_groups),
+        retention_ms: select(keep("retention"), &settings.retention_ms),
+        retention_bytes: select(keep("retention_size"), &settings.retention_bytes),
+        transaction_timeout_ms: select(
+            keep("transaction_timeout"),
+            &settings.transaction_timeout_ms,
+        ),
+        transaction_check_interval_ms: select(
+            keep("transaction_check_interval"),
+            &settings.transaction_check_interval_ms,
+        ),
+        transaction_check_max: select(
+            keep("transaction_check_max"),
+            &settings.transaction_check_max,
+        ),
+        delay_max_ms: select(keep("delay_max"), &settings.delay_max_ms),
+        message_bytes_max: select(keep("message_size_max"), &settings.message_bytes_max),
+        delay_levels_ms: select(keep("delay_levels"), &settings.delay_levels_ms),
     }
 }
 

@@ -9,6 +9,7 @@ use raftmq_proto::limits::{
     PROPERTY_BYTES_MAX,
 };
 use raftmq_proto::names::{NameError, shell_quote, topic_not_found_message};
+use raftmq_proto::time::WallTime;
 use raftmq_raft_store::ProposeError;
 use raftmq_transport::rejections;
 use serde::{Deserialize, Serialize};
@@ -140,8 +141,8 @@ pub enum RequestError {
         transaction_id: String,
         /// The recorded outcome in words, such as "committed".
         how: String,
-        /// The time at which it ended, as Unix time in milliseconds.
-        ended_ms: u64,
+        /// The time at which it ended.
+        ended_ms: WallTime,
     },
     /// The filter expression is invalid. The string describes the problem.
     #[error("{0}")]
@@ -564,9 +565,10 @@ impl RequestError {
     }
 }
 
-/// Formats a Unix time in milliseconds as an RFC 3339 timestamp in UTC.
-fn format_time(ms: u64) -> String {
-    prost_types::Timestamp::from(SystemTime::UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+/// Formats a time as an RFC 3339 timestamp in UTC.
+fn format_time(time: WallTime) -> String {
+    prost_types::Timestamp::from(SystemTime::UNIX_EPOCH + Duration::from_millis(time.get()))
+        .to_string()
 }
 
 /// The error of a request handler: either a final rejection or a signal to retry on the leader.
@@ -638,8 +640,11 @@ mod tests {
     fn transaction_end_time_is_formatted_as_rfc_3339() {
         let transaction_id = "7".to_owned();
         let how = "committed".to_owned();
-        let ended =
-            RequestError::TransactionEnded { transaction_id, how, ended_ms: 1_797_888_226_922 };
+        let ended = RequestError::TransactionEnded {
+            transaction_id,
+            how,
+            ended_ms: WallTime(1_797_888_226_922),
+        };
         assert_eq!(ended.to_string(), "transaction 7 was committed at 2026-12-21T21:23:46.922Z");
     }
 }

@@ -75,7 +75,7 @@ pub fn message_type(message: &Message) -> Option<&str> {
 pub fn priority(message: &Message) -> u8 {
     let stated = property(message, PRIORITY).and_then(|text| text.parse::<u32>().ok());
     // For an AMQP sender, the field depends on the topic, and only selects the queue.
-    let priority = stated.or(message.priority.filter(|_| message.extension.is_none()));
+    let priority = if message.extension.is_some() { stated } else { stated.or(message.priority) };
     priority.map_or(PRIORITY_DEFAULT, |priority| priority.min(PRIORITY_MAX.into()) as u8)
 }
 

@@ -124,7 +124,9 @@ impl Service<http::Request<Body>> for AdmissionLayer {
                 }
             };
             // With access control, authentication has protected the connection from eviction.
-            if let Some(connection) = connection.filter(|_| access.user.is_none()) {
+            if access.user.is_none()
+                && let Some(connection) = connection
+            {
                 connection.protect_connection();
             }
             let call = connection.map(ConnectionInfo::begin_request);

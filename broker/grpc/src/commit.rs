@@ -12,7 +12,7 @@ use crate::{codes, json_api, message};
 use raftmq_core::admission::memory::{
     MESSAGE_OVERHEAD_BYTES, RequestPermit, request_budget_exceeded,
 };
-use raftmq_core::commit::Commit;
+use raftmq_core::commit::{Commit, Outcome};
 use raftmq_core::consume::Ack;
 use raftmq_core::log::Record;
 use raftmq_core::produce::SendMessages;
@@ -71,8 +71,10 @@ pub async fn commit(
         sends: sends_by_topic(service, caller, messages)?,
         acks: acknowledgements.into_iter().map(|ack| qualified_ack(caller, ack)).collect(),
     };
-    service.commit(caller, &transaction, None).await??;
-    Ok(wire::CommitTransactionResponse { status: Some(codes::ok()) })
+    match service.commit(caller, &transaction, None).await? {
+        Outcome::Committed => Ok(wire::CommitTransactionResponse { status: Some(codes::ok()) }),
+        Outcome::Aborted(error) => Err(error),
+    }
 }
 
 /// Builds one send for each topic, in which the messages keep their order.

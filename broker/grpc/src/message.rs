@@ -114,7 +114,7 @@ pub(super) fn delivered(
 /// because prost's conversion panics on the minimum value in debug builds.
 pub(super) fn duration(duration: prost_types::Duration) -> Option<Duration> {
     let is_positive = duration.seconds >= 0 && duration.nanos >= 0;
-    is_positive.then(|| Duration::try_from(duration).ok()).flatten()
+    if is_positive { Duration::try_from(duration).ok() } else { None }
 }
 
 #[cfg(test)]
@@ -122,6 +122,7 @@ mod tests {
     use raftmq_core::api_types::{timestamp, to_client};
     use raftmq_core::consume::QueuedMessage;
     use raftmq_proto::ids::{QueueId, QueueOffset};
+    use raftmq_proto::time::WallTime;
 
     use super::*;
 
@@ -150,7 +151,7 @@ mod tests {
             message: record,
             queue_id: QueueId(1),
             offset: QueueOffset(2),
-            stored_ms: 3_004,
+            stored_at: WallTime(3_004),
             is_dead_letter: false,
         };
         let converted = api_types::queued(queued, &v2::Resource::default());
@@ -170,7 +171,8 @@ mod tests {
         let queue_id = QueueId(0);
         let offset = QueueOffset(0);
         let is_dead_letter = false;
-        let queued = QueuedMessage { message, queue_id, offset, stored_ms: 3_000, is_dead_letter };
+        let queued =
+            QueuedMessage { message, queue_id, offset, stored_at: WallTime(3_000), is_dead_letter };
         let system = api_types::queued(queued, &v2::Resource::default()).system_properties.unwrap();
         assert_eq!(system.born_timestamp, Some(Timestamp { seconds: 3, nanos: 0 }));
     }

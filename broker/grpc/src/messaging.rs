@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures::FutureExt;
 use raftmq_proto::limits::LABEL_BYTES_MAX;
 use raftmq_proto::raftmq::{GroupRoute, RouteTopic};
+use raftmq_proto::time::WallTime;
 use raftmq_proto::v2::{Code, QueryOffsetPolicy, TransactionResolution};
 use raftmq_proto::{ClientKey, header, names, route, v2};
 use raftmq_transport::ConnectionInfo;
@@ -250,6 +251,24 @@ impl MessagingService {
         Ok((group, found.ok_or(RequestError::TopicNotFound(topic))?))
     }
 
+    /// Directs the client to the endpoints that it has `used`, if its listener echoes them. Only the
+    /// first address is repeated, because the response has a copy of it for every queue.
+    fn echo_endpoints<'a>(
+        &self,
+        listener: Option<&str>,
+        used: Option<v2::Endpoints>,
+        queues: impl Iterator<Item = &'a mut v2::MessageQueue>,
+    ) {
+        let mut used = used.unwrap_or_default();
+        used.addresses.truncate(1);
+        let is_valid = used.addresses.iter().any(|address| address.host.len() <= LABEL_BYTES_MAX);
+        if is_valid && self.service.config().echoes_endpoints(listener) {
+            for broker in queues.filter_map(|queue| queue.broker.as_mut()) {
+                broker.endpoints = Some(used.clone());
+            }
+        }
+    }
+
     async fn heartbeat(
         &self,
         caller: RequestContext,
@@ -369,9 +388,7 @@ fn record_outcome(
 
 /// Returns the layout of queues and broker addresses that suits the requesting client.
 fn shape<T>(request: &Request<T>) -> route::Shape {
-    let connection = request.extensions().get::<ConnectionInfo>();
-    let is_encrypted = connection.is_some_and(|connection| connection.is_encrypted);
-    route::Shape::for_client(request.metadata(), is_encrypted, SystemTime::now())
+    route::Shape::for_client(request.metadata(), SystemTime::now())
 }
 
 type GrpcResult<T> = Result<Response<T>, Status>;
@@ -390,6 +407,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let (group, found) = self.route(&caller, &topic, listener.as_deref()).await?;
             // A client sends heartbeats only along its routes, and the topic's broker groups need them.
             let name = qualified_name(&caller, Some(&topic));
+            let used = request.endpoints.clone();
             let request = v2::QueryRouteRequest { endpoints: None, ..request };
             let request = Request::from_parts(metadata, Default::default(), request);
             let mut message_queues =
@@ -399,6 +417,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 let queues = route::message_queues(&group, &found, &topic, shape).collect();
                 message_queues = route::prefer_leaders(queues, shape);
             }
+            self.echo_endpoints(listener.as_deref(), used, message_queues.iter_mut());
             Ok(v2::QueryRouteResponse { status: Some(codes::ok()), message_queues })
         })
         .await
@@ -421,6 +440,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let (group, found) = self.route(&caller, &topic, listener.as_deref()).await?;
             // A push consumer asks the brokers of its route in turn, and receives only from those
             // in the latest response. Every broker must therefore list all broker groups.
+            let used = request.endpoints.clone();
             let request = v2::QueryAssignmentRequest { endpoints: None, ..request };
             let request = Request::from_parts(metadata, Default::default(), request);
             let mut assignments =
@@ -435,6 +455,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             {
                 assignments.extend(route::assignments(&group, &found, &topic, shape));
             }
+            let queues = assignments.iter_mut().filter_map(|one| one.message_queue.as_mut());
+            self.echo_endpoints(listener.as_deref(), used, queues);
             Ok(v2::QueryAssignmentResponse { status: Some(codes::ok()), assignments })
         })
         .await
@@ -473,11 +495,13 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let permit = self.response_permit(&caller);
         let reservation = RequestPermit::from_request(&request);
         let service = self.service.clone();
-        let connection = request
-            .extensions()
-            .get::<raftmq_transport::ConnectionInfo>()
-            .filter(|_| request.get_ref().auto_renew);
-        let watch = connection.and_then(|connection| connection.watch_arrival()).map(Arc::new);
+        let connection = request.extensions().get::<raftmq_transport::ConnectionInfo>();
+        let watch = match connection {
+            Some(connection) if request.get_ref().auto_renew => {
+                connection.watch_arrival().map(Arc::new)
+            }
+            _ => None,
+        };
         let body_watch = watch.clone();
         let empty_code = receive::empty_code(language(request.metadata()), request.get_ref());
         let request = request.into_inner();
@@ -499,7 +523,9 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let received = received.await;
             drop(reservation);
             record_outcome(&service, "receive_message", started, received.as_ref().err());
-            let delivered = delivered.filter(|_| received.is_ok());
+            if received.is_err() {
+                delivered = None;
+            }
             let responses = receive::receive_responses(received, empty_code);
             // The broker extends the invisible time only of messages that the client has received.
             // After its deadline, the client discards the response, for example because this node was frozen.
@@ -665,7 +691,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 (QueryOffsetPolicy::Beginning, _) => Position::Begin,
                 (QueryOffsetPolicy::End, _) => Position::End,
                 (QueryOffsetPolicy::Timestamp, Some(time)) => {
-                    Position::Time(message::to_ms_floor(time))
+                    Position::Time(WallTime(message::to_ms_floor(time)))
                 }
                 (QueryOffsetPolicy::Timestamp, None) => {
                     let text = "the TIMESTAMP offset policy requires a timestamp";

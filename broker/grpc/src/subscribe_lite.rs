@@ -2,6 +2,7 @@
 //! parent topic.
 
 use raftmq_proto::ids::QueueOffset;
+use raftmq_proto::time::WallTime;
 use raftmq_proto::v2;
 use raftmq_proto::v2::LiteSubscriptionAction as Action;
 use raftmq_proto::v2::offset_option::{OffsetType, Policy};
@@ -48,7 +49,7 @@ fn start(option: Option<v2::OffsetOption>) -> Result<Option<Start>, RequestError
         },
         OffsetType::Offset(offset) => Start::Offset(QueueOffset(count(offset)?)),
         OffsetType::TailN(tail) => Start::Last(count(tail)?),
-        OffsetType::Timestamp(time_ms) => Start::Time(count(time_ms)?),
+        OffsetType::Timestamp(time_ms) => Start::Time(WallTime(count(time_ms)?)),
     }))
 }
 

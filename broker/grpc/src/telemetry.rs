@@ -311,9 +311,6 @@ fn send_attempts(language: &str) -> i32 {
         // The Python client retries on any queue, so with three nodes a third of the attempts reach
         // the failed one on average.
         "PYTHON" => 16,
-        // The Node.js client, which may report its language as `HTTP`, avoids a broker forever once
-        // it has failed. Eventually, all attempts of a send go to the same node.
-        "HTTP" | "NODE_JS" => 16,
         // The Go client closes a connection when a request on it fails, which also fails the
         // attempts of concurrent sends.
         "GO" => 6,

@@ -20,6 +20,7 @@ use raftmq_proto::raftmq::FilterType;
 use raftmq_proto::remoting::route::parse_broker_name;
 use raftmq_proto::remoting::{Frame, record};
 use raftmq_proto::route::RemotingQueue;
+use raftmq_proto::time::WallTime;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -125,8 +126,8 @@ pub(super) async fn pull(
     poll: &mut LongPoll,
 ) -> Result<Attempt, RemotingError> {
     let flags = request.int_field("sysFlag").unwrap_or(0);
-    let wait_ms =
-        request.unsigned_field("suspendTimeoutMillis").filter(|_| flags & FLAG_SUSPEND != 0);
+    let may_wait = flags & FLAG_SUSPEND != 0;
+    let wait_ms = if may_wait { request.unsigned_field("suspendTimeoutMillis") } else { None };
     let wait = Duration::from_millis(wait_ms.unwrap_or(0)).min(LONG_POLL_MAX);
     // The Go client does not fail a pending pull when its connection breaks, but waits 30 s for the
     // response (`receiveResponse` in its `internal/remote/remote_client.go`).
@@ -222,7 +223,9 @@ pub(super) async fn pull(
     let response = match step {
         Ok(PullStep::Wait(messages, progress)) => {
             record(progress);
-            let filter_change = filter_change.filter(|_| pull.filter != Filter::All);
+            if pull.filter == Filter::All {
+                filter_change = None;
+            }
             return Ok(Attempt::Wait(Wait { messages, filter_change }));
         }
         Ok(PullStep::Done(mut pulled)) => {
@@ -564,9 +567,9 @@ pub(super) async fn query_offset(request: &ClientRequest<'_>) -> Result<Frame, R
             codes::GET_MIN_OFFSET => Position::Begin,
             codes::GET_MAX_OFFSET => Position::End,
             _ if request.field("boundaryType").eq_ignore_ascii_case("upper") => {
-                Position::LastUntil(time_ms)
+                Position::LastUntil(WallTime(time_ms))
             }
-            _ => Position::Time(time_ms),
+            _ => Position::Time(WallTime(time_ms)),
         },
     };
     let offset = match request.call(&query).await {

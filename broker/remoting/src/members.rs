@@ -12,6 +12,7 @@ use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::limits::{EXPRESSION_BYTES_MAX, LABEL_BYTES_MAX};
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::remoting::{Frame, record};
+use raftmq_proto::time::WallTime;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -371,8 +372,7 @@ pub(super) async fn unregister(request: &ClientRequest<'_>) -> Result<Frame, Rem
     let client_key = request.caller.key_for(client_id);
     let is_owner = service.is_client_owned_by(&client_key, &request.caller.address)
         && !request.session.has_other_client(&client_key);
-    let registered = service.client_profile(&client_key).filter(|_| is_owner);
-    if let Some(mut profile) = registered {
+    if is_owner && let Some(mut profile) = service.client_profile(&client_key) {
         let group = request.field("consumerGroup");
         let has_popped = profile.groups.remove(group).is_some_and(|member| member.receives);
         profile.producer_groups.remove(request.field("producerGroup"));
@@ -502,10 +502,10 @@ pub(super) async fn notification(
 }
 
 /// Gives a message that is in no queue a placeholder position, so that it can be encoded.
-fn unqueued(message: Record, stored_ms: u64) -> QueuedMessage {
+fn unqueued(message: Record, stored_at: WallTime) -> QueuedMessage {
     let queue_id = QueueId(0);
     let offset = QueueOffset(0);
-    QueuedMessage { message, queue_id, offset, stored_ms, is_dead_letter: false }
+    QueuedMessage { message, queue_id, offset, stored_at, is_dead_letter: false }
 }
 
 /// Builds a `CHECK_TRANSACTION_STATE` request (`CheckTransactionStateRequestHeader`) with the half
@@ -520,8 +520,8 @@ fn check_transaction(
     // The producer echoes the physical offset (RocketMQ's commit log offset) in its answer. RaftMQ
     // packs a topic ID and a queue position into that number, and needs only the topic ID here.
     let topic_id = session.service.topic_id(&topic).unwrap_or_default();
-    let stored_ms = message.born_ms.unwrap_or(0);
-    let queued = unqueued(message, stored_ms);
+    let stored_at = WallTime(message.born_ms.unwrap_or(0));
+    let queued = unqueued(message, stored_at);
     let physical_offset = PhysicalOffset::new(topic_id, QueueId(0), QueueOffset(0)).encode();
     let mut half = crate::consume::to_record(session, &topic, topic_id, &queued);
     let mut body = Vec::new();
@@ -550,7 +550,7 @@ fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
     let topic = reply.topic.clone();
     let born_ms = reply.born_ms.unwrap_or(sent_ms);
     let born_host = reply.born_host.clone();
-    let queued = unqueued(reply, sent_ms);
+    let queued = unqueued(reply, WallTime(sent_ms));
     let location = ClientLocation {
         topic: &topic,
         queue_id: 0,

@@ -131,15 +131,17 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     let applied = properties.remove(names::ALREADY_APPLIED).unwrap_or_default();
     let applied = applied.split_once('=').unwrap_or_default();
     let is_half = take_transaction(&mut properties, &sent, applied);
-    let delay = take_delay(&mut properties, applied, sent.delay_levels_ms.len())
-        .filter(|_| !is_half && !sent.is_dead_letter);
+    let delay = take_delay(&mut properties, applied, sent.delay_levels_ms.len());
+    let delay = if is_half || sent.is_dead_letter { None } else { delay };
     let due = delay.map(|(name, number)| delivery_time(name, number, sent.delay_levels_ms));
     let mut take = |name: &str| properties.remove(name).filter(|value| !value.is_empty());
     // `RETRY_TOPIC` is honored only when a client sends a message to a retry topic itself.
     // Elsewhere it could name a topic that the client may not write to. If the message were
     // dead-lettered and then redriven (returned to its original topic), it would end up there.
-    let original_topic = take(RETRY_TOPIC).filter(|_| sent.topic.starts_with(names::RETRY_PREFIX));
-    let topic = original_topic.unwrap_or(sent.topic).to_owned();
+    let topic = match take(RETRY_TOPIC) {
+        Some(original) if sent.topic.starts_with(names::RETRY_PREFIX) => original.to_owned(),
+        _ => sent.topic.to_owned(),
+    };
     let keys = take("KEYS").unwrap_or_default();
     let keys = keys.split(' ').filter(|key| !key.is_empty()).map(str::to_owned).collect();
     let check_after_s = take("CHECK_IMMUNITY_TIME_IN_SECONDS").and_then(|text| text.parse().ok());
@@ -235,7 +237,7 @@ pub(super) fn from_stored_form(
         // The source cluster has already applied the delay and selected the queue.
         deliver_at_ms: None,
         deliver_after_ms: 0,
-        priority: original.priority.filter(|_| original.message_group.is_none()),
+        priority: if original.message_group.is_none() { original.priority } else { None },
         first_stored_ms: 0,
         uncompressed_bytes: 0,
         ..original
@@ -377,9 +379,9 @@ pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -
         queue_offset: queued.offset.get() as i64,
         physical_offset: location.physical_offset,
         system_flag: system_flag(encoding) | if is_transactional { COMMITTED } else { 0 },
-        born_ms: message.born_ms.unwrap_or(queued.stored_ms).min(TIME_MS_MAX) as i64,
+        born_ms: message.born_ms.unwrap_or(queued.stored_at.get()).min(TIME_MS_MAX) as i64,
         born_host: record::parse_host(&message.born_host),
-        stored_ms: queued.stored_ms as i64,
+        stored_ms: queued.stored_at.get() as i64,
         store_host: location.store_host,
         reconsume_times: i32::try_from(retries(message, location.topic)).unwrap_or(i32::MAX),
         prepared_offset: if is_transactional { queued.offset.get() as i64 } else { 0 },
@@ -460,9 +462,9 @@ fn encode_within_limit(mut all: BTreeMap<&str, &str>, bytes_max: usize) -> Strin
     let mut added = BROKER_PROPERTIES.into_iter();
     loop {
         let text = properties::encode(all.iter().map(|(name, value)| (*name, *value)));
-        match added.next().filter(|_| text.len() > bytes_max) {
-            Some(name) => all.remove(name),
-            None => return text,
+        match added.next() {
+            Some(name) if text.len() > bytes_max => all.remove(name),
+            _ => return text,
         };
     }
 }
@@ -470,6 +472,7 @@ fn encode_within_limit(mut all: BTreeMap<&str, &str>, bytes_max: usize) -> Strin
 #[cfg(test)]
 mod tests {
     use raftmq_proto::ids::{QueueId, QueueOffset};
+    use raftmq_proto::time::WallTime;
 
     use super::*;
 
@@ -520,7 +523,7 @@ mod tests {
             message: stored,
             queue_id: QueueId(4),
             offset: QueueOffset(7),
-            stored_ms: 8,
+            stored_at: WallTime(8),
             is_dead_letter: false,
         };
         let store_host = record::parse_host("10.0.0.2:6");
@@ -568,7 +571,7 @@ mod tests {
             message,
             queue_id: QueueId(0),
             offset: QueueOffset(0),
-            stored_ms: 8,
+            stored_at: WallTime(8),
             is_dead_letter: false,
         };
         let store_host = record::parse_host("10.0.0.2:6");
@@ -617,8 +620,13 @@ mod tests {
         let message = from_client(sent(&properties::encode(properties.iter().copied()), 0));
         let queue_id = QueueId(0);
         let offset = QueueOffset(0);
-        let queued =
-            QueuedMessage { message, queue_id, offset, stored_ms: 8, is_dead_letter: false };
+        let queued = QueuedMessage {
+            message,
+            queue_id,
+            offset,
+            stored_at: WallTime(8),
+            is_dead_letter: false,
+        };
         let store_host = record::parse_host("10.0.0.2:6");
         let location = ClientLocation {
             topic: "t",

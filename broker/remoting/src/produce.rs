@@ -460,7 +460,9 @@ fn send_response(
     {
         let new_id = first.map(|first| &first.new_id).filter(|id| !id.is_empty());
         frame = frame.with("transactionId", new_id.unwrap_or(&half.message_id));
-    } else if let Some(message) = message.filter(|_| !SendHeader::new(request).is_batch()) {
+    } else if let Some(message) = message
+        && !SendHeader::new(request).is_batch()
+    {
         // RocketMQ returns the message ID in this field even outside a transaction.
         frame = frame.with_text("transactionId", &message.message_id);
     }

@@ -192,7 +192,9 @@ impl Catalog {
         }
         if let Some(running) = entry.moves().first() {
             let key = (running.source_member_id, name.clone());
-            self.cancelled.extend(running.is_cancelled.then(|| key.clone()));
+            if running.is_cancelled {
+                self.cancelled.insert(key.clone());
+            }
             self.moving.insert(key);
         }
         self.entries[entry.kind() as usize].insert(name, Arc::new(entry));

@@ -74,9 +74,6 @@ const VERSION: u8 = 6;
 const LAST_KINDS: [u8; 1] = [53];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
-/// A level without features, which tests use to simulate the next release. Only builds with debug
-/// assertions accept it as a setting, and it is never the default.
-pub const TEST_FEATURE_LEVEL: u32 = FEATURE_LEVEL + 1;
 /// The name and version of this build, for error messages.
 const THIS_VERSION: &str = concat!("raftmq ", env!("CARGO_PKG_VERSION"));
 /// The command kind of a send. In a busy broker group, sends make up most of the log.
@@ -427,7 +424,7 @@ pub fn second_key_hash(key: &str) -> u64 {
 pub fn content_hash(message: &wire::Message) -> u64 {
     let properties: BTreeMap<_, _> = message.properties.iter().collect();
     // With a relative delay, each retry of the send has a different absolute delivery time.
-    let deliver_at_ms = message.deliver_at_ms.filter(|_| message.deliver_after_ms == 0);
+    let deliver_at_ms = if message.deliver_after_ms == 0 { message.deliver_at_ms } else { None };
     let kind = (message.message_type, deliver_at_ms, message.deliver_after_ms);
     let mut hasher = xxhash_rust::xxh3::Xxh3::new();
     (&message.body[..], &message.tag, &message.keys, &message.message_group, properties, kind)

@@ -320,7 +320,8 @@ impl QueueCursor {
     /// Retention then keeps all of them.
     pub fn first_pinned_retry(&self, since_ms: u64) -> Option<QueueOffset> {
         let mut deadlines = self.retries.as_ref()?.deadlines.iter();
-        self.first_retry().filter(|_| deadlines.any(|deadline| deadline.last_due_ms >= since_ms))
+        let is_pinned = deadlines.any(|deadline| deadline.last_due_ms >= since_ms);
+        if is_pinned { self.first_retry() } else { None }
     }
 
     /// Returns the number of messages that the cursor has passed but that are not consumed.

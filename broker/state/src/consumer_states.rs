@@ -129,10 +129,10 @@ impl ConsumerStates {
         topic_id: TopicId,
     ) -> impl Iterator<Item = (GroupTopic, &ConsumerState)> {
         let range = self.by_topic.range((topic_id, GroupId(0))..=(topic_id, GroupId::MAX));
-        let all = range
-            .map(|((topic_id, group_id), state)| (GroupTopic::new(*group_id, *topic_id), state));
-        let exists = !self.is_topic_deleted(topic_id);
-        all.take_while(move |_| exists).filter(move |(ids, _)| !self.is_deleted(*ids))
+        let range = if self.is_topic_deleted(topic_id) { Default::default() } else { range };
+        range
+            .map(|((topic_id, group_id), state)| (GroupTopic::new(*group_id, *topic_id), state))
+            .filter(move |(ids, _)| !self.is_deleted(*ids))
     }
 
     /// Iterates over the (consumer group, topic) pairs of one topic.
@@ -142,9 +142,9 @@ impl ConsumerStates {
 
     /// Iterates over the (consumer group, topic) pairs of one consumer group.
     pub fn ids_for_group(&self, group_id: GroupId) -> impl Iterator<Item = GroupTopic> + '_ {
-        let all = self.by_group.range(GroupTopic::all_in_group(group_id)).copied();
-        let exists = !self.deleted_groups.contains(&group_id);
-        all.take_while(move |_| exists).filter(move |ids| !self.is_deleted(*ids))
+        let all = self.by_group.range(GroupTopic::all_in_group(group_id));
+        let all = if self.deleted_groups.contains(&group_id) { Default::default() } else { all };
+        all.copied().filter(move |ids| !self.is_deleted(*ids))
     }
 
     /// Iterates over the pairs in which a client has owned or abandoned deliveries, or lite

@@ -1,8 +1,8 @@
 //! State transitions of a single message that a consumer group has not consumed yet.
 //!
 //! Each transition is a pure function of the delivery, the command and the log's timestamp. The
-//! `apply` module stores the results, and `raftmq-core` replays the log with the same functions to
-//! reconstruct the history of a message.
+//! `apply` module stores the results, and the history of a message checks receipts with the same
+//! functions.
 //!
 //! The `consumer_state` module handles the order within a message group and tracks deadlines.
 

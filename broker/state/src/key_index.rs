@@ -332,7 +332,7 @@ pub fn is_recalled(store: &StateStore, timer: &wire::Timer) -> bool {
 /// Iterates over the hour buckets that a table spans, newest first, yielding the start of each as
 /// Unix time in milliseconds.
 fn bucket_starts(store: &StateStore, table: u8) -> impl Iterator<Item = u64> {
-    let hour = |key: &[u8]| u64::from(keys::u32_at(key, 1));
+    let hour = |key: &[u8]| u64::from(keys::bucket_of(key));
     let mut first = 0;
     store.scan(&[table], &[table + 1], |key, _| {
         first = hour(key);

@@ -51,10 +51,8 @@
 //!
 //! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed or relocated.
 //!
-//! In table 8, the key without a selector holds the next IDs, the revision (the log index of the
-//! last change to a topic or consumer group) and the trim index (below which retention has deleted
-//! all messages). Selector 1 holds the timestamp and the message totals. Selectors 2, 3 and 5 to 8 hold the
-//! remaining values in the order listed, where the backup is the last complete one.
+//! The keys of table 8 are the constants from [`NEXT_IDS`] on. The *revision* is the log index of the
+//! last change to a topic or consumer group. Retention has deleted all messages below the *trim index*.
 //!
 //! Tables 5, 6, 14, 18 to 20 and 29 to 31 may temporarily contain keys of deleted topics and consumer groups;
 //! `apply::deleted` removes them incrementally.
@@ -63,14 +61,17 @@
 //! location of the message record when the timer was set, and do not change when the record is
 //! relocated (copied to the tail of the log).
 
+use std::borrow::Cow;
+
 use bytes::Buf;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
-use raftmq_proto::raftmq::Timer;
 use raftmq_proto::raftmq::catalog_entry::Kind;
+use raftmq_proto::raftmq::{ClaimId, OutboxSequence, Timer};
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
 use crate::IndexEntry;
+use crate::claims::MessageGroup;
 
 /// The first key byte of each table.
 pub(super) mod table {
@@ -201,6 +202,11 @@ pub(super) fn blocked_key(
     key
 }
 
+/// Extracts the message group hash from a key built by `blocked_key`.
+pub(super) fn blocked_key_hash(key: &[u8]) -> u64 {
+    u64_at(key, 13)
+}
+
 /// Extracts the queue offset from a key built by `blocked_key`.
 pub(super) fn blocked_key_offset(key: &[u8]) -> QueueOffset {
     offset_at(key, 21)
@@ -215,7 +221,7 @@ pub(super) fn scan_blocked(
 ) {
     let prefix = key(table::BLOCKED, (ids, queue_id));
     store.scan(&prefix, &prefix_end(&prefix), |key, _| {
-        visit(u64_at(key, 13), blocked_key_offset(key));
+        visit(blocked_key_hash(key), blocked_key_offset(key));
         true
     });
 }
@@ -223,6 +229,11 @@ pub(super) fn scan_blocked(
 /// Returns the key of a waiting retry in the table that is ordered by offset.
 pub(super) fn retry_key(ids: GroupTopic, queue_id: QueueId, offset: QueueOffset) -> Vec<u8> {
     offset_key(table::RETRY, (ids, queue_id), offset)
+}
+
+/// Extracts the queue offset from the key of an in-flight message or a waiting retry.
+pub(super) fn delivery_offset(key: &[u8]) -> QueueOffset {
+    offset_at(key, 13)
 }
 
 /// Returns the key of a waiting retry in the table that is ordered by due time.
@@ -236,13 +247,42 @@ pub(super) fn retry_by_time_key(
     key_with_suffix(table::RETRY_BY_TIME, (ids, queue_id), suffix.as_flattened())
 }
 
+/// The fields of a key built by `retry_by_time_key`, after its consumer group and topic.
+pub(super) struct RetryByTimeKey {
+    pub queue_id: QueueId,
+    pub due_ms: u64,
+    pub offset: QueueOffset,
+}
+
+impl RetryByTimeKey {
+    pub(super) fn decode(key: &[u8]) -> Self {
+        Self { queue_id: consumer_queue(key), due_ms: u64_at(key, 13), offset: offset_at(key, 21) }
+    }
+}
+
 /// Builds a key from a table byte and the name of a user or topic.
 pub(super) fn name_key(table: u8, name: &str) -> Vec<u8> {
     [&[table][..], name.as_bytes()].concat()
 }
 
+/// The key of the next topic and group IDs, the revision and the trim index.
+pub(super) const NEXT_IDS: [u8; 1] = [table::COUNTERS];
+/// The key of the leader's timestamp and the message totals.
+pub(super) const TIME_AND_TOTALS: [u8; 2] = [table::COUNTERS, 1];
+/// The key of the last lite topic ID.
+pub(super) const LAST_LITE_ID: [u8; 2] = [table::COUNTERS, 2];
+/// The key of the last complete backup.
+pub(super) const BACKUP: [u8; 2] = [table::COUNTERS, 3];
+/// The key of the number of lost messages.
+pub(super) const LOST_MESSAGES: [u8; 2] = [table::COUNTERS, 5];
 /// The key of the `CatalogRecord`.
 pub(super) const CATALOG_RECORD: [u8; 2] = [table::COUNTERS, 6];
+/// The key of the `ClockRecord`.
+pub(super) const CLOCK_RECORD: [u8; 2] = [table::COUNTERS, 7];
+/// The key of the last ephemeral ID.
+pub(super) const LAST_EPHEMERAL_ID: [u8; 2] = [table::COUNTERS, 8];
+/// The key of `State::handover_index`.
+pub(super) const HANDOVER_INDEX: [u8; 2] = [table::COUNTERS, 9];
 
 /// Returns the key of the catalog entry of a topic, consumer group or user.
 pub(super) fn catalog_entry_key(kind: Kind, name: &str) -> Vec<u8> {
@@ -252,6 +292,22 @@ pub(super) fn catalog_entry_key(kind: Kind, name: &str) -> Vec<u8> {
 /// Returns the number of the hour bucket that contains `time_ms`.
 pub(super) fn bucket(time_ms: u64) -> u32 {
     (time_ms / BUCKET_MS) as u32
+}
+
+/// Reads the hour bucket that follows the table byte of a key.
+pub(super) fn bucket_of(key: &[u8]) -> u32 {
+    u32_at(key, 1)
+}
+
+/// Reads the number of a generation within its hour from its key.
+pub(super) fn generation_number(key: &[u8]) -> u32 {
+    u32_at(key, 5)
+}
+
+/// Returns the key of a part of the journal of the lookup table `pages`.
+pub(super) fn journal_key(pages: u8, number: u16) -> [u8; 4] {
+    let [high, low] = number.to_be_bytes();
+    [table::JOURNAL, pages, high, low]
 }
 
 /// Returns the key of the outcome of a transaction that ended at `time_ms`.
@@ -272,9 +328,110 @@ pub(super) fn lite_subscription_key(
     key_with_suffix(table::LITE_SUBSCRIPTION, (ids, queue_id), client_id.as_bytes())
 }
 
+/// Extracts the client ID from a key built by `lite_subscription_key`.
+pub(super) fn lite_subscriber(key: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(&key[13..])
+}
+
 /// Returns the key of a transaction's half message.
 pub(super) fn half_message_key(topic_id: TopicId, transaction_id: &[u8]) -> Vec<u8> {
     key_with_suffix(table::HALF_MESSAGE, topic_id, transaction_id)
+}
+
+/// The fields of a key built by `half_message_key`.
+pub(super) struct HalfMessageKey<'a> {
+    pub topic_id: TopicId,
+    pub transaction_id: &'a [u8],
+}
+
+impl<'a> HalfMessageKey<'a> {
+    pub(super) fn decode(key: &'a [u8]) -> Self {
+        Self { topic_id: topic(key), transaction_id: &key[5..] }
+    }
+}
+
+/// Returns the key of the index block that starts at `start`.
+pub(super) fn index_key(ids: TopicQueue, start: QueueOffset) -> [u8; 17] {
+    let mut key = [table::INDEX; 17];
+    key[1..5].copy_from_slice(&ids.topic.get().to_be_bytes());
+    key[5..9].copy_from_slice(&ids.queue.get().to_be_bytes());
+    key[9..].copy_from_slice(&start.get().to_be_bytes());
+    key
+}
+
+/// Extracts the first offset of the block from a key built by `index_key`.
+pub(super) fn index_key_start(key: &[u8]) -> QueueOffset {
+    offset_at(key, 9)
+}
+
+/// The key of an index block in which a message expires at the Unix time `time_s`.
+pub(super) struct ExpiryKey {
+    pub time_s: u64,
+    pub ids: TopicQueue,
+    pub block_start: QueueOffset,
+}
+
+impl ExpiryKey {
+    /// Returns the smallest key for `time_s`.
+    pub(super) fn first_at(time_s: u64) -> Vec<u8> {
+        [&[table::EXPIRY][..], &time_s.to_be_bytes()].concat()
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut key = Self::first_at(self.time_s);
+        self.ids.append_to(&mut key);
+        key.extend_from_slice(&self.block_start.get().to_be_bytes());
+        key
+    }
+
+    pub(super) fn decode(key: &[u8]) -> Self {
+        let ids = TopicQueue::new(topic_id_at(key, 9), queue_id_at(key, 13));
+        Self { time_s: u64_at(key, 1), ids, block_start: offset_at(key, 17) }
+    }
+}
+
+/// The key of an `OutboxRecord`.
+pub(super) struct OutboxKey {
+    pub sequence: u64,
+    pub part: u32,
+}
+
+impl OutboxKey {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        [&[table::OUTBOX][..], &self.sequence.to_be_bytes(), &self.part.to_be_bytes()].concat()
+    }
+
+    pub(super) fn decode(key: &[u8]) -> Self {
+        Self { sequence: u64_at(key, 1), part: u32_at(key, 9) }
+    }
+}
+
+/// Returns the key of the last sequence number that a topic has received from a source.
+pub(super) fn sequence_key(topic_id: TopicId, record: &OutboxSequence) -> Vec<u8> {
+    let prefix = key(table::OUTBOX_SEQUENCE, topic_id);
+    [&prefix[..], &record.source_id.to_be_bytes(), &record.slot.to_be_bytes()].concat()
+}
+
+/// Returns the key of a claim.
+pub(super) fn claim_key(id: ClaimId) -> Vec<u8> {
+    [&[table::CLAIM][..], &id.lease_id.to_be_bytes(), &id.number.to_be_bytes()].concat()
+}
+
+/// Returns the key of the assignment of a message group to a claim.
+pub(super) fn assignment_key((ids, message_group_hash): MessageGroup) -> Vec<u8> {
+    key_with_suffix(table::ASSIGNMENT, ids, &message_group_hash.to_be_bytes())
+}
+
+/// Extracts the message group from a key built by `assignment_key`.
+pub(super) fn assigned_message_group(key: &[u8]) -> MessageGroup {
+    (group_topic(key), u64_at(key, 9))
+}
+
+/// Returns the key of a record of the loss that was accepted at `log_index`.
+pub(super) fn loss_key(log_index: LogIndex, number: u32) -> Vec<u8> {
+    let mut key = log_index_key(table::LOSS, log_index);
+    number.append_to(&mut key);
+    key
 }
 
 /// Returns the key under which a compacted topic tracks the latest message for a message key.
@@ -295,12 +452,22 @@ pub(super) fn timer_key(timer: &Timer) -> Vec<u8> {
     key
 }
 
+/// Extracts the timer from a key built by `timer_key`.
+pub(super) fn timer(key: &[u8]) -> Timer {
+    timer_at(key, 1)
+}
+
 /// Returns the key of a timer in the table that is ordered by the location of its record, `entry`.
 pub(super) fn timer_by_log_key(entry: &IndexEntry, timer: &Timer) -> Vec<u8> {
     let mut key = log_index_key(table::TIMER_BY_LOG, entry.log_index);
     key.extend_from_slice(&entry.offset.to_be_bytes());
     put_timer(&mut key, timer);
     key
+}
+
+/// Extracts the timer from a key built by `timer_by_log_key`.
+pub(super) fn timer_by_log(key: &[u8]) -> Timer {
+    timer_at(key, 13)
 }
 
 /// Returns the key that marks a delayed message as recalled.
@@ -401,6 +568,26 @@ pub(super) fn offset_at(bytes: &[u8], start: usize) -> QueueOffset {
 /// Reads the log index at byte `start`.
 pub(super) fn log_index_at(bytes: &[u8], start: usize) -> LogIndex {
     LogIndex(u64_at(bytes, start))
+}
+
+/// Reads the table byte of a key.
+pub(super) fn table_of(key: &[u8]) -> u8 {
+    key[0]
+}
+
+/// Reads the log index that follows the table byte of a key.
+pub(super) fn log_index(key: &[u8]) -> LogIndex {
+    log_index_at(key, 1)
+}
+
+/// Reads the topic that follows the table byte of a key.
+pub(super) fn topic(key: &[u8]) -> TopicId {
+    topic_id_at(key, 1)
+}
+
+/// Reads the queue that follows the consumer group and topic of a key.
+pub(super) fn consumer_queue(key: &[u8]) -> QueueId {
+    queue_id_at(key, 9)
 }
 
 /// Reads the consumer group and topic that follow the table byte of a key.

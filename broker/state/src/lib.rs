@@ -89,7 +89,7 @@ pub use self::lookup_table::set_deduplication_bytes_max;
 use self::lookup_table::{Kind, LookupTable};
 use self::moves::{MoveRole, Moves};
 pub use self::pop_reader::{Assignee, Candidate, CursorSnapshot, DeliveryStatus, PopReader};
-pub use self::proposal::{Completion, Proposal};
+pub use self::proposal::{Completion, Decision, Proposal};
 use self::queries::decode_timer_record;
 pub use self::queries::{
     blocked_offsets, count_blocked_before, half_messages, losses, offset_at, requeued_in,
@@ -638,7 +638,9 @@ impl State {
         self.queues_by_age.remove(&(queue.head.enqueued_index, topic_id, queue_id));
         self.expiring.remove(&(queue.head.expires_ms(retention_ms), topic_id, queue_id));
         self.overdue.remove(&TopicQueue::new(topic_id, queue_id));
-        if let Some(head) = head.filter(|_| queue.compacted_count.is_none()) {
+        if let Some(head) = head
+            && queue.compacted_count.is_none()
+        {
             queue.head = head;
             self.queues_by_age.insert((head.enqueued_index, topic_id, queue_id));
             // Lite topics expire when they are idle, not by per-topic retention.
@@ -716,10 +718,9 @@ impl State {
         });
         scan(store, table::CLAIM, |_, value| state.claims.insert(decode(value)));
         scan(store, table::ASSIGNMENT, |key, value| {
-            let ids = GroupTopic::new(GroupId(keys::u32_at(key, 1)), TopicId(keys::u32_at(key, 5)));
             let id =
                 wire::ClaimId { lease_id: keys::u64_at(value, 0), number: keys::u64_at(value, 8) };
-            state.claims.assign((ids, keys::u64_at(key, 9)), id, keys::u64_at(value, 16));
+            state.claims.assign(keys::assigned_message_group(key), id, keys::u64_at(value, 16));
         });
         state.catalog = Catalog::load(store);
         state.route_changes = RouteChanges::new(state.revision);
@@ -727,7 +728,7 @@ impl State {
         let loaded_at = LogIndex(store.applied().position.map_or(0, |position| position.index));
         scan(store, table::CURSOR, |key, value| {
             let ids = keys::group_topic(key);
-            let queue_id = keys::queue_id_at(key, 9);
+            let queue_id = keys::consumer_queue(key);
             let consumer_state = state.consumer_state(ids);
             consumer_state.last_reset_index = loaded_at;
             let cursor = consumer_state.cursor_or_insert(queue_id);
@@ -744,15 +745,15 @@ impl State {
         });
         scan(store, table::INFLIGHT, |key, value| {
             let ids = keys::group_topic(key);
-            let queue_id = keys::queue_id_at(key, 9);
-            let offset = keys::offset_at(key, 13);
+            let queue_id = keys::consumer_queue(key);
+            let offset = keys::delivery_offset(key);
             let record: wire::InflightRecord = decode(value);
             state.put_delivery(ids, queue_id, offset, record.into());
         });
         scan(store, table::RETRY_SUMMARY, |key, value| {
             state.consumer_states.set_retries(
                 keys::group_topic(key),
-                keys::queue_id_at(key, 9),
+                keys::consumer_queue(key),
                 decode(value),
             );
         });
@@ -764,13 +765,13 @@ impl State {
         });
         scan(store, table::LOCK, |key, value| {
             let ids = keys::group_topic(key);
-            state.consumer_state(ids).locks.insert(keys::queue_id_at(key, 9), decode(value));
+            state.consumer_state(ids).locks.insert(keys::consumer_queue(key), decode(value));
         });
         scan(store, table::LITE_SUBSCRIPTION, |key, _| {
             let ids = keys::group_topic(key);
-            let client_id = String::from_utf8_lossy(&key[13..]);
+            let client_id = keys::lite_subscriber(key);
             state.consumer_state(ids);
-            state.consumer_states.subscribe_lite(ids, &client_id, keys::queue_id_at(key, 9));
+            state.consumer_states.subscribe_lite(ids, &client_id, keys::consumer_queue(key));
         });
         state.mark_orphaned_states();
         let deleted = state.topics.values().filter(|topic| topic.record.deleted_ms > 0);
@@ -778,7 +779,7 @@ impl State {
             state.hide_topic(topic_id);
         }
         store.scan(&[table::EXPIRY], &[table::EXPIRY + 1], |key, _| {
-            state.next_expiry_s = Some(keys::u64_at(key, 1));
+            state.next_expiry_s = Some(keys::ExpiryKey::decode(key).time_s);
             false
         });
         for scale in TimeScale::ALL {
@@ -792,13 +793,13 @@ impl State {
     }
 
     fn load_counters(&mut self, store: &StateStore) {
-        if let Some(value) = store.get(&[table::COUNTERS]) {
+        if let Some(value) = store.get(&keys::NEXT_IDS) {
             self.next_topic_id = keys::topic_id_at(&value, 0);
             self.next_group_id = GroupId(keys::u32_at(&value, 4));
             self.revision = keys::u64_at(&value, 8);
             self.trimmed_before = keys::log_index_at(&value, 16);
         }
-        if let Some(value) = store.get(&[table::COUNTERS, 1]) {
+        if let Some(value) = store.get(&keys::TIME_AND_TOTALS) {
             self.time_ms = keys::u64_at(&value, 0);
             let total = |start| MessageCounter {
                 current: keys::u64_at(&value, start),
@@ -807,22 +808,22 @@ impl State {
             self.messages_in = total(8);
             self.messages_out = total(32);
         }
-        if let Some(value) = store.get(&[table::COUNTERS, 2]) {
+        if let Some(value) = store.get(&keys::LAST_LITE_ID) {
             self.last_lite_id = keys::queue_id_at(&value, 0);
         }
-        if let Some(value) = store.get(&[table::COUNTERS, 7]) {
+        if let Some(value) = store.get(&keys::CLOCK_RECORD) {
             self.clock = Arc::new(ClockHistory(decode(&value)));
         }
-        if let Some(value) = store.get(&[table::COUNTERS, 3]) {
+        if let Some(value) = store.get(&keys::BACKUP) {
             self.backup = decode(&value);
         }
         self.outbox = outbox::Outbox::load(store);
         self.handover_index =
-            store.get(&[table::COUNTERS, 9]).map_or(0, |value| keys::u64_at(&value, 0));
+            store.get(&keys::HANDOVER_INDEX).map_or(0, |value| keys::u64_at(&value, 0));
         self.claims.last_ephemeral_id =
-            store.get(&[table::COUNTERS, 8]).map_or(0, |value| keys::u32_at(&value, 0));
+            store.get(&keys::LAST_EPHEMERAL_ID).map_or(0, |value| keys::u32_at(&value, 0));
         self.lost_messages =
-            store.get(&[table::COUNTERS, 5]).map_or(0, |value| keys::u64_at(&value, 0));
+            store.get(&keys::LOST_MESSAGES).map_or(0, |value| keys::u64_at(&value, 0));
     }
 
     fn load_sizes(&mut self, store: &StateStore) {
@@ -831,7 +832,7 @@ impl State {
                 topic.queues_from(QueueId(0)).map(|(_, queue)| queue.stored_bytes()).sum();
         }
         scan(store, table::PENDING_BYTES, |key, value| {
-            if let Some(topic) = self.topics.get_mut(&keys::topic_id_at(key, 1)) {
+            if let Some(topic) = self.topics.get_mut(&keys::topic(key)) {
                 topic.pending_bytes = keys::u64_at(value, 0);
                 topic.pending_count = keys::u64_at(value, 8);
             }

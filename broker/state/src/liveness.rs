@@ -405,8 +405,10 @@ impl Meter<'_> {
     /// Returns the size of the messages before `end` that a subscription has passed without finishing them.
     fn open_size(self, ids: TopicQueue, progress: &Progress, end: QueueOffset) -> Size {
         let mut offsets = BTreeSet::new();
-        for pair in progress.open.iter().filter(|_| progress.queue.min < end) {
-            self.add_open_offsets(*pair, ids.queue, end, &mut offsets);
+        if progress.queue.min < end {
+            for pair in &progress.open {
+                self.add_open_offsets(*pair, ids.queue, end, &mut offsets);
+            }
         }
         let mut size = Size::default();
         for offset in &offsets {

@@ -243,8 +243,11 @@ impl Page {
         let mut page = Self::default();
         for prefix in prefixes {
             page.scan(store, from.max(&prefix)..&keys::prefix_end(&prefix), |page, key, value| {
-                if key[0] == table::HALF_MESSAGE {
-                    page.push(half_message(&key[5..], decode(value)));
+                if keys::table_of(key) == table::HALF_MESSAGE {
+                    page.push(half_message(
+                        keys::HalfMessageKey::decode(key).transaction_id,
+                        decode(value),
+                    ));
                 } else {
                     let group = &groups[&keys::group_topic(key).group];
                     page.bytes += value.len();
@@ -264,7 +267,7 @@ impl Page {
             if record.topic_id() != topic_id || record.check || record.newest.is_some() {
                 return;
             }
-            let timer = keys::timer_at(key, 1);
+            let timer = keys::timer(key);
             let mut message = wire::MovedMessage {
                 queue_id: record.queue_id,
                 due_ms: timer.due_ms,
@@ -322,21 +325,24 @@ fn half_message(transaction_id: &[u8], half: wire::HalfMessageRecord) -> Pending
 
 /// Converts a row of one of the [`CONSUMER_TABLES`], whose layouts `keys` describes.
 fn consumer_row(group: &str, key: &[u8], value: &[u8]) -> wire::MovedConsumerRow {
-    let (offset, value) = match key[0] {
+    let table = keys::table_of(key);
+    let (offset, value) = match table {
         table::CURSOR => (keys::u64_at(value, 0), Value::Cursor(value.get(40) == Some(&1))),
-        table::INFLIGHT => (keys::u64_at(key, 13), Value::Delivery(decode(value))),
-        table::RETRY => (keys::u64_at(key, 13), Value::WaitingRetry(decode(value))),
-        table::BLOCKED => (keys::u64_at(key, 21), Value::Blocked(keys::u64_at(key, 13))),
+        table::INFLIGHT => (keys::delivery_offset(key).get(), Value::Delivery(decode(value))),
+        table::RETRY => (keys::delivery_offset(key).get(), Value::WaitingRetry(decode(value))),
+        table::BLOCKED => {
+            (keys::blocked_key_offset(key).get(), Value::Blocked(keys::blocked_key_hash(key)))
+        }
         table::SUBSCRIPTIONS => (0, Value::Subscriptions(decode(value))),
         table::LOCK => (0, Value::Lock(decode(value))),
         table::LITE_SUBSCRIPTION => {
-            (0, Value::LiteSubscriber(String::from_utf8_lossy(&key[13..]).into_owned()))
+            (0, Value::LiteSubscriber(keys::lite_subscriber(key).into_owned()))
         }
         other => unreachable!("table {other} holds no consumer state"),
     };
     wire::MovedConsumerRow {
         consumer_group: group.to_owned(),
-        queue_id: if key[0] == table::SUBSCRIPTIONS { 0 } else { keys::u32_at(key, 9) },
+        queue_id: if table == table::SUBSCRIPTIONS { 0 } else { keys::consumer_queue(key).get() },
         offset,
         value: Some(value),
     }

@@ -11,7 +11,7 @@ use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::StateStore;
 
-use crate::keys::{self, table};
+use crate::keys::{self, OutboxKey, table};
 
 /// The maximum size of a broker group's outbox in bytes.
 pub const BYTES_MAX: u64 = 512 << 20;
@@ -38,7 +38,7 @@ pub struct Entry {
 
 impl Entry {
     pub(crate) fn key(self) -> Vec<u8> {
-        [&[table::OUTBOX][..], &self.sequence.to_be_bytes(), &self.part.to_be_bytes()].concat()
+        OutboxKey { sequence: self.sequence, part: self.part }.encode()
     }
 
     /// Reads the record, unless it has been removed. Blocks on the state store.
@@ -125,16 +125,12 @@ impl Outbox {
     pub(crate) fn load(store: &StateStore) -> Self {
         let mut outbox = Self::default();
         crate::scan(store, table::OUTBOX, |key, value| {
-            outbox.push(keys::u64_at(key, 1), keys::u32_at(key, 9), &crate::decode(value));
+            let OutboxKey { sequence, part } = OutboxKey::decode(key);
+            outbox.push(sequence, part, &crate::decode(value));
         });
         crate::scan(store, table::OUTBOX_SEQUENCE, |key, value| {
-            outbox.set_received(TopicId(keys::u32_at(key, 1)), &crate::decode(value));
+            outbox.set_received(keys::topic(key), &crate::decode(value));
         });
         outbox
     }
-}
-
-pub(crate) fn sequence_key(topic_id: TopicId, record: &wire::OutboxSequence) -> Vec<u8> {
-    let prefix = keys::key(table::OUTBOX_SEQUENCE, topic_id);
-    [&prefix[..], &record.source_id.to_be_bytes(), &record.slot.to_be_bytes()].concat()
 }

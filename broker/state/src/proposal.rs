@@ -53,6 +53,15 @@ pub enum Completion {
     Partial,
 }
 
+/// How a local transaction has ended. The first command with its ID decides that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// The transaction has taken effect.
+    Committed,
+    /// The transaction has no effect.
+    Aborted,
+}
+
 /// Implements [`Proposal`] for each line, which has the form
 /// `module::Command -> Reply { pattern => value, ... }`.
 macro_rules! proposals {
@@ -114,7 +123,10 @@ proposals! {
     wire::PutUser -> () { CommandReply::Done => () }
     wire::DeleteUser -> () { CommandReply::Done => () }
 
-    command::Commit -> bool { CommandReply::Done => true, CommandReply::Aborted => false }
+    command::Commit -> Decision {
+        CommandReply::Done => Decision::Committed,
+        CommandReply::Aborted => Decision::Aborted
+    }
     wire::AcquireClaim -> () { CommandReply::Done => () }
     wire::ReleaseClaim -> Completion {
         CommandReply::Done => Completion::Complete,

@@ -7,7 +7,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
-use crate::keys::{self, table};
+use crate::keys::{self, HalfMessageKey, table};
 use crate::{Delivery, IndexEntry, NextDue, Queue, TimeScale, decode, first_index_entry};
 
 /// Returns up to `count` offsets, starting at `from`, of the blocked messages of a message group.
@@ -78,7 +78,8 @@ pub fn half_messages(
     let prefix =
         topic_id.map_or(vec![table::HALF_MESSAGE], |id| keys::key(table::HALF_MESSAGE, id));
     store.scan(&prefix, &keys::prefix_end(&prefix), |key, value| {
-        visit(keys::topic_id_at(key, 1), &key[5..], decode(value))
+        let HalfMessageKey { topic_id, transaction_id } = HalfMessageKey::decode(key);
+        visit(topic_id, transaction_id, decode(value))
     });
 }
 
@@ -90,7 +91,7 @@ pub fn timers_in_log(
     mut visit: impl FnMut(wire::Timer) -> bool,
 ) {
     let key = |index| keys::log_index_key(table::TIMER_BY_LOG, index);
-    store.scan(&key(entries.start), &key(entries.end), |key, _| visit(keys::timer_at(key, 13)));
+    store.scan(&key(entries.start), &key(entries.end), |key, _| visit(keys::timer_by_log(key)));
 }
 
 /// Returns the record of a timer and the index entry of its message.
@@ -127,7 +128,7 @@ pub fn timers_starting_at(
         wire::Timer { due_ms: TimeScale::of(from.due_ms).due_times().end, ..Default::default() };
     store.scan(&keys::timer_key(from), &keys::timer_key(&end), |key, value| {
         let (record, entry) = decode_timer_record(value);
-        visit(keys::timer_at(key, 1), record, entry)
+        visit(keys::timer(key), record, entry)
     });
 }
 
@@ -163,7 +164,7 @@ pub fn requeued_in(
         let (topic_id, queue_id, offset) = keys::requeued_position(key);
         // A row outlives its message until its segment is cleaned.
         let entry = crate::index_entry(store, topic_id, queue_id, offset);
-        if let Some(entry) = entry.filter(|entry| entry.log_index == keys::log_index_at(key, 1)) {
+        if let Some(entry) = entry.filter(|entry| entry.log_index == keys::log_index(key)) {
             visit(TopicQueue::new(topic_id, queue_id), offset, entry);
         }
         true
@@ -192,6 +193,6 @@ pub fn waiting_retries(
 ) {
     let key = |offset| keys::retry_key(ids, queue_id, offset);
     store.scan(&key(offsets.start), &key(offsets.end), |key, value| {
-        visit(keys::offset_at(key, 13), decode::<wire::InflightRecord>(value).into())
+        visit(keys::delivery_offset(key), decode::<wire::InflightRecord>(value).into())
     });
 }

@@ -214,11 +214,7 @@ pub(crate) fn block_end(offset: QueueOffset) -> QueueOffset {
 
 /// Returns the key of the block that covers `offset`.
 pub(crate) fn block_key(ids: TopicQueue, offset: QueueOffset) -> [u8; 17] {
-    let mut key = [table::INDEX; 17];
-    key[1..5].copy_from_slice(&ids.topic.get().to_be_bytes());
-    key[5..9].copy_from_slice(&ids.queue.get().to_be_bytes());
-    key[9..].copy_from_slice(&block_start(offset).get().to_be_bytes());
-    key
+    keys::index_key(ids, block_start(offset))
 }
 
 /// Iterates over the keys of the blocks from the one that covers `offsets.start` to the last one
@@ -248,7 +244,7 @@ pub(crate) fn decode_block<'a>(
     key: &[u8],
     mut value: &'a [u8],
 ) -> impl Iterator<Item = (QueueOffset, IndexEntry)> + use<'a> {
-    let start = keys::offset_at(key, 9);
+    let start = keys::index_key_start(key);
     let mut previous = IndexEntry::default();
     iter::from_fn(move || {
         let (position, entry) = (!value.is_empty()).then(|| previous.read_next(&mut value))?;

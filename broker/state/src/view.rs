@@ -158,11 +158,8 @@ impl View<'_> {
                     consumer_state.deadline_indexes().flatten().copied().collect();
                 let prefix = keys::key(table::RETRY_BY_TIME, ids);
                 self.store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
-                    due.push((
-                        keys::u64_at(key, 13),
-                        keys::queue_id_at(key, 9),
-                        keys::offset_at(key, 21),
-                    ));
+                    let retry = keys::RetryByTimeKey::decode(key);
+                    due.push((retry.due_ms, retry.queue_id, retry.offset));
                     true
                 });
                 due.sort_unstable();
@@ -229,7 +226,7 @@ impl View<'_> {
         let mut timers = Vec::new();
         crate::scan(self.store, table::TIMER, |key, value| {
             let (record, entry) = crate::decode_timer_record(value);
-            timers.push((keys::timer_at(key, 1), record, entry));
+            timers.push((keys::timer(key), record, entry));
         });
         timers
     }

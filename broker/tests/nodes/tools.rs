@@ -228,11 +228,11 @@ async fn a_write_only_topic_and_a_paused_group_deliver_nothing_and_use_no_attemp
     {
         tool.ok(restrict).await;
         tool.ok(send(id)).await;
-        // The follower would serve this pull from its own log, because the queue has a backlog.
-        for request in [pull(0, 0), on_queue(codes::POP_MESSAGE).with("exp", "*")] {
-            let rejected = tool.invoke(request).await;
-            assert_eq!(rejected.code, codes::NO_PERMISSION, "{rejected:?}");
-        }
+        // The follower serves this pull from its own log until it has applied the restriction.
+        let is_rejected = async || tool.invoke(pull(0, 0)).await.code == codes::NO_PERMISSION;
+        cluster::wait_for("the follower rejects the pull", is_rejected).await;
+        let rejected = tool.invoke(on_queue(codes::POP_MESSAGE).with("exp", "*")).await;
+        assert_eq!(rejected.code, codes::NO_PERMISSION, "{rejected:?}");
         assert_eq!(receive_status(&cluster, node, 5).await, v2::Code::Forbidden);
         tool.ok(lift).await;
     }

@@ -35,10 +35,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const PEEK_COUNT: u32 = 100;
 
-/// The environment variable that holds the broker group at a lower feature level (format version).
-/// Servers inherit it.
-pub const FEATURE_LEVEL_ENV: &str = "RAFTMQ_FEATURE_LEVEL";
-
 /// The first remoting port. The broker also uses the range from two ports below it to six above.
 const REMOTING_PORT: u16 = 28_911;
 
@@ -392,11 +388,13 @@ impl Cluster {
         .await
     }
 
-    /// Sets the feature level that each broker uses from its next start, overriding the inherited
-    /// `RAFTMQ_FEATURE_LEVEL`.
-    pub fn set_feature_level(&mut self, level: u32) {
-        for node in &mut self.brokers {
-            node.site.environment.push((FEATURE_LEVEL_ENV.to_owned(), level.to_string()));
+    /// Sets or removes the `feature_level` setting of a broker, from its next start.
+    pub fn pin_feature_level(&mut self, broker: usize, level: Option<u32>) {
+        const NAME: &str = "RAFTMQ_FEATURE_LEVEL";
+        let environment = &mut self.brokers[broker].site.environment;
+        environment.retain(|(name, _)| name != NAME);
+        if let Some(level) = level {
+            environment.push((NAME.to_owned(), level.to_string()));
         }
     }
 

@@ -54,15 +54,6 @@ pub fn command() -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Returns the path of an earlier release of the `raftmq` binary, from `OLD_SERVER_BINARY`.
-pub fn older_binary() -> anyhow::Result<PathBuf> {
-    let path = PathBuf::from(
-        std::env::var_os("OLD_SERVER_BINARY").context("OLD_SERVER_BINARY is not set")?,
-    );
-    ensure!(path.is_file(), "OLD_SERVER_BINARY is not a file: {}", path.display());
-    Ok(path)
-}
-
 fn find_binary() -> anyhow::Result<PathBuf> {
     if let Some(path) = std::env::var_os("SERVER_BINARY") {
         return Ok(path.into());

@@ -30,8 +30,8 @@ fn register(request: raftmq::RegisterRequest) -> Option<()> {
         Shape::OneAddress,
         Shape::Java { period: 0 },
         Shape::Go,
-        Shape::Python { accepts_lists: true },
-        Shape::Node,
+        Shape::Python,
+        Shape::Direct,
         Shape::Cpp,
     ] {
         let _ = table.message_queues(&topic, shape, None, now);

@@ -46,7 +46,9 @@ pub fn entries(disk: &Disk) -> BTreeMap<u64, u64> {
             each_frame(segment, |_, _, (term, index)| {
                 // Skip term 0, which is used by placeholders (empty frames for missing entries) and
                 // by the entry that initializes the Raft group.
-                entries.extend((term > 0).then_some((index, term)));
+                if term > 0 {
+                    entries.insert(index, term);
+                }
             });
         });
     }

@@ -118,8 +118,7 @@ pub struct ScaleArgs {
     #[arg(value_enum, required = true, value_name = "LOAD")]
     beside: Vec<BackgroundLoad>,
 
-    /// Number of topics, groups, clients or messages in each load, instead of the defaults listed
-    /// in docs/internals/performance.md
+    /// Number of topics, groups, clients or messages in each load, instead of its default
     #[arg(long, value_name = "COUNT")]
     count: Option<usize>,
 

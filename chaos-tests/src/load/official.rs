@@ -162,7 +162,9 @@ impl Drivers {
         let is_failed = |send: &&ExternalOperation| send.phase != Phase::Ok;
         // Ignore failures before the first success, while the client is still starting.
         let mut failed = sends.iter().skip_while(is_failed).filter(is_failed);
-        if let Some(first) = failed.next().filter(|_| !context.sends_may_fail) {
+        if !context.sends_may_fail
+            && let Some(first) = failed.next()
+        {
             let name = self.official.name();
             let count = 1 + failed.count();
             let error = &first.error;

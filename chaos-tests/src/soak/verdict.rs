@@ -141,7 +141,11 @@ fn check_send_gaps(topics: &BTreeMap<&str, Counts<'_>>) -> Finding {
 
 fn check_vacuity(mut topics: BTreeMap<&str, Counts<'_>>, tally: &Tally) -> Finding {
     let mut missing = Vec::new();
-    let mut require = |holds: bool, text: String| missing.extend((!holds).then_some(text));
+    let mut require = |holds: bool, text: String| {
+        if !holds {
+            missing.push(text);
+        }
+    };
     for topic in &TOPICS {
         let counts = topics.remove(topic.name).unwrap_or_default();
         for (group, name) in BROKER_GROUPS.iter().enumerate() {

@@ -77,14 +77,16 @@ const MEASURED: [&str; 5] = [
 
 /// The scenarios that are skipped for a client, with the reason that
 /// `docs/reference/compatibility.md` shows.
-const UNSUPPORTED: [(Client, &str, &[&str]); 21] = [
+const UNSUPPORTED: [(Client, &str, &[&str]); 23] = [
     (Client::Rust, "no push consumer", &["failed_messages_are_retried_then_dead_lettered"]),
     (Client::Rust, "no push consumer", &["dead_lettering_unblocks_a_message_group"]),
     (Client::Rust, "cannot change it", &["the_invisible_time_can_be_changed"]),
     (Client::Rust, "cannot recall", &["delayed_messages_can_be_recalled"]),
     (Client::Rust, "no priorities", &["higher_priorities_are_delivered_first"]),
     (Client::Rust, "no lite topics", &LITE),
-    (Client::Rust, "does not retry", &["fifo_sends_survive_a_follower_kill"]),
+    (Client::Python, "needs a load balancer", &["fifo_sends_survive_a_follower_kill"]),
+    (Client::Node, "needs a load balancer", &["fifo_sends_survive_a_follower_kill"]),
+    (Client::Rust, "needs a load balancer", &["fifo_sends_survive_a_follower_kill"]),
     (Client::Java, "cannot suspend", &["suspended_lite_topic_does_not_block_others"]),
     (Client::Python, "cannot suspend", &["suspended_lite_topic_does_not_block_others"]),
     (Client::Java, "push consumer only", &[SIMPLE_LITE]),

@@ -97,7 +97,9 @@ fn decode_message(record: &Record) -> Value {
 /// Decodes JSON or `key=value` lines. Any other text is returned as a string.
 fn decode_text(text: &str) -> Value {
     let mut rest = text;
-    if let Some(value) = parse_fastjson(&mut rest).filter(|_| rest.trim().is_empty()) {
+    if let Some(value) = parse_fastjson(&mut rest)
+        && rest.trim().is_empty()
+    {
         return value;
     }
     let settings: Option<Map<String, Value>> = text

@@ -24,7 +24,11 @@ pub(super) fn read(header: &[u8]) -> Option<Frame> {
             "version" => (7, reader.integer(&mut frame.version)),
             _ => return None,
         };
-        outcome.filter(|()| !std::mem::replace(&mut is_seen[index], true))
+        if is_seen[index] {
+            return None;
+        }
+        is_seen[index] = true;
+        outcome
     })?;
     let has_code = is_seen[0];
     (has_code && reader.rest.is_empty()).then_some(frame)
@@ -39,7 +43,10 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Consumes the ASCII character `expected`. Consumes nothing if another character follows.
     fn skip(&mut self, expected: u8) -> Option<()> {
-        self.rest = self.rest.get(1..).filter(|_| self.rest.as_bytes()[0] == expected)?;
+        if *self.rest.as_bytes().first()? != expected {
+            return None;
+        }
+        self.rest = self.rest.get(1..)?;
         Some(())
     }
 

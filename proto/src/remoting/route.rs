@@ -64,7 +64,9 @@ pub const PORT_STEP: u32 = 3;
 ///
 /// With `remoting_route = "leader"`, the leader gets all names as long as it is known.
 pub fn address(route: &GroupRoute, broker_index: u32) -> String {
-    if let Some(leader) = route.leader().filter(|_| route.routes_remoting_to_leader) {
+    if route.routes_remoting_to_leader
+        && let Some(leader) = route.leader()
+    {
         return address_at(leader, broker_index);
     }
     let mut members: Vec<&RouteMember> = route.members.iter().collect();
@@ -199,7 +201,9 @@ fn route_brokers(placements: &[Placement<'_>], format: RouteFormat) -> Vec<Strin
         }
     }
     let reachable = placements.iter().find(|placement| !placement.is_unreachable);
-    if let Some(Placement { route, .. }) = reachable.filter(|_| format.has_refresh_entries) {
+    if format.has_refresh_entries
+        && let Some(Placement { route, .. }) = reachable
+    {
         let entry = |address: &str| broker_data(&route.cluster, REFRESH_BROKER, address);
         let no_address =
             if format.is_go { String::new() } else { address_entry(SLAVE_ID, None, standard_json) };

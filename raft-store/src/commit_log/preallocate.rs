@@ -82,9 +82,10 @@ impl Preallocator {
         self.average_flush_bytes =
             (self.average_flush_bytes * (AVERAGED_FLUSHES - 1) + bytes) / AVERAGED_FLUSHES;
         self.has_small_flushes = self.average_flush_bytes.max(bytes) <= SMALL_FLUSH_BYTES_MAX;
-        let Some(active) = self.shared.active().filter(|_| self.has_small_flushes) else {
+        if !self.has_small_flushes {
             return Ok(());
-        };
+        }
+        let Some(active) = self.shared.active() else { return Ok(()) };
         let frames_end = active.frames_end();
         let zeros_end = active.zeros_end.load(Ordering::Relaxed).max(frames_end);
         // The zeros grow with the segment, so that a small log stays small.
@@ -120,9 +121,9 @@ impl Preallocator {
             return Ok(());
         }
         // Check after the rename, which keeps other programs from linking to the segment.
-        let file = OpenOptions::new().read(true).write(true).open(&spare);
-        let Some(file) = file.ok().filter(|_| fs::is_only_link(&spare)) else {
-            return remove_if_exists(&spare);
+        let file = match OpenOptions::new().read(true).write(true).open(&spare) {
+            Ok(file) if fs::is_only_link(&spare) => file,
+            _ => return remove_if_exists(&spare),
         };
         // Otherwise a power failure could restore the segment's name for a zeroed file.
         File::open(&config.directory)?.sync_all()?;

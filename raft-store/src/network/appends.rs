@@ -135,7 +135,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Pipe
 
 impl<S> Drop for Pipeline<'_, S> {
     fn drop(&mut self) {
-        let idle = self.stream.take().filter(|_| self.in_flight == 0);
-        self.connection.idle_stream = idle.map(|stream| (stream, Instant::now()));
+        self.connection.idle_stream = match self.stream.take() {
+            Some(stream) if self.in_flight == 0 => Some((stream, Instant::now())),
+            _ => None,
+        };
     }
 }

@@ -341,7 +341,9 @@ async fn handle_join_response(member: &Member, response: wire::JoinResponse) {
         return;
     }
     let group_id = response.broker_group_id;
-    if let Some(initial) = response.initial_membership.filter(|_| member.log.last().is_none()) {
+    if let Some(initial) = response.initial_membership
+        && member.log.last().is_none()
+    {
         return store_first_entry(member, group_id, types::nodes_from_wire(initial.nodes)).await;
     }
     if response.is_voter {

@@ -219,9 +219,10 @@ fn choose_successor<R: Ord>(
 
 /// Announces a transfer to the application's subscriber, if any, and waits for its last log writes.
 pub(super) async fn prepare(member: &Member) {
-    let is_leader = member.metrics().state == ServerState::Leader;
-    let subscriber = member.transfer_subscriber.lock().clone();
-    let Some(subscriber) = subscriber.filter(|_| is_leader) else { return };
+    if member.metrics().state != ServerState::Leader {
+        return;
+    }
+    let Some(subscriber) = member.transfer_subscriber.lock().clone() else { return };
     let (preparing, prepared) = oneshot::channel();
     let prepare = async {
         if subscriber.send(preparing).await.is_ok() {
@@ -238,7 +239,10 @@ pub(super) async fn prepare(member: &Member) {
 async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     let before = member.metrics();
     let own_id = member.config.node_id;
-    let Some(node) = member.address_book.get(leader).filter(|_| member.may_lead()) else { return };
+    if !member.may_lead() {
+        return;
+    }
+    let Some(node) = member.address_book.get(leader) else { return };
     let voters: BTreeSet<NodeId> = before.membership_config.voter_ids().collect();
     let rank = voters.iter().filter(|id| **id != leader).position(|id| *id == own_id);
     let Some(rank) = rank else { return };

@@ -518,6 +518,9 @@ pub(super) async fn reconcile(member: Arc<Member>) {
                     Err(ChangeError::NotLeader) => {
                         tracing::info!("leadership changed; the leader retries the change");
                     }
+                    Err(ChangeError::Busy) => {
+                        tracing::info!("another change came first; the leader retries the change");
+                    }
                     Err(error) => tracing::warn!(%error, "failed to change the membership"),
                 }
             }

@@ -65,7 +65,7 @@ fn known_to_leader(member: &Member) -> BTreeMap<Outage, String> {
     let is_leader = metrics.state == ServerState::Leader;
     let mut outages = BTreeMap::new();
     for peer in member.members().into_iter().filter(|peer| peer.node_id != member.config.node_id) {
-        let error = member.address_book.last_error(peer.node_id).filter(|_| is_leader);
+        let error = if is_leader { member.address_book.last_error(peer.node_id) } else { None };
         if peer.unreachable {
             let outage = Outage::Peer(peer.node_id, peer.peer_address);
             let silent = || "the leader gets no response to its heartbeats".to_owned();

@@ -170,16 +170,23 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     Ok(Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes })
 }
 
-/// Returns the configured names of the cluster and the broker group, as a phrase for messages.
-fn names(config: &RaftConfig) -> String {
-    format!("broker group {} of cluster {}", config.group, config.cluster)
+/// Returns the names of a cluster and a broker group as a phrase for messages.
+fn names_text(cluster: &str, group: &str) -> String {
+    format!("broker group {group} of cluster {cluster}")
+}
+
+/// Returns the names of the cluster and the broker group that [`record_names`] has written.
+fn recorded_names(directory: &Path) -> Option<(String, String)> {
+    let text = fs::read_to_string(directory.join(NAMES_FILE)).ok()?;
+    let (cluster, group) = text.strip_suffix('\n')?.split_once('\n')?;
+    Some((cluster.to_owned(), group.to_owned()))
 }
 
 /// Records the names under which the log was opened, because its segments contain only their hash.
 /// The file is only used in messages, so it is not synced and a failure is ignored.
 fn record_names(config: &RaftConfig) {
     let path = config.directory.join(NAMES_FILE);
-    let names = names(config);
+    let names = format!("{}\n{}\n", config.cluster, config.group);
     if fs::read_to_string(&path).ok().as_ref() != Some(&names) {
         let _ = fs::write(&path, names);
     }
@@ -187,8 +194,7 @@ fn record_names(config: &RaftConfig) {
 
 /// Returns the name of the broker group that a node last ran as in the data `directory`.
 pub(crate) fn recorded_group_name(directory: &Path) -> Option<String> {
-    let names = fs::read_to_string(directory.join(NAMES_FILE)).ok()?;
-    Some(names.strip_prefix("broker group ")?.split_once(" of cluster ")?.0.to_owned())
+    recorded_names(directory).map(|(_, group)| group)
 }
 
 /// Names both sides if the log was written by this node id, but under other names.
@@ -196,9 +202,10 @@ fn explain_open_error(config: &RaftConfig, error: OpenError) -> StartError {
     if !matches!(error, OpenError::Foreign { node_id, .. } if node_id == config.node_id) {
         return error.into();
     }
-    let configured = names(config);
-    let recorded = fs::read_to_string(config.directory.join(NAMES_FILE)).ok();
-    let recorded = recorded.filter(|recorded| !recorded.is_empty() && *recorded != configured);
+    let configured = names_text(&config.cluster, &config.group);
+    let recorded =
+        recorded_names(&config.directory).map(|(cluster, group)| names_text(&cluster, &group));
+    let recorded = recorded.filter(|recorded| *recorded != configured);
     let recorded = recorded.unwrap_or_else(|| "another broker group or cluster".to_owned());
     StartError::NameMismatch { directory: config.directory.clone(), recorded, configured }
 }
@@ -442,7 +449,10 @@ impl StateRecovery<'_> {
                 SharedState::open(state_dir)?
             }
         };
-        match snapshot.filter(|_| is_usable) {
+        if !is_usable {
+            snapshot = None;
+        }
+        match snapshot {
             Some(snapshot) => shared.restore(snapshots, &snapshot)?,
             None => snapshots.remove_all()?,
         }
@@ -458,7 +468,9 @@ impl StateRecovery<'_> {
     ) -> Result<bool, StartError> {
         let log = self.log;
         let next = position.map_or(0, |position| position.index + 1);
-        if let Some(applied) = position.filter(|_| position > log.last()) {
+        if let Some(applied) = position
+            && position > log.last()
+        {
             // Entries reach RocksDB only after the local flush, so the log has lost its tail.
             let end = log.next_index();
             if !log.can_rejoin() {

@@ -139,7 +139,7 @@ impl Member {
             volume_id: self.log.identity().volume(),
             role: role.into(),
             term: metrics.current_term.max(persisted_term),
-            leader_id: metrics.current_leader.filter(|_| !is_stale).unwrap_or(0),
+            leader_id: if is_stale { 0 } else { metrics.current_leader.unwrap_or(0) },
             last_log_index: last.map_or(0, |last| last.index),
             last_log_term: last.map_or(0, |last| last.term),
             // Raft's metrics can lag behind the applied index, which is always committed.

@@ -316,7 +316,9 @@ impl Segments {
             };
             next += frames.len() as u64;
             count += frames.iter().filter(|(frame, _)| !frame.is_placeholder()).count();
-            if let Some((staged, segment_end)) = target.filter(|_| !frames.is_empty()) {
+            if let Some((staged, segment_end)) = target
+                && !frames.is_empty()
+            {
                 self.peers.reserve(frames.iter().map(|(_, raw)| raw.len()).sum())?;
                 let staged = staged.clone();
                 let append = move || {

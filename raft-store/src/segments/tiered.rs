@@ -152,7 +152,9 @@ impl TieredStorage {
         shared: Option<Arc<SharedState>>,
     ) -> Result<Arc<Frames>, ReadFailure> {
         let (fetch, is_sequential) = self.fetch(object, true);
-        if let Some(shared) = shared.filter(|_| is_sequential) {
+        if let Some(shared) = shared
+            && is_sequential
+        {
             let ahead =
                 task::spawn_blocking(move || objects_after(shared.store.manifest(), object));
             self.prefetch(ahead.await.unwrap_or_default());

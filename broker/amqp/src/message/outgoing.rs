@@ -51,7 +51,9 @@ fn from_envelope(
     let capacity = Header::BYTES_MAX + encoded.len() + BODY_PREFIX_BYTES + body.len();
     let mut output = Vec::with_capacity(capacity);
     let mut header = Header::new(sections.header);
-    header.ttl_ms.take_if(|_| !may_expire);
+    if !may_expire {
+        header.ttl_ms = None;
+    }
     header.write(&mut output, delivery_count);
     output.extend_from_slice(sections.annotations.encoded);
     if may_expire {
@@ -96,12 +98,8 @@ fn from_fields(
     let header = Header { is_durable: jms::is_persistent(message), priority, ttl_ms: None };
     header.write(&mut output, delivery_count);
     write_annotations(&mut output, message, destination, sections.as_ref().and_then(body_type));
-    write_properties(
-        &mut output,
-        message,
-        destination,
-        content_type.filter(|_| sections.is_none()),
-    );
+    let content_type = if sections.is_none() { content_type } else { None };
+    write_properties(&mut output, message, destination, content_type);
     Kind::ApplicationProperties.write_items(&mut output, &properties::to_application(message));
     match sections {
         Some(sections) => output.extend_from_slice(sections.body),

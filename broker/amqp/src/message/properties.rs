@@ -38,8 +38,9 @@ impl Properties {
     pub(super) fn from_application(map: Value<'_>) -> Result<Self, Error> {
         let mut properties = Self::default();
         for (key, value) in map.entries() {
-            let Some(name) = key.text().filter(|_| value != Value::Invalid) else {
-                return Err(malformed("the name or value of a property is not valid text"));
+            let name = match key.text() {
+                Some(name) if value != Value::Invalid => name,
+                _ => return Err(malformed("the name or value of a property is not valid text")),
             };
             if is_system(name) || INTERPRETED_NAMES.contains(&name) {
                 properties.insert(&[jms::ESCAPE_PREFIX, name].concat(), value);

@@ -123,7 +123,9 @@ impl Connection {
                 self.events.push_back(Event::Settle { link: id, tags, outcome, transaction });
             }
         }
-        if let Some(outcome) = outcome.filter(|_| !disposition.settled) {
+        if !disposition.settled
+            && let Some(outcome) = outcome
+        {
             self.control.push(session.channel, code::DISPOSITION, &|fields| {
                 fields.boolean(SENDER);
                 fields.uint(first);

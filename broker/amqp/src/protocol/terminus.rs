@@ -106,7 +106,7 @@ impl Response {
     }
 
     fn interpret_source(&mut self, wire: &messaging::Source) -> Result<Attach, Error> {
-        let address = wire.address.as_deref().filter(|_| !wire.dynamic);
+        let address = if wire.dynamic { None } else { wire.address.as_deref() };
         let mut source = Source {
             destination: self.interpret_address(address, &wire.capabilities)?,
             selector: String::new(),
@@ -265,8 +265,12 @@ impl Response {
         fields.outcome(self.default_outcome);
         fields.symbols(&OUTCOMES);
         let mut capabilities = vec![self.capability(&source.destination)];
-        capabilities.extend(source.is_shared.then_some("shared"));
-        capabilities.extend(source.is_global.then_some("global"));
+        if source.is_shared {
+            capabilities.push("shared");
+        }
+        if source.is_global {
+            capabilities.push("global");
+        }
         fields.symbols(&capabilities);
     }
 

@@ -82,9 +82,11 @@ async fn empty_local_topics(node: &Node) -> Result<(), Status> {
     let destination = |origin: &str| {
         let state = node.state.read();
         let catalog = &state.catalog;
+        if !catalog.is_vacated() {
+            return None;
+        }
         let any = || catalog.header.members.iter().find(|member| !member.is_draining);
-        let member = catalog.remote_placement(origin).or_else(any).filter(|_| catalog.is_vacated());
-        member.map(|member| member.member_id)
+        catalog.remote_placement(origin).or_else(any).map(|member| member.member_id)
     };
     let topics = node.spawn_blocking(nonempty_local_topics).await.unwrap_or_default();
     for (topic, _) in topics {
@@ -104,9 +106,10 @@ pub fn return_dead_letters(node: &Node, topic_id: TopicId) -> BoxFuture<'_, Resu
         let Some(topic) = topic else { return Ok(()) };
         let destination = |origin: &str| {
             let state = node.state.read();
-            let member =
-                state.catalog.remote_placement(origin).filter(|_| state.topic(origin).is_none());
-            member.map(|member| member.member_id)
+            if state.topic(origin).is_some() {
+                return None;
+            }
+            state.catalog.remote_placement(origin).map(|member| member.member_id)
         };
         Transfer { node, topic, destination: &destination, bytes_per_second: 0 }.run().await
     })
@@ -333,10 +336,10 @@ impl Transfer<'_> {
         let node = self.node;
         let catalog = node.catalog();
         for (member_id, Batch { queues, pending, records, .. }) in outgoing {
-            let member = catalog
-                .member(member_id)
-                .filter(|_| node.is_in_cluster())
-                .ok_or(CatalogError::Conflict)?;
+            if !node.is_in_cluster() {
+                return Err(CatalogError::Conflict.into());
+            }
+            let member = catalog.member(member_id).ok_or(CatalogError::Conflict)?;
             progress::throttle(node, records.len() as u64, self.bytes_per_second).await;
             let timeout = target::timeout(records.len());
             let command = wire::AppendMoved {

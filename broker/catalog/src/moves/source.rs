@@ -143,9 +143,10 @@ impl<'a> Attempt<'a> {
     ) -> Result<(Self, Vec<(QueueId, QueueOffset)>), Status> {
         let (topic, target) = {
             let state = node.state.read();
-            let topic = state.topic(name).filter(|_| effects::next_queues(&state, name).is_none());
-            let topic =
-                topic.ok_or_else(|| Status::unavailable("the source is still creating queues"))?;
+            let topic = match state.topic(name) {
+                Some(topic) if effects::next_queues(&state, name).is_none() => topic,
+                _ => return Err(Status::unavailable("the source is still creating queues")),
+            };
             let target = state.catalog.header.member(planned.target_member_id);
             (topic.record.clone(), target.ok_or(CatalogError::Conflict)?.clone())
         };

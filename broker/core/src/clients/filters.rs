@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmq_proto::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 use super::index::{ClientIndex, host};
@@ -175,29 +176,28 @@ impl ClientRegistry {
         })
     }
 
-    /// Returns the time since which the client has subscribed to `topic` as a member of `group`, as
-    /// Unix time in milliseconds.
-    pub(crate) fn subscribed_since_ms(&self, id: &str, group: &str, topic: &str) -> Option<u64> {
-        Some(self.index.lock().member(id, group)?.filters.get(topic)?.since_ms)
+    /// Returns the time since which the client has subscribed to `topic` as a member of `group`.
+    pub(crate) fn subscribed_since(&self, id: &str, group: &str, topic: &str) -> Option<WallTime> {
+        Some(WallTime(self.index.lock().member(id, group)?.filters.get(topic)?.since_ms))
     }
 
-    /// Returns the earliest [`Self::subscribed_since_ms`] of the live broadcasting members that
+    /// Returns the earliest [`Self::subscribed_since`] of the live broadcasting members that
     /// start at the end of a queue and run on the host of `address`.
-    pub(crate) fn host_subscribed_since_ms(
+    pub(crate) fn host_subscribed_since(
         &self,
         address: &str,
         group: &str,
         topic: &str,
-    ) -> Option<u64> {
+    ) -> Option<WallTime> {
         let index = self.index.lock();
         let times = index.rebalancing_members(group).filter_map(|(_, client)| {
             let member = client.profile.groups.get(group)?;
             let is_candidate = member.broadcasts
                 && member.start == ConsumeFrom::Last
                 && host(&client.profile.address) == host(address);
-            member.filters.get(topic).filter(|_| is_candidate).map(|filter| filter.since_ms)
+            if is_candidate { Some(member.filters.get(topic)?.since_ms) } else { None }
         });
-        times.min()
+        times.min().map(WallTime)
     }
 }
 
@@ -246,6 +246,6 @@ mod tests {
         assert_eq!(clients.differing_filters("g", "t").len(), 2);
         join(&clients, "old", "b", 8, Member::default());
         assert!(clients.differing_filters("g", "t").is_empty());
-        assert_eq!(clients.subscribed_since_ms("old", "g", "t"), Some(5));
+        assert_eq!(clients.subscribed_since("old", "g", "t"), Some(WallTime(5)));
     }
 }

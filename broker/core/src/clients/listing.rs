@@ -161,7 +161,7 @@ impl ClientRegistry {
             // state lock, so it runs without this one.
             let group = self.index.lock().by_id.peek(&key).and_then(|client| {
                 let reports_topics = client.profile.options.rebalances;
-                client.profile.groups.keys().next().filter(|_| !reports_topics).cloned()
+                if reports_topics { None } else { client.profile.groups.keys().next().cloned() }
             });
             let group_topics = group.map_or(&no_topics, |group| {
                 &*topics_by_group.entry(group).or_insert_with_key(|group| {
@@ -244,7 +244,7 @@ impl ListedClient<'_> {
 
     /// Returns the consumer groups. An unregistered client has only the group of its latest receive.
     fn groups(&self) -> impl Iterator<Item = &String> {
-        let unregistered = self.observed.filter(|_| self.registered.is_none());
+        let unregistered = if self.registered.is_none() { self.observed } else { None };
         let latest = unregistered.map(|client| &client.group).filter(|group| !group.is_empty());
         self.profile().into_iter().flat_map(|profile| profile.groups.keys()).chain(latest)
     }

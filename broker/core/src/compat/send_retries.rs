@@ -59,8 +59,8 @@ struct StoredSend {
     send_id: u64,
     /// The node that owed the producer the response, or 0 if there is none.
     responder_node_id: u64,
-    /// The time at which the send was applied, as Unix time in milliseconds.
-    applied_ms: u64,
+    /// The time at which the send was applied.
+    applied_at: LogTime,
 }
 
 /// Stores `messages` in order, except for retries, and returns the outcome of each. `records` has
@@ -118,13 +118,11 @@ async fn examine(
     records: &[&Record],
     started: Instant,
 ) -> Vec<Verdict> {
-    let log_time_ms = node.state.read().time_ms;
+    let now = LogTime(node.state.read().time_ms);
     let ids: Vec<String> = records.iter().map(|record| record.message_id.clone()).collect();
     let state = node.state.clone();
     let find = move |store: &StateStore| {
-        ids.iter()
-            .map(|id| find_sends(&state, store, topic_id, id, log_time_ms))
-            .collect::<Vec<_>>()
+        ids.iter().map(|id| find_sends(&state, store, topic_id, id, now)).collect::<Vec<_>>()
     };
     let found = node.raft.query_state(find).await;
     let mut verdicts = Vec::new();
@@ -132,10 +130,13 @@ async fn examine(
     for (index, (record, found)) in records.iter().zip(found).enumerate() {
         // Only one message of a request can be the retry of the latest message with an ID.
         let is_first_use = seen.insert(record.message_id.as_str());
-        let Some((first, latest)) = found.filter(|_| is_first_use) else {
+        if !is_first_use {
+            verdicts.push(Verdict::Reused);
+            continue;
+        }
+        let Some((first, latest)) = found else {
             // The first record's ID has no row if it belongs to a long-pending transaction.
-            let is_new = is_first_use && index > 0;
-            verdicts.push(if is_new { Verdict::Propose } else { Verdict::Reused });
+            verdicts.push(if index > 0 { Verdict::Propose } else { Verdict::Reused });
             continue;
         };
         let first = read(node, first, String::new()).await;
@@ -157,7 +158,7 @@ async fn examine(
             None => first,
         };
         let Some(stored) = stored.filter(is_equal) else { continue };
-        let age_ms = node.log_time().ms_since(LogTime(stored.applied_ms));
+        let age_ms = node.log_time().ms_since(stored.applied_at);
         let age = Duration::from_millis(age_ms);
         if age < RETRY_WINDOW
             && stored.responder_node_id != 0
@@ -217,10 +218,10 @@ fn find_sends(
     store: &StateStore,
     topic_id: TopicId,
     message_id: &str,
-    now_ms: u64,
+    now: LogTime,
 ) -> Option<(Row, Option<(String, Row)>)> {
     let find = |id: &str| -> Option<Row> {
-        let row = key_index::find_duplicate(state, store, topic_id, id.as_bytes(), now_ms)?;
+        let row = key_index::find_duplicate(state, store, topic_id, id.as_bytes(), now.get())?;
         let entry = match row.position {
             Some((queue_id, offset)) => state::index_entry(store, topic_id, queue_id, offset),
             None => {
@@ -247,7 +248,7 @@ async fn read(node: &Node, (row, entry): Row, new_id: String) -> Option<StoredSe
         send_id: record.send_id,
         // A row is newer than its message after a move, and the responder is then a foreign node.
         responder_node_id: if entry.stored_ms < row.time_ms { 0 } else { record.responder_node_id },
-        applied_ms: row.time_ms,
+        applied_at: LogTime(row.time_ms),
     })
 }
 

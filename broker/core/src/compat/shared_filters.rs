@@ -13,6 +13,7 @@ use std::time::Duration;
 use raftmq_filter::{Filter, SHORT_BYTES_MAX};
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::problem::SUBJECTS_MAX;
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::Command;
 use raftmq_transport::Requester;
@@ -54,12 +55,14 @@ pub(crate) fn awaited_filters(
     if node.clients.uptime() >= RESTART_GRACE {
         return Vec::new();
     }
-    let started_ms = node.log_time().get().saturating_sub(node.clients.uptime().as_millis() as u64);
+    let started_at = node.log_time().saturating_sub(node.clients.uptime().as_millis() as u64);
     let state = node.state.read();
     let has_restarted =
-        state.topic(topic).is_some_and(|topic| topic.record.created_ms < started_ms);
-    let consumer = find_consumer(&state, group, topic).filter(|_| has_restarted);
-    consumer.map_or_else(Vec::new, |consumer| consumer.subscriptions.clone())
+        state.topic(topic).is_some_and(|topic| LogTime(topic.record.created_ms) < started_at);
+    match find_consumer(&state, group, topic) {
+        Some(consumer) if has_restarted => consumer.subscriptions.clone(),
+        _ => Vec::new(),
+    }
 }
 
 /// The filters whose messages a pull must not skip. A waiting pull parses them again only if they

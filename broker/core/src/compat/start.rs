@@ -10,7 +10,7 @@
 //! moved. For a day after the move, it starts at the oldest message instead of skipping its backlog.
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
-use raftmq_proto::time::LogTime;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::StateStore;
 use raftmq_state as state;
@@ -27,25 +27,25 @@ const YOUNG_QUEUE_MS: u64 = 3_600_000;
 /// The time after a move in which a broadcasting consumer starts at the oldest message.
 const RECENT_MOVE_MS: u64 = 24 * 3_600_000;
 
-fn has_moved_recently(origins: &[wire::QueueOrigin], queue_id: QueueId, now_ms: u64) -> bool {
+fn has_moved_recently(origins: &[wire::QueueOrigin], queue_id: QueueId, now: LogTime) -> bool {
     origins.iter().any(|origin| {
         origin.first_queue <= queue_id.get()
-            && now_ms.saturating_sub(origin.arrived_ms) < RECENT_MOVE_MS
+            && now.ms_since(LogTime(origin.arrived_ms)) < RECENT_MOVE_MS
     })
 }
 
-/// Returns the time at which the first message was stored, if the queue is young at `now_ms`.
-fn young_since_ms(
+/// Returns the time at which the first message was stored, if the queue is young at `now`.
+fn young_since(
     store: &StateStore,
     topic_id: TopicId,
     (queue_id, queue): (QueueId, Queue),
-    now_ms: u64,
-) -> Option<u64> {
+    now: LogTime,
+) -> Option<LogTime> {
     if queue.min > QueueOffset(0) {
         return None;
     }
     let (_, first) = state::first_index_entry(store, topic_id, queue_id, queue.min, queue.max)?;
-    (now_ms.saturating_sub(first.stored_ms) < YOUNG_QUEUE_MS).then_some(first.stored_ms)
+    (now.ms_since(first.stored_at()) < YOUNG_QUEUE_MS).then_some(first.stored_at())
 }
 
 /// Returns for each of `queues` whether a group without an offset reads it from its oldest message,
@@ -56,7 +56,7 @@ pub(crate) async fn starts_at_first(
     start: Option<ConsumeFrom>,
     queues: Vec<(QueueId, Queue)>,
 ) -> Vec<bool> {
-    let (is_all_new, is_newer_topic, now_ms) = {
+    let (is_all_new, is_newer_topic, now) = {
         let state = node.state.read();
         let found = state.topics.get(&ids.topic).zip(state.groups.get(&ids.group));
         let Some((topic, group)) = found else { return vec![false; queues.len()] };
@@ -65,7 +65,7 @@ pub(crate) async fn starts_at_first(
             return vec![true; queues.len()];
         }
         let is_all_new = state.has_consumed_deleted(ids.group, name);
-        (is_all_new, topic.record.created_ms >= group.created_ms, node.log_time().get())
+        (is_all_new, topic.record.created_ms >= group.created_ms, node.log_time())
     };
     // An explicit start time takes precedence, unlike in RocketMQ.
     if start == Some(ConsumeFrom::Timestamp) {
@@ -75,7 +75,7 @@ pub(crate) async fn starts_at_first(
         let is_young_or_unused = |(queue_id, queue): (QueueId, Queue)| {
             // A message could arrive in an empty queue before the client has asked for its end.
             is_newer_topic && queue.max == QueueOffset(0)
-                || young_since_ms(store, ids.topic, (queue_id, queue), now_ms).is_some()
+                || young_since(store, ids.topic, (queue_id, queue), now).is_some()
         };
         queues.into_iter().map(|queue| is_all_new || is_young_or_unused(queue)).collect()
     };
@@ -85,8 +85,8 @@ pub(crate) async fn starts_at_first(
 /// The reason why a broadcasting consumer may have to read a queue from its oldest message.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum NewQueue {
-    /// The queue is young. Its first message was stored at this Unix time in milliseconds.
-    Young(u64),
+    /// The queue is young. Its first message was stored at this time.
+    Young(WallTime),
     /// The queue has recently moved here. Its oldest message has this offset.
     Moved(QueueOffset),
 }
@@ -114,22 +114,21 @@ impl BrokerRequest for CheckNewQueue {
         Box::pin(async move {
             let ResolvedQueue { topic_id, queue_id, queue } =
                 find_queue(node, &self.topic, self.queue_id)?;
-            let now_ms = node.log_time().get();
+            let now = node.log_time();
             let topic = node.state.read().topics.get(&topic_id).map(|topic| topic.record.clone());
-            if topic.is_some_and(|topic| has_moved_recently(&topic.origins, queue_id, now_ms)) {
+            if topic.is_some_and(|topic| has_moved_recently(&topic.origins, queue_id, now)) {
                 return Ok(Some(NewQueue::Moved(queue.min)));
             }
-            let look_up = move |store: &StateStore| {
-                young_since_ms(store, topic_id, (queue_id, queue), now_ms)
-            };
-            let stored_ms = node.raft.query_state(look_up).await;
-            Ok(stored_ms.map(|stored_ms| NewQueue::Young(node.to_wall(LogTime(stored_ms)).get())))
+            let look_up =
+                move |store: &StateStore| young_since(store, topic_id, (queue_id, queue), now);
+            let stored_at = node.raft.query_state(look_up).await;
+            Ok(stored_at.map(|stored_at| NewQueue::Young(node.to_wall(stored_at))))
         })
     }
 }
 
-/// A request for the time since which the calling client has subscribed to a topic, as Unix time in
-/// milliseconds. The response is `None` if the broker group knows no such subscription.
+/// A request for the time since which the calling client has subscribed to a topic.
+/// The response is `None` if the broker group knows no such subscription.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetSubscriptionTime {
     pub(crate) topic: String,
@@ -142,18 +141,18 @@ impl GetSubscriptionTime {
     /// A connection without a heartbeat has its address as its client ID, and counts as any
     /// broadcasting member on its host. A lite pull consumer reads from a new broker for up to 30 s
     /// before it sends a heartbeat there.
-    pub(crate) fn look_up(&self, node: &Node, caller: &RequestContext) -> Option<u64> {
+    pub(crate) fn look_up(&self, node: &Node, caller: &RequestContext) -> Option<WallTime> {
         if caller.is_unidentified() {
-            node.clients.host_subscribed_since_ms(&caller.address, &self.group, &self.topic)
+            node.clients.host_subscribed_since(&caller.address, &self.group, &self.topic)
         } else {
-            node.clients.subscribed_since_ms(&caller.client_key, &self.group, &self.topic)
+            node.clients.subscribed_since(&caller.client_key, &self.group, &self.topic)
         }
     }
 }
 
 impl BrokerRequest for GetSubscriptionTime {
     const NAME: &'static str = "subscription-time";
-    type Response = Option<u64>;
+    type Response = Option<WallTime>;
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic_and_group(&self.topic, &self.group)
@@ -163,7 +162,7 @@ impl BrokerRequest for GetSubscriptionTime {
         &'a self,
         node: &'a Node,
         caller: &'a RequestContext,
-    ) -> HandlerFuture<'a, Option<u64>> {
+    ) -> HandlerFuture<'a, Option<WallTime>> {
         Box::pin(async move {
             node.wait_for_client_lists().await?;
             Ok(self.look_up(node, caller))
@@ -185,7 +184,7 @@ mod tests {
         for (queue_id, age_ms, expected) in
             [(1, 0, false), (2, 0, true), (3, RECENT_MOVE_MS - 1, true), (3, RECENT_MOVE_MS, false)]
         {
-            let actual = has_moved_recently(&origins, QueueId(queue_id), 5 + age_ms);
+            let actual = has_moved_recently(&origins, QueueId(queue_id), LogTime(5 + age_ms));
             assert_eq!(actual, expected, "queue {queue_id} after {age_ms} ms");
         }
     }
@@ -197,12 +196,11 @@ mod tests {
             |id: u64| NewMessage { message_id: id.to_string().into(), ..Default::default() };
         fill(&node, false, (0..2).map(message).collect()).await;
         let ResolvedQueue { topic_id, queue_id, queue } = find_queue(&node, "t", 0).unwrap();
-        let since =
-            |queue, now_ms| young_since_ms(node.raft.store(), topic_id, (queue_id, queue), now_ms);
-        let stored_ms = since(queue, node.log_time().get()).unwrap();
-        assert_eq!(since(queue, stored_ms + YOUNG_QUEUE_MS - 1), Some(stored_ms));
-        assert_eq!(since(queue, stored_ms + YOUNG_QUEUE_MS), None);
-        assert_eq!(since(Queue { min: QueueOffset(1), ..queue }, stored_ms), None);
+        let since = |queue, now| young_since(node.raft.store(), topic_id, (queue_id, queue), now);
+        let stored_at = since(queue, node.log_time()).unwrap();
+        assert_eq!(since(queue, stored_at + (YOUNG_QUEUE_MS - 1)), Some(stored_at));
+        assert_eq!(since(queue, stored_at + YOUNG_QUEUE_MS), None);
+        assert_eq!(since(Queue { min: QueueOffset(1), ..queue }, stored_at), None);
         raft.shutdown().await;
     }
 }

@@ -132,7 +132,7 @@ pub(crate) fn record_processed(
     receipt: &wire::Receipt,
 ) {
     if let Some(window) = node.dispatchers.windows.get(&caller.client_key, ids) {
-        window.record_ack(receipt, node.log_time().get());
+        window.record_ack(receipt, node.log_time());
     }
 }
 
@@ -188,6 +188,7 @@ impl BrokerRequest for ChangeInvisible {
                 receipt: Some(receipt),
                 visible_at_ms: now_ms + invisible_ms,
                 suspended: self.suspend,
+                undelivered: false,
             };
             let nonce = node.proposer.execute(command).await??;
             record_processed(node, caller, ids, &receipt);
@@ -325,9 +326,9 @@ pub(crate) fn decode_receipt(
 ) -> Result<wire::Receipt, RequestError> {
     let is_retry = |issued: GroupTopic| {
         let state = node.state.read();
-        let group = state.groups.get(&ids.group).filter(|_| issued.group == ids.group);
+        let group = state.groups.get(&ids.group);
         let retries = group.and_then(|group| state.topic(&names::retry_topic(&group.name)));
-        retries.is_some_and(|retries| retries.id() == issued.topic)
+        issued.group == ids.group && retries.is_some_and(|retries| retries.id() == issued.topic)
     };
     let (receipt, issuer) =
         handle::decode_with_issuer(receipt_handle).ok_or(RequestError::ForeignReceipt)?;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start;
+use raftmq_proto::time::{LogTime, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::map_rejection;
@@ -141,8 +142,8 @@ pub enum Start {
     Offset(QueueOffset),
     /// The given number of messages before the end.
     Last(u64),
-    /// The first message stored at or after this Unix time in milliseconds.
-    Time(u64),
+    /// The first message stored at or after this time.
+    Time(WallTime),
 }
 
 impl From<Start> for wire::LiteStart {
@@ -152,7 +153,7 @@ impl From<Start> for wire::LiteStart {
             Start::End => lite_start::From::End(lite_start::Empty {}),
             Start::Offset(offset) => lite_start::From::Offset(offset.get()),
             Start::Last(count) => lite_start::From::LastCount(count),
-            Start::Time(time_ms) => lite_start::From::TimestampMs(time_ms),
+            Start::Time(time) => lite_start::From::TimestampMs(time.get()),
         };
         Self { from: Some(from) }
     }
@@ -376,15 +377,15 @@ pub async fn sweep(node: &Node, leading_for: Duration) {
     }
 }
 
-fn has_just_arrived(state: &State, topic_id: TopicId, now_ms: u64) -> bool {
+fn has_just_arrived(state: &State, topic_id: TopicId, now: LogTime) -> bool {
     let mut origins =
         state.topics.get(&topic_id).into_iter().flat_map(|topic| &topic.record.origins);
     state.move_role(topic_id).holds_consumers()
-        || origins.any(|origin| now_ms < origin.arrived_ms + MOVE_GRACE_PERIOD_MS)
+        || origins.any(|origin| now < LogTime(origin.arrived_ms) + MOVE_GRACE_PERIOD_MS)
 }
 
 fn find_departed_clients(node: &Node) -> Vec<(GroupTopic, String)> {
-    let now_ms = node.log_time().get();
+    let now = node.log_time();
     let mut departed = Vec::new();
     let mut last = Arc::<str>::default();
     loop {
@@ -396,7 +397,7 @@ fn find_departed_clients(node: &Node) -> Vec<(GroupTopic, String)> {
             }
             let subscribed = |ids: &&GroupTopic| {
                 subscriptions(&state, **ids, client_id).is_some()
-                    && !has_just_arrived(&state, ids.topic, now_ms)
+                    && !has_just_arrived(&state, ids.topic, now)
             };
             departed.extend(all.iter().filter(subscribed).map(|ids| (*ids, client_id.to_string())));
         });
@@ -432,7 +433,9 @@ fn find_idle_in_topic(node: &Node, topic_id: TopicId) -> Vec<QueueId> {
         let Some(topic) = state.topics.get(&topic_id) else { return idle };
         let now = node.recorded_log_time();
         let is_done = state.step(topic.lite.iter_from(from), |(queue_id, _)| {
-            idle.extend(state.is_idle_lite(topic, queue_id, now).then_some(queue_id));
+            if state.is_idle_lite(topic, queue_id, now) {
+                idle.push(queue_id);
+            }
             from = queue_id.next();
         });
         if is_done || idle.len() >= EXPIRED_MAX {

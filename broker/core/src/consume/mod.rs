@@ -76,8 +76,8 @@ pub struct QueuedMessage {
     pub queue_id: QueueId,
     /// The offset of the message in that queue.
     pub offset: QueueOffset,
-    /// The time at which the message entered the queue, as Unix time in milliseconds.
-    pub stored_ms: u64,
+    /// The time at which the message entered the queue.
+    pub stored_at: WallTime,
     /// Whether the message is in a group's dead-letter topic and was originally sent to another
     /// topic.
     pub is_dead_letter: bool,
@@ -94,13 +94,13 @@ impl QueuedMessage {
     ) -> Self {
         // A redrive or dead letter reuses the record of an appended message, but has its own time.
         let is_appended = message.first_stored_ms > 0 && entry.log_index >= entry.enqueued_index();
-        let stored_ms = if is_appended {
-            message.first_stored_ms
+        let stored_at = if is_appended {
+            WallTime(message.first_stored_ms)
         } else {
-            node.to_wall(entry.stored_at()).get()
+            node.to_wall(entry.stored_at())
         };
         let is_dead_letter = entry.dead_letter;
-        Self { message, queue_id, offset, stored_ms, is_dead_letter }
+        Self { message, queue_id, offset, stored_at, is_dead_letter }
     }
 }
 

@@ -376,12 +376,13 @@ async fn commit_buffered(
 ) -> Result<(), HandleError> {
     let queues = node.state.read().consumer_states.get(&ids).map_or(Vec::new(), |consumer| {
         // Discard offsets that were buffered before a reset, because they would undo it.
-        let offsets =
-            buffered.offsets.into_iter().filter(|_| consumer.last_reset_index == buffered.reset_at);
+        if consumer.last_reset_index != buffered.reset_at {
+            return Vec::new();
+        }
         let is_ahead = |(queue_id, offset): &(QueueId, QueueOffset)| {
             consumer.cursor(*queue_id).is_some_and(|cursor| cursor.next_offset < *offset)
         };
-        let ahead = offsets.filter(is_ahead);
+        let ahead = buffered.offsets.into_iter().filter(is_ahead);
         ahead.map(|(queue_id, offset)| wire::QueueOffset::new(queue_id, offset)).collect()
     });
     if !queues.is_empty() {
@@ -397,11 +398,11 @@ pub enum Position {
     Begin,
     /// The offset that the next message will get.
     End,
-    /// The first message stored at or after this Unix time in milliseconds.
-    Time(u64),
-    /// The last message stored at or before this Unix time in milliseconds. If there is none, the
-    /// offset is 0, as for `BoundaryType.UPPER` in RocketMQ.
-    LastUntil(u64),
+    /// The first message stored at or after this time.
+    Time(WallTime),
+    /// The last message stored at or before this time. If there is none, the offset is 0, as for
+    /// `BoundaryType.UPPER` in RocketMQ.
+    LastUntil(WallTime),
 }
 
 /// A request for the offset that corresponds to a position in a queue.
@@ -440,8 +441,8 @@ impl BrokerRequest for QueryOffset {
             confirm_leadership(node).await?;
             let ResolvedQueue { topic_id, queue_id, queue } =
                 find_queue(node, &self.topic, self.queue_id)?;
-            let first_since = |wall_ms| {
-                let time_ms = node.to_log(WallTime(wall_ms)).get();
+            let first_since = |time| {
+                let time_ms = node.to_log(time).get();
                 node.raft.query_state(move |store: &StateStore| {
                     state::offset_at(store, topic_id, queue_id, queue, time_ms)
                 })
@@ -449,9 +450,9 @@ impl BrokerRequest for QueryOffset {
             Ok(match self.position {
                 Position::Begin => queue.min,
                 Position::End => queue.max,
-                Position::Time(time_ms) => first_since(time_ms).await,
-                Position::LastUntil(time_ms) => {
-                    let later = first_since(time_ms.saturating_add(1)).await;
+                Position::Time(time) => first_since(time).await,
+                Position::LastUntil(time) => {
+                    let later = first_since(WallTime(time.get().saturating_add(1))).await;
                     if later > queue.min { later.saturating_sub(1) } else { QueueOffset(0) }
                 }
             })

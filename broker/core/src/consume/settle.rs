@@ -148,6 +148,7 @@ fn postponement(node: &Node, receipt: wire::Receipt) -> Option<wire::ChangeInvis
         receipt: Some(receipt),
         visible_at_ms: now_ms + backoff.delay_ms(attempt),
         suspended: false,
+        undelivered: false,
     };
     (attempt < settings.max_attempts()).then_some(change)
 }

@@ -21,6 +21,7 @@ use raftmq_env::sync::Mutex;
 use raftmq_filter::Filter;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_state::claims::Claims;
 use raftmq_state::command::{self, Command, EncodedCommand, NewMessage, Visibility};
 use raftmq_state::{ConsumerState, Queue, QueueCursor, SharedState, State};
@@ -190,7 +191,7 @@ impl EarlyPops {
                 });
                 let competitor_count = competitors.count();
                 let pop =
-                    tails.assign(key.0, request, competitor_count, entry.time_ms, changes_max)?;
+                    tails.assign(key.0, request, competitor_count, entry.time, changes_max)?;
                 changes_max -= pop.queues.iter().map(|part| part.taken.len()).sum::<usize>();
                 Some((*key, pop))
             });
@@ -304,7 +305,9 @@ impl<'a> Tail<'a> {
             *bytes += message.record.len() as u64 + u64::from(message.expansion_bytes);
             part.taken.push(self.offset.get());
             part.predicted_tags.push(message.tag_hash);
-            part.taken_message_groups.extend(fifo.then_some(hash));
+            if fifo {
+                part.taken_message_groups.push(hash);
+            }
             self.offset += 1;
         }
         part.next_offset = self.offset.get();
@@ -366,7 +369,10 @@ impl<'a> Tails<'a> {
             let is_eligible = queue.is_contiguous()
                 && cursor.inflight.len() + popped + messages.len() <= INFLIGHT_MAX
                 && !(fifo && topic.waits_for_parent(Some(consumer), queue_id));
-            Tail::after(&pops, queue_id, cursor, queue.max, messages).filter(|_| is_eligible)
+            if !is_eligible {
+                return None;
+            }
+            Tail::after(&pops, queue_id, cursor, queue.max, messages)
         });
         let queues: Vec<_> = queues.collect();
         let attempts = pops.iter().map(|pop| pop.attempt_hash).collect();
@@ -389,7 +395,7 @@ impl<'a> Tails<'a> {
         demand: Demand,
         request: &EarlyRequest,
         competitor_count: usize,
-        time_ms: u64,
+        time: LogTime,
         count_max: usize,
     ) -> Option<wire::Pop> {
         self.queues.retain(|tail| !tail.messages.is_empty());
@@ -439,7 +445,7 @@ impl<'a> Tails<'a> {
             group_id: self.ids.group.get(),
             topic_id: self.ids.topic.get(),
             queues,
-            visible_at_ms: time_ms + request.invisible_ms,
+            visible_at_ms: (time + request.invisible_ms).get(),
             attempt_hash,
             filter_hash: request.filter.hash(),
             ..request.holder.new_pop(&request.client_id)
@@ -526,7 +532,7 @@ mod tests {
         let inflight: Vec<_> = inflight.iter().collect();
         let commands: Vec<_> = entry.iter().map(command::encode).collect();
         let entry =
-            NewEntry { inflight: &inflight, commands: &commands, time_ms: 0, changes_max: 5 };
+            NewEntry { inflight: &inflight, commands: &commands, time: LogTime(0), changes_max: 5 };
         let extensions = pops.extend_entry(&node.state, &entry);
         extensions
             .iter()

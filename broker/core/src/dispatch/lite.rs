@@ -28,6 +28,7 @@ use std::time::Duration;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use tokio::sync::Notify;
 
 use super::index_cache::{CacheMiss, new_candidates};
@@ -324,7 +325,7 @@ impl Members {
         let state = state.read();
         let Some(consumer) = state.consumer_states.get(&request.ids) else { return };
         let Some(subscribed) = consumer.lite.subscriptions(request.client_id) else { return };
-        if is_full_scan_due(consumer, age, request.now_ms) {
+        if is_full_scan_due(consumer, age, request.now) {
             member.ready.clone_from(subscribed);
             member.last_full_scan = Some(Instant::now());
         }
@@ -391,10 +392,10 @@ impl Members {
 
 /// Returns whether a full scan of a client's subscriptions is due, given that the last one was
 /// `age` ago.
-fn is_full_scan_due(consumer: &ConsumerState, age: Duration, now_ms: u64) -> bool {
-    let since_ms = now_ms.saturating_sub(FULL_SCAN_INTERVAL.as_millis() as u64);
-    let from = |time_ms| (time_ms, QueueId(0), QueueOffset(0));
-    let expired = || consumer.unowned(.., from(since_ms)..from(now_ms + 1)).next();
+fn is_full_scan_due(consumer: &ConsumerState, age: Duration, now: LogTime) -> bool {
+    let since = now.saturating_sub(FULL_SCAN_INTERVAL.as_millis() as u64);
+    let from = |time: LogTime| (time.get(), QueueId(0), QueueOffset(0));
+    let expired = || consumer.unowned(.., from(since)..from(now + 1)).next();
     age >= FULL_SCAN_INTERVAL || (age >= EXPIRED_SCAN_INTERVAL && expired().is_some())
 }
 
@@ -416,7 +417,7 @@ impl Deliverable {
         let cursor = consumer.cursor(queue_id)?;
         let queue = topic.queue(queue_id)?;
         let is_deliverable = |delivery: &Delivery| {
-            DeliveryStatus::from_delivery(delivery, request.now_ms, request.max_attempts)
+            DeliveryStatus::from_delivery(delivery, request.now.get(), request.max_attempts)
                 != DeliveryStatus::Inflight
         };
         let redeliveries =
@@ -452,8 +453,10 @@ fn select_deliverable(
         return false;
     }
     for (offset, entry) in redeliveries.into_iter().zip(entries) {
-        let entry = entry.flatten().filter(|_| !selection.is_full(request));
-        let Some(entry) = entry else { return true };
+        let Some(entry) = entry.flatten() else { return true };
+        if selection.is_full(request) {
+            return true;
+        }
         selection.add_redelivery((queue_id, offset), entry);
     }
     if new.is_empty() {
@@ -470,9 +473,12 @@ fn select_deliverable(
         if entry.is_none() {
             selection.misses.push(CacheMiss::New(queue_id, new.clone(), 0));
         }
-        let Some(entry) = entry.filter(|_| !selection.is_full(request)) else {
-            queue_pop.next_offset = offset.get();
-            break;
+        let entry = match entry {
+            Some(entry) if !selection.is_full(request) => entry,
+            _ => {
+                queue_pop.next_offset = offset.get();
+                break;
+            }
         };
         queue_pop.taken.push(offset.get());
         queue_pop.taken_message_groups.push(entry.message_group_hash);
@@ -518,8 +524,8 @@ mod tests {
             filter: &Filter::All,
             filter_hash: 0,
             count: 1,
-            now_ms: 50_000,
-            visible_at_ms: 80_000,
+            now: LogTime(50_000),
+            visible_at: LogTime(80_000),
             client_id: "another",
             holder: &crate::dispatch::Holder::Renewed,
             is_fallback: false,
@@ -575,7 +581,8 @@ mod tests {
             wire::InflightRecord { attempt: 1, visible_at_ms: 50_000, ..Default::default() };
         all.insert_delivery(ids, QueueId(0), QueueOffset(0), record.into());
         let consumer = all.get(&ids).unwrap();
-        let is_due = |age_s, now_ms| is_full_scan_due(consumer, Duration::from_secs(age_s), now_ms);
+        let is_due =
+            |age_s, now_ms| is_full_scan_due(consumer, Duration::from_secs(age_s), LogTime(now_ms));
         // Check before the delivery expires, when it expires, and after a regular full scan must
         // have covered it.
         assert_eq!([49_999, 50_000, 60_001].map(|now_ms| is_due(1, now_ms)), [false, true, false]);

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::{GroupId, GroupTopic};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_state::{Delivery, SharedState, State};
 use tokio::sync::Notify;
 
@@ -62,7 +63,7 @@ impl PrefetchWindows {
     }
 
     /// Removes the windows that have no request, no held message and no recent acknowledgement.
-    pub(crate) fn prune(&self, state: &SharedState, now_ms: u64) {
+    pub(crate) fn prune(&self, state: &SharedState, now: LogTime) {
         let client_ids: Vec<_> = self.0.lock().keys().cloned().collect();
         for client_id in client_ids {
             let state = state.read();
@@ -70,10 +71,10 @@ impl PrefetchWindows {
             let Some(windows) = clients.get_mut(&client_id) else { continue };
             windows.retain(|_, window| {
                 let mut window_state = window.state.lock();
-                window_state.drop_settled(&state, now_ms);
+                window_state.drop_settled(&state, now);
                 Arc::strong_count(window) > 1
                     || !window_state.unstarted.is_empty()
-                    || window_state.limit(now_ms) > WINDOW_MIN
+                    || window_state.limit(now) > WINDOW_MIN
             });
             if windows.is_empty() {
                 clients.remove(&client_id);
@@ -102,7 +103,7 @@ struct WindowState {
     reserved: usize,
     /// The number of acknowledgements in each recent second of log time, oldest first.
     acks: VecDeque<(u64, usize)>,
-    last_ack_ms: u64,
+    last_ack_at: LogTime,
     /// The duration of a job: the shortest time from a delivery to its acknowledgement, since the last
     /// response that entered an empty window. Longer times include a wait in the client's buffer.
     job_ms: u64,
@@ -116,9 +117,9 @@ struct WindowState {
 struct Grant {
     /// The hash of the connection's address.
     connection: u64,
-    granted_ms: u64,
+    granted_at: LogTime,
     /// The end of the time that the consumer has for processing the message.
-    deadline_ms: u64,
+    deadline: LogTime,
 }
 
 /// The request for which a window grants a permit.
@@ -136,7 +137,7 @@ pub(crate) struct WindowRequest<'a> {
     pub(crate) is_waiting: bool,
     /// The invisible time of the deliveries, or `None` if the leader renews them.
     pub(crate) invisible_ms: Option<u64>,
-    pub(crate) now_ms: u64,
+    pub(crate) now: LogTime,
 }
 
 /// The permission to deliver up to `count` messages. Dropping it returns the capacity.
@@ -182,7 +183,7 @@ impl Window {
                 let retries_locally =
                     request.is_sequential || settings.fifo() && request.invisible_ms.is_none();
                 if capacity == 0 && retries_locally {
-                    usize::from(window.is_probe_due(request.now_ms))
+                    usize::from(window.is_probe_due(request.now))
                 } else {
                     capacity
                 }
@@ -192,8 +193,8 @@ impl Window {
         let processing_ms = request.invisible_ms.unwrap_or(settings.processing_time_limit_ms());
         let grant = Grant {
             connection: request.connection,
-            granted_ms: request.now_ms,
-            deadline_ms: request.now_ms + processing_ms,
+            granted_at: request.now,
+            deadline: request.now + processing_ms,
         };
         let count = request.count.min(if request.is_waiting { capacity / 2 } else { capacity });
         window.reserved += count;
@@ -206,8 +207,8 @@ impl Window {
     }
 
     /// Records that the client has processed a delivery, successfully or not.
-    pub(crate) fn record_ack(&self, receipt: &wire::Receipt, now_ms: u64) {
-        self.state.lock().record_ack(receipt, now_ms);
+    pub(crate) fn record_ack(&self, receipt: &wire::Receipt, now: LogTime) {
+        self.state.lock().record_ack(receipt, now);
         self.freed.notify_one();
     }
 }
@@ -216,7 +217,7 @@ impl Window {
 fn fixed_capacity(state: &State, request: WindowRequest<'_>, bound: usize) -> usize {
     let Some(consumer) = state.consumer_states.get(&request.ids) else { return bound };
     let capacity = bound.saturating_sub(consumer.owned_count_max(request.client_id));
-    let past = Default::default()..(request.now_ms + 1, Default::default(), Default::default());
+    let past = Default::default()..(request.now.get() + 1, Default::default(), Default::default());
     if capacity >= request.count || consumer.unowned(.., past).next().is_none() {
         return capacity;
     }
@@ -224,7 +225,7 @@ fn fixed_capacity(state: &State, request: WindowRequest<'_>, bound: usize) -> us
     let owned = consumer
         .owned_by(request.client_id)
         .filter_map(|(queue_id, offset)| consumer.delivery(queue_id, offset)?.inflight());
-    bound - owned.filter(|record| record.is_held(request.now_ms)).take(bound).count()
+    bound - owned.filter(|record| record.is_held(request.now.get())).take(bound).count()
 }
 
 impl WindowState {
@@ -235,22 +236,22 @@ impl WindowState {
 
     /// Returns whether a consumer with a full window gets one more message. A FIFO consumer retries failed
     /// messages without telling the broker, so only such a *probe* distinguishes it from a blocked one.
-    fn is_probe_due(&self, now_ms: u64) -> bool {
+    fn is_probe_due(&self, now: LogTime) -> bool {
         let probes = self.unstarted.len().saturating_sub(WINDOW_MIN) as u64;
         let pause_ms = (1 + probes) * PROBE_BACKOFF_MS;
         let is_quiet =
-            |(_, last): &(_, Grant)| now_ms >= last.granted_ms.max(self.last_ack_ms) + pause_ms;
+            |(_, last): &(_, Grant)| now >= last.granted_at.max(self.last_ack_at) + pause_ms;
         self.reserved == 0 && self.penalty == 0 && self.unstarted.back().is_some_and(is_quiet)
     }
 
-    fn limit(&self, now_ms: u64) -> usize {
-        let is_blocked = now_ms >= self.last_ack_ms + BLOCKED_AFTER_MS.max(self.job_ms);
+    fn limit(&self, now: LogTime) -> usize {
+        let is_blocked = now >= self.last_ack_at + BLOCKED_AFTER_MS.max(self.job_ms);
         self.base() + if is_blocked { 0 } else { self.acks.iter().map(|(_, count)| count).sum() }
     }
 
     fn adaptive_capacity(&mut self, state: &State, request: WindowRequest<'_>) -> usize {
-        self.drop_settled(state, request.now_ms);
-        let limit = self.limit(request.now_ms);
+        self.drop_settled(state, request.now);
+        let limit = self.limit(request.now);
         let capacity = limit.saturating_sub(self.unstarted.len() + self.reserved);
         if request.is_sequential {
             // A response occupies only one thread, and its later messages wait although it has been
@@ -282,13 +283,13 @@ impl WindowState {
     }
 
     /// Drops the oldest deliveries that have expired or have ended without an acknowledgement.
-    fn drop_settled(&mut self, state: &State, now_ms: u64) {
+    fn drop_settled(&mut self, state: &State, now: LogTime) {
         let is_held = |receipt: &wire::Receipt| {
             let record = state.delivery(receipt).and_then(Delivery::inflight);
-            record.is_some_and(|record| record.nonce == receipt.nonce && record.is_held(now_ms))
+            record.is_some_and(|record| record.nonce == receipt.nonce && record.is_held(now.get()))
         };
         while let Some((_, grant)) = self.unstarted.pop_front_if(|(receipt, _)| !is_held(receipt)) {
-            if now_ms >= grant.deadline_ms {
+            if now >= grant.deadline {
                 self.penalty =
                     (self.penalty + ACKS_PER_EXPIRY).min((WINDOW_MIN - 1) * ACKS_PER_EXPIRY);
             }
@@ -306,27 +307,27 @@ impl WindowState {
         let arrived_earlier = |(receipt, grant): &mut (wire::Receipt, Grant)| {
             receipt.nonce < acked.nonce
                 && (grant.connection == own.connection
-                    || grant.granted_ms + REORDERING_MS <= own.granted_ms)
+                    || grant.granted_at + REORDERING_MS <= own.granted_at)
         };
         while self.unstarted.pop_front_if(arrived_earlier).is_some() {}
         Some(own)
     }
 
-    fn record_ack(&mut self, acked: &wire::Receipt, now_ms: u64) {
+    fn record_ack(&mut self, acked: &wire::Receipt, now: LogTime) {
         if let Some(grant) = self.remove_started(acked) {
-            let elapsed_ms = now_ms.saturating_sub(grant.granted_ms);
+            let elapsed_ms = now.ms_since(grant.granted_at);
             let is_unqueued = self.unqueued_nonce.take_if(|nonce| *nonce == acked.nonce).is_some();
             self.job_ms = if is_unqueued { elapsed_ms } else { self.job_ms.min(elapsed_ms) };
         }
         // The period covers the current and the previous round of jobs.
         let period_s = RATE_PERIOD_S.max(self.job_ms * 3 / 2 / 1000);
-        let now_s = now_ms / 1000;
+        let now_s = now.get() / 1000;
         while self.acks.pop_front_if(|(second, _)| *second + period_s < now_s).is_some() {}
         match self.acks.back_mut() {
             Some((second, count)) if *second >= now_s => *count += 1,
             _ => self.acks.push_back((now_s, 1)),
         }
-        self.last_ack_ms = now_ms;
+        self.last_ack_at = now;
         self.penalty = self.penalty.saturating_sub(1);
     }
 }
@@ -337,7 +338,7 @@ mod tests {
 
     /// Returns a window of `count` responses from time 0, whose deadline is at 60 s.
     fn window_of(count: u64) -> WindowState {
-        let grant = Grant { connection: 1, granted_ms: 0, deadline_ms: 60_000 };
+        let grant = Grant { connection: 1, granted_at: LogTime(0), deadline: LogTime(60_000) };
         let unstarted = (0..count)
             .map(|nonce| (wire::Receipt { nonce, ..Default::default() }, grant))
             .collect();
@@ -347,27 +348,30 @@ mod tests {
     #[test]
     fn expired_deliveries_shrink_the_window_until_acknowledgements_restore_it() {
         let mut lost = window_of(32);
-        lost.drop_settled(&State::default(), 30_000);
-        assert_eq!(lost.limit(30_000), WINDOW_MIN);
+        lost.drop_settled(&State::default(), LogTime(30_000));
+        assert_eq!(lost.limit(LogTime(30_000)), WINDOW_MIN);
 
         let mut expired = window_of(32);
-        expired.drop_settled(&State::default(), 60_000);
-        assert_eq!(expired.limit(60_000), 1);
+        expired.drop_settled(&State::default(), LogTime(60_000));
+        assert_eq!(expired.limit(LogTime(60_000)), 1);
         for _ in 0..2 * ACKS_PER_EXPIRY {
-            expired.record_ack(&wire::Receipt::default(), 60_000);
+            expired.record_ack(&wire::Receipt::default(), LogTime(60_000));
         }
-        assert_eq!(expired.limit(61_000), 3);
+        assert_eq!(expired.limit(LogTime(61_000)), 3);
     }
 
     #[test]
     fn response_on_another_connection_may_have_overtaken_recent_ones() {
         let mut window = window_of(32);
-        for (nonce, granted_ms, remaining) in [(32, 5, 32), (33, REORDERING_MS, 0)] {
+        for (nonce, granted_at, remaining) in
+            [(32, LogTime(5), 32), (33, LogTime(REORDERING_MS), 0)]
+        {
             let receipt = wire::Receipt { nonce, ..Default::default() };
-            window
-                .unstarted
-                .push_back((receipt, Grant { connection: 2, granted_ms, deadline_ms: 60_000 }));
-            window.record_ack(&receipt, granted_ms);
+            window.unstarted.push_back((
+                receipt,
+                Grant { connection: 2, granted_at, deadline: LogTime(60_000) },
+            ));
+            window.record_ack(&receipt, granted_at);
             assert_eq!(window.unstarted.len(), remaining);
         }
     }
@@ -378,14 +382,14 @@ mod tests {
         let mut nonces = 0..;
         let mut held = VecDeque::new();
         let mut counts = Vec::new();
-        for now_ms in (0..round_count).map(|round| round * 20_000) {
+        for now in (0..round_count).map(|round| LogTime(round * 20_000)) {
             for receipt in held.drain(..held.len().min(thread_count)) {
-                window.record_ack(&receipt, now_ms);
+                window.record_ack(&receipt, now);
             }
-            let limit = window.state.lock().limit(now_ms + 500);
+            let limit = window.state.lock().limit(now + 500);
             for nonce in nonces.by_ref().take(limit.saturating_sub(held.len())) {
                 let receipt = wire::Receipt { nonce, ..Default::default() };
-                let grant = Grant { connection: 1, granted_ms: now_ms, deadline_ms: u64::MAX };
+                let grant = Grant { connection: 1, granted_at: now, deadline: LogTime::MAX };
                 WindowPermit { window: &window, grant, count: 0 }
                     .record_deliveries([receipt].into_iter());
                 held.push_back(receipt);
@@ -403,8 +407,8 @@ mod tests {
 
     #[test]
     fn probes_become_rarer() {
-        assert!(!window_of(32).is_probe_due(400));
-        assert!(window_of(32).is_probe_due(500));
-        assert!(!window_of(52).is_probe_due(10_000));
+        assert!(!window_of(32).is_probe_due(LogTime(400)));
+        assert!(window_of(32).is_probe_due(LogTime(500)));
+        assert!(!window_of(52).is_probe_due(LogTime(10_000)));
     }
 }

@@ -91,8 +91,10 @@ impl Dispatchers {
             // Lock once per topic, because sends, receives and the state machine all contend for
             // this lock.
             let registry = self.registry.lock();
-            let dispatchers = registry.by_topic.get(&topic_id).filter(|_| registry.term == term);
-            for (group_id, dispatcher) in dispatchers.into_iter().flatten() {
+            if registry.term != term {
+                continue;
+            }
+            for (group_id, dispatcher) in registry.by_topic.get(&topic_id).into_iter().flatten() {
                 active.push((GroupTopic::new(*group_id, topic_id), dispatcher.clone()));
             }
         }

@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet};
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 
 use super::filter_eval::{FilterResults, PendingFilter, ROUND_BYTES_MAX, ROUND_MESSAGES_MAX};
 use super::holder::Holder;
@@ -35,8 +36,8 @@ pub(crate) struct SelectQuery<'a> {
     /// The hash of `filter`, as stored with the group's deliveries.
     pub(crate) filter_hash: u64,
     pub count: usize,
-    pub now_ms: u64,
-    pub(crate) visible_at_ms: u64,
+    pub now: LogTime,
+    pub(crate) visible_at: LogTime,
     pub client_id: &'a str,
     pub holder: &'a Holder,
     /// Whether the request also gets the messages that match no filter of the consumer group.
@@ -73,8 +74,8 @@ pub(crate) struct SelectQuery<'a> {
 impl SelectQuery<'_> {
     /// Returns a view of the messages that this request may receive.
     pub(super) fn receivable<'a>(&'a self, state: &'a SharedState) -> PopReader<'a> {
-        let Self { ids, client_id, now_ms, max_attempts, count, fifo, .. } = *self;
-        PopReader { state, ids, client_id, now_ms, max_attempts, count, fifo }
+        let Self { ids, client_id, now, max_attempts, count, fifo, .. } = *self;
+        PopReader { state, ids, client_id, now_ms: now.get(), max_attempts, count, fifo }
     }
 }
 
@@ -284,7 +285,7 @@ impl Selection {
             group_id: request.ids.group.get(),
             topic_id: request.ids.topic.get(),
             queues,
-            visible_at_ms: request.visible_at_ms,
+            visible_at_ms: request.visible_at.get(),
             attempt_hash,
             filter_hash: request.filter_hash,
             ..request.holder.new_pop(request.client_id)

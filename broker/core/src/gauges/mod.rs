@@ -10,7 +10,7 @@ mod lag;
 mod timers;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::time::{LogTime, WallTime};
+use raftmq_proto::time::LogTime;
 
 pub use self::lag::Lag;
 pub use self::timers::TimerCache;
@@ -144,8 +144,8 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
         let state = node.state.read();
         (state.topics.len(), state.groups.len(), state.oldest_message_ms())
     };
-    if let Some(begun_ms) = node.backup_begun_ms() {
-        let age_s = node.wall_time().ms_since(WallTime(begun_ms)) / 1000;
+    if let Some(begun_at) = node.backup_begun_at() {
+        let age_s = node.wall_time().ms_since(begun_at) / 1000;
         page.add_gauge("raftmq_backup_age_seconds", &[], age_s);
     }
     page.add_gauge("rocketmq_topic_number", &[], topic_count as u64);

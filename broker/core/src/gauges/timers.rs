@@ -38,9 +38,8 @@ struct Counts {
 struct PendingCounts {
     delayed: u64,
     half_messages: u64,
-    /// The store time of the oldest half message as Unix time in milliseconds, or `u64::MAX` if
-    /// there is none.
-    oldest_half_ms: u64,
+    /// The store time of the oldest half message, or `LogTime::MAX` if there is none.
+    oldest_half_at: LogTime,
 }
 
 pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage) {
@@ -60,7 +59,7 @@ pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage
         let labels = [("topic", topic.name.as_str())];
         page.add_gauge("rocketmq_timing_messages", &labels, pending.delayed);
         page.add_gauge("rocketmq_half_messages", &labels, pending.half_messages);
-        let age_s = node.age_ms(LogTime(pending.oldest_half_ms), now) / 1000;
+        let age_s = node.age_ms(pending.oldest_half_at, now) / 1000;
         page.add_gauge("raftmq_half_message_age_seconds", &labels, age_s);
     }
 }
@@ -76,11 +75,11 @@ fn scan_timers(node: &Node, next_due: state::NextDue) -> Counts {
             // is already in its queue.
             return count < TIMERS_MAX;
         }
-        let empty = PendingCounts { delayed: 0, half_messages: 0, oldest_half_ms: u64::MAX };
+        let empty = PendingCounts { delayed: 0, half_messages: 0, oldest_half_at: LogTime::MAX };
         let topic = topics.entry(timer.topic_id()).or_insert(empty);
         if timer.check {
             topic.half_messages += 1;
-            topic.oldest_half_ms = topic.oldest_half_ms.min(entry.stored_ms);
+            topic.oldest_half_at = topic.oldest_half_at.min(LogTime(entry.stored_ms));
         } else {
             topic.delayed += 1;
         }

@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use raftmq_env::task;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::{Flush, ProposeError, RaftHandle, Reply};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -79,7 +80,7 @@ pub struct NewEntry<'a> {
     pub(crate) inflight: &'a [&'a EncodedCommand],
     pub(crate) commands: &'a [EncodedCommand],
     /// The log time of the entry.
-    pub(crate) time_ms: u64,
+    pub(crate) time: LogTime,
     /// The number of changes that still fit into the entry.
     pub(crate) changes_max: usize,
 }
@@ -624,7 +625,7 @@ impl Batcher {
     /// acknowledgements.
     fn hold_until(&self) -> Option<Instant> {
         let may_wait = self.batch.urgent_count == 0 && self.send_interval < PROGRESS_DELAY_MAX / 2;
-        self.last_send.filter(|_| may_wait).map(|last_send| last_send + PROGRESS_DELAY_MAX)
+        if may_wait { Some(self.last_send? + PROGRESS_DELAY_MAX) } else { None }
     }
 
     /// Returns when the entry after the current batch may start. Under a backlog, waiting would not enlarge it.
@@ -673,7 +674,7 @@ async fn propose(
         let extensions = extend(&NewEntry {
             inflight: &inflight,
             commands: &commands,
-            time_ms: time.log_ms.get(),
+            time: time.log_ms,
             changes_max,
         });
         let changes: usize = extensions.iter().map(|extension| extension.command.changes).sum();

@@ -106,7 +106,8 @@ impl Counters {
     /// Calls `change` on a series. Only the creation of a series needs the write lock.
     fn update(&self, name: &'static str, key: SeriesKey, change: impl FnOnce(&Series)) {
         if let Some(metric) = self.0.read().get(name) {
-            let others = || metric.get(&key.overflow_key()).filter(|_| metric.len() >= SERIES_MAX);
+            let is_full = metric.len() >= SERIES_MAX;
+            let others = || if is_full { metric.get(&key.overflow_key()) } else { None };
             if let Some(series) = metric.get(&key).or_else(others) {
                 return change(series);
             }

@@ -9,7 +9,7 @@ use raftmq_raft_store::{RaftConfig, RaftGroup, StartError};
 use raftmq_state::{Applier, SharedState, WakeFn};
 use tokio_util::sync::CancellationToken;
 
-use super::{AutoCreateFn, Node};
+use super::{AutoCreateFn, Components, Node};
 use crate::admission::limits::MemoryLimits;
 use crate::admission::memory::MemoryBudget;
 use crate::clients::ClientRegistry;
@@ -48,46 +48,46 @@ pub async fn assemble(
     let extend = extender(state.clone(), dispatchers.clone());
     let proposer = Proposer::start(raft.handle(), state.clone(), extend);
     let memory = Arc::new(MemoryBudget::new(limits));
-    let node = Node {
+    let components = Components {
         configured_settings: Arc::new(config.cluster_settings()),
         config,
         raft: raft.handle(),
         leadership: raft.leadership(),
         state,
         proposer,
-        clients: Arc::new(ClientRegistry::new(memory.clone())),
-        dispatchers,
-        pulls,
-        retention_rounds: Arc::default(),
-        pull_commits: Arc::default(),
-        unnoticed_resets: Arc::default(),
-        last_slow_read: Arc::default(),
-        inferred_retries: Arc::new(raftmq_env::sync::Mutex::new(lru::LruCache::unbounded())),
-        rate_limiter: Arc::default(),
-        throughput: Arc::default(),
-        counters: Arc::default(),
-        request_latencies: Arc::default(),
-        disk_budget: Arc::default(),
-        memory,
-        peers: Arc::new(PeerPool::new(raft.handle())),
-        cluster_view: Arc::default(),
+        read_rounds: Default::default(),
         metadata,
         next_due,
         acl,
         published_catalog,
+        clients: Arc::new(ClientRegistry::new(memory.clone())),
+        dispatchers,
+        pulls,
+        pull_commits: Default::default(),
+        unnoticed_resets: Default::default(),
+        last_slow_read: Default::default(),
+        inferred_retries: raftmq_env::sync::Mutex::new(lru::LruCache::unbounded()),
+        rate_limiter: Default::default(),
+        disk_budget: Default::default(),
+        memory,
+        workers: Default::default(),
+        audit_limiter: Default::default(),
+        failed_authentications: Default::default(),
+        peers: PeerPool::new(raft.handle()),
+        cluster_view: Default::default(),
+        name_servers: Default::default(),
         auto_create,
-        name_servers: Arc::default(),
-        workers: Arc::default(),
-        audit_limiter: Arc::default(),
-        failed_authentications: Arc::default(),
-        missing_topics: Arc::default(),
-        missing_consumer_groups: Arc::default(),
-        metrics_renderer: Arc::default(),
-        read_rounds: Arc::default(),
-        extensions: Arc::default(),
+        throughput: Default::default(),
+        counters: Default::default(),
+        request_latencies: Default::default(),
+        retention_rounds: Default::default(),
+        missing_topics: Default::default(),
+        missing_consumer_groups: Default::default(),
+        metrics_renderer: Default::default(),
+        extensions: Default::default(),
         stop,
     };
-    Ok((node, raft))
+    Ok((Node(Arc::new(components)), raft))
 }
 
 /// Returns the callback that adds the pops of waiting receives to a log entry with sends.

@@ -186,7 +186,8 @@ impl Node {
                 ));
             }
             let address = &other.route.leader_peer_address;
-            let channel = self.peers.leader_channel(&other.route).filter(|_| !address.is_empty());
+            let channel =
+                if address.is_empty() { None } else { self.peers.leader_channel(&other.route) };
             let channel =
                 channel.ok_or_else(|| Status::unavailable("it has no reachable leader"))?;
             // The probe has no effect, because peer ports do not implement this RPC.

@@ -98,8 +98,10 @@ impl Node {
     }
 
     pub(crate) fn cached_leader_of(&self, broker_group_id: u64) -> Option<wire::BrokerGroup> {
-        let leader = self.cluster_view.directory.lock().leaders.get(&broker_group_id).cloned();
-        leader.filter(|_| self.trusts_broker_groups() && !self.is_duplicate())
+        if !self.trusts_broker_groups() || self.is_duplicate() {
+            return None;
+        }
+        self.cluster_view.directory.lock().leaders.get(&broker_group_id).cloned()
     }
 
     /// Records the listing of one name server, and returns whether it has a broker group.
@@ -118,7 +120,8 @@ impl Node {
     /// Replaces the listing of a name server, or removes it if `name_servers` no longer resolves to it.
     pub(crate) fn record_listing(&self, address: &str, listing: Option<wire::ListClusterResponse>) {
         let catalog = self.catalog();
-        let listing = listing.filter(|_| self.name_servers.borrow().contains_key(address));
+        let is_resolved = self.name_servers.borrow().contains_key(address);
+        let listing = if is_resolved { listing } else { None };
         self.cluster_view.directory.lock().record(address, listing, &catalog);
     }
 }

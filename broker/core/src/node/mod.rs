@@ -28,6 +28,7 @@ pub(crate) mod topic_size;
 pub use self::assemble::assemble;
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -108,11 +109,29 @@ pub(crate) struct ReadRounds {
     pub(crate) completed: tokio::sync::Mutex<(u64, raftmq_raft_store::LogIndex)>,
 }
 
-/// The context shared by all components of a broker node. Cheap to clone.
+/// A handle to the components of a broker node. Cheap to clone.
+///
+/// The last handle releases the node's files, so no component may hold a `Node`.
 #[derive(Clone)]
-pub struct Node {
+pub struct Node(Arc<Components>);
+
+impl Deref for Node {
+    type Target = Components;
+
+    fn deref(&self) -> &Components {
+        &self.0
+    }
+}
+
+/// The components of a [`Node`]. One has its own `Arc` only if something else shares it, such as a
+/// callback of the state machine.
+pub struct Components {
     /// The settings with which the node was started.
     pub config: Arc<Config>,
+    /// The cluster-wide settings in `config`.
+    pub(crate) configured_settings: Arc<wire::ClusterSettings>,
+
+    // Replication, and what the state machine publishes.
     /// The node's Raft replica, which also gives access to the commit log and the state store.
     pub raft: RaftHandle,
     /// The current leader and term, as known to this node.
@@ -121,57 +140,64 @@ pub struct Node {
     pub state: Arc<SharedState>,
     /// Batches commands into log entries. Proposals succeed only on the leader.
     pub proposer: Proposer,
-    /// The clients that this node knows, with their profiles and notification streams.
-    pub clients: Arc<ClientRegistry>,
-    pub(crate) dispatchers: Arc<Dispatchers>,
-    pub(crate) pulls: Arc<WaitingPulls>,
-    /// The number of retention rounds that this node has started.
-    pub(crate) retention_rounds: Arc<AtomicU64>,
-    pub(crate) pull_commits: Arc<PullCommitBuffer>,
-    /// The offset resets that pull consumers have not learned of yet.
-    pub unnoticed_resets: Arc<UnnoticedResets>,
-    /// The last time that this node, as a follower, took too long to read messages for a pull.
-    pub(crate) last_slow_read: Arc<Mutex<Option<tokio::time::Instant>>>,
-    /// The send ID of each retry that this node has inferred as the leader, by the send ID of the
-    /// stored message.
-    pub(crate) inferred_retries: Arc<Mutex<lru::LruCache<u64, u64>>>,
-    pub(crate) rate_limiter: Arc<RateLimiter>,
-    pub(crate) throughput: Arc<Throughput>,
-    pub(crate) counters: Arc<Counters>,
-    pub(crate) request_latencies: Arc<RequestLatencies>,
-    /// The bytes that the disks of the broker group can still take.
-    pub disk_budget: Arc<DiskBudget>,
-    /// The budgets for the memory of requests and responses.
-    pub memory: Arc<MemoryBudget>,
-    /// The scheduler of the CPU-heavy steps of requests.
-    pub workers: Arc<Workers>,
-    /// The pooled connections to other brokers and to name servers.
-    pub peers: Arc<PeerPool>,
-    /// This node's view of the other broker groups.
-    pub(crate) cluster_view: Arc<ClusterView>,
+    pub(crate) read_rounds: ReadRounds,
     /// Signals each change to a topic or consumer group.
     pub metadata: watch::Receiver<()>,
-    /// The due time of the next timer (such as a delayed message or a transaction check) as Unix
-    /// time in milliseconds, or `u64::MAX` if there is none.
+    /// The log time at which the next timer (such as a delayed message or a transaction check) is
+    /// due, or `u64::MAX` if there is none.
     pub(crate) next_due: watch::Receiver<u64>,
     /// The users and ACL policies that this node has applied.
     pub acl: watch::Receiver<Arc<AccessControl>>,
     /// The settings in the catalog, and this broker group's state in it.
     pub(crate) published_catalog: watch::Receiver<raftmq_state::catalog::Published>,
-    /// The cluster-wide settings in `config`.
-    pub(crate) configured_settings: Arc<wire::ClusterSettings>,
+
+    // Producers and consumers.
+    /// The clients that this node knows, with their profiles and notification streams.
+    pub clients: Arc<ClientRegistry>,
+    pub(crate) dispatchers: Arc<Dispatchers>,
+    pub(crate) pulls: Arc<WaitingPulls>,
+    pub(crate) pull_commits: PullCommitBuffer,
+    /// The offset resets that pull consumers have not learned of yet.
+    pub unnoticed_resets: UnnoticedResets,
+    /// The last time that this node, as a follower, took too long to read messages for a pull.
+    last_slow_read: Mutex<Option<tokio::time::Instant>>,
+    /// The send ID of each retry that this node has inferred as the leader, by the send ID of the
+    /// stored message.
+    pub(crate) inferred_retries: Mutex<lru::LruCache<u64, u64>>,
+
+    // Admission.
+    pub(crate) rate_limiter: RateLimiter,
+    /// The bytes that the disks of the broker group can still take.
+    pub disk_budget: DiskBudget,
+    /// The budgets for the memory of requests and responses.
+    pub memory: Arc<MemoryBudget>,
+    /// The scheduler of the CPU-heavy steps of requests.
+    pub workers: Workers,
+    pub(crate) audit_limiter: AuditLimiter,
+    pub(crate) failed_authentications: FailedAuthentications,
+
+    // The rest of the cluster.
+    /// The pooled connections to other brokers and to name servers.
+    pub peers: PeerPool,
+    /// This node's view of the other broker groups.
+    pub(crate) cluster_view: ClusterView,
+    pub(crate) name_servers: name_servers::NameServers,
     pub(crate) auto_create: AutoCreateFn,
-    pub(crate) name_servers: Arc<name_servers::NameServers>,
-    pub(crate) audit_limiter: Arc<AuditLimiter>,
-    pub(crate) failed_authentications: Arc<FailedAuthentications>,
+
+    // Metrics and diagnostics.
+    pub(crate) throughput: Throughput,
+    pub(crate) counters: Counters,
+    pub(crate) request_latencies: RequestLatencies,
+    /// The number of retention rounds that this node has started.
+    pub(crate) retention_rounds: AtomicU64,
     /// The missing topics that clients have recently requested.
-    pub(crate) missing_topics: Arc<Mutex<MissingTopics>>,
+    missing_topics: Mutex<MissingTopics>,
     /// The missing consumer groups that clients have recently requested.
-    pub(crate) missing_consumer_groups: Arc<Mutex<MissingTopics>>,
+    missing_consumer_groups: Mutex<MissingTopics>,
     /// Renders the metrics page. The code that serves the HTTP port sets it.
-    pub metrics_renderer: Arc<std::sync::OnceLock<MetricsRenderer>>,
-    pub(crate) read_rounds: Arc<ReadRounds>,
-    pub(crate) extensions: Arc<Extensions>,
+    pub metrics_renderer: std::sync::OnceLock<MetricsRenderer>,
+
+    pub(crate) extensions: Extensions,
     /// Cancelled when the node stops serving requests.
     pub stop: CancellationToken,
 }
@@ -321,7 +347,7 @@ impl Node {
         topics.extend(missing);
         let deleted: Vec<_> = self.state.read().catalog.deletions().cloned().collect();
         topics.extend(self.state.flat_map_in_steps(&deleted, |state, (_, kind, name)| {
-            deleted_route_topic(state, name).filter(|_| *kind == Kind::Topic)
+            if *kind == Kind::Topic { deleted_route_topic(state, name) } else { None }
         }));
         GroupRoute { topics, ..route }
     }
@@ -393,6 +419,7 @@ impl Node {
             is_draining,
             leader_peer_address,
             is_leaderless: leader_id == 0,
+            load_balancer: self.config.load_balancer.clone().unwrap_or_default(),
             routes_remoting_to_leader: self.config.remoting_route == RemotingRoute::Leader,
             log_bytes: self.raft.log().disk_bytes(),
             ..Default::default()

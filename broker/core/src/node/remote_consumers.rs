@@ -64,7 +64,8 @@ impl Node {
             }
             let group = state.groups.get(&ids.group)?;
             let topic = state.topics.get(&ids.topic)?;
-            let start = group.settings().start.filter(|_| !is_newer_topic(group, &topic.record));
+            let start =
+                if is_newer_topic(group, &topic.record) { None } else { group.settings().start };
             // A lite topic's cursor is created when a client subscribes to it.
             let queues = if topic.is_lite() { Vec::new() } else { topic.queues.clone() };
             (start.unwrap_or_default(), queues)

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use raftmq_proto::ids::{GroupId, QueueId, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::space_holder::Kind;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::state::manifest;
 use raftmq_state::liveness::{Liveness, Meter, Size};
 use raftmq_state::retention::Rule;
@@ -59,27 +60,27 @@ impl Node {
     /// Returns the policy under which only the age of messages ends their retention. Blocks on the state store.
     pub(crate) fn retention_policy(&self) -> wire::RetentionPolicy {
         let held = self.cluster_view.remote_consumers.held_topics.lock().clone();
-        let limit_ms = self.age_limit_ms();
+        let limit = self.age_limit();
         let mut expired_before = 0;
         self.raft.store().manifest().scan(0, |segment| {
-            let is_too_old = Some(segment.time_ms) <= limit_ms;
+            let is_too_old = Some(LogTime(segment.time_ms)) <= limit;
             expired_before = if is_too_old { segment.next_index } else { expired_before };
             is_too_old || segment.state() == manifest::State::Expired
         });
         wire::RetentionPolicy {
             expired_before,
             default_retention_ms: self.settings().retention_ms(),
-            held_since_ms: limit_ms.unwrap_or(0),
+            held_since_ms: limit.unwrap_or_default().get(),
             held_topic_ids: held.into_iter().map(TopicId::get).collect(),
             ..Default::default()
         }
     }
 
     /// Returns the log time up to which the cluster's retention has ended, unless it has no limit.
-    pub(crate) fn age_limit_ms(&self) -> Option<u64> {
+    pub(crate) fn age_limit(&self) -> Option<LogTime> {
         let retention_ms = self.settings().retention_ms();
         let cutoff = self.state.clock_history().cutoff_ms(self.recorded_log_time(), retention_ms);
-        (retention_ms > 0).then_some(cutoff.get())
+        (retention_ms > 0).then_some(cutoff)
     }
 
     /// Changes a policy so that it frees space: it keeps neither consumed nor abandoned messages.
@@ -157,9 +158,9 @@ impl Node {
             let state = self.state.read();
             let Some(topic) = state.topic_including_deleted(topic_id) else { return queues };
             let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
-                queues.extend(
-                    (queue.stored_bytes() > 0).then(|| TopicQueue::new(topic_id, queue_id)),
-                );
+                if queue.stored_bytes() > 0 {
+                    queues.push(TopicQueue::new(topic_id, queue_id));
+                }
                 from = queue_id.next();
             });
             if is_done {

@@ -38,9 +38,20 @@ pub async fn single_node_fixture_with(
     let (mut node, raft) = assembled.unwrap();
     // This crate does not maintain the catalog, so the node counts as a member from the start.
     let member = Published { stored_state: wire::CatalogState::Member, ..Default::default() };
-    node.published_catalog = tokio::sync::watch::channel(member).1;
+    Arc::get_mut(&mut node.0).unwrap().published_catalog = tokio::sync::watch::channel(member).1;
     node.start_retention(u64::MAX);
     (node, raft, directory)
+}
+
+impl Node {
+    /// Replaces the node's view of the leadership. The node must not have been cloned.
+    pub fn with_leadership(
+        mut self,
+        leadership: tokio::sync::watch::Receiver<raftmq_raft_store::Leadership>,
+    ) -> Self {
+        Arc::get_mut(&mut self.0).unwrap().leadership = leadership;
+        self
+    }
 }
 
 /// Runs a test on a runtime with one blocking thread, which [`occupy_blocking_thread`] can occupy.

@@ -29,12 +29,12 @@ impl Node {
         self.raft.clock().wall_time()
     }
 
-    /// Returns the start of the newest complete backup, as Unix time in milliseconds. A restored
-    /// broker group has a new ID, and the backups of the original do not count for it.
-    pub fn backup_begun_ms(&self) -> Option<u64> {
+    /// Returns the start of the newest complete backup. A restored broker group has a new ID, and the
+    /// backups of the original do not count for it.
+    pub fn backup_begun_at(&self) -> Option<WallTime> {
         let backup = self.state.read().backup;
         let is_own = backup.broker_group_id == self.raft.broker_group_id();
-        (is_own && backup.begun_ms > 0).then_some(backup.begun_ms)
+        (is_own && backup.begun_ms > 0).then_some(WallTime(backup.begun_ms))
     }
 
     /// Converts a log time to wall time, for a response.

@@ -374,7 +374,7 @@ async fn choose_queues(
             || send.options.has_independent_fields
                 && (message_group_hash != 0 || record.priority.is_some());
         let requested =
-            send.queue_ids.get(index).copied().or(send.queue_id).filter(|_| !selects_queue);
+            if selects_queue { None } else { send.queue_ids.get(index).copied().or(send.queue_id) };
         NewMessage {
             queue_id: match (lite_id, requested) {
                 (Some(queue_id), _) => *queue_id,

@@ -113,7 +113,7 @@ impl EndTransaction {
         Err(RequestError::TransactionEnded {
             transaction_id,
             how,
-            ended_ms: node.to_wall(LogTime(ended.ended_ms)).get(),
+            ended_ms: node.to_wall(LogTime(ended.ended_ms)),
         }
         .into())
     }

@@ -9,6 +9,8 @@
 
 pub(crate) mod listing;
 pub(crate) mod notify;
+#[cfg(feature = "test-util")]
+pub mod sample;
 pub mod visibility;
 
 use std::sync::Arc;
@@ -83,6 +85,17 @@ pub(crate) enum Outcome<R> {
     NotLeader,
 }
 
+/// The reason why a request to another node has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ForwardError {
+    /// The handler has failed, or the client has no memory for the response.
+    #[error(transparent)]
+    Request(#[from] HandleError),
+    /// No valid response has arrived.
+    #[error(transparent)]
+    NoResponse(#[from] Status),
+}
+
 /// A request in the form in which it travels.
 pub(crate) struct EncodedRequest {
     name: &'static str,
@@ -111,15 +124,15 @@ impl Node {
         timeout: Duration,
     ) -> impl Future<Output = Result<C::Response, Status>> + Send + use<'a, C> {
         let response = call_encoded(self, destination, EncodedRequest::new(request), timeout);
-        response.map(|bytes| decode_outcome(&bytes?)?.map_err(unavailable))
+        response.map(|bytes| decode_outcome(&bytes?).map_err(unavailable))
     }
 }
 
-fn unavailable(error: HandleError) -> Status {
-    Status::unavailable(match error {
-        HandleError::Rejected(error) => error.to_string(),
-        HandleError::RetryOnLeader(error) => error.to_string(),
-    })
+fn unavailable(error: ForwardError) -> Status {
+    match error {
+        ForwardError::Request(error) => Status::unavailable(error.to_string()),
+        ForwardError::NoResponse(status) => status,
+    }
 }
 
 fn call_encoded<'a>(
@@ -137,26 +150,27 @@ fn call_encoded<'a>(
         };
         let context = RequestContext::internal(node, timeout);
         let stream = connection(node, destination, &request, purpose)?;
-        let response = exchange(&stream, &context, envelope(&context, request), purpose).await;
-        // After a partition, TCP can take minutes to resume, so the next request reconnects.
-        if response.as_ref().is_err_and(|status| status.code() == Code::DeadlineExceeded) {
-            node.peers.discard(&stream);
+        match exchange(&stream, &context, envelope(&context, request), purpose).await {
+            Ok(response) => Ok(response),
+            Err(ForwardError::Request(error)) => Err(Status::resource_exhausted(error.to_string())),
+            Err(ForwardError::NoResponse(status)) => {
+                // After a partition, TCP can take minutes to resume, so the next request reconnects.
+                if status.code() == Code::DeadlineExceeded {
+                    node.peers.discard(&stream);
+                }
+                Err(status)
+            }
         }
-        response?.map_err(|error| Status::resource_exhausted(error.to_string()))
     })
 }
 
 /// Forwards a client's request, and returns the encoded [`Outcome`].
-///
-/// # Errors
-/// The outer error means that no valid response arrived. The inner error means that the client
-/// has no memory for the response.
 pub(crate) async fn forward(
     node: &Node,
     destination: Destination<'_>,
     context: &RequestContext,
     request: EncodedRequest,
-) -> Result<Result<Bytes, RequestError>, Status> {
+) -> Result<Bytes, ForwardError> {
     let purpose = match request.bytes.len() {
         ..=STREAMED_BYTES_MAX if request.is_multiplexed => Purpose::ForwardSmall,
         ..=STREAMED_BYTES_MAX => Purpose::ForwardGeneral,
@@ -192,7 +206,7 @@ async fn exchange(
     context: &RequestContext,
     envelope: wire::ForwardedRequest,
     purpose: Purpose,
-) -> Result<Result<Bytes, RequestError>, Status> {
+) -> Result<Bytes, ForwardError> {
     let mut call = stream.call();
     let first = timeout_at(context.deadline, call.send(envelope)).await;
     let mut chunk = first.map_err(|_| deadline_exceeded())??;
@@ -202,7 +216,7 @@ async fn exchange(
         if purpose != Purpose::ForwardSmall {
             context.response_permit.resize_unless_small(chunk.part.len());
         }
-        return Ok(Ok(chunk.part));
+        return Ok(chunk.part);
     }
     // The peer buffers the remaining chunks until this node has capacity, but no longer than the
     // client's deadline.
@@ -213,7 +227,7 @@ async fn exchange(
     } else {
         let reserved = context.response_permit.reserve_forwarded(bytes, chunk.part.len());
         if !timeout_at(context.deadline, reserved).await.unwrap_or(false) {
-            return Ok(Err(response_budget_exceeded()));
+            return Err(HandleError::Rejected(response_budget_exceeded()).into());
         }
     }
     let mut response = Vec::with_capacity(bytes.min(PEER_MESSAGE_BYTES_MAX));
@@ -223,7 +237,7 @@ async fn exchange(
         chunk = next.map_err(|_| deadline_exceeded())??;
         response.extend_from_slice(&chunk.part);
     }
-    Ok(Ok(response.into()))
+    Ok(response.into())
 }
 
 fn envelope(context: &RequestContext, request: EncodedRequest) -> wire::ForwardedRequest {
@@ -247,16 +261,14 @@ fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("no response before the request deadline")
 }
 
-/// Decodes an [`Outcome`]. The outer error means that it is malformed, and the inner error comes
-/// from the handler.
-pub(crate) fn decode_outcome<R: DeserializeOwned>(
-    bytes: &[u8],
-) -> Result<Result<R, HandleError>, Status> {
-    Ok(match decode(bytes)? {
-        Outcome::Response(response) => Ok(response),
-        Outcome::Rejected(error) => Err(error.into()),
-        Outcome::NotLeader => Err(HandleError::RetryOnLeader(ProposeError::NotLeader)),
-    })
+/// Decodes an [`Outcome`].
+pub(crate) fn decode_outcome<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, ForwardError> {
+    let error = match decode(bytes)? {
+        Outcome::Response(response) => return Ok(response),
+        Outcome::Rejected(error) => HandleError::from(error),
+        Outcome::NotLeader => HandleError::RetryOnLeader(ProposeError::NotLeader),
+    };
+    Err(error.into())
 }
 
 /// Encodes `value` into a buffer that has capacity for `payload_bytes` and a few small fields.

@@ -188,7 +188,7 @@ impl Node {
         // A transaction check contains a message, so the peer must know the current policies.
         let is_restricted = self.settings().require_auth()
             && matches!(notification, Notification::CheckTransaction { .. });
-        let applied = self.raft.applied().position.filter(|_| is_restricted);
+        let applied = if is_restricted { self.raft.applied().position } else { None };
         let request = Notify {
             recipient: recipient.clone(),
             notification: notification.clone(),

@@ -87,11 +87,13 @@ async fn measure_on_worker(
     record: &Record,
 ) -> Result<u64, RequestError> {
     let turn = node.workers.turn(caller.response_permit.requester());
-    let turn = tokio::time::timeout_at(caller.deadline, turn).await.ok();
-    let turn = turn.filter(|_| Instant::now() < caller.deadline).ok_or_else(|| {
-        let text = "timed out validating large compressed messages; retry with fewer at a time";
-        RequestError::Unavailable(text.to_owned())
-    })?;
+    let turn = match tokio::time::timeout_at(caller.deadline, turn).await {
+        Ok(turn) if Instant::now() < caller.deadline => turn,
+        _ => {
+            let text = "timed out validating large compressed messages; retry with fewer at a time";
+            return Err(RequestError::Unavailable(text.to_owned()));
+        }
+    };
     let encoding = record.body_encoding();
     let body = record.body.clone();
     let memory = node.memory.clone();

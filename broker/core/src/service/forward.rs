@@ -30,7 +30,7 @@ use crate::clients::notification::{Notification, Recipient};
 use crate::consume;
 use crate::node::Node;
 use crate::peers::FORWARDED_FRAME_BYTES_MAX;
-use crate::remote::{self, Destination, EncodedRequest};
+use crate::remote::{self, Destination, EncodedRequest, ForwardError, Outcome};
 use crate::request::Forwarding;
 use crate::request::{BrokerRequest, HandleError, Receiver, RequestContext};
 
@@ -49,15 +49,12 @@ const LEADER_INTERVAL: Duration = Duration::from_millis(400);
 const LONG_POLL_LEADER_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Forwards a request to the leader at `peer_address`.
-///
-/// # Errors
-/// The outer error means that no valid response arrived. The inner error comes from the handler.
 pub(super) async fn forward_to_leader(
     node: &Node,
     peer_address: &str,
     context: &RequestContext,
     request: &dyn AnyRequest,
-) -> Result<Result<AnyResponse, HandleError>, Status> {
+) -> Result<AnyResponse, ForwardError> {
     let _pending = node.raft.track_forwarded_request(request.payload_bytes());
     forward(node, Destination::member(node, peer_address), context, request, request.encode()?)
         .await
@@ -74,27 +71,31 @@ pub(super) async fn forward_to_broker_group(
     request: &dyn AnyRequest,
 ) -> Result<AnyResponse, HandleError> {
     let response = async {
-        let leader = node.leader_of(forwarding.broker_group_id).await;
-        let leader = leader.filter(|_| node.is_in_cluster());
-        let leader = leader.ok_or_else(|| Status::unavailable("the broker group has no leader"))?;
+        let leader = match node.leader_of(forwarding.broker_group_id).await {
+            Some(leader) if node.is_in_cluster() => leader,
+            _ => return Err(Status::unavailable("the broker group has no leader").into()),
+        };
         let destination = Destination::leader_of(&leader);
         let encoded = request.encode_for_other_broker_group(&forwarding)?;
         tokio::select! {
             biased;
             response = forward(node, destination, context, request, encoded) => response,
             () = wait_for_next_leader(node, &leader, request.is_long_poll()) => {
-                Err(Status::unavailable("the broker group has elected another leader"))
+                Err(Status::unavailable("the broker group has elected another leader").into())
             }
         }
     };
-    let response = response.await;
-    if matches!(response, Err(_) | Ok(Err(HandleError::RetryOnLeader(_)))) {
+    let response = response.await.map_err(|error| match error {
+        ForwardError::Request(error) => error,
+        ForwardError::NoResponse(status) => {
+            tracing::debug!(%status, "failed to forward the request to another broker group");
+            HandleError::RetryOnLeader(ProposeError::OutcomeUnknown)
+        }
+    });
+    if matches!(response, Err(HandleError::RetryOnLeader(_))) {
         node.refresh_listing().await;
     }
-    let mut response = response.map_err(|status| {
-        tracing::debug!(%status, "failed to forward the request to another broker group");
-        HandleError::RetryOnLeader(ProposeError::OutcomeUnknown)
-    })??;
+    let mut response = response?;
     request.translate_response(&mut response, &forwarding);
     Ok(response)
 }
@@ -136,18 +137,13 @@ async fn forward(
     context: &RequestContext,
     request: &dyn AnyRequest,
     encoded: EncodedRequest,
-) -> Result<Result<AnyResponse, HandleError>, Status> {
-    let mut outcome = match remote::forward(node, destination, context, encoded).await? {
-        Ok(outcome) => request.decode_outcome(&outcome)?,
-        Err(error) => Err(error.into()),
-    };
-    if let Ok(response) = &mut outcome
-        && let Some(completion) = request.complete_response(node, context, response)
-        && let Err(error) = completion.await
-    {
-        return Ok(Err(error));
+) -> Result<AnyResponse, ForwardError> {
+    let mut response =
+        request.decode_outcome(&remote::forward(node, destination, context, encoded).await?)?;
+    if let Some(completion) = request.complete_response(node, context, &mut response) {
+        completion.await?;
     }
-    Ok(outcome)
+    Ok(response)
 }
 
 /// Charges a forwarded request to the memory budget. It counts against the share of its client.
@@ -178,7 +174,9 @@ pub(super) async fn serve_connection(
         calls.poll_handlers(context);
         let was_blocked = calls.sendable.len() >= CALLS_MAX;
         stream.write_from(context, |queue, _| {
-            calls.next_chunk().inspect(|chunk| queue.push(chunk)).is_some()
+            let Some(chunk) = calls.next_chunk() else { return false };
+            queue.push(&chunk);
+            true
         })?;
         if was_blocked && calls.sendable.len() < CALLS_MAX {
             context.waker().wake_by_ref();
@@ -373,7 +371,15 @@ async fn handle_forwarded(
     context.access.user = context.client_key.user().map(Arc::from);
     context.access.revision = request.user_revision;
     context.access.key_hash = request.key_hash;
-    let request = registry.decode(&request.name, &request.call)?;
+    let request = match registry.decoder(&request.name) {
+        Ok(decode) => decode(&request.call)?,
+        // The sender would retry a failed call until its deadline, and then report a timeout.
+        Err(error) => {
+            let bytes = remote::encode(&Outcome::<()>::Rejected(error), 0)?;
+            let _permit = context.response_permit;
+            return Ok(EncodedResponse { bytes, receipt_handles: Vec::new(), _permit });
+        }
+    };
     let result = match request.receiver() {
         Receiver::Leader => handle_as_leader(node, &context, &*request).await,
         Receiver::AnyNode => request.handle(node, &context).await,
@@ -427,7 +433,7 @@ mod tests {
         let stream = node.peers.request_stream(&leader, group_id, Purpose::ForwardLarge);
         let is_over_budget = async |bytes| {
             let call = Bytes::from(vec![0_u8; bytes]);
-            let call = wire::ForwardedRequest { name: "none".into(), call, ..Default::default() };
+            let call = wire::ForwardedRequest { name: "ack".into(), call, ..Default::default() };
             let status = stream.call().send(call).await.unwrap_err();
             assert!(status.source().is_none(), "{status}");
             status.message().contains("memory limit")
@@ -451,10 +457,24 @@ mod tests {
         let context = RequestContext::for_test(&node);
         let request = ack("t");
         let destination = Destination { peer_address: &leader, broker_group_id: other };
-        let status = forward(&node, destination, &context, &request, request.encode().unwrap())
-            .await
-            .unwrap_err();
+        let outcome =
+            forward(&node, destination, &context, &request, request.encode().unwrap()).await;
+        let Err(ForwardError::NoResponse(status)) = outcome else { panic!("{outcome:?}") };
         assert!(status.message().contains("addressed to") && status.source().is_none(), "{status}");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn unknown_request_is_rejected_instead_of_retried() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let leader = serve(&raft, peer_routes(&node, RequestRegistry::empty()));
+        let context = RequestContext::for_test(&node);
+        let outcome = forward_to_leader(&node, &leader, &context, &ack("t")).await;
+        let Err(ForwardError::Request(HandleError::Rejected(error))) = outcome else {
+            panic!("{outcome:?}")
+        };
+        assert!(error.to_string().ends_with("request \"ack\"; finish the upgrade"), "{error}");
         raft.shutdown().await;
     }
 
@@ -473,7 +493,7 @@ mod tests {
         let requests = (0..1000).map(async |number| {
             let name = format!("n{number}n");
             let outcome = forward_to_leader(&node, &leader, &context, &ack(&name)).await;
-            let error = outcome.unwrap().unwrap_err();
+            let Err(ForwardError::Request(error)) = outcome else { panic!("{outcome:?}") };
             assert!(format!("{error:?}").contains(&name), "{name}: {error:?}");
         });
         futures::future::join_all(requests).await;
@@ -487,7 +507,8 @@ mod tests {
         let leader = serve(&raft, peer_routes(&node, core_requests()));
         let context = RequestContext::for_test(&node);
         context.response_permit.resize(1 << 20);
-        assert!(forward_to_leader(&node, &leader, &context, &ack("t")).await.is_ok());
+        let outcome = forward_to_leader(&node, &leader, &context, &ack("t")).await;
+        assert!(matches!(outcome, Err(ForwardError::Request(_))), "{outcome:?}");
         assert_eq!(node.memory.response_bytes(), 1 << 20);
         raft.shutdown().await;
     }
@@ -516,7 +537,8 @@ mod tests {
             };
             // Callers of `forward_to_leader` recognize a broken connection by the status having an
             // `Error::source`.
-            for status in outcomes.into_iter().map(Result::unwrap_err) {
+            for outcome in outcomes {
+                let Err(ForwardError::NoResponse(status)) = outcome else { panic!("{outcome:?}") };
                 assert!(status.source().is_some(), "{status}");
             }
             assert!(!Arc::ptr_eq(&before, &stream()));
@@ -589,13 +611,16 @@ mod tests {
         for _ in 0..30 {
             let next = tokio::time::timeout(timeout, futures::future::select_all(pending)).await;
             let (outcome, _, others) = next.expect("excess requests should be rejected");
-            let is_rejected =
-                matches!(outcome, Ok(Err(HandleError::Rejected(RequestError::OverLimit(_)))));
+            let is_rejected = matches!(
+                outcome,
+                Err(ForwardError::Request(HandleError::Rejected(RequestError::OverLimit(_))))
+            );
             assert!(is_rejected, "{outcome:?}");
             pending = others;
         }
         let outcome = tokio::time::timeout(timeout, forward_for(&other)).await;
-        let status = outcome.expect("unread responses should not block other clients").unwrap_err();
+        let outcome = outcome.expect("unread responses should not block other clients");
+        let Err(ForwardError::NoResponse(status)) = outcome else { panic!("{outcome:?}") };
         assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}");
     }
 

@@ -115,8 +115,10 @@ impl Service {
     /// Returns the name of the topic in a receipt handle, if this broker group has issued it.
     pub fn topic_of_receipt(&self, receipt_handle: &str) -> Option<String> {
         let (receipt, issuer) = handle::decode_with_issuer(receipt_handle)?;
+        if issuer != self.node.raft.broker_group_id() {
+            return None;
+        }
         topic_name(&self.node.state.read(), receipt.topic_id())
-            .filter(|_| issuer == self.node.raft.broker_group_id())
     }
 
     /// Returns the names of the topics whose IDs are `first` plus a multiple of `step`, which must

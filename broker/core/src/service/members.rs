@@ -350,7 +350,7 @@ async fn send_client_list(service: &Service) {
         let reported = Some(profile);
         service.report_to_leader(&context, reported.clone()).await;
         let is_connected = node.clients.is_connected(&client_id);
-        let current = node.clients.profile(&client_id).filter(|_| is_connected);
+        let current = if is_connected { node.clients.profile(&client_id) } else { None };
         if current != reported {
             // The client has since disconnected or left a group, and that update may have reached
             // the leader first. Send the current state again.
@@ -606,7 +606,7 @@ mod tests {
     async fn next_leader_notifies_members_of_an_earlier_join() {
         let (node, raft, _directory) = single_node_fixture().await;
         let (leaders, leadership) = watch::channel(Leadership::None);
-        let node = Node { leadership, ..node };
+        let node = node.with_leadership(leadership);
         let profile = test_profile(TestClient::Remoting, &["g"]);
         let changed = node.clients.register("c", profile, None).unwrap();
         let (stream, mut receiver) = mpsc::channel(1);
@@ -648,7 +648,7 @@ mod tests {
         let (leaders, leadership) = watch::channel(Leadership::Local { term: 1 });
         let stop = CancellationToken::new();
         stop.cancel();
-        let mut running = Box::pin(run(Service::new(Node { leadership, ..node }), stop));
+        let mut running = Box::pin(run(Service::new(node.with_leadership(leadership)), stop));
         assert!(running.as_mut().now_or_never().is_none(), "the task must wait for a new leader");
         leaders.send_replace(Leadership::Remote { term: 2, node_id: 2, peer_address });
         let connected = async { tokio::join!(next.accept(), running).0 };
@@ -674,7 +674,8 @@ mod tests {
         let peer_address = "127.0.0.1:1".to_owned();
         let before = Leadership::Remote { term: 1, node_id: 2, peer_address };
         let (leaders, leadership) = watch::channel(before);
-        let service = Service::new(Node { leadership, ..node.clone() });
+        let node = node.with_leadership(leadership);
+        let service = Service::new(node.clone());
         let stop = CancellationToken::new();
         let mut sending = Box::pin(send_client_lists(&service, &stop));
         assert!(sending.as_mut().now_or_never().is_none());
@@ -719,7 +720,7 @@ mod tests {
     async fn latest_client_update_reaches_the_leader_last() {
         let (node, raft, _directory) = single_node_fixture().await;
         let (_leaders, leadership) = watch::channel(Leadership::None);
-        let service = Service::new(Node { leadership, ..node });
+        let service = Service::new(node.with_leadership(leadership));
         let context = node_context(&service.node);
         let profile = test_profile(TestClient::Remoting, &[]);
         // The first update stays in flight, because there is no leader.

@@ -66,6 +66,7 @@ use crate::log::proposer;
 use crate::node::Node;
 use crate::node::moves::{Location, TopicAccess};
 pub use crate::node::placement::{BrokerGroupId, Placement};
+use crate::remote::ForwardError;
 use crate::request::{
     AuthContext, AutoCreation, BrokerRequest, HandleError, Limit, RequestContext, RequestError,
     Resources,
@@ -306,12 +307,12 @@ async fn retry_on_leader(
             Leadership::Remote { peer_address, .. } => tokio::select! {
                 biased;
                 result = forward::forward_to_leader(node, peer_address, context, request) => match result {
-                    Ok(Ok(response)) => return Ok(response),
-                    Ok(Err(HandleError::Rejected(error))) => return Err(error),
-                    Ok(Err(HandleError::RetryOnLeader(error))) => {
+                    Ok(response) => return Ok(response),
+                    Err(ForwardError::Request(HandleError::Rejected(error))) => return Err(error),
+                    Err(ForwardError::Request(HandleError::RetryOnLeader(error))) => {
                         tracing::debug!(%error, "peer did not execute the forwarded request");
                     }
-                    Err(status) => {
+                    Err(ForwardError::NoResponse(status)) => {
                         tracing::debug!(%status, "failed to forward the request");
                         // Count only broken connections. Their status wraps a transport error,
                         // whereas a status that the leader sent has no `Error::source`.
@@ -544,7 +545,7 @@ mod tests {
         let (leaders, leadership) = watch::channel(remote(0));
         let (node, _raft, _directory) = single_node_fixture().await;
         let context = RequestContext::for_test(&node);
-        let service = Service::new(Node { leadership, ..node });
+        let service = Service::new(node.with_leadership(leadership));
         let recall = Recall { topic: "t".to_owned(), recall_handle: String::new() };
         tokio::select! {
             result = service.call(&context, &recall) => result.unwrap_err(),
@@ -567,7 +568,7 @@ mod tests {
         let outcome = handle_as_leader(&node, &context, &recall).await;
         assert!(matches!(outcome, Err(HandleError::Rejected(RequestError::TopicNotFound(_)))));
         let (_leaders, leadership) = watch::channel(Leadership::Local { term });
-        let node = Node { leadership, ..node };
+        let node = node.with_leadership(leadership);
         raft.shutdown().await;
         let outcome = handle_as_leader(&node, &context, &recall).await;
         assert!(matches!(outcome, Err(HandleError::RetryOnLeader(_))));
@@ -579,7 +580,7 @@ mod tests {
         let context = RequestContext::for_test(&node);
         let stop = node.stop.clone();
         let (_leaders, leadership) = watch::channel(Leadership::None);
-        let service = Service::new(Node { leadership, ..node });
+        let service = Service::new(node.with_leadership(leadership));
         let wait = Duration::from_secs(9);
         let receive = Receive {
             topic: "t".to_owned(),

@@ -10,7 +10,7 @@ use super::registry::{AnyRequest, AnyResponse};
 use super::{
     BACKOFF_MAX, BACKOFF_MIN, DEADLINE_MARGIN, Service, forward, reauthorize, retry_on_leader,
 };
-use crate::commit::Commit;
+use crate::commit::{Commit, Outcome};
 use crate::node::Node;
 use crate::node::placement::{BrokerGroupId, Placement, is_member};
 use crate::request::{
@@ -108,14 +108,13 @@ impl Service {
     /// Authorizes each part of a transaction, and commits it at its [`Self::commit_location`].
     ///
     /// # Errors
-    /// After the inner error, the transaction is certainly not committed. After the outer error, this or an
-    /// earlier attempt may have committed it.
+    /// After an error, this or an earlier attempt may have committed the transaction.
     pub fn commit<'a>(
         &'a self,
         context: &'a RequestContext,
         commit: &'a Commit,
         previous: Option<BrokerGroupId>,
-    ) -> BoxFuture<'a, Result<Result<(), RequestError>, RequestError>> {
+    ) -> BoxFuture<'a, Result<Outcome, RequestError>> {
         Box::pin(async move {
             let access = |method| AuthContext {
                 request: RequestName::Method(method),

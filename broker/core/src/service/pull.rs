@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::time::WallTime;
 use tokio::time::Instant;
 
 use super::{Service, check_anonymous, forward};
@@ -156,7 +157,7 @@ impl Service {
             state.0 = Some(Resume { deadline, topic_id, offset, unchecked });
             let pause = pulled.pause.or((offset < pulled.max_offset).then_some(Duration::ZERO));
             let until = deadline.min(Instant::now() + pause.unwrap_or(WAIT_MAX));
-            let waiter = waiter.filter(|_| pause.is_none());
+            let waiter = if pause.is_none() { waiter } else { None };
             Ok(PullStep::Wait(PullWait { waiter, until }, pulled.progress))
         })
     }
@@ -279,7 +280,10 @@ impl Service {
             return None;
         }
         let state = self.node.state.read();
-        let (_, stored) = get.stored(&state).filter(|_| is_served(&state, ids.topic))?;
+        if !is_served(&state, ids.topic) {
+            return None;
+        }
+        let (_, stored) = get.stored(&state)?;
         let reset_at = state.consumer_states.get(&ids)?.last_reset_index;
         drop(state);
         let queue_id = QueueId(get.queue_id as u32);
@@ -323,27 +327,26 @@ impl Service {
         start: Option<ConsumeFrom>,
     ) -> Result<Option<QueueOffset>, RequestError> {
         let check = CheckNewQueue { topic: pull.topic.clone(), queue_id: pull.queue_id };
-        let (oldest, first_ms) = match (self.call(context, &check).await?, start) {
+        let (oldest, first) = match (self.call(context, &check).await?, start) {
             (Some(NewQueue::Moved(oldest)), Some(_)) => return Ok(Some(oldest)),
             // A subscription of any age shows that the client is a broadcasting consumer.
-            (Some(NewQueue::Moved(oldest)), None) => (oldest, u64::MAX),
-            (Some(NewQueue::Young(first_ms)), None | Some(ConsumeFrom::Last)) => {
-                (QueueOffset(0), first_ms)
+            (Some(NewQueue::Moved(oldest)), None) => (oldest, WallTime::MAX),
+            (Some(NewQueue::Young(first)), None | Some(ConsumeFrom::Last)) => {
+                (QueueOffset(0), first)
             }
             _ => return Ok(None),
         };
-        Ok(self.has_subscribed_before(context, pull, first_ms).await?.then_some(oldest))
+        Ok(self.has_subscribed_before(context, pull, first).await?.then_some(oldest))
     }
 
     async fn has_subscribed_before(
         &self,
         context: &RequestContext,
         pull: &Pull,
-        first_ms: u64,
+        first: WallTime,
     ) -> Result<bool, RequestError> {
         let Pull { topic, group, .. } = pull;
-        let is_earlier =
-            |since_ms: Option<u64>| since_ms.is_some_and(|since_ms| since_ms < first_ms);
+        let is_earlier = |since: Option<WallTime>| since.is_some_and(|since| since < first);
         let time = GetSubscriptionTime { topic: topic.clone(), group: group.clone() };
         if is_earlier(time.look_up(&self.node, context))
             || is_earlier(self.call(context, &time).await?)

@@ -13,7 +13,9 @@ use futures::future::BoxFuture;
 use tonic::Status;
 
 use crate::node::Node;
-use crate::remote::{self, EncodedRequest, Outcome};
+#[cfg(feature = "test-util")]
+use crate::remote::sample::Codec;
+use crate::remote::{self, EncodedRequest, ForwardError, Outcome};
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, Receiver, RequestContext, RequestError, Resources,
     RoutingKey,
@@ -31,6 +33,9 @@ struct RequestType {
     decode: Decoder,
     #[cfg(feature = "fuzzing")]
     decode_outcome: fn(&[u8]),
+    /// The codecs of the request and of its response.
+    #[cfg(feature = "test-util")]
+    codecs: (Codec, Codec),
 }
 
 impl RequestRegistry {
@@ -47,20 +52,34 @@ impl RequestRegistry {
             decode: |bytes| Ok(Box::new(remote::decode::<C>(bytes)?)),
             #[cfg(feature = "fuzzing")]
             decode_outcome: |bytes| drop(remote::decode_outcome::<C::Response>(bytes)),
+            #[cfg(feature = "test-util")]
+            codecs: (Codec::of::<C>(), Codec::of::<C::Response>()),
         };
         let previous = self.types.insert(C::NAME, request_type);
         assert!(previous.is_none(), "two request types have the name {:?}", C::NAME);
     }
 
-    /// Decodes `bytes` as the request type that has the given name.
-    pub(super) fn decode(&self, name: &str, bytes: &[u8]) -> Result<Box<dyn AnyRequest>, Status> {
+    /// Returns the decoder of the request type that has the given name.
+    pub(super) fn decoder(&self, name: &str) -> Result<Decoder, RequestError> {
         let Some(request_type) = self.types.get(name) else {
-            return Err(Status::unimplemented(format!(
-                "raftmq {} on this node does not support request {name:?}; finish the upgrade",
+            return Err(RequestError::Unavailable(format!(
+                "a node runs raftmq {}, which does not support request {name:?}; finish the upgrade",
                 env!("CARGO_PKG_VERSION")
             )));
         };
-        (request_type.decode)(bytes)
+        Ok(request_type.decode)
+    }
+
+    /// Returns the codecs of all messages: `NAME/request`, `NAME/response` and `outcome`.
+    #[cfg(feature = "test-util")]
+    pub fn codecs(&self) -> BTreeMap<String, Codec> {
+        let mut codecs = BTreeMap::from([("outcome".to_owned(), Codec::outcome())]);
+        for (name, request_type) in &self.types {
+            let (request, response) = request_type.codecs;
+            codecs.insert(format!("{name}/request"), request);
+            codecs.insert(format!("{name}/response"), response);
+        }
+        codecs
     }
 
     /// Decodes `bytes` as every registered request and response type.
@@ -115,7 +134,7 @@ pub(super) trait AnyRequest: Send + Sync {
         forwarding: &Forwarding,
     ) -> Result<EncodedRequest, Status>;
     fn translate_response(&self, response: &mut AnyResponse, forwarding: &Forwarding);
-    fn decode_outcome(&self, bytes: &[u8]) -> Result<Result<AnyResponse, HandleError>, Status>;
+    fn decode_outcome(&self, bytes: &[u8]) -> Result<AnyResponse, ForwardError>;
     /// Returns the encoded outcome, and the receipt handles of the messages that it delivers.
     fn encode_outcome(
         &self,
@@ -211,8 +230,8 @@ impl<C: BrokerRequest> AnyRequest for C {
     }
 
     #[inline(never)]
-    fn decode_outcome(&self, bytes: &[u8]) -> Result<Result<AnyResponse, HandleError>, Status> {
-        Ok(remote::decode_outcome::<C::Response>(bytes)?.map(erase))
+    fn decode_outcome(&self, bytes: &[u8]) -> Result<AnyResponse, ForwardError> {
+        remote::decode_outcome::<C::Response>(bytes).map(erase)
     }
 
     #[inline(never)]

@@ -129,11 +129,11 @@ impl Service {
         context: &'a RequestContext,
         receive: &'a Receive,
     ) -> impl Future<Output = Result<Vec<Delivered>, RequestError>> + Send + 'a {
-        match self.spread_over(&receive.topic).filter(|_| !receive.holder.is_renewed()) {
-            None => Either::Left(self.call(context, receive)),
-            Some(broker_groups) => {
+        match self.spread_over(&receive.topic) {
+            Some(broker_groups) if !receive.holder.is_renewed() => {
                 Either::Right(self.receive_in_turn(context, receive, broker_groups.into()))
             }
+            _ => Either::Left(self.call(context, receive)),
         }
     }
 

@@ -152,16 +152,16 @@ async fn renew_before_leader_transfers(node: &Node) {
         };
         let confirmed = node.spawn_blocking(take).await.unwrap_or_default();
         // Add 1 ms, so that a message delivered in this millisecond also counts as renewed.
-        let visible_at_ms = node.log_time().get() + RENEWAL_MS + 1;
-        renew(node, &DueActions { renew: confirmed, ..Default::default() }, visible_at_ms).await;
+        let visible_at = node.log_time() + RENEWAL_MS + 1;
+        renew(node, &DueActions { renew: confirmed, ..Default::default() }, visible_at).await;
         flush_buffered_commits(node).await;
     }
 }
 
 /// Renews and releases deliveries, in small commands that interleave with client commands. Returns
 /// whether all were applied.
-async fn renew(node: &Node, due: &DueActions, visible_at_ms: u64) -> bool {
-    let empty = wire::Renew { visible_at_ms, ..Default::default() };
+async fn renew(node: &Node, due: &DueActions, visible_at: LogTime) -> bool {
+    let empty = wire::Renew { visible_at_ms: visible_at.get(), ..Default::default() };
     let renewals = due
         .renew
         .chunks(RENEW_BATCH_MAX)
@@ -200,9 +200,7 @@ async fn sweep(node: &Node) {
         node.clients.mark_changed(node.clients.sweep());
         node.throughput.sample();
         let _stopping = node
-            .spawn_blocking(|node| {
-                node.dispatchers.windows.prune(&node.state, node.log_time().get())
-            })
+            .spawn_blocking(|node| node.dispatchers.windows.prune(&node.state, node.log_time()))
             .await;
         if let Some(term) = node.leading_term() {
             for member in node.raft.members().iter().filter(|member| member.unreachable) {
@@ -251,13 +249,13 @@ async fn purge_topics(node: &Node, now: LogTime) {
     }
 }
 
-/// The times of the next infrequent scans, as Unix time in milliseconds, and the current term.
+/// The times of the next infrequent scans, and the current term.
 #[derive(Default)]
 struct ScanSchedule {
     /// The next scan that includes long-expired deliveries.
-    full_scan_ms: u64,
+    full_scan_at: LogTime,
     /// The next scan for deliveries to renew.
-    renewals_ms: u64,
+    renewals_at: LogTime,
     term: Option<LeaderTerm>,
     /// The pairs that have loaded retries since the last full scan. Every scan includes them, because
     /// their backlog may be older than `RECENT_WINDOW_MS`.
@@ -268,9 +266,9 @@ struct ScanSchedule {
 #[derive(Clone, Copy)]
 struct LeaderTerm {
     number: u64,
-    /// The timestamp of the last applied log entry at the first scan of the term, as Unix time in
-    /// milliseconds. No delivery of an earlier leader is newer.
-    inherited_until_ms: u64,
+    /// The timestamp of the last applied log entry at the first scan of the term. No delivery of an
+    /// earlier leader is newer.
+    inherited_until: LogTime,
 }
 
 /// The action that the leader takes on an owned delivery whose invisible time is ending.
@@ -352,19 +350,19 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::RemoveFilter> {
 async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     // Start collecting each node's list of connected clients for `ClientRegistry::is_alive`.
     node.clients.begin_client_lists(term);
-    let time_ms = node.state.read().time_ms;
+    let applied_at = LogTime(node.state.read().time_ms);
     let known = next.term.filter(|known| known.number == term);
-    let term = known.unwrap_or(LeaderTerm { number: term, inherited_until_ms: time_ms });
+    let term = known.unwrap_or(LeaderTerm { number: term, inherited_until: applied_at });
     next.term = Some(term);
-    let now_ms = node.log_time().get();
+    let now = node.log_time();
     let mut due = DueActions::default();
-    let is_full_scan = now_ms >= next.full_scan_ms;
+    let is_full_scan = now >= next.full_scan_at;
     // Only a full scan finds a consumer group whose earliest owned delivery is kept long past its
     // invisible time, and that group's other deliveries need renewals too.
-    let with_renewals = is_full_scan || now_ms >= next.renewals_ms;
-    let from_ms = if is_full_scan { 0 } else { now_ms.saturating_sub(RECENT_WINDOW_MS) };
+    let with_renewals = is_full_scan || now >= next.renewals_at;
+    let from_ms = if is_full_scan { 0 } else { now.saturating_sub(RECENT_WINDOW_MS).get() };
     let mut ids =
-        node.state.read().consumer_states.ids_due_in(from_ms..now_ms + 1).collect::<Vec<_>>();
+        node.state.read().consumer_states.ids_due_in(from_ms..now.get() + 1).collect::<Vec<_>>();
     if is_full_scan {
         next.loading.clear();
     }
@@ -379,15 +377,15 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     for batch in ids.chunks(SCAN_BATCH_SIZE) {
         for ids in batch {
             if with_renewals {
-                collect_renewals(node, term, *ids, now_ms, &mut due);
+                collect_renewals(node, term, *ids, now, &mut due);
             }
-            collect(node, term, *ids, now_ms, &mut due);
+            collect(node, term, *ids, now, &mut due);
         }
         tokio::task::yield_now().await;
     }
     let elapsed_ms = started.elapsed().as_millis() as u64;
     if with_renewals && due.renew.len() < DUE_MAX {
-        next.renewals_ms = now_ms + RENEWALS_INTERVAL_MS;
+        next.renewals_at = now + RENEWALS_INTERVAL_MS;
     }
     for ids in &due.wake {
         node.dispatchers.wake_dispatcher(*ids);
@@ -403,7 +401,7 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     let has_more_confirmed = confirmed.len() >= FIRST_RENEWALS_MAX;
     due.renew.extend(confirmed);
     // If a renewal fails, a later scan finds the delivery again.
-    let is_done = renew(node, &due, now_ms + RENEWAL_MS).await;
+    let is_done = renew(node, &due, now + RENEWAL_MS).await;
     next.loading.extend(due.load.iter().map(|(ids, _)| ids));
     load_retries(node, &due.load).await;
     let is_full =
@@ -422,8 +420,7 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     });
     join_all(exhausted).await;
     if is_full_scan && !more && has_all_exhausted {
-        next.full_scan_ms =
-            now_ms + FULL_SCAN_INTERVAL_MS.max(FULL_SCAN_BACKOFF_FACTOR * elapsed_ms);
+        next.full_scan_at = now + FULL_SCAN_INTERVAL_MS.max(FULL_SCAN_BACKOFF_FACTOR * elapsed_ms);
     }
     more
 }
@@ -445,22 +442,26 @@ async fn load_retries(node: &Node, loads: &[(GroupTopic, usize)]) {
 }
 
 /// Collects the actions for one consumer group and topic, within the limit for each action.
-fn collect(node: &Node, term: LeaderTerm, ids: GroupTopic, now_ms: u64, due: &mut DueActions) {
-    collect_overdue(node, term, ids, now_ms, due);
+fn collect(node: &Node, term: LeaderTerm, ids: GroupTopic, now: LogTime, due: &mut DueActions) {
+    collect_overdue(node, term, ids, now, due);
     let state = node.state.read();
     let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
     let max_attempts =
         state.groups.get(&ids.group).map_or(u32::MAX, |group| group.settings().max_attempts());
-    let past = (0, QueueId(0), QueueOffset(0))..(now_ms + 1, QueueId(0), QueueOffset(0));
-    if let Some((due_ms, _)) = consumer_state.next_retry().filter(|(due_ms, _)| *due_ms <= now_ms) {
+    let past = (0, QueueId(0), QueueOffset(0))..(now.get() + 1, QueueId(0), QueueOffset(0));
+    if let Some((due_ms, _)) =
+        consumer_state.next_retry().filter(|(due_ms, _)| LogTime(*due_ms) <= now)
+    {
         let has_capacity =
             may_add_deliveries(&state, node.memory.state.delivery_capacity(), ids.group, "");
         let limit = if has_capacity { LOADED_RETRIES_MAX } else { LOADED_RETRIES_MIN };
         let room = limit - consumer_state.unowned(.., past.clone()).take(limit).count();
         // One command suffices unless earlier scans have left retries behind.
-        let is_behind = now_ms - due_ms > 2 * POLL_INTERVAL.as_millis() as u64;
+        let is_behind = now.ms_since(LogTime(due_ms)) > 2 * POLL_INTERVAL.as_millis() as u64;
         let count = if is_behind { room } else { room.min(CHANGES_MAX) };
-        due.load.extend((count > 0).then_some((ids, count)));
+        if count > 0 {
+            due.load.push((ids, count));
+        }
     }
     // Stale index entries left by an offset reset count towards the limit. They are removed soon.
     let exhausted = consumer_state.unowned(max_attempts.., past.clone());
@@ -468,7 +469,7 @@ fn collect(node: &Node, term: LeaderTerm, ids: GroupTopic, now_ms: u64, due: &mu
     due.exhausted.extend(exhausted.filter_map(|(_, queue_id, offset)| {
         delivery(consumer_state, ids, queue_id, offset).map(|(_, receipt)| receipt)
     }));
-    let recent = (now_ms.saturating_sub(WAKE_WINDOW_MS), QueueId(0), QueueOffset(0))..past.end;
+    let recent = (now.saturating_sub(WAKE_WINDOW_MS).get(), QueueId(0), QueueOffset(0))..past.end;
     let mut redeliverable = consumer_state.unowned(..max_attempts, recent);
     if state.topics.get(&ids.topic).is_some_and(Topic::is_lite) {
         let queues = redeliverable.map(|(_, queue_id, _)| TopicQueue::new(ids.topic, queue_id));
@@ -480,8 +481,8 @@ fn collect(node: &Node, term: LeaderTerm, ids: GroupTopic, now_ms: u64, due: &mu
 
 /// Returns the time before which a delivery must have expired for its owner's grace period to be
 /// over.
-fn grace_cutoff_ms(now_ms: u64) -> u64 {
-    (now_ms + 1).saturating_sub(OWNER_GRACE_MS)
+fn grace_cutoff(now: LogTime) -> LogTime {
+    (now + 1).saturating_sub(OWNER_GRACE_MS)
 }
 
 /// Collects the deliveries of live clients that are about to expire. They are scanned separately,
@@ -490,11 +491,11 @@ fn collect_renewals(
     node: &Node,
     term: LeaderTerm,
     ids: GroupTopic,
-    now_ms: u64,
+    now: LogTime,
     due: &mut DueActions,
 ) {
-    let soon = grace_cutoff_ms(now_ms)..now_ms + RENEWAL_LEAD_MS + 1;
-    for_each_owned(node, term, ids, now_ms, soon, |receipt, action| {
+    let soon = grace_cutoff(now)..now + RENEWAL_LEAD_MS + 1;
+    for_each_owned(node, term, ids, now, soon, |receipt, action| {
         let has_capacity = due.renew.len() < DUE_MAX;
         if action == OwnedAction::Renew && has_capacity {
             due.renew.push(receipt);
@@ -508,10 +509,10 @@ fn collect_overdue(
     node: &Node,
     term: LeaderTerm,
     ids: GroupTopic,
-    now_ms: u64,
+    now: LogTime,
     due: &mut DueActions,
 ) {
-    for_each_owned(node, term, ids, now_ms, 0..grace_cutoff_ms(now_ms), |receipt, action| {
+    for_each_owned(node, term, ids, now, LogTime(0)..grace_cutoff(now), |receipt, action| {
         let has_capacity =
             due.renew.len() < 2 * DUE_MAX && due.abandoned.len() + due.lost.len() < DUE_MAX;
         if has_capacity {
@@ -532,12 +533,12 @@ fn for_each_owned(
     node: &Node,
     term: LeaderTerm,
     ids: GroupTopic,
-    now_ms: u64,
-    times: Range<u64>,
+    now: LogTime,
+    times: Range<LogTime>,
     mut add: impl FnMut(wire::Receipt, OwnedAction) -> bool,
 ) {
     let dispatcher = node.dispatchers.get_or_create(term.number, ids);
-    let mut from = (times.start, QueueId(0), QueueOffset(0));
+    let mut from = (times.start.get(), QueueId(0), QueueOffset(0));
     'steps: loop {
         let state = node.state.read();
         let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
@@ -545,7 +546,7 @@ fn for_each_owned(
         let processing_ms_max = group.settings().processing_time_limit_ms();
         // Cache liveness per client, because one client may own thousands of deliveries.
         let mut alive: HashMap<&str, bool> = HashMap::new();
-        for key in consumer_state.owned.range(from..(times.end, QueueId(0), QueueOffset(0))) {
+        for key in consumer_state.owned.range(from..(times.end.get(), QueueId(0), QueueOffset(0))) {
             let (visible_at_ms, queue_id, offset) = *key;
             // Skip stale index entries. An offset reset may leave very many of them.
             if let Some((record, receipt)) = delivery(consumer_state, ids, queue_id, offset) {
@@ -554,8 +555,8 @@ fn for_each_owned(
                 let is_claimed = state.claims.has_owner(owner);
                 let is_alive = is_claimed
                     || *alive.entry(owner).or_insert_with(|| node.clients.is_alive(owner));
-                let age_ms = now_ms.saturating_sub(record.delivered_ms);
-                let is_inherited = record.delivered_ms <= term.inherited_until_ms;
+                let age_ms = now.ms_since(LogTime(record.delivered_ms));
+                let is_inherited = LogTime(record.delivered_ms) <= term.inherited_until;
                 let progress = dispatcher.progress(&receipt);
                 // An earlier renewal proves that a previous leader confirmed the delivery.
                 let is_confirmed = is_claimed
@@ -710,9 +711,9 @@ pub(crate) mod tests {
         deliver(&node, 0..DUE_MAX as u64 + 1, "", 1).await;
         let mut next = ScanSchedule::default();
         process_due(&node, term, &mut next).await;
-        assert_eq!(next.full_scan_ms, 0, "one exhausted message remains");
+        assert_eq!(next.full_scan_at, LogTime(0), "one exhausted message remains");
         process_due(&node, term, &mut next).await;
-        assert!(next.full_scan_ms > 0);
+        assert!(next.full_scan_at > LogTime(0));
         raft.shutdown().await;
     }
 
@@ -755,9 +756,9 @@ pub(crate) mod tests {
                 .confirm(&receipt);
         }
         assert!(process_due(&node, term, &mut next).await);
-        assert_eq!(next.renewals_ms, 0, "one renewal remains");
+        assert_eq!(next.renewals_at, LogTime(0), "one renewal remains");
         process_due(&node, term, &mut next).await;
-        assert!(next.renewals_ms > 0);
+        assert!(next.renewals_at > LogTime(0));
         raft.shutdown().await;
     }
 
@@ -835,7 +836,7 @@ pub(crate) mod tests {
         let term = next.term.unwrap();
         let abandoned_after = |age_ms: u64| {
             let mut due = DueActions::default();
-            collect(&node, term, inherited.ids(), term.inherited_until_ms + age_ms, &mut due);
+            collect(&node, term, inherited.ids(), term.inherited_until + age_ms, &mut due);
             assert!(due.renew.is_empty(), "a renewal would count as a confirmation");
             [due.abandoned, due.lost].concat()
         };
@@ -843,7 +844,7 @@ pub(crate) mod tests {
         assert_eq!(abandoned_after(UNCONFIRMED_LIMIT_MS), [inherited]);
 
         // An unconfirmed delivery of the current term is known not to have been sent.
-        while node.log_time().get() <= term.inherited_until_ms {
+        while node.log_time() <= term.inherited_until {
             tokio::task::yield_now().await;
         }
         let unsent = deliver(&node, 1..2, "lives", 1).await;

@@ -75,7 +75,9 @@ impl Node {
         let mut pairs = BTreeSet::new();
         let mut missing = Vec::new();
         while let Some((other, result)) = results.next().await {
-            missing.extend(result.is_none().then(|| other.route.name.clone()));
+            if result.is_none() {
+                missing.push(other.route.name.clone());
+            }
             // The last report of a missing broker group remains valid.
             let found = result.as_ref().unwrap_or(&previous);
             pairs.extend(found.iter().take(PAIRS_MAX - pairs.len()));

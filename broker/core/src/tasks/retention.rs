@@ -15,6 +15,7 @@ use futures::future::BoxFuture;
 use raftmq_proto::ids::TopicQueue;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::ProblemKind;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::state::manifest;
 use raftmq_raft_store::timer::{sleep_aligned, until_aligned};
 use raftmq_state::command::Command;
@@ -87,10 +88,10 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
 /// round's segments are gone.
 async fn run_round(node: &Node) -> bool {
     // Use the round's start time. Under steady load, using the current time would never finish.
-    let now_ms = node.recorded_log_time().get();
+    let now = node.recorded_log_time();
     let has_more = cleaner::run_round(node).await == Some(Round::Paused);
     for _ in 0..EXPIRING_TRIMS_MAX {
-        let expired = node.spawn_blocking(move |node| has_expired_queues(node, now_ms)).await;
+        let expired = node.spawn_blocking(move |node| has_expired_queues(node, now)).await;
         let command = Command::Trim(wire::Trim::default());
         if expired != Some(true) || node.proposer.propose(&command).await.is_err() {
             break;
@@ -99,14 +100,14 @@ async fn run_round(node: &Node) -> bool {
     has_more
 }
 
-/// Returns whether any queue has messages that exceed its topic's retention time at `time_ms`.
+/// Returns whether any queue has messages that exceed its topic's retention time at `now`.
 /// Scans as many queues as one trim does, which also warms the cache for that trim.
-fn has_expired_queues(node: &Node, time_ms: u64) -> bool {
+fn has_expired_queues(node: &Node, now: LogTime) -> bool {
     let store = node.raft.store();
-    let expired = node.state.read().expired_queues(time_ms).collect::<Vec<_>>();
+    let expired = node.state.read().expired_queues(now.get()).collect::<Vec<_>>();
     let mut pin_hint = state::PinHint::default();
     let is_expired = |ids: &TopicQueue| {
-        state::has_expired_messages(&node.state, store, *ids, time_ms, &mut pin_hint)
+        state::has_expired_messages(&node.state, store, *ids, now.get(), &mut pin_hint)
     };
     let expired = expired.into_iter().filter(is_expired);
     let mut budget = TrimBudget::default();

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_state::Delivery;
 use raftmq_state::acl::{AccessControl, client_hash, may_consume, user_hash};
@@ -38,8 +39,8 @@ const HEARTBEAT_DELAY: Duration = Duration::from_secs(12);
 const REPLACED_KEY_TTL: Duration = Duration::from_secs(60);
 
 /// The users whose secret key was recently revoked, by [`user_hash`]. The value is the time of the
-/// change as Unix time in milliseconds, and the time at which this node noticed it.
-type ReplacedKeys = HashMap<u64, (u64, Instant)>;
+/// change, and the time at which this node noticed it.
+type ReplacedKeys = HashMap<u64, (LogTime, Instant)>;
 
 /// Runs a pass after each change to users and each change of the leader, until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
@@ -70,7 +71,7 @@ async fn follow_changes(node: &Node) {
         replaced_keys.retain(|_, (_, noticed_at)| noticed_at.elapsed() < REPLACED_KEY_TTL);
         for user in current.users() {
             if previous.user(&user.name).is_some_and(|before| has_lost_key(before, user)) {
-                let replaced = (user.changed_ms, Instant::now());
+                let replaced = (LogTime(user.changed_ms), Instant::now());
                 replaced_keys.insert(user_hash(&user.name), replaced);
             }
         }
@@ -99,11 +100,11 @@ fn has_lost_key(before: &wire::UserRecord, after: &wire::UserRecord) -> bool {
 ///
 /// Each registration calls this too, because the user may have changed since it was authorized.
 pub(crate) fn evict_if_revoked(node: &Node, client: &str) {
-    let name = ClientKey::user_of(client).filter(|_| node.settings().require_auth());
-    let Some((name, profile)) = name.and_then(|name| Some((name, node.clients.profile(client)?)))
-    else {
+    let Some(name) = ClientKey::user_of(client) else { return };
+    if !node.settings().require_auth() {
         return;
-    };
+    }
+    let Some(profile) = node.clients.profile(client) else { return };
     let user = node.acl.borrow().user(name).cloned();
     let user = user.filter(|user| has_key(user, profile.key_hash));
     let from = profile.ip();
@@ -152,7 +153,7 @@ fn find_releases(node: &Node, replaced_keys: &ReplacedKeys) -> Vec<Command> {
         restricted_clients
             .extend(clients.map(|key| ((user_hash(&user.name), client_hash(&key)), key)));
     }
-    let now_ms = node.log_time().get();
+    let now = node.log_time();
     let mut commands = Vec::new();
     for ids in node.state.consumer_state_ids() {
         let names = {
@@ -174,7 +175,7 @@ fn find_releases(node: &Node, replaced_keys: &ReplacedKeys) -> Vec<Command> {
             replaced_keys,
             by_user,
             by_client,
-            now_ms,
+            now,
         };
         search.deliveries(&mut commands);
         search.locks_and_subscriptions(&mut commands);
@@ -197,7 +198,7 @@ struct Search<'a> {
     /// The cached results of [`Self::is_user_revoked`] and [`Self::is_client_revoked`].
     by_user: HashMap<u64, bool>,
     by_client: HashMap<String, bool>,
-    now_ms: u64,
+    now: LogTime,
 }
 
 impl Search<'_> {
@@ -233,7 +234,8 @@ impl Search<'_> {
         let node = self.node;
         // An unowned delivery whose invisible time has ended is already visible.
         for is_owned in [true, false] {
-            let mut from = (if is_owned { 0 } else { self.now_ms + 1 }, QueueId(0), QueueOffset(0));
+            let mut from =
+                (if is_owned { 0 } else { self.now.get() + 1 }, QueueId(0), QueueOffset(0));
             loop {
                 let state = node.state.read();
                 let Some(consumer) = state.consumer_states.get(&self.ids) else { return };
@@ -279,7 +281,7 @@ impl Search<'_> {
                 queue_id,
                 first..QueueOffset::MAX,
                 |offset, delivery| {
-                    if !delivery.is_visible(self.now_ms) {
+                    if !delivery.is_visible(self.now.get()) {
                         commands.extend(self.release_delivery(&delivery, queue_id, offset));
                     }
                     commands.len() < RELEASED_RETRIES_MAX
@@ -300,7 +302,7 @@ impl Search<'_> {
         let client = inflight.client_id().map(|owner| &**owner).or(restricted.map(String::as_str));
         // A delivery does not record its key, so only a registered client can show that it uses a valid one.
         let may_have_revoked_key = restricted.is_none()
-            && replaced_key.is_some_and(|(at_ms, _)| inflight.delivered_ms < *at_ms);
+            && replaced_key.is_some_and(|(at, _)| LogTime(inflight.delivered_ms) < *at);
         let is_revoked = may_have_revoked_key
             || match client {
                 Some(client) => self.is_client_revoked(client),
@@ -309,9 +311,10 @@ impl Search<'_> {
         is_revoked.then(|| {
             Command::ChangeInvisible(wire::ChangeInvisible {
                 receipt: Some(wire::Receipt::new(self.ids, queue_id, offset, inflight.nonce)),
-                visible_at_ms: self.now_ms,
+                visible_at_ms: self.now.get(),
                 // The message has not failed, so the next delivery keeps the attempt number.
                 suspended: true,
+                undelivered: false,
             })
         })
     }
@@ -325,7 +328,7 @@ impl Search<'_> {
             (consumer.locks.clone(), subscribers.collect::<Vec<_>>())
         };
         for (queue_id, lock) in locks {
-            if lock.until_ms > self.now_ms && self.is_client_revoked(&lock.client_id) {
+            if LogTime(lock.until_ms) > self.now && self.is_client_revoked(&lock.client_id) {
                 let queue =
                     wire::QueueId { topic_id: self.ids.topic.get(), queue_id: queue_id.get() };
                 commands.push(Command::LockQueues(wire::LockQueues {

@@ -23,6 +23,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::ProblemKind;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::manifest::{SegmentRecord, State};
 use tokio_util::sync::CancellationToken;
@@ -140,7 +141,9 @@ fn inherited_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
         if is_inherited || segment.state() == State::Local {
             first = first.min(segment.first_index);
         }
-        inherited.extend(is_inherited.then_some(segment));
+        if is_inherited {
+            inherited.push(segment);
+        }
         true
     });
     (first, inherited)
@@ -163,10 +166,10 @@ fn due_segments(node: &Node, first: u64, inherited: Vec<SegmentRecord>) -> Vec<S
     let mut local_bytes = closed_bytes + node.raft.applied().open_segment.bytes;
     let mut shortfall_bytes = cleaner::shortfall_bytes(node, local_bytes);
     local.retain(|segment| !node.raft.is_damaged(segment));
-    let now_ms = node.log_time().get();
+    let now = node.log_time();
     for segment in local {
         let is_old =
-            Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.local_retention;
+            Duration::from_millis(now.ms_since(LogTime(segment.time_ms))) >= config.local_retention;
         let exceeds_size_limit = retention_bytes > 0 && local_bytes > retention_bytes;
         if !is_old && !exceeds_size_limit && shortfall_bytes == 0 {
             break;
@@ -185,7 +188,9 @@ async fn delete_expired(node: &Node) -> io::Result<()> {
         let mut expired = Vec::new();
         store.manifest().scan(0, |segment| {
             let is_expired = segment.state() == State::Expired && expired.len() < DELETED_MAX;
-            expired.extend(is_expired.then_some(segment));
+            if is_expired {
+                expired.push(segment);
+            }
             is_expired
         });
         expired

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::timer::until_aligned;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -49,22 +50,22 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
 
 async fn fire_when_due(node: &Node, checks: &mpsc::Sender<TransactionCheck>) {
     let mut next_due = node.next_due.clone();
-    let mut fired_until_ms = 0;
+    let mut fired_until = LogTime(0);
     loop {
         let term = node.wait_for_leadership().await;
-        let next_due_ms = *next_due.borrow_and_update();
-        let now_ms = node.log_time().get();
-        if next_due_ms > now_ms {
+        let due_at = LogTime(*next_due.borrow_and_update());
+        let now = node.log_time();
+        if due_at > now {
             tokio::select! {
                 changed = next_due.changed() => if changed.is_err() { return },
-                () = sleep_until_due(next_due_ms, now_ms) => (),
+                () = sleep_until_due(due_at, now) => (),
                 () = node.wait_for_leadership_loss(term) => (),
             }
             continue;
         }
-        let count = if next_due_ms <= fired_until_ms { FIRE_MAX } else { FIRE_DEFAULT };
-        fired_until_ms = now_ms;
-        match fire(node, now_ms, count).await {
+        let count = if due_at <= fired_until { FIRE_MAX } else { FIRE_DEFAULT };
+        fired_until = now;
+        match fire(node, now, count).await {
             Ok(fired) => handle_fired(node, fired, checks),
             Err(error) => {
                 tracing::debug!(%error, "failed to fire timers; retrying");
@@ -74,21 +75,21 @@ async fn fire_when_due(node: &Node, checks: &mpsc::Sender<TransactionCheck>) {
     }
 }
 
-async fn sleep_until_due(next_due_ms: u64, now_ms: u64) {
-    tokio::time::sleep(pause(next_due_ms, now_ms)).await;
+async fn sleep_until_due(due_at: LogTime, now: LogTime) {
+    tokio::time::sleep(pause(due_at, now)).await;
 }
 
 /// Returns the time to sleep before the clock is read again. It is capped because `sleep` can drift
 /// from the clock that timestamps log entries: only that clock advances while the machine is
 /// suspended.
-fn pause(next_due_ms: u64, now_ms: u64) -> Duration {
-    Duration::from_millis(next_due_ms - now_ms).min(until_aligned(POLL_INTERVAL))
+fn pause(due_at: LogTime, now: LogTime) -> Duration {
+    Duration::from_millis(due_at.ms_since(now)).min(until_aligned(POLL_INTERVAL))
 }
 
-async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<FiredTimers, HandleError> {
+async fn fire(node: &Node, until: LogTime, count: u32) -> Result<FiredTimers, HandleError> {
     let settings = node.settings();
     let command = wire::FireTimers {
-        until_ms,
+        until_ms: until.get(),
         count,
         check_interval_ms: settings.transaction_check_interval_ms(),
         check_max: match settings.transaction_check_max() {
@@ -135,9 +136,10 @@ mod tests {
     #[test]
     fn sleep_is_capped_for_distant_timers() {
         const DAY_MS: u64 = 86_400_000;
-        assert!(pause(DAY_MS + 5, DAY_MS) <= Duration::from_millis(5));
-        assert!(pause(10 * DAY_MS, DAY_MS) <= POLL_INTERVAL);
-        assert!(pause(u64::MAX, DAY_MS) <= POLL_INTERVAL);
+        let now = LogTime(DAY_MS);
+        assert!(pause(now + 5, now) <= Duration::from_millis(5));
+        assert!(pause(now + DAY_MS, now) <= POLL_INTERVAL);
+        assert!(pause(LogTime::MAX, now) <= POLL_INTERVAL);
     }
 
     #[tokio::test(flavor = "multi_thread")]

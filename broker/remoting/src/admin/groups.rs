@@ -365,7 +365,7 @@ pub(super) async fn progress(
         request.service().authorize(&request.caller.access, Resources::topic(topic))?;
     }
     // The rate of several named topics is approximated by the group's total rate.
-    let only_topic = topics.first().copied().filter(|_| topics.len() == 1);
+    let only_topic = if topics.len() == 1 { topics.first().copied() } else { None };
     let throughput = consumed(request, group, only_topic.unwrap_or("")).await?;
     let target = target.clone();
     let group = group.to_owned();

@@ -7,15 +7,7 @@ use raftmq_proto::{destination, names, raftmq as wire};
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, RELEASE_BATCH_MAX};
 use crate::Delivery;
 use crate::claims::{FIRST_EPHEMERAL_ID, Field, MessageGroup};
-use crate::keys::{self, table};
-
-fn claim_key(id: wire::ClaimId) -> Vec<u8> {
-    [&[table::CLAIM][..], &id.lease_id.to_be_bytes(), &id.number.to_be_bytes()].concat()
-}
-
-fn assignment_key((ids, message_group_hash): MessageGroup) -> Vec<u8> {
-    [&keys::key(table::ASSIGNMENT, ids)[..], &message_group_hash.to_be_bytes()].concat()
-}
+use crate::keys::{self, assignment_key, claim_key};
 
 impl ApplyContext<'_> {
     pub(super) fn acquire_claim(&mut self, command: wire::AcquireClaim) -> ApplyResult {
@@ -200,7 +192,7 @@ impl ApplyContext<'_> {
             }
         }
         self.state.claims.last_ephemeral_id = id;
-        self.batch.put(&[table::COUNTERS, 8], &id.to_be_bytes());
+        self.batch.put(&keys::LAST_EPHEMERAL_ID, &id.to_be_bytes());
         id
     }
 }

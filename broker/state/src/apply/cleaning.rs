@@ -66,7 +66,7 @@ impl ApplyContext<'_> {
         if sweep.is_complete() {
             self.state.trimmed_before = self.state.trimmed_before.max(before);
             self.prune_lookup_tables(command.stored_before_ms);
-            self.batch.put(&[table::COUNTERS], &self.state.encode_counters());
+            self.batch.put(&keys::NEXT_IDS, &self.state.encode_counters());
         }
         sweep.reply()
     }
@@ -162,7 +162,10 @@ impl ApplyContext<'_> {
         }
         let topic = self.state.topic_including_deleted_mut(ids.topic);
         let queue = topic.and_then(|topic| topic.queue_mut(ids.queue));
-        let Some(queue) = queue.filter(|_| cleaned_end > from) else { return };
+        let Some(queue) = queue else { return };
+        if cleaned_end <= from {
+            return;
+        }
         queue.cleaned_end = cleaned_end;
         let queue = *queue;
         self.put_queue(ids.topic, ids.queue, queue);

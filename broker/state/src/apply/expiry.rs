@@ -5,8 +5,9 @@
 
 use raftmq_proto::ids::{QueueOffset, TopicQueue};
 
-use super::{ApplyContext, CommandReply, IndexEntry, keys, table};
+use super::{ApplyContext, CommandReply, IndexEntry, table};
 use crate::command::CHANGES_MAX;
+use crate::keys::ExpiryKey;
 use crate::liveness::Liveness;
 use crate::moves::MoveRole;
 use crate::queue_index::{block_end, block_start};
@@ -16,16 +17,12 @@ const BLOCKS_MAX: usize = 64;
 /// The time after which an expired message that could not be removed is examined again.
 const RETRY_MS: u64 = 30_000;
 
-fn second_key(time_s: u64) -> Vec<u8> {
-    [&[table::EXPIRY][..], &time_s.to_be_bytes()].concat()
-}
-
 impl ApplyContext<'_> {
     /// Has the message at `offset` examined at the Unix time `time_ms`.
     pub(super) fn schedule_expiry(&mut self, ids: TopicQueue, offset: QueueOffset, time_ms: u64) {
         let time_s = time_ms.div_ceil(1000);
-        let block = keys::offset_key(table::EXPIRY, ids, block_start(offset));
-        self.set([&second_key(time_s), &block[1..]].concat(), Vec::new());
+        let key = ExpiryKey { time_s, ids, block_start: block_start(offset) };
+        self.set(key.encode(), Vec::new());
         self.state.next_expiry_s =
             Some(self.state.next_expiry_s.map_or(time_s, |next| next.min(time_s)));
     }
@@ -34,20 +31,19 @@ impl ApplyContext<'_> {
     pub(super) fn expire_messages(&mut self) -> CommandReply {
         let now_ms = self.state.time().wall_time().get();
         let Some(first_s) = self.state.next_expiry_s else { return CommandReply::Done };
-        let rest = || second_key(first_s)..vec![table::EXPIRY + 1];
+        let rest = || ExpiryKey::first_at(first_s)..vec![table::EXPIRY + 1];
         let rows = self.first_keys(rest(), BLOCKS_MAX);
         let mut count = 0;
-        for key in rows.into_iter().take_while(|key| keys::u64_at(key, 1) <= now_ms / 1000) {
-            if count >= CHANGES_MAX {
+        for key in rows {
+            let ExpiryKey { time_s, ids, block_start } = ExpiryKey::decode(&key);
+            if time_s > now_ms / 1000 || count >= CHANGES_MAX {
                 break;
             }
-            let ids = TopicQueue::new(keys::topic_id_at(&key, 9), keys::queue_id_at(&key, 13));
-            let start = keys::offset_at(&key, 17);
             self.unset(key);
-            count += self.expire_block(ids, start, now_ms);
+            count += self.expire_block(ids, block_start, now_ms);
         }
         self.state.next_expiry_s =
-            self.first_keys(rest(), 1).first().map(|key| keys::u64_at(key, 1));
+            self.first_keys(rest(), 1).first().map(|key| ExpiryKey::decode(key).time_s);
         if self.state.next_expiry_s.is_some_and(|next_s| next_s <= now_ms / 1000) {
             CommandReply::Processed { count: count as u64 }
         } else {
@@ -67,7 +63,9 @@ impl ApplyContext<'_> {
         let mut expired = Vec::new();
         let from = start.max(queue.min);
         self.index_entries(ids.topic, ids.queue, from, block_end(start), |offset, entry| {
-            expired.extend(is_expired(&entry).then_some((offset, entry)));
+            if is_expired(&entry) {
+                expired.push((offset, entry));
+            }
             true
         });
         let mut count = 0;

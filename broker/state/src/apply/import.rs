@@ -106,8 +106,7 @@ impl ApplyContext<'_> {
             topic.lite.insert(queue_id, &moved.lite_topic, self.time_ms);
             self.put_lite(topic_id, queue_id);
             self.state.last_lite_id = self.state.last_lite_id.max(queue_id);
-            self.batch
-                .put(&[keys::table::COUNTERS, 2], &self.state.last_lite_id.get().to_be_bytes());
+            self.batch.put(&keys::LAST_LITE_ID, &self.state.last_lite_id.get().to_be_bytes());
         }
         for message in &moved.messages {
             let offset = QueueOffset(message.offset);

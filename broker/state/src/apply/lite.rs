@@ -170,7 +170,7 @@ impl ApplyContext<'_> {
             self.put_lite(topic_id, queue_id);
         }
         if !names.is_empty() {
-            self.batch.put(&[table::COUNTERS, 2], &self.state.last_lite_id.get().to_be_bytes());
+            self.batch.put(&keys::LAST_LITE_ID, &self.state.last_lite_id.get().to_be_bytes());
         }
     }
 

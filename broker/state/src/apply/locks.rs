@@ -43,7 +43,11 @@ impl ApplyContext<'_> {
         let is_free = existing.is_none_or(|lock| lock.until_ms <= self.time_ms);
         let until_ms =
             if command.duration_ms == 0 { 0 } else { self.time_ms + command.duration_ms };
-        if let Some(lock) = with_same_id.filter(|_| !is_holder && !is_free && until_ms != 0) {
+        if let Some(lock) = with_same_id
+            && !is_holder
+            && !is_free
+            && until_ms != 0
+        {
             let lock = wire::LockRecord { contested_until_ms: until_ms, ..lock.clone() };
             self.put_lock(ids, queue_id, lock);
             return false;

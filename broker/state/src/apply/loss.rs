@@ -55,7 +55,9 @@ impl LostMessages {
             let offsets: Vec<_> = offsets.iter().map(|offset| offset.get()).collect();
             let runs = offsets.chunk_by(|offset, next| offset + 1 == *next);
             records.extend(runs.map(|run| record(Some(run[0]), run.len() as u64)));
-            records.extend((*pending > 0).then(|| record(None, *pending)));
+            if *pending > 0 {
+                records.push(record(None, *pending));
+            }
         }
         records
     }
@@ -89,14 +91,13 @@ impl ApplyContext<'_> {
                 }
             }
         }
-        let prefix = keys::log_index_key(table::LOSS, self.index);
         for (number, record) in
             (0_u32..).zip(removed.records(self.state, self.state.time().wall_time().get()))
         {
             self.state.lost_messages += record.count;
-            self.batch.put(&[&prefix[..], &number.to_be_bytes()].concat(), &record.encode_to_vec());
+            self.batch.put(&keys::loss_key(self.index, number), &record.encode_to_vec());
         }
-        self.batch.put(&[table::COUNTERS, 5], &self.state.lost_messages.to_be_bytes());
+        self.batch.put(&keys::LOST_MESSAGES, &self.state.lost_messages.to_be_bytes());
         if removed.count == limit {
             return CommandReply::Processed { count: limit as u64 };
         }
@@ -145,7 +146,9 @@ impl ApplyContext<'_> {
             // check that the queue index still points into `entries`.
             let entry = self.index_entry(topic_id, queue_id, offset);
             let is_lost = entry.is_some_and(|entry| entries.contains(&entry.log_index));
-            found.extend(is_lost.then_some((topic_id, queue_id, offset)));
+            if is_lost {
+                found.push((topic_id, queue_id, offset));
+            }
             found.len() < limit
         });
         for (&topic_id, topic) in self.state.topics.iter().chain(&self.state.deleted_topics) {

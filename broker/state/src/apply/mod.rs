@@ -197,7 +197,7 @@ impl Apply for Applier {
             // Earlier entries may have the same log time, and must keep their wall time.
             time_ms = time_ms.max(state.time_ms + 1);
             Arc::make_mut(&mut state.clock).step(time_ms, offset_ms, downtime_ms);
-            batch.put(&[table::COUNTERS, 7], &state.clock.0.encode_to_vec());
+            batch.put(&keys::CLOCK_RECORD, &state.clock.0.encode_to_vec());
         }
         [state.messages_in, state.messages_out] = state.totals(LogTime(time_ms));
         state.time_ms = state.time_ms.max(time_ms);
@@ -407,7 +407,7 @@ impl ApplyContext<'_> {
         self.index_writes.write(self.batch);
         self.state.message_id_index.finish_entry(self.batch, self.time_ms);
         self.state.key_index.finish_entry(self.batch, self.time_ms);
-        self.batch.put(&[table::COUNTERS, 1], self.state.encode_time_and_totals().as_flattened());
+        self.batch.put(&keys::TIME_AND_TOTALS, self.state.encode_time_and_totals().as_flattened());
     }
 
     /// Rejects a send whose topic cannot store it.
@@ -738,11 +738,11 @@ impl ApplyContext<'_> {
             self.index
         );
         self.state.revision = self.index.get();
-        self.batch.put(&[table::COUNTERS], &self.state.encode_counters());
+        self.batch.put(&keys::NEXT_IDS, &self.state.encode_counters());
     }
 
     fn record_backup(&mut self, backup: wire::RecordBackup) -> CommandReply {
-        self.batch.put(&[table::COUNTERS, 3], &backup.encode_to_vec());
+        self.batch.put(&keys::BACKUP, &backup.encode_to_vec());
         self.state.backup = backup;
         CommandReply::Done
     }
@@ -750,7 +750,7 @@ impl ApplyContext<'_> {
     fn tick(&mut self, command: wire::Tick) -> CommandReply {
         if command.accepted_until_ms > 0 {
             Arc::make_mut(&mut self.state.clock).accept(LogTime(command.accepted_until_ms));
-            self.batch.put(&[table::COUNTERS, 7], &self.state.clock.0.encode_to_vec());
+            self.batch.put(&keys::CLOCK_RECORD, &self.state.clock.0.encode_to_vec());
         }
         CommandReply::Done
     }

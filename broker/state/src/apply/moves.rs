@@ -294,7 +294,7 @@ impl ApplyContext<'_> {
         }
         let keeps_copy = self.has_lost_source(name) && self.has_incomplete_copy(name);
         let kept_count =
-            local.filter(|_| keeps_copy).map_or(0, |topic| topic.incoming.len() as u32);
+            if keeps_copy { local.map_or(0, |topic| topic.incoming.len() as u32) } else { 0 };
         let first_queue = local.map_or(0, |topic| topic.record.queue_count) + kept_count;
         let queue_count = first_queue.saturating_add(source.queue_count);
         if source.queue_count == 0 || queue_count > QUEUES_MAX {

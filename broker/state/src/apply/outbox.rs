@@ -6,8 +6,7 @@ use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyResult, CommandReply};
 use crate::command;
-use crate::keys::table;
-use crate::outbox::sequence_key;
+use crate::keys::{self, sequence_key};
 
 impl ApplyContext<'_> {
     pub(super) fn add_to_outbox(&mut self, records: &[wire::OutboxRecord]) {
@@ -67,6 +66,6 @@ impl ApplyContext<'_> {
     /// See [`crate::State::handover_index`].
     pub(super) fn record_handover(&mut self, confirmed_index: u64) {
         self.state.handover_index = self.state.handover_index.max(confirmed_index);
-        self.batch.put(&[table::COUNTERS, 9], &self.state.handover_index.to_be_bytes());
+        self.batch.put(&keys::HANDOVER_INDEX, &self.state.handover_index.to_be_bytes());
     }
 }

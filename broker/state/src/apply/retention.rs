@@ -379,7 +379,10 @@ impl PinHint {
             consumer_state.cursor(queue_id)?.first_pinned(queue.min + 1, stored_before_ms)?;
             Some(ids.group)
         });
-        found.inspect(|group_id| self.0 = *group_id).is_some()
+        if let Some(group_id) = found {
+            self.0 = group_id;
+        }
+        found.is_some()
     }
 }
 

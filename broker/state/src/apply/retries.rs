@@ -134,7 +134,7 @@ impl ApplyContext<'_> {
         if summary.count > 0 && offsets.contains(&first) {
             let next = self.first_keys(key(first)..key(QueueOffset::MAX), 1).pop();
             summary.first_offset =
-                keys::u64_at(&next.expect("the summary counts only stored retries"), 13);
+                keys::delivery_offset(&next.expect("the summary counts only stored retries")).get();
         }
         self.put_retry_summary(ids, queue_id, summary);
         taken
@@ -146,7 +146,7 @@ impl ApplyContext<'_> {
         let Some(first) = first.filter(|first| *first < end) else { return };
         let key = |offset| keys::retry_key(ids, queue_id, offset);
         let found = self.first_keys(key(first)..key(end), usize::MAX);
-        let offsets: Vec<_> = found.iter().map(|key| keys::offset_at(key, 13)).collect();
+        let offsets: Vec<_> = found.iter().map(|key| keys::delivery_offset(key)).collect();
         self.take_retries(ids, queue_id, &offsets);
     }
 
@@ -183,15 +183,16 @@ impl ApplyContext<'_> {
     ) -> usize {
         let key = |due_ms| keys::retry_by_time_key(ids, queue_id, due_ms, QueueOffset(0));
         let due = self.first_keys(key(from_ms)..key(self.time_ms + 1), count);
-        let offsets: Vec<_> = due.iter().map(|key| keys::offset_at(key, 21)).collect();
+        let offsets: Vec<_> =
+            due.iter().map(|key| keys::RetryByTimeKey::decode(key).offset).collect();
         for (offset, record) in self.take_retries(ids, queue_id, &offsets) {
             self.put_delivery(ids, queue_id, offset, record.into());
         }
         if let Some(mut summary) = self.retry_summary(ids, queue_id) {
             let from = due.last().cloned().unwrap_or_else(|| key(self.time_ms));
             let next = self.first_keys(from..key(u64::MAX), 1).pop();
-            summary.next_due_ms =
-                keys::u64_at(&next.expect("each waiting retry has a due time"), 13);
+            let next = next.expect("each waiting retry has a due time");
+            summary.next_due_ms = keys::RetryByTimeKey::decode(&next).due_ms;
             self.put_retry_summary(ids, queue_id, summary);
         }
         self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));

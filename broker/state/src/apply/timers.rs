@@ -166,8 +166,7 @@ impl ApplyContext<'_> {
         let from = keys::timer_key(&first);
         let to = keys::timer_key(&end);
         // Timers that the log entry being applied has set or removed are only in the overlay.
-        let is_due =
-            |key: &[u8]| self.state.clock.fires_at(keys::timer_at(key, 1).due_ms) <= until_ms;
+        let is_due = |key: &[u8]| self.state.clock.fires_at(keys::timer(key).due_ms) <= until_ms;
         let is_skipped = |key: &[u8], value: &[u8]| is_due(key) && self.is_timer_suspended(value);
         let set = self.overlay.range(from.clone()..to.clone());
         let set =
@@ -183,7 +182,7 @@ impl ApplyContext<'_> {
             remaining > 0 && is_due(key)
         });
         found.sort_unstable();
-        found.iter().map(|key| keys::timer_at(key, 1)).collect()
+        found.iter().map(|key| keys::timer(key)).collect()
     }
 
     /// Enqueues a delayed message. Returns `false` if its topic has been purged.

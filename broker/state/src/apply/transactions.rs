@@ -184,16 +184,18 @@ impl ApplyContext<'_> {
             checks: half.checks,
         };
         // An unconfirmed downtime can make the timer of an expired half message fire early.
-        let kept_until_ms = self
-            .state
-            .clock
-            .kept_until_ms(
-                LogTime(half.expired_ms),
-                LogTime(self.time_ms),
-                EXPIRED_HALF_MESSAGE_TTL_MS,
-            )
-            .map(LogTime::get)
-            .filter(|_| half.is_expired);
+        let kept_until_ms = if half.is_expired {
+            self.state
+                .clock
+                .kept_until_ms(
+                    LogTime(half.expired_ms),
+                    LogTime(self.time_ms),
+                    EXPIRED_HALF_MESSAGE_TTL_MS,
+                )
+                .map(LogTime::get)
+        } else {
+            None
+        };
         if !is_paused && half.is_expired && kept_until_ms.is_none() {
             let mut ended =
                 wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };

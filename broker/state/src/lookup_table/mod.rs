@@ -80,8 +80,7 @@ impl Kind {
     }
 
     fn journal_key(self, number: usize) -> [u8; 4] {
-        let [high, low] = (number as u16).to_be_bytes();
-        [table::JOURNAL, self.pages(), high, low]
+        keys::journal_key(self.pages(), number as u16)
     }
 }
 
@@ -138,8 +137,8 @@ impl Generation {
         store.scan(&from, &[kind.generations() + 1], |key, value| {
             all.push(Self {
                 kind,
-                hour: keys::u32_at(key, 1),
-                number: keys::u32_at(key, 5),
+                hour: keys::bucket_of(key),
+                number: keys::generation_number(key),
                 seed: keys::u64_at(value, 0),
                 end_ms: keys::u64_at(value, 8),
                 row_count: keys::u64_at(value, 16) as usize,

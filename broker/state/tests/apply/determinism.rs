@@ -129,6 +129,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
             2 => (receipt(), 0..50u64).prop_map(|(receipt, time)| {
                 Command::ChangeInvisible(wire::ChangeInvisible {
                     receipt: Some(receipt), visible_at_ms: 1_000_000 + time * 10, suspended: time % 2 == 0,
+                    undelivered: false,
                 })
             }),
             2 => (receipt(), any::<bool>()).prop_map(|(receipt, exhausted)| {

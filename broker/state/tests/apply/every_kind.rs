@@ -127,8 +127,12 @@ impl Writer {
         let receipt_at =
             |index: usize| wire::Receipt { group_id, topic_id, ..simple::receipt(&popped[index]) };
         let visible_at_ms = FAR_FUTURE_MS + 1;
-        let change =
-            wire::ChangeInvisible { receipt: Some(receipt_at(1)), visible_at_ms, suspended: true };
+        let change = wire::ChangeInvisible {
+            receipt: Some(receipt_at(1)),
+            visible_at_ms,
+            suspended: true,
+            undelivered: false,
+        };
         let renew =
             wire::Renew { receipts: vec![receipt_at(2)], visible_at_ms, ..Default::default() };
         let dead_letter = |index: usize, exhausted: bool| {
@@ -200,7 +204,8 @@ impl Writer {
         let popped = setup::expect_popped(self.write_one(pop).await);
         let receipt = Some(wire::Receipt { group_id, topic_id, ..simple::receipt(&popped[0]) });
         let visible_at_ms = self.time_ms + raftmq_state::RETRY_DELAY_MIN_MS;
-        let change = wire::ChangeInvisible { receipt, visible_at_ms, suspended: false };
+        let change =
+            wire::ChangeInvisible { receipt, visible_at_ms, suspended: false, undelivered: false };
         self.write_one(Command::ChangeInvisible(change)).await;
         self.time_ms = visible_at_ms;
         self.write_one(Command::LoadRetries(wire::LoadRetries { group_id, topic_id, count: 1 }))

@@ -376,7 +376,12 @@ fn suspended_delivery_does_not_count_as_attempt() {
     let mut popped = pop(&mut replica, 4, "a", commands::new_messages(0, 1, &[0]));
     for (time_ms, suspended, attempt) in [(10, true, 1), (20, true, 1), (30, false, 2)] {
         let receipt = Some(commands::receipt(&popped[0]));
-        let change = wire::ChangeInvisible { receipt, visible_at_ms: time_ms, suspended };
+        let change = wire::ChangeInvisible {
+            receipt,
+            visible_at_ms: time_ms,
+            suspended,
+            undelivered: false,
+        };
         setup::apply_one(&mut replica, time_ms, Command::ChangeInvisible(change));
         popped = pop(&mut replica, time_ms + 1, "a", commands::redeliveries(&[0]));
         assert_eq!(popped[0].attempt, attempt);

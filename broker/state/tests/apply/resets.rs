@@ -43,8 +43,12 @@ fn reset_invalidates_receipts_and_restarts_attempt_count() {
     // Receipts issued before the reset are rejected.
     let receipt =
         wire::Receipt { group_id: 1, topic_id: 1, queue_id: 0, offset: 0, nonce: before.nonce };
-    let change =
-        wire::ChangeInvisible { receipt: Some(receipt), visible_at_ms: 5_000, suspended: false };
+    let change = wire::ChangeInvisible {
+        receipt: Some(receipt),
+        visible_at_ms: 5_000,
+        suspended: false,
+        undelivered: false,
+    };
     let reply = setup::apply_one(&mut replica, 5, Command::ChangeInvisible(change));
     assert_eq!(reply, CommandReply::Rejected(ApplyError::ReceiptExpired));
     let part = wire::QueuePop {

@@ -156,7 +156,12 @@ pub fn ack(popped: &Popped) -> Command {
 
 pub fn change_invisible(popped: &Popped, visible_at_ms: u64) -> Command {
     let receipt = Some(receipt(popped));
-    Command::ChangeInvisible(wire::ChangeInvisible { receipt, visible_at_ms, suspended: false })
+    Command::ChangeInvisible(wire::ChangeInvisible {
+        receipt,
+        visible_at_ms,
+        suspended: false,
+        undelivered: false,
+    })
 }
 
 /// Loads up to `count` due retries of group 1 in topic 1 into memory.

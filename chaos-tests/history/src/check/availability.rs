@@ -24,7 +24,7 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     } else if topics.is_empty() {
         report.unknown("no send was acknowledged before the first fault");
     }
-    let latency_limit_ms = expect.write_gap_max_ms.filter(|_| expect.benchmark);
+    let latency_limit_ms = if expect.benchmark { expect.write_gap_max_ms } else { None };
     let limit_ms = expect.failover_max_ms.or(latency_limit_ms);
     for topic in topics {
         for (window, gap_ms) in view.windows.iter().zip(gaps_ms(view, |send| send.topic == topic)) {

@@ -447,7 +447,10 @@ fn subscription_times<'a>(view: &HistoryView<'a>, group_name: &str) -> HashMap<T
     let mut first_ns = HashMap::new();
     for operation in &view.operations {
         let Action::Subscribe { group, topic, lite_topics } = operation.action() else { continue };
-        let Some(ok_ns) = operation.ok_ns().filter(|_| group == group_name) else { continue };
+        if group != group_name {
+            continue;
+        }
+        let Some(ok_ns) = operation.ok_ns() else { continue };
         for lite_topic in lite_topics {
             let first_ns = first_ns.entry((topic.as_str(), lite_topic.as_str())).or_insert(ok_ns);
             *first_ns = ok_ns.min(*first_ns);

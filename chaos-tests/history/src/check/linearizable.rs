@@ -274,7 +274,10 @@ mod tests {
             let op = &ops[number];
             let ends = remaining.iter().filter_map(|other| ops[*other].end_ns);
             let may_be_next = ends.min().is_none_or(|end_ns| op.begin_ns <= end_ns);
-            let Some(next) = op.step(exists).filter(|_| may_be_next) else { return false };
+            if !may_be_next {
+                return false;
+            }
+            let Some(next) = op.step(exists) else { return false };
             done[number] = true;
             let found = is_linearizable_brute_force(ops, done, next);
             done[number] = false;

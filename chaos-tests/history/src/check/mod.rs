@@ -343,7 +343,9 @@ mod tests {
             event.phase = phase.unwrap_or(event.phase);
             event.time_ns = time_ns.unwrap_or(event.time_ns);
             event.process = process.unwrap_or(event.process);
-            event.node = event.node.filter(|_| has_node);
+            if !has_node {
+                event.node = None;
+            }
             event
         });
         prop::collection::vec(mutated, 0..60)

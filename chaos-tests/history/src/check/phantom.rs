@@ -97,8 +97,10 @@ fn phantom_reason(sent: &HashMap<&str, Vec<&SendOp<'_>>>, seen: &Observed<'_>) -
     if invoked.iter().filter(matches_topic).all(|send| send.operation.outcome() == Outcome::Fail) {
         return Some(format!("is in topic {topic} but its send failed"));
     }
-    let returned_id = first.message_id.filter(|_| sends.len() == 1 && !seen.message_id.is_empty());
-    let returned_id = returned_id.filter(|returned_id| *returned_id != seen.message_id)?;
+    if sends.len() != 1 || seen.message_id.is_empty() {
+        return None;
+    }
+    let returned_id = first.message_id.filter(|returned_id| *returned_id != seen.message_id)?;
     Some(format!("has ID {} in topic {topic} but its send returned {returned_id}", seen.message_id))
 }
 

@@ -28,8 +28,10 @@ const DAY_MS: u64 = 86_400_000;
 
 /// Injects `fault` into a healthy group, and heals it afterwards.
 pub async fn inject(cluster: &Arc<Cluster>, group: &BrokerGroup, fault: GrayFault) {
-    let is_healthy = wait_for_healthy(group, PAUSE_MAX).await;
-    let Some(leader) = group.leader().filter(|_| is_healthy) else { return };
+    if !wait_for_healthy(group, PAUSE_MAX).await {
+        return;
+    }
+    let Some(leader) = group.leader() else { return };
     let followers: Vec<_> = group.ids().filter(|node_id| *node_id != leader).collect();
     let is_outbound = draw().one_in(2);
     let disk = group.disk(leader);

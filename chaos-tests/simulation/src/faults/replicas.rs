@@ -91,7 +91,7 @@ pub async fn hang_source(group: &BrokerGroup, node_id: u64) {
     slow_links_to(group, node_id);
     let is_receiving =
         wait_for_incoming_snapshot(&group.disk(node_id), Duration::from_secs(15)).await;
-    let source = group.leader().filter(|_| is_receiving);
+    let source = if is_receiving { group.leader() } else { None };
     if let Some(source) = source {
         group.disk(source).set_faults(|faults| faults.read_us = 1_000_000_000);
         let successor = group.ids().find(|other| ![source, node_id].contains(other));

@@ -156,7 +156,9 @@ impl Model {
                 .entry(id.clone())
                 .or_insert(StoredAt { index, time: raftmq_env::time::elapsed() });
         }
-        self.records.extend((!ids.is_empty()).then_some((index, ids)));
+        if !ids.is_empty() {
+            self.records.insert(index, ids);
+        }
     }
 
     /// Checks that a wrong clock has not moved the time of an entry. The other checks rely on it.

@@ -254,7 +254,9 @@ impl BrokerGroup {
     /// Sets the error of a host's wall clock, which survives restarts.
     pub fn set_clock_error_ms(&self, node_id: u64, error_ms: i64) {
         self.slot(node_id).clock_error_ms = error_ms;
-        self.process(node_id).inspect(|process| process.set_clock_skew_ms(error_ms));
+        if let Some(process) = self.process(node_id) {
+            process.set_clock_skew_ms(error_ms);
+        }
     }
 
     /// Marks each node that is up, caught up and a voter, and returns whether all nodes are.
@@ -349,8 +351,11 @@ impl BrokerGroup {
             let mut state = PreCrashState {
                 // With asynchronous flushing, the group may lose the last entries, so a node is not
                 // required to keep them.
-                last_index: log_file::last_index(&disk)
-                    .filter(|_| self.plan.flush == FlushMode::Sync),
+                last_index: if self.plan.flush == FlushMode::Sync {
+                    log_file::last_index(&disk)
+                } else {
+                    None
+                },
                 vote: votes::last_persisted(self.host(node_id)),
                 volume_id: self.checks.volume_id(self.host(node_id)),
                 loss: Loss::Nothing,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raftmq_core::commit::Commit;
+use raftmq_core::commit::{Commit, Outcome};
 use raftmq_core::consume::{Ack, Delivered, Holder, Interrupt, Receive, Settle, Settlement};
 use raftmq_core::log::Record;
 use raftmq_core::produce::{SendMessages, SendOptions};
@@ -217,7 +217,10 @@ impl Session {
                 // Faults rarely hit a response, so the consumer also ignores some.
                 Ok(_) if self.misbehaves(6) => (),
                 Ok(result) => {
-                    let outcome = if result.is_ok() { Phase::Ok } else { Phase::Fail };
+                    let outcome = match result {
+                        Outcome::Committed => Phase::Ok,
+                        Outcome::Aborted(_) => Phase::Fail,
+                    };
                     for send in sends {
                         self.cluster.history.lock().complete(send, outcome);
                     }

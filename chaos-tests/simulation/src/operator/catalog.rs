@@ -35,7 +35,10 @@ pub fn false_alarm(cluster: &Cluster) -> Option<String> {
         {
             return Some(format!("{} was detached without a reason", group.name));
         }
-        let topic = state.quarantined().filter(|_| !had_disaster())?;
+        let topic = state.quarantined()?;
+        if had_disaster() {
+            return None;
+        }
         Some(format!("{} has quarantined {} without a reason", group.name, topic.record.name))
     })
 }

@@ -152,7 +152,9 @@ impl Operator {
         }
         let kill_leader = async {
             tokio::time::sleep(draw().micros(0, 5_000_000)).await;
-            if let Some(leader) = group.leader().filter(|_| draw().one_in(2)) {
+            if let Some(leader) = group.leader()
+                && draw().one_in(2)
+            {
                 group.kill(leader, Crash::default(), "killed during a replacement");
             }
         };

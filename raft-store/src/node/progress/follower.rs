@@ -123,8 +123,8 @@ impl Member {
         let trial = follower.trial.lock().filter(|(_, at)| at.elapsed() < TRIAL_TTL);
         let latency = trial.and_then(|(latency, _)| Some(latency.max(self.local_latency()?)));
         let pings = follower.pings_in(leader.term);
-        let leader_latency =
-            pings.sustained(STALL_THRESHOLD).filter(|_| pings.was_slow_within(PING_INTERVAL));
+        let is_slow = pings.was_slow_within(PING_INTERVAL);
+        let leader_latency = if is_slow { pings.sustained(STALL_THRESHOLD) } else { None };
         wire::FollowerReport {
             leader_latency_ms: leader_latency.map_or(0, |latency| latency.as_millis() as u32),
             heartbeat_sent_us: heartbeat.sent_us,

@@ -249,7 +249,12 @@ impl PopAttempt<'_> {
     async fn change_invisible(&self, receipt: wire::Receipt, time: Duration, suspended: bool) {
         let now_ms = self.node.log_time().get();
         let visible_at_ms = now_ms + time.as_millis() as u64;
-        let change = wire::ChangeInvisible { receipt: Some(receipt), visible_at_ms, suspended };
+        let change = wire::ChangeInvisible {
+            receipt: Some(receipt),
+            visible_at_ms,
+            suspended,
+            undelivered: true,
+        };
         self.submit(&Command::ChangeInvisible(change)).await;
     }
 

@@ -151,8 +151,10 @@ impl BrokerRequest for Receive {
     }
 
     fn receipt_handles(&self, response: &Vec<Delivered>) -> Vec<String> {
-        let response = response.iter().filter(|_| self.holder == Holder::Renewed);
-        response.map(|delivered| delivered.receipt_handle.clone()).collect()
+        if self.holder != Holder::Renewed {
+            return Vec::new();
+        }
+        response.iter().map(|delivered| delivered.receipt_handle.clone()).collect()
     }
 
     fn handle<'a>(
@@ -238,7 +240,7 @@ impl Receive {
                 turn,
             };
             let polled = attempt.poll(filter_results).await?;
-            let full_window = window.filter(|_| matches!(polled, Polled::WindowFull));
+            let full_window = if matches!(polled, Polled::WindowFull) { window } else { None };
             let freed = OptionFuture::from(full_window.map(|window| window.freed.notified()));
             let pause = match polled {
                 Polled::WindowFull => Some(POLL_INTERVAL),
@@ -388,7 +390,8 @@ impl Receive {
         let is_lite = topic.is_lite();
         let one_lite_topic = is_lite
             && self.check_lite_consumer(node, caller)? != Some(LiteSupport::ManyPerResponse);
-        let retry_topic = state.topic(&names::retry_topic(&self.group)).filter(|_| !is_lite);
+        let retry_topic =
+            if is_lite { None } else { state.topic(&names::retry_topic(&self.group)) };
         // A remoting client discards the messages whose tag it has not subscribed to.
         let checks_tags = matches!(caller.access.request, RequestName::Code(..))
             && !self.filter.needs_properties();
@@ -494,7 +497,7 @@ impl PopAttempt<'_> {
     fn acquire_window(&self, is_waiting: bool) -> Option<WindowPermit<'_>> {
         let Self { node, caller, receive, target, .. } = *self;
         let window = self.window?;
-        let now_ms = node.log_time().get();
+        let now = node.log_time();
         let state = node.state.read();
         let request = WindowRequest {
             ids: target.ids,
@@ -506,7 +509,7 @@ impl PopAttempt<'_> {
             is_waiting,
             invisible_ms: (!receive.holder.is_renewed())
                 .then_some(receive.invisible.as_millis() as u64),
-            now_ms,
+            now,
         };
         Some(window.acquire(&state, request))
     }
@@ -518,10 +521,10 @@ impl PopAttempt<'_> {
         let ReceiveTarget { ids: GroupTopic { group: group_id, .. }, rate_max, .. } = *self.target;
         let permit = self.acquire_window(false);
         // A retried request gets its earlier messages again, which are already in the window.
-        let count = permit
-            .as_ref()
-            .filter(|_| !self.target.is_retry)
-            .map_or(receive.count, |permit| permit.count);
+        let count = match &permit {
+            Some(permit) if !self.target.is_retry => permit.count,
+            _ => receive.count,
+        };
         if count == 0 {
             selector.forward_wakeup(&caller.client_key);
             return Ok(Polled::WindowFull);

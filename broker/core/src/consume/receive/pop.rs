@@ -18,7 +18,7 @@ use crate::dispatch::{
     is_quick,
 };
 use crate::log::proposer::ProposeResult;
-use crate::node::Node;
+use crate::node::Components;
 use crate::request::HandleError;
 use raftmq_state::{IndexEntry, Popped};
 
@@ -61,7 +61,8 @@ impl PopAttempt<'_> {
         let PendingPop { has_more, fifo, priority_levels, .. } = pending;
         // A response that has room also takes the messages that are sent in the entry of its pop.
         let room = count.saturating_sub(pending.entries.len());
-        let first = pending.entries.keys().min().filter(|_| room > 0 && !has_more && !fifo);
+        let may_extend = room > 0 && !has_more && !fifo;
+        let first = if may_extend { pending.entries.keys().min() } else { None };
         let demand = first.map(|(queue_id, offset)| Demand::AfterPop(*queue_id, *offset));
         let registration = demand.and_then(|demand| self.register(demand, room, bytes));
         let pending_deliveries = self.node.memory.state.add_pending(pending.new_count);
@@ -191,7 +192,7 @@ impl PopAttempt<'_> {
     ) -> Option<SelectQuery<'a>> {
         let Self { node, caller, receive, target, .. } = *self;
         let state = node.state.read();
-        let now_ms = node.log_time().get();
+        let now = node.log_time();
         let group = state.groups.get(&target.ids.group)?;
         let capacity = node.memory.state.delivery_capacity();
         Some(SelectQuery {
@@ -199,8 +200,8 @@ impl PopAttempt<'_> {
             filter: &receive.filter,
             filter_hash,
             count,
-            now_ms,
-            visible_at_ms: now_ms + receive.invisible.as_millis() as u64,
+            now,
+            visible_at: now + receive.invisible.as_millis() as u64,
             client_id: &caller.client_key,
             holder: &receive.holder,
             is_fallback: target.is_fallback,
@@ -233,7 +234,7 @@ impl PopAttempt<'_> {
         filter_results: &mut FilterResults,
         pending_filter: PendingFilter,
     ) {
-        let Node { config, raft, dispatchers, .. } = self.node;
+        let Components { config, raft, dispatchers, .. } = &**self.node;
         let bytes = pending_filter.entries.iter().map(|(_, entry)| entry.length as usize).sum();
         if !self.caller.response_permit.try_reserve(bytes) {
             // Other requests exhausted the memory budget during the selection.

@@ -31,12 +31,15 @@ impl PopAttempt<'_> {
         let has_message_groups =
             owner.is_some_and(|owner| self.node.state.read().claims.has_message_groups(owner));
         waiter.begin_wait(has_message_groups);
-        let permit = self.acquire_window(true);
+        let mut permit = self.acquire_window(true);
         let count = permit.as_ref().map_or(self.receive.count, |permit| permit.count);
-        let place = waiter.place().filter(|_| count > 0);
-        let mut registration =
-            place.and_then(|place| self.register(Demand::Waiting(place), count, 0));
-        let permit = permit.filter(|_| registration.is_some());
+        let mut registration = match waiter.place() {
+            Some(place) if count > 0 => self.register(Demand::Waiting(place), count, 0),
+            _ => None,
+        };
+        if registration.is_none() {
+            permit = None;
+        }
         let outcome = OptionFuture::from(registration.as_mut().map(Registration::outcome));
         let (wakeup, mut outcome) = tokio::select! {
             biased;

@@ -103,8 +103,8 @@ impl SelectContext<'_> {
             }
         }
         let results = self.request.filter_results;
-        let cached =
-            results.matches.get(&position).filter(|_| results.other_filters == other_filters);
+        let is_current = results.other_filters == other_filters;
+        let cached = if is_current { results.matches.get(&position) } else { None };
         if cached.is_none() && !selection.is_filter_batch_full(self.request) {
             selection.pending_filter_bytes += u64::from(entry.length);
             selection.pending_filter.push((position, *entry));
@@ -136,9 +136,10 @@ impl SelectContext<'_> {
         let allows_batch = !self.request.one_per_message_group;
         let is_selected = |offset| selection.entries.contains_key(&(candidate.queue_id, offset));
         // A delivery keeps its order after the consumer group has been changed to concurrent.
-        let previous =
-            candidate.previous.filter(|_| self.request.fifo || candidate.message_group_hash != 0);
-        previous.is_none_or(|previous| {
+        if !self.request.fifo && candidate.message_group_hash == 0 {
+            return true;
+        }
+        candidate.previous.is_none_or(|previous| {
             allows_batch && is_selected(previous) || self.continues(candidate.queue_id, previous)
         })
     }

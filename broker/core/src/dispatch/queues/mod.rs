@@ -466,14 +466,14 @@ pub(crate) mod tests {
         filter_results: &FilterResults,
     ) -> SelectOutcome {
         let slot = node.proposer.slot().await.unwrap();
-        let now_ms = clock::system_ms();
+        let now = raftmq_proto::time::LogTime(clock::system_ms());
         let request = SelectQuery {
             ids: GroupTopic::new(GroupId(1), TopicId(1)),
             filter,
             filter_hash: filter.hash(),
             count,
-            now_ms,
-            visible_at_ms: now_ms + 30_000,
+            now,
+            visible_at: now + 30_000,
             client_id: "c",
             holder: &Holder::Simple,
             is_fallback: false,

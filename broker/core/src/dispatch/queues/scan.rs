@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_state::{Candidate, IndexEntry, QueueCursor};
 
 use super::context::SelectContext;
@@ -38,7 +39,7 @@ impl InflightCounts {
     pub(super) fn new(
         cursor: &QueueCursor,
         next: QueueOffset,
-        now_ms: u64,
+        now: LogTime,
         filter_hash: u64,
     ) -> Self {
         let reserved = next.distance_from(cursor.next_offset) as usize;
@@ -48,12 +49,12 @@ impl InflightCounts {
         // Stop counting early: there may be many expired deliveries, and every poll repeats this
         // while the limit is reached.
         let count_limit = (filter_inflight + 1).saturating_sub(INFLIGHT_MAX);
-        let now = (now_ms + 1, QueueOffset(0));
+        let future = (now.get() + 1, QueueOffset(0));
         let expired = deadlines.map_or(0, |deadlines| {
             if count_limit <= INFLIGHT_MAX {
-                deadlines.range(..now).take(count_limit).count()
+                deadlines.range(..future).take(count_limit).count()
             } else {
-                deadlines.len() - deadlines.range(now..).take(INFLIGHT_MAX).count()
+                deadlines.len() - deadlines.range(future..).take(INFLIGHT_MAX).count()
             }
         });
         Self { unconsumed, filter_inflight, expired }
@@ -186,7 +187,7 @@ mod tests {
         InflightCounts::new(
             &all.get(&IDS).unwrap().queues[&QueueId(0)],
             QueueOffset(0),
-            now_ms,
+            LogTime(now_ms),
             filter_hash,
         )
         .is_full()
@@ -211,7 +212,7 @@ mod tests {
         assert_eq!([50, 100].map(|now_ms| is_full(&all, now_ms, 9)), [false, false]);
         // Reserved offsets count like deliveries.
         let cursor = &all.get(&IDS).unwrap().queues[&QueueId(0)];
-        let counts = InflightCounts::new(cursor, QueueOffset(1), 100, 9);
+        let counts = InflightCounts::new(cursor, QueueOffset(1), LogTime(100), 9);
         assert_eq!(counts.unconsumed, 5 * INFLIGHT_MAX + 1);
         assert!(InflightCounts { unconsumed: UNCONSUMED_MAX, ..counts }.is_full());
     }

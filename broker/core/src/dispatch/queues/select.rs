@@ -20,6 +20,7 @@ use std::ops::Range;
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_state::{Assignee, Candidate, CursorSnapshot, DeliveryStatus, IndexEntry, QueueCursor};
 use tokio::sync::OwnedSemaphorePermit;
@@ -106,9 +107,8 @@ pub(super) struct Reservations {
     /// The (expiry time, queue id, offset) at which the scan of expired deliveries resumes. It
     /// rotates for fairness.
     pub(super) expired_from: (u64, QueueId, QueueOffset),
-    /// The earliest start of the next pass over the expired deliveries, as Unix time in
-    /// milliseconds.
-    next_pass_ms: u64,
+    /// The earliest start of the next pass over the expired deliveries.
+    next_pass_at: LogTime,
     /// The log index of the last offset reset that `queues` reflects.
     pub(super) reset_at: LogIndex,
 }
@@ -199,7 +199,7 @@ impl Reservations {
             match stage {
                 Stage::Retries => {
                     let first = |time_ms| (time_ms, QueueId(0), QueueOffset(0));
-                    let due = first(1)..first(view.request.now_ms + 1);
+                    let due = first(1)..first(view.request.now.get() + 1);
                     self.select_due(view, due, start, selection);
                 }
                 Stage::Returned(queue_id) => {
@@ -233,8 +233,9 @@ impl Reservations {
             let has_deferred = rest[..count].iter().any(|id| view.cursors.queues[*id].has_deferred);
             let queue_ids;
             (queue_ids, rest) = rest.split_at(if has_deferred { rest.len() } else { count });
-            let returned = queue_ids.iter().filter(|_| has_returned);
-            stages.extend(returned.map(|id| Stage::Returned(QueueId(*id as u32))));
+            if has_returned {
+                stages.extend(queue_ids.iter().map(|id| Stage::Returned(QueueId(*id as u32))));
+            }
             if has_deferred {
                 stages.extend([Stage::Continuations, Stage::Ready]);
             }
@@ -309,11 +310,11 @@ impl Reservations {
         self.is_expired_turn = !self.is_expired_turn;
         if let Some(next) = selection.expired_from {
             self.pass_selections += 1;
-            if next <= self.expired_from && request.now_ms >= self.next_pass_ms {
+            if next <= self.expired_from && request.now >= self.next_pass_at {
                 let pause_ms =
                     std::mem::take(&mut self.pass_selections) * PASS_PAUSE_PER_SELECTION_MS;
-                self.next_pass_ms =
-                    request.now_ms + pause_ms.clamp(PASS_PAUSE_MIN_MS, PASS_PAUSE_MAX_MS);
+                self.next_pass_at =
+                    request.now + pause_ms.clamp(PASS_PAUSE_MIN_MS, PASS_PAUSE_MAX_MS);
             }
             self.expired_from = next;
         }
@@ -416,7 +417,7 @@ impl Reservations {
             if selection.should_stop(request) || index >= EXPIRED_SCANNED_MAX {
                 selection.has_more = true;
                 let may_skip = request.fifo || !view.other_filters.is_empty();
-                selection.scan_incomplete = may_skip && request.now_ms >= self.next_pass_ms;
+                selection.scan_incomplete = may_skip && request.now >= self.next_pass_at;
                 selection.expired_from = Some(expired[index]);
                 break;
             }
@@ -657,7 +658,7 @@ impl Reservations {
         let max = queue.max;
         let id = QueueId(queue_id as u32);
         let compute_counts = |cursor: &QueueCursor| {
-            InflightCounts::new(cursor, from, request.now_ms, request.filter_hash)
+            InflightCounts::new(cursor, from, request.now, request.filter_hash)
         };
         let counts = view.state.with_cursor(id, compute_counts).unwrap_or_default();
         if counts.is_full() || !request.may_add_deliveries {
@@ -665,7 +666,7 @@ impl Reservations {
             return;
         }
         // Read-ahead entries may be stale in a queue whose messages can be replaced or removed.
-        let read_ahead = self.read_ahead.get(&id).filter(|_| queue.is_contiguous);
+        let read_ahead = if queue.is_contiguous { self.read_ahead.get(&id) } else { None };
         let cached =
             request.index_cache.new_entries(id, from, read_ahead.map(|(read_ahead, _)| read_ahead));
         let pop =

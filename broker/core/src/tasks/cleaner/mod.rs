@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use raftmq_proto::ids::TopicQueue;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::manifest::{SegmentRecord, State};
 use raftmq_state::command::{CHANGES_MAX, Command, Relocate, RelocatedRecord};
@@ -117,7 +118,7 @@ struct Chosen {
     entries: Range<LogIndex>,
     sizes: Segment,
     /// The log time at which the segment was closed.
-    closed_ms: u64,
+    closed_at: LogTime,
     policy: wire::RetentionPolicy,
     scan: Scan,
 }
@@ -180,7 +181,13 @@ impl Cleaner {
             Decision::Wait => false,
         };
         held_index.set(if is_chosen { 0.0 } else { entries.start.get() as f64 });
-        is_chosen.then_some(Chosen { entries, sizes, closed_ms: last.time_ms, policy, scan })
+        is_chosen.then_some(Chosen {
+            entries,
+            sizes,
+            closed_at: LogTime(last.time_ms),
+            policy,
+            scan,
+        })
     }
 
     /// Removes the oldest segment from the list. Deleting a segment in tiered storage frees no disk, so for
@@ -257,7 +264,7 @@ pub(super) fn shortfall_bytes(node: &Node, needed_bytes: u64) -> u64 {
 
 /// Relocates the live records of a segment, and trims the log up to its end.
 async fn clean(node: &Node, chosen: Chosen) -> Option<()> {
-    let Chosen { entries, sizes, closed_ms, policy, scan } = chosen;
+    let Chosen { entries, sizes, closed_at, policy, scan } = chosen;
     tracing::info!(
         before_log_index = entries.end.get(),
         live_bytes = sizes.live_bytes,
@@ -270,7 +277,7 @@ async fn clean(node: &Node, chosen: Chosen) -> Option<()> {
     let trim = wire::Trim {
         before_log_index: entries.end.get(),
         // The indexes by message ID and by key keep their rows for the whole retention time.
-        stored_before_ms: node.age_limit_ms().map_or(closed_ms, |limit_ms| limit_ms.min(closed_ms)),
+        stored_before_ms: node.age_limit().map_or(closed_at, |limit| limit.min(closed_at)).get(),
         policy: Some(policy),
     };
     while node.proposer.execute(trim.clone()).await.ok()?.ok()? == Completion::Partial {}

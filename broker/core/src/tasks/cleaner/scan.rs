@@ -157,8 +157,9 @@ impl Scan {
                         self.queues.insert((entry.enqueued_index(), ids, offset));
                         return false;
                     }
-                    candidates
-                        .extend(entry.requeued_index.is_none().then_some((ids, offset, entry)));
+                    if entry.requeued_index.is_none() {
+                        candidates.push((ids, offset, entry));
+                    }
                     true
                 },
             );

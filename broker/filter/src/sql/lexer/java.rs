@@ -10,8 +10,10 @@ impl<'a> Lexer<'a> {
         let start = self.offset;
         let rest = self.rest();
         if rest.strip_prefix('.').unwrap_or(rest).starts_with(|next: char| next.is_ascii_digit()) {
-            let number = self.java_number().filter(|_| !self.rest().starts_with(is_name_part));
-            number.ok_or_else(|| ParseError::new(start, "a Java number of at most 64 bits"))
+            match self.java_number() {
+                Some(number) if !self.rest().starts_with(is_name_part) => Ok(number),
+                _ => Err(ParseError::new(start, "a Java number of at most 64 bits")),
+            }
         } else if rest.starts_with(is_name_part) {
             Ok(self.java_word())
         } else if self.take("\"") {

@@ -151,8 +151,8 @@ fn identifier<'a>(escaped_name: &str, message: &'a Message) -> Option<Value<'a>>
             // The broker has chosen these names, so the application does not see them.
             let is_hidden = name.starts_with(jms::ESCAPE_PREFIX)
                 || (name == jms::CONTENT_TYPE && message.extension.is_some());
-            property(escaped_name, message)
-                .or_else(|| property(name, message).filter(|_| !is_hidden))
+            let escaped = property(escaped_name, message);
+            if is_hidden { escaped } else { escaped.or_else(|| property(name, message)) }
         }
     }
 }

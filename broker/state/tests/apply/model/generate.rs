@@ -338,6 +338,7 @@ fn change_invisible(applied: &Model, projected: &Model, rng: &mut SeededRng) -> 
         receipt,
         visible_at_ms,
         suspended: rng.chance(20),
+        undelivered: false,
     }))
 }
 

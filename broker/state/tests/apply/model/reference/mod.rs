@@ -489,8 +489,11 @@ impl Model {
     // Consumers.
 
     fn init_cursors(&mut self, ids: ConsumerKey, from_first: bool) {
-        let start =
-            self.groups[&ids.0].settings().start.filter(|_| !from_first).unwrap_or_default();
+        let start = if from_first {
+            wire::Start::default()
+        } else {
+            self.groups[&ids.0].settings().start.unwrap_or_default()
+        };
         let cursor = |queue: &Queue| match start.kind() {
             wire::start::Kind::Earliest => queue.min,
             wire::start::Kind::Latest => queue.max,

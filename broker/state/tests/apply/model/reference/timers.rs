@@ -133,10 +133,10 @@ impl Model {
         }
         let is_retained =
             timer.due_ms / HOUR_MS >= self.time_ms.saturating_sub(DEDUP_WINDOW_MS) / HOUR_MS;
-        match self.recalled.get(&number).filter(|_| is_retained) {
-            Some(id) => Ok(ModelReply::Recalled(id.clone())),
-            None if timer.due_ms <= self.time_ms => Err("delivered"),
-            None => Err("not pending"),
+        match self.recalled.get(&number) {
+            Some(id) if is_retained => Ok(ModelReply::Recalled(id.clone())),
+            _ if timer.due_ms <= self.time_ms => Err("delivered"),
+            _ => Err("not pending"),
         }
     }
 
