@@ -102,7 +102,7 @@ const timeline = (events, place) => h('ol', { class: 'timeline' }, events.map((e
     OFFSET_KINDS.includes(event.kind) && t('next offset {0}', event.cursor),
     event.until_ms > 0 && [untilText(event, next), ' ', time(event.until_ms)],
     event.place && (!before || placeText(before) !== placeText(event.place)) && placeText(event.place),
-    event.kind === 'SELECTED' && t('No receipt proves that the consumer received it.'),
+    event.kind === 'SELECTED' && t('Nothing proves that the consumer received it.'),
     event.kind === 'DEAD_LETTERED' && cause(event, events[index - 1]),
   ].filter(Boolean);
   return h('li', { class: tone },

@@ -77,7 +77,7 @@ export default {
   'No matches so far': '暂无匹配项',
   'No message matches this search.': '没有符合条件的消息。',
   'No messages': '没有消息',
-  'No receipt proves that the consumer received it.': '没有回执能证明消费者收到了该消息。',
+  'Nothing proves that the consumer received it.': '没有证据表明消费者收到了该消息。',
   'Offset committed': '位点已提交',
   'Offset reset': '位点已重置',
   'Older messages may match too. Set a time range to find them.': '可能还有更早的消息匹配，请设置时间范围查找。',

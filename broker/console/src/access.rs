@@ -161,8 +161,8 @@ pub(super) async fn require_local_host(
     if !service.settings().require_auth()
         && host.is_some_and(|host| !host.to_str().is_ok_and(is_accepted))
     {
-        let text = "this port accepts only the host names localhost, 127.0.0.1 and [::1] while \
-                    access control is disabled; use one of them, or set require_auth = true";
+        let text = "this port accepts no host name but localhost while access control is disabled; \
+                    use localhost or the port's IP address, or set require_auth = true";
         return error_response(&Status::permission_denied(text));
     }
     next.run(request).await

@@ -417,9 +417,10 @@ async fn message_history_lists_an_offset_reset_and_the_redelivery() {
         ..Default::default()
     };
     cluster.admin(0).await.reset_offset(reset).await.unwrap();
+    // The broker cannot know that this response arrives, because the consumer never uses its receipt.
     receive_one(&cluster).await;
     let events = history(&cluster, &found[0]).await;
-    let expected = [Kind::Stored, Kind::Delivered, Kind::Acked, Kind::OffsetReset, Kind::Delivered];
+    let expected = [Kind::Stored, Kind::Delivered, Kind::Acked, Kind::OffsetReset, Kind::Selected];
     assert_eq!(kinds(&events), expected, "{events:#?}");
     assert_eq!((events[2].group.as_str(), events[4].attempt), ("g", 1));
 

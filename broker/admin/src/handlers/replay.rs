@@ -103,7 +103,7 @@ pub struct History {
 /// An index in [`History::positions`], and a consumer group.
 type Key = (usize, GroupId);
 
-/// What the log shows about one consumer group and one position of the message.
+/// The evidence in the log about one consumer group and one position of the message.
 #[derive(Debug, Default)]
 struct GroupState {
     selections: Vec<Selection>,

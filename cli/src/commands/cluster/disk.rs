@@ -78,7 +78,7 @@ fn holders_text(topic: &TopicStorage) -> String {
 fn remedy(topic: &str, holder: &SpaceHolder) -> String {
     match holder.kind() {
         Kind::Subscription => format!(
-            "let consumer group {} catch up, or delete its subscription to topic {topic}",
+            "let consumer group {} catch up, or reset its offsets in topic {topic} to the latest",
             holder.consumer_group
         ),
         Kind::NoSubscription | Kind::Unspecified => format!("consume or purge topic {topic}"),

@@ -2,7 +2,8 @@
 //!
 //! A pop is only the leader's proposal. The state machine may reject it because of other messages,
 //! which the history does not see. It issues receipts only for the pops that it accepts, so a
-//! selection is reported as a delivery only once its receipt appears in the log or in the state.
+//! receipt in the log or in the state proves the pop. The response may still have been lost, so a
+//! selection is reported as a delivery only once the consumer has used its receipt.
 
 use raftmq_proto::ClientKey;
 use raftmq_proto::ids::{GroupId, GroupTopic};
@@ -46,7 +47,7 @@ enum Origin {
     Undelivered,
 }
 
-/// What the log proves about the effect of a command that carries a receipt.
+/// The effect of a command that carries a receipt, as far as the log proves it.
 enum Effect<'a> {
     Applied(Key, &'a mut Selection),
     Unknown(Key),
@@ -56,13 +57,16 @@ enum Effect<'a> {
 impl Selection {
     /// Records that the state machine has accepted the pop. Returns whether that was unknown.
     fn prove(&mut self, events: &mut [wire::HistoryEvent], origin: Origin) -> bool {
+        let event = &mut events[self.event_index];
+        if origin == Origin::Consumer {
+            event.set_kind(self.proven_kind);
+        }
         if self.is_proven {
             return false;
         }
         self.is_proven = true;
         if origin != Origin::Undelivered {
-            events[self.event_index].set_kind(self.proven_kind);
-            events[self.event_index].attempt = self.delivery.attempt();
+            event.attempt = self.delivery.attempt();
         }
         true
     }

@@ -142,13 +142,13 @@ fn unproven_selection_is_not_reported_as_released() {
 }
 
 #[test]
-fn current_state_proves_a_delivery_and_its_attempt() {
+fn current_state_proves_the_attempt_but_no_delivery() {
     let mut history =
         history_of(vec![(1, pop(first_delivery(0, 8), 9, "")), (9, pop(redelivery(), 20, ""))]);
     let nonce = receipt(12).nonce;
     let record = wire::InflightRecord { attempt: 2, nonce, ..Default::default() };
     history.confirm_delivery(KEY, raftmq_state::Delivery::from(record).inflight().unwrap());
-    assert_eq!(events(history), [SELECTED, (Kind::Delivered, 2)]);
+    assert_eq!(events(history), [SELECTED, (Kind::Selected, 2)]);
 }
 
 #[test]
@@ -326,6 +326,6 @@ fn consecutive_renewals_are_merged_into_one_event() {
     }
     let events = history.into_events();
     let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();
-    assert_eq!(kinds, [Kind::Delivered, Kind::Renewed, Kind::Released, Kind::DeadLettered]);
+    assert_eq!(kinds, [Kind::Selected, Kind::Renewed, Kind::Released, Kind::DeadLettered]);
     assert_eq!((events[1].count, events[1].until_ms, events[2].until_ms), (2, 14, 20));
 }
