@@ -614,16 +614,16 @@ mod tests {
         // The scan ends at the applied index, which may lag behind the reply to a proposal.
         node.proposer.propose(&Command::Renew(wire::Renew::default())).await.unwrap();
         let names = Names::from_state(&node.state);
-        for (offset, kind, state) in [
-            (0, Kind::Delivered, State::InFlight),
-            (1, Kind::Selected, State::HeldBack),
-            (2, Kind::Selected, State::NotReached),
-        ] {
+        // Only the pop that the state machine has accepted gets an attempt number.
+        for (offset, attempt, state) in
+            [(0, 1, State::InFlight), (1, 0, State::HeldBack), (2, 0, State::NotReached)]
+        {
             let request = wire::MessageHistoryRequest { offset, ..Default::default() };
             let response = read(&node, TopicId(1), names.clone(), &request).unwrap();
             let kinds: Vec<_> = response.events.iter().map(wire::HistoryEvent::kind).collect();
             assert_eq!(response.outcomes[0].state(), state);
-            assert_eq!(kinds, [Kind::Stored, kind]);
+            assert_eq!(kinds, [Kind::Stored, Kind::Selected]);
+            assert_eq!(response.events[1].attempt, attempt);
         }
         raft.shutdown().await;
     }

@@ -55,7 +55,8 @@ enum Effect<'a> {
 }
 
 impl Selection {
-    /// Records that the state machine has accepted the pop. Returns whether that was unknown.
+    /// Records that the state machine has accepted the pop, and returns whether that was unknown.
+    /// A command of the consumer also proves the delivery.
     fn prove(&mut self, events: &mut [wire::HistoryEvent], origin: Origin) -> bool {
         let event = &mut events[self.event_index];
         if origin == Origin::Consumer {
