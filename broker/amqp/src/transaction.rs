@@ -30,7 +30,7 @@ use crate::settlement;
 /// The pause before a rollback that the placement causes. It costs no attempt, so the client would spin.
 const MISPLACED_PAUSE: Duration = Duration::from_secs(1);
 
-/// How an attempt to commit a transaction has ended.
+/// The outcome of an attempt to commit a transaction.
 pub(crate) enum Ending {
     Committed,
     RolledBack(Error),

@@ -53,7 +53,7 @@ pub enum Completion {
     Partial,
 }
 
-/// How a local transaction has ended. The first command with its ID decides that.
+/// The outcome of a local transaction. The first command with its ID decides that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// The transaction has taken effect.

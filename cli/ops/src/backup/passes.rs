@@ -66,7 +66,7 @@ pub async fn create(
     Ok(())
 }
 
-/// What the copies of a successful backup cover.
+/// The coverage of the copies of a successful backup.
 #[derive(PartialEq, Eq)]
 enum Coverage {
     /// All broker groups, so the copies form a set.
