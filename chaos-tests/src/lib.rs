@@ -6,7 +6,7 @@
 //! [`raftmq_test_cluster`] starts the processes, [`raftmq_workload`] records the history, and
 //! [`raftmq_history`] checks it.
 //!
-//! - [`net`] and [`disk`] provide networks and file systems that can be made to fail.
+//! - [`disk`] provides file systems that can be made to fail.
 //! - [`fault`] is the nemesis: it injects and heals faults.
 //! - [`drill`] combines a fault schedule with workloads and expectations.
 //! - [`load`] contains the workloads that need official clients or access to each node.
@@ -35,7 +35,6 @@ pub mod driver_workload;
 pub mod fault;
 pub mod fault_stats;
 pub mod load;
-pub mod net;
 pub mod probe;
 pub mod rocketmq;
 pub mod selftest;

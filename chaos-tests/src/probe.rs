@@ -1,12 +1,12 @@
 //! Detects which requirements of the drills (chaos tests) this machine meets.
 
+use raftmq_test_cluster::net::namespaces::Namespaces;
 use raftmq_test_cluster::shim::Shim;
 use serde::Serialize;
 
 use crate::disk::volume;
 use crate::drill::Requirement;
 use crate::driver::Client;
-use crate::net::namespaces::Namespaces;
 
 /// The result of probing one drill requirement.
 #[derive(Clone, Debug, Serialize)]

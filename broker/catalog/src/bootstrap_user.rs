@@ -9,7 +9,6 @@ use tonic::Status;
 
 use crate::changes::{change, new_entry, publish};
 use crate::follower::sync;
-use crate::writer::is_owner;
 
 /// The pause after each attempt to create the user.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +51,7 @@ async fn create(node: &Node) -> Result<(), Status> {
     };
     let name = &first.access_key;
     // Otherwise, the configuration of a joining broker group could add a super user to the cluster.
-    if !is_owner(node) {
+    if !node.owns_catalog() {
         tracing::info!(user = name, next = REMEDY, "only the catalog owner creates the first user");
         return Ok(());
     }

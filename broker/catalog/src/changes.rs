@@ -20,7 +20,7 @@ use crate::owner::{self, Change, Submit};
 use crate::peer::{self, CatchUp, REGISTRATION_TIMEOUT};
 use crate::placement;
 use crate::report::Report;
-use crate::writer::{is_owner, new_id};
+use crate::writer::new_id;
 
 /// The time in which the owner must make a change. It is below the admin client's timeout.
 pub(crate) const SUBMIT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -184,7 +184,7 @@ pub fn update_settings(
 
 /// Has the owner make a change, and waits until this broker group has applied it.
 pub(crate) async fn submit(node: &Node, change: Change) -> Result<()> {
-    if is_owner(node) {
+    if node.owns_catalog() {
         return owner::execute(node, change).await;
     }
     let is_leaving = matches!(&change, Change::Forget(name) if *name == node.config.broker_group);

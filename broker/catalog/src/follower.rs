@@ -16,7 +16,7 @@ use crate::replication::fetch;
 use crate::report::Report;
 use crate::rules::{self, Entry};
 use crate::shared::{POLL_INTERVAL, shared};
-use crate::writer::{Writer, is_owner};
+use crate::writer::Writer;
 use crate::{effects, owner};
 
 /// The time for which a change waits for the owner. It covers an election in that broker group.
@@ -39,7 +39,7 @@ const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn sync(node: &Node) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
         let catalog = node.catalog();
-        if catalog.members.len() == 1 && is_owner(node) {
+        if catalog.members.len() == 1 && node.owns_catalog() {
             return Ok(());
         }
         let deadline =
@@ -102,7 +102,7 @@ async fn run_rounds(node: &Node, term: u64) {
         if error.is_none() {
             succeeded_at = Instant::now();
             // Only a name server can tell an owner that a promotion has replaced it.
-            if !is_owner(node) || node.other_members().is_empty() || node.listing().is_some() {
+            if !node.owns_catalog() || node.other_members().is_empty() || node.listing().is_some() {
                 node.start_retention(term);
             }
         }
@@ -184,7 +184,9 @@ async fn follow(
     for source_id in rules::sources(own, &node.catalog(), &listed) {
         match fetch(node, source_id).await {
             Ok(_) if !node.is_in_cluster() => return Err(CatalogError::Conflict),
-            Ok(true) if is_owner(node) || owner().broker_group_id == source_id => return Ok(()),
+            Ok(true) if node.owns_catalog() || owner().broker_group_id == source_id => {
+                return Ok(());
+            }
             Ok(true) => break,
             Ok(false) => (),
             Err(error) if !error.is_transient() => return Err(error),
@@ -195,11 +197,11 @@ async fn follow(
         }
     }
     Err(match cause {
-        None if is_owner(node) => return owner::maintain(node).await,
+        None if node.owns_catalog() => return owner::maintain(node).await,
         None => CatalogError::Unavailable(
             "the ownership of the catalog has just moved; retry".to_owned(),
         ),
-        Some(cause) if is_owner(node) => CatalogError::Unavailable(format!(
+        Some(cause) if node.owns_catalog() => CatalogError::Unavailable(format!(
             "the catalog cannot be changed, because broker group {} cannot fetch a newer copy that \
              a name server lists ({cause}); repair the network",
             own.name

@@ -60,7 +60,6 @@ pub use self::monitor::{describe_quarantine, report_ignored_settings};
 pub use self::moves::size_limit::{Capacity, MovedSize};
 pub use self::moves::{MoveProgress, local_bytes, move_progress, return_dead_letters};
 pub use self::ownership::{admit, forget, promote, set_draining, status, topics, transfer};
-pub use self::writer::is_owner;
 pub use self::writer::new_id;
 
 /// Registers the request types that broker groups send to each other.

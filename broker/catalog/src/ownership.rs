@@ -14,7 +14,7 @@ use crate::follower::sync;
 use crate::owner::Change;
 use crate::report::Report;
 use crate::shared::shared;
-use crate::writer::{Writer, is_owner, read_topics};
+use crate::writer::{Writer, read_topics};
 use crate::{peer, rules};
 
 /// Describes this node's copy of the catalog.
@@ -74,7 +74,7 @@ pub fn admit(
     Box::pin(async move {
         sync(node).await?;
         let admit = Admit { sender: Report::of(node), request: Protobuf(request) };
-        if is_owner(node) {
+        if node.owns_catalog() {
             return admit.execute(node).await;
         }
         let Protobuf(response) = call_owner(node, &admit).await??;

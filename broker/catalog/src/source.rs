@@ -16,7 +16,7 @@ use crate::error::{CatalogError, Result};
 use crate::report::Report;
 use crate::rules::{self, Step};
 use crate::shared::shared;
-use crate::writer::{is_owner, read_after};
+use crate::writer::read_after;
 use crate::{admission, monitor};
 
 /// Requests the changes after the version in the report, and confirms that version. An outsider thereby
@@ -78,7 +78,7 @@ async fn fetch(node: &Node, report: Report) -> Result<Changes> {
         shared(node).followers.send_modify(|followers| {
             followers.insert(report.name.clone(), report.clone());
         });
-    } else if is_outsider && is_owner(node) {
+    } else if is_outsider && node.owns_catalog() {
         admission::join(node, &report).await?;
     }
     node.spawn_blocking(move |node| read_changes(node, &report))

@@ -52,12 +52,6 @@ pub(crate) async fn read_topics(node: &Node) -> Result<Vec<Arc<wire::CatalogEntr
     Ok(entries)
 }
 
-/// Returns whether this broker group owns the catalog, according to its own copy.
-pub fn is_owner(node: &Node) -> bool {
-    node.catalog().owner().is_some_and(|owner| owner.name == node.config.broker_group)
-        && node.is_in_cluster()
-}
-
 /// Generates the ID of a cluster, topic, consumer group, user or move. The upper bits are a timestamp, so
 /// older IDs are smaller.
 pub fn new_id() -> u64 {
@@ -109,7 +103,7 @@ impl<'a> Writer<'a> {
     /// Like [`Self::acquire`], but fails unless this broker group may change the catalog.
     pub(crate) async fn acquire_as_owner(node: &'a Node) -> Result<Self> {
         let writer = Self::acquire(node).await;
-        if !is_owner(node) || writer.is_partial {
+        if !node.owns_catalog() || writer.is_partial {
             let name = &node.config.broker_group;
             return Err(CatalogError::Unavailable(format!(
                 "broker group {name} no longer owns the catalog; retry"

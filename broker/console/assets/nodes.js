@@ -60,7 +60,7 @@ const ifUp = (render) => (member) => (member.status ? render(member.status, memb
 
 function diskTone({ status: it, disk_reserve_bytes: reserve }) {
   if (it.disk_free_bytes < reserve) return 'danger';
-  return it.disk_free_bytes < Math.max(1.25 * reserve, 0.15 * it.disk_total_bytes) ? 'warning' : undefined;
+  return it.problems.some(({ kind }) => kind === 'DISK_LOW') ? 'warning' : undefined;
 }
 
 const disk = ifUp(({ disk_total_bytes: total }, member) => (total

@@ -308,8 +308,8 @@ impl Drop for Session {
 /// brokers that have failed.
 fn send_attempts(language: &str) -> i32 {
     match language {
-        // The Python client retries on any queue, so with three nodes a third of the attempts reach
-        // the failed one on average.
+        // The Python client gets node addresses for topics without FIFO messages. Its threads share
+        // one queue counter, so a third of the retries reach the failed one of three nodes.
         "PYTHON" => 16,
         // The Go client closes a connection when a request on it fails, which also fails the
         // attempts of concurrent sends.

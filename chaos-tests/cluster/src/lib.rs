@@ -3,6 +3,7 @@
 //! - [`node`] starts the servers. Its functions block, and need no runtime.
 //! - [`cluster`] combines name servers and broker groups, and queries them through the admin API.
 //! - [`site`] and [`shim`] determine a server's address, network, disk and clocks.
+//! - [`net`] injects faults between the servers.
 //!
 //! Every wait has a timeout, and every process is killed when its owner is dropped.
 
@@ -10,6 +11,7 @@ pub mod cluster;
 pub mod compile;
 pub mod host;
 pub mod launch;
+pub mod net;
 pub mod node;
 pub mod owner;
 pub mod paths;

@@ -1,12 +1,11 @@
 //! The address, data directory and environment of a server process.
 
-use std::fmt::Debug;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 
 use crate::launch::unique_host;
+use crate::net::HostProxy;
 
 /// The number of consecutive ports that a broker uses on `localhost`: one for gRPC clients, and
 /// nine for remoting clients.
@@ -23,7 +22,7 @@ pub struct ServerPlacement {
     /// The data directory of the server.
     pub data_directory: PathBuf,
     /// The proxies through which other hosts reach the server, or `None` for direct connections.
-    pub proxy: Option<Arc<dyn PortProxy>>,
+    pub proxy: Option<HostProxy>,
     /// If set, a broker serves clients on 127.0.0.1 instead of `host`, and advertises the host name
     /// `localhost`. It uses [`LOCALHOST_PORT_COUNT`] ports, starting at this one.
     pub localhost_port: Option<u16>,
@@ -49,16 +48,6 @@ impl ServerPlacement {
     pub fn public_port(&self, port: u16) -> anyhow::Result<u16> {
         self.proxy.as_ref().map_or(Ok(port), |front| front.open(self.host, port))
     }
-}
-
-/// A proxy that forwards all traffic to one server.
-pub trait PortProxy: Debug + Send + Sync {
-    /// Registers `pid` as the server's process, replacing any previous one.
-    fn register_process(&self, pid: u32);
-
-    /// Starts forwarding a new port on `address` to `port` on the same address, and returns the new
-    /// port.
-    fn open(&self, address: Ipv4Addr, port: u16) -> anyhow::Result<u16>;
 }
 
 /// Returns a command that runs its arguments in the network namespace of the process `pid`.

@@ -12,6 +12,7 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
 use raftmq_proto::v2::Code;
 use raftmq_test_cluster::cluster::channel;
+use raftmq_test_cluster::net::Link;
 use raftmq_test_cluster::shim::Settings;
 use raftmq_test_cluster::{ClusterFailure, must};
 use raftmq_workload::direct::DirectProducer;
@@ -24,7 +25,6 @@ use super::peer::{peer, status};
 use super::process::Target;
 use super::{Effect, Testbed};
 use crate::disk::corruption;
-use crate::net::Link;
 
 /// The successor's added flush latency while the topic is created. It leaves time to cut the link
 /// from the leader after the successor has written the entry and before it acknowledges it.

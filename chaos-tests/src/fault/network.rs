@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use raftmq_test_cluster::net::{CLIENTS, Counts, Link, Links, Quality, preset};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use serde_json::json;
 
 use super::{Effect, Testbed};
-use crate::net::{CLIENTS, Counts, Link, Links, Quality, preset};
 
 /// The topology of a network partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

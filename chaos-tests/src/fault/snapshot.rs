@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use raftmq_test_cluster::net::Link;
 use rand::RngExt;
 
 use super::network::network_links;
 use super::process::{Target, kill_at_applied_index, wait_for_purge};
 use super::{Effect, Testbed};
-use crate::net::Link;
 
 /// The way in which a snapshot transfer is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,6 +7,8 @@ use std::time::Duration;
 use anyhow::Context;
 use raftmq_history::{Action, FaultStage};
 use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::net::Proxy;
+use raftmq_test_cluster::net::namespaces::Namespaces;
 use raftmq_test_cluster::shim::Shim;
 use raftmq_test_cluster::site::ServerPlacement;
 use raftmq_workload::Recorder;
@@ -18,8 +20,6 @@ use serde_json::{Value, json};
 use super::{Effect, Fault};
 use crate::disk::volume::Volume;
 use crate::driver::Client;
-use crate::net::Proxy;
-use crate::net::namespaces::Namespaces;
 
 /// The size of a volume (a broker's own file system): large enough for a drill (chaos test), and
 /// small enough to fill.
@@ -162,7 +162,7 @@ impl Testbed {
                 site.namespace_pid = Some(pid);
                 site.host = address;
             }
-            site.proxy = network.as_ref().map(|network| Arc::new(network.host_proxy(host)) as _);
+            site.proxy = network.as_ref().map(|network| network.host_proxy(host));
             if let Some(number) = brokers.iter().position(|broker| broker == host) {
                 site.environment.clone_from(&options.environment);
                 if let Some(volume) = volumes.get(number) {

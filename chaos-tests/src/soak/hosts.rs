@@ -2,19 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
 use raftmq_test_cluster::eventually;
+use raftmq_test_cluster::net::preset::one_way;
+use raftmq_test_cluster::net::{Link, Proxy};
 use raftmq_test_cluster::shim::{Settings, Shim};
 use raftmq_test_cluster::site::ServerPlacement;
 use tokio::time::sleep;
 
 use crate::fault::{FREEZE, STUTTER};
-use crate::net::preset::one_way;
-use crate::net::{Link, Proxy};
 
 pub(super) const BROKER_GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 pub(super) const SIZE: ClusterSize = ClusterSize { name_servers: 2, brokers: 3 };
@@ -73,7 +72,7 @@ impl Hosts {
         let host = host_name(group, server);
         if let Some(shim) = self.shims.get(&host) {
             site.environment.extend(shim.environment());
-            site.proxy = Some(Arc::new(self.network.host_proxy(&host)));
+            site.proxy = Some(self.network.host_proxy(&host));
         }
         site
     }

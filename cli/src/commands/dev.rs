@@ -93,16 +93,19 @@ pub struct DevArgs {
 pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     let mut stop = std::pin::pin!(stop::requested()?);
     prepare(&args.data_dir, args.nodes)?;
+    let Servers { name_server: name_server_config, nodes } = Servers::new(&args);
+    let endpoint = name_server_config.listen.clone();
     // The nodes share the recorder, so its series belong to none of them.
-    let [cluster, broker_group, (node, _)] = node_config(&args, 1).metric_labels();
+    let [cluster, broker_group, (node, _)] = nodes[0].metric_labels();
     let metrics = recorder::install(&[cluster, broker_group, (node, "dev".to_owned())])?;
     let descriptors = raise_limit(args.nodes as usize + 1);
-    let config = raftmq_namesrv::Config { descriptors, ..name_server_config(&args) };
+    let config = raftmq_namesrv::Config { descriptors, ..name_server_config };
     let name_server =
         NameServer::start(config, metrics.clone()).await.map_err(super::namesrv::start_failure)?;
     let memory_limit_bytes = memory::detect_limit().map(|bytes| bytes / args.nodes);
-    let start = |node_id| {
-        let mut config = Config { descriptors, ..node_config(&args, node_id) };
+    let start = |config| {
+        let mut config = Config { descriptors, ..config };
+        let node_id = config.node_id;
         config.settings = Some(Arc::new(RuntimeSettings::for_dev(&config)));
         config.memory_limit_bytes = memory_limit_bytes;
         let metrics = metrics.clone();
@@ -113,13 +116,13 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
         }
     };
     let brokers = tokio::select! {
-        brokers = try_join_all((1..=args.nodes).map(start)) => brokers?,
+        brokers = try_join_all(nodes.into_iter().map(start)) => brokers?,
         () = &mut stop => return Ok(()),
     };
 
     let result = tokio::select! {
         () = stop => Ok(()),
-        result = serve(&args, &name_server, &brokers) => result,
+        result = serve(&args, endpoint, &name_server, &brokers) => result,
     };
     // Stop all brokers concurrently and without a leadership transfer, because no node remains to
     // take over.
@@ -132,6 +135,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
 /// if a node fails.
 async fn serve(
     args: &DevArgs,
+    name_server_address: String,
     name_server: &NameServer,
     brokers: &[Broker],
 ) -> Result<(), Failure> {
@@ -139,11 +143,8 @@ async fn serve(
     let announce = async {
         join_all(brokers.iter().map(Broker::ready)).await;
         name_server.ready().await;
-        let demo = if args.demo {
-            Some(Box::pin(Demo::start(name_server_address(args))).await?)
-        } else {
-            None
-        };
+        let demo =
+            if args.demo { Some(Box::pin(Demo::start(name_server_address)).await?) } else { None };
         output::print(&banner(args))?;
         if let Some(demo) = demo {
             demo.run().await;
@@ -192,81 +193,102 @@ fn directory(data_dir: &Path, node_id: u64) -> PathBuf {
     data_dir.join(format!("node-{node_id}"))
 }
 
-/// Returns the address at which the nodes reach the name server. With `--listen`, the first node
-/// takes its usual port.
-fn name_server_address(args: &DevArgs) -> String {
-    address(args.port + u16::from(args.listen.is_some()))
+/// The configurations of all servers.
+struct Servers {
+    name_server: raftmq_namesrv::Config,
+    /// The brokers, in the order of their node IDs.
+    nodes: Vec<Config>,
 }
 
-fn name_server_config(args: &DevArgs) -> raftmq_namesrv::Config {
-    let mut config = raftmq_namesrv::Config {
-        listen: name_server_address(args),
-        http_listen: address(args.port - 1),
-        ..raftmq_namesrv::Config::default()
-    };
-    if args.port == PORT_DEFAULT {
-        match args.listen {
-            None => config.remoting_listen = Some(address(REMOTING_NAME_SERVER_PORT)),
-            Some(ip) => config.listeners.push(NamedListener {
-                name: LISTENER.to_owned(),
-                listen: SocketAddr::new(ip, REMOTING_NAME_SERVER_PORT).to_string(),
-                ..NamedListener::default()
-            }),
+impl Servers {
+    fn new(args: &DevArgs) -> Self {
+        let name_server = raftmq_namesrv::Config {
+            listen: address(args.port),
+            http_listen: address(args.port - 1),
+            remoting_listen: (args.port == PORT_DEFAULT)
+                .then(|| address(REMOTING_NAME_SERVER_PORT)),
+            ..raftmq_namesrv::Config::default()
+        };
+        let nodes = (1..=args.nodes).map(|node_id| node_config(args, node_id)).collect();
+        let mut servers = Self { name_server, nodes };
+        if let Some(ip) = args.listen {
+            servers.publish(args, ip);
         }
+        servers
     }
-    config
-}
 
-fn node_config(args: &DevArgs, node_id: u64) -> Config {
-    let port = |node_id: u64| args.port + 100 * node_id as u16;
-    let member = |node_id| Member { node_id, peer_address: address(port(node_id) + 1) };
-    let client = port(node_id);
-    // Nodes are 10 ports apart, because each listens on three remoting ports and their three VIP
-    // channel ports. This is the first remoting port.
-    let remoting = match args.port {
-        PORT_DEFAULT => REMOTING_BROKER_PORT + 10 * (node_id as u16 - 1),
-        _ => client + 10,
-    };
-    let mut config = Config {
-        node_id,
-        members: (1..=args.nodes).map(member).collect(),
-        client_listen: address(client),
-        client_advertise: address(client),
-        remoting_listen: Some(address(remoting)),
-        amqp_listen: (args.port == PORT_DEFAULT && node_id == 1).then(|| address(AMQP_PORT)),
-        peer_listen: address(client + 1),
-        admin_listen: address(client + 2),
-        http_listen: address(client + 3),
-        name_servers: vec![name_server_address(args)],
-        // No password is checked, and a mapped port hides that a client is local.
-        amqp_plaintext_passwords: args.listen.is_some(),
-        auto_create_topics: args.auto_create_topics,
-        auto_create_groups: args.auto_create_groups,
-        stated_keys: ["auto_create_topics", "auto_create_groups"].map(str::to_owned).into(),
-        ..Config::single(directory(&args.data_dir, node_id))
-    };
-    if node_id == 1
-        && let Some(ip) = args.listen
-    {
+    /// Moves the ports for clients from loopback to `ip`. The first node takes the name server's
+    /// client port, so that a gRPC client needs only one mapped port.
+    fn publish(&mut self, args: &DevArgs, ip: IpAddr) {
         let published = |port| SocketAddr::new(ip, port).to_string();
-        let (host, remoting_port) = args.advertise.clone().unwrap_or((HOST.to_owned(), remoting));
+        self.name_server.listen = address(args.port + 1);
+        if self.name_server.remoting_listen.take().is_some() {
+            self.name_server.listeners.push(NamedListener {
+                name: LISTENER.to_owned(),
+                listen: published(REMOTING_NAME_SERVER_PORT),
+                ..NamedListener::default()
+            });
+        }
+        for node in &mut self.nodes {
+            node.name_servers = vec![self.name_server.listen.clone()];
+            // No password is checked, and a mapped port hides that a client is local.
+            node.amqp_plaintext_passwords = true;
+        }
+
+        let first = &mut self.nodes[0];
+        let remoting = remoting_port(args, 1);
+        let (host, mapped_port) = args.advertise.clone().unwrap_or((HOST.to_owned(), remoting));
         // The other nodes lack this listener, so its routes list only the first node, which forwards
         // requests to the leader.
-        config.listeners.push(NamedListener {
+        first.listeners.push(NamedListener {
             name: LISTENER.to_owned(),
             listen: published(args.port),
             advertise: Some(format!("{host}:{}", args.port)),
             remoting_listen: Some(published(remoting)),
-            remoting_advertise_port: Some(remoting_port),
+            remoting_advertise_port: Some(mapped_port),
             echoes_endpoints: true,
             ..NamedListener::default()
         });
-        config.remoting_listen = None;
-        config.amqp_listen = config.amqp_listen.map(|_| published(AMQP_PORT));
-        config.http_listen = published(client + 3);
-        config.open_console = true;
+        first.remoting_listen = None;
+        first.amqp_listen = first.amqp_listen.is_some().then(|| published(AMQP_PORT));
+        first.http_listen = published(client_port(args, 1) + 3);
+        first.open_console = true;
     }
-    config
+}
+
+fn client_port(args: &DevArgs, node_id: u64) -> u16 {
+    args.port + 100 * node_id as u16
+}
+
+/// Returns the first remoting port of a node. Nodes are 10 ports apart, because each listens on
+/// three remoting ports and their three VIP channel ports.
+fn remoting_port(args: &DevArgs, node_id: u64) -> u16 {
+    match args.port {
+        PORT_DEFAULT => REMOTING_BROKER_PORT + 10 * (node_id as u16 - 1),
+        _ => client_port(args, node_id) + 10,
+    }
+}
+
+fn node_config(args: &DevArgs, node_id: u64) -> Config {
+    let member =
+        |node_id| Member { node_id, peer_address: address(client_port(args, node_id) + 1) };
+    let client = client_port(args, node_id);
+    Config {
+        node_id,
+        members: (1..=args.nodes).map(member).collect(),
+        client_listen: address(client),
+        client_advertise: address(client),
+        remoting_listen: Some(address(remoting_port(args, node_id))),
+        amqp_listen: (args.port == PORT_DEFAULT && node_id == 1).then(|| address(AMQP_PORT)),
+        peer_listen: address(client + 1),
+        admin_listen: address(client + 2),
+        http_listen: address(client + 3),
+        name_servers: vec![address(args.port)],
+        auto_create_topics: args.auto_create_topics,
+        auto_create_groups: args.auto_create_groups,
+        stated_keys: ["auto_create_topics", "auto_create_groups"].map(str::to_owned).into(),
+        ..Config::single(directory(&args.data_dir, node_id))
+    }
 }
 
 fn address(port: u16) -> String {

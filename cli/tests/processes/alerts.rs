@@ -173,13 +173,14 @@ fn every_kind_of_problem_has_a_test_or_a_reason() {
         include_str!("alerts/storage.rs"),
     ]
     .concat();
+    let code: String = sources.lines().filter_map(|line| line.split("//").next()).collect();
     let kinds =
         raftmq_proto::json::descriptors().get_enum_by_name("raftmq.v1.ProblemKind").unwrap();
     for kind in kinds.values().filter(|kind| kind.number() != 0) {
         let kind = kind.name().to_lowercase();
         let is_expected = ["critical", "warning", "info"]
             .iter()
-            .any(|severity| sources.contains(&format!("\"{severity} {kind} ")));
+            .any(|severity| code.contains(&format!("\"{severity} {kind} ")));
         match UNTESTED_KINDS.iter().find(|(untested, _)| *untested == kind) {
             Some((_, reason)) => assert!(!is_expected, "a test expects {kind}, although {reason}"),
             None => assert!(

@@ -75,11 +75,8 @@ pub(crate) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
         ..Default::default()
     };
     status.leader_id = reported_leader_id(&status);
-    status.problems = problems::of_broker_group(&status, &node.raft.members());
-    // A drained broker group has no topics, and loses its quorum when an operator stops its nodes.
-    if node.state.read().catalog.is_vacated() {
-        status.problems.retain(|problem| problem.kind() != wire::ProblemKind::NoLeader);
-    }
+    let is_drained = node.state.read().catalog.is_vacated();
+    status.problems = problems::of_broker_group(&status, &node.raft.members(), is_drained);
     status
 }
 

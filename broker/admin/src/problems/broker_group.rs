@@ -16,9 +16,11 @@ const REDUNDANT_VOTER_COUNT: u32 = 3;
 
 /// Returns the problems that the nodes report, and the problems that a comparison of the nodes reveals.
 /// `members` is the membership of the responding node, which knows whom the leader cannot reach.
+/// `is_drained` states that all topics have left the broker group.
 pub(crate) fn of_broker_group(
     status: &ClusterStatusResponse,
     members: &[MemberInfo],
+    is_drained: bool,
 ) -> Vec<Problem> {
     let mut problems: Vec<_> = status.statuses().flat_map(|own| own.problems.clone()).collect();
     if !status.has_formed() {
@@ -43,6 +45,8 @@ pub(crate) fn of_broker_group(
         });
     }
     problems.extend(no_leader);
+    // A drained broker group loses its quorum when an operator stops its nodes.
+    problems.retain(|problem| !is_drained || problem.kind() != ProblemKind::NoLeader);
     problems.extend(check_disks(status));
     problems.extend(status.absent_nodes.iter().filter_map(|node| check_absent_node(status, node)));
     problems.extend(check_zone_majority(status).or_else(|| check_leader_zone(status)));

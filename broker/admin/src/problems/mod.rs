@@ -75,7 +75,7 @@ async fn compare_broker_groups(node: &Node) {
     loop {
         sleep_aligned(COMPARISON_INTERVAL).await;
         let mut found = Vec::new();
-        if node.leading_term().is_some() && raftmq_catalog::is_owner(node) {
+        if node.leading_term().is_some() && node.owns_catalog() {
             found = comparison::of_broker_groups(&node.config.cluster, &all_statuses(node).await);
         }
         report(node, &comparison::KINDS, &found);

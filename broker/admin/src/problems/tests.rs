@@ -44,7 +44,7 @@ fn stop(status: &mut ClusterStatusResponse, node_id: usize) {
 fn after(change: impl Fn(&mut ClusterStatusResponse)) -> Vec<Problem> {
     let mut status = healthy("a");
     change(&mut status);
-    of_broker_group(&status, &[])
+    of_broker_group(&status, &[], false)
 }
 
 fn titles(problems: &[Problem]) -> Vec<String> {
@@ -102,7 +102,7 @@ fn running_node_that_the_leader_cannot_reach_needs_no_start() {
     let mut status = healthy("a");
     own(&mut status, 3).has_leader_contact = false;
     let cut_off = MemberInfo { node_id: 3, unreachable: true, ..Default::default() };
-    let problems = of_broker_group(&status, &[cut_off]);
+    let problems = of_broker_group(&status, &[cut_off], false);
     assert_eq!(titles(&problems), ["warning node_unreachable a-3"]);
     assert_eq!(problems[0].remedy, "repair the network between the node and its leader");
 }

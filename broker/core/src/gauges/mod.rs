@@ -117,10 +117,8 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
 
 fn write_broker_groups(node: &Node, page: &mut MetricsPage) {
     if node.is_in_cluster() {
-        let catalog = node.catalog();
-        let is_owner = catalog.owner().is_some_and(|owner| owner.name == node.config.broker_group);
-        page.add_gauge("raftmq_catalog_revision", &[], catalog.version().revision);
-        page.add_gauge("raftmq_catalog_is_owner", &[], is_owner.into());
+        page.add_gauge("raftmq_catalog_revision", &[], node.catalog().version().revision);
+        page.add_gauge("raftmq_catalog_is_owner", &[], node.owns_catalog().into());
     }
     let move_count = {
         let catalog = &node.state.read().catalog;

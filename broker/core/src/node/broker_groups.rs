@@ -58,6 +58,12 @@ impl Node {
         self.catalog_state() == wire::CatalogState::Member
     }
 
+    /// Returns whether this broker group owns the catalog, according to its own copy.
+    pub fn owns_catalog(&self) -> bool {
+        self.catalog().owner().is_some_and(|owner| owner.name == self.config.broker_group)
+            && self.is_in_cluster()
+    }
+
     /// Waits briefly until this broker group is a member, because a new or restored one may be founding
     /// its cluster.
     pub(crate) async fn wait_for_membership(&self) -> Result<(), RequestError> {

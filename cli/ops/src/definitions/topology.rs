@@ -66,6 +66,53 @@ struct Observation {
     broker_groups: BTreeMap<String, Observed>,
 }
 
+/// The state that [`Topology::converge`] keeps from one round to the next.
+struct Rounds {
+    declared: Declared,
+    /// The broker group and the id of each member that an earlier round has seen.
+    seen_members: BTreeSet<(String, u64)>,
+    /// The reasons for which the previous round has waited.
+    reported: Vec<String>,
+    started_at: Instant,
+    timeout: Duration,
+}
+
+impl Rounds {
+    fn new(declared: Declared, timeout: Duration) -> Self {
+        let started_at = Instant::now();
+        Self { declared, seen_members: BTreeSet::new(), reported: Vec::new(), started_at, timeout }
+    }
+
+    /// Observes the cluster, and plans the remaining steps.
+    async fn begin(
+        &mut self,
+        topology: &Topology<'_>,
+    ) -> Result<(Observation, Remaining), Failure> {
+        let observation = topology.observe(&self.declared).await?;
+        let remaining = remaining(&self.declared, &observation.broker_groups)?;
+        check_no_other_writer(&observation, &remaining, &mut self.seen_members)?;
+        Ok((observation, remaining))
+    }
+
+    /// Reports the new `reasons`, and waits for the next round. Fails after the timeout.
+    async fn pause(
+        &mut self,
+        reasons: Vec<String>,
+        operator: &impl Operator,
+    ) -> Result<(), Failure> {
+        if !reasons.is_empty() && self.started_at.elapsed() >= self.timeout {
+            let text = format!("the topology was not reached in {}", text::duration(self.timeout));
+            return Err(unfinished(&text, &reasons));
+        }
+        for reason in reasons.iter().filter(|reason| !self.reported.contains(*reason)) {
+            operator.report_wait(reason);
+        }
+        self.reported = reasons;
+        tokio::time::sleep(ROUND_INTERVAL).await;
+        Ok(())
+    }
+}
+
 impl Topology<'_> {
     /// Returns the changes that [`Self::converge`] would make.
     ///
@@ -90,16 +137,14 @@ impl Topology<'_> {
         wait: Duration,
         operator: &impl Operator,
     ) -> Result<Vec<Change>, Failure> {
-        let mut declared = self.file.broker_groups.clone();
+        let mut rounds = Rounds::new(self.file.broker_groups.clone(), wait);
         // With nothing else to validate, a broker group that is down does not delay the others.
-        let mut is_validated = self.file.is_only_topology() && self.unlisted == Unlisted::Keep;
+        if !self.file.is_only_topology() || self.unlisted != Unlisted::Keep {
+            self.validate(&mut rounds, operator).await?;
+        }
         let mut announced = Vec::new();
-        let mut seen_members = BTreeSet::new();
-        let mut reported: Vec<String> = Vec::new();
-        let mut started_at = Instant::now();
         loop {
-            let observation = self.observe(&declared).await?;
-            let remaining = remaining(&declared, &observation.broker_groups)?;
+            let (observation, remaining) = rounds.begin(self).await?;
             if remaining.is_empty() {
                 for name in &observation.catalog {
                     if !self.file.broker_groups.contains_key(name) {
@@ -108,40 +153,38 @@ impl Topology<'_> {
                 }
                 return Ok(announced.iter().map(Step::to_change).collect());
             }
-            check_no_other_writer(&observation, &remaining, &mut seen_members)?;
-            // A new broker group joins without a step, so the servers know it by now.
-            if !is_validated && remaining.obstacles.is_empty() {
-                let pending: Vec<Change> = remaining.steps().map(Step::to_change).collect();
-                Box::pin(plan(&self.admin.rediscovering(), self.file, self.unlisted, &pending))
-                    .await?;
-                is_validated = true;
-            }
-            let mut due: &[Step] = &[];
-            if is_validated {
-                announce_new(operator, &remaining, &mut announced)?;
-                due = &remaining.due;
-            }
-            let mut reasons = remaining.obstacles.clone();
-            for step in due {
+            announce_new(operator, &remaining, &mut announced)?;
+            let Remaining { due, obstacles: mut reasons, .. } = remaining;
+            for step in &due {
                 if step.operation == Operation::Retire {
                     operator.retire(&observation.admin, &step.broker_group).await?;
                     // The broker group itself needs a moment to learn that it has been retired.
-                    declared.remove(&step.broker_group);
-                    started_at = Instant::now();
+                    rounds.declared.remove(&step.broker_group);
+                    rounds.started_at = Instant::now();
                 } else {
-                    let reason = observation.request(step, due).await.or_else(reason_to_wait)?;
+                    let reason = observation.request(step, &due).await.or_else(reason_to_wait)?;
                     reasons.push(format!("{}: {reason}", step.to_change().resource()));
                 }
             }
-            if !reasons.is_empty() && started_at.elapsed() >= wait {
-                let text = format!("the topology was not reached in {}", text::duration(wait));
-                return Err(unfinished(&text, &reasons));
+            rounds.pause(reasons, operator).await?;
+        }
+    }
+
+    /// Waits until the state of every declared broker group is known. If steps remain, checks that
+    /// the rest of the file can be applied after them.
+    async fn validate(&self, rounds: &mut Rounds, operator: &impl Operator) -> Result<(), Failure> {
+        loop {
+            let (_, remaining) = rounds.begin(self).await?;
+            if remaining.is_empty() {
+                return Ok(());
             }
-            for reason in reasons.iter().filter(|reason| !reported.contains(*reason)) {
-                operator.report_wait(reason);
+            // A new broker group joins without a step, so the servers know it by now.
+            if remaining.obstacles.is_empty() {
+                let pending: Vec<Change> = remaining.steps().map(Step::to_change).collect();
+                let admin = self.admin.rediscovering();
+                return Box::pin(plan(&admin, self.file, self.unlisted, &pending)).await.map(drop);
             }
-            reported = reasons;
-            tokio::time::sleep(ROUND_INTERVAL).await;
+            rounds.pause(remaining.obstacles, operator).await?;
         }
     }
 

@@ -1,8 +1,6 @@
 //! Problems that partitions and incomplete lists of peers cause.
 
-use std::sync::Arc;
-
-use raftmq_chaos_tests::net::{Link, Proxy};
+use raftmq_test_cluster::net::{Link, Proxy};
 
 use super::{Prometheus, restart};
 use crate::cluster::{Cluster, Node};
@@ -18,9 +16,9 @@ fn start(proxy: &Proxy) -> Cluster {
     let mut cluster = Cluster::new(3);
     for (index, node) in cluster.nodes.iter_mut().enumerate() {
         let mut site = node.site.clone();
-        site.proxy = Some(Arc::new(proxy.host_proxy(PORTS[index])));
+        site.proxy = Some(proxy.host_proxy(PORTS[index]));
         *node = Node::new(node.id, &node.name, cluster.dir.path(), site).unwrap();
-        node.site.proxy = Some(Arc::new(proxy.host_proxy(PROCESSES[index])));
+        node.site.proxy = Some(proxy.host_proxy(PROCESSES[index]));
     }
     (0..3).for_each(|node| cluster.run(node));
     cluster.wait_for_voters(&[1, 2, 3]);

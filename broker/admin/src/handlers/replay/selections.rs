@@ -19,8 +19,8 @@ pub(super) struct Selection {
     /// The index of the selection's event in the history.
     event_index: usize,
     /// The kind that the event gets if the selection is proven to be a delivery.
-    proven_kind: Kind,
-    is_proven: bool,
+    delivered_kind: Kind,
+    is_pop_proven: bool,
     /// The delivery, if the state machine accepted the pop. Its attempt is 0 if that is unknown.
     delivery: Delivery,
     /// The nonces of all receipts for the delivery.
@@ -56,20 +56,18 @@ enum Effect<'a> {
 
 impl Selection {
     /// Records that the state machine has accepted the pop, and returns whether that was unknown.
-    /// A command of the consumer also proves the delivery.
-    fn prove(&mut self, events: &mut [wire::HistoryEvent], origin: Origin) -> bool {
-        let event = &mut events[self.event_index];
-        if origin == Origin::Consumer {
-            event.set_kind(self.proven_kind);
+    fn prove_pop(&mut self, events: &mut [wire::HistoryEvent], origin: Origin) -> bool {
+        let was_unknown = !self.is_pop_proven;
+        self.is_pop_proven = true;
+        if was_unknown && origin != Origin::Undelivered {
+            events[self.event_index].attempt = self.delivery.attempt();
         }
-        if self.is_proven {
-            return false;
-        }
-        self.is_proven = true;
-        if origin != Origin::Undelivered {
-            event.attempt = self.delivery.attempt();
-        }
-        true
+        was_unknown
+    }
+
+    /// Records that the consumer has received the message.
+    fn prove_delivery(&self, events: &mut [wire::HistoryEvent]) {
+        events[self.event_index].set_kind(self.delivered_kind);
     }
 }
 
@@ -94,7 +92,7 @@ impl GroupState {
         for selection in
             self.selections.iter_mut().filter(|selection| selection.status != Status::Over)
         {
-            let is_known = selection.is_proven
+            let is_known = selection.is_pop_proven
                 && selection.status == Status::Open
                 && selection.delivery.attempt() > 0;
             attempt = 0;
@@ -171,8 +169,8 @@ impl History {
         let is_import = pop.imported_attempts > 0;
         let selection = Selection {
             event_index: self.events.len(),
-            proven_kind: if is_import { Kind::HeldBack } else { kind },
-            is_proven: false,
+            delivered_kind: if is_import { Kind::HeldBack } else { kind },
+            is_pop_proven: false,
             nonces: vec![record.nonce],
             delivery: record.into(),
             status: Status::Open,
@@ -191,7 +189,7 @@ impl History {
             state.selections.iter_mut().find(|selection| selection.nonces[0] == record.nonce)
         {
             selection.delivery = record.clone().into();
-            selection.prove(&mut self.events, Origin::Leader);
+            selection.prove_pop(&mut self.events, Origin::Leader);
         }
     }
 
@@ -233,7 +231,10 @@ impl History {
         let (earlier, rest) = state.selections.split_at_mut(found);
         let selection = &mut rest[0];
         let status = selection.status;
-        if selection.prove(&mut self.events, origin) && status != Status::Over {
+        if origin == Origin::Consumer {
+            selection.prove_delivery(&mut self.events);
+        }
+        if selection.prove_pop(&mut self.events, origin) && status != Status::Over {
             for replaced in earlier {
                 replaced.status = Status::Over;
             }
@@ -413,7 +414,7 @@ impl History {
         for (key, state) in &mut self.group_states {
             for selection in &mut state.selections {
                 let Some(record) = release(key.1, &selection.delivery) else { continue };
-                if selection.is_proven && selection.status == Status::Open {
+                if selection.is_pop_proven && selection.status == Status::Open {
                     released.push((*key, record.attempt));
                 }
                 selection.delivery = record.into();

@@ -9,7 +9,6 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdTcpListener};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raftmq_test_cluster::site::PortProxy;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -99,12 +98,15 @@ impl fmt::Debug for HostProxy {
     }
 }
 
-impl PortProxy for HostProxy {
-    fn register_process(&self, pid: u32) {
+impl HostProxy {
+    /// Registers `pid` as the host's process, replacing any previous one.
+    pub(crate) fn register_process(&self, pid: u32) {
         self.processes.register(&self.host, pid);
     }
 
-    fn open(&self, address: Ipv4Addr, port: u16) -> anyhow::Result<u16> {
+    /// Starts forwarding a new port on `address` to `port` on the same address, and returns the new
+    /// port.
+    pub(crate) fn open(&self, address: Ipv4Addr, port: u16) -> anyhow::Result<u16> {
         let listener = StdTcpListener::bind((address, 0))?;
         listener.set_nonblocking(true)?;
         let public = listener.local_addr()?.port();
@@ -124,9 +126,7 @@ impl PortProxy for HostProxy {
         });
         Ok(public)
     }
-}
 
-impl HostProxy {
     async fn serve(self, stream: TcpStream, target: SocketAddr) {
         // An error closes both connections, so there is nothing else to report.
         drop(self.forward(stream, target).await);

@@ -9,7 +9,8 @@ use std::net::Ipv4Addr;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
-use raftmq_test_cluster::site::enter_namespace;
+
+use crate::site::enter_namespace;
 
 /// The start of 198.18.0.0/15, which RFC 2544 reserves for tests.
 const FIRST_ADDRESS: u32 = u32::from_be_bytes([198, 18, 0, 0]);

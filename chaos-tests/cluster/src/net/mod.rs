@@ -7,8 +7,6 @@
 //! TCP hides packet-level faults, so the links simulate what an application observes. Lost or
 //! reordered packets become latency, and a link that is down buffers data until it is up. A new
 //! connection over a link that is down is accepted and then hangs.
-//!
-//! [`crate::fault`] decides which links fail and when.
 
 mod link;
 pub mod namespaces;
