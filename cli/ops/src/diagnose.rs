@@ -3,6 +3,7 @@
 //! A diagnosis has two steps. The [`Collector`] performs all I/O and returns observations. Pure
 //! functions then derive problems or a [`Finding`] from them, so they are tested without a cluster.
 //!
+//! - `report` and `symptoms` have the entry points.
 //! - `probes` adds what only a client's machine can see to the problems that the servers report.
 //! - `lag`, `not_writable` and `slow` each report the most likely cause of one symptom. Their
 //!   checks run in order of priority, and the first match wins.

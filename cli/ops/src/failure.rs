@@ -147,7 +147,7 @@ impl Failure {
     }
 
     /// Sets the hint unless the failure already has one.
-    pub fn or_hint(mut self, hint: impl Into<String>) -> Self {
+    pub(crate) fn or_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint.get_or_insert_with(|| hint.into());
         self
     }

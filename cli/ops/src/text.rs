@@ -53,7 +53,7 @@ pub fn time(time: SystemTime) -> String {
 }
 
 /// Like [`time`], in `zone`.
-pub fn time_in(time: SystemTime, zone: &TimeZone) -> String {
+pub(crate) fn time_in(time: SystemTime, zone: &TimeZone) -> String {
     let ms = Timestamp::try_from(time).unwrap_or(Timestamp::MAX).as_millisecond();
     let time = Timestamp::from_millisecond(ms).unwrap_or(Timestamp::MAX);
     let digits = if ms % 1000 == 0 { 0 } else { 3 };

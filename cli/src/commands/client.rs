@@ -157,7 +157,7 @@ fn rate(per_second: f64) -> String {
 
 fn host(client: &ConnectedClient) -> &str {
     let address = client.connections.first().map_or("", |connection| &connection.address);
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
+    raftmq_ops::diagnose::host(address)
 }
 
 /// Returns the first of `names`, and the number of the others.
