@@ -321,7 +321,7 @@ part_mistake() {
     same voters "1 2 3" "$(voters)"
     same "failed preStop hooks" "" "$(k get events --field-selector reason=FailedPreStopHook --output name)"
 
-    change --set brokerGroups.broker-b=null
+    change --set brokerGroups.broker-b.enabled=false
     k wait --for delete pod/raftmq-broker-b-1 --timeout 5m
     await "the problem is reported" has_problem broker_group_down
     k get pvc data-raftmq-broker-b-1
@@ -391,7 +391,8 @@ part_groups() {
     change --set brokerGroups.broker-a.retire=true,founder=broker-a
     converged
     touch stop-go-fifo
-    change --set brokerGroups.broker-a=null
+    change --set brokerGroups.broker-a.enabled=false
+    k wait --for delete pods --selector raftmq/broker-group=broker-a --timeout 5m
     k delete pvc --selector raftmq/broker-group=broker-a
     pause_for_routes
     raftmq cluster status

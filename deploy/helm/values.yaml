@@ -26,8 +26,11 @@ broker:
   # 1, 3, 5 or 7. One change may remove only a minority, so a broker group never returns to one node.
   nodes: 3
   # Moves all data of a broker group to the others, and removes it from the cluster. Set it in
-  # `brokerGroups`, and remove the entry only after the Job has succeeded.
+  # `brokerGroups`.
   retire: false
+  # false deletes the pods of a broker group. Set it in `brokerGroups`, and only after the Job has
+  # retired the broker group.
+  enabled: true
   # The zone in which the leader should run. A node takes its own zone from its pod's label
   # topology.kubernetes.io/zone, unless `env` sets RAFTMQ_ZONE (docs/guides/kubernetes.md#zones).
   leaderZone: ""

@@ -33,14 +33,18 @@
 {{/*
 The values of each broker group as JSON, including the defaults from `broker` and the `name` of its
 objects. The objects of broker-a have a shorter name, because most clusters have no other broker
-group. A broker group whose value is null has been removed.
+group. It omits the broker groups that are disabled or null. Null cannot remove broker-a from a running
+release, because Helm then restores it from values.yaml.
 */}}
 {{- define "raftmq.brokerGroups" }}
 {{- $all := dict }}
 {{- range $group, $own := .Values.brokerGroups }}
 {{- if kindIs "map" $own }}
 {{- $name := printf "%s-%s" $.Release.Name (eq $group "broker-a" | ternary "broker" $group) }}
-{{- $_ := set $all $group (mergeOverwrite (deepCopy $.Values.broker) $own (dict "name" $name)) }}
+{{- $broker := mergeOverwrite (deepCopy $.Values.broker) $own (dict "name" $name) }}
+{{- if $broker.enabled }}
+{{- $_ := set $all $group $broker }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- toJson $all }}
