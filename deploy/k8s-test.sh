@@ -349,6 +349,13 @@ part_volume() {
     raftmq group create late > /dev/null
     raftmq message receive early --group late | grep "sent before the loss"
     end_load
+
+    # The whole cluster stops and starts.
+    k delete statefulsets --selector raftmq/broker-group --cascade=orphan
+    k delete pods --selector raftmq/broker-group --grace-period=1
+    change --wait
+    await "a consumer group is created" raftmq group create later
+    raftmq message receive early --group later | grep "sent before the loss"
 }
 
 # Drains the only machine. The first evicted pods stay pending, so the disruption budgets must block
