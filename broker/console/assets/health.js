@@ -4,7 +4,7 @@ import { h, href } from './dom.js';
 import { MINUTE_MS } from './format.js';
 import { t } from './i18n.js';
 import { icon } from './icons.js';
-import { badge, status } from './ui.js';
+import { badge, prose, status } from './ui.js';
 
 /** The name and tone of each severity, most severe first. */
 export const SEVERITIES = { CRITICAL: [t('Critical'), 'danger'], WARNING: [t('Warning'), 'warning'], INFO: [t('Notice'), 'info'] };
@@ -50,7 +50,7 @@ export const problemList = (problems, { linked = false } = {}) => problems.lengt
   const title = t(kind[0] + kind.slice(1).toLowerCase().replaceAll('_', ' '));
   return h('li', {}, h(linked ? 'a' : 'div', { href: linked && problemPage(problem) },
     badge(...SEVERITIES[severity]),
-    h('span', { class: 'grow' }, h('strong', {}, `${title}: ${subject}`), ' ', h('span', { class: 'muted' }, summary),
-      remedy && h('span', { class: 'subtext' }, t('Remedy: {0}', remedy), ' (', h('code', {}, runbook), ')')),
+    h('span', { class: 'grow' }, h('strong', {}, `${title}: ${subject}`), ' ', h('span', { class: 'muted' }, prose(summary)),
+      remedy && h('span', { class: 'subtext' }, t('Remedy: {0}', ''), prose(remedy), ' (', h('code', {}, runbook), ')')),
     linked && icon('chevron-right')));
 }));

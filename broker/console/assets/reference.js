@@ -5,7 +5,7 @@ import { fill, h } from './dom.js';
 import { t } from './i18n.js';
 import { icon } from './icons.js';
 import { table } from './table.js';
-import { badge, card, codeBlock, linkButton, live, pageHeader } from './ui.js';
+import { badge, card, codeBlock, linkButton, live, pageHeader, prose } from './ui.js';
 
 const EXAMPLES = `curl --data 'hello' '${location.origin}/v1/topics/demo/messages?tag=greeting'
 curl --request POST '${location.origin}/v1/groups/readers/topics/demo/receive?wait_ms=5000'
@@ -22,9 +22,6 @@ const SECTIONS = [
 ];
 
 const METHOD_TONES = { get: 'info', post: 'ok', patch: 'warning', delete: 'danger' };
-
-/** Renders an English description, in which backticks mark code. */
-const prose = (text = '') => h('span', { lang: 'en' }, text.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part)));
 
 const typeName = (schema) => (schema.items ? `${typeName(schema.items)}[]` : schema.enum?.join(' | ') ?? schema.$ref?.split(/[/.]/).at(-1) ?? schema.type);
 

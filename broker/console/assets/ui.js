@@ -259,3 +259,6 @@ export function meter(text, value, max, tone) {
   bar.style.width = value > 0 ? `max(2px, ${100 * value / max}%)` : 0;
   return h('span', { class: classes('meter', tone) }, h('span', { class: 'track' }, bar), h('span', {}, text));
 }
+
+/** Renders an English text from the server, in which backticks enclose code. */
+export const prose = (text = '') => h('span', { lang: 'en' }, text.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part)));

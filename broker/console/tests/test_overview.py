@@ -71,6 +71,8 @@ def nodes(browser, cluster):
 
 def failover(browser, cluster):
     """Kills the leader while the overview is open on another node, then kills the node that serves the page."""
+    # The sample transaction is a problem once it has been pending for five minutes.
+    cluster.here.call("DELETE", "/v1/topics/transfers", {"execute": True})
     if cluster.leader() is cluster.here:
         cluster.here.post("cluster/leader", {"to_node_id": cluster.follower().number})
     old = until("another leader", lambda: cluster.leader() is not cluster.here and cluster.leader())

@@ -660,10 +660,9 @@ impl Cluster {
         let mut admin = self.admin().await?;
         let request = wire::DescribeTopicRequest { name: topic.into(), ..Default::default() };
         for queue in admin.describe_topic(request).await?.into_inner().queues {
-            // Dead letters leave their queue when their topic moves.
-            let may_be_trimmed = topic.starts_with(DEAD_LETTER_PREFIX);
+            let gaps = Gaps::of_untrimmed(topic);
             ensure!(
-                queue.min_offset == 0 || may_be_trimmed,
+                queue.min_offset == 0 || gaps == Gaps::Allowed,
                 "retention has trimmed queue {}",
                 queue.queue_id
             );
@@ -673,7 +672,8 @@ impl Cluster {
                 ..Default::default()
             };
             let offsets = queue.min_offset..queue.max_offset;
-            stored.extend(read_queue(&mut admin, &queue.broker_group, request, offsets).await?);
+            stored
+                .extend(read_queue(&mut admin, &queue.broker_group, request, offsets, gaps).await?);
         }
         Ok(stored)
     }
@@ -756,14 +756,31 @@ fn find_leader(statuses: &[wire::NodeStatusResponse]) -> Option<&wire::NodeStatu
     statuses.iter().filter(|status| status.is_leader()).max_by_key(|status| status.term)
 }
 
+/// Whether the offsets of a queue's messages must be consecutive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Gaps {
+    /// A gap is a [`ClusterFailure::Assertion`].
+    Forbidden,
+    /// Messages may have been removed from the middle or the end of the queue.
+    Allowed,
+}
+
+impl Gaps {
+    /// Returns the rule for a topic to which retention has not been applied. Dead letters leave a
+    /// gap when they follow their topic to another broker group.
+    pub fn of_untrimmed(topic: &str) -> Self {
+        if topic.starts_with(DEAD_LETTER_PREFIX) { Self::Allowed } else { Self::Forbidden }
+    }
+}
+
 /// Reads a range of offsets from a queue without consuming the messages. The last page may add
-/// messages beyond the end of the range. Fails with [`ClusterFailure::Assertion`] if the offsets
-/// have a gap. An empty `broker_group` selects that of `node`.
+/// messages beyond the end of the range. An empty `broker_group` selects that of `node`.
 pub async fn read_queue(
     node: &mut AdminClient<Channel>,
     broker_group: &str,
     mut request: wire::PeekMessagesRequest,
     offsets: Range<u64>,
+    gaps: Gaps,
 ) -> anyhow::Result<Vec<raftmq_proto::v2::Message>> {
     let mut stored = Vec::new();
     let mut next = offsets.start;
@@ -774,17 +791,18 @@ pub async fn read_queue(
         let header = raftmq_proto::route::BROKER_GROUP_HEADER;
         page.metadata_mut().insert(header, broker_group.parse()?);
         let messages = node.peek_messages(page).await?.into_inner().messages;
-        // Dead letters leave a gap when they follow their topic to another broker group.
-        if messages.is_empty() && request.topic.starts_with(DEAD_LETTER_PREFIX) {
+        if messages.is_empty() && gaps == Gaps::Allowed {
             break;
         }
         must!(!messages.is_empty(), "a queue of {} has a gap at offset {next}", request.topic);
         for message in messages {
-            let offset =
-                message.system_properties.as_ref().and_then(|properties| properties.queue_offset);
-            must!(offset == i64::try_from(next).ok(), "expected offset {next}, got {offset:?}");
+            let properties = message.system_properties.as_ref();
+            let offset = properties.and_then(|properties| properties.queue_offset);
+            let offset = u64::try_from(offset.context("a stored message has no offset")?)?;
+            let is_expected = offset == next || offset > next && gaps == Gaps::Allowed;
+            must!(is_expected, "expected offset {next}, got {offset}");
             stored.push(message);
-            next += 1;
+            next = offset + 1;
         }
     }
     Ok(stored)

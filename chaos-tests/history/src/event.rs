@@ -208,7 +208,7 @@ pub enum Action {
     Replica { broker_group: String },
     /// A message in a queue of the replica on `node`, read directly from that node.
     Stored { topic: String, queue_id: u32, offset: u64, value: String, message_id: String },
-    /// Retention has deleted the messages below `min_offset`.
+    /// Retention may have deleted any message below `min_offset`.
     Trimmed { topic: String, queue_id: u32, min_offset: u64 },
     /// The Raft status that `node` reports.
     Status {

@@ -9,7 +9,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
 use raftmq_proto::v2::MessageType;
-use raftmq_test_cluster::cluster::{channel, read_queue};
+use raftmq_test_cluster::cluster::{Gaps, channel, read_queue};
 use raftmq_workload::Context;
 use raftmq_workload::Recorder;
 use tokio::task::JoinSet;
@@ -94,11 +94,11 @@ async fn read_topic(
             lite_topics.map(|lite| (lite.name, lite.queue_id, lite.min_offset, lite.max_offset)),
         );
     }
+    // Retention deletes the segments of a log in order, but a delayed message gets its offset later. It can
+    // therefore be deleted before the messages that precede it in the queue.
+    let is_trimmed = queues.iter().any(|(_, _, min_offset, _)| *min_offset > 0);
+    let gaps = if is_trimmed { Gaps::Allowed } else { Gaps::of_untrimmed(topic) };
     for (lite_topic, queue_id, min_offset, max_offset) in queues {
-        if min_offset > 0 {
-            let topic = topic.to_owned();
-            recorder.observe(Action::Trimmed { topic, queue_id, min_offset }, None);
-        }
         let request = wire::PeekMessagesRequest {
             topic: topic.to_owned(),
             queue_id: Some(queue_id),
@@ -106,16 +106,28 @@ async fn read_topic(
             lite_topic,
             ..Default::default()
         };
-        for message in read_queue(&mut node, "", request, min_offset..max_offset).await? {
+        // The offset from which no message is missing.
+        let mut complete_from = min_offset;
+        let mut next = min_offset;
+        for message in read_queue(&mut node, "", request, min_offset..max_offset, gaps).await? {
             let properties = message.system_properties.unwrap_or_default();
+            let offset = properties.queue_offset.unwrap_or_default() as u64;
+            if offset > next {
+                complete_from = offset;
+            }
+            next = offset + 1;
             let stored = Action::Stored {
                 topic: topic.to_owned(),
                 queue_id,
-                offset: properties.queue_offset.unwrap_or_default() as u64,
+                offset,
                 value: String::from_utf8_lossy(&message.body).trim_end().to_owned(),
                 message_id: properties.message_id,
             };
             recorder.observe(stored, Some(name.to_owned()));
+        }
+        if is_trimmed && complete_from > 0 {
+            let topic = topic.to_owned();
+            recorder.observe(Action::Trimmed { topic, queue_id, min_offset: complete_from }, None);
         }
     }
     Ok(())

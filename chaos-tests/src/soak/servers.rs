@@ -11,7 +11,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::v2::Message;
 use raftmq_test_cluster::cluster::{
-    Cluster, ClusterSize, channel, has_topic, http_get, read_queue,
+    Cluster, ClusterSize, Gaps, channel, has_topic, http_get, read_queue,
 };
 use raftmq_test_cluster::process::Process;
 use raftmq_test_cluster::site::ServerPlacement;
@@ -576,7 +576,9 @@ async fn read_topic(
         let mut next = queue.max_offset.saturating_sub(count);
         while next < queue.max_offset {
             let offsets = next..queue.max_offset.min(next + READ_COUNT);
-            let read = async || read_queue(&mut node, "", request.clone(), offsets.clone()).await;
+            let read = async || {
+                read_queue(&mut node, "", request.clone(), offsets.clone(), Gaps::Forbidden).await
+            };
             let messages = eventually(&description, READ_TIMEOUT, read).await?;
             next += messages.len() as u64;
             messages.into_iter().for_each(&visit);

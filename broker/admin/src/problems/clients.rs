@@ -122,7 +122,7 @@ fn old_transactions(node: &Node) -> Vec<Problem> {
     let problems = topics.into_iter().filter_map(|(topic_id, (count, oldest_ms))| {
         // A deleted topic keeps its half messages in case it is restored.
         let topic = node.state.read().topics.get(&topic_id)?.record.name.clone();
-        let age = duration_text(Duration::from_secs(oldest_ms / 1000));
+        let age = duration_text(Duration::from_mins(oldest_ms.div_ceil(60_000)));
         let summary =
             format!("a transaction of topic {topic} has been pending for {age} (overdue: {count})");
         Some(Problem::new(ProblemKind::TransactionPending, topic, summary))
