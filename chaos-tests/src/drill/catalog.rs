@@ -7,7 +7,7 @@
 use super::Drill;
 use super::loads::{CLIENTS, FEATURES, Load, MESSAGES, loads};
 use super::messages::{EXCLUDED_PLANS, adjusted};
-use super::parts::no_failed_remoting_sends;
+use super::parts::{available, no_failed_remoting_sends};
 use super::plans::PLANS;
 
 impl Drill {
@@ -27,6 +27,9 @@ impl Drill {
             adjusted(self.name, drill)
         } else if load.name.starts_with("classic") && self.name == "isolate-leader" {
             Self { expect: no_failed_remoting_sends, ..drill }
+        } else if ["python", "node"].contains(&load.name) && self.name == "slow-restart" {
+            // These clients get no address lists, so they need 35 s between two restarts (decision 0005).
+            Self { expect: available, ..drill }
         } else if self.keeps_load {
             Self { workloads: self.workloads, extra_workloads: load.workloads, ..drill }
         } else {

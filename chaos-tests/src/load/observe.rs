@@ -94,8 +94,7 @@ async fn read_topic(
             lite_topics.map(|lite| (lite.name, lite.queue_id, lite.min_offset, lite.max_offset)),
         );
     }
-    // Retention deletes the segments of a log in order, but a delayed message gets its offset later. It can
-    // therefore be deleted before the messages that precede it in the queue.
+    // Retention keeps a message that is in flight, and can delete those that follow it in its queue.
     let is_trimmed = queues.iter().any(|(_, _, min_offset, _)| *min_offset > 0);
     let gaps = if is_trimmed { Gaps::Allowed } else { Gaps::of_untrimmed(topic) };
     for (lite_topic, queue_id, min_offset, max_offset) in queues {
