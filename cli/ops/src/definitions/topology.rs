@@ -139,9 +139,7 @@ impl Topology<'_> {
     ) -> Result<Vec<Change>, Failure> {
         let mut rounds = Rounds::new(self.file.broker_groups.clone(), wait);
         // With nothing else to validate, a broker group that is down does not delay the others.
-        if !self.file.is_only_topology() || self.unlisted != Unlisted::Keep {
-            self.validate(&mut rounds, operator).await?;
-        }
+        let mut is_validated = self.file.is_only_topology() && self.unlisted == Unlisted::Keep;
         let mut announced = Vec::new();
         loop {
             let (observation, remaining) = rounds.begin(self).await?;
@@ -152,6 +150,14 @@ impl Topology<'_> {
                     }
                 }
                 return Ok(announced.iter().map(Step::to_change).collect());
+            }
+            if !is_validated {
+                if !remaining.obstacles.is_empty() {
+                    rounds.pause(remaining.obstacles, operator).await?;
+                    continue;
+                }
+                self.validate(&remaining).await?;
+                is_validated = true;
             }
             announce_new(operator, &remaining, &mut announced)?;
             let Remaining { due, obstacles: mut reasons, .. } = remaining;
@@ -170,22 +176,12 @@ impl Topology<'_> {
         }
     }
 
-    /// Waits until the state of every declared broker group is known. If steps remain, checks that
-    /// the rest of the file can be applied after them.
-    async fn validate(&self, rounds: &mut Rounds, operator: &impl Operator) -> Result<(), Failure> {
-        loop {
-            let (_, remaining) = rounds.begin(self).await?;
-            if remaining.is_empty() {
-                return Ok(());
-            }
-            // A new broker group joins without a step, so the servers know it by now.
-            if remaining.obstacles.is_empty() {
-                let pending: Vec<Change> = remaining.steps().map(Step::to_change).collect();
-                let admin = self.admin.rediscovering();
-                return Box::pin(plan(&admin, self.file, self.unlisted, &pending)).await.map(drop);
-            }
-            rounds.pause(remaining.obstacles, operator).await?;
-        }
+    /// Checks that the rest of the file can be applied after the `remaining` steps. The state of every
+    /// declared broker group must be known: a new one joins without a step, and the file may use it.
+    async fn validate(&self, remaining: &Remaining) -> Result<(), Failure> {
+        let pending: Vec<Change> = remaining.steps().map(Step::to_change).collect();
+        let admin = self.admin.rediscovering();
+        Box::pin(plan(&admin, self.file, self.unlisted, &pending)).await.map(drop)
     }
 
     async fn observe(&self, declared: &Declared) -> Result<Observation, Failure> {
