@@ -51,6 +51,6 @@ export const problemList = (problems, { linked = false } = {}) => problems.lengt
   return h('li', {}, h(linked ? 'a' : 'div', { href: linked && problemPage(problem) },
     badge(...SEVERITIES[severity]),
     h('span', { class: 'grow' }, h('strong', {}, `${title}: ${subject}`), ' ', h('span', { class: 'muted' }, prose(summary)),
-      remedy && h('span', { class: 'subtext' }, t('Remedy: {0}', ''), prose(remedy), ' (', h('code', {}, runbook), ')')),
+      remedy && h('span', { class: 'subtext' }, t('Remedy:'), ' ', prose(remedy), ' (', h('code', {}, runbook), ')')),
     linked && icon('chevron-right')));
 }));

@@ -177,5 +177,5 @@ export default {
   'Unordered consumer': '未按顺序消费',
   'Missing topic': '主题不存在',
   'Missing consumer group': '消费者组不存在',
-  'Remedy: {0}': '处理方法：{0}',
+  'Remedy:': '处理方法：',
 };

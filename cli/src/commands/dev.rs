@@ -333,8 +333,8 @@ Press Ctrl-C to stop; all data is kept.
         data_dir = args.data_dir.display(),
         port = args.port,
         remoting = if args.port == PORT_DEFAULT { REMOTING_NAME_SERVER_PORT } else { args.port },
-        amqp = if args.port == PORT_DEFAULT { AMQP_PORT } else { args.port + 100 },
-        http = args.port + 103,
+        amqp = if args.port == PORT_DEFAULT { AMQP_PORT } else { client_port(args, 1) },
+        http = client_port(args, 1) + 3,
     )
 }
 

@@ -194,10 +194,19 @@ pub(crate) async fn run(
     match command {
         TopicCommand::Create(create) => {
             validate_new_name(&create.name, create.kind.destination_kind)?;
+            let settings = TopicSettings {
+                message_types: create.kind.message_types.iter().copied().map(i32::from).collect(),
+                unconsumed_bytes_max: create.max_size,
+                send_rate_max: Some(create.max_send_rate),
+                compacted: Some(create.kind.compacted),
+                destination_kind: Some(create.kind.destination_kind.into()),
+                lite_topics_max: Some(create.max_lite_topics.unwrap_or_default()),
+                lite_expiration_ms: Some(create.lite_expiration.map_or(0, ms)),
+                deduplication_property: create.deduplicate_by,
+                ..create.retention.map(Retention::settings).unwrap_or_default()
+            };
             let mut broker_groups = create.broker_groups;
-            let is_ordered =
-                create.kind.compacted || create.kind.message_types == [MessageType::Fifo];
-            if is_ordered && broker_groups.is_empty() {
+            if settings.is_ordered() && broker_groups.is_empty() {
                 broker_groups.extend(admin.broker_group().map(str::to_owned));
             }
             let request = CreateTopicRequest {
@@ -206,23 +215,7 @@ pub(crate) async fn run(
                 validate_only: false,
                 per_broker_group: false,
                 broker_groups,
-                settings: Some(TopicSettings {
-                    message_types: create
-                        .kind
-                        .message_types
-                        .iter()
-                        .copied()
-                        .map(i32::from)
-                        .collect(),
-                    unconsumed_bytes_max: create.max_size,
-                    send_rate_max: Some(create.max_send_rate),
-                    compacted: Some(create.kind.compacted),
-                    destination_kind: Some(create.kind.destination_kind.into()),
-                    lite_topics_max: Some(create.max_lite_topics.unwrap_or_default()),
-                    lite_expiration_ms: Some(create.lite_expiration.map_or(0, ms)),
-                    deduplication_property: create.deduplicate_by,
-                    ..create.retention.map(Retention::settings).unwrap_or_default()
-                }),
+                settings: Some(settings),
             };
             let created = admin.call(request, rpc::CREATE_TOPIC).await?;
             output.print_change(&admin, &created, created_text)

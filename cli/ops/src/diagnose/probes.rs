@@ -291,8 +291,11 @@ fn check_addresses(observations: &Observations) -> Vec<Problem> {
         }
     }
     for AdvertisedAddress { broker, address, error, .. } in &observations.load_balancers {
-        let is_down = down_groups.iter().any(|down| down.name == *broker);
-        let Some(cause) = error.as_ref().filter(|_| !is_down) else { continue };
+        let Some(cause) = error else { continue };
+        // A load balancer rejects connections while its broker group is down, which is reported itself.
+        if down_groups.iter().any(|down| down.name == *broker) {
+            continue;
+        }
         let summary = format!("the load balancer of {broker}, {address}, is unreachable: {cause}");
         let remedy = "forward that address to the client ports of the ready nodes, or correct the \
                       setting load_balancer on each node";

@@ -3,7 +3,8 @@
 use raftmq_client::RpcError;
 use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, GroupRoute, MemberStatus, MissingTopic, NodeStatusResponse, RaftRole,
+    ClusterStatusResponse, GroupRoute, MemberStatus, MissingBrokerGroup, MissingTopic,
+    NodeStatusResponse, RaftRole,
 };
 
 use super::*;
@@ -176,16 +177,21 @@ fn addresses_that_clients_cannot_use_are_found() {
 }
 
 #[test]
-fn unreachable_load_balancer_is_found() {
-    let problems = problems_after(|observations| {
-        observations.load_balancers.push(AdvertisedAddress {
-            broker: "broker-a".to_owned(),
-            address: "mq:8081".to_owned(),
-            is_remoting: false,
-            error: Some(ConnectError::Unreachable("timed out".to_owned())),
-        });
+fn unreachable_load_balancer_is_found_unless_its_broker_group_is_down() {
+    let unreachable = |broker_group: &str, address: &str| AdvertisedAddress {
+        broker: broker_group.to_owned(),
+        address: address.to_owned(),
+        is_remoting: false,
+        error: Some(ConnectError::Unreachable("timed out".to_owned())),
+    };
+    let mut problems = problems_after(|observations| {
+        observations.load_balancers =
+            vec![unreachable("broker-a", "a:8081"), unreachable("broker-b", "b:8081")];
+        let down = MissingBrokerGroup { name: "broker-b".to_owned(), reason: String::new() };
+        observations.topology.missing.push(down);
     });
-    assert_eq!(problems, ["the load balancer of broker-a, mq:8081, is unreachable: timed out"]);
+    problems.retain(|problem| problem.contains("load balancer"));
+    assert_eq!(problems, ["the load balancer of broker-a, a:8081, is unreachable: timed out"]);
 }
 
 #[test]
