@@ -662,7 +662,7 @@ impl Cluster {
         for queue in admin.describe_topic(request).await?.into_inner().queues {
             let gaps = Gaps::of_untrimmed(topic);
             ensure!(
-                queue.min_offset == 0 || gaps == Gaps::Allowed,
+                queue.min_offset == 0 || gaps != Gaps::Forbidden,
                 "retention has trimmed queue {}",
                 queue.queue_id
             );
@@ -756,20 +756,22 @@ fn find_leader(statuses: &[wire::NodeStatusResponse]) -> Option<&wire::NodeStatu
     statuses.iter().filter(|status| status.is_leader()).max_by_key(|status| status.term)
 }
 
-/// Whether the offsets of a queue's messages must be consecutive.
+/// The places at which a queue may lack offsets. Any other gap is a [`ClusterFailure::Assertion`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Gaps {
-    /// A gap is a [`ClusterFailure::Assertion`].
+    /// Every offset has a message.
     Forbidden,
-    /// Messages may have been removed from the middle or the end of the queue.
-    Allowed,
+    /// Messages may be missing from the end of the queue.
+    AtEnd,
+    /// Messages may be missing from the middle and the end of the queue.
+    Anywhere,
 }
 
 impl Gaps {
-    /// Returns the rule for a topic to which retention has not been applied. Dead letters leave a
-    /// gap when they follow their topic to another broker group.
+    /// Returns the rule for a topic that retention has not trimmed. Dead letters leave a gap when
+    /// they follow their topic to another broker group.
     pub fn of_untrimmed(topic: &str) -> Self {
-        if topic.starts_with(DEAD_LETTER_PREFIX) { Self::Allowed } else { Self::Forbidden }
+        if topic.starts_with(DEAD_LETTER_PREFIX) { Self::AtEnd } else { Self::Forbidden }
     }
 }
 
@@ -791,7 +793,7 @@ pub async fn read_queue(
         let header = raftmq_proto::route::BROKER_GROUP_HEADER;
         page.metadata_mut().insert(header, broker_group.parse()?);
         let messages = node.peek_messages(page).await?.into_inner().messages;
-        if messages.is_empty() && gaps == Gaps::Allowed {
+        if messages.is_empty() && gaps != Gaps::Forbidden {
             break;
         }
         must!(!messages.is_empty(), "a queue of {} has a gap at offset {next}", request.topic);
@@ -799,7 +801,7 @@ pub async fn read_queue(
             let properties = message.system_properties.as_ref();
             let offset = properties.and_then(|properties| properties.queue_offset);
             let offset = u64::try_from(offset.context("a stored message has no offset")?)?;
-            let is_expected = offset == next || offset > next && gaps == Gaps::Allowed;
+            let is_expected = offset == next || offset > next && gaps == Gaps::Anywhere;
             must!(is_expected, "expected offset {next}, got {offset}");
             stored.push(message);
             next = offset + 1;

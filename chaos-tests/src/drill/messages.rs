@@ -46,7 +46,7 @@ pub(super) const EXCLUDED_PLANS: &[(&str, &str)] = &[
 type Adjustment = fn(Drill) -> Drill;
 
 /// Broker options that retain 8 MiB of log. Pull consumers may lag by several seconds, and
-/// retention deletes every segment that no in-flight message needs once the log reaches this size.
+/// retention deletes unconsumed messages once they exceed three quarters of this size.
 const LONGER_LOG: &[&str] =
     &["--segment-size=256KiB", "--retention-size=8MiB", "--retention-check-interval=500ms"];
 

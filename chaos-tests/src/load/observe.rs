@@ -94,9 +94,9 @@ async fn read_topic(
             lite_topics.map(|lite| (lite.name, lite.queue_id, lite.min_offset, lite.max_offset)),
         );
     }
-    // Retention keeps a message that is in flight, and can delete those that follow it in its queue.
+    // Retention keeps a message that is in flight, and can delete later messages of the same queue.
     let is_trimmed = queues.iter().any(|(_, _, min_offset, _)| *min_offset > 0);
-    let gaps = if is_trimmed { Gaps::Allowed } else { Gaps::of_untrimmed(topic) };
+    let gaps = if is_trimmed { Gaps::Anywhere } else { Gaps::of_untrimmed(topic) };
     for (lite_topic, queue_id, min_offset, max_offset) in queues {
         let request = wire::PeekMessagesRequest {
             topic: topic.to_owned(),
