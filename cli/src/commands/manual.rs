@@ -60,7 +60,23 @@ fn visible(command: &Command) -> Command {
 pub fn man(args: &ManArgs, command: Command) -> Result<(), Failure> {
     let dir = args.dir.display().to_string();
     fs::create_dir_all(&args.dir)
-        .and_then(|()| clap_mangen::generate_to(command, &args.dir))
+        .and_then(|()| clap_mangen::generate_to(with_optional_groups(command), &args.dir))
         .map_err(|error| Failure::failed(format!("failed to write to {dir}: {error}")))?;
     args.output.print(&json!({ "dir": dir }), |_| format!("wrote the man pages to {dir}"))
+}
+
+/// Makes each group of combinable options optional. A synopsis shows a required group as a choice of
+/// exactly one option, in a single word that can be longer than a line.
+fn with_optional_groups(mut command: Command) -> Command {
+    let ids: Vec<_> = command.get_groups().map(|group| group.get_id().clone()).collect();
+    for id in ids {
+        command =
+            command.mut_group(
+                id,
+                |mut group| {
+                    if group.is_multiple() { group.required(false) } else { group }
+                },
+            );
+    }
+    command.mut_subcommands(with_optional_groups)
 }
