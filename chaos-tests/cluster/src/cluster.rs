@@ -494,6 +494,21 @@ impl Cluster {
         .await
     }
 
+    /// Removes the cluster's `retention_size`.
+    pub async fn remove_size_limit(&self) -> anyhow::Result<()> {
+        let settings = wire::ClusterSettings { retention_bytes: Some(0), ..Default::default() };
+        let request = wire::UpdateClusterSettingsRequest {
+            settings: Some(settings),
+            unset: Vec::new(),
+            execute: true,
+        };
+        eventually("the size limit to be removed", CLUSTER_TIMEOUT, async || {
+            self.admin().await?.update_cluster_settings(request.clone()).await?;
+            Ok(())
+        })
+        .await
+    }
+
     /// Fails unless a broker has applied the log up to the leader's commit index.
     pub async fn ensure_caught_up(&self, broker: usize) -> anyhow::Result<()> {
         let statuses = self.status().await?;

@@ -210,10 +210,8 @@ impl Runner<'_> {
                 self.recorder.observe(load::status(peer).await?, Some(name.clone()));
             }
         }
-        for (name, admin) in names.iter().zip(&admins) {
-            load::record_stored_messages(self.recorder, name, admin, topics, groups).await?;
-        }
-        Ok(())
+        let replicas: Vec<_> = names.into_iter().zip(admins).collect();
+        load::record_stored_messages(self.recorder, &replicas, topics, groups).await
     }
 
     /// Creates the topics and consumer groups, and records the groups' settings in the history.

@@ -170,6 +170,9 @@ pub(super) async fn lag(testbed: &mut Testbed, duration: Duration) -> anyhow::Re
     let applied = kill_at_applied_index(testbed, broker).await?;
     tokio::time::sleep(duration).await;
     let first_index = wait_for_purge(testbed, applied).await?;
+    // Otherwise retention could delete the segments that precede the snapshot before anyone reads
+    // them from this broker.
+    testbed.cluster.remove_size_limit().await?;
     testbed.cluster.restart(broker)?;
     testbed.cluster.wait_for_catch_up(broker).await?;
     testbed.cluster.transfer_leadership(broker).await?;

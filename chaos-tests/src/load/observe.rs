@@ -1,5 +1,6 @@
 //! Records the status of every node during a run, and the stored messages of every node at its end.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -43,25 +44,43 @@ pub(crate) async fn status(peer_address: &str) -> anyhow::Result<Action> {
     Ok(response.get_ref().into())
 }
 
-/// Records all messages that the node `name` stores locally for `topics` and for the dead-letter
-/// topics of `groups`.
+/// Records all messages that each of the `replicas`, given as name and admin address, stores locally
+/// for `topics` and for the dead-letter topics of `groups`.
 pub(crate) async fn record_stored_messages(
     recorder: &Recorder,
-    name: &str,
-    admin_address: &str,
+    replicas: &[(String, String)],
     topics: &[String],
     groups: &[String],
 ) -> anyhow::Result<()> {
     let dead_letter_topics = groups.iter().map(|group| dead_letter_topic(group));
     for topic in topics.iter().cloned().chain(dead_letter_topics) {
-        match read_topic(recorder, name, admin_address, &topic).await {
-            // The topic is in another broker group, or has no dead letter yet. The checker reports a
-            // topic that no broker group has.
-            Err(error) if is_not_found(&error) => (),
-            read => read.with_context(|| format!("failed to read topic {topic} from {name}"))?,
+        // Retention leaves the same gaps on all replicas, so it does not explain the gap of only one.
+        let mut common_gap_ends = BTreeMap::new();
+        for (name, admin_address) in replicas {
+            let gap_ends = match read_topic(recorder, name, admin_address, &topic).await {
+                // The topic is in another broker group, or has no dead letter yet. The checker reports
+                // a topic that no broker group has.
+                Err(error) if is_not_found(&error) => continue,
+                read => {
+                    read.with_context(|| format!("failed to read topic {topic} from {name}"))?
+                }
+            };
+            for (queue_id, end) in gap_ends {
+                let common = common_gap_ends.entry(queue_id).or_insert(end);
+                *common = end.min(*common);
+            }
+        }
+        for (queue_id, end) in common_gap_ends {
+            record_trimmed(recorder, &topic, queue_id, end);
         }
     }
     Ok(())
+}
+
+fn record_trimmed(recorder: &Recorder, topic: &str, queue_id: u32, min_offset: u64) {
+    if min_offset > 0 {
+        recorder.observe(Action::Trimmed { topic: topic.to_owned(), queue_id, min_offset }, None);
+    }
 }
 
 /// Returns whether `error` is a gRPC `NotFound` status, as for an unknown topic or group.
@@ -70,12 +89,14 @@ pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
     status.is_some_and(|status| status.code() == tonic::Code::NotFound)
 }
 
+/// Records the messages of one replica. Returns for each queue the offset of the message that follows
+/// its last gap, or 0 if it has no gap.
 async fn read_topic(
     recorder: &Recorder,
     name: &str,
     admin_address: &str,
     topic: &str,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<BTreeMap<u32, u64>> {
     let mut node = AdminClient::new(channel(admin_address, READ_TIMEOUT)?)
         .max_decoding_message_size(usize::MAX);
     let request = wire::DescribeTopicRequest { name: topic.to_owned(), local: true };
@@ -97,7 +118,9 @@ async fn read_topic(
     // Retention keeps a message that is in flight, and can delete later messages of the same queue.
     let is_trimmed = queues.iter().any(|(_, _, min_offset, _)| *min_offset > 0);
     let gaps = if is_trimmed { Gaps::Anywhere } else { Gaps::of_untrimmed(topic) };
+    let mut gap_ends = BTreeMap::new();
     for (lite_topic, queue_id, min_offset, max_offset) in queues {
+        record_trimmed(recorder, topic, queue_id, min_offset);
         let request = wire::PeekMessagesRequest {
             topic: topic.to_owned(),
             queue_id: Some(queue_id),
@@ -105,14 +128,13 @@ async fn read_topic(
             lite_topic,
             ..Default::default()
         };
-        // The offset from which no message is missing.
-        let mut complete_from = min_offset;
+        let mut gap_end = 0;
         let mut next = min_offset;
         for message in read_queue(&mut node, "", request, min_offset..max_offset, gaps).await? {
             let properties = message.system_properties.unwrap_or_default();
             let offset = properties.queue_offset.unwrap_or_default() as u64;
             if offset > next {
-                complete_from = offset;
+                gap_end = offset;
             }
             next = offset + 1;
             let stored = Action::Stored {
@@ -124,12 +146,9 @@ async fn read_topic(
             };
             recorder.observe(stored, Some(name.to_owned()));
         }
-        if is_trimmed && complete_from > 0 {
-            let topic = topic.to_owned();
-            recorder.observe(Action::Trimmed { topic, queue_id, min_offset: complete_from }, None);
-        }
+        gap_ends.insert(queue_id, gap_end);
     }
-    Ok(())
+    Ok(gap_ends)
 }
 
 /// Lists all lite topics of `topic` from the node's local state.
