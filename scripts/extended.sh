@@ -11,6 +11,7 @@ source "$(dirname "$0")/common.sh"
 
 # chaos_shard SUITE K/N. Release brokers need half the CPU time of debug brokers.
 chaos_shard() {
+    scripts/setup.sh namespaces
     build_release
     chaos-tests/run.sh suite "$1" --shard "$2" --jobs 5 --seed "${SEED:-1}"
 }

@@ -192,6 +192,7 @@ require() {
         [ "$(javac -version 2>&1 | version_number)" -ge 1700 ] \
             || fail "$(javac -version 2>&1) is older than Java 17; put a newer JDK first in PATH"
         ;;
+    namespaces) has ip nft || add "iproute2 nftables" "iproute nftables" ;;
     node) has node npm || add "nodejs npm" "nodejs npm" ;;
     python)
         # pip compiles the AMQP client, which needs the headers.
