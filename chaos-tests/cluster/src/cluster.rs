@@ -33,7 +33,7 @@ use crate::{ClusterFailure, eventually, must, paths};
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const PEEK_COUNT: u32 = 100;
+const PEEK_COUNT: u32 = 32;
 
 /// The first remoting port. The broker also uses the range from two ports below it to six above.
 const REMOTING_PORT: u16 = 28_911;

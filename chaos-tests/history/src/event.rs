@@ -326,12 +326,21 @@ pub struct Delivery {
     pub offset: Option<u64>,
 }
 
+/// Returns the value in a message body, without the trailing whitespace that pads it to a given size.
+pub fn value_of(mut body: &[u8]) -> String {
+    // In a debug build, `trim_end` alone would limit a drill with large messages.
+    const PADDING: &[u8] = &[b' '; 512];
+    while let Some(rest) = body.strip_suffix(PADDING) {
+        body = rest;
+    }
+    String::from_utf8_lossy(body).trim_end().to_owned()
+}
+
 impl From<&Message> for Delivery {
-    /// Uses the body as the value, without the trailing whitespace that pads it to a given size.
     fn from(message: &Message) -> Self {
         let system = message.system_properties.clone().unwrap_or_default();
         Self {
-            value: String::from_utf8_lossy(&message.body).trim_end().to_owned(),
+            value: value_of(&message.body),
             attempt: u32::try_from(system.delivery_attempt()).unwrap_or(0),
             queue_id: u32::try_from(system.queue_id).ok(),
             offset: system.queue_offset.and_then(|offset| u64::try_from(offset).ok()),

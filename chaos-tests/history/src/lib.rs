@@ -9,4 +9,5 @@ pub mod report;
 
 pub use self::event::{
     ALL_CLOCKS_AHEAD, Action, Deletion, Delivery, Event, FaultStage, MessageKind, Phase, RaftRole,
+    value_of,
 };

@@ -141,7 +141,7 @@ async fn read_topic(
                 topic: topic.to_owned(),
                 queue_id,
                 offset,
-                value: String::from_utf8_lossy(&message.body).trim_end().to_owned(),
+                value: raftmq_history::value_of(&message.body),
                 message_id: properties.message_id,
             };
             recorder.observe(stored, Some(name.to_owned()));
