@@ -514,8 +514,12 @@ impl Servers {
                 Ok(())
             })
             .await?;
+            // A restored member of a cluster serves no request until it is promoted. Without a name
+            // server, the promotion does not reach the running broker groups.
+            let admin = restored.admin_addresses().swap_remove(0);
+            self.succeed(&format!("catalog promote {name} --execute --admin {admin}")).await?;
             let mut addresses = self.groups[group].admin_addresses();
-            addresses.extend(restored.admin_addresses());
+            addresses.push(admin);
             for (address, replica) in addresses.iter().zip(REPLICAS) {
                 let recorded = record_replica(recorder, &self.tally, group, replica, address).await;
                 recorded.with_context(|| format!("failed to read {replica} of {name}"))?;
@@ -537,10 +541,7 @@ async fn record_replica(
     let topics =
         TOPICS.iter().filter(|topic| tally.placement(topic).contains(&BROKER_GROUPS[group]));
     for topic in topics.map(|topic| topic.name).chain([BULK_TOPIC]) {
-        let record = |mut message: Message| {
-            // Cutting the padding at its start is much faster than trimming it.
-            let padding = message.body.iter().position(|byte| *byte == b' ');
-            message.body.truncate(padding.unwrap_or(usize::MAX));
+        let record = |message: Message| {
             let Delivery { value, message_id, queue_id, offset, .. } = Delivery::from(&message);
             let queue_id = group as u32 * QUEUE_ID_STRIDE + queue_id.unwrap_or(0);
             let topic = topic.to_owned();
