@@ -771,7 +771,7 @@ fn find_leader(statuses: &[wire::NodeStatusResponse]) -> Option<&wire::NodeStatu
     statuses.iter().filter(|status| status.is_leader()).max_by_key(|status| status.term)
 }
 
-/// The places at which a queue may lack offsets. Any other gap is a [`ClusterFailure::Assertion`].
+/// The gaps that the offsets of a queue may have. Any other gap is a [`ClusterFailure::Assertion`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Gaps {
     /// Every offset has a message.
