@@ -178,20 +178,23 @@ fn addresses_that_clients_cannot_use_are_found() {
 
 #[test]
 fn unreachable_load_balancer_is_found_unless_its_broker_group_is_down() {
-    let unreachable = |broker_group: &str, address: &str| AdvertisedAddress {
-        broker: broker_group.to_owned(),
-        address: address.to_owned(),
-        is_remoting: false,
-        error: Some(ConnectError::Unreachable("timed out".to_owned())),
+    let add_unreachable = |observations: &mut Observations, broker_group: &str| {
+        observations.load_balancers.push(AdvertisedAddress {
+            broker: broker_group.to_owned(),
+            address: "mq:8081".to_owned(),
+            is_remoting: false,
+            error: Some(ConnectError::Unreachable("timed out".to_owned())),
+        });
     };
-    let mut problems = problems_after(|observations| {
-        observations.load_balancers =
-            vec![unreachable("broker-a", "a:8081"), unreachable("broker-b", "b:8081")];
+    let problems = problems_after(|observations| add_unreachable(observations, "broker-a"));
+    assert_eq!(problems, ["the load balancer of broker-a, mq:8081, is unreachable: timed out"]);
+
+    let problems = problems_after(|observations| {
+        add_unreachable(observations, "broker-b");
         let down = MissingBrokerGroup { name: "broker-b".to_owned(), reason: String::new() };
         observations.topology.missing.push(down);
     });
-    problems.retain(|problem| problem.contains("load balancer"));
-    assert_eq!(problems, ["the load balancer of broker-a, a:8081, is unreachable: timed out"]);
+    assert!(!problems.iter().any(|problem| problem.contains("load balancer")), "{problems:?}");
 }
 
 #[test]
