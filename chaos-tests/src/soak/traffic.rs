@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use raftmq_history::{Action, MessageKind};
+use raftmq_history::{Action, MessageKind, value_of};
 use raftmq_test_cluster::eventually;
 use raftmq_workload::{ExternalOperation, RequestError, monotonic_ns};
 use serde_json::{Value, json};
@@ -268,7 +268,7 @@ impl Traffic {
             };
             for mut event in events {
                 let body = event["body"].as_str().unwrap_or_default();
-                let value = body.trim_end().to_owned();
+                let value = value_of(body.as_bytes());
                 if body.len() != BODY_BYTES {
                     let text = format!("{group} received {value} with {} bytes", body.len());
                     return Err(raftmq_test_cluster::ClusterFailure::Assertion(text).into());

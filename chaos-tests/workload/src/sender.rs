@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use raftmq_client::wire::TransactionCheck;
 use raftmq_client::{OutgoingMessage, Producer, ProducerOptions, RpcError, SendReceipt};
-use raftmq_history::{Action, MessageKind};
+use raftmq_history::{Action, MessageKind, value_of};
 use raftmq_proto::v2::SendResultEntry;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -152,13 +152,13 @@ impl LibrarySender {
     /// Sends and records a message. The history identifies it by its body without trailing
     /// whitespace.
     pub(super) async fn send(&self, message: &OutgoingMessage) -> Result<(), RequestError> {
-        let body = String::from_utf8_lossy(&message.body);
+        let value = value_of(&message.body);
         let action = |result: Option<&Result<SendReceipt, RequestError>>| {
             let (id, offset) = match result {
                 Some(Ok(sent)) => (sent.message_id.clone(), u64::try_from(sent.queue_offset).ok()),
                 _ => (message.id.to_string(), None),
             };
-            Action::send(&self.topic, body.trim_end(), Some(id), offset, MessageKind::Normal)
+            Action::send(&self.topic, &value, Some(id), offset, MessageKind::Normal)
         };
         // Boxed because the future is large, and some workloads join several sends.
         let request = Box::pin(self.producer.send(message));

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use clap::{Args, Command};
+use clap::{ArgGroup, Args, Command};
 use clap_complete::Shell;
 use serde_json::json;
 
@@ -68,15 +68,11 @@ pub fn man(args: &ManArgs, command: Command) -> Result<(), Failure> {
 /// Makes each group of combinable options optional. A synopsis shows a required group as a choice of
 /// exactly one option, in a single word that can be longer than a line.
 fn with_optional_groups(mut command: Command) -> Command {
+    let optional_if_combinable =
+        |mut group: ArgGroup| if group.is_multiple() { group.required(false) } else { group };
     let ids: Vec<_> = command.get_groups().map(|group| group.get_id().clone()).collect();
     for id in ids {
-        command =
-            command.mut_group(
-                id,
-                |mut group| {
-                    if group.is_multiple() { group.required(false) } else { group }
-                },
-            );
+        command = command.mut_group(id, optional_if_combinable);
     }
     command.mut_subcommands(with_optional_groups)
 }
