@@ -184,8 +184,10 @@ pub async fn inject(operator: &Operator, fault: Fault) {
         }
         Fault::SmallDisk => {
             wait_for_trim(group).await;
-            // Allow the current usage plus 50% for the messages that arrive during the rejoin.
-            let size_bytes = disk.used_bytes() * 3 / 2;
+            // Nodes trim their logs at different times, and the wiped node may copy the longest one.
+            // Allow another 50% for the messages that arrive during the rejoin.
+            let largest = group.ids().map(|id| group.disk(id).used_bytes()).max();
+            let size_bytes = largest.expect("the broker group has nodes") * 3 / 2;
             let shrink = async {
                 disk.set_faults(|faults| faults.quota_bytes = Some(size_bytes));
                 wait_for_rejoin(group).await;

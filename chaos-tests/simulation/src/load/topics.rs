@@ -7,6 +7,7 @@ use raftmq_proto::raftmq::{self as wire, MessageType};
 use tonic::{Code, Status};
 
 use crate::cluster::{Cluster, admin};
+use crate::group::nodes::BrokerGroup;
 use crate::history::{Retention, Topic};
 use crate::plan::Feature;
 use crate::wait::{retry, wait_until_resolved};
@@ -121,17 +122,26 @@ pub fn register(cluster: &Cluster, name: &str, topic: Topic) {
 
 /// Creates a consumer group, and retries until that succeeds.
 pub async fn create_group(cluster: &Cluster, name: &str, fifo: bool) {
-    retry("create a consumer group", async || try_create_group(cluster, name, fifo).await).await;
+    retry("create a consumer group", async || {
+        try_create_group(cluster, cluster.any_group(), name, fifo).await
+    })
+    .await;
 }
 
-pub async fn try_create_group(cluster: &Cluster, name: &str, fifo: bool) -> anyhow::Result<()> {
+/// Creates a consumer group through the broker group `via`, and records it in the history.
+pub async fn try_create_group(
+    cluster: &Cluster,
+    via: &BrokerGroup,
+    name: &str,
+    fifo: bool,
+) -> anyhow::Result<()> {
     let mut request = wire::CreateGroupRequest { name: name.to_owned(), ..Default::default() };
     request.settings_mut().fifo = Some(fifo);
     request.settings_mut().max_attempts = Some(MAX_ATTEMPTS);
     // The default backoff of push consumers would outlast the run.
     let backoff = wire::Backoff { delays_ms: vec![1_000], ..Default::default() };
     request.settings_mut().backoff = Some(backoff);
-    exists(admin!(cluster.any_group(), create_group, request))?;
+    exists(admin!(via, create_group, request))?;
     cluster.history.lock().events.observe(Action::Group {
         group: name.to_owned(),
         max_attempts: MAX_ATTEMPTS,

@@ -50,7 +50,7 @@ async fn change(cluster: &Arc<Cluster>, via: &BrokerGroup) {
             let request = wire::UpdateTopicRequest { name, queue_count, ..Default::default() };
             let _may_fail = admin!(via, update_topic, request);
         }
-        (4, _) => add_fifo_group(cluster, &new_name).await,
+        (4, _) => add_fifo_group(cluster, via, &new_name).await,
         (5, _) => {
             let phase = if create_user(via, &new_name).await { Phase::Ok } else { Phase::Unknown };
             cluster.history.lock().admin("user", &new_name, "create", None, phase);
@@ -123,14 +123,14 @@ async fn delete_and_restore(
 
 /// Creates a FIFO consumer group. The first one starts to consume at once, which must not create an
 /// unordered one in a broker group that lags.
-async fn add_fifo_group(cluster: &Arc<Cluster>, name: &str) {
+async fn add_fifo_group(cluster: &Arc<Cluster>, via: &BrokerGroup, name: &str) {
     const COVERAGE: &str = "action NewConsumerGroup";
     // A late group misses the consumed messages that an until-consumed topic or the retention size has
     // deleted, and a single broker group can lose the group.
     let plan = &cluster.plan;
     let gets_all_messages =
         plan.has_several_groups() && !plan.has(Feature::KeptTopics) && plan.retention_bytes == 0;
-    if topics::try_create_group(cluster, name, true).await.is_ok()
+    if topics::try_create_group(cluster, via, name, true).await.is_ok()
         && gets_all_messages
         && cluster.count(COVERAGE) == 0
     {
