@@ -35,6 +35,8 @@ pub struct Sent {
     /// Whether the producer of a half message rolls it back.
     pub rolls_back: bool,
     pub is_acknowledged: bool,
+    /// The queue offset in the acknowledgement.
+    pub offset: Option<u64>,
     /// Whether the operator has accepted the loss of the message.
     pub is_lost: bool,
 }
@@ -96,7 +98,14 @@ impl History {
         let topic = self.topics[topic].clone();
         self.messages.insert(
             id.clone(),
-            Sent { topic, key: None, rolls_back: false, is_acknowledged: false, is_lost: false },
+            Sent {
+                topic,
+                key: None,
+                rolls_back: false,
+                is_acknowledged: false,
+                offset: None,
+                is_lost: false,
+            },
         );
         id
     }
@@ -114,8 +123,10 @@ impl History {
 
     pub fn complete(&mut self, Pending { process, action }: Pending, phase: Phase) {
         trace::record(format_args!("{phase:?}: {action:?}"));
-        if let (Action::Send { value, .. }, Phase::Ok) = (&action, phase) {
-            self.message(value).is_acknowledged = true;
+        if let (Action::Send { value, offset, .. }, Phase::Ok) = (&action, phase) {
+            let sent = self.message(value);
+            sent.is_acknowledged = true;
+            sent.offset = *offset;
         }
         self.events.push(process, phase, action, None);
     }

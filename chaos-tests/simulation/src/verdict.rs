@@ -191,35 +191,32 @@ fn record_deletions(
     replicas: &[Replica<'_>],
     events: &mut Events,
 ) {
-    let stored_time = |id: &str| {
-        cluster.groups.iter().filter_map(|group| Some(group.checks.stored_at(id)?.time)).min()
-    };
-    let held: BTreeSet<&String> = replicas
+    let held: BTreeMap<&String, u64> = replicas
         .iter()
         .flat_map(|replica| &replica.messages)
-        .map(|message| &message.message_id)
+        .map(|message| (&message.message_id, message.offset.get()))
         .collect();
-    // For each key of the compacted topic, the time of its newest message that is present or lost.
+    // For each key of the compacted topic, the highest offset of a message that is present or lost.
     let mut newest = BTreeMap::new();
-    for (id, sent) in &history.messages {
-        if sent.key.is_some() && (held.contains(id) || sent.is_lost) {
-            let time: &mut Option<Duration> = newest.entry(&sent.key).or_default();
-            *time = stored_time(id).max(*time);
-        }
+    for (id, sent) in history.messages.iter().filter(|(_, sent)| sent.key.is_some()) {
+        // A lost message that was never acknowledged may have had any offset.
+        let lost_offset = sent.is_lost.then(|| sent.offset.unwrap_or(u64::MAX));
+        let highest: &mut Option<u64> = newest.entry(&sent.key).or_default();
+        *highest = held.get(id).copied().or(lost_offset).max(*highest);
     }
     let trims: Vec<_> =
         cluster.groups.iter().map(|group| (&group.checks, group.checks.trimmed())).collect();
     for (id, sent) in &history.messages {
         let is_before = |end: fn(&Trimmed) -> u64| {
             trims.iter().any(|(checks, trimmed)| {
-                checks.stored_at(id).is_some_and(|stored| stored.index < end(trimmed))
+                checks.stored_at(id).is_some_and(|index| index < end(trimmed))
             })
         };
         let is_trimmed = is_before(|trimmed| trimmed.consumed_before);
         let is_expired = is_before(|trimmed| trimmed.unconsumed_before);
         let is_replaced = || {
-            !held.contains(id)
-                && newest.get(&sent.key).is_some_and(|newest| *newest >= stored_time(id))
+            !held.contains_key(id)
+                && newest.get(&sent.key).is_some_and(|newest| *newest > sent.offset)
         };
         let reason = match sent.topic.retention {
             _ if sent.is_lost => Deletion::Lost,

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -38,8 +37,8 @@ struct Model {
     disks: Vec<Disk>,
     /// Every committed entry that contains commands, by index.
     committed: BTreeMap<u64, Committed>,
-    /// The first entry that contains each message, by message id.
-    stored: BTreeMap<String, StoredAt>,
+    /// The index of the first entry that contains each message, by message id.
+    stored: BTreeMap<String, u64>,
     /// The ids of the messages whose records each entry contains, by index.
     records: BTreeMap<u64, Vec<String>>,
     /// The number of disks that must have a committed entry.
@@ -152,9 +151,7 @@ impl Model {
             }
         }
         for id in &ids {
-            self.stored
-                .entry(id.clone())
-                .or_insert(StoredAt { index, time: raftmq_env::time::elapsed() });
+            self.stored.entry(id.clone()).or_insert(index);
         }
         if !ids.is_empty() {
             self.records.insert(index, ids);
@@ -200,7 +197,7 @@ impl Model {
         self.committed.split_off(&index);
         self.records.split_off(&index);
         self.trims.split_off(&index);
-        self.stored.retain(|_, stored| stored.index < index);
+        self.stored.retain(|_, stored_at| *stored_at < index);
     }
 }
 
@@ -217,13 +214,6 @@ fn moved_ids(
         Some(wire::Message::decode(record).ok()?.message_id)
     };
     messages.filter_map(id).collect()
-}
-
-/// The index of an entry, and the time since the start of the run at which it was committed.
-#[derive(Clone, Copy)]
-pub struct StoredAt {
-    pub index: u64,
-    pub time: Duration,
 }
 
 impl Committed {
@@ -357,8 +347,8 @@ impl Checks {
         })
     }
 
-    /// Returns the first committed entry that contains the message.
-    pub fn stored_at(&self, message_id: &str) -> Option<StoredAt> {
+    /// Returns the index of the first committed entry that contains the message.
+    pub fn stored_at(&self, message_id: &str) -> Option<u64> {
         self.model.lock().stored.get(message_id).copied()
     }
 
