@@ -1,6 +1,8 @@
 //! Scenarios for the consumer modes of remoting clients: broadcast, pull, queue assignment, pop and
 //! start positions.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use raftmq_chaos_tests::driver::{EVENT_TIMEOUT, sorted_bodies};
 use raftmq_test_cluster::eventually;
@@ -94,6 +96,9 @@ async fn poll_until(
 /// Checks that pop consumers (POP mode in RocketMQ) share a single queue.
 pub async fn pop_consumers_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 60;
+    /// If a route change makes a client drop message 07, that message waits for the client's
+    /// invisible time of 60 s, and for backoffs of up to 30 s and 60 s.
+    const REDELIVERY_TIMEOUT: Duration = Duration::from_secs(180);
     let driver = ctx.driver;
     let topic = ctx.topic(1).await?;
     let group = ctx.name("group");
@@ -106,7 +111,7 @@ pub async fn pop_consumers_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Res
     ctx.send_each(&topic, &sent).await?;
     // Each consumer fails message 07 the first time that it receives it, so 07 is redelivered once
     // or twice.
-    let events = eventually("all messages", EVENT_TIMEOUT, async || {
+    let events = eventually("all messages", REDELIVERY_TIMEOUT, async || {
         let all: Vec<_> = consumers.iter().flat_map(|consumer| driver.events(consumer)).collect();
         let done = sent.iter().all(|body| all.iter().any(|event| event["body"] == *body))
             && all.iter().any(|event| event["body"] == "07" && event["attempt"] != 1);
