@@ -183,6 +183,19 @@ impl Cluster {
         futures::future::join_all(running.map(Broker::stop)).await;
     }
 
+    /// Stops all nodes gracefully, starts them again, and waits until each reaches the leader. A node
+    /// can be ready earlier, while it still routes requests to the leader of an earlier term.
+    pub async fn restart_all(&mut self) {
+        for index in 0..self.configs.len() {
+            self.stop_node(index).await;
+        }
+        for index in 0..self.configs.len() {
+            self.start_node(index).await;
+        }
+        self.wait_until_ready().await;
+        self.wait_until_leader_is_known().await;
+    }
+
     /// Restarts all nodes with `address` as their name server. A broker can stand in for one once the
     /// cluster is founded.
     pub async fn restart_with_name_server(&mut self, address: &str) {

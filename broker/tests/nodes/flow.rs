@@ -101,13 +101,7 @@ async fn sends_over_the_rate_limit_are_rejected_for_that_topic_only() {
     assert_eq!(code(&other.status), Code::Ok);
 
     // The limit is part of the topic's metadata, so it survives a restart of all nodes.
-    for node in 0..3 {
-        cluster.stop_node(node).await;
-    }
-    for node in 0..3 {
-        cluster.start_node(node).await;
-    }
-    cluster.wait_until_ready().await;
+    cluster.restart_all().await;
     let request = wire::DescribeTopicRequest { name: "t".into(), ..Default::default() };
     let described = cluster.admin(0).await.describe_topic(request).await.unwrap().into_inner();
     assert_eq!(described.topic.unwrap().settings().send_rate_max(), 5);

@@ -84,13 +84,7 @@ async fn messages_survive_a_restart_of_all_nodes() {
         let sent = vec![message("t", &format!("id-{i}"), &i.to_string())];
         assert_eq!(code(&cluster::send(&mut client, sent).await.status), Code::Ok);
     }
-    for index in 0..3 {
-        cluster.stop_node(index).await;
-    }
-    for index in 0..3 {
-        cluster.start_node(index).await;
-    }
-    cluster.wait_until_ready().await;
+    cluster.restart_all().await;
     assert_eq!(drain(&cluster, 1, "t", "g", 100).await.len(), 100);
     cluster.wait_for_convergence().await;
 }

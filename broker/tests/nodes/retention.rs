@@ -286,16 +286,6 @@ async fn recall(cluster: &Cluster, pending: &PendingMessage) {
     }
 }
 
-async fn restart(cluster: &mut Cluster) {
-    for node in 0..3 {
-        cluster.stop_node(node).await;
-    }
-    for node in 0..3 {
-        cluster.start_node(node).await;
-    }
-    cluster.wait_until_ready().await;
-}
-
 /// Creates the compacted topic `table` with two keys: one is overwritten, and the other is deleted.
 async fn create_compacted_topic(cluster: &Cluster) {
     let table = wire::CreateTopicRequest {
@@ -362,9 +352,10 @@ async fn assert_pending_messages_outlive_their_segment(disruption: Disruption) {
     let to_commit = send_half(&cluster, &id("committed")).await;
     let to_roll_back = send_half(&cluster, &id("rolled-back")).await;
     let delayed = send_and_relocate_twice(&cluster, &id("delayed")).await;
+    extend_retention(&cluster).await;
     match disruption {
         Disruption::None => (),
-        Disruption::Restart => restart(&mut cluster).await,
+        Disruption::Restart => cluster.restart_all().await,
         Disruption::NewLeader => cluster.make_leader((cluster.leader().await + 1) % 3).await,
     }
     assert_found(&cluster, &[&to_recall, &to_commit, &to_roll_back]).await;
@@ -590,7 +581,7 @@ async fn a_topic_can_have_a_shorter_retention_than_the_broker() {
             send(&cluster, message(topic, &format!("{topic}-{disruption:?}"), "x")).await;
         }
         if matches!(disruption, Disruption::Restart) {
-            restart(&mut cluster).await;
+            cluster.restart_all().await;
         }
         let (_, end) = offsets(&cluster, cluster.leader().await, "short").await;
         let has_expired = async || offsets(&cluster, 0, "short").await == (end, end);
@@ -635,14 +626,18 @@ async fn update_topic(cluster: &Cluster, settings: wire::TopicSettings) {
     cluster.admin(0).await.update_topic(request).await.unwrap();
 }
 
-/// Consumes a relocated message, and checks its lookups and its history.
-///
-/// Retention could delete the message as soon as it is acknowledged. The topic therefore has a long
-/// retention during the checks, and gets its `original` settings back afterwards.
-async fn consume_relocated(cluster: &Cluster, id: &str, original: wire::TopicSettings) {
+/// Gives topic `t` a long retention. Otherwise, retention could delete a relocated message between
+/// its acknowledgement and the checks of its lookups and its history.
+async fn extend_retention(cluster: &Cluster) {
     const MONTH_MS: u64 = 30 * 86_400_000;
     let extended = wire::TopicSettings { retention_ms: Some(MONTH_MS), ..Default::default() };
     update_topic(cluster, extended).await;
+}
+
+/// Consumes a relocated message, checks its lookups and its history, and then restores the topic's
+/// `original` settings.
+async fn consume_relocated(cluster: &Cluster, id: &str, original: wire::TopicSettings) {
+    extend_retention(cluster).await;
     assert_delivered(cluster, id, 0).await;
     let found = find(cluster, 0, id).await;
     let events = history(cluster, &found).await;
@@ -666,7 +661,7 @@ async fn unconsumed_message_outlives_its_segments_a_restart_and_a_deletion() {
         .await
         .unwrap();
     flush_out_segments(&cluster, "restored", FILLER_COUNT).await;
-    restart(&mut cluster).await;
+    cluster.restart_all().await;
 
     consume_relocated(&cluster, "kept", settings).await;
     flush_out_segments(&cluster, "consumed", FILLER_COUNT).await;
