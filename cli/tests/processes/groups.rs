@@ -272,7 +272,10 @@ fn follow_receives_from_every_broker_group_and_outlasts_a_frozen_one() {
     follow.args(["--endpoint", &name_server]).stdout(file.try_clone().unwrap()).stderr(file);
     let _process = Process::spawn("follow", &mut follow).unwrap();
     let send_and_receive = |cluster: &Cluster, body: &str| {
-        client(&format!("message send t {body}"), &cluster.nodes[0].client());
+        // The frozen node may have forwarded a receive, which takes one of the two copies.
+        for _ in 0..2 {
+            client(&format!("message send t {body}"), &cluster.nodes[0].client());
+        }
         eventually("the message is printed", || {
             Some(std::fs::read_to_string(&path).unwrap()).filter(|text| text.contains(body))
         })
