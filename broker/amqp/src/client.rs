@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raftmq_core::clients::traffic::ClientConnection;
 use raftmq_core::clients::{ClientOptions, Profile};
-use raftmq_core::request::{AuthContext, RequestContext, RequestError, RequestName};
+use raftmq_core::request::{AuthContext, RequestContext, RequestError, RequestName, Resources};
 use raftmq_core::service::{BrokerGroupId, Service};
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ClientKey;
@@ -124,6 +124,22 @@ impl Client {
         let context = self.service.context(self.key.clone(), self.address.clone(), REQUEST_TIMEOUT);
         let connection = Some(self.connection.clone());
         RequestContext { access: self.access(request), connection, ..context }
+    }
+
+    /// Authorizes `request` on `topic` against every acknowledged change to users. It precedes a change
+    /// of the catalog or a claim, for which the service itself checks no permission.
+    ///
+    /// # Errors
+    /// Fails if the user lacks the permission, or if this node does not catch up with its leader in time.
+    pub(crate) async fn confirm_permission(
+        &self,
+        request: RequestName,
+        topic: &str,
+    ) -> Result<(), RequestError> {
+        if self.access.user.is_some() {
+            self.service.catch_up(Instant::now() + REQUEST_TIMEOUT).await?;
+        }
+        self.service.authorize(&self.access(request), Resources::topic(topic))
     }
 
     /// Returns the home broker group, and the context for a claim there. If it is another broker group, the

@@ -42,6 +42,7 @@ pub(crate) async fn resolve(
         let kind = client.temporaries.lock().get(name).copied().unwrap_or_default();
         placement.get_or_insert_default().destination_kind = kind;
     } else if placement.is_none() {
+        client.confirm_permission(request, name).await?;
         let define = Define::Topic { name: name.clone(), is_topic: destination.is_topic() };
         Box::pin(define.execute(client)).await?;
         placement = service.placement(name);
@@ -89,7 +90,8 @@ fn kind_of(is_topic: bool) -> DestinationKind {
     if is_topic { DestinationKind::Topic } else { DestinationKind::Queue }
 }
 
-/// A change of the catalog that the front end has authorized. It succeeds if it is already made.
+/// A change of the catalog that [`Client::confirm_permission`] has authorized. It succeeds if it is
+/// already made.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Define {
     /// Creates a JMS destination if the settings allow that, and otherwise only makes the catalog current.

@@ -42,6 +42,7 @@ impl Subscription {
         source: &Source,
     ) -> Result<Self, Error> {
         let topic = &source.destination.name;
+        client.confirm_permission(CONSUME, topic).await?;
         let filter = parse_filter(client, source).await?;
         let owner = format!("{}{OWNER_SEPARATOR}{:016x}", &*client.key, rand::random::<u64>());
         let is_durable = source.is_durable;
@@ -206,6 +207,7 @@ pub(crate) async fn find(
 
 /// Deletes a durable subscription, unless it has a consumer.
 pub(crate) async fn unsubscribe(client: &Client, group: &str, topic: &str) -> Result<(), Error> {
+    client.confirm_permission(CONSUME, topic).await?;
     let service = &client.service;
     // A consumer's node may already know that a move has ended, and hold its claim only in the target.
     let broker_groups =

@@ -462,7 +462,19 @@ async fn no_request_reaches_the_resources_of_another_user_at_any_node() {
         assert!(violations.is_empty(), "{}", violations.join("\n"));
         // The follower must have lagged throughout.
         check_lag(lagging).await;
-        shims[lagging_index].reset().unwrap();
+        // A consumer that is still attaching when the follower catches up must be denied, too.
+        let attach = async |operation, timeout| {
+            let request = Request::Amqp { operation, topic: TOPIC.to_owned() };
+            request.send(lagging.node, &operator, "revoked", timeout).await.0
+        };
+        let operations = [amqp::Operation::Consume, amqp::Operation::Subscribe];
+        let pending = join_all(operations.map(|operation| attach(operation, TEST_TIMEOUT)));
+        let catch_up = async {
+            let outcome = attach(amqp::Operation::Consume, LAGGING_TIMEOUT).await;
+            assert_eq!(outcome, Outcome::Unavailable);
+            shims[lagging_index].reset().unwrap();
+        };
+        assert_eq!(join(pending, catch_up).await.0, [Outcome::Denied; 2]);
         check_lag(Target { is_lagging: false, ..lagging }).await;
         assert_eq!([victim_state(leader.node).await, victim_state(other.node).await], before);
     };
