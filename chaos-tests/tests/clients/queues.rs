@@ -109,9 +109,10 @@ pub async fn pop_consumers_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Res
     }
     let sent: Vec<String> = (0..COUNT).map(|number| format!("{number:02}")).collect();
     ctx.send_each(&topic, &sent).await?;
+    let timeout = if crate::moves::is_enabled() { REDELIVERY_TIMEOUT } else { EVENT_TIMEOUT };
     // Each consumer fails message 07 the first time that it receives it, so 07 is redelivered once
     // or twice.
-    let events = eventually("all messages", REDELIVERY_TIMEOUT, async || {
+    let events = eventually("all messages", timeout, async || {
         let all: Vec<_> = consumers.iter().flat_map(|consumer| driver.events(consumer)).collect();
         let done = sent.iter().all(|body| all.iter().any(|event| event["body"] == *body))
             && all.iter().any(|event| event["body"] == "07" && event["attempt"] != 1);

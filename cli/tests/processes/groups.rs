@@ -271,24 +271,24 @@ fn follow_receives_from_every_broker_group_and_outlasts_a_frozen_one() {
     let file = File::create(&path).unwrap();
     follow.args(["--endpoint", &name_server]).stdout(file.try_clone().unwrap()).stderr(file);
     let _process = Process::spawn("follow", &mut follow).unwrap();
-    let send_and_receive = |cluster: &Cluster, body: &str| {
-        // The frozen node may have forwarded a receive, which takes one of the two copies.
-        for _ in 0..2 {
+    let send_and_receive = |cluster: &Cluster, body: &str, copies: usize| {
+        for _ in 0..copies {
             client(&format!("message send t {body}"), &cluster.nodes[0].client());
         }
         eventually("the message is printed", || {
             Some(std::fs::read_to_string(&path).unwrap()).filter(|text| text.contains(body))
         })
     };
-    send_and_receive(&broker_groups.a, "first");
-    send_and_receive(&broker_groups.b, "second");
+    send_and_receive(&broker_groups.a, "first", 1);
+    send_and_receive(&broker_groups.b, "second", 1);
     broker_groups.b.nodes[0].signal("STOP");
-    send_and_receive(&broker_groups.a, "third");
+    // The frozen node may have forwarded a receive, which takes one of the two copies.
+    send_and_receive(&broker_groups.a, "third", 2);
     // The messages must arrive before the long poll of the frozen broker group times out.
-    let printed = send_and_receive(&broker_groups.a, "fourth");
+    let printed = send_and_receive(&broker_groups.a, "fourth", 2);
     assert!(!printed.contains("failed to receive"), "{printed}");
     broker_groups.b.nodes[0].signal("CONT");
-    send_and_receive(&broker_groups.b, "fifth");
+    send_and_receive(&broker_groups.b, "fifth", 1);
 }
 
 #[test]
