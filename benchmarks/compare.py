@@ -25,13 +25,12 @@ from compare_report import describe, report
 from compare_servers import TARGET, Echo, Failure, Kafka, Nats, RaftMq, RocketMq, compiler_us, counter, cpu_us
 from launcher import Timeout, kill
 
-# The node count, the flush mode and further settings of each RaftMQ system.
+# The node count and the flush mode of each RaftMQ system.
 CONFIGURATIONS = {
-    "raftmq": (3, "sync", []),
-    "raftmq-leader-route": (3, "sync", ["--remoting-route=leader"]),
-    "raftmq-async": (3, "async", []),
-    "raftmq-single": (1, "sync", []),
-    "raftmq-single-async": (1, "async", []),
+    "raftmq": (3, "sync"),
+    "raftmq-async": (3, "async"),
+    "raftmq-single": (1, "sync"),
+    "raftmq-single-async": (1, "async"),
 }
 OTHERS = {
     "rocketmq": lambda has_grpc: RocketMq("SYNC_FLUSH", has_grpc),
@@ -105,8 +104,8 @@ class Run:
             if name in OTHERS:
                 yield name, functools.partial(self.create, OTHERS[name], has_grpc)
                 continue
-            node_count, flush, settings = CONFIGURATIONS[name]
-            settings = [*settings, f"--memory-limit={options.memory_limit}"]
+            node_count, flush = CONFIGURATIONS[name]
+            settings = [f"--memory-limit={options.memory_limit}"]
             for label, binary in label_binaries(options.binaries):
                 yield f"{name} {label}".strip(), functools.partial(self.create, RaftMq, binary, node_count, flush, settings)
 
@@ -285,7 +284,7 @@ def parse_options():
     add("--native", action="store_true", help="use `raftmq bench` instead of Java clients for send, paced and end-to-end")
     add("--memory-limit", default="1GiB", metavar="SIZE", help="the memory_limit of each RaftMQ node (default: %(default)s)")
     add("--queues", type=int, default=9, metavar="COUNT",
-        help="the queues per topic of applications and fleets, which RaftMQ rounds up to a multiple of 3 (default: %(default)s)")
+        help="the queues per topic of applications and fleets (default: %(default)s)")
     add("--rounds", type=int, default=3, help="the number of rounds (default: %(default)s)")
     add("--seconds", type=float, default=5, help="the duration of a cell (default: %(default)s)")
     add("--warm-up-seconds", type=float, default=120, help="the limit of each warm-up; 0 skips them (default: %(default)s)")

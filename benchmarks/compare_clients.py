@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import math
 import os
 import queue
 import subprocess
@@ -137,9 +136,8 @@ class JavaClient(Client):
         def run(seconds, wait_s=wait_s):
             return started | self.command("run", cell.rate(), seconds, wait_s, seconds=seconds + wait_s)
 
-        queues_per_broker = math.ceil(queue_count / server.broker_name_count)
         addresses = [server.address, server.endpoint(protocol)]
-        started = self.command("start", protocol, *addresses, *cell.shape(), queues_per_broker, wait_s, seconds=wait_s)
+        started = self.command("start", protocol, *addresses, *cell.shape(), queue_count, wait_s, seconds=wait_s)
         try:
             yield run
         finally:

@@ -9,7 +9,7 @@ import socket
 import struct
 import time
 
-from compare_servers import Failure, RaftMq, counter, cpu_us
+from compare_servers import Failure, counter, cpu_us
 from wire import remoting_frame
 
 SEND_MESSAGE = 10
@@ -33,9 +33,8 @@ DELIVERY_S = 3
 
 
 def queue_fields(index):
-    topic, queue = QUEUES[index]
-    queue_id, name_index = divmod(queue, RaftMq.broker_name_count)
-    return {"topic": topic, "bname": f"broker-a.{name_index}", "queueId": str(queue_id)}
+    topic, queue_id = QUEUES[index]
+    return {"topic": topic, "bname": "broker-a", "queueId": str(queue_id)}
 
 
 class Service:
@@ -134,8 +133,7 @@ def measure(server, count, seconds):
         for number, port in zip(range(math.ceil(count / len(QUEUES))), itertools.cycle(server.client_ports.values())):
             services.append(Service(number, port, min(len(QUEUES), count - number * len(QUEUES))))
             cleanup.enter_context(services[-1].socket)
-        # RaftMQ's field `queueCount` is the total of all broker names, and overrides the other counts.
-        settings = {"queueCount": str(QUEUES_PER_TOPIC), "readQueueNums": "1", "writeQueueNums": "1", "perm": "6"}
+        settings = {"readQueueNums": str(QUEUES_PER_TOPIC), "writeQueueNums": str(QUEUES_PER_TOPIC), "perm": "6"}
         for topic in TOPICS:
             services[0].call(UPDATE_AND_CREATE_TOPIC, {"topic": topic} | settings)
         for service in services:

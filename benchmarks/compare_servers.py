@@ -132,8 +132,6 @@ class Server:
     protocols = ()
     # Java servers need a warm-up, so they are paused between rounds instead of being restarted.
     is_java = False
-    # A remoting request creates its number of queues at each broker name.
-    broker_name_count = 1
     used_ports = set()
     # Whether the nodes connect through the delay proxy, and whether their flushes can be delayed.
     has_proxy = False
@@ -238,7 +236,6 @@ class RaftMq(Server):
     """A name server and one broker group."""
 
     name = "RaftMQ"
-    broker_name_count = 3
     protocols = ("remoting", "gRPC")
 
     def __init__(self, binary, node_count, flush, settings=()):

@@ -22,7 +22,7 @@ run_part() {
         build_client_drivers
         serial_test --test slow_disks old_messages
         FAILOVER_CELLS=killed FAILOVER_DOWNTIME_S=40 serial_test --test failover
-        for scenario in delivered_when_due queues_are_rebalanced dead_follower; do
+        for scenario in delivered_when_due queues_are_rebalanced dead_leader; do
             serial_test --test clients --include-ignored $scenario
         done
         ;;

@@ -130,6 +130,7 @@ def main():
 
     balancer = one["Service", "raftmq-broker-clients"]["spec"]
     require("publishNotReadyAddresses" not in balancer, "the load balancer would select pods that are not ready")
+    require({it["port"] for it in balancer["ports"]} == {8081, 8079}, "the load balancer must serve its port and the VIP channel")
     advertised = {"name": "RAFTMQ_LOAD_BALANCER", "value": "raftmq-broker-clients.$(POD_NAMESPACE).svc:8081"}
     require(advertised in variables, "the brokers do not advertise the load balancer")
 

@@ -49,6 +49,9 @@ TOML
         sh -c "RAFTMQ_ACCESS_KEY=shop RAFTMQ_SECRET_KEY=shop-$namespace raftmq message send orders hello"
     raftmq user list | grep audit
     helm test raftmq --timeout 5m > /dev/null
+    raftmq verify --remoting --duration 5s --rate 8
+    await "the load balancer serves remoting clients" serves_remoting raftmq-broker-clients 8081
+    await "the load balancer serves the VIP channel" serves_remoting raftmq-broker-clients 8079
     k exec raftmq-broker-1 -- raftmq cluster status
     k exec raftmq-broker-1 -- sh -c 'echo > /tmp/file || true' 2>&1 | grep 'Read-only file system'
     k exec raftmq-broker-1 -- sh -c 'while read -r line; do echo "$line"; done < /proc/1/status' | grep 'Uid:.1000680000'
@@ -613,6 +616,17 @@ end_verify() {
 settle() {
     k rollout status statefulset --selector app.kubernetes.io/instance=raftmq --timeout 15m > /dev/null
     note "all pods are ready"
+}
+
+# serves_remoting SERVICE PORT: succeeds if a GET_BROKER_CLUSTER_INFO request gets a response, even a rejection.
+serves_remoting() {
+    nsenter --target "$(pid admin)" --net python3 - "$(k get service "$1" --output jsonpath='{.spec.clusterIP}')" "$2" << 'PYTHON'
+import socket, struct, sys
+header = b'{"code":106,"flag":0,"language":"JAVA","opaque":7,"version":0}'
+connection = socket.create_connection((sys.argv[1], sys.argv[2]), timeout=5)
+connection.sendall(struct.pack(">II", 4 + len(header), len(header)) + header)
+sys.exit(b'"opaque":7' not in connection.recv(1 << 16))
+PYTHON
 }
 
 # limit_writes POD: limits the pod's disk writes to 1 MiB/s. Needs cgroup v1.

@@ -80,8 +80,8 @@ run_shard() {
     simulation) ## ten seeds of each directed plan, the seeds that once failed, and 60 more
         chaos-tests/simulation/run.sh plans
         ;;
-    failover-[1-4]) ## the official clients, while a leader or follower stays killed or frozen for two minutes, or a consumer is killed
-        local cells=(leader-killed follower-killed leader-frozen follower-frozen)
+    failover-[1-5]) ## the official clients, while a leader or follower stays killed, frozen or drained for two minutes, or a consumer is killed
+        local cells=(leader-killed follower-killed leader-frozen follower-frozen drained)
         build_client_drivers
         build_release
         FAILOVER_CELLS=${cells[${1#failover-} - 1]} cargo_workspace test --test failover -- --nocapture

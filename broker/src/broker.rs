@@ -11,8 +11,6 @@ use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_env::net;
 use raftmq_proto::raftmq::PortKind;
-use raftmq_proto::remoting::route::PORT_STEP;
-use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
 use raftmq_raft_store::commit_log::FatalHandler;
 use raftmq_raft_store::state_machine::Apply;
@@ -51,7 +49,7 @@ const INTROSPECTION_BYTES_MAX: usize = 4 << 10;
 const REFLECTION_STREAM_BYTES: usize = 1 << 20;
 /// The distance below a remoting port of RocketMQ's "VIP channel" port, which older clients may be
 /// configured to use.
-const VIP_PORT_DISTANCE: u32 = 2;
+const VIP_PORT_DISTANCE: u16 = 2;
 /// The time that a stopping node waits for in-flight requests to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which a starting node checks whether it is ready.
@@ -195,8 +193,8 @@ impl Broker {
         tasks.spawn(stop.clone().run_until_cancelled_owned(exit_when_exposed(node.clone())));
         tasks.spawn(revocation::run(node.clone(), stop.clone()));
         tasks.spawn(members::run(service.clone(), stop.clone()));
-        for (name, listener) in remoting {
-            tasks.spawn(remoting::serve(service.clone(), listener, name, stop.clone()));
+        for listener in remoting {
+            tasks.spawn(remoting::serve(service.clone(), listener, stop.clone()));
         }
         tasks.spawn(raftmq_admin::problems::run(node.clone(), stop.clone()));
         tasks.spawn(raftmq_admin::statistics::run_sampler(node.clone(), stop.clone()));
@@ -377,30 +375,25 @@ async fn named_listeners(
     Ok(listeners)
 }
 
-/// Binds the remoting ports. Remoting clients see a broker group as `BROKER_NAME_COUNT` brokers,
-/// and each of these broker names has a regular port and a VIP channel port. Each listener is
-/// paired with the index of its broker name and shares the connection limit of `clients`.
+/// Binds each configured remoting port and its VIP channel. They share the connection limit of
+/// `clients`.
 async fn remoting_listeners(
     config: &Config,
     tls: Option<Certificates>,
     clients: &Listener,
-) -> Result<Vec<(u32, Listener)>, StartError> {
-    let mut first_ports = vec![(None, &config.remoting_listen, config.remoting_port())];
+) -> Result<Vec<Listener>, StartError> {
+    let mut ports = vec![(None, &config.remoting_listen, config.remoting_port())];
     for named in &config.listeners {
-        first_ports.push((Some(named), &named.remoting_listen, named.remoting_port().unwrap_or(0)));
+        ports.push((Some(named), &named.remoting_listen, named.remoting_port().unwrap_or(0)));
     }
     let mut listeners = Vec::new();
-    for (named, address, first_port) in first_ports {
+    for (named, address, port) in ports {
         let Some(host) = address.as_deref().map(host_of) else { continue };
-        for name in 0..BROKER_NAME_COUNT {
-            let port = u32::from(first_port) + name * PORT_STEP;
-            for port in [port, port - VIP_PORT_DISTANCE] {
-                let address = format!("{host}:{port}");
-                let listener = Listener::bind(&address, tls.clone()).await;
-                let listener = listener.map_err(|source| listen_error(&address, source))?;
-                let listener = listener.name("remoting").part_of(named);
-                listeners.push((name, listener.share_slots_with(clients)));
-            }
+        for port in [port, port - VIP_PORT_DISTANCE] {
+            let address = format!("{host}:{port}");
+            let listener = Listener::bind(&address, tls.clone()).await;
+            let listener = listener.map_err(|source| listen_error(&address, source))?;
+            listeners.push(listener.name("remoting").part_of(named).share_slots_with(clients));
         }
     }
     Ok(listeners)

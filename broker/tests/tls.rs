@@ -83,7 +83,7 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     invoke(&mut client, codes::HEART_BEAT, consumer).await;
     let assign = json!({ "topic": "t", "consumerGroup": "g", "clientId": "c" });
     let assigned = invoke(&mut client, codes::QUERY_ASSIGNMENT, assign).await;
-    assert!(["broker-a.0", "broker-b.2"].iter().all(|name| assigned.contains(name)), "{assigned}");
+    assert!(["broker-a", "broker-b"].iter().all(|name| assigned.contains(name)), "{assigned}");
 
     // `other` rejects plaintext, but accepts remoting requests over the TLS stream that CLI
     // commands use.

@@ -33,7 +33,7 @@ build-go | build-classic-go | build-amqp-go)
     cd "$here"
     nice go build -trimpath -o "$out/raftmq-$client-driver" .
     ;;
-build-python | build-amqp-python)
+build-python | build-amqp-python | build-classic-python)
     if ! cmp -s "$here/requirements.txt" "$out/venv/installed-requirements.txt"; then
         rm -rf "$out/venv"
         python3 -m venv "$out/venv"
@@ -78,8 +78,8 @@ run-jms | run-joram)
     exec java $java -Xmx512m -Duser.home="$PWD" -Drocketmq.log.level=warn \
         -cp "$out/raftmq-$client-driver.jar:$out/lib/*" "raftmq.$client.Main" "${@:3}"
     ;;
-run-amqp-python)
-    exec "$out/venv/bin/python" "$here/main.py"
+run-amqp-python | run-classic-python)
+    HOME=$PWD exec "$out/venv/bin/python" "$here/main.py"
     ;;
 run-go | run-classic-go | run-amqp-go)
     HOME=$PWD exec env rocketmq.client.logLevel=warn "$out/raftmq-$client-driver"

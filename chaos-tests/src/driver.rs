@@ -226,17 +226,16 @@ pub struct RouteDuplicates {
 impl RouteDuplicates {
     /// Returns whether the first event with the same `fields` came from another broker group.
     pub fn is_duplicate(&mut self, event: &Value, fields: &[&str]) -> bool {
-        let Some((broker_group, _)) = split_broker_group(&event["queue"]) else { return false };
+        let Some((broker_group, _)) = split_queue(&event["queue"]) else { return false };
         let key: Value = fields.iter().map(|field| event[*field].clone()).collect();
         let first = self.first_broker_groups.entry(key.to_string());
         first.or_insert_with(|| broker_group.to_owned()).as_str() != broker_group
     }
 }
 
-/// Splits the name of a remoting broker or queue, such as `broker-a.1-0`, into its broker group and
-/// the part that a move keeps.
-pub fn split_broker_group(name: &Value) -> Option<(&str, &str)> {
-    name.as_str()?.split_once('.')
+/// Splits the name of a remoting queue, such as `broker-a-0`, into its broker group and its ID.
+pub fn split_queue(name: &Value) -> Option<(&str, &str)> {
+    name.as_str()?.rsplit_once('-')
 }
 
 impl Output {

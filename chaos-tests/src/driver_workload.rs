@@ -60,6 +60,10 @@ pub enum SendMode {
     /// Each message has a message group (gRPC) or a sharding key (remoting) that determines its
     /// queue. Sends still overlap, so the messages of one key have no defined order.
     Ordered,
+    /// Like `Plain`, with the asynchronous API of a remoting client.
+    Async,
+    /// Like `Plain`, but a remoting client awaits no response, so success does not prove storage.
+    OneWay,
 }
 
 #[derive(Clone)]
@@ -77,6 +81,8 @@ impl Sender {
         let key = format!("key-{}", number % ORDERING_KEYS);
         let params = match self.mode {
             SendMode::Plain => json!({}),
+            SendMode::Async => json!({ "how": "async" }),
+            SendMode::OneWay => json!({ "how": "one_way" }),
             SendMode::Ordered if self.driver.client.is_remoting() => {
                 json!({ "how": "select", "key": key })
             }

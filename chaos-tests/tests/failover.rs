@@ -11,8 +11,6 @@
 //! - `FAILOVER_CELLS`: comma-separated parts of cell names, such as `leader-killed-ips,frozen`.
 //! - `FAILOVER_CLIENTS`: comma-separated client names, such as `go,classic-java`.
 //! - `FAILOVER_DOWNTIME_S`: the time for which the node stays down, 120 by default.
-//!
-//! The brokers inherit the environment, so `RAFTMQ_REMOTING_ROUTE=leader` measures that setting.
 
 #![allow(missing_docs)]
 
@@ -26,7 +24,7 @@ use futures::future::join_all;
 use raftmq_chaos_tests::driver::{Client, Driver};
 use raftmq_chaos_tests::driver_workload::{Consumer, Producer, SendMode};
 use raftmq_chaos_tests::fault_stats::{FaultStats, by_fault, delivery_times_ns, undelivered};
-use raftmq_history::Phase;
+use raftmq_history::{Action, Phase};
 use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest, GroupSettings, TopicSettings};
 use raftmq_proto::v2::MessageType;
 use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
@@ -36,7 +34,7 @@ use raftmq_workload::{ExternalOperation, monotonic_ns};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Sends per second of each producer. It is low, so that 16 producers and their consumers leave two
+/// Sends per second of each producer. It is low, so that 22 producers and their consumers leave two
 /// cores mostly idle.
 const RATE: u32 = 10;
 const DOWNTIME_DEFAULT_S: u64 = 120;
@@ -65,6 +63,8 @@ enum Failure {
     Killed,
     /// SIGSTOP. The node's connections stay open without responses, as after a power cut.
     Frozen,
+    /// `raftmq cluster drain-node`, and then SIGTERM. Only remoting clients run in these cells.
+    Drained,
 }
 
 /// The kind of address that brokers advertise to clients.
@@ -96,6 +96,9 @@ impl Cell {
         // The test's load balancer has no health checks, so it cannot detect a frozen node.
         for role in [Role::Leader, Role::Follower] {
             cells.push(Self { role, failure: Failure::Killed, addresses: Addresses::Balanced });
+            for addresses in [Addresses::Ips, Addresses::Balanced] {
+                cells.push(Self { role, failure: Failure::Drained, addresses });
+            }
         }
         cells
     }
@@ -103,7 +106,11 @@ impl Cell {
     /// Returns a name such as `leader-killed-ips`.
     fn name(self) -> String {
         let role = if self.role == Role::Leader { "leader" } else { "follower" };
-        let failure = if self.failure == Failure::Killed { "killed" } else { "frozen" };
+        let failure = match self.failure {
+            Failure::Killed => "killed",
+            Failure::Frozen => "frozen",
+            Failure::Drained => "drained",
+        };
         let addresses = match self.addresses {
             Addresses::Ips => "ips",
             Addresses::Names => "names",
@@ -116,13 +123,10 @@ impl Cell {
     /// `docs/reference/compatibility.md` describes each exception.
     fn failed_sends_max(self, client: Client, mode: SendMode) -> Option<usize> {
         use SendMode::{Ordered, Plain};
-        let knows_only_leader = client.is_remoting()
-            && std::env::var("RAFTMQ_REMOTING_ROUTE").is_ok_and(|route| route == "leader");
         match (self.role, mode, client) {
             // No client detects a frozen node before its requests time out.
             _ if self.failure == Failure::Frozen => None,
-            // The client has no other address until it polls its routes.
-            (Role::Leader, _, _) if knows_only_leader => None,
+            _ if client.is_remoting() => self.failed_remoting_sends_max(client, mode),
             // The Rust client does not retry, and loses the sends around the moment of the crash.
             (_, _, Client::Rust) if self.addresses == Addresses::Balanced => {
                 Some(RATE as usize / 2)
@@ -132,11 +136,26 @@ impl Cell {
             (Role::Leader, Ordered, _) => Some(0),
             // The Rust client does not retry sends.
             (_, _, Client::Rust) => None,
-            // The client loses an in-flight send if another thread replaces its broken connection.
-            (Role::Follower, Plain, Client::RemotingJava | Client::RemotingJava4) => Some(1),
             (_, Plain, _) | (_, Ordered, Client::Java | Client::Go) => Some(0),
             // The other clients know one address for each queue.
-            (_, Ordered, _) => None,
+            _ => None,
+        }
+    }
+
+    fn failed_remoting_sends_max(self, client: Client, mode: SendMode) -> Option<usize> {
+        let is_retried = match mode {
+            SendMode::Plain => true,
+            SendMode::Async => client != Client::RemotingGo,
+            SendMode::Ordered | SendMode::OneWay => false,
+        };
+        match (self.failure, self.addresses) {
+            (Failure::Drained, Addresses::Ips | Addresses::Names) => Some(0),
+            // The client loses an in-flight send if another thread replaces its broken connection.
+            _ if is_retried => Some(1),
+            // The sends around the moment at which the connection closes fail.
+            (_, Addresses::Balanced) => Some(RATE as usize / 2),
+            // The client has no other address for the queue until it polls its routes.
+            _ => None,
         }
     }
 }
@@ -201,7 +220,6 @@ async fn run_cell(
     let load_balancer = format!("localhost:{}", listener.local_addr()?.port());
     let mut cluster = start_cluster(&directory, cell.addresses, &load_balancer).await?;
     let leader = cluster.wait_for_leader().await?;
-    // The follower with the highest ID serves the most queues of remoting clients.
     let follower = (0..cluster.size()).rfind(|node| *node != leader).context("no follower")?;
     let node = if cell.role == Role::Leader { leader } else { follower };
     // The load balancer prefers the node that will fail, so that all of its clients are affected.
@@ -211,13 +229,13 @@ async fn run_cell(
     let mut flows = Vec::new();
     let mut producers = Vec::new();
     for &client in clients {
-        // Remoting clients never get the load balancer.
-        if cell.addresses == Addresses::Balanced && client.is_remoting() {
+        if cell.failure == Failure::Drained && !client.is_remoting() {
             continue;
         }
         let driver = Driver::start(client, &cluster.endpoint(), &directory.join(client.name()))?;
         let driver = Arc::new(driver);
-        for mode in [SendMode::Plain, SendMode::Ordered] {
+        let modes = [SendMode::Plain, SendMode::Ordered, SendMode::Async, SendMode::OneWay];
+        for mode in modes.into_iter().take(if client.is_remoting() { 4 } else { 2 }) {
             let (flow, producer) = start_flow(&cluster, &driver, mode).await?;
             flows.push(flow);
             producers.push(producer);
@@ -233,10 +251,16 @@ async fn run_cell(
     match cell.failure {
         Failure::Killed => cluster.kill(node)?,
         Failure::Frozen => cluster.signal(node, "STOP")?,
+        Failure::Drained => drain_and_stop(&mut cluster, node).await?,
     }
     tokio::time::sleep(downtime).await;
     let stopped_ns = monotonic_ns();
-    let sent = join_all(producers.into_iter().map(Producer::finish)).await;
+    let mut sent = join_all(producers.into_iter().map(Producer::finish)).await;
+    for (flow, sends) in
+        flows.iter().zip(&mut sent).filter(|(flow, _)| flow.mode == SendMode::OneWay)
+    {
+        fail_unstored(&cluster, flow, sends, stopped_ns).await?;
+    }
     // Some consumers need the node to return. `evaluate` reports them, so a timeout is no error.
     if let Ok(caught_up) =
         tokio::time::timeout(CATCH_UP_TIME, wait_for_deliveries(&flows, &sent)).await
@@ -245,7 +269,7 @@ async fn run_cell(
     }
     let timeline = Timeline { failed_ns, stopped_ns, returned_ns: monotonic_ns() };
     match cell.failure {
-        Failure::Killed => cluster.restart(node)?,
+        Failure::Killed | Failure::Drained => cluster.restart(node)?,
         Failure::Frozen => cluster.signal(node, "CONT")?,
     }
     cluster.wait_for_catch_up(node).await?;
@@ -266,6 +290,34 @@ async fn run_cell(
     cluster.ensure_alive()?;
     cluster.wait_for_convergence().await?;
     Ok(problems)
+}
+
+/// Stops a node as the upgrade guide describes.
+async fn drain_and_stop(cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
+    let mut command = paths::command()?;
+    command.args(["cluster", "drain-node", "--admin", &cluster.admin_addresses()[node]]);
+    let output = tokio::task::spawn_blocking(move || command.output()).await??;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    cluster.stop(node).await
+}
+
+/// Marks the one-way sends that no broker has stored as failed. It discards those of the last
+/// second before `stopped_ns`, which may still be in flight.
+async fn fail_unstored(
+    cluster: &Cluster,
+    flow: &Flow,
+    sends: &mut Vec<ExternalOperation>,
+    stopped_ns: u64,
+) -> anyhow::Result<()> {
+    sends.retain(|send| send.begin_ns + 1_000_000_000 < stopped_ns);
+    let stored = cluster.stored_messages(&flow.topic).await?;
+    for send in sends {
+        let Action::Send { value, .. } = &send.completion else { continue };
+        if !stored.iter().any(|message| message.value == *value) {
+            send.phase = Phase::Unknown;
+        }
+    }
+    Ok(())
 }
 
 /// Forwards each TCP connection to the first of `backends` that accepts it.
@@ -323,7 +375,12 @@ fn free_localhost_ports(count: u16) -> anyhow::Result<u16> {
 }
 
 fn mode_name(mode: SendMode) -> &'static str {
-    if mode == SendMode::Plain { "plain" } else { "ordered" }
+    match mode {
+        SendMode::Plain => "plain",
+        SendMode::Ordered => "ordered",
+        SendMode::Async => "async",
+        SendMode::OneWay => "one-way",
+    }
 }
 
 /// Creates a topic and a consumer group, and starts their consumer and producer in `driver`.
@@ -418,7 +475,7 @@ async fn evaluate(
     let repeats_max = if flow.client.is_remoting() { timeouts as usize } else { 0 };
     let copies = stored.iter().filter(|message| stored_twice.contains(&message.value)).count();
     let repeats = copies - stored_twice.len();
-    if cell.failure == Failure::Killed && repeats > repeats_max {
+    if cell.failure != Failure::Frozen && repeats > repeats_max {
         problems.push(format!(
             "{topic}: {repeats} duplicates exceed the limit of {repeats_max}: {stored_twice:?}"
         ));
@@ -426,10 +483,6 @@ async fn evaluate(
     if cell.failed_sends_max(flow.client, flow.mode).is_some_and(|max| failed.len() > max) {
         let errors: Vec<_> = failed.iter().filter_map(|send| send.error.as_ref()).take(3).collect();
         problems.push(format!("{topic}: {} sends failed: {errors:#?}", failed.len()));
-    }
-    if cell.failure == Failure::Killed {
-        let name = format!("failover_{}_{client}_{mode}_pause_ms", cell.name());
-        report_measurement(&name, gaps_ms[0].into());
     }
 
     let seconds = |duration_ns: u64| format!("{:.1}", duration_ns as f64 / 1e9);
@@ -440,6 +493,19 @@ async fn evaluate(
         delivered_ns.saturating_sub(acknowledged_ns.max(failed_ns))
     };
     let needed_return = deliveries.iter().any(|&(_, delivered_ns)| delivered_ns > returned_ns);
+    let longest_delay_ns = deliveries.iter().map(delay_ns).max().unwrap_or(0);
+    if cell.failure == Failure::Killed {
+        let prefix = format!("failover_{}_{client}_{mode}", cell.name());
+        report_measurement(&format!("{prefix}_pause_ms"), gaps_ms[0].into());
+        if flow.client.is_remoting() {
+            let ms = |duration_ns: u64| u128::from(duration_ns / 1_000_000);
+            report_measurement(
+                &format!("{prefix}_last_failure_ms"),
+                ms(last_failure_ns.unwrap_or(0)),
+            );
+            report_measurement(&format!("{prefix}_delivery_ms"), ms(longest_delay_ns));
+        }
+    }
     let columns = [
         client.to_owned(),
         mode.to_owned(),
@@ -447,8 +513,7 @@ async fn evaluate(
         failed.len().to_string(),
         last_failure_ns.map_or_else(|| "–".to_owned(), seconds),
         seconds(gaps_ms[0] * 1_000_000),
-        seconds(deliveries.iter().map(delay_ns).max().unwrap_or(0))
-            + if needed_return { " †" } else { "" },
+        seconds(longest_delay_ns) + if needed_return { " †" } else { "" },
         lost.len().to_string(),
         stored_twice.len().to_string(),
         redelivered.to_string(),

@@ -97,6 +97,25 @@ async fn passes_while_the_leader_is_killed_and_deletes_only_its_topics() -> Resu
 }
 
 #[tokio::test]
+async fn remoting_protocol_passes_while_the_leader_is_killed() -> Result<()> {
+    let mut fixture = Fixture::start("remoting").await?;
+    fixture.cluster.add_broker_group(&fixture.directory, "broker-b", 1, &[]).await?;
+    let before = fixture.cluster.inventory().await?;
+    let mut verify = fixture.verify("--remoting --duration 10m --rate 40").await?;
+    fixture.kill_leader().await?;
+    wait_for_failed_send(&verify).await?;
+    verify.signal("INT")?;
+    let totals = totals(&mut verify, 0).await?;
+    assert_eq!(totals["lost"], 0, "{totals}");
+    assert_eq!(fixture.cluster.inventory().await?, before);
+    let history = std::fs::read_to_string(fixture.directory.join("report/history.jsonl"))?;
+    for part in [r#""f":"pull""#, r#""f":"update_offset""#, r#""attempt":2"#] {
+        assert!(history.contains(part), "the history lacks {part}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn topic_that_rejects_sends_until_the_end_is_no_pass() -> Result<()> {
     let fixture = Fixture::start("read-only").await?;
     let mut verify = fixture.verify("--duration 10m --rate 20 --recovery-timeout 15s").await?;

@@ -1,5 +1,7 @@
 //! A client for the remoting protocol of RocketMQ 4. It works with RocketMQ and RaftMQ clusters.
 
+mod remote_queue;
+
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
@@ -9,16 +11,18 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
+use raftmq_proto::remoting::route::broker_group;
 use raftmq_proto::remoting::{Frame, codes, read_frame};
 use raftmq_proto::signature::Credentials;
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
 use tokio::sync::oneshot;
 
+pub use self::remote_queue::{Batch, PullRequest, RemoteQueue};
 use crate::{addresses, credentials};
 
-/// The timeout for writing a request and for awaiting its response. It exceeds the long-polling
-/// time of a pull.
+/// The default timeout for writing a request and for awaiting its response. It exceeds the
+/// long-polling time of a pull.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const BUFFER_BYTES: usize = 64 << 10;
 /// The response codes that mean that the server executed the request.
@@ -87,7 +91,7 @@ impl RemotingError {
 pub struct Queue {
     /// The broker name, as it appears in the route.
     pub broker: String,
-    /// The queue id within that broker name.
+    /// The queue id within that broker.
     pub id: u32,
 }
 
@@ -148,6 +152,7 @@ pub struct Cluster {
     brokers: Mutex<HashMap<String, String>>,
     connections: Mutex<HashMap<String, Connecting>>,
     credentials: Option<Credentials>,
+    timeout: Duration,
 }
 
 impl Cluster {
@@ -159,7 +164,14 @@ impl Cluster {
             brokers: Default::default(),
             connections: Default::default(),
             credentials: credentials(),
+            timeout: RESPONSE_TIMEOUT,
         }
+    }
+
+    /// Sets the timeout for writing a request and for awaiting its response.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Sends a request to the first name server that responds.
@@ -203,15 +215,17 @@ impl Cluster {
         result
     }
 
-    /// Returns the sorted names of all brokers for which the address of a master is known.
+    /// Returns the sorted names of all brokers for which the address of a master is known. It omits
+    /// RaftMQ's spare names, which have no queues of their own.
     pub async fn brokers(&self) -> Result<Vec<String>, RemotingError> {
         self.cache_masters(self.clusters().await?.broker_addr_table.into_values());
         let mut names: Vec<_> = self.brokers.lock().keys().cloned().collect();
+        names.retain(|name| broker_group(name) == name);
         names.sort_unstable();
         Ok(names)
     }
 
-    /// Returns all broker names, each with the address of its master.
+    /// Returns all broker names, including spare names, each with the address of its master.
     pub async fn masters(&self) -> Result<Vec<(String, String)>, RemotingError> {
         self.brokers().await?;
         Ok(self.brokers.lock().clone().into_iter().collect())
@@ -272,7 +286,7 @@ impl Cluster {
         let result = loop {
             let connecting = self.connection(address);
             let result = match connecting.clone().await {
-                Ok(connection) => connection.call(request.clone()).await,
+                Ok(connection) => connection.call(request.clone(), self.timeout).await,
                 Err(error) => Err(io::Error::new(error.kind(), error)),
             };
             if !matches!(result, Ok(Some(_))) {
@@ -370,7 +384,7 @@ impl Connection {
 
     /// Sends `request` and awaits its response. Returns `None` if nothing was sent because an
     /// earlier write failed or was cancelled. A connection that the server has closed is an error.
-    async fn call(&self, mut request: Frame) -> io::Result<Option<Frame>> {
+    async fn call(&self, mut request: Frame, timeout: Duration) -> io::Result<Option<Frame>> {
         request.opaque = self.next_opaque.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         match &mut *self.pending.lock() {
@@ -381,17 +395,17 @@ impl Connection {
         let mut writer = self.writer.lock().await;
         let Some(mut stream) = writer.take() else { return Ok(None) };
         // A write to a dead host could wait for many minutes.
-        tokio::time::timeout(RESPONSE_TIMEOUT, stream.write_all(&request)).await??;
+        tokio::time::timeout(timeout, stream.write_all(&request)).await??;
         *writer = Some(stream);
         drop(writer);
         // Yield so that other ready requests are written first and share one flush.
         tokio::task::yield_now().await;
         let mut writer = self.writer.lock().await;
         let mut stream = writer.take().ok_or(io::ErrorKind::ConnectionReset)?;
-        tokio::time::timeout(RESPONSE_TIMEOUT, stream.flush()).await??;
+        tokio::time::timeout(timeout, stream.flush()).await??;
         *writer = Some(stream);
         drop(writer);
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, receiver).await?;
+        let response = tokio::time::timeout(timeout, receiver).await?;
         // A dropped sender means that the reader task has exited.
         response.map(Some).map_err(|_| io::ErrorKind::ConnectionReset.into())
     }

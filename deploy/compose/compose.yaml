@@ -52,18 +52,12 @@ services:
       - 127.0.0.1:8183-8184:8183-8184 # admin commands, console
       - 127.0.0.1:5672:5672 # JMS and AMQP clients, which can also use any gRPC port of a broker
       - 127.0.0.1:10911:10911 # remoting clients
-      - 127.0.0.1:10914:10914
-      - 127.0.0.1:10917:10917
       - 127.0.0.1:8281:8281 # broker-2: gRPC clients
       - 127.0.0.1:8283-8284:8283-8284 # admin commands, console
       - 127.0.0.1:10921:10921 # remoting clients
-      - 127.0.0.1:10924:10924
-      - 127.0.0.1:10927:10927
       - 127.0.0.1:8381:8381 # broker-3: gRPC clients
       - 127.0.0.1:8383-8384:8383-8384 # admin commands, console
       - 127.0.0.1:10931:10931 # remoting clients
-      - 127.0.0.1:10934:10934
-      - 127.0.0.1:10937:10937
 
   namesrv:
     <<: *raftmq

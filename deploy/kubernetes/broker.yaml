@@ -33,13 +33,8 @@ spec:
     - ports:
         - {port: client}
         - {port: amqp}
-        # The broker ports and the "VIP channel" ports that remoting (RocketMQ 4) clients expect.
-        - {port: remoting-0}
-        - {port: remoting-1}
-        - {port: remoting-2}
-        - {port: vip-0}
-        - {port: vip-1}
-        - {port: vip-2}
+        - {port: remoting}
+        - {port: vip}
     - ports:
         - {port: http}
     - ports:
@@ -115,7 +110,8 @@ spec:
   ports:
     - {name: http, port: 8084, targetPort: http}
 ---
-# The load balancer for clients that cannot fail over by themselves. It selects only ready pods.
+# The load balancer for remoting (RocketMQ 4) clients, and for gRPC clients that cannot fail over by
+# themselves. It selects only ready pods.
 apiVersion: v1
 kind: Service
 metadata:
@@ -130,6 +126,8 @@ spec:
   selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: broker, raftmq/broker-group: broker-a}
   ports:
     - {name: client, port: 8081, targetPort: client}
+    # Remoting clients that use the "VIP channel" connect to the advertised port minus 2.
+    - {name: vip, port: 8079, targetPort: vip}
 ---
 apiVersion: v1
 kind: Service
@@ -151,12 +149,8 @@ spec:
     - {name: peer, port: 8082, targetPort: peer}
     - {name: admin, port: 8083, targetPort: admin}
     - {name: amqp, port: 5672, targetPort: amqp}
-    - {name: remoting-0, port: 10911, targetPort: remoting-0}
-    - {name: remoting-1, port: 10914, targetPort: remoting-1}
-    - {name: remoting-2, port: 10917, targetPort: remoting-2}
-    - {name: vip-0, port: 10909, targetPort: vip-0}
-    - {name: vip-1, port: 10912, targetPort: vip-1}
-    - {name: vip-2, port: 10915, targetPort: vip-2}
+    - {name: remoting, port: 10911, targetPort: remoting}
+    - {name: vip, port: 10909, targetPort: vip}
 ---
 apiVersion: v1
 kind: Service
@@ -178,12 +172,8 @@ spec:
     - {name: peer, port: 8082, targetPort: peer}
     - {name: admin, port: 8083, targetPort: admin}
     - {name: amqp, port: 5672, targetPort: amqp}
-    - {name: remoting-0, port: 10911, targetPort: remoting-0}
-    - {name: remoting-1, port: 10914, targetPort: remoting-1}
-    - {name: remoting-2, port: 10917, targetPort: remoting-2}
-    - {name: vip-0, port: 10909, targetPort: vip-0}
-    - {name: vip-1, port: 10912, targetPort: vip-1}
-    - {name: vip-2, port: 10915, targetPort: vip-2}
+    - {name: remoting, port: 10911, targetPort: remoting}
+    - {name: vip, port: 10909, targetPort: vip}
 ---
 apiVersion: v1
 kind: Service
@@ -205,12 +195,8 @@ spec:
     - {name: peer, port: 8082, targetPort: peer}
     - {name: admin, port: 8083, targetPort: admin}
     - {name: amqp, port: 5672, targetPort: amqp}
-    - {name: remoting-0, port: 10911, targetPort: remoting-0}
-    - {name: remoting-1, port: 10914, targetPort: remoting-1}
-    - {name: remoting-2, port: 10917, targetPort: remoting-2}
-    - {name: vip-0, port: 10909, targetPort: vip-0}
-    - {name: vip-1, port: 10912, targetPort: vip-1}
-    - {name: vip-2, port: 10915, targetPort: vip-2}
+    - {name: remoting, port: 10911, targetPort: remoting}
+    - {name: vip, port: 10909, targetPort: vip}
 ---
 apiVersion: v1
 kind: Service
@@ -232,12 +218,8 @@ spec:
     - {name: peer, port: 8082, targetPort: peer}
     - {name: admin, port: 8083, targetPort: admin}
     - {name: amqp, port: 5672, targetPort: amqp}
-    - {name: remoting-0, port: 10911, targetPort: remoting-0}
-    - {name: remoting-1, port: 10914, targetPort: remoting-1}
-    - {name: remoting-2, port: 10917, targetPort: remoting-2}
-    - {name: vip-0, port: 10909, targetPort: vip-0}
-    - {name: vip-1, port: 10912, targetPort: vip-1}
-    - {name: vip-2, port: 10915, targetPort: vip-2}
+    - {name: remoting, port: 10911, targetPort: remoting}
+    - {name: vip, port: 10909, targetPort: vip}
 ---
 apiVersion: v1
 kind: Service
@@ -259,12 +241,8 @@ spec:
     - {name: peer, port: 8082, targetPort: peer}
     - {name: admin, port: 8083, targetPort: admin}
     - {name: amqp, port: 5672, targetPort: amqp}
-    - {name: remoting-0, port: 10911, targetPort: remoting-0}
-    - {name: remoting-1, port: 10914, targetPort: remoting-1}
-    - {name: remoting-2, port: 10917, targetPort: remoting-2}
-    - {name: vip-0, port: 10909, targetPort: vip-0}
-    - {name: vip-1, port: 10912, targetPort: vip-1}
-    - {name: vip-2, port: 10915, targetPort: vip-2}
+    - {name: remoting, port: 10911, targetPort: remoting}
+    - {name: vip, port: 10909, targetPort: vip}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -371,12 +349,8 @@ spec:
             - {name: admin, containerPort: 8083}
             - {name: http, containerPort: 8084}
             - {name: amqp, containerPort: 5672}
-            - {name: remoting-0, containerPort: 10911}
-            - {name: remoting-1, containerPort: 10914}
-            - {name: remoting-2, containerPort: 10917}
-            - {name: vip-0, containerPort: 10909}
-            - {name: vip-1, containerPort: 10912}
-            - {name: vip-2, containerPort: 10915}
+            - {name: remoting, containerPort: 10911}
+            - {name: vip, containerPort: 10909}
           lifecycle:
             preStop:
               exec:

@@ -11,7 +11,6 @@ use raftmq_proto::names;
 use raftmq_proto::remoting::requester::RouteRequester;
 use raftmq_proto::remoting::route::{Placement, RouteFormat};
 use raftmq_proto::remoting::{Frame, codes, read_frame, route};
-use raftmq_proto::route::{BROKER_NAME_COUNT, queue_count_for_broker};
 use raftmq_transport::Connection;
 use serde_json::json;
 use tokio::io::{AsyncWriteExt, BufReader};
@@ -168,17 +167,12 @@ fn order_config(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
         );
         return request.response_with_remark(code, text);
     };
-    let item = |index| {
-        let count = queue_count_for_broker(placement.queue_count, index).max(1);
-        format!("{}:{count}", route::broker_name(&placement.route.broker_group, index))
-    };
-    let items: Vec<String> = (0..BROKER_NAME_COUNT).map(item).collect();
-    let value = items.join(";");
-    // The tools also list the brokers of other groups, although only one group has the topic.
-    let is_listed = |item: &String| request.field("value").split(';').any(|other| other == item);
+    let value = format!("{}:{}", placement.route.broker_group, placement.queue_count);
+    // The tools list every broker name of the cluster, although only one broker group has the topic.
+    let is_listed = request.field("value").split(';').any(|item| item == value);
     match request.code {
         codes::GET_KV_CONFIG => request.response(codes::SUCCESS).with("value", value),
-        codes::PUT_KV_CONFIG if items.iter().all(is_listed) => request.response(codes::SUCCESS),
+        codes::PUT_KV_CONFIG if is_listed => request.response(codes::SUCCESS),
         _ => {
             let text = format!(
                 "the order configuration of topic {topic} always lists its queues, which are \
@@ -214,7 +208,7 @@ fn topic_route(
     }
     let placements: Vec<_> =
         routes.iter().map(|(route, placement)| Placement { route, ..*placement }).collect();
-    Ok(route::topic_route_data(&placements, format))
+    Ok(route::topic_route_data(topic, &placements, format))
 }
 
 /// Encodes all live groups with the addresses of `listener`.
@@ -330,12 +324,12 @@ mod tests {
             let request = Frame::request(code).with("namespace", ORDER_NAMESPACE).with("key", key);
             handle(&table, &request.with("value", value), RouteFormat::default(), None, now)
         };
-        let queues = "a.0:3;a.1:3;a.2:2";
+        let queues = "a:8";
         assert_eq!(ask(codes::GET_KV_CONFIG, "fifo", "").field("value"), queues);
         for (code, key, value, expected) in [
             (codes::GET_KV_CONFIG, "mixed", "", codes::QUERY_NOT_FOUND),
-            (codes::PUT_KV_CONFIG, "fifo", "a.2:2;b.0:3;a.0:3;a.1:3", codes::SUCCESS),
-            (codes::PUT_KV_CONFIG, "fifo", "a.0:3", codes::SYSTEM_ERROR),
+            (codes::PUT_KV_CONFIG, "fifo", "b:8;a:8;a.spare-1:8", codes::SUCCESS),
+            (codes::PUT_KV_CONFIG, "fifo", "a:3", codes::SYSTEM_ERROR),
             (codes::PUT_KV_CONFIG, "mixed", queues, codes::SYSTEM_ERROR),
             (codes::DELETE_KV_CONFIG, "fifo", "", codes::SYSTEM_ERROR),
             (codes::DELETE_KV_CONFIG, "%RETRY%g", "", codes::SUCCESS),

@@ -361,7 +361,7 @@ async fn remoting_port_serves_routes() {
     let mut client = TcpStream::connect(address.as_str()).await.unwrap();
     for (code, broker) in [
         (codes::GET_ROUTEINFO_BY_TOPIC, "/brokerDatas/0"),
-        (codes::GET_BROKER_CLUSTER_INFO, "/brokerAddrTable/broker-a.0"),
+        (codes::GET_BROKER_CLUSTER_INFO, "/brokerAddrTable/broker-a"),
     ] {
         client.write_all(&Frame::request(code).with("topic", "demo").encode()).await.unwrap();
         let read = tokio::time::timeout(Duration::from_secs(60), read_frame(&mut client, |_| true));

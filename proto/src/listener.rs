@@ -104,7 +104,7 @@ mod tests {
         route.load_balancer = "private:1".to_owned();
         let outside = route.on_listener(Some("outside")).unwrap().into_owned();
         assert_eq!(outside.load_balancer, "");
-        assert_eq!([0, 1, 2].map(|index| address(&outside, index)), ["public:1"; 3]);
+        assert_eq!(address(&outside), "public:1");
         route.members[1].is_unavailable = true;
         assert!(route.on_listener(Some("outside")).is_err());
     }

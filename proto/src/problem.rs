@@ -298,6 +298,12 @@ const DEFINITIONS: &[(ProblemKind, Severity, &str)] = &[
          Go)",
     ),
     (
+        ProblemKind::ClientRejected,
+        Warning,
+        "correct the client or its permissions; until then it may receive nothing, or drop the \
+         messages that it fails",
+    ),
+    (
         ProblemKind::AddressUnusable,
         Warning,
         "start the server, or advertise an address that clients can reach",

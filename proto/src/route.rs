@@ -20,7 +20,6 @@ use prost::Message;
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use crate::ids::QueueId;
 use crate::names;
 use crate::raftmq::{GroupRoute, MissingBrokerGroup, RouteMember, RouteTopic};
 use crate::v2::{
@@ -31,12 +30,9 @@ use crate::v2::{
 /// The queue ID in an assignment that means any queue of the broker.
 pub const ANY_QUEUE: i32 = -1;
 
-/// The default number of queues of a topic.
+/// The default number of queues of a topic. It is also the most that a remoting send can request for
+/// a new topic (`BrokerConfig.defaultTopicQueueNums` in RocketMQ).
 pub const QUEUES_DEFAULT: u32 = 8;
-
-/// The number of queues in the route of [`names::TEMPLATE_TOPIC`], and the most that a send can
-/// request for a new topic: 8 per broker name (`BrokerConfig.defaultTopicQueueNums` in RocketMQ).
-pub const TEMPLATE_QUEUES: u32 = 8 * BROKER_NAME_COUNT;
 
 /// The number of entries that [`prefer_leaders`] lists per follower. It keeps the followers' share
 /// of first attempts below 1%, so that forwarding does not determine the 99th percentile.
@@ -145,49 +141,6 @@ pub fn auto_created_topic(name: &str) -> RouteTopic {
         message_types: vec![MessageType::Normal.into()],
         ..Default::default()
     }
-}
-
-/// The number of broker names over which a broker group spreads its queues for remoting clients. It
-/// must never change, because these clients store offsets by broker name.
-pub const BROKER_NAME_COUNT: u32 = 3;
-
-/// A queue as remoting clients address it: a broker name and a queue ID within that broker name.
-///
-/// Queue `n` of a topic is queue `n / 3` of broker name `n % 3`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RemotingQueue {
-    /// The index of the broker name, less than [`BROKER_NAME_COUNT`].
-    pub broker_index: u32,
-    /// The queue ID within the broker name.
-    pub id: u32,
-}
-
-impl RemotingQueue {
-    /// Converts a topic-wide queue ID.
-    pub fn from_queue_id(QueueId(queue_id): QueueId) -> Self {
-        Self { broker_index: queue_id % BROKER_NAME_COUNT, id: queue_id / BROKER_NAME_COUNT }
-    }
-
-    /// Returns the topic-wide queue ID, which may exceed the topic's queue count.
-    pub fn queue_id(self) -> QueueId {
-        QueueId(self.id.saturating_mul(BROKER_NAME_COUNT).saturating_add(self.broker_index))
-    }
-
-    /// Returns the topic-wide queue ID, wrapped to a topic with `queue_count` queues.
-    ///
-    /// An out-of-range queue maps to another queue of the same broker name if there is one, because
-    /// clients know only the queue IDs within a broker name.
-    pub fn queue_id_within(self, queue_count: u32) -> QueueId {
-        match self.id.checked_rem(queue_count_for_broker(queue_count, self.broker_index)) {
-            Some(id) => Self { id, ..self }.queue_id(),
-            None => QueueId(self.queue_id().get() % queue_count),
-        }
-    }
-}
-
-/// Returns how many of a topic's queues belong to the broker name with the given index.
-pub fn queue_count_for_broker(queue_count: u32, broker_index: u32) -> u32 {
-    (queue_count + BROKER_NAME_COUNT - 1 - broker_index) / BROKER_NAME_COUNT
 }
 
 /// Returns the queues of `topic` for a producer or simple consumer, starting with the leader's

@@ -213,15 +213,10 @@ impl Replica {
         }))
     }
 
-    /// Returns a group's progress in the selected queues of `topics` or, if that is empty, of all
+    /// Returns a group's progress in the queues of `topics` or, if that is empty, of all
     /// topics that the group has consumed. Unknown topics are skipped, and an unknown group has no
     /// offsets.
-    pub fn queue_progress(
-        &self,
-        group: &str,
-        topics: &[String],
-        is_selected: &dyn Fn(QueueId) -> bool,
-    ) -> Vec<QueueProgress> {
+    pub fn queue_progress(&self, group: &str, topics: &[String]) -> Vec<QueueProgress> {
         let node = &self.node;
         let group_id = node.group_id(group).ok();
         let topic_ids: Vec<TopicId> = match topics {
@@ -247,8 +242,7 @@ impl Replica {
                     offset: cursor.map_or(queue.min, QueueCursor::commit_offset),
                 }
             };
-            let queues = QueueId::all().zip(topic.queues.iter().copied());
-            queues.filter(|(queue_id, _)| is_selected(*queue_id)).map(row).collect()
+            QueueId::all().zip(topic.queues.iter().copied()).map(row).collect()
         })
     }
 

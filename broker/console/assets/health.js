@@ -37,7 +37,7 @@ const PAGES = [
   [/^(TOPIC_FULL|OUTBOX_BLOCKED|MOVE_FAILED|TRANSACTION_PENDING)$/, (subject) => href(['topics', subject])],
   [/^(FILTER_CONFLICT|SHARED_CLIENT_ID|UNORDERED_CONSUMER)$/, (subject) => href(['groups', subject])],
   [/^(NAME_SERVER_UNAVAILABLE|NO_ROUTES)$/, () => '#/name-servers'],
-  [/^(LIMIT_REACHED|MISSING_TOPIC|MISSING_CONSUMER_GROUP)$/, () => '#/clients'],
+  [/^(LIMIT_REACHED|CLIENT_REJECTED|MISSING_TOPIC|MISSING_CONSUMER_GROUP)$/, () => '#/clients'],
 ];
 
 /** Returns the page that shows more about a problem. */

@@ -93,25 +93,18 @@ macro_rules! broker_settings {
 
         load_balancer("HOST:PORT"): String,
             "Address of a TCP load balancer in front of the client ports of this broker group, \
-             which is advertised to the gRPC clients that cannot fail over by themselves"
+             which is advertised to remoting clients and to the gRPC clients that cannot fail over \
+             by themselves"
             => load_balancer: Option<String> = None;
 
-        // Remoting clients see a broker group as three broker names, each with its own port.
         remoting_listen("HOST:PORT"): String,
-            "Listen address for RocketMQ 4 (remoting) clients; the broker serves them on this \
-             port, port+3 and port+6. Clients of version 5.0 or later can use client_listen \
-             instead"
+            "Additional listen address for RocketMQ 4 (remoting) clients, which otherwise use \
+             client_listen; the port minus 2 serves RocketMQ's VIP channel"
             => remoting_listen: Option<String> = None;
 
         remoting_advertise_port("PORT"): u16,
-            "First remoting port to advertise to clients, if it differs from the port of \
-             remoting_listen"
+            "Remoting port to advertise to clients, if it differs from the port of remoting_listen"
             => remoting_advertise_port: Option<u16> = None;
-
-        remoting_route("NODE"): RemotingRouteSetting,
-            "Nodes to which remoting clients connect: followers hide a leader failure, whereas the \
-             leader saves a round trip, but its failure stops these clients for about 30 s"
-            => remoting_route: RemotingRoute = RemotingRoute::Follower;
 
         // The default leaves time for a leader election, which starts at most 1.5 s after the
         // leader fails. It is below the 3 s after which clients time out and close the connection,
@@ -402,15 +395,6 @@ pub trait Settings: fmt::Debug + Send + Sync {
     -> Result<wire::Setting, Box<dyn Error + Send + Sync>>;
 }
 
-/// The nodes that routes list for remoting clients.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RemotingRoute {
-    /// The followers, which hold requests during an election.
-    Follower,
-    /// The leader, which saves a round trip between nodes.
-    Leader,
-}
-
 /// An initial member of a broker group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
@@ -448,7 +432,7 @@ impl Config {
         Self { data_dir, ..Self::default() }
     }
 
-    /// Returns the first remoting listen port, or 0 if none is configured.
+    /// Returns the port of `remoting_listen`, or 0 if none is configured.
     pub fn remoting_port(&self) -> u16 {
         let address = self.remoting_listen.as_deref().unwrap_or_default();
         address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0)
@@ -466,7 +450,7 @@ impl Config {
         replace_wildcard(&self.http_listen, reachable)
     }
 
-    /// Returns the first remoting port as advertised to clients.
+    /// Returns the remoting port as advertised to clients.
     pub fn advertised_remoting_port(&self) -> u16 {
         self.remoting_advertise_port.unwrap_or(self.remoting_port())
     }
@@ -556,7 +540,6 @@ impl Config {
             ("leader_zone", self.leader_zone.as_deref().unwrap_or("none").to_owned()),
             ("leader_return_delay", duration_text(self.leader_return_delay)),
             ("load_balancer", self.load_balancer.as_deref().unwrap_or("none").to_owned()),
-            ("remoting_route", format!("{:?}", self.remoting_route).to_lowercase()),
         ];
         settings.into_iter().chain(tiered_storage_url).collect()
     }

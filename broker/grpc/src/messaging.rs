@@ -122,7 +122,6 @@ impl MessagingService {
             connection: connection.map(|info| ClientConnection::new("grpc", info)),
             deadline: Instant::now() + timeout(metadata),
             access: AuthContext { request: RequestName::Method(method), ..access },
-            awaited_request_id: None,
             reads_own_log: false,
         })
     }

@@ -174,7 +174,6 @@ impl Session {
                 })
             }
             Notification::MembersChanged(_)
-            | Notification::RequestAbandoned(_)
             | Notification::OffsetsReset { .. }
             | Notification::Question { .. }
             | Notification::Reply { .. } => return None,

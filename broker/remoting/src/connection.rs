@@ -16,9 +16,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Buf;
+use raftmq_admin::problems::RejectedClients;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::RouteMember;
-use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::remoting::{Frame, read_buffered_frame, read_frame};
 use raftmq_proto::signature::SignedRequest;
 use raftmq_transport::{Connection, TRANSFER_TIMEOUT};
@@ -199,24 +198,21 @@ impl Drop for SendCoalescer<'_> {
 
 /// Serves a connection until the client closes it or `stop` is cancelled. In-flight requests still
 /// get their responses.
-pub(super) async fn serve(
-    service: Service,
-    mut connection: Connection,
-    broker_index: Option<u32>,
-    stop: CancellationToken,
-) {
+pub(super) async fn serve(service: Service, mut connection: Connection, stop: CancellationToken) {
     // Java clients before 5.1.3 fail their pending requests only on a TCP reset. After a normal
     // close, a send waits until no time is left for a retry, and a pull waits for 30 s.
     connection.reset_unless_shut_down();
     let connection_info = connection.connection_info().clone();
-    let member = service.config().advertised_on(connection_info.listener());
-    let local_address =
-        advertised_address(&member, broker_index.unwrap_or(0), connection.local_address());
+    let local_address = advertised_address(
+        service.config(),
+        connection_info.listener(),
+        connection.local_address(),
+    );
     let (mut reader, mut writer) = tokio::io::split(connection);
     let (notifications, notification_rx) = mpsc::channel(NOTIFICATIONS_MAX);
     let (responses, response_rx) = mpsc::channel(RESPONSES_MAX);
     let address = connection_info.address;
-    let mut session = Session::new(service, broker_index, [address, local_address], notifications);
+    let mut session = Session::new(service, [address, local_address], notifications);
     session.connection_info = Some(connection_info.clone());
     let session = Arc::new(session);
     let mut closed_at = Instant::now();
@@ -273,18 +269,20 @@ async fn request_close(
     tokio::io::copy(&mut reader, &mut tokio::io::sink()).await
 }
 
-/// Returns the address that routes advertise for this node under the broker name with index
-/// `broker_index`. A Raft group appears to clients as several broker names, each with its own port.
+/// Returns the address at which routes lead the clients of `listener` to this node.
 ///
 /// The connection may have arrived on a different port, such as a forwarded port or the VIP channel
-/// that the Dashboard uses. The admin tools connect to the address in a message ID, and report a
-/// message as consumed only if that address matches its queue's address in the route.
+/// that the Dashboard uses. The admin tools connect to the address in a message ID.
 fn advertised_address(
-    member: &RouteMember,
-    broker_index: u32,
+    config: &Config,
+    listener: Option<&str>,
     local_address: SocketAddr,
 ) -> SocketAddr {
-    let address = address_at(member, broker_index);
+    let load_balancer = config.load_balancer.as_ref().filter(|_| listener.is_none());
+    if let Some(Ok(address)) = load_balancer.map(|address| address.parse()) {
+        return address;
+    }
+    let address = config.advertised_on(listener).remoting_address();
     address.parse().unwrap_or_else(|_| {
         // A message ID cannot hold a host name, so use the connection's local IP address.
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
@@ -599,6 +597,7 @@ impl Session {
                 "rejected a remoting request"
             );
         }
+        self.track_rejections(request, &frame);
         permit.resize_unless_small(frame.body.len() + frame.fields.bytes());
         // The Go client 2.1.2 treats any response to a send-back as success and drops the message.
         // Without a response, it keeps the message.
@@ -610,6 +609,24 @@ impl Session {
             permit,
             request_permit: None,
         })
+    }
+
+    /// Records the outcome of the requests whose errors many clients ignore. An unavailable broker
+    /// is no fault of the client, and has its own problems in the status.
+    fn track_rejections(&self, request: &Frame, response: &Frame) {
+        let name = match request.code {
+            codes::HEART_BEAT => "heartbeats",
+            codes::CONSUMER_SEND_MSG_BACK => "send-backs",
+            _ => return,
+        };
+        if response.code != codes::SERVICE_NOT_AVAILABLE {
+            let reason = (response.code != codes::SUCCESS).then_some(response.remark.as_str());
+            self.service.extension::<RejectedClients>().record(
+                &self.peer_address_text,
+                name,
+                reason,
+            );
+        }
     }
 
     /// Validates, authenticates and authorizes a request whose header has the full names.

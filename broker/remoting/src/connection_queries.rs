@@ -102,8 +102,7 @@ async fn query_consumer_start(
 pub(super) fn local_shared_ids(node: &Node, only_group: Option<&str>) -> Vec<SharedClientId> {
     let table = node.extension::<ConnectionTable>();
     let mut shared = Vec::new();
-    for client_port in table.shared_client_ids(SHARED_IDS_MAX) {
-        let client_id = &client_port.0;
+    for client_id in &table.shared_client_ids(SHARED_IDS_MAX) {
         if only_group.is_some_and(|group| !node.clients.is_member(client_id, group)) {
             continue;
         }
@@ -113,7 +112,7 @@ pub(super) fn local_shared_ids(node: &Node, only_group: Option<&str>) -> Vec<Sha
             if member.broadcasts || only_group.is_some_and(|only| only != group) {
                 continue;
             }
-            let addresses = table.process_addresses(&client_port, &group);
+            let addresses = table.process_addresses(client_id, &group);
             if addresses.len() > 1 && shared.len() < SHARED_IDS_MAX {
                 shared.push(SharedClientId { group, client_id: client_id.clone(), addresses });
             }

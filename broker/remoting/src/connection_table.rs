@@ -1,7 +1,7 @@
 //! The open remoting connections of a node.
 //!
-//! The client registry knows clients by their IDs, which several processes may share. A process has
-//! at most one connection to each port of a node, so connections tell such processes apart. The
+//! The client registry knows clients by their IDs, which several processes may share. A process sends
+//! heartbeats on at most one connection to each node, so connections tell such processes apart. The
 //! leader queries this table (`connection_queries`) before it moves or releases a queue lock.
 
 use std::collections::{BTreeSet, HashMap};
@@ -29,7 +29,7 @@ const ANONYMOUS_READ_TTL: Duration = Duration::from_millis(5_300);
 const ANONYMOUS_READS_MAX: usize = 100_000;
 /// The maximum number of consumer groups recorded per connection.
 const GROUPS_MAX: usize = 256;
-/// The maximum number of connections that are compared per client ID and port.
+/// The maximum number of connections that are compared per client ID.
 const PROCESSES_MAX: usize = 16;
 
 /// The ID of a connection. IDs start at a random value, so that they are unique across nodes and
@@ -49,10 +49,6 @@ impl QueueKey {
     }
 }
 
-/// A client ID, and the index of the broker name whose port the client has connected to (`None` for
-/// the port that is shared with gRPC).
-type ClientPort = (String, Option<u32>);
-
 /// The means to send a request to the client behind a connection.
 #[derive(Clone)]
 pub(super) struct Outlet {
@@ -64,7 +60,7 @@ pub(super) struct Outlet {
 
 /// The identity in the latest heartbeat on a connection.
 struct Identity {
-    client_port: ClientPort,
+    client_id: String,
     /// The hashes of the names of the consumer groups.
     groups: BTreeSet<u64>,
 }
@@ -79,24 +75,24 @@ struct Entry {
 #[derive(Default)]
 struct Open {
     by_id: HashMap<ConnectionId, Entry>,
-    by_client_port: HashMap<ClientPort, BTreeSet<ConnectionId>>,
-    /// The keys of `by_client_port` that have several connections.
-    shared: BTreeSet<ClientPort>,
+    by_client_id: HashMap<String, BTreeSet<ConnectionId>>,
+    /// The keys of `by_client_id` that have several connections.
+    shared: BTreeSet<String>,
 }
 
 impl Open {
     /// Removes a connection, and returns its outlet if it was open.
     fn remove(&mut self, id: ConnectionId) -> Option<Outlet> {
         let Entry { outlet, identity } = self.by_id.remove(&id)?;
-        if let Some(Identity { client_port, .. }) = identity
-            && let Some(ids) = self.by_client_port.get_mut(&client_port)
+        if let Some(Identity { client_id, .. }) = identity
+            && let Some(ids) = self.by_client_id.get_mut(&client_id)
         {
             ids.remove(&id);
             if ids.len() < 2 {
-                self.shared.remove(&client_port);
+                self.shared.remove(&client_id);
             }
             if ids.is_empty() {
-                self.by_client_port.remove(&client_port);
+                self.by_client_id.remove(&client_id);
             }
         }
         Some(outlet)
@@ -144,39 +140,36 @@ impl ConnectionTable {
         self.open.lock().by_id.contains_key(&id)
     }
 
-    /// Records the client ID and the consumer groups that a heartbeat reported on a connection to the
-    /// port of the broker name `broker_index`.
+    /// Records the client ID and the consumer groups that a heartbeat reported on a connection.
     pub(super) fn identify<'a>(
         &self,
         id: ConnectionId,
-        broker_index: Option<u32>,
         client_id: &str,
         groups: impl Iterator<Item = &'a String>,
     ) {
         let groups = groups.take(GROUPS_MAX).map(|group| xxh3_64(group.as_bytes())).collect();
-        let client_port = (client_id.to_owned(), broker_index);
+        let client_id = client_id.to_owned();
         let mut open = self.open.lock();
         let Some(outlet) = open.remove(id) else { return };
-        let ids = open.by_client_port.entry(client_port.clone()).or_default();
+        let ids = open.by_client_id.entry(client_id.clone()).or_default();
         ids.insert(id);
         if ids.len() > 1 {
-            open.shared.insert(client_port.clone());
+            open.shared.insert(client_id.clone());
         }
-        open.by_id.insert(id, Entry { outlet, identity: Some(Identity { client_port, groups }) });
+        open.by_id.insert(id, Entry { outlet, identity: Some(Identity { client_id, groups }) });
     }
 
-    /// Returns up to `count_max` client IDs that have several connections to one port, each with
-    /// the index of that port's broker name.
-    pub(super) fn shared_client_ids(&self, count_max: usize) -> Vec<ClientPort> {
+    /// Returns up to `count_max` client IDs that have several connections.
+    pub(super) fn shared_client_ids(&self, count_max: usize) -> Vec<String> {
         self.open.lock().shared.iter().take(count_max).cloned().collect()
     }
 
-    /// Returns the address of each connection with this client ID and port whose heartbeat lists
+    /// Returns the address of each connection with this client ID whose heartbeat lists
     /// `group`.
-    pub(super) fn process_addresses(&self, client_port: &ClientPort, group: &str) -> Vec<String> {
+    pub(super) fn process_addresses(&self, client_id: &str, group: &str) -> Vec<String> {
         let open = self.open.lock();
         let group = xxh3_64(group.as_bytes());
-        let ids = open.by_client_port.get(client_port).into_iter().flatten().take(PROCESSES_MAX);
+        let ids = open.by_client_id.get(client_id).into_iter().flatten().take(PROCESSES_MAX);
         let address_of_member = |id: &ConnectionId| {
             let Entry { outlet, identity } = open.by_id.get(id)?;
             identity.as_ref()?.groups.contains(&group).then(|| outlet.address.clone())
@@ -215,25 +208,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn client_id_is_shared_only_by_open_connections_to_one_port() {
+    fn client_id_is_shared_only_by_open_connections() {
         let table = ConnectionTable::default();
-        let connect = |address: &str, broker_index, group: &str| {
+        let connect = |address: &str, group: &str| {
             let notifications = mpsc::channel(1).0;
             let id = table.open(Outlet { address: address.to_owned(), notifications });
-            table.identify(id, Some(broker_index), "c", [group.to_owned()].iter());
+            table.identify(id, "c", [group.to_owned()].iter());
             id
         };
-        let first = connect("a:1", 0, "g");
-        connect("a:2", 1, "g");
+        let first = connect("a:1", "g");
         assert!(table.shared_client_ids(9).is_empty());
-        let second = connect("b:1", 0, "g");
-        let other_group = connect("c:1", 0, "h");
+        let second = connect("b:1", "g");
+        let other_group = connect("c:1", "h");
         let shared = table.shared_client_ids(9);
         assert_eq!(table.process_addresses(&shared[0], "g"), ["a:1", "b:1"]);
         table.close(second);
         table.close(other_group);
         // A heartbeat may still be in progress when its connection closes.
-        table.identify(second, Some(0), "c", ["g".to_owned()].iter());
+        table.identify(second, "c", ["g".to_owned()].iter());
         assert!(table.shared_client_ids(9).is_empty());
         assert!(table.is_open(first) && !table.is_open(second));
     }

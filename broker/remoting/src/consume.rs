@@ -1,15 +1,12 @@
 //! Handlers for pull consumers: pulls, offsets, send-backs and queue locks.
 //!
-//! A broker group (one Raft group) appears to remoting clients as several brokers, each with its
-//! own broker name and a share of every topic's queues. Each broker name can have a dedicated port;
-//! the gRPC port also accepts remoting requests, for all broker names.
-//!
 //! Clients identify a message by its physical offset, which in RocketMQ is the commit log offset.
 //! RaftMQ packs the queue position and the low bits of the topic ID into that number instead.
 //!
 //! RocketMQ implements most of these in `PullMessageProcessor`, `ConsumerManageProcessor` and
 //! `AdminBrokerProcessor`.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, OptionFuture};
@@ -17,9 +14,7 @@ use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::limits::EXPRESSION_BYTES_MAX;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::FilterType;
-use raftmq_proto::remoting::route::parse_broker_name;
-use raftmq_proto::remoting::{Frame, record};
-use raftmq_proto::route::RemotingQueue;
+use raftmq_proto::remoting::{Frame, record, route};
 use raftmq_proto::time::WallTime;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -70,24 +65,6 @@ const FOUND_BYTES_MAX: usize = 8 << 20;
 /// The approximate number of bytes by which a message is larger in a response than in the log.
 const RECORD_OVERHEAD_BYTES: usize = 128;
 
-impl Session {
-    /// Returns the index of the broker name `text` among this broker group's names. If `text` is
-    /// not one of them, returns the index of the name whose dedicated port the connection uses.
-    ///
-    /// # Errors
-    /// Returns an error if `text` is not a broker name of this broker group and the connection uses
-    /// the shared gRPC port.
-    pub(super) fn resolve_broker_index(&self, text: &str) -> Result<u32, RemotingError> {
-        let requested = parse_broker_name(&self.service.config().broker_group, text);
-        requested.or(self.broker_index).ok_or_else(|| {
-            bad_request(
-                "the request has no broker name; clients older than 5.0 need the dedicated \
-                 remoting ports, so set remoting_listen on the brokers",
-            )
-        })
-    }
-}
-
 /// The state of a pull between two attempts, in addition to its request.
 #[derive(Default)]
 pub(super) struct LongPoll {
@@ -129,14 +106,10 @@ pub(super) async fn pull(
     let may_wait = flags & FLAG_SUSPEND != 0;
     let wait_ms = if may_wait { request.unsigned_field("suspendTimeoutMillis") } else { None };
     let wait = Duration::from_millis(wait_ms.unwrap_or(0)).min(LONG_POLL_MAX);
-    // The Go client does not fail a pending pull when its connection breaks, but waits 30 s for the
-    // response (`receiveResponse` in its `internal/remote/remote_client.go`).
-    let awaited_request_id = (request.language == "GO").then_some(request.opaque);
-    let mut caller =
-        RequestContext { awaited_request_id, ..long_poll_context(request.caller, wait) };
+    let mut caller = long_poll_context(request.caller, wait);
     caller.deadline = *poll.deadline.get_or_insert(caller.deadline);
     let request = &ClientRequest { caller: &caller, ..*request };
-    let queue = request.queue()?;
+    let queue_id = request.queue_id()?;
     let mut offset = request.int_field("queueOffset").unwrap_or(0);
     if offset < 0 {
         // Orderly Java consumers before 5.0 pull with a negative offset if they failed to fetch the
@@ -163,7 +136,7 @@ pub(super) async fn pull(
         Some(_) => Some(filter_from_leader(request, version).await?),
         None => None,
     };
-    let key = ReaderKey { group, topic, queue_id: queue.queue_id() };
+    let key = ReaderKey { group, topic, queue_id };
     let reader = (group != names::TOOLS_GROUP).then(|| request.session.readers.get(key));
     let expression_bytes =
         subscription.as_ref().map_or(0, |subscription| subscription.expression.len());
@@ -182,7 +155,7 @@ pub(super) async fn pull(
         },
         topic: topic.to_owned(),
         group: group.to_owned(),
-        queue_id: queue.queue_id().get().into(),
+        queue_id: queue_id.get().into(),
         offset,
         applied_index: 0,
         count: (request.unsigned_field("maxMsgNums").unwrap_or(1) as usize).clamp(1, MESSAGES_MAX),
@@ -377,7 +350,7 @@ pub(super) async fn transcode<T: Send + 'static>(
 
 fn pull_response(request: &ClientRequest<'_>, pull: &Pull, pulled: Pulled) -> Frame {
     let Pulled { messages, next_offset, topic_id, min_offset, max_offset, .. } = pulled;
-    let body = encode_all(request, &pull.topic, topic_id, &messages);
+    let body = encode_all(request, &pull.topic, topic_id, &messages, request.session.local_address);
     let code = match messages.is_empty() {
         false => codes::SUCCESS,
         // Messages were scanned, but none matched the filter.
@@ -393,12 +366,14 @@ fn encode_all(
     topic: &str,
     topic_id: TopicId,
     messages: &[QueuedMessage],
+    store_host: SocketAddr,
 ) -> Vec<u8> {
     let bytes = |queued: &QueuedMessage| queued.message.bytes().len() + RECORD_OVERHEAD_BYTES;
     let mut body = Vec::with_capacity(messages.iter().map(bytes).sum());
     let wants_stored_form = request.bool_field(record::STORED_FORM_FIELD);
     for queued in messages {
         let mut record = to_record(request.session, topic, topic_id, queued);
+        record.store_host = store_host;
         if wants_stored_form && queued.message.extension.is_some() {
             record.system_flag = record::STORED_FORM;
             record.body = queued.message.bytes().clone();
@@ -421,7 +396,7 @@ pub(super) fn to_record(
     };
     let location = ClientLocation {
         topic,
-        queue_id: RemotingQueue::from_queue_id(queued.queue_id).id,
+        queue_id: queued.queue_id.get(),
         physical_offset: position.encode(),
         store_host: session.local_address,
         cluster: &session.service.config().cluster,
@@ -432,7 +407,7 @@ pub(super) fn to_record(
 /// Adds the required fields of `PullMessageResponseHeader`.
 fn with_offsets(frame: Frame, next: QueueOffset, min: QueueOffset, max: QueueOffset) -> Frame {
     let frame = frame.with("nextBeginOffset", next).with("minOffset", min).with("maxOffset", max);
-    // Each broker name has a single address, with broker ID 0.
+    // A broker has a single address, with broker ID 0.
     frame.with("suggestWhichBrokerId", 0)
 }
 
@@ -442,25 +417,40 @@ pub(super) async fn send_back(request: &ClientRequest<'_>) -> Result<Frame, Remo
     let group = request.field("group").to_owned();
     let position = decode_physical_offset(request.int_field("offset"))?;
     let send_back = SendBack {
-        // For a message from the retry topic, clients send the original topic name instead.
-        topic: if position.is_retry {
-            names::retry_topic(&group)
-        } else {
-            request.field("originTopic").to_owned()
-        },
+        topic: sent_back_topic(request, &group, position)?,
         group,
         queue_id: position.queue_id,
         offset: position.offset,
         delay_level: request.int_field("delayLevel").unwrap_or(0) as i32,
         retries_max: request.int_field("maxReconsumeTimes").and_then(|max| u32::try_from(max).ok()),
     };
-    // Check the topic ID in the physical offset: a topic that was deleted and recreated has a new
-    // ID, and different messages at the same queue offsets.
-    if !position.candidate_topics(request.service()).contains(&send_back.topic) {
-        return Err(RequestError::Unreadable(position.offset).into());
-    }
     request.call(&send_back).await?;
     Ok(request.response(codes::SUCCESS))
+}
+
+/// Returns the topic from which `group` has consumed the message at `position`.
+///
+/// The topic's ID must match the physical offset, because a topic that was deleted and recreated has
+/// different messages at the same queue offsets. If several topics match, `originTopic` selects one.
+/// C++ clients up to 1.2.4 omit that field, so only a topic that the group consumes can match.
+fn sent_back_topic(
+    request: &ClientRequest<'_>,
+    group: &str,
+    position: PhysicalOffset,
+) -> Result<String, RequestError> {
+    let service = request.service();
+    // For a message from the retry topic, clients send the original topic's name.
+    let retry_topic = names::retry_topic(group);
+    let named = if position.is_retry { &retry_topic } else { request.field("originTopic") };
+    let mut topics = position.candidate_topics(service);
+    if !named.is_empty() {
+        topics.retain(|topic| topic == named);
+    } else if topics.len() > 1 {
+        let consumed = request.replica().consumed_topic_names(group)?;
+        topics.retain(|topic| consumed.contains(topic));
+    }
+    let only = <[String; 1]>::try_from(topics);
+    only.map(|[topic]| topic).map_err(|_| RequestError::Unreadable(position.offset))
 }
 
 /// Handles `QUERY_CONSUMER_OFFSET` (`QueryConsumerOffsetRequestHeader`) and returns the group's
@@ -503,8 +493,8 @@ async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, Remoti
     let mut get = GetOffset {
         topic: request.field("topic").to_owned(),
         group: group.to_owned(),
-        queue_id: request.queue()?.queue_id().get().into(),
-        may_start_at_first: request.field("setZeroIfNotFound") != "false",
+        queue_id: request.queue_id()?.get().into(),
+        may_start_at_first: !request.field("setZeroIfNotFound").eq_ignore_ascii_case("false"),
         start: service.start_position(&request.caller.client_key, group),
     };
     // This is the first request of a consumer, also for its group's retry topic, so the topic and
@@ -536,7 +526,7 @@ async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, Remoti
 pub(super) async fn commit(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let topic = request.field("topic");
     let group = request.field("consumerGroup");
-    let queue_id = request.queue()?.queue_id();
+    let queue_id = request.queue_id()?;
     let reader = request.session.readers.get(ReaderKey { group, topic, queue_id });
     let has_joined = request.session.has_joined(group);
     // Only consumers commit one-way, which identifies them on a new connection without a heartbeat.
@@ -556,13 +546,12 @@ pub(super) async fn commit(request: &ClientRequest<'_>) -> Result<Frame, Remotin
 /// Handles `GET_MIN_OFFSET`, `GET_MAX_OFFSET` and `SEARCH_OFFSET_BY_TIMESTAMP`
 /// (`GetMinOffsetRequestHeader`, `GetMaxOffsetRequestHeader` and `SearchOffsetRequestHeader`).
 ///
-/// As in RocketMQ, a queue that does not exist counts as empty. Producers' routes contain such
-/// queues, because every broker name accepts sends.
+/// As in RocketMQ, a queue that does not exist counts as empty.
 pub(super) async fn query_offset(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let time_ms = request.unsigned_field("timestamp").unwrap_or(0);
     let query = QueryOffset {
         topic: request.field("topic").to_owned(),
-        queue_id: request.queue()?.queue_id().get().into(),
+        queue_id: request.queue_id()?.get().into(),
         position: match request.code {
             codes::GET_MIN_OFFSET => Position::Begin,
             codes::GET_MAX_OFFSET => Position::End,
@@ -578,7 +567,7 @@ pub(super) async fn query_offset(request: &ClientRequest<'_>) -> Result<Frame, R
     };
     // A lagging follower may lack a new topic. A pull then counts as not preceded by this query.
     if let Ok(topic_id) = request.service().topic_id(&query.topic) {
-        request.session.readers.record_query(&query.topic, request.queue()?.queue_id(), topic_id);
+        request.session.readers.record_query(&query.topic, request.queue_id()?, topic_id);
     }
     Ok(request.response(codes::SUCCESS).with("offset", offset))
 }
@@ -594,17 +583,15 @@ fn decode_physical_offset(physical_offset: Option<i64>) -> Result<PhysicalOffset
     position.ok_or_else(|| bad_request("the physical offset is missing or invalid"))
 }
 
-/// Reads and encodes the message at a physical offset from this node's log. If the request names no
-/// topic, tries every topic whose ID matches the bits in the physical offset.
+/// Reads and encodes the message at a physical offset from this node's log. It tries every topic
+/// whose ID matches the bits in the physical offset, starting with the one that the request names.
 pub(super) async fn read_by_physical_offset(
     request: &ClientRequest<'_>,
     physical_offset: Option<i64>,
 ) -> Result<Vec<u8>, RemotingError> {
     let position = decode_physical_offset(physical_offset)?;
-    let topics = match request.field("topic") {
-        "" => position.candidate_topics(request.service()),
-        topic => vec![topic.to_owned()],
-    };
+    let mut topics = position.candidate_topics(request.service());
+    topics.sort_by_key(|topic| topic != request.field("topic"));
     for topic in topics.into_iter().filter(|topic| request.may_access(topic)) {
         let position = (position.queue_id, position.offset);
         let body = encode_at(request, &topic, vec![position]).await?;
@@ -628,25 +615,28 @@ pub(super) async fn encode_at(
         request.replica().read_at(topic_id, positions, FOUND_BYTES_MAX, permit).await;
     let messages = transcode(request, messages, |queued| &mut queued.message).await?;
     let _copy = request.service().working_permit(bytes);
-    Ok(encode_all(request, topic, topic_id, &messages))
+    // The tools report a message as consumed only if its store host is the address of its broker.
+    let broker = route::address(&request.session.route()?).parse();
+    let store_host = broker.unwrap_or(request.session.local_address);
+    Ok(encode_all(request, topic, topic_id, &messages, store_host))
 }
 
 /// Records a pull or offset commit as a sign of life of the queue's lock holder, if the connection
 /// has no client ID yet.
 pub(super) fn record_anonymous_read(request: &ClientRequest<'_>) {
     if !request.session.is_identified()
-        && let Ok(queue) = request.queue()
+        && let Ok(queue_id) = request.queue_id()
     {
         let group = request.field("consumerGroup");
         let topic = request.field("topic");
-        let key = QueueKey::new(group, topic, queue.queue_id());
+        let key = QueueKey::new(group, topic, queue_id);
         request.session.connections.record_anonymous_read(request.session.connection_id, key);
     }
 }
 
 /// A queue in a JSON body (`MessageQueue` in RocketMQ).
-#[derive(Clone, Debug, Deserialize, Serialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
 struct MessageQueue {
     topic: String,
     broker_name: String,
@@ -660,6 +650,7 @@ struct MessageQueue {
 struct LockBatchBody {
     consumer_group: String,
     client_id: String,
+    #[serde(default)]
     mq_set: Vec<MessageQueue>,
 }
 
@@ -668,15 +659,13 @@ pub(super) async fn lock(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     let lock: LockBatchBody = crate::parse_json(&request.body)?;
     let resolve_queue = |queue: &MessageQueue| {
         request.service().authorize(&request.caller.access, Resources::topic(&queue.topic))?;
-        let broker_index = request.session.resolve_broker_index(&queue.broker_name)?;
-        Ok((queue.topic.clone(), RemotingQueue { broker_index, id: queue.queue_id }.queue_id()))
+        Ok((queue.topic.clone(), QueueId(queue.queue_id)))
     };
     let lock_queues = LockQueues {
         group: lock.consumer_group,
         client_id: request.caller.key_for(&lock.client_id).to_string(),
         connection: LockConnection {
             node_id: request.service().config().node_id,
-            broker_index: request.session.broker_index,
             id: request.session.connection_id,
             request_number: request.opaque,
         },
@@ -714,8 +703,8 @@ mod tests {
 
     #[test]
     fn invalid_queue_id_error_quotes_the_value() {
-        assert_eq!(parse_queue_id("7"), Ok(7));
-        for invalid in ["", "x", "-1", "2147483647", "9223372036854775807"] {
+        assert_eq!(parse_queue_id("7"), Ok(QueueId(7)));
+        for invalid in ["", "x", "-1", "2147483648", "9223372036854775807"] {
             let error = parse_queue_id(invalid).unwrap_err();
             assert!(error.remark.ends_with(&format!("not {invalid:?}")), "{error:?}");
         }

@@ -6,11 +6,9 @@
 //!
 //! # Broker names
 //!
-//! A remoting client sees a broker group (one Raft group of nodes) as a fixed number of broker
-//! names. Each name owns a fixed subset of every topic's queues, and its address can move between
-//! nodes (see `raftmq_proto::remoting::route`). Any node can serve any broker name. Clients older
-//! than 5.0 do not include the broker name in their requests, so every node has a dedicated port
-//! for each name.
+//! A remoting client sees a broker group as one broker. Without a load balancer, its routes also
+//! have spare names at the followers (see `raftmq_proto::remoting::route`). Any node serves any
+//! request, whichever name the client has addressed.
 //!
 //! # Structure
 //!
@@ -53,6 +51,7 @@ mod send_back;
 mod session;
 
 use futures::future::BoxFuture;
+use raftmq_proto::remoting::lenient_json;
 use raftmq_transport::{Connection, Listener};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
@@ -82,29 +81,22 @@ pub fn channel() -> (mpsc::Sender<Connection>, mpsc::Receiver<Connection>) {
     mpsc::channel(PENDING_CONNECTIONS_MAX)
 }
 
-/// Serves the dedicated port of the broker name with the given index until `stop` is cancelled.
+/// Serves a port that accepts only the remoting protocol, until `stop` is cancelled.
 pub fn serve(
     service: Service,
     listener: Listener,
-    broker_index: u32,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        let connections = listener.into_remoting_incoming().filter_map(Result::ok);
-        serve_all(service, connections, Some(broker_index), stop).await;
-    })
+    Box::pin(serve_all(service, listener.into_remoting_incoming().filter_map(Result::ok), stop))
 }
 
-/// Serves remoting clients that connected to the gRPC port. The port implies no broker name, so
-/// their requests must include one.
+/// Serves remoting clients that connected to the gRPC port, until `stop` is cancelled.
 pub fn serve_shared_port(
     service: Service,
     connections: mpsc::Receiver<Connection>,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        serve_all(service, ReceiverStream::new(connections), None, stop).await;
-    })
+    Box::pin(serve_all(service, ReceiverStream::new(connections), stop))
 }
 
 /// Returns whether the broker serves requests with this code.
@@ -114,19 +106,18 @@ pub fn is_supported(code: i32) -> bool {
 
 /// Parses a JSON request body.
 fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, RemotingError> {
-    serde_json::from_slice(body)
+    lenient_json::from_slice(body)
         .map_err(|error| codes::bad_request(format!("invalid request body: {error}")))
 }
 
 async fn serve_all(
     service: Service,
     mut connections: impl tokio_stream::Stream<Item = Connection> + Unpin,
-    broker_index: Option<u32>,
     stop: CancellationToken,
 ) {
     let sessions = TaskTracker::new();
     while let Some(Some(connection)) = stop.run_until_cancelled(connections.next()).await {
-        sessions.spawn(connection::serve(service.clone(), connection, broker_index, stop.clone()));
+        sessions.spawn(connection::serve(service.clone(), connection, stop.clone()));
     }
     drop(connections);
     sessions.close();

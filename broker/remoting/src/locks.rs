@@ -35,7 +35,7 @@ const LOCK_TTL: Duration = Duration::from_secs(40);
 const QUEUES_MAX: usize = 256;
 
 /// The maximum number of earlier connections whose locks one request can take over. A client locks
-/// the queues of one broker name per request, which it normally holds through one connection.
+/// the queues of one broker per request, which it normally holds through one connection.
 const PREVIOUS_CONNECTIONS_MAX: usize = 16;
 
 /// The timeout for releasing the locks of a closed connection, which outlasts a leader election.
@@ -49,9 +49,6 @@ type NumberedQueue = (usize, wire::QueueId);
 pub(super) struct LockConnection {
     /// The node that accepted the connection.
     pub(super) node_id: u64,
-    /// The index of the broker name whose port accepted the connection, or `None` for the port that
-    /// is shared with gRPC.
-    pub(super) broker_index: Option<u32>,
     /// The ID of the connection.
     pub(super) id: ConnectionId,
     /// The number (`opaque`) of the request. Clients count their requests per process.
@@ -119,7 +116,7 @@ impl BrokerRequest for LockQueues {
                 }
             }
             queues.retain(|(index, _)| !rejected.contains(index));
-            let LockConnection { node_id, broker_index, id, request_number } = self.connection;
+            let LockConnection { node_id, id, request_number } = self.connection;
             let command = wire::LockQueues {
                 group_id: group_id.get(),
                 client_id: self.client_id.clone(),
@@ -127,7 +124,7 @@ impl BrokerRequest for LockQueues {
                 duration_ms: if self.release { 0 } else { LOCK_TTL.as_millis() as u64 },
                 connection: Some(wire::LockConnection {
                     node_id,
-                    broker_index,
+                    broker_index: None,
                     id: id.0,
                     request_number,
                 }),
@@ -182,19 +179,19 @@ impl LockQueues {
     /// lock with the same client ID.
     ///
     /// A process replaces a closed connection, and connects to another node when its route changes.
-    /// It never has two open connections to one port, its request numbers never decrease, and its
+    /// It never locks through two open connections to one node, its request numbers never decrease, and its
     /// consumer reports the same start time on all connections.
     async fn compare_process(&self, node: &Node, held_on: wire::LockConnection) -> Process {
         let own = self.connection;
         let holder_id = ConnectionId(held_on.id);
-        let is_same_port =
-            (own.node_id, own.broker_index) == (held_on.node_id, held_on.broker_index);
         match is_connection_open(node, held_on.node_id, holder_id).await {
             Some(true) => (),
             Some(false) => return Process::Same,
             None => return Process::Unknown,
         }
-        if is_same_port || own.request_number.wrapping_sub(held_on.request_number) < 0 {
+        if own.node_id == held_on.node_id
+            || own.request_number.wrapping_sub(held_on.request_number) < 0
+        {
             return Process::Other;
         }
         let start = |connection| consumer_start(node, connection, &self.client_id, &self.group);
@@ -380,12 +377,7 @@ mod tests {
             let lock = LockQueues {
                 group: "g".to_owned(),
                 client_id: client_id(user),
-                connection: LockConnection {
-                    node_id: 1,
-                    broker_index: None,
-                    id: ConnectionId(1),
-                    request_number: 1,
-                },
+                connection: LockConnection { node_id: 1, id: ConnectionId(1), request_number: 1 },
                 queues: vec![("t".to_owned(), QueueId(0))],
                 release: false,
             };

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::limits::{EXPRESSION_BYTES_MAX, LABEL_BYTES_MAX};
+use raftmq_proto::names;
 use raftmq_proto::raftmq::MessageType;
+use raftmq_proto::remoting::route::has_spares;
 use raftmq_proto::remoting::{Frame, record};
 use raftmq_proto::time::WallTime;
 use serde::Deserialize;
@@ -56,92 +58,46 @@ struct HeartbeatData {
 }
 
 /// A producer group in a heartbeat (`ProducerData` in RocketMQ).
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 struct ProducerData {
     group_name: String,
 }
 
 /// A consumer group in a heartbeat (`ConsumerData` in RocketMQ).
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 struct ConsumerData {
     group_name: String,
     /// The name or ordinal of a `ConsumeType` constant.
-    #[serde(default)]
-    consume_type: Option<Scalar>,
+    consume_type: String,
     /// The name or ordinal of a `MessageModel` constant.
-    #[serde(default)]
-    message_model: Option<Scalar>,
+    message_model: String,
     /// The name or ordinal of a `ConsumeFromWhere` constant.
-    #[serde(default)]
-    consume_from_where: Option<Scalar>,
-    #[serde(default)]
+    consume_from_where: String,
     subscription_data_set: Vec<SubscriptionData>,
 }
 
 /// A consumer's subscription to one topic (`SubscriptionData` in RocketMQ).
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 struct SubscriptionData {
     topic: String,
-    #[serde(default)]
     sub_string: String,
-    /// The version number of the subscription. C++ clients send it as a string.
-    #[serde(default)]
-    sub_version: Option<Scalar>,
-    #[serde(default)]
-    expression_type: Option<String>,
-}
-
-/// A value that some clients send as a number and others as a string. An arbitrary JSON value is
-/// not accepted, because it can take a hundred times its encoded size in memory.
-enum Scalar {
-    Number(i64),
-    Text(String),
-}
-
-impl<'de> Deserialize<'de> for Scalar {
-    // A derived untagged enum would first buffer the whole input value.
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor;
-        impl serde::de::Visitor<'_> for Visitor {
-            type Value = Scalar;
-
-            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("a string or an integer")
-            }
-
-            fn visit_str<E>(self, text: &str) -> Result<Scalar, E> {
-                Ok(Scalar::Text(text.to_owned()))
-            }
-
-            fn visit_i64<E>(self, number: i64) -> Result<Scalar, E> {
-                Ok(Scalar::Number(number))
-            }
-
-            fn visit_u64<E>(self, number: u64) -> Result<Scalar, E> {
-                Ok(Scalar::Number(number.try_into().unwrap_or(0)))
-            }
-        }
-        deserializer.deserialize_any(Visitor)
-    }
+    sub_version: i64,
+    expression_type: String,
 }
 
 impl SubscriptionData {
     fn is_sql(&self) -> bool {
-        self.expression_type.as_deref() == Some(SQL)
+        self.expression_type == SQL
     }
 }
 
 /// Returns whether `chosen` is the Java enum constant with the given name. C++ clients send the
 /// ordinal instead.
-fn is_enum_constant(chosen: &Option<Scalar>, name: &str, ordinal: i64) -> bool {
-    match chosen {
-        Some(Scalar::Number(chosen)) => *chosen == ordinal,
-        Some(Scalar::Text(chosen)) => chosen == name,
-        None => false,
-    }
+fn is_enum_constant(chosen: &str, name: &str, ordinal: u8) -> bool {
+    chosen.eq_ignore_ascii_case(name) || chosen.parse() == Ok(ordinal)
 }
 
 /// Returns the time since which a subscription is known to exist, as Unix time in milliseconds.
@@ -157,16 +113,15 @@ fn subscription_time_ms(version: i64, now_ms: u64) -> u64 {
 impl ConsumerData {
     fn into_member(self) -> (String, Member) {
         let now_ms = clock::system_ms();
-        let filters = self.subscription_data_set.into_iter().map(|subscription| {
-            let version = subscription.sub_version.as_ref().and_then(|version| match version {
-                Scalar::Number(number) => Some(*number),
-                Scalar::Text(text) => text.parse().ok(),
-            });
+        // RocketMQ accepts a subscription to a topic that cannot exist, and serves the other ones.
+        let subscriptions = self.subscription_data_set.into_iter();
+        let valid = subscriptions.filter(|data| names::validate_topic(&data.topic).is_ok());
+        let filters = valid.map(|subscription| {
             let filter = TopicFilter {
                 is_sql: subscription.is_sql(),
                 expression: subscription.sub_string,
-                version: version.unwrap_or(0),
-                since_ms: subscription_time_ms(version.unwrap_or(0), now_ms),
+                version: subscription.sub_version,
+                since_ms: subscription_time_ms(subscription.sub_version, now_ms),
             };
             (subscription.topic, filter)
         });
@@ -224,9 +179,9 @@ pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, Remo
     groups.keys().for_each(|group| request.session.record_joined(group));
     let names: Vec<String> = groups.keys().cloned().collect();
     register(request, &heartbeat.client_id, groups, producer_groups)?;
-    let Session { connections, connection_id, broker_index, .. } = request.session;
+    let Session { connections, connection_id, .. } = request.session;
     let client_key = request.caller.key_for(&heartbeat.client_id);
-    connections.identify(*connection_id, *broker_index, &client_key, names.iter());
+    connections.identify(*connection_id, &client_key, names.iter());
     Ok(request.response(codes::SUCCESS))
 }
 
@@ -274,6 +229,9 @@ fn profile(
     groups: BTreeMap<String, Member>,
     producer_groups: BTreeSet<String>,
 ) -> Profile {
+    // A producer does not need the option, and this runs for every half message.
+    let has_one_address =
+        !groups.is_empty() && request.session.route().is_ok_and(|route| !has_spares(&route));
     Profile {
         protocol: "remoting".to_owned(),
         client_type: "REMOTING".to_owned(),
@@ -282,6 +240,7 @@ fn profile(
             needs_connection: true,
             may_share_id: true,
             is_addressable: true,
+            has_one_address,
             ..ClientOptions::default()
         },
         language: language(request).to_owned(),
@@ -345,8 +304,6 @@ fn validate(heartbeat: &HeartbeatData) -> Result<(), RemotingError> {
             let text = format!("the filter expression exceeds {EXPRESSION_BYTES_MAX} bytes");
             return Err(bad_request(text));
         }
-        raftmq_proto::names::validate_topic(&subscription.topic)
-            .map_err(|error| RequestError::topic_name(&error))?;
     }
     if !heartbeat.producer_data_set.iter().all(|producer| is_safe_name(&producer.group_name)) {
         return Err(bad_request(format!(
@@ -490,13 +447,6 @@ pub(super) async fn notification(
             fields.iter().for_each(|(name, value)| request.fields.set(name, value));
             Some(request)
         }
-        // Clients match a response to its request by the ID alone, on whichever connection.
-        Notification::RequestAbandoned(request_id) => {
-            let mut request = Frame::request(codes::PULL_MESSAGE);
-            request.opaque = request_id;
-            let remark = "the node that received the request has failed; retry".to_owned();
-            Some(request.response_with_remark(codes::SERVICE_NOT_AVAILABLE, remark))
-        }
         Notification::LiteTopicTaken(_) => None,
     }
 }
@@ -599,7 +549,7 @@ mod tests {
             "consumeFromWhere": 4,
             "subscriptionDataSet": [{ "topic": "t", "subString": "*", "subVersion": "7" }],
         });
-        let consumer: ConsumerData = serde_json::from_value(consumer).unwrap();
+        let consumer: ConsumerData = crate::parse_json(consumer.to_string().as_bytes()).unwrap();
         let (_, member) = consumer.into_member();
         assert!(member.pushes && member.broadcasts);
         assert_eq!((member.start, member.filters["t"].version), (ConsumeFrom::First, 7));

@@ -20,8 +20,8 @@ use raftmq_proto::{ClientKey, names, raftmq as wire};
 use crate::send_back::delay_for_level;
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::Record;
-use raftmq_core::produce::message;
 use raftmq_core::produce::message::{PRODUCER_GROUP, SHARDING_KEY, message_type};
+use raftmq_core::produce::{CHECK_AFTER_MAX, message};
 use raftmq_raft_store::clock;
 use raftmq_state::command::content_hash;
 
@@ -168,7 +168,8 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
         keys,
         deliver_at_ms,
         deliver_after_ms,
-        check_after_ms: check_after_s.map_or(0, |seconds: u64| seconds.saturating_mul(1000)),
+        check_after_ms: check_after_s
+            .map_or(0, |seconds: u64| seconds.min(CHECK_AFTER_MAX.as_secs()) * 1000),
         born_ms: copy_born_ms.into_iter().chain(sent.born_ms).find(is_valid),
         born_host: sent.born_host.to_owned(),
         store_host: sent.store_host.to_owned(),

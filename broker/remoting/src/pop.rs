@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::route::broker_name;
-use raftmq_proto::route::{BROKER_NAME_COUNT, broker_group_of};
+use raftmq_proto::route::broker_group_of;
 use raftmq_proto::v2;
 use serde::Deserialize;
 use serde_json::json;
@@ -59,14 +58,14 @@ struct QueryAssignmentBody {
 }
 
 /// Handles `QUERY_ASSIGNMENT` and returns a `QueryAssignmentResponseBody` that assigns all queues
-/// of every broker name in pop mode.
+/// of every broker group in pop mode.
 pub(super) async fn query_assignment(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let QueryAssignmentBody { topic, consumer_group, client_id } =
         crate::parse_json(&request.body)?;
     let resources = Resources::topic_and_group(&topic, &consumer_group);
     request.service().authorize(&request.caller.access, resources)?;
     members::register_pop_consumer(request, &client_id, &consumer_group).await?;
-    let names = broker_names(request.service(), &topic, &consumer_group).await;
+    let names = broker_groups(request.service(), &topic, &consumer_group).await;
     let assignments = names.into_iter().map(|name| {
         let all = json!({ "topic": topic, "brokerName": name, "queueId": -1 });
         json!({ "messageQueue": all, "mode": "POP", "attachments": null })
@@ -75,9 +74,9 @@ pub(super) async fn query_assignment(request: &ClientRequest<'_>) -> Result<Fram
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
-/// Returns all broker names that serve the topic. Each broker group appears to remoting clients
-/// under `BROKER_NAME_COUNT` names. Other broker groups are discovered through the name servers.
-async fn broker_names(service: &Service, topic: &str, consumer_group: &str) -> BTreeSet<String> {
+/// Returns the names of the broker groups that serve the topic. Other broker groups are discovered
+/// through the name servers.
+async fn broker_groups(service: &Service, topic: &str, consumer_group: &str) -> BTreeSet<String> {
     let mut broker_groups = BTreeSet::from([service.config().broker_group.clone()]);
     for name_server in &service.name_servers() {
         let query = Box::pin(query_broker_groups(service, name_server, topic, consumer_group));
@@ -93,10 +92,7 @@ async fn broker_names(service: &Service, topic: &str, consumer_group: &str) -> B
             Err(_) => tracing::debug!(name_server, "route query timed out"),
         }
     }
-    let names_of = |broker_group| {
-        (0..BROKER_NAME_COUNT).map(move |broker_index| broker_name(broker_group, broker_index))
-    };
-    broker_groups.iter().map(String::as_str).flat_map(names_of).collect()
+    broker_groups
 }
 
 /// Queries a name server for the broker groups that serve the topic.
@@ -157,8 +153,7 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
     let bytes = |delivered: &Delivered| delivered.placed.message.bytes().len() + OVERHEAD_BYTES;
     let now_ms = clock::system_ms();
     let mut body = Vec::with_capacity(messages.iter().map(bytes).sum());
-    let broker_index = request.broker_index().unwrap_or(0);
-    let broker = broker_name(&request.service().config().broker_group, broker_index);
+    let broker = &request.service().config().broker_group;
     for Delivered { placed, receipt_handle, attempt, .. } in &messages {
         let topic_id =
             handle::decode(receipt_handle).map_or(TopicId(0), |receipt| receipt.topic_id());

@@ -8,12 +8,11 @@ use std::iter::Peekable;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE;
+use raftmq_proto::ids::QueueId;
 use raftmq_proto::limits::{KEYS_MAX, MESSAGES_MAX, PROPERTY_BYTES_MAX};
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::remoting::record::BatchMessage;
-use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::remoting::{Frame, record};
-use raftmq_proto::route::RemotingQueue;
 use raftmq_proto::signature::ACCESS_KEY;
 use raftmq_proto::{ClientKey, names};
 
@@ -76,17 +75,22 @@ impl<'a> SendHeader<'a> {
         self.field(name, v2_name).parse().unwrap_or(0)
     }
 
-    /// Returns the queue ID, or 0 if the producer leaves the choice to the broker.
-    fn queue_id(&self) -> Result<u32, RemotingError> {
+    /// Returns the queue that the client has chosen. The leader takes the ID modulo the queue count,
+    /// because Java retries an asynchronous send unchanged in a broker group that may have fewer.
+    fn queue_id(&self) -> Result<QueueId, RemotingError> {
         match self.field("queueId", "e") {
-            "" | "-1" => Ok(0),
+            "" => Ok(QueueId(0)),
+            // As in RocketMQ, a negative ID selects a random queue.
+            text if text.starts_with('-') && text.parse::<i32>().is_ok() => {
+                Ok(QueueId(rand::random()))
+            }
             text => crate::request::parse_queue_id(text),
         }
     }
 
     fn is_batch(&self) -> bool {
         matches!(self.request.code, codes::SEND_BATCH_MESSAGE | codes::SEND_STORED_MESSAGES)
-            || self.field("batch", "m") == "true"
+            || self.field("batch", "m").eq_ignore_ascii_case("true")
     }
 
     /// Returns the message of a single-message send.
@@ -173,8 +177,7 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     if let Some(first) = messages.peek() {
         members::register_half_message_sender(request, first);
     }
-    let queue = queue(request.session, &header)?;
-    let queue_id = Some(queue.queue_id());
+    let queue_id = Some(header.queue_id()?);
     let mut sends = iter::from_fn(|| {
         let messages = next_chunk(&mut messages);
         (!messages.is_empty()).then(|| SendMessages {
@@ -191,7 +194,7 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         validate(request.session, request.caller, &mut send).await?;
         stored.extend(request.call(&send).await?);
     }
-    Ok(send_response(request.session, request, first.messages.first(), queue, &stored))
+    Ok(send_response(request.session, request, first.messages.first(), &stored))
 }
 
 /// Handles `SEND_STORED_MESSAGES`. The response has only the offset of the first message.
@@ -200,7 +203,7 @@ async fn send_stored(request: &ClientRequest<'_>) -> Result<Frame, RemotingError
     let header = SendHeader::new(request);
     let topic = header.field("topic", "b");
     session.service.validate_names(Resources::topic(topic))?;
-    let queue_id = Some(queue(session, &header)?.queue_id());
+    let queue_id = Some(header.queue_id()?);
     let sent = decode_batch(request)?;
     let store_host = &session.local_address_text;
     let mut remaining = &sent[..];
@@ -270,7 +273,7 @@ pub(super) async fn send_merged(
     requests: &[Frame],
 ) -> Option<Vec<Result<Frame, RemotingError>>> {
     let mut messages = Vec::<Record>::with_capacity(requests.len());
-    let mut queues = Vec::with_capacity(requests.len());
+    let mut queue_ids = Vec::with_capacity(requests.len());
     let first_send_id = first_send_id();
     for (index, header) in requests.iter().map(SendHeader::new).enumerate() {
         let message = from_client(
@@ -291,18 +294,17 @@ pub(super) async fn send_merged(
         let request = ClientRequest { session, caller, frame: header.request };
         members::register_half_message_sender(&request, &message);
         messages.push(message);
-        queues.push(queue(session, &header).ok()?);
+        queue_ids.push(header.queue_id().ok()?);
     }
     let topic = SendHeader::new(requests.first()?).field("topic", "b").to_owned();
-    let queue_ids: Vec<_> = queues.iter().map(|queue| queue.queue_id()).collect();
     let queue_id = queue_ids.first().copied();
     let mut send = SendMessages { topic, messages, queue_id, queue_ids, options: SEND_OPTIONS };
     validate(session, caller, &mut send).await.ok()?;
     match session.service.call(caller, &send).await {
         Ok(stored) => {
-            let each = requests.iter().zip(&send.messages).zip(queues).zip(stored.chunks(1));
-            let responses = each.map(|(((request, message), queue), stored)| {
-                Ok(send_response(session, request, Some(message), queue, stored))
+            let each = requests.iter().zip(&send.messages).zip(stored.chunks(1));
+            let responses = each.map(|((request, message), stored)| {
+                Ok(send_response(session, request, Some(message), stored))
             });
             Some(responses.collect())
         }
@@ -393,16 +395,6 @@ fn from_client(
     })
 }
 
-/// Returns the queue that the client chose.
-fn queue(session: &Session, header: &SendHeader<'_>) -> Result<RemotingQueue, RemotingError> {
-    let id = header.queue_id()?;
-    let broker = header.field("bname", "n");
-    // Any queue is acceptable, so an unknown broker name is not an error. Java clients retry an
-    // asynchronous send unchanged on another broker, so it can name a broker of a different broker
-    // group.
-    Ok(RemotingQueue { broker_index: session.resolve_broker_index(broker).unwrap_or(0), id })
-}
-
 /// Returns the destination topic. A retry that has exhausted its attempts goes to the dead-letter
 /// topic instead (`SendMessageProcessor.handleRetryAndDLQ` in RocketMQ).
 fn destination_topic(session: &Session, header: &SendHeader<'_>) -> String {
@@ -432,7 +424,6 @@ fn send_response(
     session: &Session,
     request: &Frame,
     message: Option<&Record>,
-    queue: RemotingQueue,
     stored: &[Stored],
 ) -> Frame {
     let mut ids = String::new();
@@ -445,7 +436,7 @@ fn send_response(
     }
     let first = stored.first();
     // The message may have been stored in a different queue than the client chose.
-    let queue_id = first.map_or(queue.id, |first| RemotingQueue::from_queue_id(first.queue_id).id);
+    let queue_id = first.map_or(QueueId(0), |first| first.queue_id);
     let offset =
         first.map(|first| first.offset).filter(|offset| *offset != NO_OFFSET).unwrap_or_default();
     let mut frame = request
@@ -469,21 +460,15 @@ fn send_response(
     if let (Some(first), Some(message)) =
         (first.filter(|stored| !stored.recall_handle.is_empty()), message)
     {
-        frame = frame
-            .with("recallHandle", recall_handle(session, queue, message, &first.recall_handle));
+        frame = frame.with("recallHandle", recall_handle(session, message, &first.recall_handle));
     }
     frame
 }
 
 /// Wraps a recall handle in the format of RocketMQ's `RecallMessageHandle`, which clients parse to
 /// find the broker and to trace the message ID. They ignore the appended `handle`.
-fn recall_handle(
-    session: &Session,
-    queue: RemotingQueue,
-    message: &Record,
-    handle: &str,
-) -> String {
-    let name = broker_name(&session.service.config().broker_group, queue.broker_index);
+fn recall_handle(session: &Session, message: &Record, handle: &str) -> String {
+    let name = &session.service.config().broker_group;
     let due_ms = message.deliver_at_ms.unwrap_or(0);
     URL_SAFE.encode(format!("v1 {} {name} {due_ms} {} {handle}", message.topic, message.message_id))
 }
@@ -599,9 +584,9 @@ mod tests {
     fn non_numeric_queue_id_is_rejected() {
         let queue_id = |request: Frame| SendHeader::new(&request).queue_id().ok();
         let request = Frame::request(codes::SEND_MESSAGE);
-        assert_eq!(queue_id(request.clone()), Some(0));
-        assert_eq!(queue_id(request.clone().with("queueId", 7)), Some(7));
-        assert_eq!(queue_id(request.clone().with("queueId", -1)), Some(0));
+        assert_eq!(queue_id(request.clone()), Some(QueueId(0)));
+        assert_eq!(queue_id(request.clone().with("queueId", 7)), Some(QueueId(7)));
+        assert!(queue_id(request.clone().with("queueId", -2)).is_some());
         assert_eq!(queue_id(request.with("queueId", "x")), None);
     }
 

@@ -5,8 +5,8 @@ use std::ops::Deref;
 use raftmq_admin::replica::Replica;
 use raftmq_core::request::{BrokerRequest, RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
+use raftmq_proto::ids::QueueId;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
 
 use crate::codes::{RemotingError, bad_request};
 use crate::session::Session;
@@ -50,25 +50,16 @@ impl ClientRequest<'_> {
         self.session.service.call(self.caller, request)
     }
 
-    /// Returns the index of the broker name that the request addresses, among the broker names
-    /// under which this broker group appears to remoting clients.
-    pub(super) fn broker_index(&self) -> Result<u32, RemotingError> {
-        self.session.resolve_broker_index(self.field("bname"))
-    }
-
-    /// Returns the queue that the request addresses.
-    pub(super) fn queue(&self) -> Result<RemotingQueue, RemotingError> {
-        let id = parse_queue_id(self.field("queueId"))?;
-        Ok(RemotingQueue { broker_index: self.broker_index()?, id })
+    /// Returns the ID of the queue that the request addresses.
+    pub(super) fn queue_id(&self) -> Result<QueueId, RemotingError> {
+        parse_queue_id(self.field("queueId"))
     }
 }
 
-/// Parses a queue ID within a broker name.
-pub(super) fn parse_queue_id(text: &str) -> Result<u32, RemotingError> {
-    // The topic-wide queue ID, which counts the queues of all broker names, must fit in 32 bits.
-    let end = u32::MAX / BROKER_NAME_COUNT;
-    let id = text.parse::<u32>().ok().filter(|id| *id < end);
-    id.ok_or_else(|| {
-        bad_request(format!("the queue ID must be a number from 0 to {}, not {text:?}", end - 1))
+/// Parses a queue ID, which is a Java `int` that is not negative.
+pub(super) fn parse_queue_id(text: &str) -> Result<QueueId, RemotingError> {
+    let id = text.parse::<i32>().ok().and_then(|id| id.try_into().ok());
+    id.map(QueueId).ok_or_else(|| {
+        bad_request(format!("the queue ID must be a number from 0 to {}, not {text:?}", i32::MAX))
     })
 }

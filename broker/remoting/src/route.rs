@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use raftmq_proto::raftmq::GroupRoute;
 use raftmq_proto::remoting::route::{Placement, RouteFormat};
 use raftmq_proto::remoting::{Frame, route};
 
@@ -16,27 +15,22 @@ pub(super) fn topic_route(request: &ClientRequest<'_>) -> Result<Frame, Remoting
     let service = request.service();
     let name = request.field("topic");
     let format = observe(request);
-    let broker_group = own_route(request)?;
+    let broker_group = request.session.route()?;
     let existing = service.topic_route(name);
     let placement = existing.map(|topic| Placement::new(&broker_group, &topic));
     let Some(placement) = placement.or_else(|| Placement::implied(&broker_group, name)) else {
         service.record_missing_topic(name, &request.caller.address);
         return Err(RequestError::TopicNotFound(name.to_owned()).into());
     };
-    Ok(request.response(codes::SUCCESS).with_body(route::topic_route_data(&[placement], format)))
+    let body = route::topic_route_data(name, &[placement], format);
+    Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
 /// Handles `GET_BROKER_CLUSTER_INFO` and returns a `ClusterInfo` that lists only this broker group.
 pub(super) fn cluster_info(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let broker_group = own_route(request)?;
+    let broker_group = request.session.route()?;
     let body = route::cluster_info(&[&broker_group], observe(request).standard_json);
     Ok(request.response(codes::SUCCESS).with_body(body))
-}
-
-/// Returns the route of this broker group on the client's listener.
-fn own_route(request: &ClientRequest<'_>) -> Result<GroupRoute, RequestError> {
-    let connection = request.session.connection_info.as_ref();
-    request.service().route_on(connection.and_then(|connection| connection.listener()))
 }
 
 /// Records a request that a client would otherwise send to a name server, and returns the format

@@ -11,10 +11,11 @@ use raftmq_admin::shared_ids::SharedIdFinder;
 use raftmq_core::clients::notification::{ClientQueryResponse, Notification};
 use raftmq_core::clients::traffic::ClientConnection;
 use raftmq_core::clients::{Profile, QueuedNotification};
-use raftmq_core::request::{AuthContext, RequestContext, Resources};
+use raftmq_core::request::{AuthContext, RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ClientKey;
+use raftmq_proto::raftmq::GroupRoute;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::requester::{RouteRequester, TOOL_PAUSE};
 use raftmq_transport::ConnectionInfo;
@@ -53,15 +54,11 @@ const CLIENT_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// The state of one connection, shared by the tasks that handle its requests.
 pub(super) struct Session {
     pub(super) service: Service,
-    /// A broker group appears to remoting clients under several broker names, each with its own
-    /// port. This is the index of the name whose port accepted the connection, or `None` for the
-    /// port that is shared with gRPC.
-    pub(super) broker_index: Option<u32>,
     /// The connection, or `None` in tests.
     pub(super) connection_info: Option<ConnectionInfo>,
     /// The client's address.
     pub(super) peer_address: SocketAddr,
-    /// This node's address as routes advertise it.
+    /// The address at which the client reaches this node, which message IDs contain.
     pub(super) local_address: SocketAddr,
     /// The client's address as `host:port`, formatted once because every message records it.
     pub(super) peer_address_text: String,
@@ -129,7 +126,6 @@ impl Drop for UnidentifiedProducer {
 impl Session {
     pub(super) fn new(
         service: Service,
-        broker_index: Option<u32>,
         addresses: [SocketAddr; 2],
         notifications: mpsc::Sender<QueuedNotification>,
     ) -> Self {
@@ -147,7 +143,6 @@ impl Session {
             held_sends: HeldSends::new(service.memory_limits()),
             readers: Readers::new(service.tracked_queue_permits()),
             service,
-            broker_index,
             connection_info: None,
             peer_address,
             local_address,
@@ -164,6 +159,16 @@ impl Session {
             is_java: Default::default(),
             disconnected: Default::default(),
         }
+    }
+
+    /// Returns the name of the client's listener, or `None` for the default listener.
+    pub(super) fn listener(&self) -> Option<&str> {
+        self.connection_info.as_ref()?.listener()
+    }
+
+    /// Returns this node's view of the broker group's route on the client's listener.
+    pub(super) fn route(&self) -> Result<GroupRoute, RequestError> {
+        self.service.route_on(self.listener())
     }
 
     /// Returns the deadline of an ordinary request that starts now.
@@ -191,7 +196,6 @@ impl Session {
             deadline,
             response_permit,
             access: Default::default(),
-            awaited_request_id: None,
             reads_own_log: false,
         }
     }

@@ -218,7 +218,6 @@ pub fn http_request(route: &str, fields: Value) -> (String, Vec<u8>) {
 pub fn remoting_frame(code: i32, fields: &Value, body: &[u8]) -> Vec<u8> {
     let defaults = json!({
         "topic": "wide", "b": "wide", "consumerGroup": "g", "group": "g", "queueId": 0,
-        "bname": "broker-a.0",
     });
     let mut frame = Frame::request(code).with_body(body.to_vec());
     for (name, value) in [&defaults, fields].into_iter().filter_map(Value::as_object).flatten() {

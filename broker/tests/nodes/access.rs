@@ -187,7 +187,7 @@ async fn a_user_without_policies_is_denied_in_every_protocol() {
 
     let mut connection = TcpStream::connect(cluster.address(0)).await.unwrap();
     for code in (1..400).chain(3001..3011).chain(200_050..200_060) {
-        let request = Frame::request(code).with("bname", "broker-a.0").with("topic", "t");
+        let request = Frame::request(code).with("topic", "t");
         let request = request.with("consumerGroup", "g").with("group", "g").with("groupName", "g");
         // Request a commit, because leaving a transaction undecided needs no topic permission.
         let request = request.with("commitOrRollback", "8");
@@ -205,7 +205,7 @@ async fn a_user_without_policies_is_denied_in_every_protocol() {
     assert_eq!(invoke(&cluster, "app", route).await.code, codes::TOPIC_NOT_EXIST);
 }
 
-/// `mqadmin` sends the request to each of the three broker names of a broker group.
+/// `mqadmin` sends the request to each broker name of a broker group.
 #[tokio::test(flavor = "multi_thread")]
 async fn repeating_a_group_creation_needs_no_update_permission() {
     let cluster = start_with(1, |_| ()).await;
@@ -225,7 +225,7 @@ async fn repeating_a_group_creation_needs_no_update_permission() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cloning_offsets_needs_permission_to_see_the_source_group() {
     let cluster = start_with(1, |_| ()).await;
-    let commit = Frame::request(codes::UPDATE_CONSUMER_OFFSET).with("bname", "broker-a.0");
+    let commit = Frame::request(codes::UPDATE_CONSUMER_OFFSET);
     let commit = commit.with("topic", "t").with("consumerGroup", "g").with("queueId", 0);
     assert_eq!(
         invoke(&cluster, "admin", commit.with("commitOffset", 0)).await.code,
@@ -312,7 +312,7 @@ async fn sending_a_retry_requires_read_access_to_its_original_topic() {
     let cluster = start().await;
     let mut connection = TcpStream::connect(cluster.address(0)).await.unwrap();
     let mut retry = async |properties: &str| {
-        let request = Frame::request(codes::SEND_MESSAGE).with("bname", "broker-a.0");
+        let request = Frame::request(codes::SEND_MESSAGE);
         let request = request.with("topic", "%RETRY%g").with("properties", properties);
         let request = credentials("app").sign_frame(request.with_body("x"));
         connection.write_all(&request.encode()).await.unwrap();
@@ -337,7 +337,7 @@ async fn topic_without_its_namespace_is_authorized_under_its_full_name() {
     cluster.admin(0).await.create_group(signed_by("admin", create)).await.unwrap();
     let mut connection = TcpStream::connect(cluster.address(0)).await.unwrap();
     let mut call = async |request: Frame| {
-        let request = credentials("app").sign_frame(request.with("bname", "broker-a.0"));
+        let request = credentials("app").sign_frame(request);
         connection.write_all(&request.encode()).await.unwrap();
         read_frame(&mut connection, |_| true).await.unwrap().unwrap().code
     };
@@ -496,7 +496,7 @@ async fn the_configured_super_user_is_created_and_cannot_be_reset_by_a_deletion(
 
 /// Returns a connection on which super user `name` is long polling the first queue of `topic`.
 async fn start_long_poll(cluster: &Cluster, name: &str, topic: &str) -> TcpStream {
-    let pull = Frame::request(codes::PULL_MESSAGE).with("bname", "broker-a.0").with("queueId", 0);
+    let pull = Frame::request(codes::PULL_MESSAGE).with("queueId", 0);
     let pull = pull.with("topic", topic).with("consumerGroup", "g").with("subscription", "*");
     // The flags enable long polling and mark the request as containing a subscription.
     let pull = pull.with("sysFlag", 6).with("suspendTimeoutMillis", 20_000);

@@ -22,7 +22,7 @@ fn zstd_zeros(mib: usize) -> Vec<u8> {
 }
 
 fn remoting_request(code: i32) -> Frame {
-    Frame::request(code).with("bname", "broker-a.0").with("topic", "t").with("queueId", 0)
+    Frame::request(code).with("topic", "t").with("queueId", 0)
 }
 
 async fn call(cluster: &Cluster, index: usize, request: Frame) -> Frame {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use raftmq_broker::{FatalError, RemotingRoute};
+use raftmq_broker::FatalError;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::v2::{Code, MessageType};
@@ -296,7 +296,6 @@ async fn leadership_and_remoting_routes_return_to_the_preferred_zone() {
         config.zone = Some(format!("zone-{}", config.node_id));
         config.leader_zone = Some("zone-3".to_owned());
         config.leader_return_delay = Duration::from_millis(200);
-        config.remoting_route = RemotingRoute::Leader;
     })
     .await;
     wait_for_voter(&cluster, 2).await;
@@ -305,11 +304,12 @@ async fn leadership_and_remoting_routes_return_to_the_preferred_zone() {
     cluster.start_node(2).await;
     wait_for("the preferred node leads", async || cluster.leader().await == 2).await;
 
-    wait_for("all three broker names are at the leader", async || {
+    wait_for("the broker is at the leader", async || {
         let mut stream = TcpStream::connect(cluster.address(0)).await.unwrap();
         let request = Frame::request(codes::GET_BROKER_CLUSTER_INFO);
         let response = cluster::invoke(&mut stream, &request).await;
-        String::from_utf8_lossy(&response.body).matches(cluster.address(2)).count() == 3
+        let info: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        info["brokerAddrTable"]["broker-a"]["brokerAddrs"]["0"] == cluster.address(2)
     })
     .await;
 

@@ -313,16 +313,14 @@ async fn malformed_frames_are_rejected_or_close_the_connection() {
     for bytes in fatal_frames {
         assert_eq!(send_raw(&cluster, &bytes).await, None, "{bytes:?}");
     }
-    // A broker group appears to clients as several brokers that share the same ports, so requests
-    // include the broker name (`bname`, or `n` in `SEND_MESSAGE_V2`).
-    let request = |code| Frame::request(code).with("bname", "broker-a.0").with("n", "broker-a.0");
+    let request = Frame::request;
     let send = |queue: i64| request(codes::SEND_MESSAGE_V2).with("b", "t").with("e", queue);
     let rejected = [
         (request(-1), codes::REQUEST_CODE_NOT_SUPPORTED),
         (request(9999), codes::REQUEST_CODE_NOT_SUPPORTED),
         (request(codes::HEART_BEAT).with_body("no JSON"), codes::SYSTEM_ERROR),
         (request(codes::HEART_BEAT).with_body(r#"{"clientID":""}"#), codes::SYSTEM_ERROR),
-        (send(-2).with_body("b"), codes::SYSTEM_ERROR),
+        (send(1 << 31).with_body("b"), codes::SYSTEM_ERROR),
         (send(0).with_body(vec![0; 5 << 20]), codes::MESSAGE_ILLEGAL),
         (
             send(0).with("i", format!("a\u{1}{}\u{2}", "x".repeat(70_000))).with_body("b"),
@@ -346,9 +344,4 @@ async fn malformed_frames_are_rejected_or_close_the_connection() {
     let mut client = cluster.client(0).await;
     let received = cluster::receive(&mut client, "t", "g", Duration::ZERO).await;
     assert_eq!(received.len(), 1, "an invalid message was stored");
-    // Without a broker name, a send can go to any queue, but a pull is rejected.
-    let unnamed = |code| Frame::request(code).with("topic", "t").with("queueId", 0).with_body("b");
-    let requests = [codes::SEND_MESSAGE, codes::PULL_MESSAGE].map(|code| unnamed(code).encode());
-    assert_eq!(send_raw(&cluster, &requests[0]).await, Some(codes::SUCCESS));
-    assert_eq!(send_raw(&cluster, &requests[1]).await, Some(codes::SYSTEM_ERROR));
 }

@@ -52,7 +52,7 @@ const MEMBER: Member = Member {
 };
 
 fn request(code: i32) -> Frame {
-    let mut request = Frame::request(code).with("bname", "broker-a.0").with("topic", "t");
+    let mut request = Frame::request(code).with("topic", "t");
     request.language = "JAVA".to_owned();
     request.version = JAVA_5_3_3;
     request.with("consumerGroup", "g").with("queueId", 0)

@@ -3,6 +3,7 @@
 
 mod admin_tools;
 mod failover;
+mod leniency;
 mod locks;
 mod retries;
 mod transactions;
@@ -26,9 +27,8 @@ const FLAG_SUBSCRIPTION: i64 = 4;
 /// The time for which a client relies on a lock without renewing it.
 const CLIENT_LOCK_TTL: Duration = Duration::from_secs(30);
 
-/// Builds a request to the first broker name, unless `fields` names another.
 fn request_frame(code: i32, fields: &[(&str, String)], body: impl Into<Vec<u8>>) -> Frame {
-    let request = Frame::request(code).with("bname", "broker-a.0").with_body(body.into());
+    let request = Frame::request(code).with_body(body.into());
     fields.iter().fold(request, |request, (name, value)| request.with(name, value))
 }
 
@@ -51,7 +51,7 @@ impl Client {
 
     /// Returns whether the client `id` gets the lock of a queue of topic `t` for `group`.
     async fn gets_lock(&mut self, group: &str, id: &str, queue_id: u32) -> bool {
-        let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": queue_id });
+        let queue = json!({ "topic": "t", "brokerName": "broker-a", "queueId": queue_id });
         let lock = json!({ "consumerGroup": group, "clientId": id, "mqSet": [queue] }).to_string();
         let response = self.lock(&lock).await;
         assert_eq!(response.code, codes::SUCCESS, "{}", response.remark);
@@ -187,9 +187,8 @@ impl Client {
         .await
     }
 
-    /// Waits for a route that maps the three broker names of the broker group to two of its three
-    /// nodes. The route must omit `dead` if given, and otherwise the leader. Returns the route and
-    /// the node index of each broker name.
+    /// Waits for a route that has the broker at the leader, and its spare names at all other nodes
+    /// except `dead`. Returns the route and the node index of each name.
     async fn wait_for_route(
         &mut self,
         cluster: &Cluster,
@@ -197,12 +196,9 @@ impl Client {
         dead: Option<usize>,
     ) -> (serde_json::Value, Vec<usize>) {
         let fields = [("topic", topic.to_owned())];
-        wait_for_ok("the route omits the expected node", async || {
+        wait_for_ok("the route has the expected nodes", async || {
             let response = self.invoke(codes::GET_ROUTEINFO_BY_TOPIC, &fields, "").await;
-            let omitted = match dead {
-                Some(node) => node,
-                None => cluster.leader().await,
-            };
+            let leader = cluster.leader().await;
             // A follower may not have the topic yet.
             let route: serde_json::Value =
                 serde_json::from_slice(&response.body).unwrap_or_default();
@@ -212,10 +208,10 @@ impl Client {
             };
             let nodes: Vec<usize> = (0..3).filter_map(node_of).collect();
             let unused: Vec<usize> = (0..3).filter(|node| !nodes.contains(node)).collect();
-            if nodes.len() == 3 && unused == [omitted] {
+            if nodes.len() == 3 && nodes[0] == leader && unused == dead.as_slice() {
                 return Ok((route, nodes));
             }
-            Err(format!("expected all nodes except {omitted}: {response:?}"))
+            Err(format!("expected leader {leader} and all nodes except {dead:?}: {response:?}"))
         })
         .await
     }
@@ -367,7 +363,7 @@ async fn pipelined_sends_each_keep_their_queue_and_response() {
     let sends = |numbers: std::ops::Range<i32>| -> Vec<u8> {
         let send = |number: i32| {
             let body = if number == EMPTY { String::new() } else { format!("{number:01000}") };
-            let request = Frame::request(codes::SEND_MESSAGE).with("bname", "broker-a.0");
+            let request = Frame::request(codes::SEND_MESSAGE);
             let mut request =
                 request.with("topic", "t").with("queueId", number % 2).with_body(body);
             request.opaque = number;
@@ -567,7 +563,6 @@ async fn a_member_that_disconnects_during_long_polling_leaves_immediately() {
     member.heartbeat("living", "*", 1).await;
     let mut other = Client::new(&cluster).await;
     let pull = Frame::request(codes::PULL_MESSAGE)
-        .with("bname", "broker-a.0")
         .with("topic", "t")
         .with("consumerGroup", "g")
         .with("queueId", 0)
@@ -703,7 +698,7 @@ async fn a_member_without_committed_offsets_is_notified_of_a_reset() {
     member.wait_for_frame(codes::RESET_CONSUMER_CLIENT_OFFSET).await;
     let notification = cpp.wait_for_frame(codes::RESET_CONSUMER_CLIENT_OFFSET).await;
     let offsets: serde_json::Value = serde_json::from_slice(&notification.body).unwrap();
-    assert_eq!(offsets["offsetTable"][0]["brokerName"], "broker-a.0", "{offsets}");
+    assert_eq!(offsets["offsetTable"][0]["brokerName"], "broker-a", "{offsets}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -748,7 +743,7 @@ async fn end_transaction_accepts_a_topic_without_its_namespace() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_send_addressed_to_another_broker_group_is_accepted() {
     let (_cluster, mut client) = start().await;
-    let fields = [("topic", "t".into()), ("queueId", "0".into()), ("bname", "broker-b.1".into())];
+    let fields = [("topic", "t".into()), ("queueId", "0".into()), ("bname", "broker-b".into())];
     let sent = client.invoke(codes::SEND_MESSAGE, &fields, "x").await;
     assert_eq!(sent.code, codes::SUCCESS, "{}", sent.remark);
 }
@@ -858,7 +853,7 @@ async fn every_node_finds_a_message_by_its_offset_id() {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_requests_do_not_block_other_clients() {
     let (cluster, mut client) = start().await;
-    let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": 0 });
+    let queue = json!({ "topic": "t", "brokerName": "broker-a", "queueId": 0 });
     let lock = |client_id: &str, count: usize| {
         let queues = vec![queue.clone(); count];
         json!({ "consumerGroup": "g", "clientId": client_id, "mqSet": queues }).to_string()
@@ -901,12 +896,11 @@ async fn queue_counts(client: &mut Client, topic: &str) -> Result<Vec<u64>, i32>
 async fn a_missing_topic_has_no_route_until_a_send_creates_it_from_the_template() {
     let cluster = Cluster::start_with(1, |config| config.auto_create_topics = true).await;
     let mut client = Client::new(&cluster).await;
-    assert_eq!(queue_counts(&mut client, "TBW102").await, Ok(vec![8; 3]));
+    assert_eq!(queue_counts(&mut client, "TBW102").await, Ok(vec![8]));
     assert!(queue_counts(&mut client, "DefaultCluster").await.is_ok());
     for (topic, requested, expected) in [("two", 2, 2), ("many", 1000, 8)] {
         for code in [codes::QUERY_CONSUMER_OFFSET, codes::PULL_MESSAGE] {
             let read = Frame::request(code)
-                .with("bname", "broker-a.0")
                 .with("consumerGroup", "g")
                 .with("topic", topic)
                 .with("queueId", 0)
@@ -922,32 +916,28 @@ async fn a_missing_topic_has_no_route_until_a_send_creates_it_from_the_template(
         assert_eq!(queue_counts(&mut client, topic).await, Err(codes::TOPIC_NOT_EXIST));
         let fields = [("topic", topic.into()), ("defaultTopicQueueNums", requested.to_string())];
         client.invoke_with_retry(codes::SEND_MESSAGE, &fields, "body").await;
-        assert_eq!(queue_counts(&mut client, topic).await, Ok(vec![expected; 3]));
+        assert_eq!(queue_counts(&mut client, topic).await, Ok(vec![expected]));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_queue_counts_of_a_route_can_be_copied_but_not_reduced() {
+async fn a_topic_gets_the_requested_queues_which_cannot_be_reduced() {
     let (_cluster, mut tool) = start().await;
-    let mut update = async |topic: &str, broker_index: u32, read: u32, write: u32| {
+    let mut update = async |topic: &str, read: u32, write: u32| {
         let request = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
-            .with("bname", format!("broker-a.{broker_index}"))
             .with("topic", topic)
             .with("readQueueNums", read)
-            .with("writeQueueNums", write);
-        tool.0.write_all(&request.encode()).await.unwrap();
-        read_frame(&mut tool.0, |_| true).await.unwrap().unwrap().remark
+            .with("writeQueueNums", write)
+            .with("attributes", "+queue.type=BatchCQ");
+        cluster::invoke(&mut tool.0, &request).await.remark
     };
-    for (topic, counts) in [("eight", [3, 3, 2]), ("one", [1, 0, 0])] {
-        for (broker_index, count) in (0..).zip(counts) {
-            assert_eq!(update(topic, broker_index, count, count.max(1)).await, "", "{topic}");
-        }
+    for (topic, count) in [("one", 1), ("five", 4), ("five", 5), ("five", 5)] {
+        assert_eq!(update(topic, count, count).await, "", "{topic}");
     }
-    assert_ne!(update("eight", 0, 2, 2).await, "");
-    assert_ne!(update("eight", 2, 1, 1).await, "");
-    assert!(
-        update("uneven", 0, 4, 2).await.starts_with("readQueueNums is 4 and writeQueueNums is 2")
-    );
-    assert_eq!(queue_counts(&mut tool, "eight").await, Ok(vec![3; 3]));
+    assert_ne!(update("five", 4, 4).await, "");
+    assert_ne!(update("none", 0, 0).await, "");
+    assert!(update("uneven", 4, 2).await.starts_with("readQueueNums is 4 and writeQueueNums is 2"));
+    assert_eq!(queue_counts(&mut tool, "one").await, Ok(vec![1]));
+    assert_eq!(queue_counts(&mut tool, "five").await, Ok(vec![5]));
     assert_eq!(queue_counts(&mut tool, "uneven").await, Err(codes::TOPIC_NOT_EXIST));
 }

@@ -19,11 +19,10 @@ use crate::cluster::{Cluster, TEST_TIMEOUT, resource};
 struct Tool<'a>(&'a str);
 
 impl Tool<'_> {
-    /// Sends a request to the first broker name, and retries it while the leader is missing or
-    /// slow.
+    /// Sends a request, and retries it while the leader is missing or slow.
     async fn invoke(self, request: Frame) -> Frame {
         let mut connection = TcpStream::connect(self.0).await.unwrap();
-        cluster::invoke_with_retry(&mut connection, &request.with("bname", "broker-a.0")).await
+        cluster::invoke_with_retry(&mut connection, &request).await
     }
 
     async fn ok(self, request: Frame) -> Frame {
@@ -67,7 +66,7 @@ fn pull(offset: u64, wait_ms: u64) -> Frame {
 fn set_perm(perm: i64) -> Frame {
     let update =
         Frame::request(codes::UPDATE_AND_CREATE_TOPIC).with("topic", "t").with("perm", perm);
-    update.with("readQueueNums", 3).with("writeQueueNums", 3)
+    update.with("readQueueNums", 8).with("writeQueueNums", 8)
 }
 
 /// Returns the request of `mqadmin updateTopic -o true`.
@@ -163,7 +162,7 @@ async fn without_a_quorum_a_node_serves_routes_and_diagnostics_but_no_stale_read
     assert!(cluster.http_get(node, "/v1/overview").await.contains("200 OK"));
 
     let mut connection = TcpStream::connect(cluster.address(node)).await.unwrap();
-    let stats = on_queue(codes::GET_TOPIC_STATS_INFO).with("bname", "broker-a.0");
+    let stats = on_queue(codes::GET_TOPIC_STATS_INFO);
     let response = cluster::invoke(&mut connection, &stats).await;
     assert_eq!(response.code, codes::SERVICE_NOT_AVAILABLE, "{response:?}");
 }
@@ -304,7 +303,7 @@ async fn a_reset_by_time_moves_only_the_selected_queue() {
     let tool = Tool(cluster.address(node));
     tool.ok(send(0)).await;
     let reset = on_queue(codes::INVOKE_BROKER_TO_RESET_OFFSET).with("group", "g");
-    let reset = reset.with("timestamp", -1).with("offset", -1);
+    let reset = reset.with("timestamp", -1).with("offset", -1).with("isForce", true);
     tool.ok(reset.clone().with("queueId", 1)).await;
     assert_eq!(tool.offset("g").await, None);
     tool.ok(reset).await;
@@ -319,7 +318,7 @@ async fn progress_is_reported_for_a_group_that_has_not_consumed_yet() {
     for (group, field) in [("g", "topic"), ("missing", "topic"), ("g", "topicList")] {
         let stats = Frame::request(codes::GET_CONSUME_STATS).with("consumerGroup", group);
         let stats = tool.text(stats.with(field, "t")).await;
-        assert_eq!(stats.matches(r#""consumerOffset":0"#).count(), 3, "{stats}");
+        assert_eq!(stats.matches(r#""consumerOffset":0"#).count(), 8, "{stats}");
     }
     let groups = tool.text(Frame::request(codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG)).await;
     assert!(!groups.contains("missing"), "a query must not create the group");
@@ -494,23 +493,13 @@ async fn dashboard_creates_a_group_with_its_defaults() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dashboard_saves_unchanged_topic_forms_without_adding_queues() {
+async fn dashboard_saves_the_form_of_a_retry_topic_without_adding_queues() {
     let (cluster, node) = start(1).await;
     let tool = Tool(cluster.address(node));
-    let mut admin = cluster.admin(node).await;
-    let single =
-        wire::CreateTopicRequest { name: "single".into(), queue_count: 1, ..Default::default() };
-    admin.create_topic(single).await.unwrap();
-    // The form shows 8 readable queues for a broker name that has none.
-    let form = set_perm(6).with("readQueueNums", 8).with("writeQueueNums", 1);
-    for topic in ["single", "%RETRY%g"] {
-        tool.ok(form.clone().with("topic", topic)).await;
-        let describe = wire::DescribeTopicRequest { name: topic.into(), local: false };
-        let described = admin.describe_topic(describe).await.unwrap().into_inner();
-        assert_eq!(described.queues.len(), 1, "{topic}");
-    }
-    let uneven = tool.invoke(form).await;
-    assert!(uneven.remark.contains("readQueueNums is 8"), "{uneven:?}");
+    tool.ok(set_perm(6).with("topic", "%RETRY%g")).await;
+    let describe = wire::DescribeTopicRequest { name: "%RETRY%g".into(), local: false };
+    let described = cluster.admin(node).await.describe_topic(describe).await.unwrap().into_inner();
+    assert_eq!(described.queues.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -529,7 +518,7 @@ async fn mqadmin_creates_lite_and_priority_topics() {
     }
     let describe = wire::DescribeTopicRequest { name: "PRIORITY".into(), local: false };
     let described = cluster.admin(node).await.describe_topic(describe).await.unwrap().into_inner();
-    assert_eq!(described.queues.len(), 3, "each requested queue is one priority level");
+    assert_eq!(described.queues.len(), 8, "each requested queue is one priority level");
 }
 
 fn send_with(id: u64, name: &str, value: &str) -> Frame {

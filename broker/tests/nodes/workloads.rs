@@ -211,7 +211,7 @@ async fn inflight_and_retries(cluster: &Cluster) -> (usize, usize) {
 
 /// Starts a remoting request of `group` for the queue of topic `t`.
 fn frame(code: i32, group: &str) -> Frame {
-    let request = Frame::request(code).with("bname", "broker-a.0").with("consumerGroup", group);
+    let request = Frame::request(code).with("consumerGroup", group);
     request.with("topic", "t").with("queueId", 0)
 }
 

@@ -20,6 +20,17 @@ use serde_value::Value;
 const UNRELEASED: &str = "unreleased.txt";
 const PACKAGE: &str = "raftmq.v1.";
 
+/// The protobuf fields that were deleted since a release. `CHANGELOG.md` states why an upgrade does
+/// not need them: they served remoting clients, which are stopped during the upgrade from 0.3.0.
+const DELETED_FIELDS: [&str; 3] = [
+    "FindMessagesRequest.broker_name_index",
+    "ForwardedRequest.awaited_request_id",
+    "GroupRoute.routes_remoting_to_leader",
+];
+/// The CBOR fields and variants that were deleted for the same reason. A sample that contains one
+/// is exempt.
+const DELETED_CBOR_NAMES: [&str; 2] = ["broker_index", "RequestAbandoned"];
+
 fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/protocol/fixtures")
 }
@@ -32,10 +43,21 @@ fn released_lines() -> BTreeMap<String, String> {
         let name = file.file_name().to_string_lossy().into_owned();
         if name != UNRELEASED {
             let text = fs::read_to_string(file.path()).expect("the fixture is readable");
-            lines.extend(text.lines().map(|line| (line.to_owned(), name.clone())));
+            let kept = text.lines().filter(|line| !is_deleted(line));
+            lines.extend(kept.map(|line| (line.to_owned(), name.clone())));
         }
     }
     lines
+}
+
+fn is_deleted(line: &str) -> bool {
+    match line.split(' ').collect::<Vec<_>>()[..] {
+        ["field", name, ..] => DELETED_FIELDS.contains(&name),
+        ["cbor", _, sample] => {
+            DELETED_CBOR_NAMES.iter().any(|name| sample.contains(&hex::encode(name)))
+        }
+        _ => false,
+    }
 }
 
 fn current_lines() -> BTreeSet<String> {

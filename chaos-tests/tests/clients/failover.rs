@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::driver::{Driver, sorted_bodies};
-use raftmq_proto::raftmq::{CreateTopicRequest, RouteMember, TopicSettings};
-use raftmq_proto::remoting::route;
+use raftmq_proto::raftmq::{CreateTopicRequest, TopicSettings};
 use raftmq_proto::v2::MessageType;
 use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
 use raftmq_test_cluster::{eventually, report_measurement};
@@ -29,9 +28,8 @@ const MESSAGE_GROUPS: usize = 24;
 /// The number of messages per message group. The first ones are in flight when the broker is
 /// killed.
 const MESSAGES_PER_GROUP: usize = 20;
-/// The time for which all brokers are up before the next kill. A client that connected to the
-/// killed broker when it was a follower gets a new route within 30 s. It does not need one, because
-/// it sends to other broker names until then.
+/// The time for which all brokers are up before the next kill. A producer needs no new route,
+/// because its route has every node under some name.
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// The duration of a send from which one of its attempts may have timed out on a healthy node. The
 /// client's retry is then stored again.
@@ -40,10 +38,6 @@ const SEND_INTERVAL: Duration = Duration::from_millis(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time allowed for the routes to reflect the state of the leader's followers.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum time for which the queues of a dead follower may be unavailable. Clients poll routes
-/// every 30 s, and name servers learn of a dead follower within 3 s. The rest is slack for a busy
-/// machine.
-const QUEUE_OUTAGE_MAX: Duration = Duration::from_secs(45);
 
 /// Starts a dedicated cluster and driver (client wrapper process) for one scenario.
 async fn start(ctx: &TestContext<'_>) -> anyhow::Result<(Cluster, Driver)> {
@@ -209,48 +203,9 @@ async fn fifo_sends_survive_a_kill(ctx: &TestContext<'_>, distance: usize) -> an
     Ok(())
 }
 
-/// Returns the index of the follower that the routes assign to the first broker name.
-async fn follower_of_first_name(cluster: &Cluster) -> anyhow::Result<usize> {
-    eventually("a follower in the routes", ROUTE_TIMEOUT, async || {
-        let routes = cluster.routes().await?;
-        let route = routes.iter().flatten().next().context("there are no routes")?;
-        let address = route::address(route, 0);
-        let has_address = |member: &&RouteMember| route::address_at(member, 0) == address;
-        let member = route.members.iter().find(has_address).context("no member has the address")?;
-        ensure!(member.node_id != route.leader_id, "the leader has the address");
-        Ok(member.node_id as usize - 1)
-    })
-    .await
-}
-
-/// Sends until every broker name has accepted a message, and returns the bodies.
-async fn send_to_all_names(
-    driver: &Driver,
-    producer: &str,
-    topic: &str,
-    killed: Instant,
-) -> anyhow::Result<Vec<String>> {
-    let mut pending_names = BTreeSet::from(["broker-a.0", "broker-a.1", "broker-a.2"]);
-    let mut all = Vec::new();
-    while !pending_names.is_empty() {
-        let body = format!("{producer} {}", all.len());
-        // If a broker name is unreachable, the client immediately retries at another.
-        let sent = driver.send(producer, topic, &[&body], json!({})).await;
-        let sent = sent.context("a send failed")?;
-        pending_names.remove(sent["broker"].as_str().context("no broker name")?);
-        ensure!(
-            killed.elapsed() <= QUEUE_OUTAGE_MAX,
-            "no message went to {pending_names:?} in {QUEUE_OUTAGE_MAX:?}"
-        );
-        all.push(body);
-        tokio::time::sleep(SEND_INTERVAL).await;
-    }
-    Ok(all)
-}
-
-/// Measures how long the queues of a dead follower are unavailable. The leader makes consumers
-/// refresh their routes within seconds, whereas producers wait for their next poll, up to 30 s.
-pub async fn dead_followers_queues_recover_after_a_route_refresh(
+/// Measures how long the queues of a dead leader are not read. Its successor makes consumers refresh
+/// their routes within seconds, whereas producers send to the spare names until their next poll.
+pub async fn dead_leaders_queues_are_read_after_a_route_refresh(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     let topic = ctx.name("topic");
@@ -259,44 +214,29 @@ pub async fn dead_followers_queues_recover_after_a_route_refresh(
     cluster
         .create_topics_and_groups(std::slice::from_ref(&topic), std::slice::from_ref(&group))
         .await?;
-    let follower = follower_of_first_name(&cluster).await?;
     driver.consumer("consumer", &group, &topic, json!({})).await?;
     start_producer(&driver, &topic).await?;
     driver.send("producer", &topic, &["before"], json!({})).await?;
     driver.wait_for_events("consumer", 1).await?;
-    cluster.kill(follower)?;
+    cluster.kill(cluster.wait_for_leader().await?)?;
     let killed = Instant::now();
-    let sending = async {
-        send_to_all_names(&driver, "producer", &topic, killed).await?;
-        anyhow::Ok(killed.elapsed())
-    };
-    let reading = async {
-        eventually("a route without the dead follower", ROUTE_TIMEOUT, async || {
-            ensure!(
-                follower_of_first_name(&cluster).await? != follower,
-                "the dead follower is still in the route"
-            );
-            Ok(())
-        })
-        .await?;
-        // A new producer gets the new route, so it fills the queues that the consumer cannot reach
-        // yet.
-        driver.producer("new", &topic, json!({ "timeout_ms": 10_000 })).await?;
-        let sent = send_to_all_names(&driver, "new", &topic, killed).await?;
-        eventually("messages of all broker names", DRAIN_TIMEOUT, async || {
-            let events = driver.events("consumer");
-            let received = sorted_bodies(&events);
-            let missing = sent.iter().find(|body| !received.contains(&body.as_str()));
-            ensure!(missing.is_none(), "{missing:?} is missing");
-            Ok(())
-        })
-        .await?;
-        anyhow::Ok(killed.elapsed())
-    };
-    let (sent, read) = tokio::try_join!(sending, reading)?;
-    println!(
-        "the queues of a dead follower accepted sends after {sent:?}, and were read after {read:?}"
+    let sent: Vec<_> = (0..SENDS_WHILE_DOWN).map(|number| number.to_string()).collect();
+    for body in &sent {
+        driver.send("producer", &topic, &[body], json!({})).await.context("a send failed")?;
+    }
+    eventually("the messages of all queues", DRAIN_TIMEOUT, async || {
+        let events = driver.events("consumer");
+        let received = sorted_bodies(&events);
+        let missing = sent.iter().find(|body| !received.contains(&body.as_str()));
+        ensure!(missing.is_none(), "{missing:?} is missing");
+        Ok(())
+    })
+    .await?;
+    let read = killed.elapsed();
+    println!("the queues of a dead leader were read after {read:?}");
+    report_measurement(
+        &format!("dead_leader_{}_queues_read_ms", ctx.client.name()),
+        read.as_millis(),
     );
-    report_measurement("dead_follower_queues_read_ms", read.as_millis());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Tests with AMQP 1.0 clients. The scenarios and their assertions are in the programs that
+//! Tests with AMQP 1.0 clients, and with the Python remoting client. The scenarios and their assertions are in the programs that
 //! `clients/README.md` lists. Each test starts a cluster, runs one program against it, and kills
 //! and restarts nodes when the program requests it.
 
@@ -46,6 +46,12 @@ pub fn trials() -> Vec<Trial> {
         trial("security", Setup::Secure, "jms", Some("Security.")),
         trial("python", Setup::OneNode, "amqp-python", None),
         trial("go", Setup::OneNode, "amqp-go", None),
+        Trial::test("classic-python_pulls_and_retries", || {
+            let result = run("classic-python", Setup::ThreeNodes, "classic-python", None);
+            result.map_err(|error| format!("{error:#}").into())
+        })
+        // The package has a library only for this architecture.
+        .with_ignored_flag(!cfg!(target_arch = "x86_64")),
         trial("joram", Setup::ThreeNodes, "joram", None).with_ignored_flag(true),
         trial("drill", Setup::Failover, "jms", Some("Drill.")).with_ignored_flag(true),
     ]

@@ -72,7 +72,7 @@ const MEASURED: [&str; 5] = [
     "fifo_sends_survive_a_leader_kill",
     "fifo_sends_survive_a_follower_kill",
     "sends_and_consumers_survive_leader_kills",
-    "dead_followers_queues_recover_after_a_route_refresh",
+    "dead_leaders_queues_are_read_after_a_route_refresh",
 ];
 
 /// The scenarios that are skipped for a client, with the reason that
@@ -229,7 +229,7 @@ fn main() -> anyhow::Result<()> {
         // The remaining entries measure delays, and are ignored by default.
         members::queues_are_rebalanced_within_a_second,
         failover::sends_and_consumers_survive_leader_kills,
-        failover::dead_followers_queues_recover_after_a_route_refresh,
+        failover::dead_leaders_queues_are_read_after_a_route_refresh,
     ];
     let mut trials = Vec::new();
     // The page's columns are in the order of `all`.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{
-    Client, EVENT_TIMEOUT, RouteDuplicates, bodies_in_order, sorted_bodies, split_broker_group,
+    Client, EVENT_TIMEOUT, RouteDuplicates, bodies_in_order, sorted_bodies, split_queue,
 };
 use raftmq_chaos_tests::driver_workload::ensure_one_reader;
 use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, GroupSettings};
@@ -284,7 +284,7 @@ pub async fn orderly_consumers_keep_queue_order(ctx: &TestContext<'_>) -> anyhow
     let mut duplicates = RouteDuplicates::default();
     events.retain(|event| !duplicates.is_duplicate(event, &["body"]));
     for event in &mut events {
-        let queue = split_broker_group(&event["queue"]).context("no queue")?.1.to_owned();
+        let queue = split_queue(&event["queue"]).context("no queue")?.1.to_owned();
         event["queue"] = queue.into();
     }
     ensure_order_of_queues(&events)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::driver::{
-    Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies, split_broker_group,
+    Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies, split_queue,
 };
 use raftmq_proto::names;
 use raftmq_proto::v2::MessageType;
@@ -62,11 +62,10 @@ pub async fn every_send_mode_stores_exactly_once(ctx: &TestContext<'_>) -> anyho
     ensure!((&received["tag"], &received["keys"]) == (&json!("red"), &json!("k1")), "{received}");
     ensure!(received["properties"]["size"] == "7" && received["attempt"] == 1, "{received}");
     if ctx.client.is_remoting() {
-        let (_, broker) = split_broker_group(&sent["broker"]).context("no broker name")?;
-        let (_, queue) = split_broker_group(&received["queue"]).context("no queue")?;
+        let (_, queue) = split_queue(&received["queue"]).context("no queue")?;
         ensure!(sent["status"] == "SEND_OK", "{sent}");
         ensure!(
-            queue == format!("{broker}-{}", sent["queue_id"]),
+            queue.parse().ok() == sent["queue_id"].as_u64(),
             "received {received}, sent {sent}"
         );
     }
@@ -244,7 +243,7 @@ pub async fn request_reply_reaches_the_producer(ctx: &TestContext<'_>) -> anyhow
     let replies = json!({ "replies": true });
     driver.consumer(&consumer, &ctx.name("group"), &topic, replies).await?;
     // A new producer is connected only to the broker that stores its request, and the consumer
-    // sends each reply to the next broker name.
+    // sends each reply to the next queue of the reply topic.
     for number in 0..2 * ctx.cluster.broker_group_count() {
         let producer = format!("{producer}-{number}");
         let request = json!({ "how": "request" });

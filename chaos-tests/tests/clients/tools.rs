@@ -16,7 +16,7 @@ impl TestContext<'_> {
 }
 
 fn is_queue_row(line: &str) -> bool {
-    ["broker-a.", "broker-b.", "broker-c."].iter().any(|name| line.contains(name))
+    line.split_whitespace().any(|word| ["broker-a", "broker-b", "broker-c"].contains(&word))
 }
 
 /// Sums a zero-based column over the queue rows of an `mqadmin` table.
@@ -36,7 +36,7 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
     let producer = ctx.name("producer");
     let consumer = ctx.name("consumer");
     let cluster = ctx.mqadmin(&["clusterList"]).await?;
-    let names = ["broker-a.0", "broker-a.1", "broker-a.2"];
+    let names = ["broker-a ", "broker-a.spare-1", "broker-a.spare-2"];
     ensure!(names.iter().all(|name| cluster.contains(name)), "{cluster}");
     // The first round creates the topic and the group, and the second updates them.
     for (queues, retries) in [("1", "3"), ("2", "5")] {
@@ -75,7 +75,7 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
 
     let status = ctx.mqadmin(&["topicStatus", "-t", &topic]).await?;
     ensure!(sum(&status, 3) == SENT as u64, "{status}");
-    let queue_count = 6 * ctx.cluster.broker_group_count();
+    let queue_count = 2 * ctx.cluster.broker_group_count();
     ensure!(status.lines().filter(|line| is_queue_row(line)).count() == queue_count, "{status}");
     let connected = ctx.mqadmin(&["consumerConnection", "-g", &group]).await?;
     ensure!(connected.contains(&consumer) && connected.contains(&topic), "{connected}");
@@ -112,7 +112,7 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
     // `brokerConsumeStats` omits empty queues, and each thread of the producer starts at a random queue.
     let used_queue = status.lines().find(|line| sum(line, 3) > 0);
     let name = used_queue.and_then(|line| line.split_whitespace().next()).context("no messages")?;
-    let broker = cluster.lines().find(|line| line.contains(name));
+    let broker = cluster.lines().find(|line| line.split_whitespace().nth(1) == Some(name));
     let address = broker.and_then(|line| line.split_whitespace().nth(3)).context("no address")?;
     let all = ctx.mqadmin(&["brokerConsumeStats", "-b", address]).await?;
     ensure!(all.contains(&group), "{all}");
@@ -120,6 +120,11 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
     ensure!(status.contains("msgPutTotalTodayNow"), "{status}");
     let rates = ctx.mqadmin(&["statsAll", "-t", &topic]).await?;
     ensure!(rates.contains(&group), "{rates}");
+    let received_today = rates
+        .lines()
+        .find(|line| line.contains(&group))
+        .and_then(|line| line.split_whitespace().nth(5));
+    ensure!(received_today == Some(&SENT.to_string()), "{rates}");
     let producers = ctx.mqadmin(&["producer", "-b", address]).await?;
     ensure!(producers.contains(&producer), "{producers}");
     let messages = ctx.mqadmin(&["printMsg", "-t", &topic]).await?;
@@ -155,7 +160,7 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
     Ok(())
 }
 
-/// Checks that `mqadmin` shows two queues per broker name for the topic, and five retries for the
+/// Checks that `mqadmin` shows two queues per broker group for the topic, and five retries for the
 /// group.
 async fn mqadmin_shows_settings(
     ctx: &TestContext<'_>,
@@ -164,7 +169,7 @@ async fn mqadmin_shows_settings(
 ) -> anyhow::Result<()> {
     let route = ctx.mqadmin(&["topicRoute", "-t", topic]).await?;
     ensure!(
-        route.matches(r#""writeQueueNums":2"#).count() == 3 * ctx.cluster.broker_group_count(),
+        route.matches(r#""readQueueNums":2"#).count() == ctx.cluster.broker_group_count(),
         "{route}"
     );
     let clusters = ctx.mqadmin(&["topicClusterList", "-t", topic]).await?;
@@ -182,7 +187,7 @@ async fn mqadmin_shows_settings(
     let exported: serde_json::Value = serde_json::from_slice(&exported)?;
     ensure!(
         exported["topicConfigTable"][topic]["writeQueueNums"]
-            == 6 * ctx.cluster.broker_group_count(),
+            == 2 * ctx.cluster.broker_group_count(),
         "{exported}"
     );
     ensure!(exported["subscriptionGroupTable"][group]["retryMaxTimes"] == 5, "{exported}");
@@ -196,14 +201,14 @@ async fn mqadmin_moves_offsets(
     topic: &str,
     group: &str,
 ) -> anyhow::Result<()> {
-    let queue = ["-t", topic, "-b", "broker-a.1", "-i", "1"];
+    let queue = ["-t", topic, "-b", "broker-a", "-i", "1"];
     let send = [&["sendMessage", "-p", "by hand", "-k", "last-key"], &queue[..]].concat();
     let sent = ctx.mqadmin(&send).await?;
     ensure!(sent.contains("SEND_OK"), "{sent}");
     let status = ctx.mqadmin(&["topicStatus", "-t", topic]).await?;
     let end =
         status.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
-            ["broker-a.1", "1", _, end, ..] => end.parse::<u64>().ok(),
+            ["broker-a", "1", _, end, ..] => end.parse::<u64>().ok(),
             _ => None,
         });
     let last = (end.context("the queue is not listed")? - 1).to_string();
@@ -228,7 +233,7 @@ async fn mqadmin_restricts_and_clones(
     // Name servers learn of the change from the leader's next registration.
     eventually("the route to be read-only", EVENT_TIMEOUT, async || {
         let route = ctx.mqadmin(&["topicRoute", "-t", topic]).await?;
-        ensure!(route.matches(r#""perm":4"#).count() >= 3, "{route}");
+        ensure!(route.contains(r#""perm":4"#) && !route.contains(r#""perm":6"#), "{route}");
         Ok(())
     })
     .await?;

@@ -24,9 +24,8 @@ use self::intended::IntendedDifferences;
 use self::player::{Implementation, System};
 use self::sequence::{Sequence, Server};
 
-/// The broker name that receives all requests. `rocketmq.conf` gives RocketMQ's broker the name of
-/// the first of RaftMQ's three, which a follower serves.
-const BROKER_NAME: &str = "broker-a.0";
+/// The broker name that receives all requests. `rocketmq.conf` gives it to RocketMQ's broker too.
+const BROKER_NAME: &str = "broker-a";
 /// The file whose sequences run on brokers that create missing topics.
 const AUTO_CREATION_FILE: &str = "auto-creation";
 

@@ -27,6 +27,7 @@ mod pull;
 mod queue;
 mod recorder;
 mod redelivery;
+mod remoting;
 mod request;
 mod retried;
 mod sender;
@@ -47,6 +48,7 @@ pub use self::recorder::{
     Counts, PendingOperation, Recorder, monotonic_ns, now_ms, read_history, write_report,
 };
 pub use self::redelivery::Redelivery;
+pub use self::remoting::Remoting;
 pub use self::request::{RequestError, Sink, record};
 pub use self::retried::Retried;
 pub use self::transactions::{RESOLUTION_TIMEOUT, Transactions, record_undecided};

@@ -2,8 +2,10 @@
 //! `ok`, `fail` (definitely had no effect) or `unknown`.
 
 use parking_lot::Mutex;
+use raftmq_client::remoting::RemotingError;
 use raftmq_client::{Outcome, RpcError, SendError};
 use raftmq_history::{Action, Phase};
+use raftmq_proto::remoting::codes;
 use raftmq_proto::v2::Code;
 
 use super::external::ExternalOperation;
@@ -101,6 +103,14 @@ impl From<SendError> for RequestError {
     fn from(error: SendError) -> Self {
         let had_no_effect = error.outcome() == Outcome::NotApplied;
         Self { had_no_effect, code: None, text: error.to_string() }
+    }
+}
+
+/// Of the remoting protocol's errors, only a denial proves that the request had no effect.
+impl From<RemotingError> for RequestError {
+    fn from(error: RemotingError) -> Self {
+        let code = error.has_code(codes::NO_PERMISSION).then_some(Code::Unauthorized);
+        Self { had_no_effect: code.is_some(), code, text: error.to_string() }
     }
 }
 

@@ -6,8 +6,8 @@
 //! so a restarted command resumes after the last copied message.
 //!
 //! - `queue` has the loop that copies a queue, and `offset_sync` translates consumer offsets.
-//! - `metadata` copies topics and consumer groups, `remote_queue` accesses the offsets of a queue,
-//!   and `retries` moves the retry messages of a group that has switched clusters.
+//! - `metadata` copies topics and consumer groups, and `retries` moves the retry messages of a
+//!   group that has switched clusters.
 //! - `migrate` copies in one direction, and `mirror` in both.
 //!
 //! One task per queue copies messages and retries after errors. The caller's task periodically
@@ -20,7 +20,6 @@ pub mod migrate;
 pub mod mirror;
 mod offset_sync;
 mod queue;
-mod remote_queue;
 mod retries;
 
 use std::time::Duration;

@@ -42,7 +42,7 @@ Ports, with --port 8081:
   5672               JMS and AMQP 1.0 clients; with a different --port, they use a client port
 
 With --listen, node 1 serves port 8081, and the ports 8081, 5672 and 8184 work behind any port
-mapping. RocketMQ 4 clients also need the ports 9876, 10911, 10914 and 10917.
+mapping. RocketMQ 4 clients also need the ports 9876 and 10911.
 
 Ctrl-C shuts down gracefully; a restart with the same --data-dir keeps all data.";
 
@@ -260,8 +260,7 @@ fn client_port(args: &DevArgs, node_id: u64) -> u16 {
     args.port + 100 * node_id as u16
 }
 
-/// Returns the first remoting port of a node. Nodes are 10 ports apart, because each listens on
-/// three remoting ports and their three VIP channel ports.
+/// Returns the remoting port of a node.
 fn remoting_port(args: &DevArgs, node_id: u64) -> u16 {
     match args.port {
         PORT_DEFAULT => REMOTING_BROKER_PORT + 10 * (node_id as u16 - 1),

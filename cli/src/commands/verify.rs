@@ -11,7 +11,7 @@ use clap::Args;
 use raftmq_client::Admin;
 use raftmq_history::check::{self, Checker, Expectations, Finding, Verdict};
 use raftmq_history::report::Run;
-use raftmq_workload::{Context, Placed, Recorder, write_report};
+use raftmq_workload::{Context, Placed, Recorder, Remoting, write_report};
 
 use self::resources::Resources;
 use self::session::Session;
@@ -29,6 +29,7 @@ const AFTER_HELP: &str = "\
 Examples:
   raftmq verify --duration 5s                   a quick check after an installation
   raftmq verify --duration 5m --report drill    kill some nodes, then open drill/report.html
+  raftmq verify --remoting                      check the protocol of RocketMQ 4 clients
 
 The exit code is 0 if every guarantee held, and 7 if one was violated. It is 4 if the cluster was
 unreachable or did not recover in time, which proves no violation. Ctrl-C ends the load early; the
@@ -47,6 +48,10 @@ pub struct VerifyArgs {
     /// Messages per second in each broker group
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(8..=10_000))]
     rate: u32,
+    /// Use the remoting protocol of RocketMQ 4 clients instead: one topic per broker group, with
+    /// sends, pulls, committed offsets and send-backs
+    #[arg(long)]
+    remoting: bool,
     /// Time after the load within which the cluster must be available and deliver the backlog
     #[arg(long, default_value = "2m", value_name = "DURATION", value_parser = parse::interval)]
     recovery_timeout: Duration,
@@ -76,16 +81,25 @@ impl VerifyArgs {
         Ok(())
     }
 
+    /// Returns the workloads of one broker group, whose topics have names that start with `prefix`.
+    fn workloads(&self, broker_group: &str, prefix: &str) -> Vec<Placed> {
+        let rate_per_s = self.rate.into();
+        if !self.remoting {
+            return Placed::all_message_types(broker_group, prefix, rate_per_s).into();
+        }
+        let topic = format!("{prefix}-remoting");
+        let workload = Remoting { broker_group: broker_group.to_owned(), topic, rate_per_s };
+        vec![Placed::new(broker_group, workload)]
+    }
+
     fn expectations(&self) -> Expectations {
+        let features: &[Checker] = if self.remoting {
+            &[Checker::Order, Checker::Pull]
+        } else {
+            &[Checker::FifoOrder, Checker::Delays, Checker::Transactions]
+        };
         Expectations {
-            required: [
-                Checker::Lost,
-                Checker::Duplicate,
-                Checker::FifoOrder,
-                Checker::Delays,
-                Checker::Transactions,
-            ]
-            .into(),
+            required: [Checker::Lost, Checker::Duplicate].iter().chain(features).copied().collect(),
             // These checkers need to know which nodes the operator has restarted or wiped.
             skipped: [Checker::Leaders, Checker::Replicas].into(),
             reads_replicas: false,
@@ -108,9 +122,7 @@ pub(crate) async fn run(args: VerifyArgs) -> Result<(), Failure> {
     // The name of a broker group may have characters that the name of a topic must not have.
     let workloads: Vec<Placed> = (1..)
         .zip(broker_groups.keys())
-        .flat_map(|(number, name)| {
-            Placed::all_message_types(name, &format!("{prefix}-{number}"), args.rate.into())
-        })
+        .flat_map(|(number, name)| args.workloads(name, &format!("{prefix}-{number}")))
         .collect();
     let recorder =
         args.report.as_deref().map_or_else(|| Ok(Recorder::in_memory()), create_recorder)?;

@@ -4,9 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use raftmq_broker::{
-    Config, FlushMode, Member, RemotingRoute, Timing, broker_settings, duration_text,
-};
+use raftmq_broker::{Config, FlushMode, Member, Timing, broker_settings, duration_text};
 use raftmq_proto::limits::{SECRET_KEY_BYTES_MAX, STRONG_KEY_BYTES_MIN};
 use raftmq_proto::names;
 use raftmq_proto::signature::Credentials;
@@ -45,32 +43,6 @@ impl SettingValue<FlushMode> for Flush {
         Some(match field {
             FlushMode::Sync => Self::Sync,
             FlushMode::Async => Self::Async,
-        })
-    }
-}
-
-/// The nodes to which remoting clients connect.
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum RemotingRouteSetting {
-    /// Connect to the followers, which hide a leader failure
-    Follower,
-    /// Connect to the leader, which saves a round trip
-    Leader,
-}
-
-impl SettingValue<RemotingRoute> for RemotingRouteSetting {
-    fn to_field(&self) -> RemotingRoute {
-        match self {
-            Self::Follower => RemotingRoute::Follower,
-            Self::Leader => RemotingRoute::Leader,
-        }
-    }
-
-    fn from_field(field: &RemotingRoute) -> Option<Self> {
-        Some(match field {
-            RemotingRoute::Follower => Self::Follower,
-            RemotingRoute::Leader => Self::Leader,
         })
     }
 }
@@ -448,7 +420,7 @@ mod tests {
         let advertise = "--remoting-advertise-port";
         let forwarded = config(&[listen, &format!("{advertise}=30111")]).unwrap();
         assert_eq!(forwarded.remoting_advertise_port, Some(30_111));
-        assert!(config(&[listen, &format!("{advertise}=65535")]).is_err());
+        assert!(config(&[listen, &format!("{advertise}=2")]).is_err());
         assert!(config(&[&format!("{advertise}=30111")]).is_err());
     }
 

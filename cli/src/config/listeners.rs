@@ -10,9 +10,8 @@ use raftmq_transport::{IpNet, NamedListener};
 use super::{bind_address, host, is_wildcard, without_blanks};
 use crate::exit::Failure;
 
-/// The valid range of the first remoting port. The broker also uses ports from two below it to six
-/// above it.
-pub(super) const REMOTING_PORTS: RangeInclusive<u16> = 3..=u16::MAX - 6;
+/// The valid range of a remoting port. The VIP channel uses the port minus 2.
+pub(super) const REMOTING_PORTS: RangeInclusive<u16> = 3..=u16::MAX;
 
 const NAME_LEN_MAX: usize = 32;
 const NAME_SERVER_KEYS: &[&str] = &["name", "listen", "proxy"];
@@ -163,7 +162,7 @@ mod tests {
     #[test]
     fn remoting_address_must_be_reachable() {
         assert_eq!(remoting_address("[::1]:20911"), Ok(("[::1]".to_owned(), 20_911)));
-        for address in ["host", "0.0.0.0:10911", "host:65535"] {
+        for address in ["host", "0.0.0.0:10911", "host:2"] {
             assert!(remoting_address(address).is_err(), "{address}");
         }
     }

@@ -152,7 +152,6 @@ fn pulls_that_a_follower_serves_count_as_received() {
     let follower = cluster.nodes[cluster.follower()].client();
     let reader = connect_producer(&follower, "reader");
     let pull = Frame::request(codes::PULL_MESSAGE)
-        .with("bname", "broker-a.0")
         .with("topic", "t")
         .with("consumerGroup", "g")
         .with("queueId", 0)

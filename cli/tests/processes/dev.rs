@@ -9,8 +9,7 @@ use std::process::Command;
 
 use raftmq_client::remoting;
 use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::route::PORT_STEP;
-use raftmq_proto::route::{BROKER_NAME_COUNT, endpoints};
+use raftmq_proto::route::endpoints;
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_test_cluster::launch::unique_host;
@@ -222,13 +221,11 @@ async fn image_serves_grpc_amqp_and_the_console_on_any_published_port() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs network namespaces: make extended SHARD=large"]
 async fn image_serves_remoting_at_the_advertised_address() {
-    const FIRST_PORT: u16 = 7911;
+    const MAPPED_PORT: u16 = 7911;
     let host = unique_host();
     let container =
-        Container::start(&["--advertise", &format!("{host}:{FIRST_PORT}"), "--nodes=3"]);
-    for offset in (0..BROKER_NAME_COUNT).map(|index| (index * PORT_STEP) as u16) {
-        container.forward(TcpListener::bind((host, FIRST_PORT + offset)).unwrap(), 10_911 + offset);
-    }
+        Container::start(&["--advertise", &format!("{host}:{MAPPED_PORT}"), "--nodes=3"]);
+    container.forward(TcpListener::bind((host, MAPPED_PORT)).unwrap(), 10_911);
     // This also creates the topic.
     assert_grpc_works(&container.publish(8081)).await;
 

@@ -123,7 +123,7 @@ fn queue_lock_survives_a_brief_pause_of_the_node_of_its_holder() {
     eventually("a second process with the same client ID does not get the lock", || {
         attempt += 1;
         cluster.ok(&format!("group create g{attempt}"));
-        let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": 0 });
+        let queue = json!({ "topic": "t", "brokerName": "broker-a", "queueId": 0 });
         let lock =
             json!({ "consumerGroup": format!("g{attempt}"), "clientId": "id", "mqSet": [queue] });
         let request_lock = |node: &Node| {

@@ -518,7 +518,7 @@ fn size_limit_rejects_remoting_sends_before_and_after_a_move() {
     a.ok("topic create t --queues 1 --max-size 10B --broker-groups a");
     let connection = TcpStream::connect(a.nodes[0].client()).unwrap();
     let send = |body: &'static str| {
-        let request = Frame::request(codes::SEND_MESSAGE).with("bname", "a.0").with("queueId", 0);
+        let request = Frame::request(codes::SEND_MESSAGE).with("queueId", 0);
         remoting_request(&connection, &request.with("topic", "t").with_body(body))
     };
     let assert_full = || {

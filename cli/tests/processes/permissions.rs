@@ -151,8 +151,7 @@ async fn create_user(node: &Node, name: &str, prefix: Option<&str>, is_super: bo
 
 /// Stores a message of the victim in the first queue of `topic`, and returns its offset message ID.
 async fn send_as_victim(target: Target<'_>, topic: &str) -> String {
-    let broker_name = format!("{}.0", BROKER_GROUPS[target.broker_group]);
-    let send = Frame::request(codes::SEND_MESSAGE).with("bname", broker_name).with("queueId", 0);
+    let send = Frame::request(codes::SEND_MESSAGE).with("queueId", 0);
     let send = send.with("topic", topic).with_body("confidential");
     let mut stream = TcpStream::connect(target.node.client()).await.unwrap();
     wait_for("a send of the victim", async || {

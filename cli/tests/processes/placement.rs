@@ -97,8 +97,7 @@ fn broadcasting_consumer_starts_a_moved_queue_at_its_oldest_message() {
         let body = json!({ "clientID": model, "consumerDataSet": [member] }).to_string();
         let heartbeat = Frame::request(codes::HEART_BEAT).with_body(body);
         assert_eq!(remoting_request(&connection, &heartbeat).code, codes::SUCCESS);
-        let request =
-            |code| Frame::request(code).with("bname", "b.0").with("topic", "t").with("queueId", 0);
+        let request = |code| Frame::request(code).with("topic", "t").with("queueId", 0);
         let end = remoting_request(&connection, &request(codes::GET_MAX_OFFSET));
         assert_eq!(end.field("offset"), "3");
         let pull = request(codes::PULL_MESSAGE)

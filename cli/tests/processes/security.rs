@@ -469,7 +469,7 @@ fn audit_log_records_changes_and_rejections_but_no_secrets() {
     assert!(core[0] == "1" || core[1] == "0", "{core:?}");
 }
 
-/// RocketMQ's tools repeat a change at each of the three broker names of a broker group.
+/// RocketMQ's tools repeat a change at each broker name of a broker group.
 #[test]
 fn repeated_remoting_changes_are_not_audited_as_failures() {
     let cluster = Cluster::start(1);

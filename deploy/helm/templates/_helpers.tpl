@@ -125,8 +125,8 @@ spec:
   {{- range $target, $port := .ports }}
     - name: {{ $target }}
       port: {{ $port }}
-      {{- /* The listener's client port detects these protocols. */}}
-      targetPort: ext-{{ has $target (list "amqp" "remoting") | ternary "client" $target }}
+      {{- /* The listener's client port also serves AMQP, and the remoting clients of a name server. */}}
+      targetPort: ext-{{ has $port (list 5672 9876) | ternary "client" $target }}
       {{- if $is_node_port }}
       nodePort: {{ $.digits }}{{ mod $port 100 | printf "%02d" }}
       {{- end }}

@@ -2,7 +2,7 @@
 //!
 //! The Java and Go clients send only such headers, and a generic JSON library spends more time on
 //! one than the broker needs to store its message. The reader accepts a subset of the valid headers.
-//! It never rejects input: `header::from_json` passes every other header to `serde_json`.
+//! It never rejects input: `header::from_json` passes every other header to `lenient_json`.
 
 use super::{FIELDS_MAX, Fields, Frame};
 

@@ -22,7 +22,8 @@ use bytes::{Buf, BufMut, Bytes, TryGetError};
 use serde::de::{DeserializeSeed, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use super::{FIELDS_MAX, Fields, Frame, FrameError, SerializeType, compact_json};
+use super::{FIELDS_MAX, Fields, Frame, FrameError, SerializeType, compact_json, lenient_json};
+use crate::limits::PROPERTY_BYTES_MAX;
 
 /// The language names, indexed by their code in binary headers (`LanguageCode` in RocketMQ).
 const LANGUAGES: [&str; 14] = [
@@ -30,23 +31,17 @@ const LANGUAGES: [&str; 14] = [
     "OMS", "RUST", "NODE_JS",
 ];
 
-/// The JSON representation of a `RemotingCommand` header.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+/// The JSON representation of a `RemotingCommand` header. Some clients omit every value that is 0.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 struct JsonHeader {
     code: i32,
-    #[serde(default)]
     language: String,
-    #[serde(default)]
     version: i32,
-    #[serde(default)]
     opaque: i32,
-    #[serde(default)]
     flag: i32,
-    #[serde(default)]
-    remark: Option<String>,
-    #[serde(default)]
-    ext_fields: Option<Fields>,
+    remark: String,
+    ext_fields: Fields,
 }
 
 /// A field name, which is borrowed from the input unless it contains an escape sequence.
@@ -138,15 +133,15 @@ pub(super) fn from_json(header: &[u8]) -> Result<Frame, FrameError> {
 /// Parses a header with the generic JSON parser, which defines the valid headers and the errors.
 pub(super) fn from_any_json(header: &[u8]) -> Result<Frame, FrameError> {
     let json: JsonHeader =
-        serde_json::from_slice(header).map_err(|error| FrameError(error.to_string()))?;
+        lenient_json::from_slice(header).map_err(|error| FrameError(error.to_string()))?;
     Ok(Frame {
         code: json.code,
         language: json.language,
         version: json.version,
         opaque: json.opaque,
         flag: json.flag,
-        remark: json.remark.unwrap_or_default(),
-        fields: json.ext_fields.unwrap_or_default(),
+        remark: json.remark,
+        fields: json.ext_fields,
         ..Frame::default()
     })
 }
@@ -217,6 +212,10 @@ fn take(bytes: &mut Bytes, length_bytes: usize) -> Result<Bytes, FrameError> {
 }
 
 fn take_text(bytes: &mut Bytes, length_bytes: usize) -> Result<String, FrameError> {
-    String::from_utf8(take(bytes, length_bytes)?.into())
-        .map_err(|_| FrameError("header contains invalid UTF-8".to_owned()))
+    let text = take(bytes, length_bytes)?;
+    // RocketMQ replaces invalid UTF-8, which can triple the size of a text.
+    if text.len() > PROPERTY_BYTES_MAX && str::from_utf8(&text).is_err() {
+        return Err(FrameError("header contains invalid UTF-8".to_owned()));
+    }
+    Ok(String::from_utf8_lossy(&text).into_owned())
 }

@@ -23,6 +23,7 @@ pub mod codes;
 mod compact_json;
 mod fields;
 mod header;
+pub mod lenient_json;
 pub mod properties;
 pub mod record;
 pub mod requester;
@@ -198,9 +199,9 @@ impl Frame {
         self.int_field(name)?.try_into().ok()
     }
 
-    /// Returns whether a header field has the value `true`.
+    /// Returns whether a header field is `true` in any case, as Java's `Boolean.parseBoolean` does.
     pub fn bool_field(&self, name: &str) -> bool {
-        self.field(name) == "true"
+        self.field(name).eq_ignore_ascii_case("true")
     }
 
     /// Returns an error if the header of a request has an oversized field or an unsupported

@@ -1,21 +1,21 @@
-//! Builds routes for remoting clients such that a leader failure breaks none of their connections.
+//! Builds the routes of remoting clients, to which a broker group is one broker.
 //!
-//! A remoting client reaches a queue only at the address in its route, which it refreshes every 30
-//! seconds. A broker group therefore exposes a fixed number of broker names, independent of its
-//! nodes. Each queue belongs permanently to one broker name, and each broker name resolves to a
-//! follower as long as at least two followers are reachable. Any node can serve any broker name,
-//! because followers forward requests to the leader. `docs/decisions/0017` gives the rationale.
+//! The broker has the broker group's name and the topic's real queue IDs. Its address is the load
+//! balancer's if there is one, and otherwise the leader's. A client refreshes its routes every 30 s,
+//! and retries a send only on another broker name. A broker group without a load balancer therefore
+//! also has two write-only *spare names* at its followers, which forward sends to the leader.
+//!
+//! A producer's list consists of whole copies of the topic's N queues, so position `p` is always
+//! queue `p % N`, and a node need not know which name a send has addressed.
+//! `docs/decisions/0017` gives the rationale.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use serde_json::json;
 
 use crate::names;
 use crate::raftmq::{GroupRoute, RouteMember, RouteTopic, TopicPermission};
-use crate::route::{
-    BROKER_NAME_COUNT, TEMPLATE_QUEUES, auto_created_topic, queue_count_for_broker,
-};
+use crate::route::auto_created_topic;
 
 /// The broker ID of the address that accepts sends (`MixAll.MASTER_ID` in RocketMQ).
 const MASTER_ID: u32 = 0;
@@ -30,61 +30,60 @@ const REFRESH_ENTRIES_PER_BROKER: usize = 2;
 /// address could block for the whole send timeout. Port 4 and its VIP channel, 2, are unassigned.
 const REFUSING_ADDRESS: &str = "127.0.0.1:4";
 
-/// Returns the broker name `<group>.<index>`. It cannot collide with the names in gRPC routes,
-/// `<group>-<node id>`, because broker group names contain no dot.
-pub fn broker_name(group: &str, broker_index: u32) -> String {
-    format!("{group}.{broker_index}")
-}
+/// The suffixes of the spare names. A broker group's name contains no dot, so they cannot collide.
+const SPARE_SUFFIXES: [&str; 2] = [".spare-1", ".spare-2"];
+/// The number of times that `orderTopicConf` lists the leaders' queues before those of the spare
+/// names. One send in 16 then goes through a follower.
+const LEADER_COPIES: usize = 30;
 
-/// Returns the broker group in a broker name of the form `<group>.<index>`. A name without a dot is
-/// returned unchanged.
+/// Returns the broker group that a broker name belongs to. It differs only from a spare name.
 pub fn broker_group(broker_name: &str) -> &str {
-    broker_name.rsplit_once('.').map_or(broker_name, |(group, _)| group)
+    let without_suffix = |suffix| broker_name.strip_suffix(suffix);
+    SPARE_SUFFIXES.into_iter().find_map(without_suffix).unwrap_or(broker_name)
 }
 
-/// Returns the index in a broker name of `group`, or `None` if `text` is not one of the group's
-/// broker names.
-pub fn parse_broker_name(group: &str, text: &str) -> Option<u32> {
-    let number = text.strip_prefix(group)?.strip_prefix('.')?.parse().ok()?;
-    (number < BROKER_NAME_COUNT).then_some(number)
+impl RouteMember {
+    /// Returns the `host:port` at which the node serves remoting clients.
+    pub fn remoting_address(&self) -> String {
+        match (self.remoting_port, self.client_address.rsplit_once(':')) {
+            (0, _) | (_, None) => self.client_address.clone(),
+            (port, Some((host, _))) => format!("{host}:{port}"),
+        }
+    }
 }
 
-/// The distance between the ports on which a node serves consecutive broker names. It leaves space
-/// for each name's VIP channel at `port - 2`, which older clients can be configured to use.
-pub const PORT_STEP: u32 = 3;
-
-/// Returns the address that routes advertise for a broker name.
-///
-/// Broker names are assigned to reachable followers. If there are fewer than two, the leader is
-/// used too: clients cache a route for 30 s, and all sends would fail if the only node in the route
-/// stopped.
-///
-/// The follower with the lowest ID gets the fewest names. It is the first to start an election when
-/// the leader fails, so it is the likeliest next leader.
-///
-/// With `remoting_route = "leader"`, the leader gets all names as long as it is known.
-pub fn address(route: &GroupRoute, broker_index: u32) -> String {
-    if route.routes_remoting_to_leader
-        && let Some(leader) = route.leader()
-    {
-        return address_at(leader, broker_index);
+/// Returns the address of the broker group's own name: that of its load balancer or its leader. If
+/// the leader is unknown or lacks the client's listener, another node takes its place.
+pub fn address(route: &GroupRoute) -> String {
+    if !route.load_balancer.is_empty() {
+        return route.load_balancer.clone();
     }
-    let mut members: Vec<&RouteMember> = route.members.iter().collect();
-    members.retain(|member| !member.is_unavailable && member.node_id != route.leader_id);
-    members.sort_by_key(|member| Reverse(member.node_id));
-    if members.len() < 2 {
-        members.extend(route.leader());
-    }
-    let member = members.get(broker_index as usize % members.len().max(1));
-    member.map_or_else(String::new, |member| address_at(member, broker_index))
+    let substitute = || route.members.iter().min_by_key(|member| member.is_unavailable);
+    route.leader().or_else(substitute).map_or_else(String::new, RouteMember::remoting_address)
 }
 
-/// Returns the address at which `member` serves the broker name with the given index.
-pub fn address_at(member: &RouteMember, broker_index: u32) -> String {
-    match (member.remoting_port, member.client_address.rsplit_once(':')) {
-        (0, _) | (_, None) => member.client_address.clone(),
-        (port, Some((host, _))) => format!("{host}:{}", port + broker_index * PORT_STEP),
+/// Returns whether the broker group has spare names, which it needs if its nodes have different
+/// addresses and no load balancer. The result does not change when a node fails.
+pub fn has_spares(route: &GroupRoute) -> bool {
+    let mut addresses = route.members.iter().map(RouteMember::remoting_address);
+    let first = addresses.next();
+    route.load_balancer.is_empty() && addresses.any(|address| Some(address) != first)
+}
+
+/// Returns the broker group's own name and then its spare names, each with its address.
+fn broker_names(route: &GroupRoute) -> Vec<(String, String)> {
+    let own_address = address(route);
+    let mut names = vec![(route.broker_group.clone(), own_address.clone())];
+    if has_spares(route) {
+        let available = route.members.iter().filter(|member| !member.is_unavailable);
+        let others = available.map(RouteMember::remoting_address);
+        let mut others = others.filter(|address| *address != own_address).cycle();
+        for suffix in SPARE_SUFFIXES {
+            let address = others.next().unwrap_or_else(|| own_address.clone());
+            names.push((format!("{}{suffix}", route.broker_group), address));
+        }
     }
+    names
 }
 
 /// The queues that one broker group has of a topic.
@@ -92,7 +91,7 @@ pub fn address_at(member: &RouteMember, broker_index: u32) -> String {
 pub struct Placement<'a> {
     /// The broker group.
     pub route: &'a GroupRoute,
-    /// The number of queues across all broker names of the group.
+    /// The number of queues.
     pub queue_count: u32,
     /// The topic's permission in the group.
     pub permission: TopicPermission,
@@ -118,10 +117,18 @@ impl<'a> Placement<'a> {
     pub fn implied(route: &'a GroupRoute, topic: &str) -> Option<Self> {
         let implied = Self::new(route, &auto_created_topic(topic));
         if topic == names::TEMPLATE_TOPIC {
-            route.auto_create_topics.then_some(Self { queue_count: TEMPLATE_QUEUES, ..implied })
+            route.auto_create_topics.then_some(implied)
         } else {
             (topic == route.cluster || names::is_routable_before_creation(topic)).then_some(implied)
         }
+    }
+
+    /// Returns the broker name under which a producer's list has these queues in the copy of the
+    /// spare name with `suffix`. A broker group without spare names repeats its own name, because
+    /// tools would count a node again for each further name at its address.
+    fn spare_name(&self, suffix: &str) -> String {
+        let suffix = if has_spares(self.route) { suffix } else { "" };
+        format!("{}{suffix}", self.route.broker_group)
     }
 }
 
@@ -133,7 +140,8 @@ pub struct RouteFormat {
     /// Whether the client is the Go client, which ignores `orderTopicConf` and reads `null` as an
     /// address (`TopicRouteData.decode` in its `internal/route.go`).
     pub is_go: bool,
-    /// Whether to add brokers without an address, which make a rebalance fetch the route again.
+    /// Whether a route with spare names gets brokers without an address, which make a rebalance
+    /// fetch the route again.
     pub has_refresh_entries: bool,
     /// Whether to list the brokers of unreachable groups, at an address that refuses connections.
     /// The Java client retries an asynchronous send after a refused connection, but not after a
@@ -142,44 +150,48 @@ pub struct RouteFormat {
 }
 
 /// Encodes the body of a `GET_ROUTEINFO_BY_TOPIC` response (`TopicRouteData` in RocketMQ).
-///
-/// The queues of several broker groups alternate by broker name. A producer retries a failed send
-/// at the next broker name in its list, which then belongs to another group. The Java client sorts
-/// `queueDatas` by name, so `orderTopicConf` repeats the writable queues in the intended order.
-pub fn topic_route_data(placements: &[Placement<'_>], format: RouteFormat) -> Vec<u8> {
-    let permission = |placement: &Placement<'_>| match placement.permission {
-        permission if placement.is_unreachable => permission.without_reads(),
-        permission => permission,
+/// `placements` must be sorted by the name of the broker group.
+pub fn topic_route_data(topic: &str, placements: &[Placement<'_>], format: RouteFormat) -> Vec<u8> {
+    let is_template = topic == names::TEMPLATE_TOPIC;
+    let uses_spares = placements.iter().any(|placement| has_spares(placement.route));
+    let needs_order = uses_spares || placements.iter().any(|placement| placement.is_unreachable);
+    // With `orderTopicConf`, Java would ignore the queue count that its application has chosen.
+    let order = (needs_order && !is_template).then(|| order_conf(placements, uses_spares));
+    let order = order.filter(|order| !order.is_empty());
+    let order =
+        order.map_or(String::new(), |order| format!(r#""orderTopicConf":{},"#, json!(order)));
+
+    let queue_data = |name: &str, permission: TopicPermission, readable: u32, writable: u32| {
+        json!({
+            "brokerName": name,
+            "perm": permission.perm(),
+            "readQueueNums": readable,
+            "topicSysFlag": 0,
+            "writeQueueNums": writable,
+        })
     };
     let mut queues = Vec::new();
-    let mut send_order = Vec::new();
-    for broker_index in 0..BROKER_NAME_COUNT {
-        for placement in placements {
-            let name = broker_name(&placement.route.broker_group, broker_index);
-            let readable = queue_count_for_broker(placement.queue_count, broker_index);
-            // A broker name without queues still accepts sends, so that a producer can fail over to
-            // it when another broker name is unreachable.
-            let writable = readable.max(1);
-            if permission(placement).is_writable() {
-                send_order.push(format!("{name}:{writable}"));
-            }
-            if format.is_go || !placement.is_unreachable {
-                queues.push(json!({
-                    "brokerName": name,
-                    "perm": permission(placement).perm(),
-                    "readQueueNums": readable,
-                    "topicSysFlag": 0,
-                    "writeQueueNums": writable,
-                }));
-            }
+    // The Go client builds its list from these entries alone, so it also needs those that other
+    // clients find only in `orderTopicConf`.
+    let listed = placements.iter().filter(|placement| format.is_go || !placement.is_unreachable);
+    for &Placement { route, queue_count, permission, is_unreachable } in listed.clone() {
+        let permission = if is_unreachable { permission.without_reads() } else { permission };
+        queues.push(queue_data(&route.broker_group, permission, queue_count, queue_count));
+    }
+    let copied =
+        listed.filter(|placement| has_spares(placement.route) || format.is_go && uses_spares);
+    for suffix in SPARE_SUFFIXES {
+        for placement in copied.clone() {
+            let count = placement.queue_count;
+            // Clients derive the writable queues of a new topic from the template's readable ones.
+            let readable = if is_template { count } else { 0 };
+            let permission = placement.permission.without_reads();
+            queues.push(queue_data(&placement.spare_name(suffix), permission, readable, count));
         }
     }
-    let order = if send_order.len() > BROKER_NAME_COUNT as usize {
-        format!(r#""orderTopicConf":{},"#, json!(send_order.join(";")))
-    } else {
-        String::new()
-    };
-    let brokers = route_brokers(placements, format).join(",");
+    let has_refresh_entries = format.has_refresh_entries && uses_spares;
+    let brokers =
+        route_brokers(placements, RouteFormat { has_refresh_entries, ..format }).join(",");
     let queues = json!(queues);
     format!(
         r#"{{"brokerDatas":[{brokers}],"filterServerTable":{{}},{order}"queueDatas":{queues}}}"#
@@ -187,17 +199,32 @@ pub fn topic_route_data(placements: &[Placement<'_>], format: RouteFormat) -> Ve
     .into()
 }
 
+/// Returns the value of `orderTopicConf`, from which a producer builds its list of queues instead of
+/// sorting `queueDatas` by name. The list includes the queues of unreachable broker groups.
+fn order_conf(placements: &[Placement<'_>], uses_spares: bool) -> String {
+    let suffixes =
+        if uses_spares { [&[""; LEADER_COPIES][..], &SPARE_SUFFIXES].concat() } else { vec![""] };
+    let mut items = Vec::new();
+    for suffix in suffixes {
+        for placement in placements.iter().filter(|placement| placement.permission.is_writable()) {
+            items.push(format!("{}:{}", placement.spare_name(suffix), placement.queue_count));
+        }
+    }
+    items.join(";")
+}
+
 /// Returns the elements of a route's `brokerDatas`.
 fn route_brokers(placements: &[Placement<'_>], format: RouteFormat) -> Vec<String> {
     let standard_json = format.standard_json;
     let mut texts = Vec::new();
     for &Placement { route, is_unreachable, .. } in placements {
-        if !is_unreachable {
-            texts.extend(brokers(route, standard_json).map(|(_, text)| text));
-        } else if format.has_unreachable_brokers {
-            let refusing = address_entry(MASTER_ID, Some(REFUSING_ADDRESS), standard_json);
-            let names = (0..BROKER_NAME_COUNT).map(|index| broker_name(&route.broker_group, index));
-            texts.extend(names.map(|name| broker_data(&route.cluster, &name, &refusing)));
+        if is_unreachable && !format.has_unreachable_brokers {
+            continue;
+        }
+        for (name, address) in broker_names(route) {
+            let address = if is_unreachable { REFUSING_ADDRESS } else { &address };
+            let master = address_entry(MASTER_ID, Some(address), standard_json);
+            texts.push(broker_data(&route.cluster, &name, &master));
         }
     }
     let reachable = placements.iter().find(|placement| !placement.is_unreachable);
@@ -210,33 +237,30 @@ fn route_brokers(placements: &[Placement<'_>], format: RouteFormat) -> Vec<Strin
         texts.extend(vec![entry(&no_address); REFRESH_ENTRIES_PER_BROKER * (texts.len() + 1)]);
         // A client's address table keeps the last entry of each name. That entry needs an address,
         // because Java 5 dereferences all of them on each connect (`onChannelActive`).
-        texts.push(entry(&address_entry(SLAVE_ID, Some(&address(route, 0)), standard_json)));
+        texts.push(entry(&address_entry(SLAVE_ID, Some(&address(route)), standard_json)));
     }
     texts
 }
 
-/// Encodes the body of a `GET_BROKER_CLUSTER_INFO` response (`ClusterInfo` in RocketMQ).
+/// Encodes the body of a `GET_BROKER_CLUSTER_INFO` response (`ClusterInfo` in RocketMQ). It includes
+/// the spare names, because tools look up every name that they find in a route.
 pub fn cluster_info(groups: &[&GroupRoute], standard_json: bool) -> Vec<u8> {
-    let brokers = groups.iter().flat_map(|route| brokers(route, standard_json));
-    let brokers = brokers.map(|(name, text)| format!("{}:{text}", json!(name)));
+    let mut brokers = Vec::new();
     let mut clusters = BTreeMap::<&str, Vec<String>>::new();
     for route in groups {
-        let names = (0..BROKER_NAME_COUNT).map(|index| broker_name(&route.broker_group, index));
-        clusters.entry(&route.cluster).or_default().extend(names);
+        for (name, address) in broker_names(route) {
+            let master = address_entry(MASTER_ID, Some(&address), standard_json);
+            brokers.push(format!(
+                "{}:{}",
+                json!(name),
+                broker_data(&route.cluster, &name, &master)
+            ));
+            clusters.entry(&route.cluster).or_default().push(name);
+        }
     }
-    let brokers = brokers.collect::<Vec<_>>().join(",");
+    let brokers = brokers.join(",");
     let clusters = json!(clusters);
     format!(r#"{{"brokerAddrTable":{{{brokers}}},"clusterAddrTable":{clusters}}}"#).into()
-}
-
-/// Returns each broker name of a broker group with its JSON description (`BrokerData` in RocketMQ).
-fn brokers(route: &GroupRoute, standard_json: bool) -> impl Iterator<Item = (String, String)> {
-    (0..BROKER_NAME_COUNT).map(move |broker_index| {
-        let name = broker_name(&route.broker_group, broker_index);
-        let master = address_entry(MASTER_ID, Some(&address(route, broker_index)), standard_json);
-        let text = broker_data(&route.cluster, &name, &master);
-        (name, text)
-    })
 }
 
 /// Encodes a `BrokerData` whose address map has the content `addresses`.
@@ -257,124 +281,180 @@ fn address_entry(broker_id: u32, address: Option<&str>, standard_json: bool) -> 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::ids::QueueId;
-    use crate::route::RemotingQueue;
+    use serde_json::Value;
 
-    fn route(leader_id: u64, unreachable: &[u64]) -> GroupRoute {
+    use super::*;
+
+    const GO: RouteFormat = RouteFormat {
+        standard_json: true,
+        is_go: true,
+        has_refresh_entries: false,
+        has_unreachable_brokers: true,
+    };
+
+    /// Returns the route of three nodes at `10.0.0.<node id>:1`.
+    fn route(name: &str, leader_id: u64, unavailable: &[u64]) -> GroupRoute {
         let member = |node_id| RouteMember {
             node_id,
             client_address: format!("10.0.0.{node_id}:8081"),
             remoting_port: 1,
-            is_unavailable: unreachable.contains(&node_id),
+            is_unavailable: unavailable.contains(&node_id),
             ..Default::default()
         };
-        let members = [1, 2, 3].map(member).to_vec();
         GroupRoute {
             cluster: "c".into(),
-            broker_group: "g".into(),
+            broker_group: name.into(),
             leader_id,
-            members,
+            members: [1, 2, 3].map(member).to_vec(),
             ..Default::default()
         }
     }
 
-    #[test]
-    fn broker_names_prefer_followers_and_span_two_live_nodes() {
-        let addresses =
-            |route: GroupRoute| [0, 1, 2].map(|broker_index| address(&route, broker_index));
-        assert_eq!(addresses(route(1, &[])), ["10.0.0.3:1", "10.0.0.2:4", "10.0.0.3:7"]);
-        assert_eq!(addresses(route(1, &[2])), ["10.0.0.3:1", "10.0.0.1:4", "10.0.0.3:7"]);
-        assert_eq!(addresses(route(1, &[2, 3])), ["10.0.0.1:1", "10.0.0.1:4", "10.0.0.1:7"]);
-    }
-
-    #[test]
-    fn likely_next_leader_of_five_nodes_gets_no_broker_name() {
-        let mut route = route(1, &[]);
-        for node_id in [4, 5] {
-            let client_address = format!("10.0.0.{node_id}:8081");
-            route.members.push(RouteMember { node_id, client_address, ..Default::default() });
-        }
-        let addresses = [0, 1, 2].map(|broker_index| address(&route, broker_index));
-        assert_eq!(addresses, ["10.0.0.5:8081", "10.0.0.4:8081", "10.0.0.3:7"]);
-    }
-
-    #[test]
-    fn each_queue_maps_to_a_fixed_broker_name() {
-        assert!(
-            QueueId::all().take(20).all(|id| RemotingQueue::from_queue_id(id).queue_id() == id)
-        );
-        assert_eq!(RemotingQueue { broker_index: 1, id: 2 }.queue_id(), QueueId(7));
-        let within = |queue_count| {
-            [0, 1, 2].map(|broker_index| {
-                RemotingQueue { broker_index, id: 2 }.queue_id_within(queue_count).get()
-            })
-        };
-        assert_eq!([within(9), within(8), within(2)], [[6, 7, 8], [6, 7, 2], [0, 1, 0]]);
-        assert_eq!(parse_broker_name("g", &broker_name("g", 2)), Some(2));
-        assert_eq!([parse_broker_name("g", "g.3"), parse_broker_name("g", "g-1")], [None, None]);
+    fn balanced(name: &str) -> GroupRoute {
+        GroupRoute { load_balancer: "all:1".to_owned(), ..route(name, 1, &[]) }
     }
 
     fn placement(route: &GroupRoute, queue_count: u32) -> Placement<'_> {
         Placement { queue_count, ..Placement::new(route, &auto_created_topic("t")) }
     }
 
-    fn parsed(placements: &[Placement<'_>], format: RouteFormat) -> serde_json::Value {
+    fn parsed(placements: &[Placement<'_>], format: RouteFormat) -> Value {
         let format = RouteFormat { standard_json: true, ..format };
-        serde_json::from_slice(&topic_route_data(placements, format)).unwrap()
+        serde_json::from_slice(&topic_route_data("t", placements, format)).unwrap()
     }
 
     /// Returns one field of each element of a list.
-    fn column(list: &serde_json::Value, field: &str) -> serde_json::Value {
+    fn column(list: &Value, field: &str) -> Value {
         list.as_array().unwrap().iter().map(|element| element[field].clone()).collect()
     }
 
-    #[test]
-    fn draining_group_keeps_the_permission_of_its_topics() {
-        let drained = GroupRoute { is_draining: true, ..route(1, &[]) };
-        let other = route(1, &[]);
-        let permissions = |groups: &[&GroupRoute], permission: TopicPermission| {
-            let placements =
-                groups.iter().map(|route| Placement { permission, ..placement(route, 3) });
-            let route = parsed(&placements.collect::<Vec<_>>(), RouteFormat::default());
-            // Producers would send to every queue in this field, whatever its permission.
-            let has_order = groups.len() > 1 && permission.is_writable();
-            assert_eq!(route["orderTopicConf"].is_string(), has_order, "{route}");
-            column(&route["queueDatas"], "perm")
+    /// Returns the broker names and queue counts from which a producer builds its list.
+    fn producer_list(route: &Value, format: RouteFormat) -> Vec<(String, u64)> {
+        if let Some(order) = route["orderTopicConf"].as_str().filter(|_| !format.is_go) {
+            let items = order.split(';').map(|item| item.split_once(':').unwrap());
+            return items.map(|(name, count)| (name.to_owned(), count.parse().unwrap())).collect();
+        }
+        let item = |data: &Value| {
+            let name = data["brokerName"].as_str().unwrap().to_owned();
+            (name, data["writeQueueNums"].as_u64().unwrap())
         };
-        assert_eq!(permissions(&[&drained], TopicPermission::ReadWrite), json!([6, 6, 6]));
-        let both = [&drained, &other];
-        assert_eq!(permissions(&both, TopicPermission::ReadWrite), json!([6, 6, 6, 6, 6, 6]));
-        assert_eq!(permissions(&both, TopicPermission::ReadOnly), json!([4, 4, 4, 4, 4, 4]));
-        assert_eq!(permissions(&both, TopicPermission::WriteOnly), json!([2, 2, 2, 2, 2, 2]));
+        route["queueDatas"].as_array().unwrap().iter().map(item).collect()
     }
 
     #[test]
-    fn send_order_alternates_groups_and_survives_an_outage() {
-        let g = route(1, &[]);
-        let h = GroupRoute { broker_group: "h".into(), ..route(1, &[]) };
-        let healthy = [placement(&g, 8), placement(&h, 8)];
-        let outage = [healthy[0], Placement { is_unreachable: true, ..healthy[1] }];
-        let go = RouteFormat { is_go: true, has_unreachable_brokers: true, ..Default::default() };
-        for placements in [healthy, outage] {
-            let java = parsed(&placements, RouteFormat::default());
-            assert_eq!(java["orderTopicConf"], "g.0:3;h.0:3;g.1:3;h.1:3;g.2:2;h.2:2");
-            let names = column(&parsed(&placements, go)["queueDatas"], "brokerName");
-            assert_eq!(names, json!(["g.0", "h.0", "g.1", "h.1", "g.2", "h.2"]));
+    fn own_name_is_at_the_leader_and_spare_names_are_at_available_followers() {
+        let addresses = |route: GroupRoute| {
+            let names = broker_names(&route);
+            assert!(names.iter().all(|(name, _)| broker_group(name) == "g"));
+            Vec::from_iter(names.into_iter().map(|(_, address)| address))
+        };
+        assert_eq!(addresses(route("g", 2, &[])), ["10.0.0.2:1", "10.0.0.1:1", "10.0.0.3:1"]);
+        assert_eq!(addresses(route("g", 1, &[2])), ["10.0.0.1:1", "10.0.0.3:1", "10.0.0.3:1"]);
+        assert_eq!(addresses(route("g", 1, &[2, 3])), ["10.0.0.1:1"; 3]);
+        assert_eq!(broker_group("rocketmq.broker"), "rocketmq.broker");
+    }
+
+    #[test]
+    fn broker_group_with_one_address_has_the_route_of_a_rocketmq_broker() {
+        let mut single = route("g", 1, &[]);
+        single.members.truncate(1);
+        single.members[0].client_address = "all:8081".to_owned();
+        let mut same_address = route("g", 1, &[]);
+        same_address.members.iter_mut().for_each(|node| node.client_address = "all:8081".into());
+        let expected = concat!(
+            r#"{"brokerDatas":[{"brokerAddrs":{0:"all:1"},"brokerName":"g","cluster":"c","#,
+            r#""enableActingMaster":false}],"filterServerTable":{},"queueDatas":[{"brokerName":"g","#,
+            r#""perm":6,"readQueueNums":4,"topicSysFlag":0,"writeQueueNums":4}]}"#
+        );
+        let format = RouteFormat { has_refresh_entries: true, ..Default::default() };
+        for route in [balanced("g"), single, same_address] {
+            let text = topic_route_data("t", &[placement(&route, 4)], format);
+            assert_eq!(String::from_utf8(text).unwrap(), expected);
+            let clusters: Value = serde_json::from_slice(&cluster_info(&[&route], true)).unwrap();
+            assert_eq!(clusters["clusterAddrTable"]["c"], json!(["g"]));
         }
-        // Tools and consumers do not see the unreachable group.
+    }
+
+    #[test]
+    fn spare_names_are_write_only_and_tools_can_look_them_up() {
+        let route = route("g", 1, &[]);
+        let names = json!(["g", "g.spare-1", "g.spare-2"]);
+        let queues = &parsed(&[placement(&route, 4)], RouteFormat::default())["queueDatas"];
+        assert_eq!(column(queues, "brokerName"), names);
+        assert_eq!(column(queues, "perm"), json!([6, 2, 2]));
+        assert_eq!(column(queues, "readQueueNums"), json!([4, 0, 0]));
+        let clusters: Value = serde_json::from_slice(&cluster_info(&[&route], true)).unwrap();
+        assert_eq!(clusters["clusterAddrTable"]["c"], names);
+        assert_eq!(clusters["brokerAddrTable"]["g.spare-1"]["brokerAddrs"]["0"], "10.0.0.2:1");
+    }
+
+    /// A queue selector then maps a key to the same queue in every layout, as on RocketMQ.
+    #[test]
+    fn producer_list_consists_of_whole_copies_even_during_an_outage() {
+        for (g, h) in [
+            (route("g", 1, &[]), route("h", 2, &[3])),
+            (route("g", 1, &[]), balanced("h")),
+            (balanced("g"), balanced("h")),
+        ] {
+            let healthy = [placement(&g, 3), placement(&h, 5)];
+            let outage = [healthy[0], Placement { is_unreachable: true, ..healthy[1] }];
+            for format in [RouteFormat::default(), GO] {
+                let list = producer_list(&parsed(&healthy, format), format);
+                assert_eq!(list, producer_list(&parsed(&outage, format), format));
+                for copy in list.chunks(2) {
+                    let copy = copy.iter().map(|(name, count)| (broker_group(name), *count));
+                    assert_eq!(Vec::from_iter(copy), [("g", 3), ("h", 5)]);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn most_java_sends_go_to_the_leader() {
+        let route = route("g", 1, &[]);
+        let format = RouteFormat::default();
+        let list = producer_list(&parsed(&[placement(&route, 4)], format), format);
+        let spares = list.iter().map(|(name, _)| name).filter(|name| *name != "g");
+        assert_eq!(Vec::from_iter(spares), ["g.spare-1", "g.spare-2"]);
+        assert_eq!(list.len(), 32);
+    }
+
+    #[test]
+    fn template_route_lets_the_producer_choose_the_queue_count_at_every_name() {
+        let route = GroupRoute { auto_create_topics: true, ..route("g", 1, &[]) };
+        let template = Placement::implied(&route, names::TEMPLATE_TOPIC).unwrap();
+        let data = topic_route_data(names::TEMPLATE_TOPIC, &[template], GO);
+        let data: Value = serde_json::from_slice(&data).unwrap();
+        assert!(data["orderTopicConf"].is_null());
+        assert_eq!(column(&data["queueDatas"], "readQueueNums"), json!([8, 8, 8]));
+    }
+
+    #[test]
+    fn read_only_topic_has_no_writable_queue() {
+        let route = route("g", 1, &[]);
+        let read_only = Placement { permission: TopicPermission::ReadOnly, ..placement(&route, 3) };
+        let data = parsed(&[read_only], RouteFormat::default());
+        // Producers would send to every queue in this field, whatever its permission.
+        assert!(data["orderTopicConf"].is_null());
+        assert_eq!(column(&data["queueDatas"], "perm"), json!([4, 0, 0]));
+    }
+
+    #[test]
+    fn only_go_and_producers_see_an_unreachable_broker_group() {
+        let [g, h] = ["g", "h"].map(balanced);
+        let outage = [placement(&g, 8), Placement { is_unreachable: true, ..placement(&h, 8) }];
         let plain = parsed(&outage, RouteFormat::default());
         for list in ["brokerDatas", "queueDatas"] {
-            assert_eq!(column(&plain[list], "brokerName"), json!(["g.0", "g.1", "g.2"]));
+            assert_eq!(column(&plain[list], "brokerName"), json!(["g"]));
         }
-        let for_go = parsed(&outage, go);
-        assert_eq!(column(&for_go["queueDatas"], "perm"), json!([6, 2, 6, 2, 6, 2]));
-        assert_eq!(for_go["brokerDatas"][3]["brokerAddrs"], json!({ "0": REFUSING_ADDRESS }));
+        let for_go = parsed(&outage, GO);
+        assert_eq!(column(&for_go["queueDatas"], "perm"), json!([6, 2]));
+        assert_eq!(for_go["brokerDatas"][1]["brokerAddrs"], json!({ "0": REFUSING_ADDRESS }));
     }
 
     #[test]
     fn two_thirds_of_the_brokers_are_refresh_entries_and_the_last_has_an_address() {
-        let route = route(1, &[]);
+        let route = route("g", 1, &[]);
         for (is_go, no_address) in [(false, json!({ "1": null })), (true, json!({}))] {
             let format = RouteFormat { is_go, has_refresh_entries: true, ..Default::default() };
             let parsed = parsed(&[placement(&route, 1)], format);
@@ -382,23 +462,7 @@ mod tests {
             let addresses = addresses.as_array().unwrap();
             let refreshing = addresses.iter().filter(|address| **address == no_address).count();
             assert_eq!((refreshing, addresses.len()), (8, 12));
-            assert_eq!(addresses[11], json!({ "1": "10.0.0.3:1" }));
-            assert_eq!(column(&parsed["queueDatas"], "brokerName"), json!(["g.0", "g.1", "g.2"]));
+            assert_eq!(addresses[11], json!({ "1": "10.0.0.1:1" }));
         }
-    }
-
-    #[test]
-    fn route_json_matches_the_client_format() {
-        let route = route(1, &[]);
-        let text = |json| String::from_utf8(json).unwrap();
-        let topic = text(topic_route_data(&[placement(&route, 1)], RouteFormat::default()));
-        let broker = r#"{"brokerAddrs":{0:"10.0.0.3:1"},"brokerName":"g.0","cluster":"c","enableActingMaster":false}"#;
-        assert!(topic.starts_with(&format!(r#"{{"brokerDatas":[{broker},"#)), "{topic}");
-        let queues = r#"{"brokerName":"g.1","perm":6,"readQueueNums":0,"topicSysFlag":0,"writeQueueNums":1}"#;
-        assert!(topic.contains(queues), "{topic}");
-        let clusters = text(cluster_info(&[&route], true));
-        let parsed: serde_json::Value = serde_json::from_str(&clusters).unwrap();
-        assert_eq!(parsed["clusterAddrTable"]["c"], json!(["g.0", "g.1", "g.2"]));
-        assert_eq!(parsed["brokerAddrTable"]["g.1"]["brokerAddrs"]["0"], "10.0.0.2:4");
     }
 }

@@ -16,7 +16,6 @@ use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::group_state;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
-use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::time::WallTime;
 use raftmq_raft_store::LogIndex;
 use tonic::Status;
@@ -78,7 +77,7 @@ pub async fn find(
         }
         None => return Err(Status::invalid_argument("specify a message ID, a key or a scan")),
     };
-    let wire::FindMessagesRequest { omit_bodies, broker_name_index, .. } = request;
+    let omit_bodies = request.omit_bodies;
     let clock = node.state.clock_history();
     let until_ms = request.until_ms.filter(|until_ms| *until_ms < now_ms);
     let times_ms = clock.to_log(WallTime(request.since_ms)).get()
@@ -90,8 +89,7 @@ pub async fn find(
         let topic = &*record;
         let queues = &queues[..];
         let bytes = Cell::new(0);
-        let search =
-            Search { node, topic, queues, count, queue_id, broker_name_index, omit_bodies, bytes };
+        let search = Search { node, topic, queues, count, queue_id, omit_bodies, bytes };
         match &query {
             Query::MessageId(id) => Ok((search.by_id(id)?, false, None)),
             Query::Key(key) => search
@@ -155,7 +153,6 @@ struct Search<'a> {
     queues: &'a [(QueueId, Queue)],
     count: usize,
     queue_id: Option<QueueId>,
-    broker_name_index: Option<u32>,
     omit_bodies: bool,
     /// The total decoded size of the messages read so far.
     bytes: Cell<usize>,
@@ -166,9 +163,6 @@ impl Search<'_> {
         let selected = |(selected, _): &(QueueId, Queue)| *selected == queue_id;
         (self.queues.is_empty() || self.queues.iter().any(selected))
             && self.queue_id.is_none_or(|wanted| wanted == queue_id)
-            && self
-                .broker_name_index
-                .is_none_or(|index| queue_id.get() % BROKER_NAME_COUNT == index)
     }
 
     fn index_entry(&self, queue_id: QueueId, offset: QueueOffset) -> Option<IndexEntry> {

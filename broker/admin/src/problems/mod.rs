@@ -12,6 +12,7 @@ mod broker_group;
 mod clients;
 mod comparison;
 mod node;
+mod rejected_clients;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::broker_group::of_broker_group;
 pub use self::node::{certificate_problem, missing_topics_problem};
+pub use self::rejected_clients::RejectedClients;
 use crate::handlers::cluster;
 
 /// The interval at which the catalog owner compares the broker groups.

@@ -11,7 +11,7 @@ use raftmq_proto::raftmq::{MissingTopic, Problem, ProblemKind};
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_transport::rejections;
 
-use super::report;
+use super::{RejectedClients, report};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which the node reads its configuration file and its certificates.
@@ -27,7 +27,7 @@ const DISK_WAIT_MAX_MS: u64 = 1000;
 const NAMES_MAX: usize = 10;
 
 /// The kinds that [`find`] returns.
-const KINDS: [ProblemKind; 9] = [
+const KINDS: [ProblemKind; 10] = [
     ProblemKind::DiskLow,
     ProblemKind::DiskSlow,
     ProblemKind::CertificateExpiring,
@@ -37,6 +37,7 @@ const KINDS: [ProblemKind; 9] = [
     ProblemKind::BackupOld,
     ProblemKind::MissingTopic,
     ProblemKind::MissingConsumerGroup,
+    ProblemKind::ClientRejected,
 ];
 
 /// Runs the checks. Never returns.
@@ -89,6 +90,8 @@ fn find(node: &Node) -> Vec<Problem> {
             format!("consumers are rejected because their consumer group does not exist: {listed}");
         found.push(Problem::new(ProblemKind::MissingConsumerGroup, &name, summary));
     }
+    let rejected = node.extension::<RejectedClients>().summary();
+    found.extend(rejected.map(|summary| Problem::new(ProblemKind::ClientRejected, &name, summary)));
     found
 }
 

@@ -153,8 +153,9 @@ impl ClientRegistry {
 
     /// Queues a membership change notification for the members of `groups`.
     pub fn mark_changed(&self, mut groups: BTreeSet<String>) {
-        // Only groups that use client-side rebalancing need the notification.
-        groups.retain(|group| self.uses_client_rebalance(group));
+        // Only groups that use client-side rebalancing need the notification. The followers' copy of
+        // a group must also be deleted when its last member has left.
+        groups.retain(|group| self.uses_client_rebalance(group) || self.has_standby(group));
         if !groups.is_empty() {
             self.changed.send_modify(|changed| changed.extend(groups));
         }

@@ -20,6 +20,7 @@ use raftmq_transport::{BytesByOwner, Requester, Tenant, UserId};
 use super::notify::Stream;
 use super::profile::{ClientOptions, ConnectionLabels, Member, Profile, TopicFilter};
 use super::sources::{HEARTBEAT_TTL, HeartbeatSource, HeartbeatSources};
+use super::standby::STANDBY_NODE;
 
 /// The maximum number of registered clients. An entry takes a few hundred bytes.
 const CLIENTS_MAX: usize = 100_000;
@@ -219,13 +220,23 @@ impl ClientIndex {
     /// Records that a client disconnected from node `via_node`, or from this node if `None`, and
     /// removes it unless it is still alive. Returns the consumer groups that lose it as a member.
     pub(super) fn disconnected(&mut self, id: &str, via_node: Option<u64>) -> BTreeSet<String> {
-        let Some(client) = self.by_id.peek_mut(id) else { return BTreeSet::new() };
-        if let Some(node_id) = via_node {
+        for node_id in via_node.into_iter().chain([STANDBY_NODE]) {
+            self.remove_report(node_id, id);
+        }
+        if self.by_id.peek(id).is_some_and(Client::is_alive) {
+            BTreeSet::new()
+        } else {
+            self.evict(id)
+        }
+    }
+
+    /// Reverses [`Self::record_report`].
+    pub(super) fn remove_report(&mut self, node_id: u64, id: &str) {
+        if let Some(client) = self.by_id.peek_mut(id) {
             client.peer_reports.remove(&node_id);
             client.sources.remove(&HeartbeatSource::Node(node_id));
             self.by_reporting_node.remove(&node_id, id);
         }
-        if client.is_alive() { BTreeSet::new() } else { self.evict(id) }
     }
 
     /// Removes a client and returns the consumer groups that lose it as a member.

@@ -21,6 +21,7 @@ pub mod notification;
 mod notify;
 mod profile;
 mod sources;
+mod standby;
 pub mod traffic;
 
 use std::collections::{BTreeSet, HashMap};
@@ -44,6 +45,7 @@ pub use self::profile::{ClientOptions, ConsumeFrom, LiteSupport, Member, Profile
 pub use self::profile::{TestClient, test_profile};
 pub(crate) use self::profile::{has_key, key_hash, key_hashes};
 use self::sources::{HeartbeatSource, HeartbeatSources};
+pub(crate) use self::standby::{STANDBY_NODE, StandbyMembers};
 use self::traffic::ClientTraffic;
 use crate::admission::memory::MemoryBudget;
 use crate::error::{Limit, RequestError};
@@ -78,6 +80,7 @@ pub struct ClientRegistry {
     /// The consumer groups whose members have not been notified of a membership change yet.
     changed: watch::Sender<BTreeSet<String>>,
     client_lists: watch::Sender<ClientListProgress>,
+    standby: Mutex<StandbyMembers>,
     /// The client queries that await a response, by query number.
     pending_queries: Mutex<HashMap<i32, PendingQuery>>,
 }
@@ -107,6 +110,7 @@ impl ClientRegistry {
             filter_signals: (0..FILTER_SIGNALS).map(|_| watch::Sender::default()).collect(),
             changed: watch::Sender::default(),
             client_lists: watch::Sender::new(ClientListProgress::new(0)),
+            standby: Mutex::default(),
             pending_queries: Mutex::default(),
         }
     }
@@ -169,6 +173,7 @@ impl ClientRegistry {
         source: Option<HeartbeatSource>,
     ) -> Result<BTreeSet<String>, RequestError> {
         let mut index = self.index.lock();
+        index.remove_report(STANDBY_NODE, id);
         let mut sources = HeartbeatSources::default();
         match (source, index.by_id.peek_mut(id)) {
             (Some(source), Some(client)) => {
@@ -378,6 +383,8 @@ impl ClientRegistry {
             let is_new = progress.term < term;
             if is_new {
                 *progress = ClientListProgress::new(term);
+                // Membership queries wait for the channel's lock, so they see the copies.
+                self.register_standby();
             }
             is_new
         });
@@ -393,9 +400,11 @@ impl ClientRegistry {
 
     /// Records that a node has sent its complete client list to the leader of `term`. Its reports
     /// from before this term are expired, because a client that is missing from the list has
-    /// disconnected. Returns the consumer groups that lose a member.
+    /// disconnected. Returns the consumer groups that lose a member, and those whose
+    /// [`standby`] copies the node needs.
     pub(crate) fn complete_client_list(&self, term: u64, node_id: u64) -> BTreeSet<String> {
-        let changed_groups = self.expire_reports(node_id, self.begin_client_lists(term));
+        let mut changed_groups = self.expire_reports(node_id, self.begin_client_lists(term));
+        changed_groups.extend(self.standby_groups());
         self.client_lists.send_modify(|progress| {
             if progress.term == term {
                 progress.nodes.insert(node_id);

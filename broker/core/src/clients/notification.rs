@@ -24,8 +24,6 @@ pub enum Notification {
     LiteTopicTaken(String),
     /// The members or subscriptions of the named consumer group have changed.
     MembersChanged(String),
-    /// The remoting request with this ID will get no response from the node that received it.
-    RequestAbandoned(i32),
     /// The offsets of a consumer group were reset.
     OffsetsReset {
         /// The consumer group of the recipient.
@@ -84,7 +82,6 @@ impl Notification {
             Self::OffsetsReset { group, topic, offsets } => {
                 group.len() + topic.len() + size_of_val(offsets.as_slice())
             }
-            Self::RequestAbandoned(_) => 0,
             Self::Question { question, .. } => question.body.len(),
             Self::Reply { reply, .. } => reply.bytes().len(),
         }

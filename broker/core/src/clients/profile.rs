@@ -29,6 +29,10 @@ pub struct ClientOptions {
     pub may_share_id: bool,
     /// Whether other users may address replies and admin queries to the ID that the client reports.
     pub is_addressable: bool,
+    /// Whether the client's route has one address for the broker group, such as a load balancer's,
+    /// so that it is connected to only one node.
+    #[serde(default)]
+    pub has_one_address: bool,
 }
 
 /// The way in which a client consumes lite topics.
@@ -226,6 +230,7 @@ pub fn test_profile(client: TestClient, groups: &[&str]) -> Profile {
             needs_connection: is_remoting,
             may_share_id: is_remoting,
             is_addressable: is_remoting,
+            has_one_address: false,
         },
         language: "JAVA".to_owned(),
         address: String::new(),

@@ -17,8 +17,7 @@ use super::profile::Profile;
 /// through another node. Clients send a heartbeat every 30 s.
 pub(super) const HEARTBEAT_TTL: Duration = Duration::from_secs(75);
 
-/// The maximum number of sources tracked per client ID. A process has up to three connections to a
-/// node.
+/// The maximum number of sources tracked per client ID.
 const SOURCES_MAX: usize = 32;
 
 /// The origin of a heartbeat.

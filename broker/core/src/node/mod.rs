@@ -39,8 +39,8 @@ use raftmq_env::task;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::missing_topics::MissingTopics;
 use raftmq_proto::raftmq::{DiscoveredNode, GroupRoute, RouteMember, RouteTopic};
-use raftmq_proto::route::{BROKER_NAME_COUNT, auto_created_topic};
-use raftmq_proto::{names, raftmq as wire, remoting};
+use raftmq_proto::route::auto_created_topic;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::{Leadership, ProposeError, RaftHandle, RecordLocation};
@@ -56,7 +56,7 @@ use crate::admission::memory::MemoryBudget;
 use crate::admission::rate::RateLimiter;
 use crate::admission::workers::Workers;
 use crate::clients::ClientRegistry;
-use crate::config::{Config, RemotingRoute};
+use crate::config::Config;
 use crate::dispatch::Dispatchers;
 use crate::dispatch::pulls::{PullCommitBuffer, UnnoticedResets, WaitingPulls};
 use crate::error::{HandleError, RequestError};
@@ -420,7 +420,6 @@ impl Node {
             leader_peer_address,
             is_leaderless: leader_id == 0,
             load_balancer: self.config.load_balancer.clone().unwrap_or_default(),
-            routes_remoting_to_leader: self.config.remoting_route == RemotingRoute::Leader,
             log_bytes: self.raft.log().disk_bytes(),
             ..Default::default()
         }
@@ -455,20 +454,21 @@ impl Node {
         }
     }
 
-    /// Returns the addresses at which routes list the group's broker names for remoting clients.
-    pub(crate) fn remoting_addresses(&self) -> Vec<String> {
+    /// Returns the nodes as routes list them, starting with the leader. The list is empty while
+    /// there is no leader.
+    pub(crate) fn routed_nodes(&self) -> Vec<RouteMember> {
         let route = self.route_without_topics();
-        (0..BROKER_NAME_COUNT).map(|index| remoting::route::address(&route, index)).collect()
+        route.members_leader_first().into_iter().filter(|_| !route.is_leaderless).cloned().collect()
     }
 
-    /// Waits until [`Self::remoting_addresses`] differs from `previous`. Only the leader notices
+    /// Waits until [`Self::routed_nodes`] differs from `previous`. Only the leader notices
     /// every change.
-    pub(crate) async fn wait_for_address_change(&self, previous: &[String]) {
+    pub(crate) async fn wait_for_address_change(&self, previous: &[RouteMember]) {
         let mut leadership = self.leadership.clone();
         loop {
             leadership.mark_unchanged();
             let members_change = self.raft.next_members_change();
-            if self.remoting_addresses() != previous {
+            if self.routed_nodes() != previous {
                 return;
             }
             tokio::select! {

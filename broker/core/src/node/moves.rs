@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq::{self as wire, MovePhase};
-use raftmq_proto::route::RemotingQueue;
 use raftmq_state::State;
 use raftmq_state::catalog::Kind;
 
@@ -56,8 +55,7 @@ impl Forwarding {
         if self.first_queue == 0 {
             return old;
         }
-        let existing = RemotingQueue::from_queue_id(old).queue_id_within(self.queue_count);
-        QueueId(existing.get() + self.first_queue)
+        QueueId(old.get() % self.queue_count + self.first_queue)
     }
 
     /// Returns the ID by which clients of this broker group know a queue.

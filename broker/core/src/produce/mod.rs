@@ -17,6 +17,6 @@ pub(crate) mod transaction;
 
 pub use self::recall::Recall;
 pub use self::send::{
-    SendMessages, SendOptions, Stored, choose_queue, count_discarded, priority_of,
+    CHECK_AFTER_MAX, SendMessages, SendOptions, Stored, choose_queue, count_discarded, priority_of,
 };
 pub use self::transaction::{EndTransaction, Resolution};

@@ -17,7 +17,6 @@ use raftmq_proto::limits::{
     DEDUPLICATION_VALUE_BYTES_MAX, KEYS_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX, TIME_MS_MAX,
 };
 use raftmq_proto::raftmq::MessageType;
-use raftmq_proto::route::RemotingQueue;
 use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_proto::{names, raftmq as wire};
 use serde::{Deserialize, Serialize};
@@ -42,7 +41,7 @@ use raftmq_state::command;
 use raftmq_state::command::{IdRule, NewMessage, Visibility};
 
 /// The maximum delay before the first transaction check of a half message.
-const CHECK_AFTER_MAX: Duration = Duration::from_secs(3600);
+pub const CHECK_AFTER_MAX: Duration = Duration::from_secs(3600);
 
 /// The round-robin counter that spreads sends over queues. Its initial value does not matter.
 static NEXT_QUEUE: AtomicU32 = AtomicU32::new(0);
@@ -381,7 +380,7 @@ async fn choose_queues(
                 // Honor the client's queue, except that in a FIFO-only or compacted topic a message
                 // goes to the queue of its message group or key, as for gRPC producers.
                 (None, Some(queue_id)) if !is_ordered || message_group_hash == 0 || is_copy => {
-                    RemotingQueue::from_queue_id(queue_id).queue_id_within(topic.queue_count)
+                    QueueId(queue_id.get() % topic.queue_count)
                 }
                 (None, _) => {
                     let priority = priority_of(topic.settings(), record);

@@ -252,7 +252,6 @@ fn envelope(context: &RequestContext, request: EncodedRequest) -> wire::Forwarde
         key_hash: context.access.key_hash,
         number: 0,
         action: Action::Call.into(),
-        awaited_request_id: context.awaited_request_id,
         reads_own_log: false,
     }
 }

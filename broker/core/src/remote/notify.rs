@@ -8,8 +8,8 @@ use raftmq_raft_store::MemberInfo;
 use serde::{Deserialize, Serialize};
 
 use super::Destination;
-use crate::clients::CLIENT_QUERY_TIMEOUT;
 use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
+use crate::clients::{CLIENT_QUERY_TIMEOUT, StandbyMembers};
 use crate::node::Node;
 use crate::request::{
     BrokerRequest, HandlerFuture, Receiver, RequestContext, RequestError, Resources,
@@ -103,6 +103,9 @@ impl BrokerRequest for QueryClient {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NotifyMembers {
     groups: BTreeSet<String>,
+    /// The new copies of those groups whose members a next leader could not learn otherwise.
+    #[serde(default)]
+    standby: StandbyMembers,
 }
 
 impl BrokerRequest for NotifyMembers {
@@ -120,6 +123,7 @@ impl BrokerRequest for NotifyMembers {
         _: &'a RequestContext,
     ) -> HandlerFuture<'a, Self::Response> {
         Box::pin(async move {
+            node.clients.store_standby(self.standby.clone());
             node.clients.notify_members(&self.groups);
             Ok(())
         })
@@ -283,7 +287,10 @@ impl Node {
     pub fn notify_members(&self, groups: BTreeSet<String>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.clients.notify_members(&groups);
-            let request = &NotifyMembers { groups };
+            // A node that is stopping has closed its connections, so it lacks its own clients.
+            let term = self.leading_term().filter(|_| !self.stop.is_cancelled());
+            let standby = term.map(|term| self.clients.copy_members(term, &groups));
+            let request = &NotifyMembers { groups, standby: standby.unwrap_or_default() };
             let requests = self.peer_members().into_iter().map(|member| async move {
                 let peer = Destination::member(self, &member.peer_address);
                 if let Err(status) = self.call_peer(peer, request, NOTIFY_TIMEOUT).await {

@@ -293,10 +293,6 @@ pub struct RequestContext {
     pub response_permit: Arc<ResponsePermit>,
     /// The identity against which the request is authorized.
     pub access: AuthContext,
-    /// The ID (`opaque`) of a remoting request, if its client would keep waiting for the response
-    /// even after its connection broke. If the forwarding node dies, the leader then fails the
-    /// request through another connection of the client.
-    pub awaited_request_id: Option<i32>,
     /// Whether a follower has forwarded the request, and reads the delivered messages from its own log.
     pub reads_own_log: bool,
 }
@@ -314,7 +310,6 @@ impl RequestContext {
             connection: None,
             deadline: Instant::now() + timeout,
             access: AuthContext::default(),
-            awaited_request_id: None,
             reads_own_log: false,
         }
     }

@@ -90,8 +90,8 @@ impl Service {
     }
 
     /// Creates the topic of a remoting send if it is missing and automatic creation is enabled. The
-    /// topic gets `queues_per_broker` queues at each broker name, but no more than the template
-    /// topic has (`TopicConfigManager.createTopicInSendMessageMethod` in RocketMQ).
+    /// topic gets `queue_count` queues, but no more than the template topic has
+    /// (`TopicConfigManager.createTopicInSendMessageMethod` in RocketMQ).
     ///
     /// # Errors
     /// Fails if the client may not use the topic, or if the topic cannot be created.
@@ -99,15 +99,14 @@ impl Service {
         &self,
         context: &RequestContext,
         topic: &str,
-        queues_per_broker: u32,
+        queue_count: u32,
     ) -> Result<(), RequestError> {
-        if !self.node.settings().auto_create_topics() || queues_per_broker == 0 {
+        if !self.node.settings().auto_create_topics() || queue_count == 0 {
             return Ok(());
         }
         let Some(missing) = self.find_missing(Resources::topic(topic)) else { return Ok(()) };
         self.node.authorize(&context.access, Resources::topic(topic))?;
-        let queue_count =
-            queues_per_broker.saturating_mul(route::BROKER_NAME_COUNT).min(route::TEMPLATE_QUEUES);
+        let queue_count = queue_count.min(route::QUEUES_DEFAULT);
         self.call(context, &AutoCreate { queue_count: Some(queue_count), ..missing }).await
     }
 

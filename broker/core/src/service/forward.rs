@@ -26,7 +26,6 @@ use super::handle_as_leader;
 use super::registry::{AnyRequest, AnyResponse, RequestRegistry, downcast};
 use crate::admission::limits::REQUESTS_MAX;
 use crate::admission::memory::{RequestPermit, ResponsePermit, requester};
-use crate::clients::notification::{Notification, Recipient};
 use crate::consume;
 use crate::node::Node;
 use crate::peers::FORWARDED_FRAME_BYTES_MAX;
@@ -40,9 +39,6 @@ const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of unfinished requests on one connection: as many as the forwarding node
 /// may admit, including long polls.
 const CALLS_MAX: usize = 2 * REQUESTS_MAX;
-/// The delay before an abandoned request is failed. If the forwarding node is alive and has
-/// responded itself, its response arrives first, and the client ignores the second one.
-const ABANDON_DELAY: Duration = Duration::from_millis(200);
 
 /// The interval at which a request that waits for another broker group checks for a new leader.
 const LEADER_INTERVAL: Duration = Duration::from_millis(400);
@@ -255,18 +251,9 @@ impl ForwardedCalls {
         let number = request.number;
         let node = self.node.clone();
         let registry = self.registry.clone();
-        let abandon_guard = request.awaited_request_id.map(|request_id| AbandonGuard {
-            node: node.clone(),
-            runtime: task::Handle::current(),
-            awaited: Some((request.client_key.clone(), request_id)),
-        });
         let handler = async move {
             let _permit = permit;
-            let result = handle_forwarded(&node, &registry, request).await;
-            if let Some(guard) = abandon_guard {
-                guard.disarm();
-            }
-            (number, result)
+            (number, handle_forwarded(&node, &registry, request).await)
         };
         // Small requests run in the connection's task. Those that share a log entry then need only
         // one wake-up, and their responses leave in one write.
@@ -319,36 +306,6 @@ impl ForwardedCalls {
     }
 }
 
-/// Fails a client's request through another of its connections if the forwarding node abandons the
-/// request, as it does when it dies.
-struct AbandonGuard {
-    node: Arc<Node>,
-    runtime: task::Handle,
-    /// The client ID and [`RequestContext::awaited_request_id`], while the request is pending.
-    awaited: Option<(String, i32)>,
-}
-
-impl AbandonGuard {
-    fn disarm(mut self) {
-        self.awaited = None;
-    }
-}
-
-impl Drop for AbandonGuard {
-    fn drop(&mut self) {
-        let Some((client_id, request_id)) = self.awaited.take() else { return };
-        let node = self.node.clone();
-        self.runtime.spawn(async move {
-            tokio::time::sleep(ABANDON_DELAY).await;
-            // After a leader change, the forwarding node has moved the request to the new leader.
-            if node.leading_term().is_some() {
-                let notification = Notification::RequestAbandoned(request_id);
-                node.notify(&Recipient::Client(client_id), &notification).await;
-            }
-        });
-    }
-}
-
 /// An encoded response, with the receipt handles of the messages that it delivers.
 struct EncodedResponse {
     bytes: Bytes,
@@ -398,11 +355,9 @@ mod tests {
     use raftmq_proto::ids::QueueId;
     use raftmq_proto::raftmq::Message;
     use raftmq_raft_store::{PeerRoutes, RaftGroup};
-    use tokio::sync::mpsc;
 
     use super::*;
-    use crate::clients::{TestClient, test_profile};
-    use crate::consume::{Ack, Pull};
+    use crate::consume::Ack;
     use crate::log::Record;
     use crate::node::test_util::single_node_fixture;
     use crate::produce::{Recall, SendMessages};
@@ -635,31 +590,5 @@ mod tests {
         assert_eq!(round_trip(&filter), filter);
         let error = RequestError::Rejected(ApplyError::NotPending("gone".into()));
         assert_eq!(round_trip(&error), error);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn abandoned_pull_is_failed_through_another_connection() {
-        let (node, raft, _directory) = single_node_fixture().await;
-        node.wait_for_leadership().await;
-        let topic = wire::CreateTopic { name: "t".into(), queue_count: 1, ..Default::default() };
-        node.proposer.propose(&raftmq_state::command::Command::CreateTopic(topic)).await.unwrap();
-        node.clients.register("c", test_profile(TestClient::Remoting, &["g"]), None).unwrap();
-        let (stream, mut notifications) = mpsc::channel(1);
-        node.clients.stream_opened("c", stream, None);
-        let wait = Duration::from_secs(20);
-        let context = RequestContext::new(&node, ClientKey::new(None, "c"), String::new(), wait);
-        let context = RequestContext { awaited_request_id: Some(7), ..context };
-        let leader = serve(&raft, peer_routes(&node, core_requests()));
-        let pull = Pull::for_test(0, wait);
-        let mut call = Box::pin(forward_to_leader(&node, &leader, &context, &pull));
-        // The leader charges the request to its budget when it receives it.
-        while node.memory.request_bytes() == 0 {
-            assert!(futures::poll!(&mut call).is_pending());
-            tokio::task::yield_now().await;
-        }
-        drop(call);
-        let received = tokio::time::timeout(wait, notifications.recv()).await;
-        assert!(matches!(received, Ok(Some((Notification::RequestAbandoned(7), _)))));
-        raft.shutdown().await;
     }
 }

@@ -166,6 +166,12 @@ impl Service {
     /// Records that the client has disconnected from this node, and reports that to the leader.
     pub fn disconnected(&self, context: &RequestContext) {
         let clients = &self.node.clients;
+        let options = clients.options(&context.client_key).unwrap_or_default();
+        if options.has_one_address && self.node.stop.is_cancelled() {
+            // This node has closed the connection, and the client reconnects to another one. As
+            // after a crash, it stays a member until its next heartbeat is due.
+            return;
+        }
         clients.mark_changed(clients.disconnected(&context.client_key, None));
         self.spawn_report(context, None);
     }
@@ -259,7 +265,7 @@ async fn report_unrenewed(service: &Service, age: Duration) {
 /// The number of notifications that remain to be repeated, by consumer group.
 type Repeats = watch::Sender<BTreeMap<String, u32>>;
 
-/// Notifies remoting consumers when their group changes or a broker name moves to another node.
+/// Notifies remoting consumers when their group changes, or the addresses in their routes do.
 async fn notify_changes(node: &Node) {
     let repeats = Repeats::default();
     // Repeats run separately, so that waiting for a hung node does not delay the next change.
@@ -270,15 +276,15 @@ async fn notify_changes(node: &Node) {
     );
 }
 
-/// Marks all consumer groups as changed whenever the leader moves a broker name. Their rebalances
-/// then fetch the new addresses, which clients otherwise poll only every 30 s.
+/// Marks all consumer groups as changed whenever a node fails, returns or becomes the leader. Their
+/// rebalances then fetch the new addresses, which clients otherwise poll only every 30 s.
 async fn watch_addresses(node: &Node) {
-    let mut addresses = node.remoting_addresses();
+    let mut nodes = node.routed_nodes();
     loop {
         node.wait_for_leadership().await;
         tokio::time::sleep(FIRST_RESPONSE_DELAY).await;
-        node.wait_for_address_change(&addresses).await;
-        addresses = node.remoting_addresses();
+        node.wait_for_address_change(&nodes).await;
+        nodes = node.routed_nodes();
         tokio::time::sleep(REGISTRATION_DELAY).await;
         node.clients.mark_changed(node.clients.rebalancing_groups());
     }
@@ -361,6 +367,8 @@ async fn send_client_list(service: &Service) {
     let reports = clients.map(report_client).buffer_unordered(REGISTRATION_CONCURRENCY);
     reports.collect::<()>().await;
     let arrived = node.dispatchers.confirmed_within(RECENT_DELIVERY_WINDOW);
+    // The leader responds to the marker with its own copies.
+    node.clients.clear_standby();
     // Send an empty batch first, because membership queries are waiting for the completion marker.
     for batch in std::iter::once(&arrived[..0]).chain(arrived.chunks(DELIVERY_BATCH_MAX)) {
         let issuer = node.raft.broker_group_id();

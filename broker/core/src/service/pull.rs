@@ -129,10 +129,7 @@ impl Service {
             let queue = found.map(|found| TopicQueue::new(found.topic_id, found.queue_id));
             // The registration precedes the read, so that no wake-up is lost.
             let waiter = queue.map(|queue| self.node.pulls.register(queue));
-            // If this node dies, only a leader that holds the pull can notify a client that would keep waiting.
-            let waits_here = waiter.is_some()
-                && !self.follower_reads.is_lagging()
-                && (context.awaited_request_id.is_none() || self.node.leading_term().is_some());
+            let waits_here = waiter.is_some() && !self.follower_reads.is_lagging();
             let attempt = Attempt::new(pull, state.0, deadline, waits_here);
             let (pulled, unchecked) = match self.read_own_log(context, &attempt).await {
                 Some(read) => read,

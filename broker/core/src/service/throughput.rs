@@ -10,7 +10,7 @@ use raftmq_state::{MessageCounter, State};
 
 /// The message count since the broker group was created, and the rates over the last 10 s, 1 min
 /// and 10 min.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct FlowStats {
     /// The number of messages since the broker group was created.
     pub total: u64,

@@ -23,6 +23,7 @@ use raftmq_raft_store::timer::sleep_aligned;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::state::may_add_deliveries;
+use crate::clients::STANDBY_NODE;
 use crate::consume::{ack, flush_buffered_commits, lite_topics};
 use crate::dispatch::DeliveryProgress;
 use crate::node::Node;
@@ -203,8 +204,9 @@ async fn sweep(node: &Node) {
             .spawn_blocking(|node| node.dispatchers.windows.prune(&node.state, node.log_time()))
             .await;
         if let Some(term) = node.leading_term() {
-            for member in node.raft.members().iter().filter(|member| member.unreachable) {
-                node.clients.mark_changed(node.clients.expire_unreachable_node(member.node_id));
+            let unreachable = node.raft.members().into_iter().filter(|member| member.unreachable);
+            for node_id in unreachable.map(|member| member.node_id).chain([STANDBY_NODE]) {
+                node.clients.mark_changed(node.clients.expire_unreachable_node(node_id));
             }
             if leading.0 != term {
                 leading = (term, Instant::now());

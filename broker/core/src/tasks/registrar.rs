@@ -149,13 +149,13 @@ async fn send_heartbeats(node: &Node, name_server: &str) {
     loop {
         leadership.mark_unchanged();
         metadata.mark_unchanged();
-        let addresses = node.remoting_addresses();
+        let nodes = node.routed_nodes();
         let announcement = announce(node, name_server, &mut announced);
         tokio::join!(biased; announcement, send_heartbeat(node, name_server, &mut session));
         tokio::select! {
             Ok(()) = leadership.changed() => (),
             Ok(()) = metadata.changed() => (),
-            () = node.wait_for_address_change(&addresses), if node.leading_term().is_some() => (),
+            () = node.wait_for_address_change(&nodes), if node.leading_term().is_some() => (),
             () = sleep_aligned(HEARTBEAT_INTERVAL) => (),
         }
     }

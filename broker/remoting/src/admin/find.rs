@@ -1,8 +1,5 @@
 //! Handlers that find messages by key or ID (`QueryMessageProcessor` in RocketMQ) and report the
 //! age of a queue.
-//!
-//! A broker group appears to the admin tools as several brokers, each with its own broker name and
-//! a share of every topic's queues.
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
@@ -10,7 +7,7 @@ use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::remoting::Frame;
 use tonic::{Code, Request};
 
-use super::{RemotingError, TargetBroker, admin_service};
+use super::{RemotingError, admin_service, is_spare};
 use crate::request::ClientRequest;
 use crate::{codes, consume};
 use raftmq_raft_store::clock;
@@ -19,10 +16,12 @@ const MESSAGES_MAX: i64 = 100;
 /// The size of a response at which no more delayed messages are added.
 const PENDING_BYTES_MAX: usize = 2 << 20;
 
-/// Handles `QUERY_MESSAGE` (`QueryMessageRequestHeader`). It returns only messages in the addressed
-/// broker name's queues, because the tools query every broker name and merge the results.
+/// Handles `QUERY_MESSAGE` (`QueryMessageRequestHeader`).
 pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let target = TargetBroker::from_request(request)?;
+    if is_spare(request) {
+        let text = "this node is a follower, and only the leader reports the results of a query";
+        return Err(RemotingError::new(codes::QUERY_NOT_FOUND, text.to_owned()));
+    }
     let topic = request.field("topic");
     let key = request.field("key").to_owned();
     // A query by ID ignores the time range. The tools derive the range from the ID, but gRPC
@@ -41,7 +40,6 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
         omit_bodies: true,
         since_ms: *times.start(),
         until_ms: Some(*times.end()),
-        broker_name_index: (!is_id).then_some(target.index),
         ..Default::default()
     };
     let found = match admin_service(request).find_messages(Request::new(find)).await {
@@ -56,12 +54,11 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
     let mut positions: Vec<_> = found
         .filter_map(|message| message.queue_id.map(QueueId).zip(message.offset.map(QueueOffset)))
         .collect();
-    if is_id && positions.is_empty() && target.index == 0 {
+    if is_id && positions.is_empty() {
         positions.extend(request.replica().find_retry(topic, &key).await);
     }
     let mut body = Vec::new();
     if !positions.is_empty() {
-        positions.retain(|(queue_id, _)| target.owns(*queue_id));
         body = consume::encode_at(request, topic, positions).await?;
     } else if is_id {
         pending_ids.push(&key);
@@ -70,9 +67,7 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
         if body.len() >= PENDING_BYTES_MAX {
             break;
         }
-        let pending = request.replica().find_pending(topic, id).await;
-        let Some((topic_id, queued)) = pending.filter(|(_, queued)| target.owns(queued.queue_id))
-        else {
+        let Some((topic_id, queued)) = request.replica().find_pending(topic, id).await else {
             continue;
         };
         for queued in consume::transcode(request, vec![queued], |one| &mut one.message).await? {
@@ -96,7 +91,7 @@ pub(crate) async fn earliest_store_time(
     request: &ClientRequest<'_>,
 ) -> Result<Frame, RemotingError> {
     let name = request.field("topic");
-    let queue_id = request.queue()?.queue_id();
+    let queue_id = request.queue_id()?;
     let stored_ms = request.replica().earliest_store_time(name, queue_id).await;
     let stored_ms = stored_ms.map_or(-1, |time_ms| time_ms as i64);
     Ok(request.response(codes::SUCCESS).with("timestamp", stored_ms))

@@ -1,7 +1,4 @@
 //! Admin handlers for consumer groups: configuration, offsets and connected clients.
-//!
-//! A broker group appears to the admin tools as several brokers, each with its own broker name and
-//! a share of every topic's queues.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +6,6 @@ use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::route::broker_name;
-use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
 use raftmq_proto::signature::without_credentials;
 use raftmq_proto::{names, raftmq as wire};
 use serde::{Deserialize, Serialize};
@@ -19,8 +14,8 @@ use tonic::{Code, Request};
 
 use super::topics::data_version;
 use super::{
-    MINUTE, RemotingError, TargetBroker, admin_service, catch_up, ignore_not_found,
-    message_queue_json, object_keyed_map, request_for,
+    MINUTE, RemotingError, admin_service, catch_up, ignore_not_found, is_spare, message_queue_json,
+    object_keyed_map, request_for,
 };
 use crate::codes;
 use crate::codes::bad_request;
@@ -54,8 +49,12 @@ struct SubscriptionGroupConfig {
     /// The attributes to set (`+name`) or to remove (`-name`).
     attributes: Option<std::collections::BTreeMap<String, String>>,
     raftmq_binding: Option<BindingJson>,
-    #[serde(flatten)]
-    other_fields: serde_json::Map<String, Value>,
+    retry_queue_nums: Option<Value>,
+    broker_id: Option<Value>,
+    which_broker_when_consume_slowly: Option<Value>,
+    notify_consumer_ids_changed_enable: Option<Value>,
+    group_sys_flag: Option<Value>,
+    subscription_data_set: Option<Value>,
 }
 
 /// The binding of a JMS queue or durable subscription, for `raftmq mirror` and `raftmq migrate`.
@@ -118,23 +117,38 @@ impl SubscriptionGroupConfig {
     ///
     /// `consumeFromMinEnable` may have any value, because RocketMQ never reads it either.
     fn check_supported(&self) -> Result<(), RemotingError> {
-        let single_broker = "each broker name has only broker ID 0";
-        // Each row has a field, its accepted values, and the reason why others are rejected.
+        let single_broker = "a broker group has only broker ID 0";
+        // Each row has a field, its value, the accepted values, and the reason why others are rejected.
         let fixed = [
-            ("retryQueueNums", vec![json!(1)], "a retry topic has one queue"),
-            ("brokerId", vec![json!(0)], single_broker),
-            ("whichBrokerWhenConsumeSlowly", vec![json!(1), json!(0)], single_broker),
+            (
+                "retryQueueNums",
+                &self.retry_queue_nums,
+                vec![json!(1)],
+                "a retry topic has one queue",
+            ),
+            ("brokerId", &self.broker_id, vec![json!(0)], single_broker),
+            (
+                "whichBrokerWhenConsumeSlowly",
+                &self.which_broker_when_consume_slowly,
+                vec![json!(1), json!(0)],
+                single_broker,
+            ),
             (
                 "notifyConsumerIdsChangedEnable",
+                &self.notify_consumer_ids_changed_enable,
                 vec![json!(true)],
                 "members are always notified when their group changes",
             ),
-            ("groupSysFlag", vec![json!(0)], "groups have no system flags"),
-            ("subscriptionDataSet", vec![json!([])], "members report their own subscriptions"),
+            ("groupSysFlag", &self.group_sys_flag, vec![json!(0)], "groups have no system flags"),
+            (
+                "subscriptionDataSet",
+                &self.subscription_data_set,
+                vec![json!([])],
+                "members report their own subscriptions",
+            ),
         ];
-        for (name, accepted, reason) in fixed {
-            let value = self.other_fields.get(name).filter(|value| !value.is_null());
-            if let Some(value) = value.filter(|value| !accepted.contains(value)) {
+        for (name, value, accepted, reason) in fixed {
+            if let Some(value) = value.as_ref().filter(|value| !accepted.contains(value)) {
                 return Err(bad_request(format!(
                     "{name} {:.100} is not supported; use {}: {reason}",
                     value.to_string(),
@@ -351,10 +365,11 @@ fn retry_policy(backoff: &wire::Backoff) -> Option<Value> {
 
 /// Handles `GET_CONSUME_STATS` and returns a group's `ConsumeStats` for the named topics, or for
 /// all its topics if the request names none.
-pub(super) async fn progress(
-    request: &ClientRequest<'_>,
-    target: &TargetBroker,
-) -> Result<String, RemotingError> {
+///
+/// Unknown topics are skipped, and an unknown group has no offsets. Neither is an error, because
+/// the tools query the brokers of all clusters and abort at the first error. Connectors also ask
+/// for the offsets of a group before its first start.
+pub(super) async fn progress(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let group = request.field("consumerGroup");
     let mut topics: BTreeSet<&str> = match request.field("topicList") {
         "" => [request.field("topic")].into(),
@@ -366,14 +381,17 @@ pub(super) async fn progress(
     }
     // The rate of several named topics is approximated by the group's total rate.
     let only_topic = if topics.len() == 1 { topics.first().copied() } else { None };
-    let throughput = consumed(request, group, only_topic.unwrap_or("")).await?;
-    let target = target.clone();
+    let throughput = if is_spare(request) {
+        ConsumedVolume::default()
+    } else {
+        consumed(request, group, only_topic.unwrap_or("")).await?
+    };
     let group = group.to_owned();
     let topics: Vec<String> = topics.into_iter().map(str::to_owned).collect();
     let replica = request.replica();
     let visibility = request.service().visibility(&request.caller.access);
     let read = replica.run_blocking(move |replica| {
-        let mut progress = queue_progress(replica, &target, &group, &topics);
+        let mut progress = replica.queue_progress(&group, &topics);
         progress.retain(|queue| visibility.sees_topic(&queue.topic));
         Ok(consume_stats_json(replica, &throughput, &progress))
     });
@@ -382,14 +400,13 @@ pub(super) async fn progress(
 
 /// Handles `QUERY_CONSUME_TIME_SPAN` and returns a `QueryConsumeTimeSpanBody`. The store time of a
 /// message that does not exist is -1.
-pub(super) async fn time_spans(
-    request: &ClientRequest<'_>,
-    target: &TargetBroker,
-) -> Result<String, RemotingError> {
+pub(super) async fn time_spans(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let group = request.field("group").to_owned();
     let topic = request.field("topic").to_owned();
     request.service().topic_id(&topic)?;
-    let target = target.clone();
+    if is_spare(request) {
+        return Ok(json!({ "consumeTimeSpanSet": [] }).to_string());
+    }
     let replica = request.replica();
     let read = replica.run_blocking(move |replica| {
         let span = |row: QueueProgress| {
@@ -406,7 +423,7 @@ pub(super) async fn time_spans(
                 "minTimeStamp": time(queue.min),
             })
         };
-        let rows = queue_progress(replica, &target, &group, &[topic]);
+        let rows = replica.queue_progress(&group, &[topic]);
         let spans: Vec<_> = rows.into_iter().map(span).collect();
         Ok(json!({ "consumeTimeSpanSet": spans }).to_string())
     });
@@ -441,20 +458,16 @@ fn consume_stats_json(
         });
         (message_queue_json(replica.broker_group(), &row.topic, row.queue_id), offsets)
     }));
-    let per_second = throughput.messages / f64::from(BROKER_NAME_COUNT) / MINUTE.as_secs_f64();
+    let per_second = throughput.messages / MINUTE.as_secs_f64();
     format!(r#"{{"consumeTps":{per_second},"offsetTable":{offsets}}}"#)
 }
 
 /// Handles `GET_BROKER_CONSUME_STATS` and returns a `ConsumeStatsList` with the offsets of all
 /// groups and their total lag.
-pub(super) async fn all_progress(
-    request: &ClientRequest<'_>,
-    target: &TargetBroker,
-) -> Result<String, RemotingError> {
+pub(super) async fn all_progress(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let groups = request.replica().group_names();
     let query = GetConsumed { groups, topic: None };
     let throughputs = request.call(&query).await?;
-    let target = target.clone();
     let address = json!(request.session.local_address.to_string());
     let replica = request.replica();
     let read = replica.run_blocking(move |replica| {
@@ -465,7 +478,7 @@ pub(super) async fn all_progress(
             if bytes > ALL_STATS_BYTES_MAX {
                 return Ok(None);
             }
-            let rows = queue_progress(replica, &target, &group, &[]);
+            let rows = replica.queue_progress(&group, &[]);
             if rows.is_empty() {
                 continue;
             }
@@ -485,22 +498,6 @@ pub(super) async fn all_progress(
     read.await?.ok_or_else(|| bad_request(text))
 }
 
-/// Returns a group's progress in the broker name's queues of `topics` or, if that is empty, of all
-/// topics that the group has consumed. In a queue without an offset, the group is at the first
-/// message.
-///
-/// Unknown topics are skipped, and an unknown group has no offsets. Neither is an error, because
-/// the tools query the brokers of all clusters and abort at the first error. Connectors also ask
-/// for the offsets of a group before its first start.
-fn queue_progress(
-    replica: &Replica,
-    target: &TargetBroker,
-    group: &str,
-    topics: &[String],
-) -> Vec<QueueProgress> {
-    replica.queue_progress(group, topics, &|queue_id| target.owns(queue_id))
-}
-
 /// Handles `QUERY_TOPICS_BY_CONSUMER` and returns the topics that a group consumes as a
 /// `TopicList`.
 pub(super) fn topics(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
@@ -513,7 +510,6 @@ pub(super) fn topics(request: &ClientRequest<'_>) -> Result<String, RemotingErro
 
 /// Handles `CLONE_GROUP_OFFSET` (`CloneGroupOffsetRequestHeader`), which copies the offsets of
 /// `srcGroup` to `destGroup`, in one topic or in all topics except the retry topic of `srcGroup`.
-/// A request to any broker name copies the offsets in the queues of all names.
 pub(super) async fn clone_offsets(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let source = request.field("srcGroup");
     let group = request.field("destGroup");
@@ -543,20 +539,16 @@ pub(super) async fn clone_offsets(request: &ClientRequest<'_>) -> Result<String,
 /// offsets in a topic backward or forward. The members resume at the new offsets after a few
 /// seconds.
 ///
-/// The tools send the request to every broker name, and the request to the first name resets the
-/// queues of all names. The other requests skip the reset if all queues are already at the new
-/// offsets with no message in flight, because each reset interrupts the members.
-pub(super) async fn reset(
-    request: &ClientRequest<'_>,
-    target: &TargetBroker,
-) -> Result<String, RemotingError> {
+/// The tools repeat the request at the spare names. A spare skips the reset if all queues are already
+/// at the new offsets with no message in flight, because each reset interrupts the members.
+pub(super) async fn reset(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let topic = request.field("topic").to_owned();
     // The admin service reports both with one status, but RocketMQ has a response code for each.
     request.service().topic_id(&topic)?;
     request.service().group_id(request.field("group"))?;
     // `queueId` selects a single queue, and `offset` a position in it. Both are -1 or absent if
     // they are not used.
-    let queue_id = request.unsigned_field("queueId").map(|_| request.queue()).transpose()?;
+    let queue_id = request.unsigned_field("queueId").map(|_| request.queue_id()).transpose()?;
     let single_offset = queue_id.and_then(|_| request.unsigned_field("offset"));
     let to = match (single_offset, request.int_field("timestamp").map(u64::try_from)) {
         (Some(offset), _) => To::Offset(offset),
@@ -571,13 +563,14 @@ pub(super) async fn reset(
     let mut reset = wire::ResetOffsetRequest {
         group: request.field("group").to_owned(),
         topic: topic.clone(),
-        queue_id: queue_id.map(|queue| queue.queue_id().get()),
+        queue_id: queue_id.map(QueueId::get),
         to: Some(to),
         execute: true,
         ..Default::default()
     };
-    let rewind_only = request.field("isForce") == "false";
-    if single_offset.is_none() && (target.index > 0 || rewind_only) {
+    let rewind_only = !request.bool_field("isForce");
+    let is_spare = is_spare(request);
+    if single_offset.is_none() && (is_spare || rewind_only) {
         let preview = wire::ResetOffsetRequest { execute: false, ..reset.clone() };
         let preview = admin_service(request).reset_offset(Request::new(preview)).await?;
         let queues = preview.into_inner().queues;
@@ -589,15 +582,12 @@ pub(super) async fn reset(
         let is_at_target = |queue: &wire::ResetQueue| {
             queue.from_offset == queue.to_offset && queue.inflight_count == 0
         };
-        reset.execute = queue_id.is_some() || target.index == 0 || !queues.iter().all(is_at_target);
+        reset.execute = queue_id.is_some() || !is_spare || !queues.iter().all(is_at_target);
     }
     let queues =
         admin_service(request).reset_offset(Request::new(reset)).await?.into_inner().queues;
-    let mut offsets: Vec<_> =
+    let offsets: Vec<_> =
         queues.into_iter().map(|queue| (queue.queue_id(), queue.to_offset())).collect();
-    offsets.retain(|(queue_id, _)| {
-        RemotingQueue::from_queue_id(*queue_id).broker_index == target.index
-    });
     Ok(offset_table(request.session, &topic, &offsets))
 }
 
@@ -674,10 +664,7 @@ pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Fram
     let result = match read_by_physical_offset(request, offset).await {
         Ok(message) => {
             // The client passes this broker name to its listener, as part of the message's queue.
-            let name = broker_name(
-                &request.service().config().broker_group,
-                request.broker_index().unwrap_or(0),
-            );
+            let name = &request.service().config().broker_group;
             let frame = &request.frame.clone().with("brokerName", name);
             forward_to_client(&ClientRequest { frame, ..*request }, message).await
         }

@@ -1,10 +1,9 @@
 //! Handlers for the RocketMQ admin tools: `mqadmin`, the Dashboard and the Prometheus exporter.
 //! They mirror RocketMQ's `AdminBrokerProcessor`.
 //!
-//! A broker group (one Raft group) appears to the tools as several brokers, each with its own
-//! broker name. The tools query every broker name and merge the responses, so each broker name
-//! reports only its own queues and its share of any total. They also send each change to every
-//! broker name, so changes must be idempotent.
+//! The tools query every broker name, including the spare names at the followers. They merge some
+//! responses by key, and add up or concatenate the others, which a spare therefore leaves empty
+//! ([`is_spare`]). They also send each change to every broker name, so changes must be idempotent.
 //!
 //! Before it handles a request, a node catches up with the leader, so that it reads every earlier
 //! write from its own state. Changes are forwarded to the leader. A change either takes effect or is
@@ -21,9 +20,8 @@ use std::time::Duration;
 
 use raftmq_proto::ids::QueueId;
 use raftmq_proto::names;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::route::broker_name;
-use raftmq_proto::route::{BROKER_GROUP_HEADER, BROKER_NAME_COUNT, RemotingQueue};
+use raftmq_proto::remoting::{Frame, route};
+use raftmq_proto::route::BROKER_GROUP_HEADER;
 use serde_json::{Value, json};
 use tonic::{Code, Request, Response, Status};
 
@@ -33,14 +31,12 @@ use crate::permissions::request_name;
 use crate::request::ClientRequest;
 use crate::{codes, consume};
 use raftmq_admin::service::{AdminOrigin, AdminService};
-use raftmq_state::Queue;
 
 /// The window over which the tools expect rates.
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Dispatches an admin request. An unknown code is rejected with `REQUEST_CODE_NOT_SUPPORTED`.
 pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let target = || TargetBroker::from_request(request);
     if request.service().config().detect_consumers && follows_retry_lookup(request) {
         request.session.pause_tool().await;
     }
@@ -53,28 +49,28 @@ pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, Remot
         codes::GET_EARLIEST_MSG_STORETIME => return find::earliest_store_time(request).await,
         codes::UPDATE_AND_CREATE_TOPIC => topics::create(request).await?,
         codes::DELETE_TOPIC_IN_BROKER => topics::delete(request).await?,
-        codes::GET_ALL_TOPIC_CONFIG => topics::configs(request, &target()?).await?,
+        codes::GET_ALL_TOPIC_CONFIG => topics::configs(request).await?,
         codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER => topics::system_topics(request),
-        codes::GET_TOPIC_CONFIG => topics::config(request, &target()?)?,
-        codes::GET_TOPIC_STATS_INFO => topics::stats(request, &target()?).await?,
+        codes::GET_TOPIC_CONFIG => topics::config(request)?,
+        codes::GET_TOPIC_STATS_INFO => topics::stats(request).await?,
         codes::QUERY_TOPIC_CONSUME_BY_WHO => topics::groups(request).await?,
         codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP => groups::create(request).await?,
         codes::DELETE_SUBSCRIPTION_GROUP => groups::delete(request).await?,
         codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG => groups::configs(request).await?,
         codes::GET_SUBSCRIPTION_GROUP_CONFIG => groups::config(request)?,
-        codes::GET_CONSUME_STATS => groups::progress(request, &target()?).await?,
+        codes::GET_CONSUME_STATS => groups::progress(request).await?,
         codes::QUERY_TOPICS_BY_CONSUMER => groups::topics(request)?,
-        codes::INVOKE_BROKER_TO_RESET_OFFSET => groups::reset(request, &target()?).await?,
+        codes::INVOKE_BROKER_TO_RESET_OFFSET => groups::reset(request).await?,
         codes::CLONE_GROUP_OFFSET => groups::clone_offsets(request).await?,
-        codes::QUERY_CONSUME_TIME_SPAN => groups::time_spans(request, &target()?).await?,
+        codes::QUERY_CONSUME_TIME_SPAN => groups::time_spans(request).await?,
         codes::QUERY_SUBSCRIPTION_BY_CONSUMER => groups::subscription(request).await?,
         codes::GET_CONSUMER_CONNECTION_LIST => groups::consumers(request).await?,
         codes::GET_PRODUCER_CONNECTION_LIST => groups::producers(request).await?,
-        codes::GET_BROKER_RUNTIME_INFO => status::runtime(request, &target()?).await?,
-        codes::GET_BROKER_CONFIG => status::config(request, &target()?),
+        codes::GET_BROKER_RUNTIME_INFO => status::runtime(request).await?,
+        codes::GET_BROKER_CONFIG => status::config(request),
         codes::GET_ALL_PRODUCER_INFO => groups::all_producers(request).await?,
-        codes::VIEW_BROKER_STATS_DATA => status::rates(request, &target()?).await?,
-        codes::GET_BROKER_CONSUME_STATS => groups::all_progress(request, &target()?).await?,
+        codes::VIEW_BROKER_STATS_DATA => status::rates(request).await?,
+        codes::GET_BROKER_CONSUME_STATS => groups::all_progress(request).await?,
         codes::GET_CONSUMER_RUNNING_INFO => {
             return groups::forward_to_client(request, Vec::new()).await;
         }
@@ -138,47 +134,19 @@ impl From<Status> for RemotingError {
     }
 }
 
-/// The broker name that an admin request addresses.
-#[derive(Clone)]
-struct TargetBroker {
-    index: u32,
-    name: String,
-}
-
-impl TargetBroker {
-    fn from_request(request: &ClientRequest<'_>) -> Result<Self, RemotingError> {
-        let index = request.broker_index()?;
-        Ok(Self { index, name: broker_name(&request.service().config().broker_group, index) })
-    }
-
-    /// Returns this broker name's share of a broker group total. The tools add up the shares of all
-    /// broker names.
-    fn share(&self, total: u64) -> u64 {
-        (total + u64::from(self.index)) / u64::from(BROKER_NAME_COUNT)
-    }
-
-    /// Returns whether the queue with this topic-wide ID belongs to this broker name. The tools see
-    /// different IDs, which start at 0 for each broker name.
-    fn owns(&self, queue_id: QueueId) -> bool {
-        RemotingQueue::from_queue_id(queue_id).broker_index == self.index
-    }
-
-    /// Returns the `queues` of a topic that belong to this broker name, with their topic-wide IDs.
-    fn queues(&self, queues: &[Queue]) -> Vec<(QueueId, Queue)> {
-        QueueId::all().zip(queues.iter().copied()).filter(|(id, _)| self.owns(*id)).collect()
-    }
-
-    /// Returns how many queues belong to this broker name, of a topic with `total` queues.
-    fn queue_count(&self, total: usize) -> usize {
-        QueueId::all().take(total).filter(|id| self.owns(*id)).count()
-    }
+/// Returns whether the request has reached this node under a spare name, which has no queues and no
+/// traffic of its own. Few requests name their broker, so this is inferred from the route.
+fn is_spare(request: &ClientRequest<'_>) -> bool {
+    let config = request.service().config();
+    let own_address = config.advertised_on(request.session.listener()).remoting_address();
+    let is_other_node = |route| route::has_spares(&route) && route::address(&route) != own_address;
+    request.field("bname") != config.broker_group
+        && request.session.route().is_ok_and(is_other_node)
 }
 
 /// Returns the JSON form of a queue (`MessageQueue` in RocketMQ).
 fn message_queue_json(broker_group: &str, topic: &str, queue_id: QueueId) -> Value {
-    let queue = RemotingQueue::from_queue_id(queue_id);
-    let name = broker_name(broker_group, queue.broker_index);
-    json!({ "brokerName": name, "queueId": queue.id, "topic": topic })
+    json!({ "brokerName": broker_group, "queueId": queue_id, "topic": topic })
 }
 
 /// Formats a list one item at a time, because the tree of a whole listing is many times as large as

@@ -1,18 +1,14 @@
-//! Admin handlers for the statistics and configuration of a broker name.
-//!
-//! A broker group appears to the admin tools as several brokers, each with its own broker name and
-//! a share of every topic's queues.
+//! Admin handlers for the statistics and configuration of a broker.
 
 use std::time::Duration;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_transport::Tls;
 use serde_json::{Value, json};
 
-use super::{MINUTE, RemotingError, TargetBroker, groups};
+use super::{MINUTE, RemotingError, groups, is_spare};
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
 use raftmq_core::request::RequestError;
@@ -47,17 +43,11 @@ const PLACEHOLDER_STATS: [&str; 22] = [
     "startAcceptSendRequestTimeStamp",
 ];
 
-/// Handles `GET_BROKER_RUNTIME_INFO` and returns a `KVTable`. Each broker name reports its share of
-/// the broker group's throughput, because the tools add up the values.
-pub(super) async fn runtime(
-    request: &ClientRequest<'_>,
-    target: &TargetBroker,
-) -> Result<String, RemotingError> {
-    let [incoming, outgoing] = request.call(&GetThroughput).await?;
-    let share = |total| target.share(total);
-    let rates = |flow: FlowStats| {
-        flow.per_second.map(|rate| format!("{:.2}", rate / f64::from(BROKER_NAME_COUNT))).join(" ")
-    };
+/// Handles `GET_BROKER_RUNTIME_INFO` and returns a `KVTable`.
+pub(super) async fn runtime(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    let [incoming, outgoing] =
+        if is_spare(request) { Default::default() } else { request.call(&GetThroughput).await? };
+    let rates = |flow: FlowStats| flow.per_second.map(|rate| format!("{rate:.2}")).join(" ");
     let mut table: serde_json::Map<String, Value> =
         PLACEHOLDER_STATS.iter().map(|name| ((*name).to_owned(), json!("0"))).collect();
     let replica = request.replica();
@@ -77,13 +67,13 @@ pub(super) async fn runtime(
         ("getTotalTps", rates(outgoing)),
         ("getTransferredTps", rates(outgoing)),
         ("getTransferedTps", rates(outgoing)),
-        ("msgPutTotalYesterdayMorning", share(incoming.day_begins[0]).to_string()),
-        ("msgPutTotalTodayMorning", share(incoming.day_begins[1]).to_string()),
-        ("msgPutTotalTodayNow", share(incoming.total).to_string()),
-        ("msgGetTotalYesterdayMorning", share(outgoing.day_begins[0]).to_string()),
-        ("msgGetTotalTodayMorning", share(outgoing.day_begins[1]).to_string()),
-        ("msgGetTotalTodayNow", share(outgoing.total).to_string()),
-        ("putMessageTimesTotal", share(incoming.total).to_string()),
+        ("msgPutTotalYesterdayMorning", incoming.day_begins[0].to_string()),
+        ("msgPutTotalTodayMorning", incoming.day_begins[1].to_string()),
+        ("msgPutTotalTodayNow", incoming.total.to_string()),
+        ("msgGetTotalYesterdayMorning", outgoing.day_begins[0].to_string()),
+        ("msgGetTotalTodayMorning", outgoing.day_begins[1].to_string()),
+        ("msgGetTotalTodayNow", outgoing.total.to_string()),
+        ("putMessageTimesTotal", incoming.total.to_string()),
         ("putMessageDistributeTime", "null".to_owned()),
         ("commitLogDirCapacity", format!("Total : {total} bytes, Free : {free} bytes.")),
         ("commitLogDiskRatio", format!("{:.4}", 1.0 - free as f64 / total as f64)),
@@ -105,11 +95,11 @@ fn uptime(seconds: u64) -> String {
 
 /// Handles `GET_BROKER_CONFIG` and returns `key=value` lines. `mqadmin exportConfigs` of RocketMQ
 /// 4.9 requires all keys except `namesrvAddr` and `listenPort`.
-pub(super) fn config(request: &ClientRequest<'_>, target: &TargetBroker) -> String {
+pub(super) fn config(request: &ClientRequest<'_>) -> String {
     let config = request.service().config();
     let settings = request.service().settings();
     let lines = [
-        ("brokerName", target.name.clone()),
+        ("brokerName", config.broker_group.clone()),
         ("brokerClusterName", config.cluster.clone()),
         ("brokerId", "0".to_owned()),
         ("brokerRole", "SYNC_MASTER".to_owned()),
@@ -144,26 +134,25 @@ pub(super) fn config(request: &ClientRequest<'_>, target: &TargetBroker) -> Stri
 }
 
 /// Handles `VIEW_BROKER_STATS_DATA` and returns the throughput of the broker, a topic or a group
-/// over the last minute, hour and day. Each broker name reports its share.
+/// over the last minute, hour and day.
 ///
 /// For the broker, the hour value is extrapolated from the last 10 minutes, and the day value
 /// starts at midnight UTC. For a consumer group, the minute value counts actual deliveries. The
 /// hour and day values count the messages that were stored in the period and are below the group's
 /// committed offset.
-pub(super) async fn rates(
-    request: &ClientRequest<'_>,
-    target: &TargetBroker,
-) -> Result<String, RemotingError> {
+pub(super) async fn rates(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let name = request.field("statsName");
     let key = request.field("statsKey");
-    let share = |sum: f64| target.share(sum.round() as u64) as f64;
+    if is_spare(request) {
+        return Ok(stats_data_json([0.0; 3]));
+    }
     let (topic, group) = match (name, key.split_once('@')) {
         ("BROKER_PUT_NUMS" | "BROKER_GET_NUMS", _) => {
             let [incoming, outgoing] = request.call(&GetThroughput).await?;
             let flow = if name == "BROKER_PUT_NUMS" { incoming } else { outgoing };
             let today = flow.total.saturating_sub(flow.day_begins[1]) as f64;
             let [_, minute, ten_minutes] = flow.per_second;
-            return Ok(stats_data_json([minute * 60.0, ten_minutes * 3600.0, today].map(share)));
+            return Ok(stats_data_json([minute * 60.0, ten_minutes * 3600.0, today]));
         }
         ("TOPIC_PUT_NUMS" | "TOPIC_PUT_SIZE", _) => (key, None),
         ("GROUP_GET_NUMS" | "GROUP_GET_SIZE" | "SNDBCK_PUT_NUMS", Some((topic, group))) => {
@@ -173,15 +162,12 @@ pub(super) async fn rates(
     };
     if let ("SNDBCK_PUT_NUMS", Some(group)) = (name, group) {
         let mut counts = [0.0; 3];
-        // A retry topic has a single queue, which belongs to the first broker name.
-        if target.index == 0 {
-            for ((_, period), count) in PERIODS.iter().zip(&mut counts) {
-                *count = request.replica().count_retries(topic, group, *period).await as f64;
-            }
+        for ((_, period), count) in PERIODS.iter().zip(&mut counts) {
+            *count = request.replica().count_retries(topic, group, *period).await as f64;
         }
         return Ok(stats_data_json(counts));
     }
-    let (topic_id, queues) = queue_spans(request, target, topic, group)?;
+    let (topic_id, queues) = queue_spans(request, topic, group)?;
     let in_bytes = name.ends_with("_SIZE");
     let replica = request.replica();
     let sums = replica.run_blocking(move |replica| {
@@ -200,7 +186,7 @@ pub(super) async fn rates(
     let mut sums = sums.await?;
     if let Some(group) = group {
         let throughput = groups::consumed(request, group, topic).await?;
-        sums[0] = share(if in_bytes { throughput.bytes } else { throughput.messages });
+        sums[0] = if in_bytes { throughput.bytes } else { throughput.messages };
     }
     Ok(stats_data_json(sums))
 }
@@ -208,11 +194,10 @@ pub(super) async fn rates(
 /// A queue's ID, its offset range, and the offset up to which messages are counted.
 type QueueSpan = (QueueId, Queue, QueueOffset);
 
-/// Returns a topic's ID and the broker name's queues. Each span ends at the committed offset of
+/// Returns a topic's ID and its queues. Each span ends at the committed offset of
 /// `group`, or at the end of the queue if no group is given.
 fn queue_spans(
     request: &ClientRequest<'_>,
-    target: &TargetBroker,
     topic: &str,
     group: Option<&str>,
 ) -> Result<(TopicId, Vec<QueueSpan>), RequestError> {
@@ -220,10 +205,10 @@ fn queue_spans(
     let found = replica.topic(topic)?;
     let spans = if let Some(group) = group {
         request.service().group_id(group)?;
-        let rows = replica.queue_progress(group, &[topic.to_owned()], &|id| target.owns(id));
+        let rows = replica.queue_progress(group, &[topic.to_owned()]);
         rows.into_iter().map(|row| (row.queue_id, row.queue, row.offset)).collect()
     } else {
-        let queues = target.queues(&found.queues).into_iter();
+        let queues = QueueId::all().zip(found.queues);
         queues.map(|(queue_id, queue)| (queue_id, queue, queue.max)).collect()
     };
     Ok((found.id, spans))
@@ -233,7 +218,7 @@ fn queue_spans(
 fn stats_data_json(sums: [f64; 3]) -> String {
     let stats = PERIODS.iter().zip(sums).map(|((name, period), sum)| {
         let per_second = sum / period.as_secs_f64();
-        ((*name).to_owned(), json!({ "avgpt": 0.0, "sum": sum as u64, "tps": per_second }))
+        ((*name).to_owned(), json!({ "avgpt": 0.0, "sum": sum.round() as u64, "tps": per_second }))
     });
     Value::Object(stats.collect()).to_string()
 }

@@ -1,15 +1,12 @@
 //! Admin handlers for topics.
 //!
-//! A broker group appears to the admin tools as several brokers, each with its own broker name and
-//! a share of every topic's queues.
-//!
-//! By default, a topic created through the remoting protocol has the same number of queues under
-//! each broker name and accepts normal, FIFO, delayed and transactional messages.
+//! By default, a topic created through the remoting protocol accepts normal, FIFO, delayed and
+//! transactional messages.
 
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq::{DestinationKind, TopicPermission};
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::route::{BROKER_NAME_COUNT, is_ordered};
+use raftmq_proto::route::{QUEUES_DEFAULT, is_ordered};
 use raftmq_proto::v2::MessageType;
 use raftmq_proto::{names, raftmq as wire};
 use serde_json::{Value, json};
@@ -17,8 +14,8 @@ use tonic::{Code, Request};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    MINUTE, RemotingError, TargetBroker, admin_service, catch_up, ignore_not_found,
-    message_queue_json, object_keyed_map, request_for,
+    MINUTE, RemotingError, admin_service, catch_up, ignore_not_found, is_spare, message_queue_json,
+    object_keyed_map, request_for,
 };
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
@@ -26,20 +23,27 @@ use raftmq_admin::service::AdminOrigin;
 use raftmq_core::request::{RequestError, Resources};
 use raftmq_state::Queue;
 
-const QUEUES_DEFAULT: i64 = 8;
 const TYPE_ATTRIBUTE: &str = "+message.type=";
 /// The idle time in minutes after which a lite topic is deleted, or -1 for never.
 const LITE_EXPIRATION_ATTRIBUTE: &str = "+lite.topic.expiration=";
-/// The attributes other than the message type that a request may contain: the cleanup policies, and
-/// RocketMQ's defaults for the remaining attributes (`TopicAttributes`).
-const SUPPORTED_ATTRIBUTES: [&str; 4] =
-    ["+cleanup.policy=COMPACTION", DELETE_ATTRIBUTE, "+queue.type=SimpleCQ", "+reserve.time=-1"];
+/// The attributes other than the message type that a request may contain (`TopicAttributes` in
+/// RocketMQ). The queue type only selects the format of RocketMQ's index files.
+const SUPPORTED_ATTRIBUTES: [&str; 5] = [
+    "+cleanup.policy=COMPACTION",
+    DELETE_ATTRIBUTE,
+    "+queue.type=SimpleCQ",
+    "+queue.type=BatchCQ",
+    "+reserve.time=-1",
+];
 const DELETE_ATTRIBUTE: &str = "+cleanup.policy=DELETE";
 
-/// Handles `UPDATE_AND_CREATE_TOPIC` (`CreateTopicRequestHeader`). The tools send it to every
-/// broker name, and the first request creates or expands the topic for all of them. Each broker
-/// group that gets the request for a new topic stores it, if its type can be spread.
+/// Handles `UPDATE_AND_CREATE_TOPIC` (`CreateTopicRequestHeader`). Each broker group
+/// that gets the request for a new topic stores it, if its type can be spread.
 pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    // A tool has copied the entry of a spare name, which describes no queues of its own.
+    if request.int_field("readQueueNums") == Some(0) && is_spare(request) {
+        return Ok(String::new());
+    }
     let name = request.field("topic").to_owned();
     let permission = parse_permission(request)?;
     check_supported(request)?;
@@ -50,27 +54,14 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         request.session.service.ensure_exists(request.caller, Resources::topic(&name)).await?;
         return set_permission(request, None, &name, TopicPermission::ReadWrite, permission).await;
     }
-    // A broker name without a queue reports 0 readable queues and 1 writable queue. The Dashboard's
-    // form replaces the 0 with its default, and may be saved at any broker name.
-    let counts = ["readQueueNums", "writeQueueNums"].map(|field| request.int_field(field));
-    let is_unchanged_form = counts == [Some(QUEUES_DEFAULT), Some(1)]
-        && Box::pin(find_existing(request, &name))
-            .await
-            .is_ok_and(|(_, topic)| topic.queue_count < BROKER_NAME_COUNT);
-    let per_broker = if is_unchanged_form { 1 } else { parse_queue_count(request)? };
-    // `raftmq migrate` and `raftmq mirror` send the total queue count across all broker names.
-    let count = |field| request.int_field(field).and_then(|count| u32::try_from(count).ok());
-    let total = count("queueCount");
+    let queue_count = parse_queue_count(request)?;
     let attributes = request.field("attributes");
-    // The queues of a priority topic are its levels, and each RocketMQ broker has all of them.
-    let is_priority = attribute(attributes, TYPE_ATTRIBUTE) == Some("PRIORITY");
-    let name_count = if is_priority { 1 } else { BROKER_NAME_COUNT };
-    let queue_count = total.unwrap_or(per_broker.saturating_mul(name_count).max(1));
     // The queue of a message group depends on the queue count that the topic was created with. A
     // topic that is copied from another cluster is therefore created with the original's initial
     // count, and expanded below.
-    let initial_count = count("messageGroupQueueCount").unwrap_or(queue_count).min(queue_count);
-    let wants_order = request.field("order") == "true";
+    let initial_count = request.field("messageGroupQueueCount").parse().unwrap_or(queue_count);
+    let initial_count = initial_count.min(queue_count);
+    let wants_order = request.bool_field("order");
     let message_types = message_types(attributes, wants_order)?;
     let compacted = is_compacted(attributes);
     let lite_expiration_ms = lite_expiration_ms(attributes)?;
@@ -136,13 +127,8 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         };
         admin_service(request).update_topic(request_for(owner, update)).await?;
     }
-    let lacks_queues = initial_count < queue_count && existing.queue_count < queue_count;
     let is_lite = existing.settings().message_types.contains(&MessageType::Lite.into());
-    if !is_lite
-        && existing.queue_count != queue_count
-        && (lacks_queues
-            || !is_satisfied(existing.queue_count, per_broker, request.broker_index().ok()))
-    {
+    if !is_lite && existing.queue_count != queue_count {
         let queue_count = Some(queue_count);
         let update =
             wire::UpdateTopicRequest { name: name.clone(), queue_count, ..Default::default() };
@@ -230,36 +216,28 @@ fn check_supported(request: &Frame) -> Result<(), RemotingError> {
         None => Ok(()),
         Some(attribute) => Err(bad_request(format!(
             "topic attribute {attribute:?} is not supported: only +message.type, \
-             +lite.topic.expiration and \
-             +cleanup.policy are; change other settings with: raftmq topic update"
+             +lite.topic.expiration, +queue.type and +cleanup.policy are; \
+             change other settings with: raftmq topic update"
         ))),
     }
 }
 
-/// Returns the number of queues that a request asks for at each broker name.
+/// Returns the number of queues that a request asks for.
 fn parse_queue_count(request: &Frame) -> Result<u32, RemotingError> {
     let read = request.int_field("readQueueNums");
     let write = request.int_field("writeQueueNums");
-    let write = write.or(read).unwrap_or(QUEUES_DEFAULT);
+    let write = write.or(read).unwrap_or(QUEUES_DEFAULT.into());
     let read = read.unwrap_or(write);
-    // Routes list one writable queue at a broker name that has no queue, and tools copy that.
-    if read != write && (read, write) != (0, 1) {
+    if read != write {
         return Err(bad_request(format!(
             "readQueueNums is {read} and writeQueueNums is {write}, but every queue is both readable \
              and writable; pass the same number to -r and -w"
         )));
     }
-    u32::try_from(read).map_err(|_| bad_request(format!("invalid number of queues: {read}")))
-}
-
-/// Returns whether a topic with `queue_count` queues already satisfies a request for `per_broker`
-/// queues at the broker name `broker_index`, which is `None` if the request does not reveal it.
-///
-/// The counts in a route can differ by one, such as 3, 3 and 2, and tools copy them to other topics.
-/// The first broker name always has the highest count, so a lower count there is a request to shrink.
-fn is_satisfied(queue_count: u32, per_broker: u32, broker_index: Option<u32>) -> bool {
-    let highest = queue_count.div_ceil(BROKER_NAME_COUNT);
-    per_broker == highest || (broker_index != Some(0) && highest.checked_sub(1) == Some(per_broker))
+    let count = u32::try_from(read).ok().filter(|count| *count > 0);
+    count.ok_or_else(|| {
+        bad_request(format!("invalid number of queues: {read}; expected at least 1"))
+    })
 }
 
 /// Returns whether the comma-separated attributes contain `+cleanup.policy=COMPACTION`.
@@ -314,17 +292,15 @@ pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, Remoti
 }
 
 /// Handles `GET_ALL_TOPIC_CONFIG` and returns a `TopicConfigSerializeWrapper`.
-pub(super) async fn configs(
-    request: &ClientRequest<'_>,
-    target: &TargetBroker,
-) -> Result<String, RemotingError> {
-    let target = target.clone();
+pub(super) async fn configs(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    // `mqadmin exportMetadata` adds up the queue counts of all broker names.
+    let is_spare = is_spare(request);
     let replica = request.replica();
     let body = replica.run_blocking(move |replica| {
         let revision = replica.revision();
         let topics = replica.topics();
         let configs = topics.iter().map(|(topic, count)| {
-            (json!(topic.name), topic_config_json(topic, target.queue_count(*count)))
+            (json!(topic.name), topic_config_json(topic, if is_spare { 0 } else { *count }))
         });
         let version = data_version(revision);
         let configs = object_keyed_map(configs);
@@ -342,14 +318,11 @@ pub(super) fn system_topics(request: &ClientRequest<'_>) -> String {
 
 /// Handles `GET_TOPIC_CONFIG` and returns a `TopicConfig`, with additional `raftmq.*` attributes
 /// for `raftmq mirror`.
-pub(super) fn config(
-    request: &ClientRequest<'_>,
-    target: &TargetBroker,
-) -> Result<String, RemotingError> {
+pub(super) fn config(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let replica = request.replica();
     let broker_group_id = replica.broker_group_id();
     let topic = replica.topic(request.field("topic"))?;
-    let mut config = topic_config_json(&topic.record, target.queue_count(topic.queues.len()));
+    let mut config = topic_config_json(&topic.record, topic.queues.len());
     // `raftmq mirror` marks copied messages with this ID. A topic that is recreated under the same
     // name gets a different ID.
     config["attributes"]["raftmq.id"] = json!(format!("{broker_group_id:016x}.{}", topic.id));
@@ -400,7 +373,7 @@ fn topic_config_json(topic: &wire::TopicRecord, count: usize) -> Value {
         "topicFilterType": "SINGLE_TAG",
         "topicName": topic.name,
         "topicSysFlag": 0,
-        "writeQueueNums": count.max(1),
+        "writeQueueNums": count,
     })
 }
 
@@ -411,27 +384,26 @@ pub(super) fn data_version(revision: u64) -> Value {
 
 /// Handles `GET_TOPIC_STATS_INFO` and returns a `TopicStatsTable` with each queue's offset range
 /// and last store time.
-pub(super) async fn stats(
-    request: &ClientRequest<'_>,
-    target: &TargetBroker,
-) -> Result<String, RemotingError> {
+pub(super) async fn stats(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let name = request.field("topic").to_owned();
     let is_group = |group: &str| request.service().group_id(group).is_ok();
     let (topic_id, queues) = match request.replica().topic(&name) {
-        Ok(topic) => (topic.id, target.queues(&topic.queues)),
+        Ok(topic) => (topic.id, topic.queues),
         // Name servers list a retry topic for every group even before it exists, and the tools
         // query all listed topics.
         Err(_) if name.strip_prefix(names::RETRY_PREFIX).is_some_and(is_group) => {
-            let empty = (QueueId(0), Queue::default());
-            (TopicId(0), Vec::from_iter((target.index == 0).then_some(empty)))
+            (TopicId(0), vec![Queue::default()])
         }
         Err(error) => return Err(error.into()),
     };
+    let is_spare = is_spare(request);
     let replica = request.replica();
     let read = replica.run_blocking(move |replica| {
         let mut recent = 0;
-        let offsets = object_keyed_map(queues.into_iter().map(|(queue_id, queue)| {
-            recent += replica.count_recent(topic_id, queue_id, queue, queue.max, MINUTE);
+        let offsets = object_keyed_map(QueueId::all().zip(queues).map(|(queue_id, queue)| {
+            if !is_spare {
+                recent += replica.count_recent(topic_id, queue_id, queue, queue.max, MINUTE);
+            }
             let range = json!({
                 "lastUpdateTimestamp": replica.store_time_before(topic_id, queue_id, queue.max),
                 "maxOffset": queue.max,

@@ -100,7 +100,7 @@ struct PolicyEntryInfo {
 /// Parses a user from the request body. The error omits the parser's message, which could quote the
 /// secret key.
 fn parse(request: &Frame) -> Result<UserInfo, RemotingError> {
-    serde_json::from_slice(&request.body).map_err(|_| bad_request("the body is not a valid user"))
+    crate::parse_json(&request.body).map_err(|_| bad_request("the body is not a valid user"))
 }
 
 /// Handles `AUTH_CREATE_USER`. The tools send it to each of the broker group's broker names, so the

@@ -223,8 +223,7 @@ mod tests {
             single_node_fixture_with(|config| config.auto_create_topics = true).await;
         node.wait_for_leadership().await;
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        let session =
-            Session::new(Service::new(node.clone()), Some(0), [address; 2], mpsc::channel(1).0);
+        let session = Session::new(Service::new(node.clone()), [address; 2], mpsc::channel(1).0);
         let session = Arc::new(session);
         let sent = BatchMessage { flag: 0, body: "x".into(), properties: String::new() };
         let batch = Frame::request(codes::SEND_BATCH_MESSAGE).with("b", "t");

@@ -16,7 +16,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 fn session(node: &Node) -> Session {
     let address = SocketAddr::from(([127, 0, 0, 1], 1));
-    Session::new(Service::new(node.clone()), Some(0), [address; 2], mpsc::channel(1).0)
+    Session::new(Service::new(node.clone()), [address; 2], mpsc::channel(1).0)
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,7 +99,7 @@ fn send_timeout_outlasts_an_election_and_leaves_time_to_retry() {
 
 #[test]
 fn store_host_matches_the_address_in_routes() {
-    let vip_port = SocketAddr::from(([10, 0, 0, 2], 10912));
+    let vip_port = SocketAddr::from(([10, 0, 0, 2], 10909));
     let advertised = |client_advertise: &str, remoting_advertise_port| {
         let config = Config {
             client_advertise: client_advertise.to_owned(),
@@ -107,11 +107,13 @@ fn store_host_matches_the_address_in_routes() {
             remoting_advertise_port,
             ..Config::single("unused".into())
         };
-        advertised_address(&config.advertised_on(None), 1, vip_port).to_string()
+        advertised_address(&config, None, vip_port).to_string()
     };
-    assert_eq!(advertised("10.0.0.2:8081", None), "10.0.0.2:10914");
-    assert_eq!(advertised("192.0.2.1:8081", Some(30111)), "192.0.2.1:30114");
-    assert_eq!(advertised("broker-1.example:8081", None), "10.0.0.2:10914");
+    assert_eq!(advertised("10.0.0.2:8081", None), "10.0.0.2:10911");
+    assert_eq!(advertised("192.0.2.1:8081", Some(30111)), "192.0.2.1:30111");
+    assert_eq!(advertised("broker-1.example:8081", None), "10.0.0.2:10911");
+    let balanced = Config { load_balancer: Some("10.0.0.9:8081".to_owned()), ..Config::default() };
+    assert_eq!(advertised_address(&balanced, None, vip_port).to_string(), "10.0.0.9:8081");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -19,7 +19,7 @@ impl Connection {
 
     /// Returns the response to `request`, and skips notifications. Repeats a request that times out.
     async fn call(&mut self, request: Frame) -> Frame {
-        let request = self.credentials.sign_frame(request.with("bname", "broker-a.0"));
+        let request = self.credentials.sign_frame(request);
         cluster::invoke_with_retry(&mut self.stream, &request).await
     }
 
@@ -58,7 +58,7 @@ fn heartbeat(client_id: &str, groups: &[&str]) -> Frame {
 }
 
 fn lock(client_id: &str) -> Frame {
-    let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": 0 });
+    let queue = json!({ "topic": "t", "brokerName": "broker-a", "queueId": 0 });
     let body = json!({ "consumerGroup": "g", "clientId": client_id, "mqSet": [queue] });
     Frame::request(codes::LOCK_BATCH_MQ).with_body(body.to_string())
 }
@@ -278,7 +278,7 @@ async fn read_only_requests_create_nothing() {
         let queue = v2::MessageQueue { topic: Some(resource(topic)), ..Default::default() };
         let get = v2::GetOffsetRequest { group: Some(resource("new")), message_queue: Some(queue) };
         client.get_offset(signed_by("admin", get)).await.unwrap();
-        let query = Frame::request(codes::QUERY_CONSUMER_OFFSET).with("bname", "broker-a.0");
+        let query = Frame::request(codes::QUERY_CONSUMER_OFFSET);
         let query = query.with("topic", topic).with("consumerGroup", "new").with("queueId", 0);
         assert_ne!(invoke(&cluster, "app", query).await.code, codes::NO_PERMISSION);
     }

@@ -2,9 +2,11 @@
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::remoting::codes;
+use raftmq_proto::remoting::record::Record;
 use serde_json::json;
 
-use super::start;
+use super::{Client, start};
+use crate::cluster::Cluster;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_tools_get_accurate_responses_about_groups() {
@@ -120,30 +122,64 @@ async fn responses_contain_every_field_that_admin_tools_require() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn statistics_of_all_broker_names_sum_to_the_number_of_sends() {
-    // The broker appears as three broker names, each of which reports a share of the total. This
-    // count does not divide evenly among them.
+async fn tools_count_every_message_once_with_and_without_a_load_balancer() {
     const SENT: u64 = 7;
-    let (_cluster, mut tool) = start().await;
-    let broker_name = |number: u64| ("bname", format!("broker-a.{}", number % 3));
-    for number in 0..SENT {
-        let fields = [broker_name(number), ("topic", "t".into()), ("queueId", "0".into())];
-        let sent = tool.invoke(codes::SEND_MESSAGE, &fields, number.to_string()).await;
-        assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
+    for has_load_balancer in [false, true] {
+        let load_balancer = has_load_balancer.then(|| "127.0.0.1:1".to_owned());
+        let cluster =
+            Cluster::start_with(3, move |config| config.load_balancer = load_balancer.clone())
+                .await;
+        cluster.create_topic_and_group("t", "g").await;
+        let leader = cluster.leader().await;
+        let follower = (leader + 1) % 3;
+        let mut producer = Client::connect(&cluster, follower).await;
+        for _ in 0..SENT {
+            let fields = [("topic", "t".into()), ("properties", "KEYS\u{1}key\u{2}".into())];
+            producer.invoke_with_retry(codes::SEND_MESSAGE, &fields, "x").await;
+        }
+        // A tool queries every name in the route. A load balancer may select a follower.
+        let nodes = if has_load_balancer { vec![follower] } else { vec![0, 1, 2] };
+        let mut totals = [0; 5];
+        for node in nodes {
+            let mut tool = Client::connect(&cluster, node).await;
+            let fields = [
+                ("topic", "t".into()),
+                ("key", "key".into()),
+                ("statsName", "TOPIC_PUT_NUMS".into()),
+                ("statsKey", "t".into()),
+            ];
+            let mut query = async |code| tool.invoke(code, &fields, "").await.body;
+            let json = |body: &[u8]| serde_json::from_slice::<serde_json::Value>(body).unwrap();
+            let runtime = json(&query(codes::GET_BROKER_RUNTIME_INFO).await);
+            totals[0] +=
+                runtime["table"]["msgPutTotalTodayNow"].as_str().unwrap().parse::<u64>().unwrap();
+            let stats = json(&query(codes::VIEW_BROKER_STATS_DATA).await);
+            totals[1] += stats["statsHour"]["sum"].as_u64().unwrap();
+            totals[2] +=
+                Record::decode_all(query(codes::QUERY_MESSAGE).await).unwrap().len() as u64;
+            let configs = json(&query(codes::GET_ALL_TOPIC_CONFIG).await);
+            totals[3] += configs["topicConfigTable"]["t"]["writeQueueNums"].as_u64().unwrap();
+            // The Dashboard shows the configuration of each name, and saves it unchanged.
+            let config = json(&query(codes::GET_TOPIC_CONFIG).await);
+            totals[4] = config["readQueueNums"].as_u64().unwrap();
+        }
+        assert_eq!(totals, [SENT, SENT, SENT, 8, 8], "load balancer: {has_load_balancer}");
+        assert_eq!(cluster.leader().await, leader);
     }
-    let mut total = 0;
-    let mut topic_total = 0;
-    let mut per_second = 0.0;
-    for number in 0..3 {
-        let runtime = tool.invoke(codes::GET_BROKER_RUNTIME_INFO, &[broker_name(number)], "").await;
-        let runtime: serde_json::Value = serde_json::from_slice(&runtime.body).unwrap();
-        total += runtime["table"]["msgPutTotalTodayNow"].as_str().unwrap().parse::<u64>().unwrap();
-        let fields =
-            [broker_name(number), ("statsName", "TOPIC_PUT_NUMS".into()), ("statsKey", "t".into())];
-        let stats = tool.invoke(codes::VIEW_BROKER_STATS_DATA, &fields, "").await;
-        let stats: serde_json::Value = serde_json::from_slice(&stats.body).unwrap();
-        topic_total += stats["statsHour"]["sum"].as_u64().unwrap();
-        per_second += stats["statsHour"]["tps"].as_f64().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copied_entry_of_a_spare_name_changes_nothing() {
+    let cluster = Cluster::start(3).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let (route, nodes) = Client::new(&cluster).await.wait_for_route(&cluster, "t", None).await;
+    for (data, node) in route["queueDatas"].as_array().unwrap().iter().zip(nodes) {
+        let copied =
+            ["readQueueNums", "writeQueueNums", "perm"].map(|name| (name, data[name].to_string()));
+        let fields = [&copied[..], &[("topic", "copy".into())]].concat();
+        let mut tool = Client::connect(&cluster, node).await;
+        tool.invoke_with_retry(codes::UPDATE_AND_CREATE_TOPIC, &fields, "").await;
     }
-    assert_eq!([total, topic_total, f64::round(per_second * 3600.0) as u64], [SENT; 3]);
+    let (copy, _) = Client::new(&cluster).await.wait_for_route(&cluster, "copy", None).await;
+    assert_eq!(copy["queueDatas"], route["queueDatas"]);
 }

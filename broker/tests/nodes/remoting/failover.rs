@@ -59,6 +59,45 @@ async fn a_new_leader_lists_the_consumers_connected_to_followers() {
     }
 }
 
+/// Java 4 and Go clients send their next heartbeat up to 30 s after they have reconnected.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_behind_a_load_balancer_outlives_the_leaders_that_it_was_connected_to() {
+    let mut cluster =
+        Cluster::start_with(3, |config| config.load_balancer = Some("127.0.0.1:1".to_owned()))
+            .await;
+    cluster.create_topic_and_group("t", "g").await;
+    cluster.wait_for_convergence().await;
+    let first_leader = cluster.leader().await;
+    let mut member = Client::connect(&cluster, first_leader).await;
+    member.send("t", &[("TAGS", "other")], "filtered").await;
+    member.send("t", &[("TAGS", "wanted")], "delivered").await;
+    member.heartbeat("c", "wanted", 1).await;
+    // The notifications are repeated after the followers have received their copies.
+    for _ in 0..2 {
+        member.wait_for_frame(codes::NOTIFY_CONSUMER_IDS_CHANGED).await;
+    }
+    cluster.nodes[first_leader].take().unwrap().stop().await;
+    let assert_is_known = async |cluster: &Cluster, members: &[&str]| {
+        let mut reconnected = Client::connect(cluster, cluster.leader().await).await;
+        assert_eq!(reconnected.wait_for_members(members).await, None);
+        let (response, records) = reconnected.pull("t", 0, 0).await;
+        let bodies: Vec<_> = records.iter().map(|record| &record.body).collect();
+        assert_eq!(bodies, ["delivered"], "{response:?}");
+    };
+    assert_is_known(&cluster, &["c"]).await;
+
+    // A node that has restarted gets the copies too, before a witness gets its second notification.
+    cluster.start_node(first_leader).await;
+    cluster.wait_until_ready().await;
+    let mut witness = Client::connect(&cluster, first_leader).await;
+    witness.heartbeat("witness", "wanted", 1).await;
+    for _ in 0..2 {
+        witness.wait_for_frame(codes::NOTIFY_CONSUMER_IDS_CHANGED).await;
+    }
+    cluster.make_leader(first_leader).await;
+    assert_is_known(&cluster, &["c", "witness"]).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lagging_follower_reports_offset_zero_for_a_new_topic() {
     let cluster = Cluster::start(3).await;
@@ -86,10 +125,9 @@ async fn routes_drop_a_dead_follower_and_include_it_again_after_a_restart() {
     cluster.create_topic_and_group("t", "g").await;
     let leader = cluster.leader().await;
     let dead = (leader + 1) % 3;
-    let follower = (leader + 2) % 3;
     cluster.stop_node(dead).await;
-    let mut client = Client(TcpStream::connect(cluster.address(follower)).await.unwrap());
-    // Routes normally omit the leader, but now it replaces the dead follower.
+    let mut client = Client(TcpStream::connect(cluster.address(leader)).await.unwrap());
+    // Only the leader knows which nodes are reachable.
     client.wait_for_route(&cluster, "t", Some(dead)).await;
     cluster.start_node(dead).await;
     cluster.wait_until_ready().await;
@@ -97,7 +135,7 @@ async fn routes_drop_a_dead_follower_and_include_it_again_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_queue_topic_accepts_sends_when_its_routed_node_is_dead() {
+async fn a_single_queue_topic_accepts_sends_at_a_spare_name_when_the_leader_is_dead() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;
     let one = wire::CreateTopicRequest { name: "one".into(), queue_count: 1, ..Default::default() };
@@ -115,17 +153,16 @@ async fn a_single_queue_topic_accepts_sends_when_its_routed_node_is_dead() {
     // A producer with the stale route tries the next broker name.
     let mut producer = Client(TcpStream::connect(cluster.address(next)).await.unwrap());
     let fields = [
-        ("bname", "broker-a.1".to_owned()),
+        ("bname", "broker-a.spare-1".to_owned()),
         ("topic", "one".to_owned()),
         ("queueId", "0".to_owned()),
         ("properties", "UNIQ_KEY\u{1}id\u{2}".to_owned()),
     ];
     producer.invoke_with_retry(codes::SEND_MESSAGE, &fields, "x").await;
 
-    // A consumer reads the message from the only queue, at the node that now has the first broker
-    // name.
-    let (_, nodes) = producer.wait_for_route(&cluster, "one", Some(dead)).await;
-    let mut consumer = Client(TcpStream::connect(cluster.address(nodes[0])).await.unwrap());
+    // A consumer reads the message from the only queue, at the new leader.
+    let mut consumer = Client::connect(&cluster, cluster.leader().await).await;
+    consumer.wait_for_route(&cluster, "one", Some(dead)).await;
     wait_for_ok("the consumer reads the message", async || {
         let bodies = consumer.bodies("one").await;
         if bodies == ["x"] { Ok(()) } else { Err(bodies) }
@@ -135,7 +172,7 @@ async fn a_single_queue_topic_accepts_sends_when_its_routed_node_is_dead() {
 
 /// Each notification makes the consumer rebalance, which refreshes its route only by chance.
 #[tokio::test(flavor = "multi_thread")]
-async fn consumers_are_notified_repeatedly_when_a_broker_name_moves() {
+async fn consumers_are_notified_repeatedly_when_an_address_changes() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;
     let leader = cluster.leader().await;

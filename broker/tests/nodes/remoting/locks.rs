@@ -22,7 +22,7 @@ async fn only_the_lock_holder_among_members_commits_a_locked_queue() {
     let mut owner = Client::new(&cluster).await;
     former_owner.heartbeat("before", "*", 1).await;
     owner.heartbeat("now", "*", 1).await;
-    let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": 0 });
+    let queue = json!({ "topic": "t", "brokerName": "broker-a", "queueId": 0 });
     let lock = json!({ "consumerGroup": "g", "clientId": "now", "mqSet": [queue] }).to_string();
     assert_eq!(owner.lock(&lock).await.code, codes::SUCCESS);
     assert_eq!(owner.commit(2).await, "2");

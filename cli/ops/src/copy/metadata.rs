@@ -2,16 +2,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use raftmq_client::remoting::{Cluster, Queue, RemotingError};
+use raftmq_client::remoting::{Cluster, Queue, RemoteQueue, RemotingError};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::DestinationKind;
-use raftmq_proto::remoting::route::broker_group;
 use raftmq_proto::remoting::{Frame, codes};
-use raftmq_proto::route::BROKER_NAME_COUNT;
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-use super::remote_queue::RemoteQueue;
 
 /// RocketMQ's system topics, which are not copied.
 const SYSTEM_TOPICS: [&str; 8] = [
@@ -193,19 +189,15 @@ pub(crate) async fn message_group_queue_counts(
     topic: &str,
     queues: &[Queue],
 ) -> Result<Vec<u32>, RemotingError> {
-    // The key is the topic id, which differs between broker groups.
-    let mut counts = HashMap::<Option<String>, u32>::new();
+    let mut counts = Vec::new();
     for broker in queues.iter().map(|queue| queue.broker.as_str()).collect::<BTreeSet<_>>() {
         let settings = settings_at(cluster, topic, broker).await?.unwrap_or_default();
-        let attribute = |name: &str| settings.attributes.get(name).cloned();
-        if matches!(attribute("message.type").as_deref(), Some("FIFO" | "MIXED")) {
-            let first =
-                attribute(MESSAGE_GROUP_QUEUE_COUNT).and_then(|text| text.parse::<u32>().ok());
-            let count = counts.entry(attribute("raftmq.id")).or_default();
-            *count = first.unwrap_or(*count + settings.read_queue_nums);
+        let attribute = |name: &str| settings.attributes.get(name).map(String::as_str);
+        if matches!(attribute("message.type"), Some("FIFO" | "MIXED")) {
+            let first = attribute(MESSAGE_GROUP_QUEUE_COUNT).and_then(|text| text.parse().ok());
+            counts.push(first.unwrap_or(settings.read_queue_nums));
         }
     }
-    let mut counts: Vec<_> = counts.into_values().collect();
     counts.sort_unstable();
     Ok(counts)
 }
@@ -283,8 +275,7 @@ fn mirror_brokers(
     sources: &[Queue],
     brokers: &[String],
 ) -> Result<Vec<String>, RemotingError> {
-    let parts =
-        sources.chunk_by(|one, next| broker_group(&one.broker) == broker_group(&next.broker));
+    let parts = sources.chunk_by(|one, next| one.broker == next.broker);
     let counts: Vec<_> = parts.map(<[Queue]>::len).collect();
     if counts.iter().any(|count| *count != counts[0]) {
         return Err(RemotingError::Permanent(format!(
@@ -292,27 +283,17 @@ fn mirror_brokers(
              counts ({counts:?}): merge them into one broker group with `raftmq topic move`"
         )));
     }
-    let all = broker_groups(brokers);
-    let first = topic.bytes().map(usize::from).sum::<usize>() % all.len().max(1);
-    let selected: Vec<_> = all.iter().copied().cycle().skip(first).take(counts.len()).collect();
-    Ok(brokers.iter().filter(|broker| selected.contains(&broker_group(broker))).cloned().collect())
+    let first = topic.bytes().map(usize::from).sum::<usize>() % brokers.len().max(1);
+    let selected: Vec<_> = brokers.iter().cycle().skip(first).take(counts.len()).collect();
+    Ok(brokers.iter().filter(|broker| selected.contains(broker)).cloned().collect())
 }
 
-/// Returns the broker groups of the sorted broker names `brokers`.
-fn broker_groups(brokers: &[String]) -> Vec<&str> {
-    let mut names: Vec<_> = brokers.iter().map(|broker| broker_group(broker)).collect();
-    names.dedup();
-    names
-}
-
-/// Fails unless the broker names that store `topic` in two clusters belong to the same number of
-/// broker groups.
+/// Fails unless `topic` is stored by the same number of distinct broker groups in two clusters.
 pub fn check_broker_group_counts(
     topic: &str,
     brokers: [Vec<&str>; 2],
 ) -> Result<(), RemotingError> {
-    let [one, other] =
-        brokers.map(|names| names.into_iter().map(broker_group).collect::<BTreeSet<_>>());
+    let [one, other] = brokers.map(BTreeSet::from_iter);
     if one.len() == other.len() {
         return Ok(());
     }
@@ -382,22 +363,21 @@ async fn create_topic(
         )));
     }
     let attributes = kind.map_or(String::new(), |kind| format!("+message.type={kind}"));
-    let per_broker = queue_count.div_ceil(brokers.len().max(1));
     let is_single = settings.has_one_broker_group();
-    let per_broker_group = queues_per_broker_group(queue_count, brokers.len(), is_single);
+    let per_broker =
+        if is_single { queue_count } else { queue_count.div_ceil(brokers.len().max(1)) };
     let first_count = settings.attributes.get(MESSAGE_GROUP_QUEUE_COUNT);
-    let first_count = first_count.and_then(|count| count.parse().ok()).unwrap_or(per_broker_group);
+    let first_count = first_count.and_then(|count| count.parse().ok()).unwrap_or(per_broker);
     // The queue counts assume this placement. Naming it also pins the topic, so it is omitted if
     // any single broker group will do.
-    let needs_placement = !is_single && broker_groups(&to.brokers().await?).len() > 1;
-    let placement = if needs_placement { broker_groups(brokers).join(",") } else { String::new() };
+    let needs_placement = !is_single && to.brokers().await?.len() > 1;
+    let placement = if needs_placement { brokers.join(",") } else { String::new() };
     for broker in brokers {
         let create = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
             .with("topic", topic)
             .with("defaultTopic", "TBW102")
             .with("readQueueNums", per_broker)
             .with("writeQueueNums", per_broker)
-            .with("queueCount", per_broker_group)
             .with("messageGroupQueueCount", first_count)
             .with("brokerGroups", &placement)
             .with(
@@ -412,14 +392,6 @@ async fn create_topic(
         to.call_broker(broker, create).await?;
     }
     Ok(())
-}
-
-/// Returns how many queues each RaftMQ broker group creates for a topic that needs `count` in
-/// total. `brokers` counts the cluster's broker names, of which each broker group has
-/// `BROKER_NAME_COUNT`. With `is_single`, one broker group gets all queues.
-fn queues_per_broker_group(count: usize, brokers: usize, is_single: bool) -> usize {
-    let names = BROKER_NAME_COUNT as usize;
-    (count * names).div_ceil(if is_single { names } else { brokers.max(1) })
 }
 
 /// Returns a topic's queues, or `None` if any broker in its route lacks the topic. The route alone
@@ -653,17 +625,10 @@ mod tests {
 
     #[test]
     fn mirrored_topic_gets_as_many_broker_groups_as_its_source() {
-        let brokers = ["x.0", "x.1", "y.0", "y.1", "z.0", "z.1"].map(str::to_owned);
-        let sources = ["a.0", "b.0", "b.1"].map(|name| Queue { broker: name.to_owned(), id: 0 });
+        let brokers = ["x", "y", "z"].map(str::to_owned);
+        let sources = ["a", "b", "b"].map(|name| Queue { broker: name.to_owned(), id: 0 });
         let selected = mirror_brokers("t", &sources[..2], &brokers).unwrap();
-        assert_eq!(selected, ["x.0", "x.1", "z.0", "z.1"]);
+        assert_eq!(selected, ["x", "z"]);
         assert!(mirror_brokers("t", &sources, &brokers).is_err());
-    }
-
-    #[test]
-    fn target_topic_has_a_queue_per_source_queue() {
-        // Two broker groups have six broker names.
-        assert_eq!([3, 6].map(|brokers| queues_per_broker_group(8, brokers, false)), [8, 4]);
-        assert_eq!([3, 6].map(|brokers| queues_per_broker_group(8, brokers, true)), [8, 8]);
     }
 }

@@ -10,14 +10,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::{join_all, try_join_all};
-use raftmq_client::remoting::{Cluster, RemotingError};
+use raftmq_client::remoting::{Cluster, RemoteQueue, RemotingError};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
 pub use self::pending::PendingMessages;
 use self::queue::MigratedQueue;
 use super::queue::QueueCopier;
-use super::remote_queue::RemoteQueue;
 use super::{check_distinct, metadata};
 use crate::Failure;
 

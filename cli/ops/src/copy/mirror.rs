@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use raftmq_client::remoting::{Cluster, Queue, RemotingError};
-use raftmq_proto::remoting::route::broker_group;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -155,15 +154,13 @@ impl MirroredTopic {
         name: &str,
         queues: &[Vec<Queue>; 2],
     ) -> Result<(), RemotingError> {
-        let groups = queues.each_ref().map(|queues| {
-            let is_same_group =
-                |one: &Queue, next: &Queue| broker_group(&one.broker) == broker_group(&next.broker);
-            queues.chunk_by(is_same_group).collect::<Vec<_>>()
-        });
+        let is_same_group = |one: &Queue, next: &Queue| one.broker == next.broker;
+        let groups = queues.each_ref().map(|queues| queues.chunk_by(is_same_group).collect());
         let brokers = queues.each_ref().map(|queues| queues.iter().map(|queue| &*queue.broker));
         metadata::check_broker_group_counts(name, brokers.map(Iterator::collect))?;
         let partners = self.pair_broker_groups(clusters, name, groups).await?;
-        if let Some([first, second]) = partners.iter().find(|[one, other]| ids(one) != ids(other)) {
+        if let Some([first, second]) = partners.iter().find(|[one, other]| one.len() != other.len())
+        {
             return Err(RemotingError::Permanent(format!(
                 "topic {name} has {} queues per broker group in one cluster and {} in the other: \
                  set the same number in both with `raftmq topic update {} --queues {}`",
@@ -320,12 +317,6 @@ async fn check_ordering(
     }))
 }
 
-/// Returns the queue ids. They must match in both clusters, because each queue is mirrored to the
-/// queue with the same id.
-fn ids(queues: &[Queue]) -> Vec<u32> {
-    queues.iter().map(|queue| queue.id).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use raftmq_proto::remoting::codes;
@@ -336,7 +327,7 @@ mod tests {
 
     #[tokio::test]
     async fn mismatched_initial_queue_counts_are_reported() {
-        // Each of the two brokers has two queues, so message groups use four queues unless
+        // Each of the two brokers has two queues, so message groups use two queues unless
         // `raftmq.messageGroupQueueCount` says otherwise.
         let with = |attributes: serde_json::Value| {
             let settings = json!({ "attributes": attributes, "readQueueNums": 2 }).to_string();
@@ -344,7 +335,7 @@ mod tests {
         };
         let topic_queues = ["a", "b"].map(|broker| Queue { broker: broker.to_owned(), id: 0 });
         let queues = [topic_queues.to_vec(), topic_queues.to_vec()];
-        for (first, differs) in [("4", false), ("1", true)] {
+        for (first, differs) in [("2", false), ("1", true)] {
             let grown = json!({ "message.type": "MIXED", "raftmq.messageGroupQueueCount": first });
             let clusters = [with(grown).await, with(json!({ "message.type": "MIXED" })).await];
             let warning = check_ordering(&clusters.map(Arc::new), "t", &queues).await.unwrap();

@@ -8,27 +8,20 @@ use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use raftmq_client::remoting;
-use raftmq_client::remoting::RemotingError;
+use raftmq_client::remoting::{Batch, PullRequest, RemoteQueue, RemotingError};
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
 use raftmq_proto::names::{ALREADY_APPLIED, COPY_BORN_MS, COPY_OF, TOOLS_GROUP};
 use raftmq_proto::remoting::record::{BatchMessage, Record};
 use raftmq_proto::remoting::{Frame, codes, properties, record};
-
-use super::remote_queue::RemoteQueue;
 
 /// The number of messages requested per pull, except by mirrors. RocketMQ returns no more by
 /// default.
 pub const PULL_MAX: i64 = 32;
 const PULL_WAIT: Duration = Duration::from_secs(10);
 /// RaftMQ's limit on messages per pull. Mirrors use it because one of the clusters may be far away.
-const MIRROR_PULL_MAX: i64 = 256;
+const MIRROR_PULL_MAX: u32 = 256;
 /// The maximum size of a batch send, in bytes. Brokers accept up to 4 MiB.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Bits of a pull's `sysFlag`: the request commits an offset, uses long polling, and carries its
-/// filter.
-const FLAG_COMMIT_OFFSET: i64 = 1;
-const FLAG_SUSPEND: i64 = 2;
-const FLAG_SUBSCRIPTION: i64 = 4;
 /// The bits of a message's system flag that indicate compression and its algorithm.
 const COMPRESSION_MASK: i32 = 0x701;
 /// Properties that the source broker has already acted on. They are removed, because the copy would
@@ -59,27 +52,6 @@ pub enum PullMode<'a> {
     Commit(&'a str),
 }
 
-/// The result of one pull.
-pub struct Batch {
-    /// The requested offset.
-    pub offset: i64,
-    /// The offset at which to continue. For an empty batch the broker supplies it, skipping offsets
-    /// that were deleted or have no message.
-    pub next: Option<i64>,
-    /// The end offset of the queue.
-    pub end: Option<i64>,
-    /// Whether the requested offset was outside the queue.
-    pub is_out_of_range: bool,
-    pub records: Vec<Record>,
-}
-
-impl Batch {
-    /// Returns the offset of the next pull.
-    pub fn next_offset(&self) -> i64 {
-        self.next.unwrap_or(self.offset)
-    }
-}
-
 /// The progress of a copy, which [`QueueCopier::copy`] reads and advances.
 pub trait Cursor {
     /// The result of a finished copy, or `Infallible` if the copy never finishes.
@@ -108,6 +80,8 @@ pub struct QueueCopier {
     pub target: RemoteQueue,
     /// The source identifier written into each copy's `COPY_OF` property.
     source_name: String,
+    /// LEVEL 1: The identifier that a mirror of release 0.3.0 wrote for the same queue.
+    former_source_name: Option<String>,
     /// Whether the messages of AMQP senders are copied in their stored form, which only RaftMQ accepts.
     keeps_extensions: bool,
 }
@@ -115,7 +89,7 @@ pub struct QueueCopier {
 impl QueueCopier {
     pub fn new(source: RemoteQueue, target: RemoteQueue) -> Self {
         let source_name = format!("{}:{}", source.queue.broker, source.queue.id);
-        Self { source, target, source_name, keeps_extensions: false }
+        Self { source, target, source_name, former_source_name: None, keeps_extensions: false }
     }
 
     /// Sets whether copies keep the fields that RocketMQ lacks, such as the types of properties.
@@ -127,6 +101,8 @@ impl QueueCopier {
     /// the same name.
     pub fn with_id(mut self, topic_id: &str) -> Self {
         self.source_name = format!("{topic_id}/{}", self.source_name);
+        let remoting::Queue { broker, id } = &self.source.queue;
+        self.former_source_name = Some(format!("{topic_id}/{broker}.{}:{}", id % 3, id / 3));
         self
     }
 
@@ -160,7 +136,10 @@ impl QueueCopier {
         let properties = properties::parse(&copy.properties);
         let mut originals = properties.get(COPY_OF)?.split(' ');
         originals.find_map(|marker| {
-            marker.strip_prefix(&self.source_name)?.strip_prefix(':')?.parse().ok()
+            let (name, offset) = marker.rsplit_once(':')?;
+            let is_source =
+                name == self.source_name || self.former_source_name.as_deref() == Some(name);
+            offset.parse().ok().filter(|_| is_source)
         })
     }
 
@@ -312,40 +291,23 @@ async fn pull(
     mode: PullMode<'_>,
     wants_stored_form: bool,
 ) -> Result<Batch, RemotingError> {
-    let (flags, wait) = match mode {
-        PullMode::Immediate => (0, Duration::ZERO),
-        PullMode::LongPoll => (FLAG_SUSPEND, PULL_WAIT),
-        PullMode::Commit(_) => (FLAG_SUSPEND | FLAG_COMMIT_OFFSET, PULL_WAIT),
-    };
-    let (group, count_max, commit_offset) = match mode {
-        PullMode::Commit(group) => (group, MIRROR_PULL_MAX, offset),
-        PullMode::Immediate | PullMode::LongPoll => (TOOLS_GROUP, PULL_MAX, 0),
-    };
-    let request = remote
-        .group_request(codes::PULL_MESSAGE, group)
-        .with("queueOffset", offset)
-        .with("maxMsgNums", count_max)
-        .with("sysFlag", FLAG_SUBSCRIPTION | flags)
-        .with("commitOffset", commit_offset)
-        .with("suspendTimeoutMillis", wait.as_millis())
-        .with("subscription", "*")
-        .with("subVersion", 0)
-        .with("expressionType", "TAG")
-        .with(record::STORED_FORM_FIELD, wants_stored_form);
-    let mut response = remote.call(request).await?;
-    let records = match response.code {
-        codes::SUCCESS => Record::decode_all(std::mem::take(&mut response.body)),
-        _ => Some(Vec::new()),
-    };
-    let records = records.ok_or_else(|| RemotingError::Malformed(remote.queue.broker.clone()))?;
-    let after_last = records.last().map(|last| last.queue_offset + 1);
-    Ok(Batch {
+    let count_max = PULL_MAX as u32;
+    let immediate = PullRequest {
+        group: TOOLS_GROUP,
         offset,
-        next: after_last.or(response.int_field("nextBeginOffset")),
-        end: response.int_field("maxOffset"),
-        is_out_of_range: response.code == codes::PULL_OFFSET_MOVED,
-        records,
-    })
+        count_max,
+        wants_stored_form,
+        ..Default::default()
+    };
+    let waiting = PullRequest { wait: PULL_WAIT, ..immediate };
+    let request = match mode {
+        PullMode::Immediate => immediate,
+        PullMode::LongPoll => waiting,
+        PullMode::Commit(group) => {
+            PullRequest { group, count_max: MIRROR_PULL_MAX, commits: true, ..waiting }
+        }
+    };
+    remote.pull(request).await
 }
 
 #[cfg(test)]
@@ -387,7 +349,17 @@ mod tests {
         };
         let body = vec![0_u8; BATCH_BYTES_MAX + 1].into();
         let large = Record { system_flag: 0, body, ..corrupt.clone() };
-        let records = [corrupt, large];
+        let records = [corrupt.clone(), large];
         assert_eq!(copy.send(&records).await.unwrap(), [7, 7]);
+
+        // A mirror resumes after the copies that release 0.3.0 has made.
+        let queue = RemoteQueue::new(&cluster, "t", Queue { broker: "b".to_owned(), id: 7 });
+        let mirror = QueueCopier::new(queue.clone(), queue).with_id("id");
+        for (marker, origin) in
+            [("id/b:7:5", Some(5)), ("id/b.1:2:5", Some(5)), ("id/b.2:1:5", None)]
+        {
+            let properties = properties::encode([(COPY_OF, marker)]);
+            assert_eq!(mirror.origin(&Record { properties, ..corrupt.clone() }), origin);
+        }
     }
 }

@@ -7,11 +7,10 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use raftmq_client::remoting::{Cluster, RemotingError};
+use raftmq_client::remoting::{Batch, Cluster, RemoteQueue, RemotingError};
 use raftmq_proto::names;
 
-use super::queue::{Batch, Cursor, PullMode, QueueCopier};
-use super::remote_queue::RemoteQueue;
+use super::queue::{Cursor, PullMode, QueueCopier};
 
 /// Copies the group's unconsumed retry messages to the target, and marks them as consumed at the
 /// source. Does nothing if the target has no retry queue for the group.

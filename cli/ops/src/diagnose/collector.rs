@@ -14,8 +14,6 @@ use raftmq_proto::raftmq::{
     DescribeTopicResponse, ListGroupsRequest, ListRoutesResponse, ListTopicsRequest,
     ListUsersRequest, RouteMember, TopicPermission,
 };
-use raftmq_proto::remoting::route::address_at;
-use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::rpc;
 
 use super::liveness::{Endpoint, Topology, cause};
@@ -392,9 +390,7 @@ fn advertised(topology: &Topology, listener: Option<&str>) -> BTreeSet<ProbeTarg
     let mut addresses = BTreeSet::new();
     for member in routed.chain(reported).filter_map(|member| member.on_listener(listener)) {
         if member.remoting_port > 0 {
-            for name in 0..BROKER_NAME_COUNT {
-                addresses.insert((member.broker_name.clone(), address_at(&member, name), true));
-            }
+            addresses.insert((member.broker_name.clone(), member.remoting_address(), true));
         }
         addresses.insert((member.broker_name, member.client_address, false));
     }

@@ -164,7 +164,6 @@ impl FindArgs {
             queue_id: self.queue,
             since_ms: self.from.unwrap_or_default(),
             until_ms: self.to.map(|to_ms| to_ms.saturating_sub(1)),
-            broker_name_index: None,
             lite_topic: self.lite_topic.clone(),
             local: self.read.local,
             omit_bodies: false,

@@ -203,8 +203,7 @@ impl Subject<'_> {
     /// them, because the broker also authorizes header fields that the handler ignores.
     pub fn frame(self, code: i32) -> Frame {
         let Self { topic, group, broker_group, offset_message_id: id } = self;
-        let broker_name = format!("{broker_group}.0");
-        let mut frame = Frame::request(code).with("bname", &broker_name).with("queueId", 0);
+        let mut frame = Frame::request(code).with("bname", broker_group).with("queueId", 0);
         // Java, Go and C++ clients get a failed offset query as a success without an offset.
         frame.language = "RUST".to_owned();
         let with_json = |body: Value| frame.clone().with_body(body.to_string());
@@ -274,7 +273,7 @@ impl Subject<'_> {
             codes::LOCK_BATCH_MQ | codes::UNLOCK_BATCH_MQ => with_json(json!({
                 "consumerGroup": group,
                 "clientId": "client",
-                "mqSet": [{ "topic": topic, "brokerName": broker_name, "queueId": 0 }],
+                "mqSet": [{ "topic": topic, "brokerName": broker_group, "queueId": 0 }],
             })),
             codes::QUERY_ASSIGNMENT | codes::SET_MESSAGE_REQUEST_MODE => with_json(json!({
                 "topic": topic, "consumerGroup": group, "clientId": "client", "mode": "POP",

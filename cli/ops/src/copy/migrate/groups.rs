@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use raftmq_client::remoting::{Cluster, RemotingError};
+use raftmq_client::remoting::{Cluster, RemoteQueue, RemotingError};
 use raftmq_proto::remoting::{Frame, codes};
 use serde::Deserialize;
 
 use super::queue::{CopiedOffset, MigratedQueue};
 use crate::copy::queue::QueueCopier;
-use crate::copy::remote_queue::RemoteQueue;
 use crate::copy::{metadata, retries};
 
 #[derive(Deserialize)]

@@ -6,11 +6,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use raftmq_client::remoting::{Cluster, Queue, RemotingError};
+use raftmq_client::remoting::{Cluster, Queue, RemoteQueue, RemotingError};
 use raftmq_proto::remoting::{Frame, codes};
 use serde::{Deserialize, Serialize};
-
-use crate::copy::remote_queue::RemoteQueue;
 
 /// RocketMQ's topic for half messages, and the consumer group with which its broker checks them.
 const HALF_MESSAGE_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";

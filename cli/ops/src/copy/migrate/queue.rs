@@ -6,11 +6,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use raftmq_client::remoting::RemotingError;
+use raftmq_client::remoting::{Batch, RemotingError};
 use raftmq_proto::remoting::record::Record;
 
 use crate::copy::offset_sync::OffsetSync;
-use crate::copy::queue::{Batch, Cursor, PULL_MAX, PullMode, QueueCopier};
+use crate::copy::queue::{Cursor, PULL_MAX, PullMode, QueueCopier};
 use crate::copy::{RETRY_DELAY, metadata};
 
 /// The maximum number of messages to scan backwards for the last copy, past messages that producers
@@ -212,7 +212,7 @@ mod tests {
 
     use super::*;
     use crate::copy::fake::cluster;
-    use crate::copy::remote_queue::RemoteQueue;
+    use raftmq_client::remoting::RemoteQueue;
 
     #[tokio::test]
     async fn resume_keeps_its_position_when_the_last_copy_is_not_found() {

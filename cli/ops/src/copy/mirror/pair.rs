@@ -14,7 +14,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use raftmq_client::remoting::{Cluster, Queue, RemotingError};
+use raftmq_client::remoting::{Batch, Cluster, Queue, RemoteQueue, RemotingError};
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
 use raftmq_proto::remoting::record::Record;
 use raftmq_proto::remoting::{Frame, codes, properties};
@@ -23,8 +23,7 @@ use serde_json::json;
 
 use crate::copy::metadata::TopicIds;
 use crate::copy::offset_sync::OffsetSyncs;
-use crate::copy::queue::{Batch, Cursor, PullMode, QueueCopier, has_stored_form};
-use crate::copy::remote_queue::RemoteQueue;
+use crate::copy::queue::{Cursor, PullMode, QueueCopier, has_stored_form};
 use crate::copy::{RETRY_DELAY, metadata};
 use crate::parse;
 

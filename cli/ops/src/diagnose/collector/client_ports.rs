@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use raftmq_client::{probe, remoting};
+use raftmq_proto::remoting::route::broker_group;
 use tokio::time::timeout;
 
 use super::{PROBE_TIMEOUT, ProbeTarget};
@@ -65,10 +66,10 @@ async fn remoting_addresses(
     endpoint: &str,
 ) -> Result<Vec<(String, String)>, remoting::RemotingError> {
     let masters = remoting::Cluster::new(endpoint.to_owned()).masters().await?;
-    let with_group_name = |(name, address): (String, String)| {
-        (name.rsplit_once('.').map_or(name.as_str(), |(group, _)| group).to_owned(), address)
-    };
-    Ok(masters.into_iter().map(with_group_name).collect())
+    Ok(masters
+        .into_iter()
+        .map(|(name, address)| (broker_group(&name).to_owned(), address))
+        .collect())
 }
 
 /// Reads the certificate expiry and the clock of each server. Also returns the local times just

@@ -103,9 +103,9 @@ interface RocketMq {
             this.test = test;
         }
 
-        /** A broker name consists of the broker group, a dot and a digit. */
+        /** A spare name consists of the broker group, a dot and a suffix. */
         private static String brokerGroup(MessageQueue queue) {
-            return queue.getBrokerName().replaceFirst("\\.\\d$", "");
+            return queue.getBrokerName().replaceFirst("\\..*", "");
         }
 
         private DefaultMQProducer producer() throws MQClientException {
