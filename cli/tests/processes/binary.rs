@@ -538,8 +538,8 @@ fn connections_leave_descriptors_for_the_log() {
     assert_eq!(open_files.split_whitespace().next(), Some("150"), "the soft limit must be raised");
 
     let connect = |offset| TcpStream::connect((host.as_str(), PORT + offset)).unwrap();
-    // These are offsets from `PORT`. The last six are remoting ports.
-    let ports = [0, 1, 2, 3, 4, 6, 7, 9, 10, 12];
+    // These are offsets from `PORT`. The last two are remoting ports.
+    let ports = [0, 1, 2, 3, 4, 6];
     let bench = format!(
         "bench send --topic t --endpoint {host}:{PORT} --body-bytes 20000 --rate 500 --seconds 4 \
          --warmup-seconds 0 --concurrency 4 --output json"

@@ -577,7 +577,7 @@ fn remoting_changes_of_a_fifo_topic_reach_the_group_that_has_it() {
         assert_eq!(response.code, codes::SUCCESS, "{}", response.remark);
     };
     invoke_b(
-        Frame::request(codes::UPDATE_AND_CREATE_TOPIC).with("writeQueueNums", 1).with("perm", 4),
+        Frame::request(codes::UPDATE_AND_CREATE_TOPIC).with("writeQueueNums", 3).with("perm", 4),
     );
     let topic = &broker_groups.a.ok("topic describe ordered --local")["topic"];
     assert_eq!(

@@ -40,7 +40,7 @@ fn mqadmin_spreads_a_new_topic_over_the_broker_groups_that_it_addresses() {
         let connection = TcpStream::connect(cluster.nodes[0].client()).unwrap();
         let request = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
             .with("topic", topic)
-            .with("writeQueueNums", 1)
+            .with("writeQueueNums", 3)
             .with("attributes", attributes);
         let response = remoting_request(&connection, &request);
         assert_eq!(response.code, codes::SUCCESS, "{}", response.remark);

@@ -459,7 +459,7 @@ fn consume_stats_json(
         (message_queue_json(replica.broker_group(), &row.topic, row.queue_id), offsets)
     }));
     let per_second = throughput.messages / MINUTE.as_secs_f64();
-    format!(r#"{{"consumeTps":{per_second},"offsetTable":{offsets}}}"#)
+    [&format!(r#"{{"consumeTps":{per_second},"offsetTable":"#), &offsets, "}"].concat()
 }
 
 /// Handles `GET_BROKER_CONSUME_STATS` and returns a `ConsumeStatsList` with the offsets of all
@@ -471,11 +471,11 @@ pub(super) async fn all_progress(request: &ClientRequest<'_>) -> Result<String, 
     let address = json!(request.session.local_address.to_string());
     let replica = request.replica();
     let read = replica.run_blocking(move |replica| {
-        let mut all = Vec::new();
+        // The response can be large, so it is written into one buffer.
+        let mut body = format!(r#"{{"brokerAddr":{address},"consumeStatsList":["#);
         let mut total_lag = 0;
-        let mut bytes = 0;
         for (group, throughput) in query.groups.into_iter().zip(throughputs) {
-            if bytes > ALL_STATS_BYTES_MAX {
+            if body.len() > ALL_STATS_BYTES_MAX {
                 return Ok(None);
             }
             let rows = replica.queue_progress(&group, &[]);
@@ -485,14 +485,13 @@ pub(super) async fn all_progress(request: &ClientRequest<'_>) -> Result<String, 
             total_lag +=
                 rows.iter().map(|row| row.queue.max.distance_from(row.offset)).sum::<u64>();
             let stats = consume_stats_json(replica, &throughput, &rows);
-            let entry = format!("{{{}:[{stats}]}}", json!(group));
-            bytes += entry.len();
-            all.push(entry);
+            drop(rows);
+            let separator = if body.ends_with('[') { "" } else { "," };
+            body.extend([separator, "{", &json!(group).to_string(), ":[", &stats, "]}"]);
         }
-        let all = all.join(",");
-        Ok(Some(format!(
-            r#"{{"brokerAddr":{address},"consumeStatsList":[{all}],"totalDiff":{total_lag}}}"#
-        )))
+        body += &format!(r#"],"totalDiff":{total_lag}}}"#);
+        body.shrink_to_fit();
+        Ok(Some(body))
     });
     let text = "too many consumer groups for one response; query one group with consumerProgress";
     read.await?.ok_or_else(|| bad_request(text))

@@ -39,6 +39,13 @@ fn consumers_conflict_and_a_producer_abandons_a_transaction() {
     heartbeat(&other, "two", "a", 2);
     prometheus.expect(cluster, &[]);
 
+    for _ in 0..3 {
+        remoting_request(&other, &Frame::request(codes::HEART_BEAT).with_body("no JSON"));
+    }
+    prometheus.expect(cluster, &["warning client_rejected broker-a-1"]);
+    heartbeat(&other, "two", "a", 2);
+    prometheus.expect(cluster, &[]);
+
     let half = properties::encode([("TRAN_MSG", "true"), ("PGROUP", "p"), ("UNIQ_KEY", "open")]);
     let send = Frame::request(codes::SEND_MESSAGE).with("topic", "orders").with("queueId", 0);
     let sent = remoting_request(&first, &send.with("properties", half).with_body("x"));
