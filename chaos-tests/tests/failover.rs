@@ -296,6 +296,7 @@ async fn run_cell(
 async fn drain_and_stop(cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
     let mut command = paths::command()?;
     command.args(["cluster", "drain-node", "--admin", &cluster.admin_addresses()[node]]);
+    command.arg((node + 1).to_string());
     let output = tokio::task::spawn_blocking(move || command.output()).await??;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     cluster.stop(node).await

@@ -137,7 +137,7 @@ pub(super) async fn pull(
         None => None,
     };
     let key = ReaderKey { group, topic, queue_id };
-    let reader = (group != names::TOOLS_GROUP).then(|| request.session.readers.get(key));
+    let reader = (group != names::TOOLS_GROUP).then(|| request.session.readers.begin_pull(key));
     let expression_bytes =
         subscription.as_ref().map_or(0, |subscription| subscription.expression.len());
     let _reservation = request.service().reserve_decoded(request.caller, expression_bytes)?;
@@ -527,7 +527,9 @@ pub(super) async fn commit(request: &ClientRequest<'_>) -> Result<Frame, Remotin
     let topic = request.field("topic");
     let group = request.field("consumerGroup");
     let queue_id = request.queue_id()?;
-    let reader = request.session.readers.get(ReaderKey { group, topic, queue_id });
+    let key = ReaderKey { group, topic, queue_id };
+    crate::lost_pulls::restart_if_lost(request, key);
+    let reader = request.session.readers.get(key);
     let has_joined = request.session.has_joined(group);
     // Only consumers commit one-way, which identifies them on a new connection without a heartbeat.
     let is_consumer = has_joined || reader.progress.is_some() || request.is_one_way();

@@ -35,6 +35,7 @@ mod connection_table;
 mod consume;
 mod held;
 mod locks;
+mod lost_pulls;
 mod members;
 mod message;
 mod namespace;

@@ -409,7 +409,12 @@ pub(super) async fn list(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         let ListMembers { group } = members;
         return Err(bad_request(format!("consumer group {group} has no connected members")));
     }
-    let body = json!({ "consumerIdList": ids }).to_string();
+    let body = if request.session.pull_restarts.omits_client(&members.group) {
+        // Clients ignore an empty list.
+        json!({ "consumerIdList": ["raftmq-restarts-lost-pulls"] }).to_string()
+    } else {
+        json!({ "consumerIdList": ids }).to_string()
+    };
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 

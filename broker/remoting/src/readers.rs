@@ -35,7 +35,8 @@ impl ReaderKey<'_> {
 
 /// The readers of a connection, by the hash of their key. A collision affects only this connection.
 pub(super) struct Readers {
-    entries: Mutex<HashMap<u64, (Reader, OwnedSemaphorePermit)>>,
+    /// An entry has no reader until its first pull has made progress.
+    entries: Mutex<HashMap<u64, (Option<Reader>, OwnedSemaphorePermit)>>,
     /// The permits for the entries of all connections.
     permits: Arc<Semaphore>,
 }
@@ -47,22 +48,33 @@ impl Readers {
 
     pub(super) fn get(&self, key: ReaderKey<'_>) -> Reader {
         let readers = self.entries.lock();
-        let find = |key: ReaderKey<'_>| readers.get(&key.digest()).map(|(reader, _)| *reader);
+        let find = |key: ReaderKey<'_>| readers.get(&key.digest()).and_then(|(reader, _)| *reader);
         find(key).or_else(|| find(ReaderKey { group: "", ..key })).unwrap_or_default()
+    }
+
+    /// Records that a pull has arrived, and returns the reader with which to send it.
+    pub(super) fn begin_pull(&self, key: ReaderKey<'_>) -> Reader {
+        self.update(key, |_| ());
+        self.get(key)
+    }
+
+    /// Returns whether a pull of this queue has arrived, and is tracked.
+    pub(super) fn has_pulled(&self, key: ReaderKey<'_>) -> bool {
+        self.entries.lock().contains_key(&key.digest())
     }
 
     /// Records the progress of a pull. `before` is the reader with which the pull was sent.
     pub(super) fn record_pull(&self, key: ReaderKey<'_>, before: &Reader, progress: Progress) {
-        self.update(key, |reader| reader.record(before, progress));
+        self.update(key, |reader| reader.get_or_insert_default().record(before, progress));
     }
 
     /// Records that the client has looked up an offset of a queue by position or time.
     pub(super) fn record_query(&self, topic: &str, queue_id: QueueId, topic_id: TopicId) {
         let key = ReaderKey { group: "", topic, queue_id };
-        self.update(key, |reader| reader.queried_topic = Some(topic_id));
+        self.update(key, |reader| reader.get_or_insert_default().queried_topic = Some(topic_id));
     }
 
-    fn update(&self, key: ReaderKey<'_>, change: impl FnOnce(&mut Reader)) {
+    fn update(&self, key: ReaderKey<'_>, change: impl FnOnce(&mut Option<Reader>)) {
         let mut readers = self.entries.lock();
         let key = key.digest();
         if let Some((reader, _)) = readers.get_mut(&key) {
@@ -70,7 +82,7 @@ impl Readers {
         } else if readers.len() < CONNECTION_ENTRIES_MAX
             && let Ok(permit) = self.permits.clone().try_acquire_owned()
         {
-            let mut reader = Reader::default();
+            let mut reader = None;
             change(&mut reader);
             readers.insert(key, (reader, permit));
         }

@@ -27,6 +27,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::connection_queries::local_shared_ids;
 use crate::connection_table::{ConnectionId, ConnectionTable, Outlet};
 use crate::held::HeldSends;
+use crate::lost_pulls::Restarts;
 use crate::permissions::request_name;
 use crate::readers::Readers;
 use crate::{codes, locks};
@@ -76,6 +77,7 @@ pub(super) struct Session {
     /// The time of the first admin request that examined a consumer group.
     first_group_query: OnceLock<Instant>,
     pub(super) readers: Readers,
+    pub(super) pull_restarts: Restarts,
     /// Whether [`Self::schedule_rebalance`] has a notification pending.
     is_rebalance_scheduled: Arc<AtomicBool>,
     notifications: mpsc::Sender<QueuedNotification>,
@@ -141,6 +143,7 @@ impl Session {
             connections,
             locked_groups: Mutex::default(),
             held_sends: HeldSends::new(service.memory_limits()),
+            pull_restarts: Restarts::default(),
             readers: Readers::new(service.tracked_queue_permits()),
             service,
             connection_info: None,
@@ -317,13 +320,25 @@ impl Session {
         if self.is_rebalance_scheduled.swap(true, Ordering::Relaxed) {
             return;
         }
+        let is_scheduled = self.is_rebalance_scheduled.clone();
+        let on_due = move || is_scheduled.store(false, Ordering::Relaxed);
+        self.rebalance_after(caller, group, REBALANCE_DELAY, on_due);
+    }
+
+    /// Calls `on_due` after `delay`, and then makes the client rebalance.
+    pub(super) fn rebalance_after(
+        &self,
+        caller: &RequestContext,
+        group: &str,
+        delay: Duration,
+        on_due: impl FnOnce() + Send + 'static,
+    ) {
         let permit = caller.response_permit.for_client(&caller.client_key);
         let notification = (Notification::MembersChanged(group.to_owned()), permit);
         let notifications = self.notifications.clone();
-        let is_scheduled = self.is_rebalance_scheduled.clone();
         tokio::spawn(self.disconnected.clone().run_until_cancelled_owned(async move {
-            tokio::time::sleep(REBALANCE_DELAY).await;
-            is_scheduled.store(false, Ordering::Relaxed);
+            tokio::time::sleep(delay).await;
+            on_due();
             // If the queue is full, the client's periodic rebalance catches up within 20 s.
             let _ = notifications.try_send(notification);
         }));
