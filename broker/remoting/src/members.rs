@@ -409,7 +409,7 @@ pub(super) async fn list(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         let ListMembers { group } = members;
         return Err(bad_request(format!("consumer group {group} has no connected members")));
     }
-    let body = if request.session.pull_restarts.omits_client(&members.group) {
+    let body = if crate::lost_pulls::omits_client(request, &members.group) {
         // Clients ignore an empty list.
         json!({ "consumerIdList": ["raftmq-restarts-lost-pulls"] }).to_string()
     } else {

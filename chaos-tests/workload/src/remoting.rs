@@ -141,7 +141,9 @@ impl Client {
         let pull_process = self.context.recorder.new_process();
         while !self.context.end.is_cancelled() {
             let Some(mut position) = self.fetch_offset().await else { continue };
-            while let Some((records, next)) = self.pull(position, &processed, pull_process).await {
+            while let Some((records, next)) =
+                Box::pin(self.pull(position, &processed, pull_process)).await
+            {
                 for record in records {
                     let is_failed =
                         !self.is_retry_queue() && random.random_bool(SEND_BACK_PROBABILITY);
@@ -237,7 +239,7 @@ impl Client {
             batch_size: None,
             attempt_id: None,
         };
-        self.record(pull, action).await
+        Box::pin(self.record(pull, action)).await
     }
 
     /// Acknowledges a message or, if it `is_failed`, sends it back until a broker accepts that.

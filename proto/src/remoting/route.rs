@@ -346,7 +346,7 @@ mod tests {
         let addresses = |route: GroupRoute| {
             let names = broker_names(&route);
             assert!(names.iter().all(|(name, _)| broker_group(name) == "g"));
-            Vec::from_iter(names.into_iter().map(|(_, address)| address))
+            names.into_iter().map(|(_, address)| address).collect::<Vec<_>>()
         };
         assert_eq!(addresses(route("g", 2, &[])), ["10.0.0.2:1", "10.0.0.1:1", "10.0.0.3:1"]);
         assert_eq!(addresses(route("g", 1, &[2])), ["10.0.0.1:1", "10.0.0.3:1", "10.0.0.3:1"]);
@@ -403,7 +403,7 @@ mod tests {
                 assert_eq!(list, producer_list(&parsed(&outage, format), format));
                 for copy in list.chunks(2) {
                     let copy = copy.iter().map(|(name, count)| (broker_group(name), *count));
-                    assert_eq!(Vec::from_iter(copy), [("g", 3), ("h", 5)]);
+                    assert_eq!(copy.collect::<Vec<_>>(), [("g", 3), ("h", 5)]);
                 }
             }
         }
@@ -415,7 +415,7 @@ mod tests {
         let format = RouteFormat::default();
         let list = producer_list(&parsed(&[placement(&route, 4)], format), format);
         let spares = list.iter().map(|(name, _)| name).filter(|name| *name != "g");
-        assert_eq!(Vec::from_iter(spares), ["g.spare-1", "g.spare-2"]);
+        assert_eq!(spares.collect::<Vec<_>>(), ["g.spare-1", "g.spare-2"]);
         assert_eq!(list.len(), 32);
     }
 

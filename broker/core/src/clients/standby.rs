@@ -57,7 +57,7 @@ impl ClientRegistry {
         }
     }
 
-    /// Discards this node's copies. A follower calls this before it asks its leader for new ones.
+    /// Discards this node's copies. A follower calls this before it requests new ones from its leader.
     pub(crate) fn clear_standby(&self) {
         self.standby.lock().clear();
     }

@@ -222,7 +222,7 @@ fn check_supported(request: &Frame) -> Result<(), RemotingError> {
     }
 }
 
-/// Returns the number of queues that a request asks for.
+/// Returns the number of queues that a request specifies.
 fn parse_queue_count(request: &Frame) -> Result<u32, RemotingError> {
     let read = request.int_field("readQueueNums");
     let write = request.int_field("writeQueueNums");
