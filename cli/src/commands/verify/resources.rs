@@ -65,20 +65,21 @@ impl Resources {
             self.topics.iter().map(|name| format!("  raftmq topic delete {name} --execute"));
         let failure = Failure::from(error).about("failed to delete the topics of the run");
         Err(failure
-            .details(groups.chain(topics))
+            .details(topics.chain(groups))
             .hint("run these commands when the cause is fixed"))
     }
 
     async fn try_delete(&mut self) -> Result<(), AdminError> {
-        while let Some(name) = self.groups.last() {
-            let request = wire::DeleteGroupRequest { name: name.clone(), execute: true };
-            retry(Code::NotFound, || self.admin.call(request.clone(), rpc::DELETE_GROUP)).await?;
-            self.groups.pop();
-        }
+        // The topics go first, because a pull that still waits for one would create its group again.
         while let Some(name) = self.topics.last() {
             let request = wire::DeleteTopicRequest { name: name.clone(), execute: true };
             retry(Code::NotFound, || self.admin.call(request.clone(), rpc::DELETE_TOPIC)).await?;
             self.topics.pop();
+        }
+        while let Some(name) = self.groups.last() {
+            let request = wire::DeleteGroupRequest { name: name.clone(), execute: true };
+            retry(Code::NotFound, || self.admin.call(request.clone(), rpc::DELETE_GROUP)).await?;
+            self.groups.pop();
         }
         Ok(())
     }
