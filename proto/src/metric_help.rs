@@ -169,6 +169,10 @@ pub const ALL: &[(&str, &str)] = &[
         "raftmq_retention_held_index",
         "Log index of the segment at which the cleaner waits because it is mostly live, or 0.",
     ),
+    (
+        "raftmq_snapshot_bytes",
+        "Space that the snapshots of the state store take in addition to it.",
+    ),
     ("raftmq_snapshots_built_total", "Snapshots that this node has built."),
     ("raftmq_snapshots_installed_total", "Snapshots that this node has received and installed."),
     (
@@ -179,6 +183,7 @@ pub const ALL: &[(&str, &str)] = &[
         "raftmq_state_rebuilds_total",
         "Times that this node began to rebuild its state from the snapshot of a peer.",
     ),
+    ("raftmq_state_store_bytes", "Size of the state store on the local disk."),
     ("raftmq_tier_failures_total", "Failed operations on the object store of tiered storage."),
     ("raftmq_tier_read_bytes_total", "Bytes read from the object store of tiered storage."),
     ("raftmq_tier_written_bytes_total", "Bytes written to the object store of tiered storage."),

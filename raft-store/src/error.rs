@@ -41,6 +41,10 @@ pub enum MemberError {
     /// This node did not respond to a status request.
     #[error("node {0} is unreachable")]
     Unreachable(NodeId),
+    /// This node could not serve as leader yet.
+    #[error("node {node_id} has yet to apply {entries} log entries; retry when it has caught up")]
+    #[expect(missing_docs, reason = "the message explains the fields")]
+    Backlog { node_id: NodeId, entries: u64 },
     /// This node still lacks message bodies.
     #[error("node {0} is still fetching segments")]
     Fetching(NodeId),

@@ -85,7 +85,7 @@ pub use network::{broken_connection, connect_for_forwarding, is_refused, status_
 pub use node::start::effective_segment_bytes;
 pub use node::{
     ChangeError, FatalError, ForwardingServer, Leadership, Member, MemberInfo, PeerRoutes,
-    ProposeError, RaftGroup, RaftHandle, RecordLocation, StartError,
+    ProposeError, RaftGroup, RaftHandle, RecordHint, RecordLocation, StartError, StateSizes,
 };
 pub use problems::Problems;
 pub use types::{Body, Node, NodeId, Reply, TypeConfig};

@@ -28,7 +28,8 @@ function holder({ kind, consumer_group: group, bytes: size }, _, all) {
 const storageCard = (storage) => card({
   title: [t('Disk usage of {0}', storage.broker_group), storage.block_reason && status(t('Sends are rejected'), 'danger')],
   actions: h('span', { class: 'caption' },
-    t('Log: {0}, live: {1}, reclaimable: {2}', bytes(storage.log_bytes), bytes(storage.live_bytes), bytes(storage.reclaimable_bytes))),
+    t('Log: {0}, live: {1}, reclaimable: {2}', bytes(storage.log_bytes), bytes(storage.live_bytes), bytes(storage.reclaimable_bytes)),
+    ' · ', t('State store: {0}, snapshots: {1}', bytes(storage.state_store_bytes), bytes(storage.snapshot_bytes))),
   flush: true,
 }, table({
   label: t('Disk usage of {0}', storage.broker_group),

@@ -113,6 +113,7 @@ export default {
   'The setting was changed.': '配置已修改。',
   'Disk usage of {0}': '{0} 的磁盘占用',
   'Log: {0}, live: {1}, reclaimable: {2}': '日志：{0}，有效：{1}，可回收：{2}',
+  'State store: {0}, snapshots: {1}': '状态存储：{0}，快照：{1}',
   'Sends are rejected': '发送被拒绝',
   'No topic stores messages.': '没有主题存有消息。',
   'Live bytes': '有效数据',

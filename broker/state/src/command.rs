@@ -8,7 +8,8 @@
 //! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 1 | version, 6 |
-//! | 1 | 3 | zero |
+//! | 1 | 1 | feature level minus 1 |
+//! | 2 | 2 | zero |
 //! | 4 | 4 | number of commands |
 //! | 8 | 8 | log time in milliseconds |
 //! | 16 | 8 | wall time minus log time in milliseconds, signed |
@@ -71,7 +72,7 @@ const VERSION: u8 = 6;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
 /// group has reached the command's level (docs/internals/formats.md).
-const LAST_KINDS: [u8; 1] = [53];
+const LAST_KINDS: [u8; 2] = [53, 53];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// The name and version of this build, for error messages.
@@ -635,23 +636,24 @@ pub fn effect_changes(effect: &wire::CatalogEffect) -> usize {
     Command::from_effect(effect.clone()).map_or(0, |command| estimate_changes(&command))
 }
 
-/// Builds an entry body from the leader's timestamp and encoded commands.
+/// Builds an entry body of feature level 1 from the leader's timestamp and encoded commands.
 ///
 /// # Panics
 /// Panics if there are more than [`COMMANDS_MAX`] commands.
 pub fn encode_entry(time: Time, commands: &[EncodedCommand]) -> Bytes {
-    encode_entry_parts(time, commands).concat().into()
+    encode_entry_parts(time, 1, commands).concat().into()
 }
 
 /// Like [`encode_entry`], but returns the body in parts, which share the memory of large records.
-pub fn encode_entry_parts(time: Time, commands: &[EncodedCommand]) -> Vec<Bytes> {
+/// Every replica applies the commands with the effects that they have at the feature level `level`.
+pub fn encode_entry_parts(time: Time, level: u32, commands: &[EncodedCommand]) -> Vec<Bytes> {
     assert!(commands.len() <= COMMANDS_MAX, "too many commands in one entry: {}", commands.len());
     let header_bytes = ENTRY_HEADER_BYTES + commands.len() * COMMAND_HEADER_BYTES;
     let mut parts =
         PartsBuilder::new(header_bytes, commands.iter().flat_map(|command| command.body.iter()));
     let header = &mut parts.buffer;
     header.put_u8(VERSION);
-    header.put_slice(&[0; 3]);
+    header.put_slice(&[(level - 1) as u8, 0, 0]);
     header.put_u32_le(commands.len() as u32);
     header.put_u64_le(time.log_ms.get());
     header.put_i64_le(time.offset_ms);
@@ -674,6 +676,11 @@ pub fn entry_time(body: &[u8]) -> Option<Time> {
         offset_ms: time.get_i64_le(),
         downtime_ms: time.get_u64_le(),
     })
+}
+
+/// Returns the feature level of an entry body that [`decode_entry`] has accepted.
+pub(crate) fn entry_level(body: &[u8]) -> u32 {
+    u32::from(body[1]) + 1
 }
 
 /// Returns whether an entry body has only the frequent commands that send and consume messages.

@@ -6,7 +6,7 @@
 //!
 //! The caller reads the matching messages and resolves key hash collisions.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
@@ -15,7 +15,7 @@ use raftmq_raft_store::state::StateStore;
 use smallvec::SmallVec;
 
 use crate::keys::{BUCKET_MS, put_varint, take_varint};
-use crate::lookup_table::{Kind, Shard};
+use crate::lookup_table::{Generation, Kind, LookupTable, Shard};
 use crate::{
     DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, Sent, SharedState, command, decode, keys, table,
 };
@@ -102,7 +102,11 @@ fn has_relocated(state: &SharedState, topic_id: TopicId) -> bool {
     state.topics.get(&topic_id).is_some_and(|topic| {
         // A move indexes messages as a relocation does. It appends to local topics without a trace.
         let may_have_moved = !topic.record.origins.is_empty() || topic.record.uid == 0;
-        may_have_moved || topic.is_lite() || topic.queues.iter().any(crate::Queue::has_relocated)
+        let has_timers = topic.pending_count > 0 || topic.record.settings().compacted();
+        may_have_moved
+            || has_timers
+            || topic.is_lite()
+            || topic.queues.iter().any(crate::Queue::has_relocated)
     })
 }
 
@@ -197,33 +201,46 @@ pub fn find_duplicate(
     newest.filter(|entry| entry.time_ms >= now_ms.saturating_sub(DEDUP_WINDOW_MS))
 }
 
-/// Adds the shards in which applying `send` at `time_ms` looks for duplicates to the filters, if
-/// they are missing. Only the applier may call this, and it must not hold the state lock.
-pub(crate) fn fill_filters(
-    state: &SharedState,
-    store: &StateStore,
-    send: &command::Send,
-    time_ms: u64,
-) {
-    let start_ms = time_ms.saturating_sub(DEDUP_WINDOW_MS);
-    let fill = |message_id: &[u8]| {
-        let name = message_id_name(send.topic_id, message_id);
-        let shards = state.read().message_id_index.unfiltered_shards(&name, start_ms);
-        for shard in shards {
-            let hashes = shard.hashes(store);
-            state.write().message_id_index.fill_filter(&shard, &hashes);
-        }
+/// The work that retention has with the indexes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cleanup {
+    /// A trim deletes a generation.
+    Prune,
+    /// The deduplication window of the last message ID has ended, and a generation also has rows of trimmed
+    /// messages. It can be deleted once the open segment is trimmed too.
+    AwaitsOpenSegment,
+}
+
+/// Returns the work that retention has with the indexes at `now_ms`, if any. The caller must not hold the
+/// state lock.
+pub fn cleanup(state: &SharedState, store: &StateStore, now_ms: u64) -> Option<Cleanup> {
+    let (trimmed_ms, trimmed_before, residents) = {
+        let state = state.read();
+        let tables = [&state.message_id_index, &state.key_index, &state.idempotency_keys];
+        (state.trimmed_ms, state.trimmed_before, tables.map(LookupTable::generations))
     };
-    for message in &send.messages {
-        fill(&message.message_id[..]);
-        if !message.deduplication_key.is_empty() {
-            fill(&message.deduplication_key[..]);
+    let mut found = None;
+    for (kind, residents) in Kind::ALL.into_iter().zip(residents) {
+        let generations = Generation::deletable(store, kind, &residents);
+        let is_before = |time_ms| move |generation: &Generation| generation.last_row_ms < time_ms;
+        if generations.first().is_some_and(is_before(kind.obsolete_before_ms(now_ms, trimmed_ms))) {
+            return Some(Cleanup::Prune);
         }
-        if let command::IdRule::Reused(send_id) = message.id_rule {
-            let id = String::from_utf8_lossy(&message.message_id);
-            fill(command::replacement_id(&id, send_id).as_bytes());
+        let is_idle =
+            generations.last().is_some_and(is_before(now_ms.saturating_sub(DEDUP_WINDOW_MS)));
+        let has_trimmed = generations.first().is_some_and(|first| first.start_ms() < trimmed_ms);
+        // LEVEL 1: A trim does not record its time.
+        let has_trimmed = has_trimmed || trimmed_ms == 0 && trimmed_before > LogIndex(0);
+        if kind == Kind::MessageId && is_idle && has_trimmed {
+            found = Some(Cleanup::AwaitsOpenSegment);
         }
     }
+    found
+}
+
+/// Returns the key ranges of the state store that held the deleted generations of the indexes.
+pub fn deleted_ranges(store: &StateStore) -> Vec<Range<Vec<u8>>> {
+    Kind::ALL.map(|kind| kind.deleted_pages(store)).into()
 }
 
 /// Iterates over the rows of the messages that have this key hash and were indexed within the log

@@ -19,7 +19,7 @@
 //! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero or after a reset; log index (8), offset (8) and pending flag (1) of the last reset, if any |
 //! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
 //! | 7 message ID | hour stored (4), generation (4), shard (4), spill (4) | rows; see `lookup_table` |
-//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, lost messages, `CatalogRecord`, `ClockRecord`, last ephemeral ID |
+//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, lost messages, `CatalogRecord`, `ClockRecord`, last ephemeral ID, trim time |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
 //! | 11 half message | topic ID (4), transaction ID | `HalfMessageRecord` |
@@ -37,9 +37,9 @@
 //! | 23 catalog entry | kind (1), name | `CatalogEntry` |
 //! | 24 export | topic name | `ExportTopic` |
 //! | 25 loss | log index that accepted the loss (8), sequence number (4) | `LossRecord` |
-//! | 26 message ID generation | hour stored (4), generation (4) | hash seed (8), end time (8), number of rows (8), number of spills (8) |
+//! | 26 message ID generation | hour stored (4), generation (4) | hash seed (8), end time (8), number of rows (8), number of spills (8); time of the last row (8), if it differs from the end time |
 //! | 27 key generation | as in table 26 | as in table 26 |
-//! | 28 journal | 7 or 16 (1), sequence number (2) | the rows that are not in a page of that table yet |
+//! | 28 journal | 7, 16 or 39 (1), sequence number (2) | the rows that are not in a page of that table yet |
 //! | 29 waiting retry | as in table 6 | `InflightRecord` |
 //! | 30 retry by time | group ID (4), topic ID (4), queue ID (4), due time (8), queue offset (8) | empty |
 //! | 31 retry summary | as in table 5 | `WaitingRetriesRecord` |
@@ -48,6 +48,8 @@
 //! | 34 claim | lease ID (8), claim number (8) | `Claim` |
 //! | 37 assignment | group ID (4), topic ID (4), message group hash (8) | lease ID (8), claim number (8), nonce of the assigning pop (8) |
 //! | 38 expiry | Unix time in seconds (8), topic ID (4), queue ID (4), first offset of an index block (8) | empty |
+//! | 39 idempotency key | as in table 7 | rows; see `lookup_table` |
+//! | 40 idempotency key generation | as in table 26 | as in table 26 |
 //!
 //! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed or relocated.
 //!
@@ -115,6 +117,8 @@ pub(super) mod table {
     pub const OUTBOX_SEQUENCE: u8 = 36;
     pub(crate) const ASSIGNMENT: u8 = 37;
     pub(crate) const EXPIRY: u8 = 38;
+    pub(crate) const IDEMPOTENCY_KEY: u8 = 39;
+    pub(crate) const IDEMPOTENCY_KEY_GENERATION: u8 = 40;
 }
 
 /// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key
@@ -271,6 +275,8 @@ pub(super) const NEXT_IDS: [u8; 1] = [table::COUNTERS];
 pub(super) const TIME_AND_TOTALS: [u8; 2] = [table::COUNTERS, 1];
 /// The key of the last lite topic ID.
 pub(super) const LAST_LITE_ID: [u8; 2] = [table::COUNTERS, 2];
+/// The key of the log time up to which the log is trimmed.
+pub(super) const TRIMMED_MS: [u8; 2] = [table::COUNTERS, 10];
 /// The key of the last complete backup.
 pub(super) const BACKUP: [u8; 2] = [table::COUNTERS, 3];
 /// The key of the number of lost messages.

@@ -85,7 +85,6 @@ pub use self::lite::{
     EMPTY_LITE_TOPIC_TTL_MS, FIRST_LITE_QUEUE_ID, LITE_SUBSCRIPTIONS_DEFAULT, LiteTopic,
     LiteTopics, is_lite, lite_subscriptions_max, lite_topics_max,
 };
-pub use self::lookup_table::set_deduplication_bytes_max;
 use self::lookup_table::{Kind, LookupTable};
 use self::moves::{MoveRole, Moves};
 pub use self::pop_reader::{Assignee, Candidate, CursorSnapshot, DeliveryStatus, PopReader};
@@ -105,6 +104,9 @@ pub use self::view::{ConsumerStateView, LiteView, QueueCursorView, QueueView, Vi
 /// The time for which the broker deduplicates sends by message ID. It affects the result of a send,
 /// so it must be equal on all replicas.
 pub const DEDUP_WINDOW_MS: u64 = 600_000;
+/// The number of newer message IDs after which an ID may leave the deduplication window early. It covers
+/// the whole window at 20,000 messages per second, and limits the Bloom filters of message IDs to 40 MiB.
+const DEDUP_WINDOW_IDS: usize = 12_000_000;
 
 /// The time for which the outcome of an ended transaction is retained. It affects the reply to a
 /// duplicate commit or rollback, so it must be equal on all replicas.
@@ -171,6 +173,9 @@ pub struct State {
     /// The in-memory parts of the indexes that find messages by message ID and by key.
     message_id_index: LookupTable,
     key_index: LookupTable,
+    idempotency_keys: LookupTable,
+    /// The log time at which the last trimmed segment was closed.
+    trimmed_ms: u64,
     next_topic_id: TopicId,
     next_group_id: GroupId,
     /// The most recently assigned lite topic queue ID across all parent topics, or 0 if none.
@@ -697,6 +702,8 @@ impl State {
         state.load_counters(store);
         state.message_id_index = LookupTable::load(store, Kind::MessageId, state.time_ms);
         state.key_index = LookupTable::load(store, Kind::Key, state.time_ms);
+        state.idempotency_keys = LookupTable::load(store, Kind::IdempotencyKey, state.time_ms);
+        state.trimmed_ms = store.get(&keys::TRIMMED_MS).map_or(0, |value| keys::u64_at(&value, 0));
         scan(store, table::TOPIC, |_, value| state.insert_topic(decode(value)));
         scan(store, table::LITE, |key, value| {
             let TopicQueue { topic: topic_id, queue: queue_id } = keys::topic_queue(key);

@@ -156,6 +156,9 @@ impl State {
     /// Returns the messages that the cluster's retention keeps. A message has the age of the segment that
     /// has enqueued it. Once a lack of space has deleted that segment early, its store time gives its age.
     fn within_cluster_retention(&self, policy: &wire::RetentionPolicy, now: LogTime) -> Suffix {
+        if policy.evicted_before > 0 {
+            return Suffix { enqueued_since: LogIndex(policy.evicted_before), ..Suffix::NONE };
+        }
         let expired_before = LogIndex(policy.expired_before);
         if expired_before > self.trimmed_before || policy.default_retention_ms == 0 {
             return Suffix { enqueued_since: expired_before, ..Suffix::NONE };

@@ -11,7 +11,7 @@ use bytes::Buf;
 use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::time::LogTime;
 use raftmq_raft_store::state::StateStore;
-use raftmq_raft_store::{LogIndex, RecordLocation};
+use raftmq_raft_store::{LogIndex, RecordHint, RecordLocation};
 
 use crate::keys::{self, put_varint, table, take_varint};
 
@@ -32,6 +32,8 @@ const HAS_EXPANSION: u64 = 32;
 const HAS_BYTES_BEFORE: u64 = 64;
 const HAS_RECIPIENT: u64 = 128;
 const HAS_EXPIRY: u64 = 256;
+const HAS_HINT: u64 = 512;
+const SAME_FRAME_OFFSET: u64 = 1024;
 
 /// An element of a queue: the location of a message record in the log, and the hashes needed for
 /// filtering and ordering. It corresponds to a `ConsumeQueue` entry in RocketMQ.
@@ -43,6 +45,8 @@ pub struct IndexEntry {
     pub offset: u32,
     /// The length of the record in bytes.
     pub length: u32,
+    /// The means to read the record without its log entry. Entries of feature level 1 have none.
+    pub hint: Option<RecordHint>,
     /// The memory in bytes that the message needs beyond its record once it is decoded and its body
     /// is decompressed. It is 0 for a typical uncompressed message.
     pub expansion_bytes: u32,
@@ -100,7 +104,8 @@ impl IndexEntry {
 
     /// Returns the location of the message record in the log.
     pub fn record(&self) -> RecordLocation {
-        RecordLocation { index: self.log_index, offset: self.offset, length: self.length }
+        let Self { log_index: index, offset, length, hint, .. } = *self;
+        RecordLocation { index, offset, length, hint }
     }
 
     /// Encodes the entry on its own, for the record of a timer or half message.
@@ -122,7 +127,12 @@ impl IndexEntry {
         });
         let bit = |bit: u64, is_set: bool| if is_set { bit } else { 0 };
         let is_same_tag = previous.is_some_and(|previous| previous.tag_hash == self.tag_hash);
+        let frame_offset = |entry: &Self| Some(entry.hint?.frame_offset);
+        let is_same_frame =
+            self.hint.is_some() && previous.and_then(frame_offset) == frame_offset(self);
         let flags = bit(DEAD_LETTER, self.dead_letter)
+            | bit(HAS_HINT, self.hint.is_some())
+            | bit(SAME_FRAME_OFFSET, is_same_frame)
             | bit(HAS_MESSAGE_GROUP, self.message_group_hash != 0)
             | bit(HAS_ENQUEUED_INDEX, self.requeued_index.is_some())
             | bit(HAS_RECIPIENT, self.recipient.is_some())
@@ -164,6 +174,12 @@ impl IndexEntry {
         if flags & HAS_EXPIRY != 0 {
             put_varint(bytes, self.expires_ms);
         }
+        if let Some(hint) = self.hint {
+            if !is_same_frame {
+                put_varint(bytes, hint.frame_offset.into());
+            }
+            bytes.extend_from_slice(&hint.crc32c.to_be_bytes());
+        }
     }
 
     /// Consumes the entry that follows this one, and returns it with its position in the block.
@@ -196,6 +212,13 @@ impl IndexEntry {
                 self.end_bytes()
             },
             expires_ms: if flags & HAS_EXPIRY != 0 { take_varint(bytes) } else { 0 },
+            hint: (flags & HAS_HINT != 0).then(|| RecordHint {
+                frame_offset: match self.hint {
+                    Some(previous) if flags & SAME_FRAME_OFFSET != 0 => previous.frame_offset,
+                    _ => take_varint(bytes) as u32,
+                },
+                crc32c: bytes.get_u32(),
+            }),
             dead_letter: flags & DEAD_LETTER != 0,
         };
         (u64::from(head) % BLOCK_OFFSETS, entry)
@@ -339,6 +362,8 @@ mod tests {
             |((index, stored_ms, tag_hash, group, requeued), (offset, length, dead_letter))| {
                 IndexEntry {
                     recipient: None,
+                    hint: (offset % 3 > 0)
+                        .then_some(RecordHint { frame_offset: index as u32, crc32c: length }),
                     bytes_before: group / 2,
                     expires_ms: tag_hash / 2,
                     log_index: LogIndex(index),

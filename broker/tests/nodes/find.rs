@@ -52,7 +52,7 @@ fn indexed(replica: &Replica) -> Vec<(&'static str, u64)> {
 }
 
 #[test]
-fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
+fn keys_are_indexed_on_enqueue_and_trimmed_by_generation() {
     let mut replica = Replica::new();
     let create = wire::CreateTopic {
         name: "t".into(),
@@ -100,8 +100,8 @@ fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
         replica.apply(20 * HOUR_MS, &[Command::Trim(trim)]);
         indexed(&replica)
     };
-    assert_eq!(trim(HOUR_MS - 1).len(), 4, "an hour is trimmed only as a whole");
-    assert_eq!(trim(2 * HOUR_MS - 1), [("c", 2), ("d", 3)]);
+    assert_eq!(trim(3).len(), 4, "a generation is trimmed only as a whole");
+    assert_eq!(trim(HOUR_MS + 5), [("c", 2), ("d", 3)]);
     assert!(trim(9 * HOUR_MS).is_empty() && replica.keys(KEY_TABLE).is_empty());
 }
 

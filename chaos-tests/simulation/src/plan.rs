@@ -146,10 +146,12 @@ pub enum GrayFault {
     WrongClock,
     /// All clocks jump by up to 400 days, and are then corrected.
     ClockStep,
+    /// A follower applies entries slowly, and the leader dies once that follower has a backlog.
+    SlowApplier,
 }
 
 impl GrayFault {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::LargePacketLoss,
         Self::OneWayPartition,
         Self::PartialPartition,
@@ -161,6 +163,7 @@ impl GrayFault {
         Self::EquallySlowDisks,
         Self::WrongClock,
         Self::ClockStep,
+        Self::SlowApplier,
     ];
 }
 
@@ -443,6 +446,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
             "trial-not-compared",
             "slow-pings-ignored",
             "own-clock-trusted",
+            "backlog-ignored",
         ],
         apply: |plan| plan.restrict_faults(&GrayFault::ALL.map(Fault::Gray)),
     },

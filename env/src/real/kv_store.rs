@@ -28,6 +28,8 @@ const FILE_BYTES: u64 = 8 << 20;
 /// level first. Under typical load each file has at most 1 MiB, and RocksDB's default of four would
 /// rewrite the base level too often.
 const LEVEL0_COMPACTION_TRIGGER: i32 = 12;
+/// The number of files that one step of a manual compaction covers. The store cannot close during a step.
+const COMPACTION_STEP_FILES: usize = 8;
 /// The maximum size of the RocksDB manifest, which grows with every new file, is read on every
 /// start and is copied into every snapshot. RocksDB's default is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
@@ -208,6 +210,23 @@ impl KvStore {
         // Opening the checkpoint read-only does not modify it.
         let copy = DB::open_for_read_only(&options(20), to, false).map_err(io_error)?;
         keys.iter().map(|key| copy.get(key).map_err(io::Error::other)).collect()
+    }
+
+    /// Returns the approximate size on disk of the keys in `from..to`, including deleted ones.
+    pub fn disk_bytes(&self, from: &[u8], to: &[u8]) -> u64 {
+        self.db.get_approximate_sizes(&[rocksdb::Range::new(from, to)]).iter().sum()
+    }
+
+    /// Compacts the first few files of `from..to`, which frees the space of their deleted keys. Returns the
+    /// key at which the next step starts, if there is one. A failure is reported to the next write.
+    pub fn compact_step(&self, from: &[u8], to: &[u8]) -> Option<Vec<u8>> {
+        let files = self.db.live_files().unwrap_or_default();
+        let mut starts: Vec<_> = files.into_iter().filter_map(|file| file.start_key).collect();
+        starts.retain(|key| from < &key[..] && &key[..] < to);
+        starts.sort_unstable();
+        let next = starts.into_iter().nth(COMPACTION_STEP_FILES);
+        self.db.compact_range(Some(from), Some(next.as_deref().unwrap_or(to)));
+        next
     }
 
     /// Returns the approximate memory usage of the store in bytes.

@@ -61,6 +61,8 @@ pub struct Faults {
     /// The latency of a state store checkpoint, in microseconds. It models RocksDB flushing its
     /// memtables and linking its files.
     pub checkpoint_us: u64,
+    /// The time that applying one log entry takes, in microseconds.
+    pub apply_us: u64,
     /// A quota beyond which writes fail. Unlike the capacity, processes cannot query it.
     pub quota_bytes: Option<u64>,
     /// Whether flushes block until this flag is cleared.
@@ -270,6 +272,14 @@ impl Disk {
         thread::sleep(draw().micros(100, 20_000));
         while self.faults().state_store_hangs {
             thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Blocks for the time that applying one log entry takes.
+    pub fn wait_for_apply(&self) {
+        let apply_us = self.faults().apply_us;
+        if apply_us > 0 {
+            thread::sleep(Duration::from_micros(apply_us));
         }
     }
 

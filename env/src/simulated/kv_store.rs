@@ -202,6 +202,15 @@ impl KvStore {
     }
 
     /// Returns zero, because the simulation does not use this value.
+    /// Returns 0, so that no range is compacted. Every few flushes merge all files instead.
+    pub fn disk_bytes(&self, _: &[u8], _: &[u8]) -> u64 {
+        0
+    }
+
+    pub fn compact_step(&self, _: &[u8], _: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
     pub fn memory_bytes(&self) -> u64 {
         0
     }

@@ -34,6 +34,18 @@ impl CommitLog {
         frames.into_iter().flatten().map(detach).collect()
     }
 
+    /// Reads a part of the file that holds the entry at `index`; see [`Segment::read_part`].
+    pub(crate) fn read_part(
+        &self,
+        index: u64,
+        frame_offset: u32,
+        part: Range<u64>,
+        is_intact: &dyn Fn(&[u8]) -> bool,
+    ) -> Option<Bytes> {
+        let (_, segment) = self.shared.segment_of(index).ok()??;
+        segment.read_part(index, frame_offset, part, is_intact)
+    }
+
     /// Returns the encoded frame at `index` if it is in the in-memory tail.
     pub(crate) fn read_cached(&self, index: u64) -> Option<Bytes> {
         self.shared.view.read().tail_frame(index).map(|frame| frame.bytes.clone())

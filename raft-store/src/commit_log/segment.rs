@@ -5,7 +5,9 @@
 //! verify checksums, and a deleted file stays readable through an existing [`Segment`]. Only zeros
 //! follow the frames of the active segment; see `preallocate`.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -51,6 +53,8 @@ pub(super) struct Segment {
     extent: RwLock<Extent>,
     /// Excludes reads during a truncation, after which an offset may hold a different frame.
     truncate_lock: RwLock<()>,
+    /// The distance of some frames from their hinted offsets, by log index; see [`Self::read_part`].
+    shifts: RwLock<BTreeMap<u64, i64>>,
 }
 
 /// The sparse index and the end position of a segment.
@@ -87,6 +91,7 @@ impl Segment {
             zeros_end: AtomicU64::new(0),
             extent: RwLock::new(extent),
             truncate_lock: RwLock::default(),
+            shifts: RwLock::default(),
         }
     }
 
@@ -223,6 +228,38 @@ impl Segment {
             frames.push((frame, raw));
         }
         Ok(frames)
+    }
+
+    /// Reads only the bytes `part`, which count from the start of the body of the entry at `index`. Returns
+    /// `None` unless `is_intact` accepts them.
+    ///
+    /// The hint `frame_offset` counts only the earlier frames with commands. Other frames and repairs shift
+    /// all later frames alike, so the segment remembers the shift whenever it has to search for a frame.
+    pub(super) fn read_part(
+        &self,
+        index: u64,
+        frame_offset: u32,
+        part: Range<u64>,
+        is_intact: &dyn Fn(&[u8]) -> bool,
+    ) -> Option<Bytes> {
+        let hinted = SEGMENT_HEADER_BYTES + u64::from(frame_offset);
+        let read = |shift: i64| {
+            let body = hinted.checked_add_signed(shift)? + format::FRAME_HEADER_BYTES as u64;
+            let bytes = read_at(&self.file, body + part.start, part.end - part.start).ok()?;
+            is_intact(&bytes).then_some(bytes)
+        };
+        let (before, after) = {
+            let shifts = self.shifts.read();
+            let before = shifts.range(..=index).next_back().map_or(0, |(_, shift)| *shift);
+            (before, shifts.range(index + 1..).next().map(|(_, shift)| *shift))
+        };
+        read(before).or_else(|| read(after?)).or_else(|| {
+            let _guard = self.truncate_lock.read();
+            let shift = self.offset_of(index).ok()? as i64 - hinted as i64;
+            let bytes = read(shift)?;
+            self.shifts.write().insert(index, shift);
+            Some(bytes)
+        })
     }
 
     /// Reads the ascending `indexes` until a frame is unusable or the next index point is reached.
@@ -409,5 +446,42 @@ impl From<ReadError> for io::Error {
             ReadError::Absent { .. } => Self::new(io::ErrorKind::NotFound, error),
             ReadError::Corrupt { .. } => Self::new(io::ErrorKind::InvalidData, error),
         }
+    }
+}
+
+#[cfg(all(test, not(feature = "simulation")))]
+mod tests {
+    use std::cell::Cell;
+
+    use super::format::FrameKind;
+    use super::*;
+
+    #[test]
+    fn part_is_read_at_its_hint_or_after_a_remembered_shift() {
+        let directory = tempfile::tempdir().unwrap();
+        let segment = Segment::create(directory.path(), SegmentHeader::default()).unwrap();
+        let frame = |index: u64| {
+            let kind = if index == 1 { FrameKind::Blank } else { FrameKind::Normal };
+            (
+                LogPosition { term: 1, index },
+                format::encode_frame(1, index, kind, &[index as u8; 68]),
+            )
+        };
+        segment.append(&[0, 1, 2, 3].map(frame)).unwrap();
+        let attempts = |index: u64, frame_offset, expected: u8| {
+            let count = Cell::new(0);
+            let is_intact = |bytes: &[u8]| {
+                count.set(count.get() + 1);
+                bytes == [expected; 8]
+            };
+            segment.read_part(index, frame_offset, 4..12, &is_intact).map(|_| count.get())
+        };
+        // Each frame has 100 bytes, and the hints omit the blank one.
+        assert_eq!(
+            [attempts(0, 0, 0), attempts(2, 100, 2), attempts(3, 200, 3)],
+            [1, 2, 1].map(Some)
+        );
+        assert_eq!(attempts(0, 0, 0), Some(1));
+        assert_eq!(attempts(3, 200, 9), None);
     }
 }

@@ -46,7 +46,7 @@ impl LeaderHealth {
         self.stepped_down_term.fetch_max(term, Ordering::Relaxed);
     }
 
-    /// Returns whether a follower has stepped down as a slow leader, and has not recovered yet.
+    /// Returns whether a follower has an unapplied backlog, or has not recovered since it was a slow leader.
     pub(crate) fn is_demoted(&self, node_id: NodeId) -> bool {
         self.reports.lock().get(&node_id).is_some_and(|(report, _)| report.is_demoted)
     }

@@ -34,7 +34,9 @@ impl Member {
             log_bytes: self.log.disk_bytes(),
             ..Default::default()
         };
+        let files = snapshot.clone();
         let source = self.query_state(move |store| {
+            source.modified_ns = files.modification_times().collect();
             let manifest = store.manifest();
             source.needed_first_index = manifest.first_index();
             source.message_first_index = manifest.first_local(source.needed_first_index);

@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use openraft::raft::TransferLeaderRequest;
 use openraft::{ReadPolicy, ServerState};
+use raftmq_env::time::Instant;
 use tokio::sync::{oneshot, watch};
 
+use super::progress::BACKLOG_ENTRIES_MAX;
 use super::{Member, Metrics, match_index};
 use crate::error::MemberError;
 use crate::network::address_book::STOP_TIMEOUT;
@@ -31,6 +33,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(15);
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum wait, before a transfer, for the application to write leader-only state to the log.
 const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The maximum wait until the requested successor has applied its backlog.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's view of the group's leader.
@@ -143,34 +147,29 @@ impl Member {
     /// node leads (Raft thesis §3.10). Does nothing if this node is not the leader.
     ///
     /// # Errors
-    /// Fails if no reachable voter can take over, or if the transfer times out.
+    /// Fails if no reachable voter can take over, if `to` has a backlog of unapplied entries, or if the
+    /// transfer times out.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), MemberError> {
-        // The application may append entries here, so compare the followers' logs only afterwards.
-        prepare(self).await;
         let metrics = self.metrics();
         let own_id = self.config.node_id;
         if metrics.state != ServerState::Leader || to == Some(own_id) {
             return Ok(());
         }
         let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
-        let target = match to {
-            Some(target) if !voters.contains(&target) => {
+        if let Some(target) = to {
+            if !voters.contains(&target) {
                 return Err(MemberError::NotVoter(target));
             }
-            Some(target) => {
-                // Probe the target: a live node may not have responded to a new leader yet.
-                let node = self.address_book.get(target).unwrap_or_default();
-                let status = Box::pin(fetch_verified_status(&node)).await;
-                status.map_err(|_| MemberError::Unreachable(target))?;
-                target
-            }
-            // The unreachable set includes this node, so it is never chosen.
-            None => {
-                let rank = |id| (!self.health.is_demoted(id), match_index(&metrics, id));
-                choose_successor(&voters, &self.address_book.unreachable(), rank)
-                    .ok_or(MemberError::NoSuccessor)?
-            }
-        };
+            Box::pin(self.wait_until_current(target)).await?;
+        }
+        // The application may append entries here, so compare the followers' logs only afterwards.
+        prepare(self).await;
+        let metrics = self.metrics();
+        let rank = |id| (!self.health.is_demoted(id), match_index(&metrics, id));
+        // The unreachable set includes this node, so it is never chosen.
+        let target =
+            to.or_else(|| choose_successor(&voters, &self.address_book.unreachable(), rank));
+        let target = target.ok_or(MemberError::NoSuccessor)?;
         self.raft.trigger().transfer_leader(target).await.map_err(MemberError::raft)?;
         let wait = self.raft.wait(Some(TRANSFER_TIMEOUT));
         let has_moved = |metrics: &Metrics| metrics.current_leader.is_some_and(|id| id != own_id);
@@ -179,6 +178,26 @@ impl Member {
             node_id: target,
             timeout_s: TRANSFER_TIMEOUT.as_secs(),
         })
+    }
+
+    /// Waits until a voter has no backlog of unapplied entries. It probes the voter, because a live node
+    /// may not have responded to a new leader yet.
+    async fn wait_until_current(&self, node_id: NodeId) -> Result<(), MemberError> {
+        let node = self.address_book.get(node_id).unwrap_or_default();
+        let started = Instant::now();
+        loop {
+            let applied = self.applied().index();
+            let status = fetch_verified_status(&node).await;
+            let status = status.map_err(|_| MemberError::Unreachable(node_id))?;
+            let entries = applied.saturating_sub(status.applied_index);
+            if entries <= BACKLOG_ENTRIES_MAX {
+                return Ok(());
+            }
+            if started.elapsed() >= BACKLOG_TIMEOUT {
+                return Err(MemberError::Backlog { node_id, entries });
+            }
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
     }
 
     /// Approves the stop of a node. Call this only on the leader. For 15 s, client routes avoid the
@@ -194,7 +213,7 @@ impl Member {
         {
             return Err(MemberError::OtherNodeStopping(other));
         }
-        *stopping = Some((node_id, raftmq_env::time::Instant::now()));
+        *stopping = Some((node_id, Instant::now()));
         self.address_book.record_draining(node_id);
         Ok(())
     }

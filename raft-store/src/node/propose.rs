@@ -48,6 +48,11 @@ impl Member {
         seals
     }
 
+    /// Makes the next proposed entry the last one of the open segment.
+    pub fn seal_with_next_entry(&self) {
+        self.unsealed_bytes.store(self.segment_bytes, Ordering::Relaxed);
+    }
+
     /// Returns the local flush of the next entry that Raft appends.
     pub fn next_flush(&self) -> Flush {
         self.log.flush_of(self.log.next_index())

@@ -25,6 +25,8 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const CONCURRENT_FETCHES_MAX: usize = 8;
 /// The maximum number of concurrent blocking reads, which leaves threads for other work.
 const READS_MAX: usize = 64;
+/// The maximum distance between two records that one file read covers.
+const GAP_BYTES_MAX: u64 = 4 << 10;
 
 static READ_PERMITS: Semaphore = Semaphore::const_new(READS_MAX);
 
@@ -37,6 +39,35 @@ pub struct RecordLocation {
     pub offset: u32,
     /// The length in bytes.
     pub length: u32,
+    /// The means to read only the record. Without it, a read covers the whole entry.
+    pub hint: Option<RecordHint>,
+}
+
+/// The probable position of a record in its segment file, and the checksum that confirms it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecordHint {
+    /// The total size in bytes of the segment's earlier frames with commands.
+    pub frame_offset: u32,
+    /// The CRC32C of the record.
+    pub crc32c: u32,
+}
+
+impl RecordLocation {
+    /// Returns the hinted position of the record in its segment, without the constant headers.
+    fn hinted_range(&self) -> Option<Range<u64>> {
+        let start = u64::from(self.hint?.frame_offset) + u64::from(self.offset);
+        Some(start..start + u64::from(self.length))
+    }
+
+    /// Returns whether one file read should cover this record and `next`.
+    fn adjoins(&self, next: &Self) -> bool {
+        let ranges = self.hinted_range().zip(next.hinted_range());
+        ranges.is_some_and(|(own, next)| (own.end..=own.end + GAP_BYTES_MAX).contains(&next.start))
+    }
+
+    fn matches_checksum(&self, record: &[u8]) -> bool {
+        self.hint.is_some_and(|hint| hint.crc32c == crc32c::crc32c(record))
+    }
 }
 
 impl Member {
@@ -158,7 +189,7 @@ impl Member {
     /// # Errors
     /// See [`ReadError`]. A location outside its entry yields [`ReadError::Absent`].
     pub fn read_record(self: &Arc<Self>, location: &RecordLocation) -> Result<Bytes, ReadError> {
-        self.read_local(location).or_else(|_| {
+        self.read_all_local(&[*location]).remove(0).or_else(|_| {
             let index = location.index.get();
             copy_record(location, &self.read_entries(index..index + 1, 0)?)
         })
@@ -185,9 +216,55 @@ impl Member {
         })
     }
 
-    /// Reads `locations` from memory or the local disk. If one file read covers several of the
-    /// requested entries, they are cached, so that they need no further read.
+    /// Reads `locations` from memory or the local disk.
     fn read_all_local(&self, locations: &[RecordLocation]) -> Vec<Result<Bytes, ReadError>> {
+        let mut records = Vec::with_capacity(locations.len());
+        for run in locations.chunk_by(RecordLocation::adjoins) {
+            let end = records.len() + run.len();
+            // A run can cross a shift of the frames, after which the rest needs another read.
+            while records.len() < end {
+                let read = self.read_hinted(&locations[records.len()..end]);
+                if read.is_empty() {
+                    records.push(None);
+                }
+                records.extend(read.into_iter().map(Some));
+            }
+        }
+        let unread = std::iter::zip(locations, &records).filter(|(_, record)| record.is_none());
+        let unread: Vec<_> = unread.map(|(location, _)| *location).collect();
+        let mut from_entries = self.read_from_entries(&unread).into_iter();
+        records
+            .into_iter()
+            .filter_map(|record| record.map(Ok).or_else(|| from_entries.next()))
+            .collect()
+    }
+
+    /// Reads adjoining records with one file read, and returns the leading ones that match their checksums.
+    /// Returns none if the first one has no hint or is in memory.
+    fn read_hinted(&self, run: &[RecordLocation]) -> Vec<Bytes> {
+        let read = || {
+            let first =
+                run.first().filter(|first| self.cached_body(first.index.get()).is_none())?;
+            let frame_offset = first.hint?.frame_offset;
+            let start = first.hinted_range()?.start;
+            let part =
+                first.offset.into()..run.last()?.hinted_range()?.end - u64::from(frame_offset);
+            let is_intact = |bytes: &[u8]| first.matches_checksum(&bytes[..first.length as usize]);
+            let bytes = self.log.read_part(first.index.get(), frame_offset, part, &is_intact)?;
+            let records = run.iter().map_while(|location| {
+                let offset = (location.hinted_range()?.start - start) as u32;
+                let record =
+                    extract_record(&RecordLocation { offset, ..*location }, &bytes).ok()?;
+                (location == first || location.matches_checksum(&record)).then_some(record)
+            });
+            Some(records.collect())
+        };
+        read().unwrap_or_default()
+    }
+
+    /// Reads `locations` out of their whole entries. If one file read covers several of the requested
+    /// entries, they are cached, so that they need no further read.
+    fn read_from_entries(&self, locations: &[RecordLocation]) -> Vec<Result<Bytes, ReadError>> {
         let mut indexes: Vec<_> = locations.iter().map(|location| location.index.get()).collect();
         indexes.sort_unstable();
         indexes.dedup();
@@ -265,7 +342,10 @@ mod tests {
     fn a_small_record_does_not_keep_its_entry_in_memory() {
         let body = Bytes::from(vec![7; 1000]);
         let read = |offset, length| {
-            extract_record(&RecordLocation { index: LogIndex(3), offset, length }, &body)
+            extract_record(
+                &RecordLocation { index: LogIndex(3), offset, length, hint: None },
+                &body,
+            )
         };
         let small = read(990, 10).unwrap();
         let large = read(0, 900).unwrap();

@@ -2,6 +2,8 @@
 //! (the manifest) no longer marks as local, after building a snapshot that covers them.
 
 use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,10 +13,11 @@ use raftmq_env::{fs, task};
 
 use super::{Member, Metrics, match_index, wait_until};
 use crate::error::MemberError;
+use crate::files::list_directory;
 use crate::network::probe::fetch_status;
 use crate::state::manifest::State;
 use crate::types::TypeConfig;
-use crate::{ballast, types};
+use crate::{ballast, state, types};
 
 /// The maximum wait for the snapshot that must cover entries before they are purged.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,6 +29,15 @@ const FOLLOWER_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The free space that a follower keeps for in-flight entries and a state store flush, capped at a
 /// quarter of the disk.
 const FREE_BYTES_MIN: u64 = 64 << 20;
+
+/// The disk space of a node's derived data.
+#[derive(Clone, Copy, Debug)]
+pub struct StateSizes {
+    /// The size of the state store.
+    pub store_bytes: u64,
+    /// The space that snapshots take in addition.
+    pub snapshot_bytes: u64,
+}
 
 impl Member {
     /// Rewrites the segment files whose unavailable entries (those with no known intact copy) have
@@ -57,6 +69,45 @@ impl Member {
         self.wait_for_snapshot(applied, Duration::from_secs(60)).await?;
         let covered = self.metrics().snapshot.map(|id| id.index);
         covered.filter(|index| *index >= applied).ok_or(MemberError::SnapshotTimeout)
+    }
+
+    /// Frees the space of the deleted keys in `ranges` of the state store, and replaces the snapshot, which
+    /// would keep the old files.
+    ///
+    /// # Errors
+    /// Fails if Raft has stopped or a checkpoint fails.
+    pub async fn compact_state(&self, ranges: Vec<Range<Vec<u8>>>) -> Result<(), MemberError> {
+        for Range { start, end } in ranges {
+            let mut next = Some(start);
+            while let Some(start) = next {
+                let keys = start..end.clone();
+                next = self.query_state(move |store| store.compact_step(&keys)).await?;
+            }
+        }
+        if self.metrics().snapshot.is_some() {
+            self.raft.trigger().snapshot().await.map_err(MemberError::raft)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the size of the state store's files, and of the snapshot files that it does not share. Blocks
+    /// on the disk. A file that is deleted concurrently does not count.
+    pub fn state_sizes(&self) -> StateSizes {
+        let live = state::current_path(&self.shared.directory).unwrap_or_default();
+        let size = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
+        let store_bytes = list_directory(&live).unwrap_or_default().iter().map(size).sum();
+        let mut directories = vec![live];
+        let mut snapshot_bytes = 0;
+        for directory in self.snapshots.state_directories() {
+            for path in list_directory(&directory).unwrap_or_default() {
+                let name = path.file_name().unwrap_or_default();
+                let shares =
+                    |other: &PathBuf| fs::is_same_file(&path, &other.join(name)).unwrap_or(false);
+                snapshot_bytes += if directories.iter().any(shares) { 0 } else { size(&path) };
+            }
+            directories.push(directory);
+        }
+        StateSizes { store_bytes, snapshot_bytes }
     }
 
     /// Builds a snapshot of all applied entries, and returns it pinned, so that it is not deleted.

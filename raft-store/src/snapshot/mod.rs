@@ -110,6 +110,16 @@ impl SnapshotFiles {
         Ok(self.manifest.files.iter().cloned().chain([manifest]).collect())
     }
 
+    /// Iterates over the names of the SST files, each with its mtime as Unix time in nanoseconds.
+    pub(crate) fn modification_times(&self) -> impl Iterator<Item = (String, u64)> {
+        let names = self.manifest.files.iter().map(|file| &file.name);
+        names.filter(|name| name.ends_with(SST_SUFFIX)).filter_map(|name| {
+            let modified = fs::metadata(self.path_of(name)).ok()?.modified().ok()?;
+            let since_epoch = modified.duration_since(std::time::UNIX_EPOCH).ok()?;
+            Some((name.clone(), since_epoch.as_nanos() as u64))
+        })
+    }
+
     /// Returns the offer with which a peer can fetch this snapshot from `source_address`.
     pub(crate) fn offer(&self, source_address: String) -> wire::SnapshotOffer {
         let snapshot_id = self.id();
@@ -280,6 +290,11 @@ impl SnapshotDirectory {
         let directory = self.directory.join(safe_name(id)?);
         create_directory(&directory.join(STATE_DIRECTORY))?;
         write_durably(&path_in(&directory, safe_name(name)?), bytes)
+    }
+
+    /// Returns the RocksDB directories of the complete snapshots.
+    pub(crate) fn state_directories(&self) -> Vec<PathBuf> {
+        state_directories(&self.directory)
     }
 
     /// Returns the newest complete snapshot, without a guard.

@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::manifest::Change;
 use super::{MEMBERSHIP_KEY, OpenSegment};
+use crate::RecordHint;
 use crate::types::{self, StoredMembership};
 
 /// The initial capacity of a batch, which fits the changes of a small entry.
@@ -34,6 +35,8 @@ pub struct Batch {
     writes: Vec<(Operation, usize, usize)>,
     state_hash: u64,
     pub(crate) open_segment: OpenSegment,
+    /// The value of `open_segment.bytes` before the entry that is being applied.
+    frame_offset: u64,
     pub(crate) manifest_changes: Vec<Change>,
 }
 
@@ -81,6 +84,11 @@ impl Batch {
         keys.iter().for_each(|key| self.delete_unhashed(key));
     }
 
+    /// Sets `key`, which must not affect the result of any log entry, without changing the state hash.
+    pub fn put_unhashed(&mut self, key: &[u8], value: &[u8]) {
+        self.add_unhashed(Operation::Put, key, value);
+    }
+
     /// Removes `key`, which no later log entry may read, without changing the state hash.
     pub fn delete_unhashed(&mut self, key: &[u8]) {
         self.add_unhashed(Operation::Delete, key, &[]);
@@ -109,6 +117,7 @@ impl Batch {
 
     /// Adds a frame of `bytes` to the open segment, and seals the segment if a time is given.
     pub(crate) fn add_entry(&mut self, index: u64, bytes: u64, seals_at_ms: Option<u64>) {
+        self.frame_offset = self.open_segment.bytes;
         self.open_segment.bytes += bytes;
         let Some(time_ms) = seals_at_ms else { return };
         let next = OpenSegment { first_index: index + 1, bytes: 0 };
@@ -117,6 +126,12 @@ impl Batch {
         let sealed =
             wire::SegmentRecord { first_index, next_index, bytes, time_ms, ..Default::default() };
         self.manifest_changes.push(Change::Put(sealed));
+    }
+
+    /// Returns the hint for a `record` of the entry that is being applied. It is equal on all replicas.
+    pub fn record_hint(&self, record: &[u8]) -> Option<RecordHint> {
+        let frame_offset = self.frame_offset.try_into().ok()?;
+        Some(RecordHint { frame_offset, crc32c: crc32c::crc32c(record) })
     }
 
     /// Returns the running hash of all changes, including this batch.

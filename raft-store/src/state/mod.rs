@@ -15,6 +15,7 @@ pub(crate) mod group_file;
 pub mod manifest;
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -340,6 +341,17 @@ impl StateStore {
         self.shared.cache.bytes() as u64 + expect_open(&self.db()).memory_bytes()
     }
 
+    /// Returns the approximate size on disk of `keys`, including the deleted keys that are not compacted yet.
+    pub fn disk_bytes(&self, keys: &Range<Vec<u8>>) -> u64 {
+        expect_open(&self.db()).disk_bytes(&keys.start, &keys.end)
+    }
+
+    /// Writes a checkpoint and compacts the first part of `keys`. Returns the key at which the rest starts.
+    pub(crate) fn compact_step(&self, keys: &Range<Vec<u8>>) -> io::Result<Option<Vec<u8>>> {
+        let next = self.shared.checkpoint(|db| Ok(db.compact_step(&keys.start, &keys.end)))?;
+        Ok(next.flatten())
+    }
+
     /// Makes all applied changes durable.
     pub fn flush(&self) -> io::Result<()> {
         self.shared.checkpoint(KvStore::flush).map(drop)
@@ -391,6 +403,11 @@ fn generations(directory: &Path) -> io::Result<Vec<u64>> {
     let mut generations: Vec<u64> = list_directory(directory)?.iter().filter_map(number).collect();
     generations.sort_unstable();
     Ok(generations)
+}
+
+/// Returns the RocksDB directory of the store in `directory`.
+pub(crate) fn current_path(directory: &Path) -> io::Result<PathBuf> {
+    Ok(generation_path(directory, generations(directory)?.pop().unwrap_or(1)))
 }
 
 fn generation_path(directory: &Path, generation: u64) -> PathBuf {

@@ -25,7 +25,7 @@ pub struct SharedState {
     pub(crate) applies: Arc<Latencies>,
     /// The applied position, and the state hashes of the most recent entries up to it.
     applied: RwLock<(Applied, VecDeque<u64>)>,
-    pub(super) directory: PathBuf,
+    pub(crate) directory: PathBuf,
 }
 
 impl SharedState {

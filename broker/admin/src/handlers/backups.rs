@@ -55,6 +55,7 @@ pub(crate) async fn position(
         handover_index,
         catalog_epoch: catalog.version().epoch,
         catalog_revision: catalog.version().revision,
+        feature_level: node.raft.feature_level(),
     })
 }
 

@@ -21,6 +21,7 @@ fn measure(node: &Node) -> wire::BrokerGroupStorage {
     let (log_bytes, offloaded_bytes) = node.log_bytes();
     let needed_bytes = topics.iter().map(|topic| topic.live.log_bytes()).sum();
     let outbox_bytes = node.state.read().outbox.bytes();
+    let sizes = node.raft.state_sizes();
     wire::BrokerGroupStorage {
         broker_group: node.config.broker_group.clone(),
         log_bytes,
@@ -29,6 +30,8 @@ fn measure(node: &Node) -> wire::BrokerGroupStorage {
         live_bytes: log_bytes.min(topics.iter().map(|topic| topic.live.bytes).sum()),
         reclaimable_bytes: log_bytes.saturating_sub(needed_bytes),
         outbox_bytes,
+        state_store_bytes: sizes.store_bytes,
+        snapshot_bytes: sizes.snapshot_bytes,
         retention_ms: node.settings().retention_ms(),
         block_reason: node.disk_budget.send_block_reason().unwrap_or_default(),
         topic_count: topics.len() as u64,

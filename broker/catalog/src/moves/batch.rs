@@ -265,5 +265,6 @@ async fn read_records(
 fn span(messages: &[(&IndexEntry, &mut wire::MovedMessage)]) -> RecordLocation {
     let first = messages[0].0;
     let last = messages[messages.len() - 1].0;
-    RecordLocation { length: last.offset + last.length - first.offset, ..first.record() }
+    let hint = first.hint.filter(|_| messages.len() == 1);
+    RecordLocation { length: last.offset + last.length - first.offset, hint, ..first.record() }
 }

@@ -61,8 +61,6 @@ pub struct MemoryLimits {
     pub state_bytes: usize,
     /// The number of queues whose remoting consumers are tracked, at about 100 bytes each.
     pub tracked_queues: usize,
-    /// The bytes of the Bloom filters for deduplication.
-    pub deduplication_bytes: usize,
     /// The default size in bytes of the cache for tiered storage.
     pub tier_cache_bytes: usize,
 }
@@ -95,7 +93,6 @@ impl MemoryLimits {
             deliveries: scale_state(2_000_000),
             state_bytes: scale_state(1536 << 20),
             tracked_queues: scale(1_000_000),
-            deduplication_bytes: scale(256 << 20),
             tier_cache_bytes: scale(256 << 20),
         }
     }

@@ -690,7 +690,8 @@ async fn propose(
     }
     metrics::histogram!("raftmq_commands_per_entry").record(commands.len() as f64);
     // Submit before the next batch is formed, so that the log preserves the order.
-    let entry = raft.submit(command::encode_entry_parts(time, &commands)).await;
+    let body = command::encode_entry_parts(time, raft.feature_level(), &commands);
+    let entry = raft.submit(body).await;
     let completion = async move {
         let outcome = match entry {
             Ok(applied) => applied.await,

@@ -32,7 +32,6 @@ pub async fn assemble(
     stop: CancellationToken,
 ) -> Result<(Node, RaftGroup), StartError> {
     let limits = MemoryLimits::new(config.memory_limit_bytes);
-    raftmq_state::set_deduplication_bytes_max(limits.deduplication_bytes);
     let state = Arc::new(SharedState::default());
     let dispatchers = Arc::new(Dispatchers::default());
     let pulls = Arc::new(WaitingPulls::default());

@@ -149,9 +149,9 @@ fn choose_successor(local: &DiskUsage, followers: &[DiskUsage], needed: usize) -
     candidates.into_iter().max_by_key(|disk| disk.spare_bytes()).map(|disk| disk.node_id)
 }
 
-/// Describes the topics with the most live messages, and what keeps these. Returns `None` if no message is
-/// live. Blocks on the state store.
-pub(super) fn describe_holders(node: &Node) -> Option<String> {
+/// Describes the topics with the most live messages, what keeps these, and the size of the state store.
+/// Blocks on the state store.
+pub(super) fn describe_holders(node: &Node) -> String {
     let topics = node.measure_storage(None);
     let parts = topics.iter().take(HOLDERS_MAX).filter_map(|topic| {
         let reason = topic.holders.first()?.reason();
@@ -161,9 +161,11 @@ pub(super) fn describe_holders(node: &Node) -> Option<String> {
             ByteSize(topic.live.bytes)
         ))
     });
-    let parts: Vec<_> = parts.collect();
-    (!parts.is_empty())
-        .then(|| format!("disk usage: {}; see `raftmq cluster disk`", parts.join("; ")))
+    let sizes = node.raft.state_sizes();
+    let state_bytes = ByteSize(sizes.store_bytes + sizes.snapshot_bytes);
+    let parts: Vec<_> =
+        parts.chain([format!("the state store and its snapshots take {state_bytes}")]).collect();
+    format!("disk usage: {}; see `raftmq cluster disk`", parts.join("; "))
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use raftmq_proto::time::LogTime;
 use raftmq_raft_store::state::manifest;
 use raftmq_raft_store::timer::{sleep_aligned, until_aligned};
 use raftmq_state::command::Command;
+use raftmq_state::key_index::{self, Cleanup};
 use raftmq_state::{self as state, Completion, TrimBudget};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -34,12 +35,15 @@ const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE_FACTOR: u32 = 4;
 /// The maximum number of trims per round for topics with a shorter retention time.
 const EXPIRING_TRIMS_MAX: usize = 1000;
+/// The size of an index's deleted rows from which they are compacted.
+const COMPACTED_BYTES_MIN: u64 = 1 << 20;
 
 /// Runs retention periodically, one round at a time, until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let expiry = stop.run_until_cancelled(expire_messages(&node));
-        tokio::join!(run_rounds(&node, &stop), expiry);
+        let compaction = stop.run_until_cancelled(compact_state(&node));
+        tokio::join!(run_rounds(&node, &stop), expiry, compaction);
     })
 }
 
@@ -97,7 +101,64 @@ async fn run_round(node: &Node) -> bool {
             break;
         }
     }
+    prune_indexes(node).await;
     has_more
+}
+
+/// Deletes the index rows that have become obsolete since their messages were trimmed.
+async fn prune_indexes(node: &Node) {
+    // LEVEL 1: Only the trim of a segment deletes rows.
+    if node.raft.feature_level() < 2 {
+        return;
+    }
+    let now_ms = node.log_time().get();
+    let find = move |node: &Node| key_index::cleanup(&node.state, node.raft.store(), now_ms);
+    let Some(cleanup) = node.spawn_blocking(find).await.flatten() else { return };
+    if cleanup == Cleanup::AwaitsOpenSegment {
+        let open_start = node.raft.applied().open_segment.first_index;
+        if node.state.read().trimmed_before.get() < open_start {
+            return;
+        }
+        // Without sends, the open segment would never fill up.
+        node.raft.seal_with_next_entry();
+    }
+    if let Err(error) = node.proposer.propose(&Command::Trim(wire::Trim::default())).await {
+        tracing::debug!(%error, "failed to prune the indexes; retrying in the next round");
+    }
+}
+
+/// Returns the space of deleted index rows to the disk, which RocksDB would do only under further writes.
+async fn compact_state(node: &Node) {
+    let mut freed_bytes = 0;
+    loop {
+        wait_for_next_round(node, false).await;
+        let measure = |node: &Node| {
+            let store = node.raft.store();
+            let mut ranges = key_index::deleted_ranges(store);
+            ranges.retain(|keys| store.disk_bytes(keys) >= COMPACTED_BYTES_MIN);
+            let deleted_bytes: u64 = ranges.iter().map(|keys| store.disk_bytes(keys)).sum();
+            (ranges, deleted_bytes, node.raft.state_sizes())
+        };
+        let Some((mut ranges, deleted_bytes, sizes)) = node.spawn_blocking(measure).await else {
+            return;
+        };
+        metrics::gauge!("raftmq_state_store_bytes").set(sizes.store_bytes as f64);
+        metrics::gauge!("raftmq_snapshot_bytes").set(sizes.snapshot_bytes as f64);
+        if ranges.is_empty() {
+            continue;
+        }
+        // The other rows of the deleted messages are spread over the store. Rewriting it needs free space,
+        // and pays off once the indexes have lost half as much as remains.
+        freed_bytes += deleted_bytes;
+        let rest_bytes = sizes.store_bytes.saturating_sub(deleted_bytes);
+        if 2 * freed_bytes >= rest_bytes && node.raft.status().disk_free_bytes >= 4 * rest_bytes {
+            ranges.push(vec![]..vec![u8::MAX]);
+            freed_bytes = 0;
+        }
+        if let Err(error) = node.raft.compact_state(ranges).await {
+            tracing::warn!(%error, "failed to compact the state store");
+        }
+    }
 }
 
 /// Returns whether any queue has messages that exceed its topic's retention time at `now`.
@@ -132,7 +193,7 @@ async fn expire_messages(node: &Node) {
 async fn report_full_disk(node: &Node) {
     let mut summary = node.leading_term().and_then(|_| node.disk_budget.send_block_reason());
     if let Some(summary) = &mut summary
-        && let Some(holders) = node.spawn_blocking(disk::describe_holders).await.flatten()
+        && let Some(holders) = node.spawn_blocking(disk::describe_holders).await
     {
         *summary = format!("{summary}; {holders}");
     }

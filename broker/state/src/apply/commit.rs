@@ -17,7 +17,8 @@ impl ApplyContext<'_> {
         if !header.sequences.is_empty() {
             return self.store_forwarded(sends, &header.sequences);
         }
-        if let Some(ended) = self.find_duplicate(&key_index::message_id_name(COMMITS, &header.id)) {
+        let name = key_index::message_id_name(COMMITS, &header.id);
+        if let Some(ended) = self.find_idempotency_key(&name) {
             return Ok(if ended.to_duplicate().queue_id == ABORTED {
                 CommandReply::Aborted
             } else {
@@ -25,7 +26,7 @@ impl ApplyContext<'_> {
             });
         }
         if header.aborts {
-            self.record_commit(&header.id, ABORTED);
+            self.record_commit(&name, ABORTED);
             return Ok(CommandReply::Aborted);
         }
         sends.iter().try_for_each(|send| self.check_send(send))?;
@@ -46,12 +47,12 @@ impl ApplyContext<'_> {
             self.send(send).expect("a checked send must succeed");
         }
         self.add_to_outbox(&header.outbox);
-        self.record_commit(&header.id, COMMITTED);
+        self.record_commit(&name, COMMITTED);
         Ok(CommandReply::Done)
     }
 
-    fn record_commit(&mut self, id: &[u8], outcome: QueueId) {
+    fn record_commit(&mut self, name: &[u8], outcome: QueueId) {
         let row = Sent { queue_id: outcome, offset: NO_OFFSET, is_duplicate: false, timer: None };
-        self.record_message_id(COMMITS, id, &row);
+        self.record_idempotency_key(name, &row);
     }
 }

@@ -1,12 +1,13 @@
 //! Deduplication by a message property (`docs/decisions/0008-message-id-window.md`).
 //!
-//! The message ID table lists a deduplication key from the moment at which its message is certain to
+//! The table of idempotency keys lists a deduplication key from the moment at which its message is certain to
 //! be delivered unless it is recalled. For a half message, that is the commit.
 
 use raftmq_proto::ids::TopicId;
 
 use super::{ApplyContext, ApplyError};
 use crate::command::{NewMessage, Visibility};
+use crate::key_index::DedupEntry;
 use crate::{Sent, key_index};
 
 impl ApplyContext<'_> {
@@ -37,7 +38,7 @@ impl ApplyContext<'_> {
         if key.is_empty() {
             return None;
         }
-        let original = self.find_duplicate(&key_index::message_id_name(topic_id, key))?;
+        let original = self.find_idempotency_key(&key_index::message_id_name(topic_id, key))?;
         let may_be_recalled = original.timer.is_some_and(|timer| self.may_be_recalled(&timer));
         (!may_be_recalled).then(|| original.to_duplicate())
     }
@@ -45,7 +46,27 @@ impl ApplyContext<'_> {
     /// Starts the deduplication window of a key, unless it is empty.
     pub(super) fn record_deduplication_key(&mut self, topic_id: TopicId, key: &[u8], sent: &Sent) {
         if !key.is_empty() {
-            self.record_message_id(topic_id, key, sent);
+            self.record_idempotency_key(&key_index::message_id_name(topic_id, key), sent);
         }
+    }
+
+    /// Like [`Self::find_duplicate`], for a name whose window no number of messages can shorten.
+    pub(super) fn find_idempotency_key(&self, name: &[u8]) -> Option<DedupEntry> {
+        // The message ID table has the newest row of a half message, and all keys of level 1.
+        let tables = [&self.state.idempotency_keys, &self.state.message_id_index];
+        let rows = tables.into_iter().filter_map(|table| self.find_in_window(table, name));
+        rows.max_by_key(|row| row.time_ms)
+    }
+
+    /// Starts the window of a name for [`Self::find_idempotency_key`].
+    pub(super) fn record_idempotency_key(&mut self, name: &[u8], sent: &Sent) {
+        // LEVEL 1: The message ID table holds the idempotency keys.
+        if self.level < 2 {
+            return self.add_message_id_row(name, sent, None);
+        }
+        let write = |bytes: &mut Vec<u8>, elapsed_ms| {
+            key_index::put_dedup_entry(bytes, sent, elapsed_ms, None);
+        };
+        self.state.idempotency_keys.add(self.batch, self.time_ms, name, false, write);
     }
 }

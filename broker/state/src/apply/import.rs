@@ -45,10 +45,12 @@ impl ApplyContext<'_> {
     }
 
     fn moved_entry(&self, step: Step, message: &wire::MovedMessage) -> IndexEntry {
+        let offset = step.records_offset.saturating_add(message.record_start);
         IndexEntry {
             log_index: self.index,
-            offset: step.records_offset.saturating_add(message.record_start),
+            offset,
             length: message.record_length,
+            hint: self.record_hint(offset, message.record_length),
             expansion_bytes: message.expansion_bytes,
             tag_hash: message.tag_hash,
             message_group_hash: message.message_group_hash,
@@ -79,6 +81,10 @@ impl ApplyContext<'_> {
             return self.index_keys(topic_id, &[key_index::relocated_id_hash(id)], sent);
         }
         self.record_message_id(topic_id, id, sent);
+        // LEVEL 1: The row of the message ID is also the row of the transaction ID.
+        if message.is_transactional && self.level >= 2 {
+            self.record_idempotency_key(&key_index::message_id_name(topic_id, id), sent);
+        }
         let is_half = message.is_transactional && sent.offset == NO_OFFSET;
         if !is_half {
             self.record_deduplication_key(topic_id, &message.deduplication_key, sent);
@@ -288,7 +294,8 @@ impl ApplyContext<'_> {
     /// Returns whether the topic has received the `source_id` of a message within the deduplication window.
     pub(super) fn has_arrived(&self, topic_id: TopicId, message: &wire::MovedMessage) -> bool {
         let id = message.source_id.as_bytes();
-        !id.is_empty() && self.find_duplicate(&key_index::message_id_name(topic_id, id)).is_some()
+        !id.is_empty()
+            && self.find_idempotency_key(&key_index::message_id_name(topic_id, id)).is_some()
     }
 
     /// Records the `source_id` of a message, and returns whether it is new.
@@ -297,7 +304,8 @@ impl ApplyContext<'_> {
         if is_new {
             let sent =
                 Sent { queue_id: QueueId(0), offset: NO_OFFSET, is_duplicate: false, timer: None };
-            self.record_message_id(topic_id, message.source_id.as_bytes(), &sent);
+            let name = key_index::message_id_name(topic_id, message.source_id.as_bytes());
+            self.record_idempotency_key(&name, &sent);
         }
         is_new
     }

@@ -59,7 +59,7 @@ use raftmq_proto::time::LogTime;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state::{Batch, StateStore};
 use raftmq_raft_store::state_machine::Apply;
-use raftmq_raft_store::{LogIndex, Reply};
+use raftmq_raft_store::{LogIndex, RecordHint, Reply};
 use tokio::sync::watch;
 
 pub use self::deliveries::RELEASE_BATCH_MAX;
@@ -74,6 +74,7 @@ use crate::catalog::Published;
 use crate::command::{Command, IdRule, NewMessage, Visibility};
 use crate::key_index::DedupEntry;
 use crate::keys::table;
+use crate::lookup_table::LookupTable;
 use crate::{
     DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, QueueHead, SharedState, State, command, key_index, keys,
 };
@@ -97,9 +98,6 @@ pub struct Applier {
     queues_to_wake: Vec<TopicQueue>,
     lite_topics_to_wake: Vec<TopicQueue>,
     is_metadata_changed: bool,
-    /// Whether the deduplication filters are still incomplete after loading. Until then, one entry
-    /// can read the message IDs of a large part of the deduplication window.
-    is_filling_filters: bool,
     /// Set once offline recovery, which rebuilds a broker group from a backup or from stopped
     /// nodes, has skipped entries of which no intact copy exists. Never set on a running node.
     gaps: Option<gaps::Gaps>,
@@ -120,7 +118,6 @@ impl Applier {
             queues_to_wake: Vec::new(),
             lite_topics_to_wake: Vec::new(),
             is_metadata_changed: false,
-            is_filling_filters: false,
             gaps: None,
             skips_commands: false,
         }
@@ -184,10 +181,6 @@ impl Apply for Applier {
             } else if let Command::TrimQueues(command) = command {
                 let candidates = trim_candidates(&self.state.read(), &command.queues);
                 prefetch_candidates(store, LogIndex(command.before_log_index), &candidates);
-            } else if self.is_filling_filters {
-                for send in command.sends() {
-                    key_index::fill_filters(&self.state, store, send, time_ms);
-                }
             }
         }
         let mut state = self.state.write();
@@ -205,6 +198,8 @@ impl Apply for Applier {
         let mut context = ApplyContext {
             term: position.term,
             index: LogIndex(position.index),
+            body,
+            level: command::entry_level(body),
             time_ms: state.time_ms,
             ordinal: 0,
             state: &mut state,
@@ -236,9 +231,6 @@ impl Apply for Applier {
         }
         context.collect_garbage();
         context.finish();
-        if self.is_filling_filters {
-            self.is_filling_filters = state.message_id_index.has_unfiltered_shards();
-        }
         assert!(
             state.time_ms >= previous_time_ms,
             "log time must not decrease, but entry {} moved it from {previous_time_ms} to {} ms",
@@ -270,7 +262,6 @@ impl Apply for Applier {
         // Dropping the previous state can take seconds, so do it outside the lock.
         let previous = std::mem::replace(&mut *self.state.write(), loaded);
         drop(previous);
-        self.is_filling_filters = self.state.read().message_id_index.has_unfiltered_shards();
         self.is_metadata_changed = true;
         self.publish_access_rules();
         self.on_batch_applied();
@@ -285,7 +276,7 @@ impl Apply for Applier {
     }
 
     fn may_block(&self, body: &Bytes) -> bool {
-        self.is_filling_filters || !command::has_only_message_commands(body)
+        !command::has_only_message_commands(body)
     }
 
     fn on_batch_applied(&mut self) {
@@ -317,6 +308,10 @@ struct ApplyContext<'a> {
     term: u64,
     /// The index of the log entry being applied.
     index: LogIndex,
+    /// The body of the log entry being applied.
+    body: &'a [u8],
+    /// The feature level of the log entry, which selects the effects of its commands.
+    level: u32,
     /// The highest log time of this and all earlier log entries.
     time_ms: u64,
     /// The position of the current command in the log entry.
@@ -405,8 +400,10 @@ impl ApplyContext<'_> {
     fn finish(mut self) {
         self.write_pending_bytes();
         self.index_writes.write(self.batch);
-        self.state.message_id_index.finish_entry(self.batch, self.time_ms);
-        self.state.key_index.finish_entry(self.batch, self.time_ms);
+        let State { message_id_index, key_index, idempotency_keys, .. } = self.state;
+        for table in [message_id_index, key_index, idempotency_keys] {
+            table.finish_entry(self.batch, self.time_ms, self.level);
+        }
         self.batch.put(&keys::TIME_AND_TOTALS, self.state.encode_time_and_totals().as_flattened());
     }
 
@@ -466,7 +463,10 @@ impl ApplyContext<'_> {
             reused = Some((std::mem::replace(&mut message.message_id, id.into()), send_id));
         }
         let name = key_index::message_id_name(topic_id, &message.message_id);
-        let sent = match self.find_duplicate(&name) {
+        let is_half = matches!(message.visibility, Visibility::OnCommit(_));
+        let original =
+            if is_half { self.find_idempotency_key(&name) } else { self.find_duplicate(&name) };
+        let sent = match original {
             Some(original) => original.to_duplicate(),
             None => self.store_message(topic_id, message)?,
         };
@@ -474,6 +474,10 @@ impl ApplyContext<'_> {
             return Ok((id_rule != IdRule::MustBeNew).then_some(sent));
         }
         self.add_message_id_row(&name, &sent, None);
+        // LEVEL 1: The row of the message ID is also the row of the transaction ID.
+        if is_half && self.level >= 2 {
+            self.record_idempotency_key(&name, &sent);
+        }
         if let Some((message_id, send_id)) = reused {
             self.record_reuse(topic_id, &message_id, send_id);
         }
@@ -490,6 +494,7 @@ impl ApplyContext<'_> {
             log_index: self.index,
             offset: message.record_offset,
             length: message.record.len() as u32,
+            hint: self.record_hint(message.record_offset, message.record.len() as u32),
             expansion_bytes: message.expansion_bytes,
             tag_hash: message.tag_hash,
             message_group_hash: message.message_group_hash,
@@ -538,8 +543,11 @@ impl ApplyContext<'_> {
     /// Returns the row of the original send if the message ID is within the deduplication
     /// window.
     fn find_duplicate(&self, name: &[u8]) -> Option<DedupEntry> {
+        self.find_in_window(&self.state.message_id_index, name)
+    }
+
+    fn find_in_window(&self, index: &LookupTable, name: &[u8]) -> Option<DedupEntry> {
         let window_start = self.time_ms.saturating_sub(DEDUP_WINDOW_MS);
-        let index = &self.state.message_id_index;
         let (value, hour_ms) = index.find_newest(self.store, name, window_start)?;
         let entry = key_index::decode_dedup_entry(&value, hour_ms);
         (entry.time_ms >= window_start).then_some(entry)
@@ -713,6 +721,16 @@ impl ApplyContext<'_> {
             };
             self.state.key_index.add(self.batch, self.time_ms, &name, false, write);
         }
+    }
+
+    /// Returns the hint with which a record of this log entry can be read on its own.
+    fn record_hint(&self, offset: u32, length: u32) -> Option<RecordHint> {
+        // LEVEL 1: Index entries have no hints.
+        if self.level < 2 {
+            return None;
+        }
+        let record = self.body.get(offset as usize..)?.get(..length as usize)?;
+        self.batch.record_hint(record)
     }
 
     /// Returns a copy of `entry` with which the current log entry can enqueue a message that was

@@ -48,12 +48,8 @@ impl ApplyContext<'_> {
             return;
         }
         let enqueued_index = previous.enqueued_index();
-        let entry = IndexEntry {
-            log_index: self.index,
-            offset: relocated.record_offset,
-            requeued_index: Some(enqueued_index),
-            ..previous
-        };
+        let entry = self.relocated_entry(previous, relocated);
+        let entry = IndexEntry { requeued_index: Some(enqueued_index), ..entry };
         self.replace_index_entry(topic_id, queue_id, offset, Some(entry));
         let key = |log_index| keys::requeued_key(log_index, topic_id, queue_id, offset);
         if previous.requeued_index.is_some() {
@@ -68,6 +64,16 @@ impl ApplyContext<'_> {
         if !entry.dead_letter && entry.recipient.is_none() {
             self.index_relocated(ids, offset, relocated);
         }
+    }
+
+    /// Returns `previous` with the location of the copy of its record.
+    pub(super) fn relocated_entry(
+        &self,
+        previous: IndexEntry,
+        copy: &RelocatedRecord,
+    ) -> IndexEntry {
+        let hint = self.record_hint(copy.record_offset, previous.length);
+        IndexEntry { log_index: self.index, offset: copy.record_offset, hint, ..previous }
     }
 
     /// Indexes a message again, because retention deletes its old rows together with its old record.

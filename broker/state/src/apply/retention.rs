@@ -51,11 +51,23 @@ impl TrimBudget {
 }
 
 impl ApplyContext<'_> {
-    /// Deletes the rows of the lookup tables that are too old for their purpose, or that precede `stored_before_ms`.
+    /// Deletes the rows of the lookup tables that are too old for their purpose. The log is trimmed up to
+    /// `stored_before_ms`, or further.
     pub(super) fn prune_lookup_tables(&mut self, stored_before_ms: u64) {
-        for (kind, window_ms) in [(Kind::MessageId, DEDUP_WINDOW_MS), (Kind::Key, 0)] {
-            self.delete_old_buckets(kind.pages(), stored_before_ms, window_ms);
-            self.delete_old_buckets(kind.generations(), stored_before_ms, window_ms);
+        if self.level >= 2 {
+            let State { message_id_index, key_index, idempotency_keys, trimmed_ms, .. } =
+                self.state;
+            *trimmed_ms = stored_before_ms.max(*trimmed_ms);
+            self.batch.put(&keys::TRIMMED_MS, &trimmed_ms.to_be_bytes());
+            for table in [message_id_index, key_index, idempotency_keys] {
+                table.prune(self.store, self.batch, self.time_ms, *trimmed_ms);
+            }
+        } else {
+            // LEVEL 1: A trim deletes whole hours.
+            for (kind, window_ms) in [(Kind::MessageId, DEDUP_WINDOW_MS), (Kind::Key, 0)] {
+                self.delete_old_buckets(kind.pages(), stored_before_ms, window_ms);
+                self.delete_old_buckets(kind.generations(), stored_before_ms, window_ms);
+            }
         }
         self.delete_old_buckets(table::TRANSACTION_OUTCOME, u64::MAX, TRANSACTION_OUTCOME_TTL_MS);
         for scale in crate::TimeScale::ALL {

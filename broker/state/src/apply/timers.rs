@@ -254,8 +254,7 @@ impl ApplyContext<'_> {
         if relocated.record.len() != previous.length as usize {
             return;
         }
-        let entry =
-            IndexEntry { log_index: self.index, offset: relocated.record_offset, ..previous };
+        let entry = self.relocated_entry(previous, relocated);
         let encoded = entry.encode();
         self.batch.delete(&keys::timer_by_log_key(&previous, &timer));
         self.batch.put(&keys::timer_by_log_key(&entry, &timer), &[]);
@@ -268,6 +267,18 @@ impl ApplyContext<'_> {
         if let Some(newest) = record.newest {
             let offset = newest.queue_offset();
             self.replace_index_entry(record.topic_id(), record.queue_id(), offset, Some(entry));
+        }
+        // LEVEL 1: A relocated timer is not indexed by its message ID.
+        if self.level >= 2 {
+            let message = wire::Message::decode(relocated.record.clone()).unwrap_or_default();
+            let hash = crate::key_index::relocated_id_hash(message.message_id.as_bytes());
+            let sent = Sent {
+                queue_id: record.queue_id(),
+                offset: record.newest.map_or(NO_OFFSET, |newest| newest.queue_offset()),
+                is_duplicate: false,
+                timer: (!record.check && record.newest.is_none()).then_some(timer),
+            };
+            self.index_keys(record.topic_id(), &[hash], &sent);
         }
         let record = wire::TimerRecord { entry: encoded.into(), ..record };
         self.set(keys::timer_key(&timer), record.encode_to_vec());

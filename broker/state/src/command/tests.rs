@@ -78,7 +78,7 @@ fn command_kinds_of_each_feature_level_are_unchanged() {
             levels[level as usize - 1].push(kind);
         }
     }
-    assert_eq!(levels, [(1..=53).collect::<Vec<_>>()]);
+    assert_eq!(levels, [(1..=53).collect(), Vec::new()]);
 }
 
 #[test]

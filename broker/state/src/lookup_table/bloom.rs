@@ -4,7 +4,7 @@
 /// The part of the filter that holds all bits of one hash, one in each word.
 type Block = [u64; 8];
 
-/// The size of a full filter per hash. About one lookup in 4,000 is then a false positive.
+/// The size of a filter per hash. About one lookup in 4,000 is then a false positive.
 const BITS_PER_HASH: usize = 20;
 
 /// A set of 64-bit hashes that may report false positives, but no false negatives.
@@ -13,16 +13,21 @@ pub(super) struct BloomFilter {
 }
 
 impl BloomFilter {
-    /// Creates an empty filter for `capacity` hashes. If `bytes_max` is too low for that, the
-    /// filter reports more false positives, and without any memory it reports every hash.
-    pub(super) fn new(capacity: usize, bytes_max: usize) -> Self {
-        let bytes = (capacity * BITS_PER_HASH / 8).min(bytes_max);
-        Self { blocks: vec![[0; 8]; bytes / size_of::<Block>()] }
+    /// Creates an empty filter for `capacity` hashes. With a capacity of 0, it reports every hash.
+    pub(super) fn new(capacity: usize) -> Self {
+        Self { blocks: vec![[0; 8]; capacity * BITS_PER_HASH / 8 / size_of::<Block>()] }
     }
 
-    /// Returns the size of the filter in bytes.
-    pub(super) fn bytes(&self) -> usize {
-        self.blocks.len() * size_of::<Block>()
+    /// Encodes the filter as little-endian words.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        self.blocks.as_flattened().iter().flat_map(|word| word.to_le_bytes()).collect()
+    }
+
+    /// Replaces the contents with the result of [`Self::encode`] for a filter of the same capacity.
+    pub(super) fn load(&mut self, bytes: &[u8]) {
+        for (word, bytes) in self.blocks.as_flattened_mut().iter_mut().zip(bytes.as_chunks().0) {
+            *word = u64::from_le_bytes(*bytes);
+        }
     }
 
     /// Adds a hash.
@@ -59,16 +64,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn smaller_filter_has_more_false_positives_but_no_false_negatives() {
+    fn loaded_filter_has_few_false_positives_and_no_false_negatives() {
         const COUNT: usize = 20_000;
         let hash = |number: usize| xxhash_rust::xxh3::xxh3_64(&number.to_be_bytes());
-        let [full, small, none] = [usize::MAX, COUNT, 0].map(|bytes_max| {
-            let mut filter = BloomFilter::new(COUNT, bytes_max);
-            assert!(filter.bytes() <= bytes_max);
-            (0..COUNT).for_each(|number| filter.insert(hash(number)));
-            assert!((0..COUNT).all(|number| filter.may_contain(hash(number))));
-            (COUNT..2 * COUNT).filter(|number| filter.may_contain(hash(*number))).count()
-        });
-        assert!(full < COUNT / 1000 && full < small && none == COUNT, "{full}, {small}, {none}");
+        let mut original = BloomFilter::new(COUNT);
+        (0..COUNT).for_each(|number| original.insert(hash(number)));
+        let mut filter = BloomFilter::new(COUNT);
+        filter.load(&original.encode());
+        assert!((0..COUNT).all(|number| filter.may_contain(hash(number))));
+        let wrong = (COUNT..2 * COUNT).filter(|number| filter.may_contain(hash(*number))).count();
+        assert!(wrong < COUNT / 1000, "{wrong} false positives");
     }
 }

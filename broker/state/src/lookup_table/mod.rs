@@ -1,15 +1,16 @@
-//! An append-only hash table in the state store, which holds the message ID index or the key index.
+//! An append-only hash table in the state store, which holds one of the indexes of [`Kind`].
 //! It maps a *name* to any number of *rows*, and needs far fewer store keys than it has rows.
 //!
-//! - The rows are divided by age into *generations* of at most one hour, so that retention can drop
-//!   whole hours. The hash of its name assigns a row to a *shard* of the newest generation.
+//! - The rows are divided by age into *generations* of at most one hour, which retention deletes as a
+//!   whole. The hash of its name assigns a row to a *shard* of the newest generation.
 //! - New rows are *buffered* in memory by shard. Each log entry also appends its rows to a
 //!   *journal* in the store, which only startup reads.
 //! - When the journal is full, the buffers are *spilled*: each becomes a *page*, a key that never
 //!   changes. The pages of a shard are adjacent, so a lookup costs one short scan per generation.
 //! - Each generation of the deduplication window has a Bloom filter, so that the lookup of a new
-//!   message ID rarely reads the store. Startup reads no page. Instead, the names of a shard are
-//!   added to the filter before its first lookup. Filters never affect a result or a write.
+//!   name rarely reads the store. Each spill stores the hashes of its names, and a full generation
+//!   replaces them with its filter, so that startup reads no page. Filters never affect a result,
+//!   and their keys are not part of the state hash.
 //!
 //! The hash has a seed that clients do not know, so they cannot direct their names to one shard.
 //! `docs/internals/formats.md` specifies the encoding.
@@ -17,15 +18,15 @@
 mod bloom;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::ops::Range;
 use std::{fmt, iter};
 
 use raftmq_raft_store::state::{Batch, StateStore};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::bloom::BloomFilter;
-use crate::DEDUP_WINDOW_MS;
 use crate::keys::{self, BUCKET_MS, table};
+use crate::{DEDUP_WINDOW_IDS, DEDUP_WINDOW_MS, key_index};
 
 /// The number of shards in the first generations of an hour. Later generations are as large as the
 /// last one. A quiet broker group thus needs little memory, and a busy one has few generations.
@@ -39,15 +40,10 @@ const ROW_BYTES: usize = 64;
 const JOURNAL_BYTES_MAX: usize = raftmq_env::buffer_bytes(2 << 20);
 /// The size at which the journal continues in its next key. A checkpoint rewrites the last key.
 const JOURNAL_KEY_BYTES: usize = raftmq_env::buffer_bytes(16 << 10);
-/// The memory limit of all Bloom filters. A new filter gets at most an eighth of what is left, so
-/// that false positives rise gradually with the send rate.
-static FILTER_BYTES_MAX: AtomicUsize = AtomicUsize::new(256 << 20);
-
-/// Sets the memory limit in bytes of the deduplication filters of each state in this process. It
-/// affects only how often a lookup reads the disk, so it may differ between replicas.
-pub fn set_deduplication_bytes_max(bytes: usize) {
-    FILTER_BYTES_MAX.store(bytes, Ordering::Relaxed);
-}
+/// The shard number in the keys that hold the hashes of each spill.
+const HASHES_SHARD: usize = u32::MAX as usize - 1;
+/// The shard number in the key that holds the filter of a full generation.
+const FILTER_SHARD: usize = u32::MAX as usize;
 
 /// The index that a [`LookupTable`] holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,14 +51,20 @@ pub(crate) enum Kind {
     #[default]
     MessageId,
     Key,
+    /// The names that deduplicate for the whole window at any rate: transaction IDs, the values of
+    /// deduplication properties, and the IDs of moved messages.
+    IdempotencyKey,
 }
 
 impl Kind {
+    pub(crate) const ALL: [Self; 3] = [Self::MessageId, Self::Key, Self::IdempotencyKey];
+
     /// Returns the table of the pages.
     pub(crate) fn pages(self) -> u8 {
         match self {
             Self::MessageId => table::MESSAGE_ID,
             Self::Key => table::KEY_INDEX,
+            Self::IdempotencyKey => table::IDEMPOTENCY_KEY,
         }
     }
 
@@ -71,12 +73,34 @@ impl Kind {
         match self {
             Self::MessageId => table::MESSAGE_ID_GENERATION,
             Self::Key => table::KEY_GENERATION,
+            Self::IdempotencyKey => table::IDEMPOTENCY_KEY_GENERATION,
         }
     }
 
     /// Returns the time for which a generation stays in memory after its end.
     fn window_ms(self) -> u64 {
-        if self == Self::MessageId { DEDUP_WINDOW_MS } else { 0 }
+        if self.deduplicates() { DEDUP_WINDOW_MS } else { 0 }
+    }
+
+    fn deduplicates(self) -> bool {
+        self != Self::Key
+    }
+
+    /// Returns the time before which rows are obsolete at `time_ms`, if the log is trimmed up to
+    /// `trimmed_ms`.
+    pub(crate) fn obsolete_before_ms(self, time_ms: u64, trimmed_ms: u64) -> u64 {
+        let window_start_ms = time_ms.saturating_sub(self.window_ms());
+        if self == Self::IdempotencyKey { window_start_ms } else { window_start_ms.min(trimmed_ms) }
+    }
+
+    /// Returns the keys that the pages of the deleted generations had.
+    pub(crate) fn deleted_pages(self, store: &StateStore) -> Range<Vec<u8>> {
+        let mut end = vec![self.pages() + 1];
+        store.scan(&[self.generations()], &[self.generations() + 1], |key, _| {
+            end = [&[self.pages()], &key[1..]].concat();
+            false
+        });
+        vec![self.pages()]..end
     }
 
     fn journal_key(self, number: usize) -> [u8; 4] {
@@ -108,15 +132,18 @@ fn rows(mut rest: &[u8]) -> impl Iterator<Item = Row<'_>> {
 
 /// The description of a generation.
 #[derive(Clone, Copy)]
-struct Generation {
+pub(crate) struct Generation {
     kind: Kind,
     /// The hour in which the rows were added.
     hour: u32,
     /// The number of earlier generations in that hour.
     number: u32,
     seed: u64,
-    /// An upper bound on the time at which a row was added, as Unix time in milliseconds.
+    /// The log time after which the generation gets no rows, or 0 once [`DEDUP_WINDOW_IDS`] has removed
+    /// it from the deduplication window.
     end_ms: u64,
+    /// An upper bound on the log time of its rows. The stored value excludes the rows of the journal.
+    pub(crate) last_row_ms: u64,
     /// The number of rows that were added; see [`ROW_BYTES`]. The stored value excludes the rows of
     /// the journal.
     row_count: usize,
@@ -127,7 +154,7 @@ struct Generation {
 impl Generation {
     fn new(kind: Kind, hour: u32, number: u32, seed: u64) -> Self {
         let end_ms = (u64::from(hour) + 1) * BUCKET_MS;
-        Self { kind, hour, number, seed, end_ms, row_count: 0, spill_count: 0 }
+        Self { kind, hour, number, seed, end_ms, last_row_ms: end_ms, row_count: 0, spill_count: 0 }
     }
 
     /// Returns the stored generations from the hour of `time_ms` on, oldest first.
@@ -141,6 +168,7 @@ impl Generation {
                 number: keys::generation_number(key),
                 seed: keys::u64_at(value, 0),
                 end_ms: keys::u64_at(value, 8),
+                last_row_ms: keys::u64_at(value, if value.len() > 32 { 32 } else { 8 }),
                 row_count: keys::u64_at(value, 16) as usize,
                 spill_count: keys::u64_at(value, 24) as u32,
             });
@@ -149,10 +177,27 @@ impl Generation {
         all
     }
 
+    /// Returns the generations that have left the memory or have pages, oldest first. `residents` is
+    /// the result of [`LookupTable::generations`].
+    pub(crate) fn deletable(store: &StateStore, kind: Kind, residents: &[Self]) -> Vec<Self> {
+        let current = |stored: Self| {
+            let resident = residents.iter().find(|resident| resident.id() == stored.id());
+            resident
+                .map_or(Some(stored), |resident| (resident.spill_count > 0).then_some(*resident))
+        };
+        Self::read_since(store, kind, 0).into_iter().map_while(current).collect()
+    }
+
     fn write(&self, batch: &mut Batch) {
-        let value = [self.seed, self.end_ms, self.row_count as u64, self.spill_count.into()];
+        let (row_count, spill_count) = (self.row_count as u64, self.spill_count.into());
+        let value = [self.seed, self.end_ms, row_count, spill_count, self.last_row_ms];
+        let field_count = if self.last_row_ms == self.end_ms { 4 } else { 5 };
         let key = keys::key(self.kind.generations(), self.id());
-        batch.put(&key, value.map(u64::to_be_bytes).as_flattened());
+        batch.put(&key, value.map(u64::to_be_bytes)[..field_count].as_flattened());
+    }
+
+    fn successor(&self) -> Self {
+        Self::new(self.kind, self.hour, self.number + 1, self.seed)
     }
 
     fn id(&self) -> (u32, u32) {
@@ -171,12 +216,61 @@ impl Generation {
         bloom::scale(hash, self.shard_count())
     }
 
-    fn start_ms(&self) -> u64 {
+    /// Returns the log time at which its hour starts.
+    pub(crate) fn start_ms(&self) -> u64 {
         u64::from(self.hour) * BUCKET_MS
     }
 
     fn page_key(&self, shard: usize, spill: u32) -> Vec<u8> {
         keys::key(self.kind.pages(), (self.id(), (shard as u32, spill)))
+    }
+
+    /// Returns the keys of the stored hashes.
+    fn hash_keys(&self) -> Range<Vec<u8>> {
+        self.page_key(HASHES_SHARD, 0)..self.page_key(HASHES_SHARD, self.spill_count)
+    }
+
+    /// Deletes the stored hashes or filter, which only the deduplication window needs.
+    fn delete_filter(&self, batch: &mut Batch) {
+        if self.kind.deduplicates() {
+            batch.delete_range_unhashed(&self.hash_keys().start, &self.page_key(FILTER_SHARD, 1));
+        }
+    }
+
+    /// Returns a filter with the names of all pages.
+    fn load_filter(&self, store: &StateStore) -> BloomFilter {
+        let mut filter = self.empty_filter();
+        if !self.kind.deduplicates() {
+            return filter;
+        }
+        if let Some(bytes) = store.get(&self.page_key(FILTER_SHARD, 0)) {
+            filter.load(&bytes);
+            return filter;
+        }
+        let Range { start, end } = self.hash_keys();
+        let mut spill_count = 0;
+        store.scan(&start, &end, |_, hashes| {
+            hashes.as_chunks().0.iter().for_each(|hash| filter.insert(u64::from_le_bytes(*hash)));
+            spill_count += 1;
+            true
+        });
+        // LEVEL 1: Version 0.3.0 stores no hashes.
+        if spill_count < self.spill_count {
+            store.scan(&self.page_key(0, 0), &start, |_, page| {
+                rows(page).for_each(|row| filter.insert(self.hash(row.name)));
+                true
+            });
+        }
+        filter
+    }
+
+    fn empty_filter(&self) -> BloomFilter {
+        BloomFilter::new(if self.kind.deduplicates() { self.capacity() } else { 0 })
+    }
+
+    /// Returns the number of rows at which the generation is full.
+    fn capacity(&self) -> usize {
+        self.shard_count() * SHARD_ROWS
     }
 
     /// Calls `visit` for each row in the pages of a shard, oldest first, until it returns `false`.
@@ -195,15 +289,9 @@ struct Resident {
     /// The buffer of each shard. Empty if the generation can get no more rows.
     buffers: Vec<Vec<u8>>,
     filter: BloomFilter,
-    /// For each shard, whether the filter has all its names.
-    is_filtered: Vec<bool>,
 }
 
 impl Resident {
-    fn may_contain(&self, hash: u64) -> bool {
-        !self.is_filtered[self.generation.shard(hash)] || self.filter.may_contain(hash)
-    }
-
     fn buffer(&self, shard: usize) -> &[u8] {
         self.buffers.get(shard).map_or(&[], Vec::as_slice)
     }
@@ -242,8 +330,14 @@ impl Resident {
     }
 
     /// Turns each buffer into a page, and stores the description of the generation.
-    fn spill(&mut self, batch: &mut Batch) {
+    fn spill(&mut self, batch: &mut Batch, level: u32) {
         let generation = &mut self.generation;
+        if generation.kind.deduplicates() {
+            let names = self.buffers.iter().flat_map(|buffer| rows(buffer)).map(|row| row.name);
+            let hashes: Vec<_> = names.map(|name| generation.hash(name).to_le_bytes()).collect();
+            let key = generation.page_key(HASHES_SHARD, generation.spill_count);
+            batch.put_unhashed(&key, hashes.as_flattened());
+        }
         for (shard, buffer) in self.buffers.iter_mut().enumerate() {
             if !buffer.is_empty() {
                 batch.put(&generation.page_key(shard, generation.spill_count), buffer);
@@ -252,7 +346,20 @@ impl Resident {
             }
         }
         generation.spill_count += 1;
+        // LEVEL 1: The description has no separate time of the last row.
+        if level < 2 {
+            generation.last_row_ms = generation.end_ms;
+        }
         generation.write(batch);
+    }
+
+    /// Replaces the stored hashes of a full generation with its filter, which is a third of their size.
+    fn store_filter(&self, batch: &mut Batch) {
+        if self.generation.kind.deduplicates() {
+            let Range { start, end } = self.generation.hash_keys();
+            batch.delete_range_unhashed(&start, &end);
+            batch.put_unhashed(&self.generation.page_key(FILTER_SHARD, 0), &self.filter.encode());
+        }
     }
 }
 
@@ -288,16 +395,6 @@ impl Shard {
         self.generation.start_ms()
     }
 
-    /// Returns the hashes of the names in the pages, for [`LookupTable::fill_filter`].
-    pub(crate) fn hashes(&self, store: &StateStore) -> Vec<u64> {
-        let mut hashes = Vec::new();
-        self.generation.scan(store, self.number, |row| {
-            hashes.push(self.generation.hash(row.name));
-            true
-        });
-        hashes
-    }
-
     /// Returns the result of `decode` for the values of the oldest `count_max` rows with this name,
     /// oldest first.
     pub(crate) fn find<T>(
@@ -320,7 +417,7 @@ impl Shard {
     }
 }
 
-/// The in-memory part of a table. Its filters may differ between replicas.
+/// The in-memory part of a table.
 #[derive(Default)]
 pub(crate) struct LookupTable {
     kind: Kind,
@@ -338,9 +435,11 @@ impl LookupTable {
     pub(crate) fn load(store: &StateStore, kind: Kind, time_ms: u64) -> Self {
         let mut table = Self { kind, ..Self::default() };
         let start_ms = time_ms.saturating_sub(kind.window_ms());
-        for generation in Generation::read_since(store, kind, start_ms) {
-            if generation.end_ms >= start_ms {
-                table.push(generation);
+        // A generation of the previous hour can end exactly at `start_ms`.
+        for generation in Generation::read_since(store, kind, start_ms.saturating_sub(1)) {
+            if generation.end_ms >= start_ms.max(1) {
+                let filter = generation.load_filter(store);
+                table.residents.push_back(Resident { generation, buffers: Vec::new(), filter });
             }
         }
         let newest = table.residents.back_mut();
@@ -354,32 +453,28 @@ impl LookupTable {
             rows(value).for_each(|row| open.add(row));
             true
         });
+        let start_ms = open.generation.start_ms();
+        let buffered = open.buffers.iter().flat_map(|buffer| rows(buffer));
+        let times_ms =
+            buffered.map(|row| key_index::decode_dedup_entry(row.value, start_ms).time_ms);
+        open.generation.last_row_ms = times_ms.max().unwrap_or(open.generation.last_row_ms);
         table
-    }
-
-    /// Keeps a generation in memory, without buffers.
-    fn push(&mut self, generation: Generation) -> &mut Resident {
-        let used: usize = self.residents.iter().map(|resident| resident.filter.bytes()).sum();
-        let free = FILTER_BYTES_MAX.load(Ordering::Relaxed).saturating_sub(used);
-        let bytes_max = if self.kind == Kind::Key { 0 } else { free / 8 };
-        self.residents.push_back(Resident {
-            generation,
-            buffers: Vec::new(),
-            filter: BloomFilter::new(generation.shard_count() * SHARD_ROWS, bytes_max),
-            is_filtered: vec![generation.spill_count == 0; generation.shard_count()],
-        });
-        self.residents.back_mut().expect("a generation was just added")
     }
 
     /// Starts the generation that receives new rows.
     fn open(&mut self, batch: &mut Batch, generation: Generation) {
         generation.write(batch);
-        self.push(generation).buffers = vec![Vec::new(); generation.shard_count()];
+        let buffers = vec![Vec::new(); generation.shard_count()];
+        self.residents.push_back(Resident {
+            generation,
+            buffers,
+            filter: generation.empty_filter(),
+        });
     }
 
-    /// Adds a row. `write_value` gets the milliseconds since the start of the hour, and must append
-    /// at most 255 bytes. With `replaces`, the buffered rows with this name are dropped, which
-    /// limits how much one name can add to a page.
+    /// Adds a row. `write_value` gets the milliseconds since the start of the hour, and must call
+    /// [`key_index::put_dedup_entry`]. With `replaces`, the buffered rows with this name are dropped,
+    /// which limits how much one name can add to a page.
     pub(crate) fn add(
         &mut self,
         batch: &mut Batch,
@@ -397,6 +492,7 @@ impl LookupTable {
             self.open(batch, Generation::new(self.kind, hour, 0, seed));
         }
         let open = self.residents.back_mut().expect("a generation is open");
+        open.generation.last_row_ms = time_ms;
         let bytes = &mut self.new_rows;
         let start = open.generation.start_ms();
         let row_start = bytes.len();
@@ -411,43 +507,94 @@ impl LookupTable {
 
     /// Writes the rows of the log entry being applied. Call it at the end of every entry, because
     /// spilled rows are not readable until `batch` is written.
-    pub(crate) fn finish_entry(&mut self, batch: &mut Batch, time_ms: u64) {
+    pub(crate) fn finish_entry(&mut self, batch: &mut Batch, time_ms: u64, level: u32) {
         // The generation of a past hour is the last one, or precedes one that this entry opened.
         let past = self.residents.iter_mut().rev().take(2).find(|resident| {
             !resident.buffers.is_empty() && resident.generation.hour < keys::bucket(time_ms)
         });
         if let Some(past) = past {
-            past.spill(batch);
+            past.spill(batch, level);
             past.buffers = Vec::new();
             self.clear_journal(batch);
         }
         if !self.new_rows.is_empty() {
-            self.write_new_rows(batch, time_ms);
+            self.write_new_rows(batch, time_ms, level);
             self.new_rows.clear();
             self.new_rows.shrink_to(4 * JOURNAL_KEY_BYTES);
         }
         let start_ms = time_ms.saturating_sub(self.kind.window_ms());
-        while self.residents.front().is_some_and(|oldest| oldest.generation.end_ms < start_ms) {
-            self.residents.pop_front();
+        let has_ended = |oldest: &mut Resident| oldest.generation.end_ms < start_ms;
+        while let Some(oldest) = self.residents.pop_front_if(has_ended) {
+            oldest.generation.delete_filter(batch);
+        }
+        // LEVEL 1: Only time ends the deduplication window.
+        if self.kind == Kind::MessageId && level >= 2 {
+            self.limit_window(batch, DEDUP_WINDOW_IDS);
+        }
+    }
+
+    /// Removes the generations from the deduplication window that `row_count` newer rows follow.
+    fn limit_window(&mut self, batch: &mut Batch, row_count: usize) {
+        let newer_rows = |residents: &VecDeque<Resident>| -> usize {
+            residents.iter().skip(1).map(|resident| resident.generation.row_count).sum()
+        };
+        while newer_rows(&self.residents) >= row_count
+            && let Some(oldest) = self.residents.pop_front()
+        {
+            Generation { end_ms: 0, ..oldest.generation }.write(batch);
+            oldest.generation.delete_filter(batch);
+        }
+    }
+
+    /// Returns the descriptions of the generations in memory.
+    pub(crate) fn generations(&self) -> Vec<Generation> {
+        self.residents.iter().map(|resident| resident.generation).collect()
+    }
+
+    /// Deletes the oldest generations, as far as all their rows are obsolete at `time_ms`.
+    pub(crate) fn prune(
+        &mut self,
+        store: &StateStore,
+        batch: &mut Batch,
+        time_ms: u64,
+        trimmed_ms: u64,
+    ) {
+        let before_ms = self.kind.obsolete_before_ms(time_ms, trimmed_ms);
+        let deletable = Generation::deletable(store, self.kind, &self.generations()).into_iter();
+        let obsolete = deletable.take_while(|generation| generation.last_row_ms < before_ms);
+        let Some(successor) = obsolete.last().map(|last| last.successor()) else { return };
+        for table in [self.kind.pages(), self.kind.generations()] {
+            batch.delete_range(&[table], &keys::key(table, successor.id()));
+        }
+        let is_deleted = |resident: &mut Resident| resident.generation.id() < successor.id();
+        while let Some(deleted) = self.residents.pop_front_if(is_deleted) {
+            if !deleted.buffers.is_empty() {
+                self.clear_journal(batch);
+                if successor.hour >= keys::bucket(time_ms) {
+                    self.open(batch, successor);
+                }
+            }
         }
     }
 
     /// Appends the new rows to the journal, or spills the buffers if the journal or the generation
     /// is full.
-    fn write_new_rows(&mut self, batch: &mut Batch, time_ms: u64) {
+    fn write_new_rows(&mut self, batch: &mut Batch, time_ms: u64, level: u32) {
         let open = self.residents.back_mut().expect("a generation is open");
-        let Generation { kind, hour, number, seed, row_count, .. } = open.generation;
-        if row_count >= open.generation.shard_count() * SHARD_ROWS {
+        if open.generation.row_count >= open.generation.capacity() {
             open.generation.end_ms = time_ms;
-            open.spill(batch);
+            open.spill(batch, level);
+            open.store_filter(batch);
             open.buffers = Vec::new();
+            let successor = open.generation.successor();
             self.clear_journal(batch);
-            self.open(batch, Generation::new(kind, hour, number + 1, seed));
+            self.open(batch, successor);
         } else if self.journal_bytes + self.new_rows.len() > JOURNAL_BYTES_MAX {
-            open.spill(batch);
+            open.spill(batch, level);
             self.clear_journal(batch);
         } else {
-            batch.append(&kind.journal_key(self.journal_bytes / JOURNAL_KEY_BYTES), &self.new_rows);
+            let key = self.kind.journal_key(self.journal_bytes / JOURNAL_KEY_BYTES);
+            batch.append(&key, &self.new_rows);
             self.journal_bytes += self.new_rows.len();
         }
     }
@@ -478,7 +625,7 @@ impl LookupTable {
                 _ => generation.hash(name),
             };
             seed_and_hash = Some((generation.seed, hash));
-            if resident.may_contain(hash)
+            if resident.filter.may_contain(hash)
                 && let Some(value) = resident.find_newest(store, name, hash)
             {
                 return Some((value, resident.generation.start_ms()));
@@ -487,37 +634,11 @@ impl LookupTable {
         None
     }
 
-    /// Returns whether a filter lacks the names of a shard, which is the case only after loading.
-    pub(crate) fn has_unfiltered_shards(&self) -> bool {
-        self.residents.iter().any(|resident| resident.is_filtered.contains(&false))
-    }
-
-    /// Returns the shards of `name` whose names are not in a filter yet. Ignores generations that
-    /// ended before `start_ms`.
-    pub(crate) fn unfiltered_shards(&self, name: &[u8], start_ms: u64) -> Vec<Shard> {
-        let unfiltered = |resident: &Resident| {
-            let shard = Shard::new(resident.generation, name);
-            let is_current = resident.generation.end_ms >= start_ms;
-            (is_current && !resident.is_filtered[shard.number]).then_some(shard)
-        };
-        self.residents.iter().filter_map(unfiltered).collect()
-    }
-
-    /// Adds the result of [`Shard::hashes`] to the filter of the shard's generation.
-    pub(crate) fn fill_filter(&mut self, shard: &Shard, hashes: &[u64]) {
-        let id = shard.generation.id();
-        let resident = self.residents.iter_mut().find(|resident| resident.generation.id() == id);
-        if let Some(resident) = resident {
-            hashes.iter().for_each(|hash| resident.filter.insert(*hash));
-            resident.is_filtered[shard.number] = true;
-        }
-    }
-
     /// Returns the shards that may have this name, among the generations in memory, newest first.
     pub(crate) fn recent_shards(&self, name: &[u8]) -> Vec<Shard> {
         let candidates = self.residents.iter().rev();
         candidates
-            .filter(|resident| resident.may_contain(resident.generation.hash(name)))
+            .filter(|resident| resident.filter.may_contain(resident.generation.hash(name)))
             .map(|resident| resident.copy_shard(name))
             .collect()
     }
@@ -537,8 +658,6 @@ impl fmt::Debug for LookupTable {
 
 #[cfg(test)]
 mod tests {
-    use std::ops::Range;
-
     use raftmq_raft_store::commit_log::LogPosition;
 
     use super::*;
@@ -562,16 +681,36 @@ mod tests {
             Self { table: LookupTable::default(), store, time_ms: 1, _directory: directory }
         }
 
-        /// Applies a log entry that adds a row for each number.
-        fn add(&mut self, numbers: Range<usize>, value: u8, replaces: bool) {
+        /// Applies a log entry that calls `change`.
+        fn apply(&mut self, change: impl FnOnce(&mut LookupTable, &StateStore, &mut Batch)) {
             let applied = self.store.applied();
             let mut batch = self.store.batch(applied.state_hash);
-            for number in numbers {
-                let write = |bytes: &mut Vec<u8>, _| bytes.push(value);
-                self.table.add(&mut batch, self.time_ms, &name(number), replaces, write);
-            }
-            self.table.finish_entry(&mut batch, self.time_ms);
+            change(&mut self.table, &self.store, &mut batch);
+            self.table.finish_entry(&mut batch, self.time_ms, 2);
             self.store.write(batch, LogPosition { term: 1, index: applied.next_index() }).unwrap();
+        }
+
+        /// Applies a log entry that adds a row for each number. `value` is below 128.
+        fn add(&mut self, numbers: Range<usize>, value: u8, replaces: bool) {
+            let time_ms = self.time_ms;
+            let write = |bytes: &mut Vec<u8>, elapsed_ms| {
+                bytes.extend([value, 0]);
+                keys::put_varint(bytes, elapsed_ms);
+            };
+            self.apply(|table, _, batch| {
+                numbers
+                    .for_each(|number| table.add(batch, time_ms, &name(number), replaces, write));
+            });
+        }
+
+        fn prune(&mut self, trimmed_ms: u64) {
+            let time_ms = self.time_ms;
+            self.apply(|table, store, batch| table.prune(store, batch, time_ms, trimmed_ms));
+        }
+
+        /// Returns how many of these names pass a filter.
+        fn reads(&self, numbers: Range<usize>) -> usize {
+            numbers.filter(|number| !self.table.recent_shards(&name(*number)).is_empty()).count()
         }
 
         fn restart(&mut self) {
@@ -622,25 +761,78 @@ mod tests {
         assert_eq!(steady.all(14 * STEP - 1), [100]);
     }
 
-    #[test]
-    fn filter_is_refilled_by_shard_after_a_restart() {
+    /// Returns a table with a full generation at time 1, and one with a page and a buffered row at time 2.
+    fn two_generations() -> Fixture {
         let mut fixture = Fixture::new();
-        fixture.add(0..3000, 1, false);
-        fixture.time_ms = BUCKET_MS;
-        fixture.add(0..0, 0, false);
-        let reads = |fixture: &Fixture, numbers: Range<usize>| {
-            numbers.filter(|number| !fixture.table.recent_shards(&name(*number)).is_empty()).count()
-        };
-        assert_eq!((reads(&fixture, 0..3000), reads(&fixture, 3000..4000)), (3000, 0));
-        fixture.restart();
-        assert_eq!(reads(&fixture, 3000..4000), 1000);
-        for number in 4000..7000 {
-            for shard in fixture.table.unfiltered_shards(&name(number), 0) {
-                fixture.table.fill_filter(&shard, &shard.hashes(&fixture.store));
+        fixture.add(0..270_000, 1, false);
+        fixture.time_ms = 2;
+        fixture.add(270_000..340_000, 2, false);
+        fixture.add(340_000..340_001, 2, false);
+        fixture
+    }
+
+    #[test]
+    fn filters_are_loaded_without_reading_pages() {
+        let mut fixture = two_generations();
+        fixture.apply(|table, _, batch| {
+            for generation in table.generations() {
+                batch.delete_range(&generation.page_key(0, 0), &generation.hash_keys().start);
             }
+        });
+        fixture.restart();
+        assert_eq!(fixture.reads(0..340_001), 340_001);
+        assert!(fixture.reads(400_000..410_000) < 20);
+    }
+
+    #[test]
+    fn filters_are_rebuilt_from_the_pages_of_level_1() {
+        let mut fixture = two_generations();
+        fixture.apply(|table, _, batch| {
+            for generation in table.generations() {
+                generation.delete_filter(batch);
+            }
+        });
+        fixture.restart();
+        assert_eq!(fixture.reads(0..340_001), 340_001);
+    }
+
+    #[test]
+    fn count_ends_the_window_also_after_a_restart() {
+        let mut fixture = two_generations();
+        fixture.apply(|table, _, batch| table.limit_window(batch, 70_002));
+        assert_eq!(fixture.newest(0), Some(1));
+        fixture.apply(|table, _, batch| table.limit_window(batch, 70_001));
+        for _ in 0..2 {
+            assert_eq!((fixture.newest(0), fixture.newest(270_000)), (None, Some(2)));
+            assert_eq!(fixture.all(0), [1], "a search must still find the row");
+            fixture.restart();
         }
-        assert!(!fixture.table.has_unfiltered_shards());
-        assert_eq!((reads(&fixture, 0..3000), reads(&fixture, 3000..4000)), (3000, 0));
+    }
+
+    #[test]
+    fn generation_is_deleted_once_the_log_and_the_window_have_passed_its_rows() {
+        let mut fixtures = [two_generations(), two_generations()];
+        let ended_ms = DEDUP_WINDOW_MS + 3;
+        for (time_ms, trimmed_ms, kept) in
+            [(3, 3, 3), (ended_ms, 1, 3), (ended_ms, 2, 2), (ended_ms, 3, 0)]
+        {
+            fixtures[1].restart();
+            for fixture in &mut fixtures {
+                fixture.time_ms = time_ms;
+                fixture.prune(trimmed_ms);
+                let found = [0, 270_000, 340_000].map(|number| fixture.all(number).len());
+                assert_eq!(
+                    found.iter().sum::<usize>(),
+                    kept,
+                    "at {time_ms}, trimmed to {trimmed_ms}"
+                );
+            }
+            assert_eq!(fixtures[0].store.applied(), fixtures[1].store.applied());
+        }
+        let fixture = &mut fixtures[0];
+        fixture.add(0..1, 3, false);
+        fixture.restart();
+        assert_eq!((fixture.all(0), fixture.all(340_000)), (vec![3], vec![]));
     }
 
     #[test]
@@ -650,7 +842,7 @@ mod tests {
         for number in 0..SHARD_COUNTS[0] * SHARD_ROWS / 16 {
             table.add(&mut batch, 1, &name(number).repeat(32), false, |_, _| ());
         }
-        table.finish_entry(&mut batch, 1);
+        table.finish_entry(&mut batch, 1, 2);
         assert_eq!(table.residents.len(), 2);
     }
 

@@ -119,19 +119,13 @@ fn similar_message_ids_are_distinct_and_known_across_hours_and_restarts() {
 }
 
 #[test]
-fn sends_leave_the_replica_thread_until_the_filters_are_refilled() {
+fn spilled_ids_deduplicate_after_a_restart() {
     let mut replica = replica();
     let first = send_numbers(0..100);
     replica.apply(HOUR_MS - 1, &[send_numbers(0..100)]);
     // The end of the hour turns the rows into pages.
     replica.apply(HOUR_MS, &[send_numbers(100..101)]);
-    assert!(!replica.may_block(&first));
     replica.reload();
-    assert!(replica.may_block(&first));
-    for start in (200..3200).step_by(100) {
-        replica.apply(HOUR_MS, &[send_numbers(start..start + 100)]);
-    }
-    assert!(!replica.may_block(&first));
     let sent = setup::expect_sent(setup::apply_one(&mut replica, HOUR_MS, first));
     assert!(sent.iter().all(|sent| sent.is_duplicate), "{sent:?}");
 }

@@ -105,15 +105,8 @@ impl Replica {
     pub fn apply_at(&mut self, time: command::Time, commands: &[Command]) -> Vec<CommandReply> {
         let position = LogPosition { term: self.term, index: self.next_index() };
         let encoded: Vec<_> = commands.iter().map(command::encode).collect();
-        self.apply_entry(position, command::encode_entry(time, &encoded))
-    }
-
-    /// Returns whether an entry with this command would be applied on the blocking thread pool.
-    pub fn may_block(&self, command: &Command) -> bool {
-        self.applier.may_block(&command::encode_entry(
-            command::Time::unstepped(LogTime(0)),
-            &[command::encode(command)],
-        ))
+        let parts = command::encode_entry_parts(time, command::FEATURE_LEVEL, &encoded);
+        self.apply_entry(position, parts.concat().into())
     }
 
     /// Applies an encoded entry body at `position`.

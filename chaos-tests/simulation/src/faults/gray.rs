@@ -24,6 +24,8 @@ const STABLE_TIME: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);
 /// The duration of a clock error. It exceeds the time after which a leader believes the clocks.
 const CLOCK_ERROR_TIME: Duration = Duration::from_secs(25);
+/// The number of unapplied entries that a slow applier has when the leader is killed.
+const BACKLOG_ENTRIES: u64 = 200;
 const DAY_MS: u64 = 86_400_000;
 
 /// Injects `fault` into a healthy group, and heals it afterwards.
@@ -53,6 +55,9 @@ pub async fn inject(cluster: &Arc<Cluster>, group: &BrokerGroup, fault: GrayFaul
         GrayFault::StutteringProcess => return stutter(cluster, group, leader, &followers).await,
         GrayFault::EquallySlowDisks => return slow_all_disks(group).await,
         GrayFault::WrongClock => return skew_one_clock(group, leader, &followers).await,
+        GrayFault::SlowApplier => {
+            return kill_beside_backlog(cluster, group, leader, &followers).await;
+        }
         GrayFault::ClockStep => {
             join(step_all_clocks(cluster), check_availability(cluster, group, fault, &followers))
                 .await;
@@ -160,6 +165,36 @@ async fn stutter_during(process: &Process, duration: impl Future<Output = ()>) {
         () = duration => (),
     }
     process.resume();
+}
+
+/// Kills the leader while the follower that would campaign first has a backlog of unapplied entries.
+async fn kill_beside_backlog(
+    cluster: &Arc<Cluster>,
+    group: &BrokerGroup,
+    leader: u64,
+    followers: &[u64],
+) {
+    let (slow, current) = (followers[0], &followers[1..]);
+    group.disk(slow).set_faults(|faults| faults.apply_us = 500_000);
+    let has_backlog = || {
+        let status = group.node(slow).map(|(_, broker)| broker.raft().status());
+        status.is_some_and(|status| status.commit_index > status.applied_index + BACKLOG_ENTRIES)
+    };
+    let deadline = Instant::now() + 2 * PAUSE_MAX;
+    while !has_backlog() && Instant::now() < deadline {
+        join(producer::probe(cluster, group.index, leader), sleep(Duration::from_millis(10))).await;
+    }
+    if has_backlog() {
+        let downtime = PAUSE_MAX + STABLE_TIME;
+        group.kill(
+            leader,
+            Crash { downtime, ..Crash::default() },
+            "killed while a follower has a backlog",
+        );
+        check_availability(cluster, group, GrayFault::SlowApplier, current).await;
+    }
+    group.disk(slow).set_faults(|faults| faults.apply_us = 0);
+    sleep(PAUSE_MAX).await;
 }
 
 async fn slow_all_disks(group: &BrokerGroup) {

@@ -130,7 +130,7 @@ impl Model {
                 | Command::TrimQueues(wire::TrimQueues { before_log_index, policy, .. }) => {
                     self.ever_trimmed_before = self.ever_trimmed_before.max(before_log_index);
                     let policy = policy.unwrap_or_default();
-                    let expired_before = policy.expired_before;
+                    let expired_before = policy.expired_before.max(policy.evicted_before);
                     let aged_end = self.aged_end(entry.time_ms, policy.default_retention_ms);
                     let trimmed = Trimmed {
                         // Removing a requeued message also cuts the consumed ones before it in its queue.
@@ -527,6 +527,7 @@ impl Apply for CheckedMachine {
         mut batch: Batch,
         write: &mut dyn FnMut(Batch),
     ) -> Reply {
+        self.process.disk().wait_for_apply();
         if let Some((node_id, has_happened @ false)) = &mut self.checks.model.lock().diverging
             && *node_id == self.process.node_id()
         {
@@ -559,7 +560,7 @@ impl Apply for CheckedMachine {
     }
 
     fn may_block(&self, body: &Bytes) -> bool {
-        self.machine.may_block(body)
+        self.process.disk().faults().apply_us > 0 || self.machine.may_block(body)
     }
 
     fn on_batch_applied(&mut self) {

@@ -1,5 +1,5 @@
-//! Creates a backup: copies a snapshot, preferably from a follower, and the log entries that no
-//! earlier backup contains. The node serves entries in tiered storage like local ones.
+//! Creates a backup: copies the snapshot files and log entries that no earlier backup contains,
+//! preferably from a follower. The node serves entries in tiered storage like local ones.
 
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
@@ -34,8 +34,40 @@ pub(super) async fn position(admin: &Admin) -> Result<BackupPosition, Failure> {
     Ok(admin.call(GetBackupPositionRequest {}, rpc::GET_BACKUP_POSITION).await?)
 }
 
-/// Copies one broker group, with all writes that were acknowledged before the call, and returns the
-/// unwritten manifest. The caller must hold the location's lock.
+/// The copy of one broker group, whose manifest is not written yet.
+pub(super) struct Part {
+    pub(super) manifest: Manifest,
+    node: Admin,
+    /// The node retains the snapshot and the log after it while this stream is open.
+    _guard: Streaming<BackupSource>,
+}
+
+impl Part {
+    /// Adds the writes that were acknowledged since the last copy, which needs only their log entries.
+    ///
+    /// # Errors
+    /// Fails without a change if the node cannot continue the copied log.
+    pub(super) async fn extend(
+        &mut self,
+        store: &BackupStore,
+        meter: TransferMeter,
+    ) -> Result<(), Failure> {
+        let earlier = &self.manifest;
+        let node = self.node.clone();
+        let mut transfer =
+            Transfer { node, store, meter, earlier_end: Some(earlier.last()), has_diverged: false };
+        let (log, end) = transfer.log(earlier.log.clone(), earlier.last().last_index).await?;
+        let is_same_group = format!("{:016x}", end.broker_group_id) == earlier.broker_group_id;
+        if transfer.has_diverged || !is_same_group || !log.starts_with(&earlier.log) {
+            return Err(interrupted("the node's log does not continue the copied entries"));
+        }
+        self.manifest.set_log(log, &end);
+        Ok(())
+    }
+}
+
+/// Copies one broker group, with all writes that were acknowledged before the call. The caller must hold
+/// the location's lock.
 pub(super) async fn copy(
     admin: &Admin,
     broker_group: &str,
@@ -43,9 +75,8 @@ pub(super) async fn copy(
     skip_tiered: bool,
     mut meter: TransferMeter,
     previous_pass: Option<&Manifest>,
-) -> Result<Manifest, Failure> {
+) -> Result<Part, Failure> {
     let begun_ms = parse::now_ms();
-    // The node retains the snapshot and the log after it while this stream is open.
     let (node, mut guard) = begin(admin, broker_group).await?;
     let source = guard.message().await.map_err(stream_error)?;
     let source = source.ok_or_else(|| interrupted("the node offered no snapshot"))?;
@@ -55,13 +86,15 @@ pub(super) async fn copy(
     let tiered_bytes = if skip_tiered { 0 } else { source.tiered_bytes };
     meter.set_total(snapshot_bytes + source.log_bytes + tiered_bytes);
     let mut transfer = Transfer { node, store, meter, earlier_end: None, has_diverged: false };
-    let snapshot = transfer.snapshot(&source).await?;
     let broker_group_id = format!("{:016x}", source.broker_group_id);
     let previous_pass = previous_pass.filter(|part| part.broker_group_id == broker_group_id);
     let earlier = match previous_pass {
         Some(part) => Some(part.clone()),
         None => manifest::newest_for_group(store, &broker_group_id).await?,
     };
+    let same_node = earlier.as_ref().filter(|earlier| earlier.node_id == source.node_id);
+    let snapshot =
+        transfer.snapshot(&source, same_node.map_or(&[], |earlier| &earlier.snapshot)).await?;
     transfer.earlier_end = earlier.as_ref().map(Manifest::last);
     let mut timeline = earlier.as_ref().map_or(0, |earlier| earlier.timeline);
     let mut log = earlier.map_or_else(Vec::new, |earlier| earlier.log);
@@ -86,26 +119,24 @@ pub(super) async fn copy(
         log.truncate(intact_count);
     }
     let (log, end) = transfer.log(log, first_index).await?;
-    drop(guard);
     if transfer.has_diverged {
         tracing::warn!("the log does not continue the previous backup, which pruning will keep");
         timeline += 1;
     }
-    Ok(Manifest {
+    let mut manifest = Manifest {
         cluster: source.cluster,
         broker_group: source.broker_group,
         broker_group_id,
         node_id: source.node_id,
         begun_ms,
-        log,
         with_tiered: needed.is_some(),
         timeline,
         snapshot_id: source.snapshot_id,
         snapshot,
-        catalog_epoch: end.catalog_epoch,
-        catalog_revision: end.catalog_revision,
         ..Manifest::new()
-    })
+    };
+    manifest.set_log(log, &end);
+    Ok(Part { manifest, node: transfer.node, _guard: guard })
 }
 
 /// Requests a snapshot from the first reachable follower, falling back to the leader.
@@ -149,9 +180,26 @@ struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    async fn snapshot(&mut self, source: &BackupSource) -> Result<Vec<SnapshotFile>, Failure> {
+    /// Copies the snapshot, except for the files that are intact in `earlier`, a backup of the same node.
+    async fn snapshot(
+        &mut self,
+        source: &BackupSource,
+        earlier: &[SnapshotFile],
+    ) -> Result<Vec<SnapshotFile>, Failure> {
         let mut files = Vec::new();
         for file in &source.files {
+            let modified_ns = source.modified_ns.get(&file.name).copied();
+            let unchanged = earlier.iter().find(|stored| {
+                (&stored.name, stored.content.bytes, stored.modified_ns)
+                    == (&file.name, file.size_bytes, modified_ns)
+            });
+            if let Some(stored) = unchanged.filter(|_| modified_ns.is_some())
+                && self.store.has(&stored.content).await?
+            {
+                self.meter.advance(stored.content.bytes);
+                files.push(stored.clone());
+                continue;
+            }
             let request = ReadSnapshotFileRequest {
                 snapshot_id: source.snapshot_id.clone(),
                 name: file.name.clone(),
@@ -170,7 +218,7 @@ impl Transfer<'_> {
                 return Err(interrupted(&format!("{} is truncated", file.name)));
             }
             let content = self.meter.watch(self.store, self.store.put(&bytes)).await?;
-            files.push(SnapshotFile { name: file.name.clone(), content });
+            files.push(SnapshotFile { name: file.name.clone(), modified_ns, content });
         }
         Ok(files)
     }

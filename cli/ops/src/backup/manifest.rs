@@ -1,5 +1,6 @@
 //! The backup manifest: a checksummed JSON file that lists a backup's snapshot files and log parts.
 
+use raftmq_proto::raftmq::BackupPosition;
 use raftmq_raft_store::commit_log::format::{Frame, FrameKind};
 use raftmq_state::command;
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,9 @@ use super::store::{BackupStore, Content, md5};
 use crate::{Exit, Failure, text};
 
 /// The manifest format version. Increment it for any change that older versions cannot read.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
+/// LEVEL 1: The format of a backup that version 0.3.0 can restore.
+const LEVEL_1_FORMAT: u32 = 3;
 /// Placeholder for the checksum while it is computed.
 const NO_MD5: &str = "00000000000000000000000000000000";
 
@@ -70,6 +73,9 @@ pub struct LogPart {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct SnapshotFile {
     pub name: String,
+    /// The mtime of an immutable file on the source node, as Unix time in nanoseconds.
+    #[serde(default)]
+    pub modified_ns: Option<u64>,
     #[serde(flatten)]
     pub content: Content,
 }
@@ -77,6 +83,14 @@ pub struct SnapshotFile {
 impl Manifest {
     pub(super) fn new() -> Self {
         Self { format: FORMAT, ..Self::default() }
+    }
+
+    /// Sets the log, which ends at the position `end` of the broker group.
+    pub(super) fn set_log(&mut self, log: Vec<LogPart>, end: &BackupPosition) {
+        self.log = log;
+        self.catalog_epoch = end.catalog_epoch;
+        self.catalog_revision = end.catalog_revision;
+        self.format = if end.feature_level < 2 { LEVEL_1_FORMAT } else { FORMAT };
     }
 
     /// Returns the backup's name, for example `broker-a-20261122T101500.123Z`.
@@ -174,10 +188,10 @@ impl Manifest {
         let text = store.manifest(name).await?;
         let Version { format } =
             serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
-        if format != FORMAT {
+        if !(LEVEL_1_FORMAT..=FORMAT).contains(&format) {
             let text = format!(
                 "backup {name} has format {format}, but this build of raftmq {} supports only \
-                 format {FORMAT}: use the version that created the backup",
+                 formats {LEVEL_1_FORMAT} to {FORMAT}: use the version that created the backup",
                 env!("CARGO_PKG_VERSION")
             );
             return Err(Failure::failed(text).hint(hint()));

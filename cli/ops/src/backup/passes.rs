@@ -3,7 +3,8 @@
 //! In a handover, a broker group deletes messages because another has confirmed that it stores
 //! them. A pass misses these messages if it copies the target before the handover and the source
 //! after it. It is therefore repeated until all deletions follow from confirmations that preceded
-//! it. Only the manifests of the last pass are written.
+//! it. Only the first pass copies snapshots. Each further one adds the new log entries, so the passes
+//! get shorter whatever the size of the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use raftmq_client::Admin;
 use raftmq_proto::raftmq::{BackupPosition, MissingBrokerGroup, RecordBackupRequest};
 use raftmq_proto::rpc;
 
-use super::create::{copy, position};
+use super::create::{Part, copy, position};
 use super::lock::{Lock, Purpose};
 use super::manifest::Manifest;
 use super::meter::TransferMeter;
@@ -40,7 +41,7 @@ pub async fn create(
     let work = |lock: Lock| async move {
         let mut passes = Passes { admin, store, skip_tiered, meter, parts: BTreeMap::new() };
         let coverage = Box::pin(passes.run()).await;
-        let mut parts: Vec<_> = passes.parts.into_values().collect();
+        let mut parts: Vec<_> = passes.parts.into_values().map(|part| part.manifest).collect();
         if coverage == Ok(Coverage::Cluster) {
             set::link(&mut parts);
         }
@@ -81,7 +82,7 @@ struct Passes<'a> {
     skip_tiered: bool,
     meter: &'a (dyn Fn() -> TransferMeter + Sync),
     /// The latest copy of each broker group, by name.
-    parts: BTreeMap<String, Manifest>,
+    parts: BTreeMap<String, Part>,
 }
 
 impl Passes<'_> {
@@ -120,7 +121,17 @@ impl Passes<'_> {
     }
 
     async fn copy(&mut self, name: &str) -> Result<(), Failure> {
-        let previous = self.parts.get(name);
+        if let Some(part) = self.parts.get_mut(name) {
+            match Box::pin(part.extend(self.store, (self.meter)())).await {
+                Ok(()) => return Ok(()),
+                Err(failure) => tracing::warn!(
+                    broker_group = name,
+                    reason = failure.message(),
+                    "copying a new snapshot"
+                ),
+            }
+        }
+        let previous = self.parts.get(name).map(|part| &part.manifest);
         let part = copy(self.admin, name, self.store, self.skip_tiered, (self.meter)(), previous);
         let part = Box::pin(part).await?;
         self.parts.insert(name.to_owned(), part);

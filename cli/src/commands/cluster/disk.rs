@@ -37,6 +37,11 @@ fn text(storage: &BrokerGroupStorage) -> String {
     if omitted > 0 {
         text += &format!("... and {}\n", output::plural(omitted, "smaller topic"));
     }
+    text += &format!(
+        "The state store has {}, and its snapshots take another {}.\n",
+        bytes(storage.state_store_bytes),
+        bytes(storage.snapshot_bytes)
+    );
     if storage.offloaded_bytes > 0 {
         text += &format!("{} of the log are in tiered storage.\n", bytes(storage.offloaded_bytes));
     }
@@ -56,7 +61,12 @@ fn text(storage: &BrokerGroupStorage) -> String {
     if !storage.block_reason.is_empty() {
         text += &format!("Sends are rejected: {}.\n", storage.block_reason);
     }
-    if let Some(topic) = storage.topics.first()
+    if storage.state_store_bytes + storage.snapshot_bytes > storage.log_bytes
+        && !storage.block_reason.is_empty()
+    {
+        text += "The state store takes the most space. It frees the index rows of deleted messages 10 minutes \
+                 after they were sent, so wait for that or enlarge the disk.\n";
+    } else if let Some(topic) = storage.topics.first()
         && let Some(holder) = topic.holders.first()
     {
         text += &format!("To free the most space, {}.\n", remedy(&topic.topic, holder));

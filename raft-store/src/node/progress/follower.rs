@@ -2,6 +2,9 @@
 //!
 //! A node that has stepped down as too slow is *demoted* until it has been healthy for a minute. It
 //! campaigns only if the other voters fail to elect a leader.
+//!
+//! A node with a backlog of unapplied entries counts as demoted too, but keeps its election timer, because it
+//! may be the only one with the whole log. If it wins, it transfers the leadership at once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use raftmq_proto::raftmq::ProblemKind;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{STALL_THRESHOLD, TRIAL_BYTES_MAX};
+use super::{BACKLOG_ENTRIES_MAX, STALL_THRESHOLD, TRIAL_BYTES_MAX};
 use crate::clock;
 use crate::latency::{Latencies, SLOW};
 use crate::network::{self, RaftClient, TargetIdentity};
@@ -171,7 +174,14 @@ impl Member {
     }
 
     pub(in crate::node) fn is_demoted(&self) -> bool {
-        self.follower.demotion.lock().is_some()
+        self.follower.demotion.lock().is_some() || self.has_backlog()
+    }
+
+    /// Returns whether this node has so many committed entries to apply that it could not serve as leader.
+    pub(super) fn has_backlog(&self) -> bool {
+        let metrics = self.metrics();
+        let committed = metrics.local_committed.max(metrics.cluster_committed);
+        committed.is_some_and(|id| id.index > self.applied().index() + BACKLOG_ENTRIES_MAX)
     }
 
     /// Enables or disables this node's election timer, according to its current state.

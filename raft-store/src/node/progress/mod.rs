@@ -45,6 +45,9 @@ const SILENCE_ELECTION_TIMEOUTS: u32 = 3;
 /// The number of consecutive heartbeats at which the quorum must be missing. It gives a new or
 /// resumed leader the time to receive responses.
 const QUORUM_CHECKS: u32 = 5;
+/// The number of unapplied entries with which a node can still lead. One entry takes at most a few
+/// milliseconds to apply.
+pub(super) const BACKLOG_ENTRIES_MAX: u64 = 100;
 /// The interval at which a slow leader looks for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -78,6 +81,15 @@ pub(super) async fn check_leader(member: Arc<Member>, leadership: watch::Receive
                 .min_by_key(|id| member.silence(*id).unwrap_or(Duration::MAX))
         {
             tracing::error!("no quorum responds; stepping down as leader");
+            step_down(&member, metrics.vote.leader_id.term, successor).await;
+        } else if !is_serving
+            && member.has_backlog()
+            && let Some(successor) = find_current_voter(&member)
+        {
+            tracing::warn!(
+                successor,
+                "this node has a backlog of unapplied entries; stepping down as leader"
+            );
             step_down(&member, metrics.vote.leader_id.term, successor).await;
         } else if needs_trials(&member) {
             member.slow_leader_notify.notify_waiters();
@@ -198,6 +210,16 @@ fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
     });
     let rank = |node_id: &NodeId| (!reports[node_id].is_demoted, match_index(&metrics, *node_id));
     reports.keys().copied().max_by_key(rank)
+}
+
+/// Returns a voter that has this leader's whole log and is not demoted.
+fn find_current_voter(member: &Member) -> Option<NodeId> {
+    let metrics = member.metrics();
+    let reports = recent_reports(member);
+    member.other_voters().into_iter().find(|node_id| {
+        reports.get(node_id).is_some_and(|report| !report.is_demoted)
+            && match_index(&metrics, *node_id) >= metrics.last_log_index
+    })
 }
 
 /// Ends this node's leadership in `term`. If the fault also defeats the transfer to `successor`, the

@@ -5,7 +5,7 @@
 //! earlier, so a healthy follower has it. Any other follower fetches the records with [`ReadRecords`].
 
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::{Leadership, LogIndex, ProposeError, RecordLocation};
+use raftmq_raft_store::{Leadership, LogIndex, ProposeError, RecordHint, RecordLocation};
 use serde::{Deserialize, Serialize};
 
 use super::Delivered;
@@ -23,14 +23,18 @@ pub(crate) struct Location {
     index: LogIndex,
     offset: u32,
     length: u32,
+    /// The fields of a [`RecordHint`].
+    #[serde(default)]
+    hint: Option<(u32, u32)>,
 }
 
 impl Location {
     /// Returns the location of a record, unless it has left the local disks or this node has lost its leadership.
     pub(super) fn of(node: &Node, record: RecordLocation) -> Option<Self> {
-        let RecordLocation { index, offset, length } = record;
+        let RecordLocation { index, offset, length, hint } = record;
+        let hint = hint.map(|hint| (hint.frame_offset, hint.crc32c));
         let term = node.leading_term()?;
-        (index >= node.raft.log_start_index()).then_some(Self { term, index, offset, length })
+        (index >= node.raft.log_start_index()).then_some(Self { term, index, offset, length, hint })
     }
 }
 
@@ -79,8 +83,9 @@ pub(crate) struct ReadRecords(Vec<Location>);
 
 impl ReadRecords {
     async fn read(&self, node: &Node) -> Option<Vec<Record>> {
-        let locations = self.0.iter().map(|&Location { index, offset, length, .. }| {
-            RecordLocation { index, offset, length }
+        let locations = self.0.iter().map(|&Location { index, offset, length, hint, .. }| {
+            let hint = hint.map(|(frame_offset, crc32c)| RecordHint { frame_offset, crc32c });
+            RecordLocation { index, offset, length, hint }
         });
         let read = node.raft.read_records(locations.collect()).await;
         read.into_iter().map(|bytes| Record::decode(bytes.ok()?).ok()).collect()

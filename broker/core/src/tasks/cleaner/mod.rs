@@ -88,8 +88,8 @@ struct Cleaner {
     by_age: wire::RetentionPolicy,
     /// The last measurement of the live messages, and its policy.
     measured: Option<(wire::RetentionPolicy, LiveBytes)>,
-    /// Whether the size limit deletes unconsumed messages, once that is known.
-    deletes_unconsumed: Option<bool>,
+    /// The log index before which the size limit evicts messages, once that is known.
+    evicted_before: Option<u64>,
 }
 
 /// The bounds on the size of all live records. A dead letter may share its record with other messages.
@@ -151,7 +151,7 @@ impl Cleaner {
         if must_free_disks(node) {
             log.shortfall_bytes = shortfall_bytes(node, log.local_bytes);
         }
-        Self { log, start, segments, by_age, measured: None, deletes_unconsumed: None }
+        Self { log, start, segments, by_age, measured: None, evicted_before: None }
     }
 
     /// Returns the oldest segment, if the plan is to clean it.
@@ -169,7 +169,12 @@ impl Cleaner {
             policy.is_disk_full = self.log.is_low_on_space();
         }
         let mut pass_policy = policy.clone();
-        if self.deletes_unconsumed(node, &policy) {
+        let evicted_before = self.evicted_before(node, &policy);
+        if evicted_before > 0 && node.raft.feature_level() >= 2 {
+            policy.evicted_before = evicted_before.min(last.next_index.max(policy.expired_before));
+            pass_policy.evicted_before = evicted_before;
+        } else if evicted_before > 0 {
+            // LEVEL 1: The size limit evicts all messages that were enqueued before the end of the segment.
             policy.expired_before = policy.expired_before.max(last.next_index);
             pass_policy.expired_before = u64::MAX;
         }
@@ -205,14 +210,30 @@ impl Cleaner {
         }
     }
 
-    fn deletes_unconsumed(&mut self, node: &Node, policy: &wire::RetentionPolicy) -> bool {
+    /// Returns the lowest log index such that the messages that were enqueued since then fit the size limit,
+    /// or 0 if all live messages fit. Relocation keeps that index, so it orders the messages by age.
+    fn evicted_before(&mut self, node: &Node, policy: &wire::RetentionPolicy) -> u64 {
         let log = self.log;
-        // The consumed messages of a held topic must not displace the unconsumed ones of other topics.
-        let measure = || {
-            let topics = node.measure_topics(policy).into_iter().filter(|topic| !topic.is_held());
-            log.deletes_unconsumed(topics.map(|topic| topic.live.log_bytes()).sum())
+        let fits = |evicted_before| {
+            let topics =
+                node.measure_topics(&wire::RetentionPolicy { evicted_before, ..policy.clone() });
+            // The consumed messages of a held topic must not displace the unconsumed ones of other topics.
+            let sizes =
+                topics.iter().filter(|topic| !topic.is_held()).map(|topic| topic.live.log_bytes());
+            !log.deletes_unconsumed(sizes.sum())
         };
-        log.exceeds_size_limit() && *self.deletes_unconsumed.get_or_insert_with(measure)
+        let search = || {
+            if fits(0) {
+                return 0;
+            }
+            let mut range = 1..node.raft.applied().next_index();
+            while !range.is_empty() {
+                let middle = range.start.midpoint(range.end);
+                range = if fits(middle) { range.start..middle } else { middle + 1..range.end };
+            }
+            range.start
+        };
+        if log.exceeds_size_limit() { *self.evicted_before.get_or_insert_with(search) } else { 0 }
     }
 
     /// Returns whether a pass that begins with `oldest` frees enough. Scans the whole log only if that
@@ -274,10 +295,11 @@ async fn clean(node: &Node, chosen: Chosen) -> Option<()> {
         relocate_live(node, scan, policy.is_disk_full).await?;
     }
     trim_queues(node, entries.end, &policy).await?;
+    // LEVEL 1: A relocated timer is not indexed again, so the indexes keep their rows for the retention time.
+    let limit = node.age_limit().filter(|_| node.raft.feature_level() < 2);
     let trim = wire::Trim {
         before_log_index: entries.end.get(),
-        // The indexes by message ID and by key keep their rows for the whole retention time.
-        stored_before_ms: node.age_limit().map_or(closed_at, |limit| limit.min(closed_at)).get(),
+        stored_before_ms: limit.map_or(closed_at, |limit| limit.min(closed_at)).get(),
         policy: Some(policy),
     };
     while node.proposer.execute(trim.clone()).await.ok()?.ok()? == Completion::Partial {}

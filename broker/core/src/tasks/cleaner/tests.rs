@@ -53,6 +53,43 @@ async fn oversized_log_keeps_only_the_messages_in_flight() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn size_limit_evicts_only_the_oldest_of_a_relocated_backlog() {
+    let (node, raft, _directory) = single_node_fixture_with(|config| {
+        config.segment_bytes = 64 << 10;
+        config.retention_bytes = 1 << 20;
+    })
+    .await;
+    node.wait_for_leadership().await;
+    for name in ["backlog", "busy"] {
+        let topic =
+            wire::CreateTopic { name: name.to_owned(), queue_count: 1, ..Default::default() };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+    }
+    let send = async |topic_id, number: u64, bytes| {
+        let message_id = number.to_be_bytes().to_vec().into();
+        let message =
+            NewMessage { message_id, record: vec![0; bytes].into(), ..Default::default() };
+        let send = Command::Send(Send { topic_id: TopicId(topic_id), messages: vec![message] });
+        node.proposer.propose(&send).await.unwrap();
+    };
+    // Three quarters of the limit hold 47 messages of the backlog.
+    for number in 0..60 {
+        send(1, number, 16 << 10).await;
+        send(2, number, 100 << 10).await;
+        let messages = vec![wire::QueueOffset { queue_id: 0, offset: number }];
+        node.proposer
+            .propose(&Command::TrimThrough(wire::TrimThrough { topic_id: 2, messages }))
+            .await
+            .unwrap();
+        while run_round(&node).await == Some(Round::Paused) {}
+        let queue = node.state.read().topics[&TopicId(1)].queues[0];
+        assert!(queue.max.distance_from(queue.min) >= (number + 1).min(46), "{queue:?}");
+    }
+    assert!(node.state.read().topics[&TopicId(1)].queues[0].min > QueueOffset(0));
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn entry_that_wrote_to_many_queues_is_trimmed_in_batches() {
     let (node, raft, _directory) = single_node_fixture_with(|_| ()).await;
     node.wait_for_leadership().await;
