@@ -40,6 +40,11 @@ scale) ## sends under background load, name servers and topic moves; ROWS="topic
     read -r -a rows <<< "${ROWS:-}"
     python3 benchmarks/scale.py "${rows[@]}"
     ;;
+large) ## one node with a large store; MILLIONS=20 sets its messages, and STEPS="fill restart drain backup timers expire" selects steps
+    prepare
+    read -r -a steps <<< "${STEPS:-}"
+    python3 benchmarks/large.py "$SERVER_BINARY" "${steps[@]}"
+    ;;
 jms) ## JMS sends and latency against Artemis, and the memory of idle connections and temporary queues; OPTIONS=--quick shortens it
     [[ -n ${SERVER_BINARY:-} ]] || prepare
     scripts/setup.sh java

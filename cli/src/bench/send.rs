@@ -31,6 +31,10 @@ pub struct SendArgs {
           value_parser = clap::value_parser!(u32).range(1..))]
     message_groups: Option<u32>,
 
+    /// Give each message a tag and a random key, which the broker indexes
+    #[arg(long, conflicts_with = "remoting")]
+    tag_and_key: bool,
+
     /// Schedule all messages for delivery this many seconds after the run starts; for delay topics
     #[arg(long, value_name = "SECONDS")]
     due_in_seconds: Option<f64>,
@@ -77,11 +81,12 @@ pub(crate) async fn run(
         .map(|due_in| DeliveryWindow { from: SystemTime::now() + due_in, spread });
     let is_remoting = args.remoting;
     let message_groups = args.message_groups;
+    let tag_and_key = args.tag_and_key;
     let args = args.load;
     let measured = if is_remoting {
         remoting_load(&args, endpoint).await?
     } else {
-        load(&args, endpoint, due, message_groups).await?
+        load(&args, endpoint, due, message_groups, tag_and_key).await?
     };
     let report = Report {
         bench: "send",
@@ -100,6 +105,7 @@ async fn load(
     endpoint: &EndpointArgs,
     due: Option<DeliveryWindow>,
     message_groups: Option<u32>,
+    tag_and_key: bool,
 ) -> Result<LoadStats, Failure> {
     let plan = args.plan()?;
     let producers = Arc::new(args.producers(endpoint).await?);
@@ -115,6 +121,8 @@ async fn load(
                 let message_group = message_groups.map(|count| rand::random_range(0..count));
                 let message = || OutgoingMessage {
                     message_group: message_group.map(|number| number.to_string()),
+                    tag: tag_and_key.then(|| "bench".to_owned()),
+                    keys: Vec::from_iter(tag_and_key.then(|| rand::random::<u64>().to_string())),
                     deliver_at: due.map(DeliveryWindow::sample),
                     ..OutgoingMessage::new(body.clone())
                 };
