@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Leadership, Member, leadership, match_index};
 use crate::latency::SLOW;
+use crate::network::probe::fetch_verified_status;
 use crate::network::quorum_latency;
 use crate::types::NodeId;
 
@@ -84,7 +85,7 @@ pub(super) async fn check_leader(member: Arc<Member>, leadership: watch::Receive
             step_down(&member, metrics.vote.leader_id.term, successor).await;
         } else if !is_serving
             && member.has_backlog()
-            && let Some(successor) = find_current_voter(&member)
+            && let Some(successor) = Box::pin(find_current_voter(&member)).await
         {
             tracing::warn!(
                 successor,
@@ -212,14 +213,21 @@ fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
     reports.keys().copied().max_by_key(rank)
 }
 
-/// Returns a voter that has this leader's whole log and is not demoted.
-fn find_current_voter(member: &Member) -> Option<NodeId> {
+/// Returns a voter that has this leader's whole log and no backlog. A former slow leader is the last resort.
+async fn find_current_voter(member: &Member) -> Option<NodeId> {
     let metrics = member.metrics();
-    let reports = recent_reports(member);
-    member.other_voters().into_iter().find(|node_id| {
-        reports.get(node_id).is_some_and(|report| !report.is_demoted)
-            && match_index(&metrics, *node_id) >= metrics.last_log_index
-    })
+    let mut voters = member.other_voters();
+    voters.retain(|node_id| match_index(&metrics, *node_id) >= metrics.last_log_index);
+    voters.sort_by_key(|node_id| member.health.is_demoted(*node_id));
+    for node_id in voters {
+        let node = member.address_book.get(node_id).unwrap_or_default();
+        if let Ok(status) = fetch_verified_status(&node).await
+            && Some(status.applied_index + BACKLOG_ENTRIES_MAX) >= metrics.last_log_index
+        {
+            return Some(node_id);
+        }
+    }
+    None
 }
 
 /// Ends this node's leadership in `term`. If the fault also defeats the transfer to `successor`, the
