@@ -198,7 +198,7 @@ fn backup_of_version_0_2_0_is_rejected_and_left_unchanged() {
     let restored = restore.current_dir(root).output().unwrap();
     assert!(!restored.status.success(), "{restored:?}");
     let error = String::from_utf8_lossy(&restored.stderr);
-    for part in ["has format 2", "only format 3", "use the version that created the backup"] {
+    for part in ["has format 2", "only formats 3 to 4", "use the version that created the backup"] {
         assert!(error.contains(part), "{part} is not in {error}");
     }
     assert!(read_tree(root) == before, "a rejected restore must not change or create files");
