@@ -80,7 +80,8 @@ pub(super) fn omits_client(request: &ClientRequest<'_>, group: &str) -> bool {
 
 /// Makes the client rebalance throughout an omission that starts now, and once after it.
 fn schedule_rebalances(request: &ClientRequest<'_>, group: &str) {
-    for number in 0..=OMISSION.div_duration_f32(REBALANCE_INTERVAL) as u32 + 1 {
-        request.session.rebalance_after(request.caller, group, number * REBALANCE_INTERVAL, || ());
-    }
+    let now = Instant::now();
+    let numbers = 0..=OMISSION.div_duration_f32(REBALANCE_INTERVAL) as u32 + 1;
+    let times = numbers.map(|number| now + number * REBALANCE_INTERVAL);
+    request.session.rebalance_at(request.caller, group, times.collect());
 }

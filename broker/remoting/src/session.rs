@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -78,8 +78,8 @@ pub(super) struct Session {
     first_group_query: OnceLock<Instant>,
     pub(super) readers: Readers,
     pub(super) pull_restarts: Restarts,
-    /// Whether [`Self::schedule_rebalance`] has a notification pending.
-    is_rebalance_scheduled: Arc<AtomicBool>,
+    /// The time of the last notification that [`Self::schedule_rebalance`] has scheduled.
+    rebalance_due: Mutex<Option<Instant>>,
     notifications: mpsc::Sender<QueuedNotification>,
     /// The history of the client's route requests, if it uses this node as its name server.
     pub(super) route_requester: Mutex<RouteRequester>,
@@ -156,7 +156,7 @@ impl Session {
             joined_groups: Default::default(),
             first_heartbeat_wait: OnceLock::new(),
             first_group_query: OnceLock::new(),
-            is_rebalance_scheduled: Arc::default(),
+            rebalance_due: Mutex::default(),
             notifications,
             route_requester,
             is_java: Default::default(),
@@ -317,30 +317,25 @@ impl Session {
 
     /// Makes the client rebalance after `REBALANCE_DELAY`, unless that is already scheduled.
     pub(super) fn schedule_rebalance(&self, caller: &RequestContext, group: &str) {
-        if self.is_rebalance_scheduled.swap(true, Ordering::Relaxed) {
-            return;
+        let now = Instant::now();
+        let mut due = self.rebalance_due.lock();
+        if due.is_none_or(|due| due <= now) {
+            self.rebalance_at(caller, group, vec![*due.insert(now + REBALANCE_DELAY)]);
         }
-        let is_scheduled = self.is_rebalance_scheduled.clone();
-        let on_due = move || is_scheduled.store(false, Ordering::Relaxed);
-        self.rebalance_after(caller, group, REBALANCE_DELAY, on_due);
     }
 
-    /// Calls `on_due` after `delay`, and then makes the client rebalance.
-    pub(super) fn rebalance_after(
-        &self,
-        caller: &RequestContext,
-        group: &str,
-        delay: Duration,
-        on_due: impl FnOnce() + Send + 'static,
-    ) {
+    /// Makes the client rebalance at each of `times`, which are in ascending order.
+    pub(super) fn rebalance_at(&self, caller: &RequestContext, group: &str, times: Vec<Instant>) {
         let permit = caller.response_permit.for_client(&caller.client_key);
-        let notification = (Notification::MembersChanged(group.to_owned()), permit);
+        let group = group.to_owned();
         let notifications = self.notifications.clone();
         tokio::spawn(self.disconnected.clone().run_until_cancelled_owned(async move {
-            tokio::time::sleep(delay).await;
-            on_due();
-            // If the queue is full, the client's periodic rebalance catches up within 20 s.
-            let _ = notifications.try_send(notification);
+            for time in times {
+                tokio::time::sleep_until(time).await;
+                let notification = Notification::MembersChanged(group.clone());
+                // If the queue is full, the client's periodic rebalance catches up within 20 s.
+                let _ = notifications.try_send((notification, permit.clone()));
+            }
         }));
     }
 

@@ -13,7 +13,7 @@ use openraft::{ReadPolicy, ServerState};
 use raftmq_env::time::Instant;
 use tokio::sync::{oneshot, watch};
 
-use super::progress::BACKLOG_ENTRIES_MAX;
+use super::progress::is_backlog;
 use super::{Member, Metrics, match_index};
 use crate::error::MemberError;
 use crate::network::address_book::STOP_TIMEOUT;
@@ -189,11 +189,11 @@ impl Member {
             let applied = self.applied().index();
             let status = fetch_verified_status(&node).await;
             let status = status.map_err(|_| MemberError::Unreachable(node_id))?;
-            let entries = applied.saturating_sub(status.applied_index);
-            if entries <= BACKLOG_ENTRIES_MAX {
+            if !is_backlog(status.applied_index, applied) {
                 return Ok(());
             }
             if started.elapsed() >= BACKLOG_TIMEOUT {
+                let entries = applied - status.applied_index;
                 return Err(MemberError::Backlog { node_id, entries });
             }
             tokio::time::sleep(PROBE_INTERVAL).await;

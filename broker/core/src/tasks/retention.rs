@@ -42,7 +42,7 @@ const COMPACTED_BYTES_MIN: u64 = 1 << 20;
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let expiry = stop.run_until_cancelled(expire_messages(&node));
-        let compaction = stop.run_until_cancelled(compact_state(&node));
+        let compaction = stop.run_until_cancelled(run_compactions(&node));
         tokio::join!(run_rounds(&node, &stop), expiry, compaction);
     })
 }
@@ -127,37 +127,42 @@ async fn prune_indexes(node: &Node) {
     }
 }
 
-/// Returns the space of deleted index rows to the disk, which RocksDB would do only under further writes.
-async fn compact_state(node: &Node) {
+async fn run_compactions(node: &Node) {
     let mut freed_bytes = 0;
     loop {
+        compact_state(node, &mut freed_bytes).await;
         wait_for_next_round(node, false).await;
-        let measure = |node: &Node| {
-            let store = node.raft.store();
-            let mut ranges = key_index::deleted_ranges(store);
-            ranges.retain(|keys| store.disk_bytes(keys) >= COMPACTED_BYTES_MIN);
-            let deleted_bytes: u64 = ranges.iter().map(|keys| store.disk_bytes(keys)).sum();
-            (ranges, deleted_bytes, node.raft.state_sizes())
-        };
-        let Some((mut ranges, deleted_bytes, sizes)) = node.spawn_blocking(measure).await else {
-            return;
-        };
-        metrics::gauge!("raftmq_state_store_bytes").set(sizes.store_bytes as f64);
-        metrics::gauge!("raftmq_snapshot_bytes").set(sizes.snapshot_bytes as f64);
-        if ranges.is_empty() {
-            continue;
-        }
-        // The other rows of the deleted messages are spread over the store. Rewriting it needs free space,
-        // and pays off once the indexes have lost half as much as remains.
-        freed_bytes += deleted_bytes;
-        let rest_bytes = sizes.store_bytes.saturating_sub(deleted_bytes);
-        if 2 * freed_bytes >= rest_bytes && node.raft.status().disk_free_bytes >= 4 * rest_bytes {
-            ranges.push(vec![]..vec![u8::MAX]);
-            freed_bytes = 0;
-        }
-        if let Err(error) = node.raft.compact_state(ranges).await {
-            tracing::warn!(%error, "failed to compact the state store");
-        }
+    }
+}
+
+/// Reports the size of the state store, and frees the space of deleted index rows, which RocksDB would do only
+/// under further writes. `freed_bytes` is the size of those rows since the last full compaction.
+async fn compact_state(node: &Node, freed_bytes: &mut u64) {
+    let measure = |node: &Node| {
+        let store = node.raft.store();
+        let mut ranges = key_index::deleted_ranges(store);
+        ranges.retain(|keys| store.disk_bytes(keys) >= COMPACTED_BYTES_MIN);
+        let deleted_bytes: u64 = ranges.iter().map(|keys| store.disk_bytes(keys)).sum();
+        (ranges, deleted_bytes, node.raft.state_sizes())
+    };
+    let Some((mut ranges, deleted_bytes, sizes)) = node.spawn_blocking(measure).await else {
+        return;
+    };
+    metrics::gauge!("raftmq_state_store_bytes").set(sizes.store_bytes as f64);
+    metrics::gauge!("raftmq_snapshot_bytes").set(sizes.snapshot_bytes as f64);
+    if ranges.is_empty() {
+        return;
+    }
+    // The other rows of the deleted messages are spread over the store. Rewriting it needs free space,
+    // and pays off once the indexes have lost half as much as remains.
+    *freed_bytes += deleted_bytes;
+    let rest_bytes = sizes.store_bytes.saturating_sub(deleted_bytes);
+    if 2 * *freed_bytes >= rest_bytes && node.raft.status().disk_free_bytes >= 4 * rest_bytes {
+        ranges.push(vec![]..vec![u8::MAX]);
+        *freed_bytes = 0;
+    }
+    if let Err(error) = node.raft.compact_state(ranges).await {
+        tracing::warn!(%error, "failed to compact the state store");
     }
 }
 

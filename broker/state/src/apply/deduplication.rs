@@ -64,9 +64,6 @@ impl ApplyContext<'_> {
         if self.level < 2 {
             return self.add_message_id_row(name, sent, None);
         }
-        let write = |bytes: &mut Vec<u8>, elapsed_ms| {
-            key_index::put_dedup_entry(bytes, sent, elapsed_ms, None);
-        };
-        self.state.idempotency_keys.add(self.batch, self.time_ms, name, false, write);
+        self.state.idempotency_keys.add(self.batch, self.time_ms, name, sent, None);
     }
 }

@@ -558,12 +558,7 @@ impl ApplyContext<'_> {
     }
 
     fn add_message_id_row(&mut self, name: &[u8], sent: &Sent, latest_send_id: Option<u64>) {
-        let write = |bytes: &mut Vec<u8>, elapsed_ms| {
-            key_index::put_dedup_entry(bytes, sent, elapsed_ms, latest_send_id);
-        };
-        // A producer can reuse one ID without limit, so those rows must not accumulate.
-        let replaces = latest_send_id.is_some();
-        self.state.message_id_index.add(self.batch, self.time_ms, name, replaces, write);
+        self.state.message_id_index.add(self.batch, self.time_ms, name, sent, latest_send_id);
     }
 
     /// Records the latest send that reused a message ID, and restarts the ID's deduplication
@@ -716,10 +711,7 @@ impl ApplyContext<'_> {
     fn index_keys(&mut self, topic_id: TopicId, key_hashes: &[u64], sent: &Sent) {
         for hash in key_hashes {
             let name = key_index::key_name(topic_id, *hash);
-            let write = |bytes: &mut Vec<u8>, elapsed_ms| {
-                key_index::put_dedup_entry(bytes, sent, elapsed_ms, None)
-            };
-            self.state.key_index.add(self.batch, self.time_ms, &name, false, write);
+            self.state.key_index.add(self.batch, self.time_ms, &name, sent, None);
         }
     }
 

@@ -26,7 +26,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::bloom::BloomFilter;
 use crate::keys::{self, BUCKET_MS, table};
-use crate::{DEDUP_WINDOW_IDS, DEDUP_WINDOW_MS, key_index};
+use crate::{DEDUP_WINDOW_IDS, DEDUP_WINDOW_MS, Sent, key_index};
 
 /// The number of shards in the first generations of an hour. Later generations are as large as the
 /// last one. A quiet broker group thus needs little memory, and a busy one has few generations.
@@ -472,17 +472,17 @@ impl LookupTable {
         });
     }
 
-    /// Adds a row. `write_value` gets the milliseconds since the start of the hour, and must call
-    /// [`key_index::put_dedup_entry`]. With `replaces`, the buffered rows with this name are dropped,
-    /// which limits how much one name can add to a page.
+    /// Adds a row for `sent`. A producer can reuse one ID without limit, so a row with a `latest_send_id`
+    /// replaces the buffered rows with its name, which limits how much one name can add to a page.
     pub(crate) fn add(
         &mut self,
         batch: &mut Batch,
         time_ms: u64,
         name: &[u8],
-        replaces: bool,
-        write_value: impl FnOnce(&mut Vec<u8>, u64),
+        sent: &Sent,
+        latest_send_id: Option<u64>,
     ) {
+        let replaces = latest_send_id.is_some();
         let hour = keys::bucket(time_ms);
         let is_open =
             |newest: &Resident| !newest.buffers.is_empty() && newest.generation.hour >= hour;
@@ -500,7 +500,7 @@ impl LookupTable {
         bytes.extend_from_slice(name);
         bytes.push(0);
         let value_start = bytes.len();
-        write_value(bytes, time_ms.saturating_sub(start));
+        key_index::put_dedup_entry(bytes, sent, time_ms.saturating_sub(start), latest_send_id);
         bytes[value_start - 1] = (bytes.len() - value_start) as u8;
         open.add(Row { name, value: &bytes[value_start..], replaces, bytes: &bytes[row_start..] });
     }
@@ -670,6 +670,11 @@ mod tests {
     }
 
     /// Returns a name of 32 bytes.
+    fn sent_to(queue: u8) -> Sent {
+        let queue_id = raftmq_proto::ids::QueueId(queue.into());
+        Sent { queue_id, offset: crate::NO_OFFSET, is_duplicate: false, timer: None }
+    }
+
     fn name(number: usize) -> Vec<u8> {
         number.to_be_bytes().repeat(4)
     }
@@ -693,13 +698,9 @@ mod tests {
         /// Applies a log entry that adds a row for each number. `value` is below 128.
         fn add(&mut self, numbers: Range<usize>, value: u8, replaces: bool) {
             let time_ms = self.time_ms;
-            let write = |bytes: &mut Vec<u8>, elapsed_ms| {
-                bytes.extend([value, 0]);
-                keys::put_varint(bytes, elapsed_ms);
-            };
+            let (sent, send_id) = (sent_to(value), replaces.then_some(1));
             self.apply(|table, _, batch| {
-                numbers
-                    .for_each(|number| table.add(batch, time_ms, &name(number), replaces, write));
+                numbers.for_each(|number| table.add(batch, time_ms, &name(number), &sent, send_id));
             });
         }
 
@@ -840,7 +841,7 @@ mod tests {
         let Fixture { table, store, .. } = &mut Fixture::new();
         let mut batch = store.batch(0);
         for number in 0..SHARD_COUNTS[0] * SHARD_ROWS / 16 {
-            table.add(&mut batch, 1, &name(number).repeat(32), false, |_, _| ());
+            table.add(&mut batch, 1, &name(number).repeat(32), &sent_to(0), None);
         }
         table.finish_entry(&mut batch, 1, 2);
         assert_eq!(table.residents.len(), 2);

@@ -20,7 +20,7 @@ use raftmq_proto::raftmq::ProblemKind;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{BACKLOG_ENTRIES_MAX, STALL_THRESHOLD, TRIAL_BYTES_MAX};
+use super::{STALL_THRESHOLD, TRIAL_BYTES_MAX, is_backlog};
 use crate::clock;
 use crate::latency::{Latencies, SLOW};
 use crate::network::{self, RaftClient, TargetIdentity};
@@ -181,7 +181,7 @@ impl Member {
     pub(super) fn has_backlog(&self) -> bool {
         let metrics = self.metrics();
         let committed = metrics.local_committed.max(metrics.cluster_committed);
-        committed.is_some_and(|id| id.index > self.applied().index() + BACKLOG_ENTRIES_MAX)
+        committed.is_some_and(|id| is_backlog(self.applied().index(), id.index))
     }
 
     /// Enables or disables this node's election timer, according to its current state.

@@ -48,7 +48,7 @@ const SILENCE_ELECTION_TIMEOUTS: u32 = 3;
 const QUORUM_CHECKS: u32 = 5;
 /// The number of unapplied entries with which a node can still lead. One entry takes at most a few
 /// milliseconds to apply.
-pub(super) const BACKLOG_ENTRIES_MAX: u64 = 100;
+const BACKLOG_ENTRIES_MAX: u64 = 100;
 /// The interval at which a slow leader looks for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -213,6 +213,11 @@ fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
     reports.keys().copied().max_by_key(rank)
 }
 
+/// Returns whether a node that has applied the entry `applied` is too far behind `committed` to lead.
+pub(super) fn is_backlog(applied: u64, committed: u64) -> bool {
+    committed > applied + BACKLOG_ENTRIES_MAX
+}
+
 /// Returns a voter that has this leader's whole log and no backlog. A former slow leader is the last resort.
 async fn find_current_voter(member: &Member) -> Option<NodeId> {
     let metrics = member.metrics();
@@ -222,7 +227,7 @@ async fn find_current_voter(member: &Member) -> Option<NodeId> {
     for node_id in voters {
         let node = member.address_book.get(node_id).unwrap_or_default();
         if let Ok(status) = fetch_verified_status(&node).await
-            && Some(status.applied_index + BACKLOG_ENTRIES_MAX) >= metrics.last_log_index
+            && !is_backlog(status.applied_index, metrics.last_log_index.unwrap_or(0))
         {
             return Some(node_id);
         }
