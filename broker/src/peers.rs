@@ -10,6 +10,7 @@ pub fn requests() -> RequestRegistry {
     let mut registry = service::core_requests();
     raftmq_admin::problems::register_requests(&mut registry);
     raftmq_admin::shared_ids::register_requests(&mut registry);
+    registry.register::<raftmq_admin::handlers::GetLastDeletion>();
     raftmq_amqp::register_requests(&mut registry);
     raftmq_catalog::register_requests(&mut registry);
     raftmq_remoting::register_requests(&mut registry);

@@ -109,6 +109,21 @@ fn name_is_reused_only_after_every_broker_group_has_deleted_it() {
 }
 
 #[test]
+fn undelete_restores_the_last_deleted_topic_of_any_broker_group() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    let sent = ["a", "b"].map(|broker_group| {
+        a.ok(&format!("topic create twice --broker-groups {broker_group}"));
+        let sent = send("twice", broker_group, &b.nodes[0].client());
+        a.ok("topic delete twice --execute");
+        sent
+    });
+    for (name, sent) in ["newer", "older"].into_iter().zip(sent.into_iter().rev()) {
+        a.ok(&format!("topic undelete twice --as {name}"));
+        assert_eq!(bodies(a, name), BTreeSet::from([sent]));
+    }
+}
+
+#[test]
 fn clients_work_without_the_owner_and_a_survivor_takes_over() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     a.ok("group create g");

@@ -42,7 +42,7 @@ use raftmq_raft_store::commit_log::ReadError;
 use tonic::Status;
 
 pub use self::groups::ATTEMPTS_MAX;
-pub use self::topics::topic_to_wire;
+pub use self::topics::{GetLastDeletion, topic_to_wire};
 use crate::absent;
 use raftmq_core::log::Record;
 use raftmq_core::node::Node;

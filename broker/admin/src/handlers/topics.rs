@@ -1,12 +1,15 @@
 //! Creates, updates, deletes, restores and describes topics.
 
+use std::time::Duration;
+
 use raftmq_proto::limits::DEDUPLICATION_NAME_BYTES_MAX;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::raftmq::{DestinationKind, MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
-use raftmq_proto::time::LogTime;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_proto::{destination, names, raftmq as wire};
 use raftmq_state::moves::QUEUES_MAX;
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::{
@@ -15,7 +18,10 @@ use super::{
 };
 use raftmq_core::api_types::RESERVED_PROPERTIES;
 use raftmq_core::node::Node;
+use raftmq_core::node::broker_groups::OtherBrokerGroup;
 use raftmq_core::produce::message::{KEYS, SHARDING_KEY};
+use raftmq_core::remote::Destination;
+use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
 use raftmq_state as state;
 use raftmq_state::Topic;
 
@@ -23,6 +29,8 @@ use raftmq_state::Topic;
 const LITE_TOPICS_MAX: u32 = 10_000_000;
 /// The time in which a tool sends the creation of a topic to all of its broker groups.
 const CREATION_WINDOW_MS: u64 = 60_000;
+/// The timeout for another broker group to report its deleted topic.
+const DELETION_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wire::Topic, Status> {
     let mut settings = request.settings.unwrap_or_default();
@@ -480,6 +488,48 @@ pub async fn delete(
     Ok(wire::DeleteTopicResponse { impact, executed: request.execute, ..Default::default() })
 }
 
+/// A request for the most recently deleted topic of a name in a broker group.
+#[derive(Serialize, Deserialize)]
+pub struct GetLastDeletion(String);
+
+impl BrokerRequest for GetLastDeletion {
+    const NAME: &'static str = "get-last-deletion";
+    /// The time of the deletion, and the topic's `uid`.
+    type Response = Option<(WallTime, u64)>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    fn handle<'a>(
+        &'a self,
+        node: &'a Node,
+        _: &'a RequestContext,
+    ) -> HandlerFuture<'a, Self::Response> {
+        let deleted = node.state.read().last_deleted(|topic| topic.name == self.0);
+        let found = deleted.map(|topic| (node.to_wall(LogTime(topic.deleted_ms)), topic.uid));
+        Box::pin(async move { Ok(found) })
+    }
+}
+
+/// Returns `NOT_FOUND` if another broker group has a later topic with the name of `deleted`, so that the request
+/// continues there.
+async fn check_last_deleted(node: &Node, deleted: &wire::TopicRecord) -> Result<(), Status> {
+    let request = GetLastDeletion(deleted.name.clone());
+    let deleted_at = node.to_wall(LogTime(deleted.deleted_ms));
+    for OtherBrokerGroup { route } in node.other_broker_groups().await {
+        let response =
+            node.call_peer(Destination::leader_of(&route), &request, DELETION_QUERY_TIMEOUT);
+        if matches!(response.await, Ok(Some((at, uid))) if at > deleted_at && uid != deleted.uid) {
+            return Err(Status::not_found(format!(
+                "broker group {} has a topic {} that was deleted later; restore that one first",
+                route.name, deleted.name
+            )));
+        }
+    }
+    Ok(())
+}
+
 pub(crate) async fn undelete(
     node: &Node,
     request: wire::UndeleteTopicRequest,
@@ -495,6 +545,7 @@ pub(crate) async fn undelete(
              restore a backup"
         )));
     };
+    check_last_deleted(node, &deleted).await?;
     validate_new_name(&name, deleted.settings())?;
     if !is_catalog_topic(&name) {
         return Err(Status::invalid_argument(format!(
