@@ -9,5 +9,6 @@
 mod pipeline;
 pub mod proposer;
 mod record;
+mod window;
 
 pub use self::record::Record;

@@ -8,10 +8,10 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use raftmq_raft_store::Flush;
 use raftmq_state::command::EncodedCommand;
+use tokio::time::Instant;
 
-/// The total cost in bytes of the entries in flight at which the next entry waits. It bounds the time for which a
-/// command waits behind other clients despite fair queuing, and allows 300 MiB/s at a round trip of 10 ms.
-const WINDOW_BYTES: usize = 3 << 20;
+use super::window::{Sample, Window};
+
 /// The minimum cost of an entry, which limits their number.
 const ENTRY_COST_MIN: usize = 4 << 10;
 
@@ -19,29 +19,42 @@ const ENTRY_COST_MIN: usize = 4 << 10;
 struct Entry {
     commands: Vec<EncodedCommand>,
     cost: usize,
-    /// Completes once the entry has been applied or has failed.
-    completion: BoxFuture<'static, ()>,
+    /// The cost of the entries that were in flight when this one was submitted.
+    cost_ahead: usize,
+    submitted_at: Instant,
+    /// Returns whether the entry has been applied, or has failed.
+    completion: BoxFuture<'static, bool>,
     /// The local flush of the entry, if the next entry waits for it.
     flush: Option<Flush>,
 }
 
 /// The entries in flight, in log order.
-#[derive(Default)]
 pub(super) struct Pipeline {
     entries: VecDeque<Entry>,
     cost: usize,
+    window: Window,
     /// The local flush of the entry that has completed last.
     completed_flush: Option<Flush>,
 }
 
 impl Pipeline {
+    pub(super) fn new() -> Self {
+        let window = Window::new(Instant::now());
+        Self { entries: VecDeque::new(), cost: 0, window, completed_flush: None }
+    }
+
+    /// Returns the cost in bytes at which the next entry takes no further commands.
+    pub(super) fn entry_bytes(&self) -> usize {
+        self.window.entry_bytes()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
     /// Returns whether the window admits another entry.
     pub(super) fn has_capacity(&self) -> bool {
-        self.cost < WINDOW_BYTES
+        self.window.admits(self.cost)
     }
 
     /// Returns the local flush for which the next entry waits, so that commands accumulate while the log writer is
@@ -67,12 +80,20 @@ impl Pipeline {
         &mut self,
         commands: Vec<EncodedCommand>,
         flush: Option<Flush>,
-        completion: BoxFuture<'static, ()>,
+        completion: BoxFuture<'static, bool>,
     ) {
         assert!(self.has_capacity(), "no entry may start while {} bytes are in flight", self.cost);
         let cost = commands.iter().map(EncodedCommand::cost).sum::<usize>().max(ENTRY_COST_MIN);
+        let (cost_ahead, submitted_at) = (self.cost, Instant::now());
         self.cost += cost;
-        self.entries.push_back(Entry { commands, cost, completion, flush });
+        self.entries.push_back(Entry {
+            commands,
+            cost,
+            cost_ahead,
+            submitted_at,
+            completion,
+            flush,
+        });
     }
 
     /// Waits until at least one entry completes, and removes the completed ones. This is cancel safe.
@@ -82,12 +103,18 @@ impl Pipeline {
         let count = self.entries.len();
         poll_fn(|context| {
             self.entries.retain_mut(|entry| {
-                let is_pending = entry.completion.poll_unpin(context).is_pending();
-                if !is_pending {
-                    self.cost -= entry.cost;
-                    self.completed_flush = entry.flush.take();
+                let Poll::Ready(is_applied) = entry.completion.poll_unpin(context) else {
+                    return true;
+                };
+                self.cost -= entry.cost;
+                self.completed_flush = entry.flush.take();
+                if is_applied {
+                    let Entry { cost, cost_ahead, submitted_at, .. } = *entry;
+                    let now = Instant::now();
+                    self.window
+                        .record(&Sample { cost_ahead, cost, latency: now - submitted_at }, now);
                 }
-                is_pending
+                false
             });
             if self.entries.len() < count { Poll::Ready(()) } else { Poll::Pending }
         })
@@ -103,15 +130,15 @@ mod tests {
 
     #[tokio::test]
     async fn window_bounds_the_size_and_the_number_of_entries() {
-        for (bytes, expected) in [(1 << 20, 3), (0, WINDOW_BYTES / ENTRY_COST_MIN)] {
-            let mut pipeline = Pipeline::default();
+        for (bytes, expected) in [(300 << 10, 3), (0, (768 << 10) / ENTRY_COST_MIN)] {
+            let mut pipeline = Pipeline::new();
             let mut pending = Vec::new();
             while pipeline.has_capacity() {
                 let (sender, completion) = oneshot::channel::<()>();
                 pipeline.push(
                     vec![EncodedCommand::new(0, vec![0; bytes], 0)],
                     None,
-                    completion.map(drop).boxed(),
+                    completion.map(|sent| sent.is_ok()).boxed(),
                 );
                 pending.push(sender);
             }

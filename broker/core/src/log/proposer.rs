@@ -1,7 +1,7 @@
 //! Batches commands into Raft log entries.
 //!
 //! Entries are pipelined: the next one starts when the leader's log writer is free, within the window of
-//! `pipeline`. Commands accumulate during a flush, so entries grow when the disk is the limit.
+//! `window`. Commands accumulate during a flush, so entries grow when the disk is the limit.
 //!
 //! An entry costs far more CPU time on all nodes than an extra command in it, which justifies two exceptions
 //! (`docs/decisions/0036-pipelining.md`):
@@ -11,14 +11,16 @@
 //! - Commands that only record the progress of consumers, such as acknowledgements, do not start an
 //!   entry while sends are frequent. They wait briefly and join the entry of the next send.
 //!
-//! When the backlog exceeds one entry, clients are served by fair queuing, and large commands wait
-//! in a separate queue. A client that sends little therefore does not wait behind heavy senders.
+//! *Bulk* commands carry messages, and wait in their own queue. All others, such as those of consumers, are
+//! *control* commands, which go first. When a backlog exceeds one entry, each queue serves its flows by fair
+//! queuing. A flow is a client, or a client and a topic in the bulk queue, so a quiet topic does not wait behind
+//! a peak.
 //!
 //! # Invariants
 //!
 //! - All pops (commands that deliver messages to a consumer) enter the log in submission order, and
-//!   so do the other small commands of one client. The pops that extend an entry ([`ExtendFn`]) are
-//!   not submitted; they take only messages that are not applied yet.
+//!   so do the other commands that one client submits through a [`Slot`]. The pops that extend an entry
+//!   ([`ExtendFn`]) are not submitted; they take only messages that are not applied yet.
 //! - An entry has at most `ENTRY_BYTES_MAX` bytes and makes at most `ENTRY_CHANGES_MAX` changes,
 //!   unless a single command exceeds these limits.
 //! - Entry timestamps never decrease within a term.
@@ -36,11 +38,10 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::pipeline::Pipeline;
+use super::window::ENTRY_BYTES_MAX;
 use raftmq_state::command::{COMMANDS_MAX, Command, EncodedCommand, Time};
 use raftmq_state::{ApplyError, CommandReply, Proposal, SharedState, command};
 
-/// The maximum total size of the commands in one entry.
-const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of changes in one entry. A change is one message, delivery or name that a
 /// command modifies. Each takes up to 10 µs to apply, during which all other requests wait.
 const ENTRY_CHANGES_MAX: usize = COMMANDS_MAX / 2;
@@ -52,16 +53,16 @@ const PIPELINED_ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
 /// The capacity of each queue, in commands. When it is full, callers wait in FIFO order. It exceeds
 /// the number of client requests that can be in flight.
 const QUEUE_LENGTH: usize = 65_536;
-/// The capacity of each queue, in bytes. Commands submitted through a [`Slot`] are small and are
-/// not counted.
-const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// The cost at which a command counts as large. A command's cost is its size or a fixed number of
-/// bytes per change, whichever is greater. An entry counts as large at this size, or when it has
-/// half of `ENTRY_CHANGES_MAX` changes.
+/// The capacity of each queue in bytes, for its small commands and again for the others. Commands submitted through
+/// a [`Slot`] are not counted.
+const QUEUE_BYTES_MAX: usize = 16 << 20;
+/// The size in bytes up to which a command is small, so that it does not wait for the capacity that a backlog of
+/// batches occupies.
+const SMALL_BYTES_MAX: usize = 16 << 10;
+/// The size at which an entry counts as large. So does one with half of `ENTRY_CHANGES_MAX` changes.
 const LARGE_BYTES: usize = 64 << 10;
-/// The head start, in bytes of cost, that fair queuing gives each client over commands without a
-/// client, such as pops and admin commands.
-const CLIENT_HEAD_START_BYTES: u64 = 16 << 10;
+/// The cost in bytes that fair queuing charges for a command without a flow, such as a pop or an admin command.
+const UNATTRIBUTED_COST_BYTES: u64 = 16 << 10;
 /// The time after an entry with sends for which progress commands wait for the next entry. They
 /// wait only if such entries are on average less than half this time apart.
 const PROGRESS_DELAY_MAX: Duration = Duration::from_millis(5);
@@ -112,9 +113,8 @@ pub(crate) fn for_client<F: Future>(
 
 /// A command that waits to be added to an entry.
 struct Queued {
-    /// The fair queuing key. Commands with `None` are charged to no client and keep their relative
-    /// order.
-    client: Option<u64>,
+    /// The fair queuing key. Commands with `None` keep their relative order.
+    flow: Option<u64>,
     command: EncodedCommand,
     /// Whether the command starts an entry instead of waiting for the next send.
     is_urgent: bool,
@@ -159,8 +159,8 @@ impl Arrivals {
 /// A handle for proposing commands. Cheap to clone.
 #[derive(Clone)]
 pub struct Proposer {
-    small: Queue,
-    large: Queue,
+    control: Queue,
+    bulk: Queue,
 }
 
 /// The sending side of a command queue, bounded by count and by size.
@@ -168,8 +168,8 @@ pub struct Proposer {
 struct Queue {
     proposals: mpsc::UnboundedSender<Queued>,
     slots: Arc<Semaphore>,
-    /// One permit for each byte that may still be queued.
-    byte_budget: Arc<Semaphore>,
+    /// One permit for each byte that may still be queued, in small commands and in the others.
+    byte_budgets: [Arc<Semaphore>; 2],
     arrivals: Arc<Arrivals>,
     raft: RaftHandle,
 }
@@ -177,9 +177,9 @@ struct Queue {
 impl Queue {
     fn new(raft: RaftHandle, arrivals: Arc<Arrivals>) -> (Self, FairQueue) {
         let (proposals, receiver) = mpsc::unbounded_channel();
-        let [slots, byte_budget] =
-            [QUEUE_LENGTH, QUEUE_BYTES_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        (Self { proposals, slots, byte_budget, arrivals, raft }, FairQueue::new(receiver))
+        let slots = Arc::new(Semaphore::new(QUEUE_LENGTH));
+        let byte_budgets = [(); 2].map(|()| Arc::new(Semaphore::new(QUEUE_BYTES_MAX)));
+        (Self { proposals, slots, byte_budgets, arrivals, raft }, FairQueue::new(receiver))
     }
 
     async fn slot(&self) -> Result<Slot, ProposeError> {
@@ -195,9 +195,9 @@ impl Queue {
 
     /// Waits until the queue has capacity for `bytes` more bytes, and reserves it.
     async fn reserve_bytes(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let bytes = bytes.min(QUEUE_BYTES_MAX) as u32;
+        let budget = self.byte_budgets[usize::from(bytes > SMALL_BYTES_MAX)].clone();
         // Acquiring fails only if the semaphore is closed, which never happens.
-        self.byte_budget.clone().acquire_many_owned(bytes).await.ok()
+        budget.acquire_many_owned(bytes.min(QUEUE_BYTES_MAX) as u32).await.ok()
     }
 }
 
@@ -215,13 +215,13 @@ impl Slot {
     /// Queues `command` and returns a handle to its result. A command that only records the
     /// progress of consumers may wait a few milliseconds for the next entry.
     pub fn submit(self, command: &Command) -> Submitted {
-        let client = match command {
+        let flow = match command {
             // A pop continues at the queue offsets where earlier pops ended, including those of
             // other clients, so fair queuing must not reorder pops.
             Command::Pop(_) => None,
             _ => current_client(),
         };
-        self.send(client, command::encode(command), None)
+        self.send(flow, command::encode(command), None)
     }
 
     /// Like [`Self::submit`], for a progress command that must not wait for the next entry.
@@ -231,7 +231,7 @@ impl Slot {
 
     fn send(
         self,
-        client: Option<u64>,
+        flow: Option<u64>,
         command: EncodedCommand,
         bytes_permit: Option<OwnedSemaphorePermit>,
     ) -> Submitted {
@@ -242,7 +242,7 @@ impl Slot {
                 let _slot_permit = self.permit;
                 let _bytes_permit = bytes_permit;
                 let proposal =
-                    Queued { client, command, is_urgent, reply, _slot_permit, _bytes_permit };
+                    Queued { flow, command, is_urgent, reply, _slot_permit, _bytes_permit };
                 // A failed send drops `reply`, so the receiver reports that the proposer has
                 // stopped.
                 let _ = self.proposals.send(proposal);
@@ -287,27 +287,27 @@ impl Proposer {
     /// handle is dropped. Replies are delivered on the current runtime.
     pub fn start(raft: RaftHandle, state: Arc<SharedState>, extend: ExtendFn) -> Self {
         let arrivals = Arc::new(Arrivals::default());
-        let (small, small_backlog) = Queue::new(raft.clone(), arrivals.clone());
-        let (large, large_backlog) = Queue::new(raft.clone(), arrivals.clone());
-        let batcher = Batcher::new(small_backlog, large_backlog);
+        let (control, control_backlog) = Queue::new(raft.clone(), arrivals.clone());
+        let (bulk, bulk_backlog) = Queue::new(raft.clone(), arrivals.clone());
+        let batcher = Batcher::new(control_backlog, bulk_backlog);
         let task = run(raft.clone(), state, extend, batcher, arrivals, task::Handle::current());
         raft.spawn_on_replica_thread(task);
-        Self { small, large }
+        Self { control, bulk }
     }
 
     /// Returns the number of commands that are waiting to be added to an entry.
     pub(crate) fn waiting_count(&self) -> usize {
         let waiting = |queue: &Queue| QUEUE_LENGTH - queue.slots.available_permits();
-        waiting(&self.small) + waiting(&self.large)
+        waiting(&self.control) + waiting(&self.bulk)
     }
 
-    /// Reserves a slot in the queue for small commands, waiting if the queue is full.
+    /// Reserves a slot in the queue for control commands, waiting if the queue is full.
     ///
     /// # Errors
     /// Fails only if the semaphore of the queue is closed, which never happens. If the proposer has
     /// stopped, [`Submitted::outcome`] reports that.
     pub async fn slot(&self) -> Result<Slot, ProposeError> {
-        self.small.slot().await
+        self.control.slot().await
     }
 
     /// Proposes a command and returns its typed reply, or the reason why the state machine rejected
@@ -330,21 +330,20 @@ impl Proposer {
     /// See [`ProposeError`].
     pub async fn propose(&self, command: &Command) -> ProposeResult {
         let record_bytes = command.record_bytes();
-        if record_bytes >= LARGE_BYTES {
-            // Reserve capacity before encoding, which copies the small records.
-            let bytes_permit = self.large.reserve_bytes(record_bytes).await;
-            let slot = self.large.slot().await?;
-            let submitted = slot.send(current_client(), command::encode(command), bytes_permit);
-            return submitted.outcome().await;
+        if record_bytes == 0 {
+            return self.propose_encoded(command::encode(command)).await;
         }
-        self.propose_encoded(command::encode(command)).await
+        let topic = command.sends().first().map_or(0, |send| send.topic_id.get());
+        let flow = current_client().map(|client| client ^ u64::from(topic));
+        // Reserve capacity before encoding, which copies the small records.
+        let bytes_permit = self.bulk.reserve_bytes(record_bytes).await;
+        self.bulk.slot().await?.send(flow, command::encode(command), bytes_permit).outcome().await
     }
 
-    /// Like [`Self::propose`], but for a command that is already encoded.
+    /// Like [`Self::propose`], but for a control command that is already encoded.
     pub(crate) async fn propose_encoded(&self, command: EncodedCommand) -> ProposeResult {
-        let queue = if command.cost() < LARGE_BYTES { &self.small } else { &self.large };
-        let bytes_permit = queue.reserve_bytes(command.size()).await;
-        queue.slot().await?.send(current_client(), command, bytes_permit).outcome().await
+        let bytes_permit = self.control.reserve_bytes(command.size()).await;
+        self.slot().await?.send(current_client(), command, bytes_permit).outcome().await
     }
 }
 
@@ -367,7 +366,7 @@ async fn run(
     arrivals: Arc<Arrivals>,
     clients: task::Handle,
 ) {
-    let mut pipeline = Pipeline::default();
+    let mut pipeline = Pipeline::new();
     let mut pacing = Pacing::Immediate;
     // The number of urgent commands in all entries so far.
     let mut proposed = 0;
@@ -388,9 +387,11 @@ async fn run(
                 continue;
             }
             Some(()) = OptionFuture::from(flush.as_mut().map(Flush::wait)) => continue,
-            first = batcher.next(), if can_propose => {
-                let Some(first) = first else { break };
-                batcher.fill(first);
+            is_open = batcher.wait_for_command(), if can_propose => {
+                if !is_open {
+                    break;
+                }
+                batcher.fill(pipeline.entry_bytes());
                 if batcher.batch.is_minor() && !batcher.is_backlogged {
                     continue;
                 }
@@ -419,17 +420,19 @@ async fn wait_until(deadline: Option<Instant>) {
     }
 }
 
-/// The receiving side of a command queue. Under a backlog, it orders commands by start-time fair
-/// queuing.
+/// The receiving side of a command queue. Under a backlog, it orders commands by self-clocked fair queuing
+/// (Golestani, 1994).
 struct FairQueue {
     receiver: mpsc::UnboundedReceiver<Queued>,
-    /// The backlog, ordered by (virtual start time, sequence number). A client's command starts
-    /// where its previous command ends, so clients that have used less go first.
+    /// The next command, if it has already left the backlog or the receiver.
+    head: Option<Queued>,
+    /// The backlog, ordered by (virtual finish time, sequence number). A command starts where the previous one of
+    /// its flow finishes, so flows that have used less go first.
     backlog: BTreeMap<(u64, u64), Queued>,
-    /// The virtual start time of the most recently dequeued command.
+    /// The virtual finish time of the most recently dequeued command.
     virtual_time: u64,
-    /// The virtual start time of the next command of each client that is ahead of `virtual_time`.
-    next_starts: HashMap<u64, u64>,
+    /// The virtual finish time of the last command of each flow that is ahead of `virtual_time`.
+    finish_times: HashMap<u64, u64>,
     next_sequence: u64,
 }
 
@@ -437,49 +440,71 @@ impl FairQueue {
     fn new(receiver: mpsc::UnboundedReceiver<Queued>) -> Self {
         Self {
             receiver,
+            head: None,
             backlog: Default::default(),
             virtual_time: 0,
-            next_starts: Default::default(),
+            finish_times: Default::default(),
             next_sequence: 0,
         }
     }
 
-    /// Waits for the next command. Returns `None` once all senders have been dropped.
-    async fn next(&mut self) -> Option<Queued> {
-        match self.try_next() {
-            Some(next) => Some(next),
-            None => self.receiver.recv().await,
+    fn is_empty(&self) -> bool {
+        self.head.is_none() && self.backlog.is_empty() && self.receiver.is_empty()
+    }
+
+    /// Waits until there is a command. Returns `None` once all senders have been dropped.
+    async fn wait_for_command(&mut self) -> Option<()> {
+        if self.is_empty() {
+            self.head = Some(self.receiver.recv().await?);
         }
+        Some(())
     }
 
     /// Returns the next command without waiting.
     fn try_next(&mut self) -> Option<Queued> {
-        let Some(((start, _), next)) = self.backlog.pop_first() else {
+        if self.head.is_some() {
+            return self.head.take();
+        }
+        let Some(((finish, _), next)) = self.backlog.pop_first() else {
             return self.receiver.try_recv().ok();
         };
         assert!(
-            start >= self.virtual_time,
-            "the virtual time must not decrease from {} to {start}, which would reorder pops",
+            finish >= self.virtual_time,
+            "the virtual time must not decrease from {} to {finish}, which would reorder pops",
             self.virtual_time
         );
-        self.virtual_time = start;
+        self.virtual_time = finish;
         Some(next)
     }
 
-    /// Assigns a virtual start time to each newly received command and moves it to the backlog.
+    /// Moves commands to `batch` until their cost reaches `cost`, or one does not fit. Returns whether it has left
+    /// any behind for one of these reasons.
+    fn move_to(&mut self, batch: &mut Batch, cost: usize) -> bool {
+        let end = batch.cost + cost;
+        while batch.cost < end {
+            let Some(next) = self.try_next() else { return false };
+            if !batch.fits(&next.command) {
+                self.head = Some(next);
+                break;
+            }
+            batch.push(next);
+        }
+        !self.is_empty()
+    }
+
+    /// Assigns a virtual finish time to each newly received command and moves it to the backlog.
     fn schedule_received(&mut self) {
-        self.next_starts.retain(|_, start| *start > self.virtual_time);
+        self.finish_times.retain(|_, finish| *finish > self.virtual_time);
         while let Ok(proposal) = self.receiver.try_recv() {
-            let start = match proposal.client {
-                Some(client) => {
-                    let next = self.next_starts.entry(client).or_insert(self.virtual_time);
-                    let start = *next;
-                    *next += proposal.command.cost() as u64;
-                    start
+            let finish = match proposal.flow {
+                Some(flow) => {
+                    let finish = self.finish_times.entry(flow).or_insert(self.virtual_time);
+                    *finish += proposal.command.cost() as u64;
+                    *finish
                 }
-                None => self.virtual_time + CLIENT_HEAD_START_BYTES,
+                None => self.virtual_time + UNATTRIBUTED_COST_BYTES,
             };
-            self.backlog.insert((start, self.next_sequence), proposal);
+            self.backlog.insert((finish, self.next_sequence), proposal);
             self.next_sequence += 1;
         }
     }
@@ -523,10 +548,6 @@ impl Batch {
         );
     }
 
-    fn is_full(&self) -> bool {
-        self.changes >= ENTRY_CHANGES_MAX || self.cost >= ENTRY_BYTES_MAX
-    }
-
     fn is_large(&self) -> bool {
         self.size >= LARGE_BYTES || self.changes >= ENTRY_CHANGES_MAX / 2
     }
@@ -537,17 +558,15 @@ impl Batch {
     }
 }
 
-/// Forms entries from the queues of small and large commands.
+/// Forms entries from the queues of control and bulk commands.
 struct Batcher {
-    small: FairQueue,
-    large: FairQueue,
+    control: FairQueue,
+    bulk: FairQueue,
     /// The commands of the next entry. Between entries, it holds waiting progress commands.
     batch: Batch,
-    /// A command that did not fit into the previous entry.
-    overflow: Option<Queued>,
-    /// Whether a large command goes next if both queues have commands.
-    large_first: bool,
-    /// Whether the previous entry was full, which enables fair queuing.
+    /// Whether the next entry starts with a bulk command, because it did not fit behind control commands.
+    is_bulk_first: bool,
+    /// Whether the previous entry left commands behind, which enables fair queuing.
     is_backlogged: bool,
     /// The time of the last entry with sends.
     last_send: Option<Instant>,
@@ -556,68 +575,43 @@ struct Batcher {
 }
 
 impl Batcher {
-    fn new(small: FairQueue, large: FairQueue) -> Self {
+    fn new(control: FairQueue, bulk: FairQueue) -> Self {
         Self {
-            small,
-            large,
+            control,
+            bulk,
             batch: Batch::default(),
-            overflow: None,
-            large_first: false,
+            is_bulk_first: false,
             is_backlogged: false,
             last_send: None,
             send_interval: PROGRESS_DELAY_MAX,
         }
     }
 
-    /// Waits for the first command of the next entry. Returns `None` once all senders have been
-    /// dropped.
-    async fn next(&mut self) -> Option<Queued> {
-        // Let a large command overtake a small command in `overflow`. Otherwise large commands
-        // would starve for as long as every entry leaves a small command behind.
-        let is_small = |proposal: &Queued| proposal.command.cost() < LARGE_BYTES;
-        let may_overtake = self.large_first && self.overflow.as_ref().is_some_and(is_small);
-        let large = if may_overtake { self.large.try_next() } else { None };
-        let next = match large.or_else(|| self.overflow.take()) {
-            Some(next) => Some(next),
-            None if self.large_first => tokio::select! {
-                biased;
-                Some(large) = self.large.next() => Some(large),
-                small = self.small.next() => small,
-            },
-            None => tokio::select! {
-                biased;
-                Some(small) = self.small.next() => Some(small),
-                large = self.large.next() => large,
-            },
-        };
-        self.large_first = next.as_ref().is_some_and(is_small);
-        next
+    /// Waits until a queue has a command. Returns `false` once all senders have been dropped.
+    async fn wait_for_command(&mut self) -> bool {
+        tokio::select! {
+            biased;
+            Some(()) = self.control.wait_for_command() => true,
+            Some(()) = self.bulk.wait_for_command() => true,
+            else => false,
+        }
     }
 
-    /// Adds `first` and all queued commands that fit to the batch. The first command that does not
-    /// fit is kept for the next entry.
-    fn fill(&mut self, first: Queued) {
+    /// Adds queued commands with a total cost of about `cost` to the batch. Control commands go first, but cannot
+    /// starve the producers, who get a quarter of `cost` in addition.
+    fn fill(&mut self, cost: usize) {
+        let Self { control, bulk, batch, .. } = self;
         if self.is_backlogged {
-            self.small.schedule_received();
-            self.large.schedule_received();
+            control.schedule_received();
+            bulk.schedule_received();
         }
-        let mut next = Some(first);
-        self.is_backlogged = loop {
-            let Some(proposal) = next else { break false };
-            if !self.batch.fits(&proposal.command) {
-                // No command is overwritten: an earlier one has either been taken below, or has
-                // made the proposer end the previous batch, so that `first` fits.
-                assert!(self.overflow.is_none(), "only one command may wait for the next entry");
-                self.overflow = Some(proposal);
-                break true;
-            }
-            self.batch.push(proposal);
-            if self.batch.is_full() {
-                break true;
-            }
-            let small = self.overflow.take().or_else(|| self.small.try_next());
-            next = small.or_else(|| self.large.try_next());
-        };
+        if self.is_bulk_first {
+            bulk.move_to(batch, 1);
+        }
+        let has_control = control.move_to(batch, cost);
+        let has_bulk = bulk.move_to(batch, cost.saturating_sub(batch.cost).max(cost / 4));
+        self.is_bulk_first = !self.is_bulk_first && bulk.head.is_some();
+        self.is_backlogged = has_control || has_bulk;
     }
 
     /// Returns the time until which a minor batch waits for a send, or `None` if it does not wait.
@@ -628,9 +622,10 @@ impl Batcher {
         if may_wait { Some(self.last_send? + PROGRESS_DELAY_MAX) } else { None }
     }
 
-    /// Returns when the entry after the current batch may start. Under a backlog, waiting would not enlarge it.
+    /// Returns when the entry after the current batch may start. If this one is full, waiting would not enlarge it.
     fn pacing(&self, is_network_fast: bool) -> Pacing {
-        if self.is_backlogged || is_network_fast && self.batch.is_minor() {
+        let is_full = self.control.head.is_some() || self.bulk.head.is_some();
+        if is_full || is_network_fast && self.batch.is_minor() {
             Pacing::Immediate
         } else if is_network_fast && !self.batch.is_large() {
             Pacing::AfterCommit { urgent_count: self.batch.urgent_count }
@@ -698,12 +693,14 @@ async fn propose(
             Err(error) => Err(error),
         };
         drop(guards);
+        let is_applied = outcome.is_ok();
         if replies.len() == 1 {
             send_replies(replies, outcome);
         } else {
             // One task wakes all callers, so that the replies cross threads once.
             clients.spawn(async move { send_replies(replies, outcome) });
         }
+        is_applied
     };
     pipeline.push(commands, flush, Box::pin(completion));
 }

@@ -66,19 +66,34 @@ fn submit_with_changes(
     changes: usize,
 ) {
     let command = EncodedCommand::new(number, vec![0; 504], changes);
-    proposals.send(Queued { client, ..proposal(command) }).unwrap();
+    proposals.send(Queued { flow: client, ..proposal(command) }).unwrap();
 }
 
 fn proposal(command: EncodedCommand) -> Queued {
     let (reply, _) = oneshot::channel();
     let _slot_permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
     let is_urgent = !command.is_progress();
-    Queued { client: None, command, is_urgent, reply, _slot_permit, _bytes_permit: None }
+    Queued { flow: None, command, is_urgent, reply, _slot_permit, _bytes_permit: None }
 }
 
 fn idle_batcher() -> Batcher {
-    let [small, large] = [(); 2].map(|()| FairQueue::new(mpsc::unbounded_channel().1));
-    Batcher::new(small, large)
+    connected_batcher().0
+}
+
+/// Queues one command, and lets the batcher take it.
+fn fill(batcher: &mut Batcher, proposal: Queued) {
+    let is_send = proposal.command.kind == command::SEND;
+    let queue = if is_send { &mut batcher.bulk } else { &mut batcher.control };
+    queue.head = Some(proposal);
+    batcher.fill(ENTRY_BYTES_MAX);
+}
+
+type Sender = mpsc::UnboundedSender<Queued>;
+
+/// Returns a batcher with the senders of its control and bulk queues.
+fn connected_batcher() -> (Batcher, Sender, Sender) {
+    let [(control, first), (bulk, second)] = [(); 2].map(|()| mpsc::unbounded_channel());
+    (Batcher::new(FairQueue::new(first), FairQueue::new(second)), control, bulk)
 }
 
 fn ack() -> Queued {
@@ -101,15 +116,15 @@ fn acknowledgements_join_the_entry_of_the_next_send_only_while_sends_are_frequen
         let mut now = Instant::now();
         for _ in 0..20 {
             now += Duration::from_millis(interval_ms);
-            batcher.fill(if is_send { send() } else { pop() });
+            fill(&mut batcher, if is_send { send() } else { pop() });
             batcher.next_batch(now);
         }
-        batcher.fill(ack());
+        fill(&mut batcher, ack());
         assert!(batcher.batch.is_minor());
         assert_eq!(batcher.hold_until(), waits.then_some(now + PROGRESS_DELAY_MAX));
-        batcher.fill(Queued { is_urgent: true, ..ack() });
+        fill(&mut batcher, Queued { is_urgent: true, ..ack() });
         assert!(batcher.batch.is_minor() && batcher.hold_until().is_none());
-        batcher.fill(send());
+        fill(&mut batcher, send());
         assert!(!batcher.batch.is_minor());
         assert_eq!(batcher.next_batch(now).proposals.len(), 3);
     }
@@ -118,25 +133,23 @@ fn acknowledgements_join_the_entry_of_the_next_send_only_while_sends_are_frequen
 #[tokio::test]
 async fn command_that_fills_an_entry_does_not_join_waiting_acknowledgements() {
     let mut batcher = idle_batcher();
-    batcher.fill(ack());
-    batcher.fill(proposal(send().command.with_changes(COMMANDS_MAX)));
+    fill(&mut batcher, ack());
+    fill(&mut batcher, proposal(send().command.with_changes(COMMANDS_MAX)));
     assert!(batcher.is_backlogged && batcher.next_batch(Instant::now()).is_minor());
     assert_eq!(next_entry(&mut batcher).await, [(None, command::SEND)]);
 }
 
 /// Returns the client and the number of each command in the next entry.
 async fn next_entry(batcher: &mut Batcher) -> Vec<(Option<u64>, u8)> {
-    let first = batcher.next().await.unwrap();
-    batcher.fill(first);
+    assert!(batcher.wait_for_command().await);
+    batcher.fill(ENTRY_BYTES_MAX);
     let batch = batcher.next_batch(Instant::now()).proposals;
-    batch.iter().map(|proposal| (proposal.client, proposal.command.kind)).collect()
+    batch.iter().map(|proposal| (proposal.flow, proposal.command.kind)).collect()
 }
 
 #[tokio::test]
 async fn light_client_does_not_wait_behind_heavy_clients() {
-    let (proposals, receiver) = mpsc::unbounded_channel();
-    let (_large, large_receiver) = mpsc::unbounded_channel();
-    let mut batcher = Batcher::new(FairQueue::new(receiver), FairQueue::new(large_receiver));
+    let (mut batcher, proposals, _bulk) = connected_batcher();
     for number in 0..8 * ENTRY_CHANGES_MAX {
         submit(&proposals, Some(number as u64 % 2), (number / 2 % 256) as u8);
     }
@@ -159,21 +172,43 @@ async fn light_client_does_not_wait_behind_heavy_clients() {
         assert_eq!(next_entry(&mut batcher).await.len(), ENTRY_CHANGES_MAX);
     }
     assert_eq!(next_entry(&mut batcher).await.len(), 4);
-    assert!(batcher.small.backlog.is_empty());
+    assert!(batcher.control.is_empty());
 }
 
 #[tokio::test]
-async fn a_large_command_does_not_wait_for_a_backlog_of_small_ones() {
-    let (small, small_receiver) = mpsc::unbounded_channel();
-    let (large, large_receiver) = mpsc::unbounded_channel();
-    let mut batcher = Batcher::new(FairQueue::new(small_receiver), FairQueue::new(large_receiver));
-    // These commands do not fill an entry exactly, so each entry leaves one behind.
-    (0..200).for_each(|number| submit_with_changes(&small, Some(1), number, 10));
-    let mut commands = next_entry(&mut batcher).await;
-    submit_with_changes(&large, Some(2), 0, ENTRY_CHANGES_MAX);
-    assert_eq!(next_entry(&mut batcher).await, [(Some(2), 0)]);
-    commands.extend(next_entry(&mut batcher).await);
-    assert!((0..).zip(commands).all(|(number, command)| command == (Some(1), number)));
+async fn consumers_go_before_any_number_of_producers_without_starving_them() {
+    let (mut batcher, control, bulk) = connected_batcher();
+    (0..2000).for_each(|client| submit(&bulk, Some(client), 1));
+    next_entry(&mut batcher).await;
+    (0..100).for_each(|_| submit(&control, None, 2));
+    let count = |entry: &[(_, u8)], kind| entry.iter().filter(|(_, own)| *own == kind).count();
+    assert_eq!(count(&next_entry(&mut batcher).await, 2), 100);
+    (0..2000).for_each(|_| submit(&control, None, 2));
+    batcher.fill(128 << 10);
+    let kinds = batcher.batch.proposals.iter().map(|proposal| (None, proposal.command.kind));
+    let entry: Vec<_> = kinds.collect();
+    assert_eq!((count(&entry, 2), count(&entry, 1)), (128, 32));
+}
+
+#[tokio::test]
+async fn commands_that_fill_an_entry_alternate_between_the_queues() {
+    let (mut batcher, control, bulk) = connected_batcher();
+    for _ in 0..4 {
+        submit_with_changes(&control, Some(1), 1, ENTRY_CHANGES_MAX);
+        submit_with_changes(&bulk, Some(2), 2, ENTRY_CHANGES_MAX);
+    }
+    for number in [1, 2].repeat(4) {
+        assert_eq!(next_entry(&mut batcher).await, [(Some(number.into()), number)]);
+    }
+}
+
+#[tokio::test]
+async fn small_send_does_not_wait_for_the_large_sends_of_many_clients() {
+    let (mut batcher, _control, bulk) = connected_batcher();
+    (0..100).for_each(|client| submit_with_changes(&bulk, Some(client), 1, 400));
+    next_entry(&mut batcher).await;
+    submit(&bulk, Some(100), 2);
+    assert!(next_entry(&mut batcher).await.contains(&(Some(100), 2)));
 }
 
 #[tokio::test]
@@ -195,20 +230,18 @@ async fn proposer_waits_for_returning_clients_only_if_many_are_active() {
 #[test]
 fn only_a_small_entry_on_a_fast_network_is_not_pipelined() {
     let mut batcher = idle_batcher();
-    batcher.fill(send());
+    fill(&mut batcher, send());
     assert_eq!(batcher.pacing(false), Pacing::AfterFlush);
     assert_eq!(batcher.pacing(true), Pacing::AfterCommit { urgent_count: 1 });
     for expected in [Pacing::AfterFlush, Pacing::Immediate] {
-        batcher.fill(proposal(send().command.with_changes(ENTRY_CHANGES_MAX / 2)));
+        fill(&mut batcher, proposal(send().command.with_changes(ENTRY_CHANGES_MAX / 2)));
         assert_eq!(batcher.pacing(true), expected);
     }
 }
 
 #[tokio::test]
 async fn commands_with_many_changes_are_split_across_entries() {
-    let (_small, small_receiver) = mpsc::unbounded_channel();
-    let (proposals, receiver) = mpsc::unbounded_channel();
-    let mut batcher = Batcher::new(FairQueue::new(small_receiver), FairQueue::new(receiver));
+    let (mut batcher, _control, proposals) = connected_batcher();
     for client in 0..20 {
         submit_with_changes(&proposals, Some(client), 0, 250);
     }
