@@ -7,7 +7,6 @@
 //! Consumers see the property that delayed a message or made it transactional, and keep it when
 //! they send the message again. `names::ALREADY_APPLIED` keeps it from taking effect twice.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
 
@@ -114,10 +113,13 @@ pub(super) struct IncomingMessage<'a> {
 struct SentProperties<'a>(Vec<(&'a str, &'a str)>);
 
 impl<'a> SentProperties<'a> {
+    #[inline]
     fn get(&self, name: &str) -> Option<&'a str> {
         self.0.iter().rfind(|(other, _)| *other == name).map(|(_, value)| *value)
     }
 
+    // Inlining compares the constant names without a call.
+    #[inline(always)]
     fn remove(&mut self, name: &str) -> Option<&'a str> {
         let value = self.get(name)?;
         self.0.retain(|(other, _)| *other != name);
@@ -412,28 +414,33 @@ fn retries(message: &wire::Message, topic: &str) -> u32 {
 
 fn encode_properties(queued: &QueuedMessage, location: &ClientLocation<'_>) -> String {
     let message = &*queued.message;
-    let keys = message.keys.iter().filter(|key| !key.is_empty()).map(String::as_str);
-    let keys = keys.collect::<Vec<_>>().join(" ");
+    let keys = message::joined_keys(message);
     let applied = applied_property(message);
     let applied = applied.map(|(name, value)| (name, format!("{name}={value}"), value));
-    let mut all: BTreeMap<&str, &str> = message::properties(message, &keys).collect();
+    let mut all = Vec::with_capacity(BROKER_PROPERTIES.len() + message.properties.len());
+    all.extend(message::system_properties(message, &keys));
     if let Some((name, pair, value)) = &applied {
-        all.insert(name, value);
-        all.insert(names::ALREADY_APPLIED, pair);
-        // With this property, the message would start a new transaction if it were sent again.
-        all.remove(PRODUCER_GROUP);
+        all.extend([(*name, value.as_str()), (names::ALREADY_APPLIED, pair)]);
     }
-    all.insert(REGION, DEFAULT_REGION);
-    // Consumers derive the reply topic from this property.
-    all.insert("CLUSTER", location.cluster);
+    // Consumers derive the reply topic from the cluster.
+    all.extend([(REGION, DEFAULT_REGION), ("CLUSTER", location.cluster)]);
     if queued.is_dead_letter {
-        all.insert("DLQ_ORIGIN_TOPIC", &message.topic);
-        all.insert("DLQ_ORIGIN_MESSAGE_ID", &message.message_id);
+        all.extend([
+            ("DLQ_ORIGIN_TOPIC", &*message.topic),
+            ("DLQ_ORIGIN_MESSAGE_ID", &message.message_id),
+        ]);
     }
     // Applications and the Dashboard read the origin of both retries and dead letters from these.
     if message.topic != location.topic {
-        all.insert(RETRY_TOPIC, &message.topic);
-        all.insert("ORIGIN_MESSAGE_ID", &message.message_id);
+        all.extend([(RETRY_TOPIC, &*message.topic), ("ORIGIN_MESSAGE_ID", &message.message_id)]);
+    }
+    let added_count = all.len();
+    for (name, value) in &message.properties {
+        // With its producer group, the message would start a new transaction if it were sent again.
+        let is_hidden = applied.is_some() && name == PRODUCER_GROUP;
+        if !is_hidden && all[..added_count].iter().all(|(added, _)| added != name) {
+            all.push((name, value));
+        }
     }
     // The properties always fit without the broker's additions, because their size was checked on
     // send.
@@ -446,9 +453,7 @@ pub(super) fn add_property(text: &mut String, name: &str, value: &str) -> bool {
     let added = properties::encode([(name, value)]);
     let bytes_max = PROPERTY_BYTES_MAX.saturating_sub(added.len());
     if text.len() > bytes_max {
-        let all = properties::parse(text);
-        let all = all.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        *text = encode_within_limit(all.collect(), bytes_max);
+        *text = encode_within_limit(properties::pairs(text).collect(), bytes_max);
     }
     let fits = text.len() <= bytes_max;
     if fits {
@@ -459,14 +464,14 @@ pub(super) fn add_property(text: &mut String, name: &str, value: &str) -> bool {
 
 /// Encodes the properties, dropping broker-added ones until the result fits in `bytes_max` or none
 /// are left.
-fn encode_within_limit(mut all: BTreeMap<&str, &str>, bytes_max: usize) -> String {
+fn encode_within_limit(mut all: Vec<(&str, &str)>, bytes_max: usize) -> String {
     let mut added = BROKER_PROPERTIES.into_iter();
     loop {
-        let text = properties::encode(all.iter().map(|(name, value)| (*name, *value)));
+        let text = properties::encode(all.iter().copied());
         match added.next() {
-            Some(name) if text.len() > bytes_max => all.remove(name),
+            Some(name) if text.len() > bytes_max => all.retain(|(other, _)| *other != name),
             _ => return text,
-        };
+        }
     }
 }
 

@@ -298,19 +298,22 @@ pub fn index_entries(
     to: QueueOffset,
     mut visit: impl FnMut(QueueOffset, IndexEntry) -> bool,
 ) {
-    if from >= to {
-        return;
-    }
     let mut visit_block = |key: &[u8], value: &[u8]| {
         decode_block(key, value)
             .all(|(offset, entry)| offset < from || offset < to && visit(offset, entry))
     };
     let ids = TopicQueue::new(topic_id, queue_id);
-    let first = block_key(ids, from);
-    if to > block_end(from) {
-        store.scan(&first, &keys::offset_key(table::INDEX, ids, to), visit_block);
-    } else if let Some(value) = store.get(&first) {
-        visit_block(&first, &value);
+    let mut next = from;
+    // Most readers stop within two blocks, and a lookup costs a fraction of a scan.
+    for _ in 0..2 {
+        let key = block_key(ids, next);
+        if next >= to || store.get(&key).is_some_and(|value| !visit_block(&key, &value)) {
+            return;
+        }
+        next = block_end(next);
+    }
+    if next < to {
+        store.scan(&block_key(ids, next), &keys::offset_key(table::INDEX, ids, to), visit_block);
     }
 }
 

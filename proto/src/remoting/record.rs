@@ -212,9 +212,11 @@ pub struct BatchMessage {
 
 /// Encodes the body of a batch send (`MessageDecoder.encodeMessages` in RocketMQ).
 pub fn encode_batch(messages: &[BatchMessage]) -> Bytes {
-    let mut bytes = Vec::new();
-    for BatchMessage { flag, body, properties } in messages {
-        bytes.put_u32((BATCHED_BYTES_MIN + body.len() + properties.len()) as u32);
+    let size =
+        |message: &BatchMessage| BATCHED_BYTES_MIN + message.body.len() + message.properties.len();
+    let mut bytes = Vec::with_capacity(messages.iter().map(size).sum());
+    for message @ BatchMessage { flag, body, properties } in messages {
+        bytes.put_u32(size(message) as u32);
         // Clients set the magic number and the body CRC to zero.
         bytes.put_i64(0);
         bytes.put_i32(*flag);

@@ -251,10 +251,13 @@ impl Member {
                 first.offset.into()..run.last()?.hinted_range()?.end - u64::from(frame_offset);
             let is_intact = |bytes: &[u8]| first.matches_checksum(&bytes[..first.length as usize]);
             let bytes = self.log.read_part(first.index.get(), frame_offset, part, &is_intact)?;
+            // Slices would keep the gaps in memory until the client has read the response.
+            let is_sparse = run.iter().map(|location| location.length as usize).sum::<usize>()
+                < bytes.len() / 2;
             let records = run.iter().map_while(|location| {
-                let offset = (location.hinted_range()?.start - start) as u32;
-                let record =
-                    extract_record(&RecordLocation { offset, ..*location }, &bytes).ok()?;
+                let offset = (location.hinted_range()?.start - start) as usize;
+                let record = bytes.slice(offset..offset + location.length as usize);
+                let record = if is_sparse { Bytes::copy_from_slice(&record) } else { record };
                 (location == first || location.matches_checksum(&record)).then_some(record)
             });
             Some(records.collect())

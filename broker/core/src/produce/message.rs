@@ -71,19 +71,26 @@ pub fn message_type(message: &wire::Message, is_half: bool) -> MessageType {
     }
 }
 
-/// Returns the user and system properties of a message as remoting clients see them. `keys` holds
-/// the message's keys, joined by spaces.
-pub fn properties<'a>(
+/// Returns the keys of a message that are not empty, separated by spaces.
+pub fn joined_keys(message: &wire::Message) -> Cow<'_, str> {
+    if let [key] = &message.keys[..] {
+        return key.into();
+    }
+    let keys = message.keys.iter().filter(|key| !key.is_empty()).map(String::as_str);
+    keys.collect::<Vec<_>>().join(" ").into()
+}
+
+/// Returns the typed fields of a message that remoting clients see as properties. `keys` is the result of
+/// [`joined_keys`].
+pub fn system_properties<'a>(
     message: &'a wire::Message,
     keys: &'a str,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let user_properties =
-        message.properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     let fields = [
         ("UNIQ_KEY", Some(message.message_id.as_str())),
         ("TAGS", message.tag.as_deref()),
         (KEYS, Some(keys).filter(|keys| !keys.is_empty())),
         (SHARDING_KEY, message.message_group.as_deref()),
     ];
-    user_properties.chain(fields.into_iter().filter_map(|(name, value)| Some((name, value?))))
+    fields.into_iter().filter_map(|(name, value)| Some((name, value?)))
 }

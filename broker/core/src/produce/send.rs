@@ -590,10 +590,14 @@ fn check_tag(tag: &str) -> Result<(), InvalidLabel> {
 }
 
 fn check_size(message: &wire::Message) -> Result<(), InvalidMessage> {
-    let keys = message.keys.join(" ");
-    // In the remoting encoding, a separator byte follows each name and each value.
-    let bytes: usize =
-        message::properties(message, &keys).map(|(name, value)| name.len() + value.len() + 2).sum();
+    let keys = message::joined_keys(message);
+    let user_properties =
+        message.properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let properties = user_properties.chain(message::system_properties(message, &keys));
+    // In the remoting encoding, a separator byte follows each name and each value. An empty key counts too.
+    let empty_keys = message.keys.iter().filter(|key| key.is_empty()).count();
+    let bytes =
+        properties.map(|(name, value)| name.len() + value.len() + 2).sum::<usize>() + empty_keys;
     if bytes > PROPERTY_BYTES_MAX { Err(InvalidMessage::LargeProperties(bytes)) } else { Ok(()) }
 }
 
