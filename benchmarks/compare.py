@@ -1,4 +1,4 @@
-"""Compares RaftMQ binaries with each other and with other brokers, in alternating rounds.
+"""Compares RaftMQ binaries with each other and with RocketMQ, in alternating rounds.
 
 docs/internals/performance.md describes the method. The tables are printed, and each round is saved as JSON.
 """
@@ -19,10 +19,10 @@ from typing import Callable, NamedTuple
 
 import compare_cells
 import compare_pulls
-from compare_cells import FLEETS, KILLS, NATIVE_ROWS, SETS, TOPIC_ROWS, Cell
+from compare_cells import APPLICATIONS, FLEETS, KILLS, SEND_ROWS, SETS, TOPIC_ROWS, Cell
 from compare_clients import JavaClient, NativeClient
 from compare_report import describe, report
-from compare_servers import TARGET, Echo, Failure, Kafka, Nats, RaftMq, RocketMq, compiler_us, counter, cpu_us
+from compare_servers import TARGET, Echo, Failure, RaftMq, RocketMq, compiler_us, counter, cpu_us, threads
 from launcher import Timeout, kill
 
 # The node count and the flush mode of each RaftMQ system.
@@ -33,11 +33,9 @@ CONFIGURATIONS = {
     "raftmq-single-async": (1, "async"),
 }
 OTHERS = {
-    "rocketmq": lambda has_grpc: RocketMq("SYNC_FLUSH", has_grpc),
-    "rocketmq-async": lambda has_grpc: RocketMq("ASYNC_FLUSH", has_grpc),
-    "nats": lambda _: Nats(fsync=True),
-    "nats-async": lambda _: Nats(fsync=False),
-    "kafka": lambda _: Kafka(),
+    "rocketmq": lambda has_grpc: RocketMq(1, "SYNC_FLUSH", has_grpc),
+    "rocketmq-async": lambda has_grpc: RocketMq(1, "ASYNC_FLUSH", has_grpc),
+    "rocketmq-dledger": lambda _: RocketMq(3, "SYNC_FLUSH", False),
     "echo": lambda _: Echo(),
 }
 PROTOCOLS = ["remoting", "gRPC"]
@@ -49,7 +47,7 @@ WARM_UP_WINDOW_S = 1
 LEVEL_GROWTH_MAX = 1.05
 # A rate also stays flat while methods wait to be compiled. The JIT compilers of all JVMs together must therefore have
 # been busy for at most this share of the last window.
-LEVEL_COMPILER_SHARE_MAX = 0.5
+LEVEL_COMPILER_SHARE_MAX = 0.1
 
 
 def log(text):
@@ -68,7 +66,7 @@ class Run:
     def __init__(self, options, cleanup):
         self.options = options
         self.cleanup = cleanup
-        self.native = NativeClient(options.binaries[0])
+        self.native = NativeClient(options.binaries[-1])
         self.results = []
         self.failures = []
         self.warnings = []
@@ -99,7 +97,7 @@ class Run:
     def selected_systems(self):
         """Yields the name of each system, and a function that creates its server."""
         options = self.options
-        has_grpc = "gRPC" in options.protocols and not all(cell.needs_own_server() for cell in options.cells)
+        has_grpc = "gRPC" in options.protocols and any(cell.row in APPLICATIONS for cell in options.cells)
         for name in options.systems:
             if name in OTHERS:
                 yield name, functools.partial(self.create, OTHERS[name], has_grpc)
@@ -115,35 +113,29 @@ class Run:
         server.has_slow_disk = any(cell.flush_delay_ms for cell in self.options.cells)
         return server
 
-    def is_native(self, cell):
-        return cell.row in NATIVE_ROWS or (self.options.native and cell.row in TOPIC_ROWS)
-
     def supports(self, server, cell, protocol):
         is_raftmq = isinstance(server, RaftMq)
-        if protocol in PROTOCOLS and protocol not in self.options.protocols:
+        if protocol not in self.options.protocols:
             return False
         if cell.flush_delay_ms and not is_raftmq:
             return False
         if isinstance(server, Echo):
-            return self.is_native(cell) and cell.row != "end-to-end"
-        if isinstance(server, Kafka):
-            return cell.row in ["send", "paced"] and not cell.round_trip_ms and not self.is_native(cell)
-        if self.is_native(cell):
-            return is_raftmq and (protocol == "gRPC" or cell.row not in ["end-to-end", "batches"])
+            return cell.row in SEND_ROWS
+        if isinstance(server, RocketMq) and server.node_count > 1 and cell.round_trip_ms:
+            # A DLedger node listens on the port that its peers dial, so no proxy fits between them.
+            return False
+        if cell.row == "end-to-end":
+            return is_raftmq and protocol == "gRPC"
+        if cell.row in TOPIC_ROWS:
+            return is_raftmq or protocol == "remoting"
         if cell.row in [*KILLS, "pulls"]:
             return is_raftmq and server.node_count > 1 and protocol == "remoting"
-        if cell.row in FLEETS:
-            return protocol == "remoting"
-        if isinstance(server, RocketMq) and cell.row in TOPIC_ROWS:
-            # RocketMQ creates a topic on its first send only for remoting clients.
-            return protocol == "remoting"
-        return cell.row in TOPIC_ROWS or protocol in PROTOCOLS
+        return cell.row not in FLEETS or protocol == "remoting"
 
     def session(self, server, cell, protocol):
         if cell.row not in TOPIC_ROWS:
             return self.java.application_session(server, protocol, cell, self.options.queues, self.options.wait_seconds)
-        client = self.native if self.is_native(cell) else self.java
-        return client.topic_session(server, protocol, cell)
+        return self.native.topic_session(server, protocol, cell, self.options.queues, self.options.seconds)
 
     def prepare(self, name, create):
         """Warms up the JVMs for a system. A Java server then stays warm, and is paused between its turns."""
@@ -154,7 +146,8 @@ class Run:
         for cell, protocol in tasks:
             # All servers that are not written in Java share the warm-up of the client.
             key = (name if server.is_java else None, cell.warm_up(), protocol)
-            if self.options.warm_up_seconds and cell.row != "pulls" and not self.is_native(cell) and key not in self.warmed_up:
+            has_jvm = server.is_java or cell.row not in [*TOPIC_ROWS, "pulls"]
+            if self.options.warm_up_seconds and has_jvm and key not in self.warmed_up:
                 self.warmed_up.add(key)
                 warm_ups.append((cell.warm_up(), protocol))
         stays_running = server.is_java and tasks
@@ -172,7 +165,8 @@ class Run:
 
     def warm_up(self, description, server, cell, protocol):
         def compiled_us():
-            return sum(compiler_us(process.pid) for process in [self.java.process, *server.processes.values()])
+            clients = [] if cell.row in TOPIC_ROWS else [self.java.process]
+            return sum(compiler_us(process.pid) for process in [*clients, *server.processes.values()])
 
         with self.session(server, cell, protocol) as run:
             deadline = time.monotonic() + self.options.warm_up_seconds
@@ -205,7 +199,7 @@ class Run:
         server.set_delays(cell.round_trip_ms, cell.flush_delay_ms)
         if cell.row == "pulls":
             return compare_pulls.measure(server, cell.load, seconds)
-        client = self.native if self.is_native(cell) else self.java
+        client = self.native if cell.row in TOPIC_ROWS else self.java
         with self.session(server, cell, protocol) as run:
             if cell.row in TOPIC_ROWS:
                 run(SETTLE_SHARE * seconds)
@@ -231,6 +225,8 @@ class Usage(NamedTuple):
     time_us: float
     cpu_us: dict
     written_bytes: dict
+    # One entry per thread.
+    thread_us: dict
     client_cpu_us: float
     peer_bytes: int
     memory_mib: float
@@ -241,6 +237,7 @@ class Usage(NamedTuple):
             time_us=time.monotonic() * 1e6,
             cpu_us={name: cpu_us(process.pid) for name, process in server.processes.items()},
             written_bytes={name: counter(process.pid, "io", "write_bytes") for name, process in server.nodes().items()},
+            thread_us={thread: run_us for process in server.nodes().values() for thread, _, run_us, _ in threads(process.pid)},
             client_cpu_us=client.cpu_us(),
             peer_bytes=server.peer_bytes(),
             memory_mib=max(counter(process.pid, "status", "RssAnon") for process in server.nodes().values()) / 1024,
@@ -253,6 +250,7 @@ class Usage(NamedTuple):
             "cores": sum(used_us) / (self.time_us - before.time_us),
             "server_cpu_us": sum(used_us) / messages,
             "node_cpu_us": max(used_us) / messages,
+            "thread_cpu_us": max(run_us - before.thread_us.get(thread, 0) for thread, run_us in self.thread_us.items()) / messages,
             "client_cpu_us": (self.client_cpu_us - before.client_cpu_us) / messages,
             "written_bytes": max(written_bytes) / messages,
             "memory_mib": self.memory_mib,
@@ -275,18 +273,17 @@ def parse_options():
     epilog = f"{compare_cells.__doc__}\nA set stands for several cells:\n{sets}"
     parser = argparse.ArgumentParser(description=__doc__, epilog=epilog, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("cells", nargs="*", default=["applications", "fleets"], metavar="CELL", help="cells or sets (default: applications fleets)")
-    add("--binaries", nargs="+", type=Path, default=[TARGET / "dist/raftmq"], metavar="PATH", help="the RaftMQ binaries, the baseline first")
+    add("cells", nargs="*", default=["ceiling", "peak"], metavar="CELL", help="cells or sets (default: ceiling peak)")
+    add("--binaries", nargs="+", type=Path, default=[TARGET / "dist/raftmq"], metavar="PATH", help="the RaftMQ binaries, the baseline first; the last one also generates the load")
     add("--systems", nargs="+", choices=[*CONFIGURATIONS, *OTHERS], metavar="SYSTEM",
-        help="any of: %(choices)s. All flush before they acknowledge, except for kafka, echo and those named async "
-        "(default: raftmq for several binaries, and otherwise raftmq raftmq-single rocketmq)")
+        help="any of: %(choices)s. All flush before they acknowledge, except for echo, rocketmq-dledger and those named async "
+        "(default: raftmq for several binaries, and otherwise raftmq-single rocketmq raftmq rocketmq-dledger)")
     add("--protocols", nargs="+", default=PROTOCOLS, choices=PROTOCOLS, help="the protocols of RaftMQ and RocketMQ")
-    add("--native", action="store_true", help="use `raftmq bench` instead of Java clients for send, paced and end-to-end")
     add("--memory-limit", default="1GiB", metavar="SIZE", help="the memory_limit of each RaftMQ node (default: %(default)s)")
     add("--queues", type=int, default=9, metavar="COUNT",
-        help="the queues per topic of applications and fleets (default: %(default)s)")
+        help="the queues per topic (default: %(default)s)")
     add("--rounds", type=int, default=3, help="the number of rounds (default: %(default)s)")
-    add("--seconds", type=float, default=5, help="the duration of a cell (default: %(default)s)")
+    add("--seconds", type=float, default=3, help="the duration of a cell (default: %(default)s)")
     add("--warm-up-seconds", type=float, default=120, help="the limit of each warm-up; 0 skips them (default: %(default)s)")
     add("--wait-seconds", type=float, default=90,
         help="the wait for deliveries after a start and after a cell, after which they count as unserved or lost (default: %(default)s)")
@@ -301,7 +298,7 @@ def parse_options():
             parser.error(f"{binary} is not an executable file")
     options.binaries = [binary.absolute() for binary in options.binaries]
     if not options.systems:
-        options.systems = ["raftmq"] if len(options.binaries) > 1 else ["raftmq", "raftmq-single", "rocketmq"]
+        options.systems = ["raftmq"] if len(options.binaries) > 1 else ["raftmq-single", "rocketmq", "raftmq", "rocketmq-dledger"]
     return options
 
 

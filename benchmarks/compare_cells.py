@@ -9,20 +9,25 @@ Fleets are remoting consumers that share up to 100 topics and 50 messages per se
   fleet                       the time to start, and the latency of deliveries
   kill-leader, kill-follower  the same, but a node is killed in the middle
 
-The other rows use one topic, except for the last.
-  send                        LOAD sends in flight
+The other rows use `raftmq bench`, which costs little, so that they measure the server. Messages have a tag and a key.
+  send                        LOAD sends of 1 KiB in flight
   paced, end-to-end           LOAD messages per second, until their acknowledgement or their delivery
-  large, batches              LOAD requests in flight, with one body of 64 KiB, or with 32 bodies of 100 bytes
-  pulls                       LOAD waiting remoting pulls
+  batches, small-batches      LOAD requests in flight, with 32 bodies of 1 KiB, or with 128 bodies of 100 bytes
+  large                       LOAD requests in flight, with one body of 64 KiB
+  receive                     consumption of a backlog, LOAD messages at a time: remoting pulls, or gRPC receives and acknowledgements
+  quiet                       the latency of one synchronous producer beside a peak of `batches:LOAD` on another topic
+  peak-receive                the rate of consumers that read such a peak
+  pulls                       the memory of LOAD waiting remoting pulls
 
-The round trip between nodes is 2 ms by default, and kafka needs @0.
-If all cells have @0, the nodes connect without the delay proxy.
+The round trip between nodes is 0 ms by default. If it is in all cells, the nodes connect without the delay proxy.
 """
 
 import re
 from typing import NamedTuple
 
 SETS = {
+    "ceiling": "send:1 send:16 send:256 batches:32 small-batches:32 receive:32",
+    "peak": "quiet:256 peak-receive:256",
     "applications": "plain groups topics fifo transactions",
     "fleets": "fleet:1x5 fleet:1x100 fleet:120x5",
     "sends": "send:1 send:16 send:256 paced:1000 end-to-end:1000",
@@ -47,8 +52,8 @@ APPLICATIONS = {
 }
 KILLS = ["kill-leader", "kill-follower"]
 FLEETS = ["fleet", *KILLS]
-NATIVE_ROWS = ["large", "batches"]
-TOPIC_ROWS = ["send", "paced", "end-to-end", *NATIVE_ROWS]
+SEND_ROWS = ["send", "paced", "batches", "small-batches", "large"]
+TOPIC_ROWS = [*SEND_ROWS, "end-to-end", "receive", "quiet", "peak-receive"]
 FLEET_TOPICS_MAX = 100
 FLEET_MESSAGES_PER_S = 50
 SYNTAX = re.compile(r"(?P<row>[a-z-]+)(:(?P<load>\d+)(x(?P<topics>\d+))?)?(@(?P<round_trip>\d+))?(\+(?P<flush>\d+))?")
@@ -73,7 +78,7 @@ class Cell(NamedTuple):
             row=found["row"],
             load=int(found["load"] or 0),
             topics_per_service=int(found["topics"] or 0),
-            round_trip_ms=int(found["round_trip"] or 2),
+            round_trip_ms=int(found["round_trip"] or 0),
             flush_delay_ms=int(found["flush"] or 0),
         )
         if not cell.load and cell.row not in APPLICATIONS:
@@ -98,4 +103,8 @@ class Cell(NamedTuple):
         """Returns a cell that runs the same code, but often enough for the JIT compiler."""
         if self.row in FLEETS:
             return Cell.parse("groups")
+        if self.row in ["send", "paced"]:
+            return Cell.parse("send:256")
+        if self.row in ["quiet", "peak-receive"]:
+            return Cell.parse("batches:32")
         return Cell.parse(self.row) if self.row in APPLICATIONS else self

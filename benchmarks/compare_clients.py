@@ -1,5 +1,7 @@
 """The load generators of compare.py. A session connects one of them to a server, and yields a function that runs a load."""
 
+import collections
+import concurrent.futures
 import contextlib
 import json
 import os
@@ -7,35 +9,21 @@ import queue
 import subprocess
 import tempfile
 import threading
+import time
 import uuid
 
 from compare_servers import ROOT, TARGET, Failure, cpu_us, fetch, output
 from launcher import eventually, kill
 
-# From this number of requests in flight, the Java client sends asynchronously instead of from threads.
-ASYNC_FROM = 256
+PACED_IN_FLIGHT_MAX = 256
+# Further threads would take CPU time from the servers.
+CLIENT_THREADS = max(1, os.cpu_count() // 4)
+# The time for which a peak runs before the measurement beside it, and after it.
+PEAK_MARGIN_S = 0.5
+RESULT_FIELDS = ["messages", "errors", "messages_per_s", "p50_us", "p99_us"]
 
 
-class Client:
-    @contextlib.contextmanager
-    def topic_session(self, server, protocol, cell):
-        """Uses a new topic. It fails if the server finally stores fewer messages than it acknowledged."""
-        self.server = server
-        self.protocol = protocol
-        self.topic = f"bench-{uuid.uuid4().hex[:8]}"
-        server.create_topic(self.topic)
-        with self.connected(cell):
-            yield lambda seconds: self.count(self.send(cell, seconds))
-            # RocketMQ indexes a message after acknowledging it, and a RaftMQ follower applies it later than the leader.
-            acknowledged = server.acknowledged[self.topic]
-            eventually(f"the {acknowledged:,} acknowledged messages to be stored", lambda: server.stored(self) >= acknowledged, 10)
-
-    def count(self, reply):
-        self.server.acknowledged[self.topic] += reply["messages"]
-        return {field: reply[field] for field in ["messages", "errors", "messages_per_s", "p50_us", "p99_us"]}
-
-
-class NativeClient(Client):
+class NativeClient:
     """Runs `raftmq bench`, which needs no warm-up."""
 
     def __init__(self, binary):
@@ -45,36 +33,84 @@ class NativeClient(Client):
         return (os.times().children_user + os.times().children_system) * 1e6
 
     @contextlib.contextmanager
-    def connected(self, cell):
-        # A new topic may not have reached the name server yet.
-        eventually("the first send", lambda: self.count(self.bench(["send", "--concurrency=1"], 0.02))["messages"], retry_on=Failure)
-        yield
+    def topic_session(self, server, protocol, cell, queue_count, seconds):
+        """Uses new topics. It fails if the server finally stores fewer messages than it acknowledged."""
+        self.server = server
+        self.protocol = protocol
+        self.acknowledged = collections.Counter()
+        self.topic = self.create_topic(queue_count)
+        self.peak_topic = self.create_topic(queue_count) if cell.row == "quiet" else self.topic
+        if cell.row == "receive":
+            self.send_batches(self.topic, 32, seconds)
+        yield lambda seconds: self.run(cell, seconds)
+        for topic, count in self.acknowledged.items():
+            # RocketMQ indexes a message after acknowledging it, and a RaftMQ follower applies it later than the leader.
+            eventually(f"the {count:,} acknowledged messages to be stored", lambda: server.stored(topic, queue_count) >= count)
 
-    def bench(self, arguments, seconds):
+    def create_topic(self, queue_count):
+        topic = f"bench-{uuid.uuid4().hex[:8]}"
+        self.server.create_topic(topic, queue_count)
+        # A new topic may not have reached the name server yet.
+        eventually("the first send", lambda: self.send(topic, self.protocol, 1, 0.02)["messages"], retry_on=Failure)
+        return topic
+
+    def bench(self, topic, protocol, seconds, *arguments):
+        common = [f"--endpoint={self.server.address}", f"--topic={topic}", f"--seconds={seconds}", "--output=json"]
+        if protocol == "remoting":
+            common.append("--remoting")
+        return json.loads(output("env", f"TOKIO_WORKER_THREADS={CLIENT_THREADS}", self.binary, "bench", *arguments, *common, timeout_s=seconds + 120))
+
+    def send(self, topic, protocol, in_flight, seconds, *options):
         # Without a warm-up, the report counts every message that the server's CPU time includes.
-        common = [f"--endpoint={self.server.address}", f"--topic={self.topic}", f"--seconds={seconds}", "--warmup-seconds=0"]
-        reply = json.loads(output(self.binary, "bench", *arguments, *common, "--output=json", timeout_s=seconds + 120))
-        if reply.get("missing"):
-            raise Failure(f"{reply['missing']} acknowledged messages were not delivered")
+        load = [f"--concurrency={in_flight}", "--connections=1", "--warmup-seconds=0", "--tag-and-key"]
+        reply = self.bench(topic, protocol, seconds, "send", *load, *options)
+        self.acknowledged[topic] += reply["messages"]
         return reply
 
-    def send(self, cell, seconds):
+    def send_batches(self, topic, in_flight, seconds):
+        return self.send(topic, "remoting", in_flight, seconds, "--messages-per-request=32")
+
+    def receive(self, count, seconds):
+        """Remoting pulls commit no offsets, so they read the topic again until the time has passed."""
+        replies = []
+        while not replies or self.protocol == "remoting" and sum(it["elapsed_s"] for it in replies) < 0.9 * seconds:
+            left = seconds - sum(it["elapsed_s"] for it in replies)
+            replies.append(self.bench(self.topic, self.protocol, left, "receive", f"--group={self.topic}", f"--batch={count}"))
+            if not replies[-1]["messages"]:
+                raise Failure(f"no message was received: {replies[-1]['errors_by_cause']}")
+        totals = {field: sum(it[field] for it in replies) for field in ["messages", "errors", "elapsed_s"]}
+        return replies[0] | totals | {"messages_per_s": totals["messages"] / totals["elapsed_s"]}
+
+    def run(self, cell, seconds):
+        if cell.row not in ["quiet", "peak-receive"]:
+            reply = self.run_alone(cell, seconds)
+            return {field: reply[field] for field in RESULT_FIELDS}
+        with concurrent.futures.ThreadPoolExecutor() as threads:
+            peak = threads.submit(self.send_batches, self.peak_topic, cell.load, seconds + 2 * PEAK_MARGIN_S)
+            time.sleep(PEAK_MARGIN_S)
+            reply = self.send(self.topic, self.protocol, 1, seconds) if cell.row == "quiet" else self.receive(32, seconds)
+        # The costs are reported per message of the peak.
+        peak = peak.result()
+        totals = {"messages": peak["messages"], "errors": peak["errors"] + reply["errors"], "peak_per_s": peak["messages_per_s"]}
+        return {field: reply[field] for field in RESULT_FIELDS} | totals
+
+    def run_alone(self, cell, seconds):
+        if cell.row == "receive":
+            return self.receive(cell.load, seconds)
         if cell.row == "end-to-end":
-            return self.bench(["end-to-end", f"--group={self.topic}", f"--rate={cell.load}"], seconds)
-        in_flight = ASYNC_FROM if cell.row == "paced" else cell.load
-        arguments = ["send", f"--concurrency={in_flight}", f"--connections={min(in_flight, 4)}"]
-        arguments += {
+            options = [f"--group={self.topic}", f"--rate={cell.load}", "--warmup-seconds=0"]
+            return self.bench(self.topic, self.protocol, seconds, "end-to-end", *options)
+        options = {
             "send": [],
             "paced": [f"--rate={cell.load}"],
             "large": [f"--body-bytes={64 << 10}"],
-            "batches": ["--messages-per-request=32", "--body-bytes=100"],
+            "batches": ["--messages-per-request=32"],
+            "small-batches": ["--messages-per-request=128", "--body-bytes=100"],
         }[cell.row]
-        if self.protocol == "remoting":
-            arguments.append("--remoting")
-        return self.bench(arguments, seconds)
+        return self.send(self.topic, self.protocol, PACED_IN_FLIGHT_MAX if cell.row == "paced" else cell.load, seconds, *options)
 
 
-class JavaClient(Client):
+class JavaClient:
     """Controls the JVM that runs java/Load.java."""
 
     REPLY_TIMEOUT_S = 300
@@ -82,7 +118,7 @@ class JavaClient(Client):
     def __init__(self, cleanup):
         library = fetch("clients")
         home = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-bench-"))
-        sources = [ROOT / f"benchmarks/java/{name}.java" for name in ["Application", "ApplicationClients", "Clients", "Load"]]
+        sources = [ROOT / f"benchmarks/java/{name}.java" for name in ["Application", "ApplicationClients", "Load"]]
         output("javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", library / "*", "-d", home, *sources)
         # The serial collector takes the least CPU time from the servers.
         options = ["-Xms1g", "-Xmx1g", "-XX:+UseSerialGC", "-XX:+AlwaysPreTouch", "-Drocketmq.log.level=warn"]
@@ -115,20 +151,6 @@ class JavaClient(Client):
 
     def cpu_us(self):
         return cpu_us(self.process.pid)
-
-    @contextlib.contextmanager
-    def connected(self, cell):
-        self.count(self.command("connect", self.protocol, self.server.endpoint(self.protocol), self.topic))
-        try:
-            if cell.row == "end-to-end":
-                self.count(self.command("subscribe"))
-            yield
-        finally:
-            self.command("close")
-
-    def send(self, cell, seconds):
-        commands = {"send": "async" if cell.load >= ASYNC_FROM else "threads", "paced": "paced", "end-to-end": "deliver"}
-        return self.command(commands[cell.row], cell.load, seconds, seconds=seconds)
 
     @contextlib.contextmanager
     def application_session(self, server, protocol, cell, queue_count, wait_s):

@@ -6,6 +6,7 @@ import statistics
 COLUMNS = {
     "start_s": ("start s", 1),
     "messages_per_s": ("messages/s", 1),
+    "peak_per_s": ("the peak's messages/s", 1),
     "p50_us": ("p50 ms", 1000),
     "p99_us": ("p99 ms", 1000),
     "waiting": ("waiting", 1),
@@ -14,6 +15,7 @@ COLUMNS = {
     "cores": ("server cores", 1),
     "server_cpu_us": ("server µs", 1),
     "node_cpu_us": ("busiest node µs", 1),
+    "thread_cpu_us": ("busiest thread µs", 1),
     "client_cpu_us": ("client µs", 1),
     "peer_bytes": ("bytes between nodes", 1),
     "written_bytes": ("bytes written", 1),
@@ -76,6 +78,6 @@ def table(results):
 
 
 def report(results):
-    """Returns one table for each kind of cell. Cells of one kind count the same problems."""
-    kinds = group_by(results, lambda result: frozenset(COUNTS.keys() & result.keys()))
+    """Returns one table for each kind of cell. Cells of one kind count the same problems, and all or none have a peak."""
+    kinds = group_by(results, lambda result: frozenset({*COUNTS, "peak_per_s"} & result.keys()))
     return "\n\n".join([*map(table, kinds.values()), LEGEND])

@@ -1,11 +1,10 @@
 """Starts, pauses and inspects the servers that compare.py measures. Every node is a separate process on 127.0.0.1."""
 
-import base64
-import collections
 import contextlib
 import functools
 import itertools
 import json
+import math
 import os
 import re
 import shutil
@@ -15,10 +14,10 @@ import struct
 import subprocess
 import tempfile
 import time
-import uuid
 from pathlib import Path
 
-from launcher import broker_arguments, eventually, kill, request, wait_until_ready
+from launcher import broker_arguments, eventually, kill, wait_until_ready
+from wire import Remoting
 
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
@@ -27,6 +26,10 @@ PORTS_PER_SERVER = 40
 # The delay proxy listens this far above the port that it forwards to.
 PROXY_PORT_OFFSET = 4
 JAVA_START_TIMEOUT_S = 180
+# RocketMQ's request codes.
+UPDATE_AND_CREATE_TOPIC = 17
+GET_MAX_OFFSET = 30
+GET_BROKER_CLUSTER_INFO = 106
 
 
 class Failure(Exception):
@@ -47,15 +50,25 @@ def cpu_us(pid):
     return time.clock_gettime_ns((~pid << 3) | 2) / 1000
 
 
-def compiler_us(pid):
-    """Returns the time that the JIT compiler threads of a JVM have run or waited for a core, or 0 for another program."""
-    total = 0
+def threads(pid):
+    """Yields the ID and the name of each thread, the time that it has run, and the time that it has waited for a core, in µs."""
     for task in Path(f"/proc/{pid}/task").iterdir():
         # The thread may exit while it is being read.
         with contextlib.suppress(OSError):
-            if "CompilerThre" in (task / "comm").read_text():
-                total += sum(map(int, (task / "schedstat").read_text().split()[:2])) / 1000
-    return total
+            run_ns, wait_ns, _ = map(int, (task / "schedstat").read_text().split())
+            yield task.name, (task / "comm").read_text(), run_ns / 1000, wait_ns / 1000
+
+
+def compiler_us(pid):
+    """Returns the time that the JIT compiler threads of a JVM have run or waited for a core, or 0 for another program."""
+    return sum(run_us + wait_us for _, name, run_us, wait_us in threads(pid) if "CompilerThre" in name)
+
+
+def call(port, code, **fields):
+    """Sends a remoting request, and returns the undecoded response."""
+    connection = Remoting(port)
+    with connection.socket, connection.reader:
+        return connection.call(code, {name: str(value) for name, value in fields.items()}).decode(errors="replace")
 
 
 def counter(pid, file, name):
@@ -145,8 +158,6 @@ class Server:
         self.address = f"127.0.0.1:{self.port}"
         self.directory = Path(tempfile.mkdtemp(prefix="raftmq-bench-"))
         self.processes = {}
-        # The number of acknowledged messages in each topic.
-        self.acknowledged = collections.Counter()
         try:
             self.start()
         except BaseException as error:
@@ -224,13 +235,6 @@ class Server:
         finally:
             self.pause()
 
-    def create_topic(self, topic):
-        """Does nothing for the systems whose Java client creates the topic."""
-
-    def stored(self, client):
-        """Returns the number of messages in the client's topic."""
-        return client.command("stored")["stored"]
-
 
 class RaftMq(Server):
     """A name server and one broker group."""
@@ -265,12 +269,12 @@ class RaftMq(Server):
     def admin(self, *arguments):
         return output(self.binary, *arguments, f"--admin={self.admin_address}", "--output=json")
 
-    def create_topic(self, topic):
-        self.admin("topic", "create", topic)
+    def create_topic(self, topic, queue_count):
+        self.admin("topic", "create", topic, f"--queues={queue_count}")
         self.admin("group", "create", topic)
 
-    def stored(self, client):
-        queues = json.loads(self.admin("topic", "describe", client.topic))["queues"]
+    def stored(self, topic, queue_count):
+        queues = json.loads(self.admin("topic", "describe", topic))["queues"]
         return sum(queue["message_count"] for queue in queues)
 
     def leader(self):
@@ -293,55 +297,27 @@ class Echo(Server):
         self.spawn("echo", [TARGET / "release/chaos", "echo-server", f"--listen={self.address}"])
         self.wait_for_port(self.port)
 
-    def stored(self, client):
-        return self.acknowledged[client.topic]
+    def create_topic(self, topic, queue_count):
+        """Does nothing, because the server accepts any topic."""
 
-
-class Nats(Server):
-    """Three NATS servers with JetStream."""
-
-    name = "NATS"
-    protocols = ("NATS",)
-
-    def __init__(self, fsync):
-        self.fsync = fsync
-
-    def start(self):
-        self.version = output("nats-server", "--version").split()[-1].removeprefix("v")
-        ports = [self.port + 10 * node for node in range(3)]
-        routes = dict(zip(ports, self.link([port + 1 for port in ports])))
-        for port in ports:
-            # The Java client expects the name of a server to be its client port.
-            settings = {
-                "server_name": str(port),
-                "listen": f"127.0.0.1:{port}",
-                "http": f"127.0.0.1:{port + 2}",
-                "jetstream": {"store_dir": str(self.directory / str(port))} | ({"sync_interval": "always"} if self.fsync else {}),
-                "cluster": {
-                    "name": "bench",
-                    "listen": f"127.0.0.1:{port + 1}",
-                    "advertise": f"127.0.0.1:{routes[port]}",
-                    "routes": [f"nats://127.0.0.1:{routes[other]}" for other in ports if other != port],
-                },
-            }
-            path = self.directory / f"{port}.conf"
-            path.write_text(json.dumps(settings, indent=1))
-            self.spawn(str(port), ["nats-server", "--config", path])
-        for port in ports:
-            self.wait_for_port(port + 2)
-            wait_until_ready(port + 2, "/healthz")
-            if json.loads(request(port + 2, "/jsz"))["config"].get("sync_always", False) != self.fsync:
-                raise Failure(f"NATS {self.version} ignored the setting sync_interval")
+    def stored(self, topic, queue_count):
+        return math.inf
 
 
 class RocketMq(Server):
-    """A name server and one broker. If gRPC is needed, the broker runs inside RocketMQ's proxy, which saves a network hop."""
+    """A name server and one broker, or three in DLedger mode.
+
+    If gRPC is needed, the single broker runs inside RocketMQ's proxy, which saves a network hop.
+    """
 
     name = "RocketMQ"
-    protocols = ("remoting", "gRPC")
     is_java = True
+    # The time in which DLedger nodes settle on a leader after a pause.
+    ELECTION_S = 8
 
-    def __init__(self, flush, has_grpc):
+    def __init__(self, node_count, flush, has_grpc):
+        self.node_count = node_count
+        self.protocols = ("remoting", "gRPC") if node_count == 1 else ("remoting",)
         self.flush = flush
         self.has_grpc = has_grpc
 
@@ -362,56 +338,56 @@ class RocketMq(Server):
         name_server = ["-Xmx256m", "org.apache.rocketmq.namesrv.NamesrvStartup", "-c", settings]
         self.spawn("name server", java + name_server, ROCKETMQ_HOME=str(self.directory))
         self.wait_for_port(self.port, JAVA_START_TIMEOUT_S)
-        settings = self.configure("broker", {
-            "namesrvAddr": self.address, "bindAddress": "127.0.0.1", "brokerIP1": "127.0.0.1",
-            "listenPort": self.port + 10, "haListenPort": self.port + 11, "flushDiskType": self.flush,
-        })
-        broker = ["org.apache.rocketmq.broker.BrokerStartup", "-c", settings]
-        if self.has_grpc:
-            proxy_settings = self.directory / "proxy.json"
-            proxy_settings.write_text(json.dumps({
-                "proxyMode": "local", "rocketMQClusterName": "DefaultCluster", "namesrvAddr": self.address,
-                "grpcServerPort": self.port + 20, "remotingListenPort": self.port + 21, "useEndpointPortFromRequest": True,
-            }))
-            broker = ["org.apache.rocketmq.proxy.ProxyStartup", "-pc", proxy_settings, "-bc", settings]
-        # Apache's start script requests 8 GiB. This heap equals the memory limit of a RaftMQ node.
-        self.spawn("broker", [*java, "-Xms1g", "-Xmx1g", *broker], ROCKETMQ_HOME=str(self.directory))
-        self.wait_for_port(self.port + (20 if self.has_grpc else 10), JAVA_START_TIMEOUT_S)
+        self.broker_ports = [self.port + 10 * node for node in range(1, self.node_count + 1)]
+        peer_ports = [port + 1 for port in self.broker_ports] if self.node_count > 1 else []
+        for node, port in enumerate(self.broker_ports):
+            # Apache's start script requests 8 GiB. This heap equals the memory limit of a RaftMQ node.
+            command = [*java, "-Xms1g", "-Xmx1g", *self.broker_arguments(node, port, peer_ports)]
+            self.spawn(f"broker-{node}", command, ROCKETMQ_HOME=str(self.directory))
+        for port in [self.port + 20] if self.has_grpc else self.broker_ports:
+            self.wait_for_port(port, JAVA_START_TIMEOUT_S)
+        self.master()
 
+    def broker_arguments(self, node, port, peer_ports):
+        store = self.directory / f"store-{node}"
+        settings = {
+            "namesrvAddr": self.address, "bindAddress": "127.0.0.1", "brokerIP1": "127.0.0.1", "brokerName": "bench",
+            "listenPort": port, "haListenPort": port + 2, "flushDiskType": self.flush,
+            "storePathRootDir": store, "storePathCommitLog": store / "commitlog",
+            # By default, the broker rejects a send that has waited for 200 ms.
+            "brokerFastFailureEnable": "false",
+        }
+        if peer_ports:
+            peers = ";".join(f"n{peer}-127.0.0.1:{peer_port}" for peer, peer_port in enumerate(peer_ports))
+            settings |= {"enableDLegerCommitLog": "true", "dLegerGroup": "bench", "dLegerPeers": peers, "dLegerSelfId": f"n{node}"}
+        path = self.configure(f"broker-{node}", settings)
+        if not self.has_grpc:
+            return ["org.apache.rocketmq.broker.BrokerStartup", "-c", path]
+        proxy_settings = self.directory / "proxy.json"
+        proxy_settings.write_text(json.dumps({
+            "proxyMode": "local", "rocketMQClusterName": "DefaultCluster", "namesrvAddr": self.address,
+            "grpcServerPort": self.port + 20, "remotingListenPort": self.port + 21, "useEndpointPortFromRequest": True,
+        }))
+        return ["org.apache.rocketmq.proxy.ProxyStartup", "-pc", proxy_settings, "-bc", path]
 
-class Kafka(Server):
-    """Three Kafka brokers, which acknowledge from memory. The first one is also the KRaft controller."""
+    @contextlib.contextmanager
+    def resumed(self):
+        with super().resumed():
+            if self.node_count > 1:
+                time.sleep(self.ELECTION_S)
+            yield self
 
-    name = "Kafka"
-    protocols = ("Kafka",)
-    is_java = True
+    def master(self):
+        """Waits until the name server lists a master, and returns its port."""
+        def find():
+            return re.search(r'[{,]"?0"?:"127.0.0.1:(\d+)"', call(self.port, GET_BROKER_CLUSTER_INFO))
 
-    def start(self):
-        library = fetch("kafka")
-        self.version = jar_version(library, "kafka-server")
-        cluster_id = base64.urlsafe_b64encode(uuid.uuid4().bytes).decode().rstrip("=")
-        controller = f"127.0.0.1:{self.port + 1}"
-        for node in range(3):
-            settings = self.configure(node, {
-                "node.id": node,
-                "process.roles": "broker" if node else "broker,controller",
-                "listeners": f"PLAINTEXT://127.0.0.1:{self.port + 10 * node}" + ("" if node else f",CONTROLLER://{controller}"),
-                "controller.listener.names": "CONTROLLER",
-                "controller.quorum.voters": f"0@{controller}",
-                "log.dirs": self.directory / str(node),
-                "min.insync.replicas": 2,
-                # A pause must not be mistaken for a failure.
-                "broker.session.timeout.ms": 3_600_000,
-                "replica.lag.time.max.ms": 3_600_000,
-                # These settings limit each broker to about 1 GiB of disk space.
-                "log.segment.bytes": 256 << 20,
-                "log.retention.bytes": 512 << 20,
-                "log.retention.check.interval.ms": 5000,
-                "log.segment.delete.delay.ms": 0,
-            })
-            format_storage = ["kafka.tools.StorageTool", "format", f"--cluster-id={cluster_id}", "--config", settings]
-            output("java", "-XX:TieredStopAtLevel=1", "-cp", library / "*", *format_storage)
-            # The heap size and the collector are those of Kafka's start script.
-            self.spawn(str(node), ["java", "-Xms1g", "-Xmx1g", "-XX:+UseG1GC", "-cp", library / "*", "kafka.Kafka", settings])
-        for node in range(3):
-            self.wait_for_port(self.port + 10 * node, JAVA_START_TIMEOUT_S)
+        return int(eventually("a master", find, JAVA_START_TIMEOUT_S)[1])
+
+    def create_topic(self, topic, queue_count):
+        queues = {"readQueueNums": queue_count, "writeQueueNums": queue_count}
+        call(self.master(), UPDATE_AND_CREATE_TOPIC, topic=topic, defaultTopic="TBW102", perm=6, topicFilterType="SINGLE_TAG", order="false", **queues)
+
+    def stored(self, topic, queue_count):
+        responses = [call(self.master(), GET_MAX_OFFSET, topic=topic, queueId=queue) for queue in range(queue_count)]
+        return sum(int(re.search(r'"offset":"(\d+)"', response)[1]) for response in responses)

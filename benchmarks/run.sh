@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make bench`: runs one benchmark suite, by default the comparison with other brokers. The machine
+# `make bench`: runs one benchmark suite, by default the comparison with RocketMQ. The machine
 # must be idle.
 
 # shellcheck source=scripts/common.sh
@@ -22,13 +22,12 @@ list) ## this list
     echo "make bench SUITE=name"
     list_cases benchmarks/run.sh
     ;;
-compare) ## the default: applications against RocketMQ; CELLS selects loads, BINARIES="old new" compares builds, OPTIONS=--help lists both
+compare) ## the default: the ceiling and a quiet topic beside a peak, against RocketMQ; CELLS selects loads, BINARIES="old new" compares builds, OPTIONS=--help lists both
     read -r -a arguments <<< "${CELLS:-} ${OPTIONS:-} --binaries ${BINARIES:-${SERVER_BINARY:-$CARGO_TARGET_DIR/dist/raftmq}}"
     if [[ ${OPTIONS:-} != *--help* ]]; then
         scripts/setup.sh java
         raise_descriptor_limit
         [[ -n ${BINARIES:-}${SERVER_BINARY:-} ]] || build_dist
-        [[ ${OPTIONS:-} != *nats* ]] || scripts/setup.sh nats
         [[ ${OPTIONS:-} != *echo* ]] || build_benchmark_programs
     fi
     exec python3 benchmarks/compare.py "${arguments[@]}"

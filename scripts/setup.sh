@@ -14,8 +14,6 @@ source "$(dirname "$0")/common.sh"
 ROCKSDB_MIN=708
 # From this version on, Go downloads the toolchain that go.mod requires.
 GO_MIN=121
-# The benchmark compares RaftMQ with a current NATS release.
-NATS_MIN=215
 packages=()
 
 has() {
@@ -204,13 +202,6 @@ require() {
         install_packages
         has_go || fail "$(go version) is older than Go 1.21; put a newer Go first in PATH," \
             "or install micromamba so that this script can"
-        ;;
-    nats)
-        # Debian 12 packages NATS 2.9, which cannot fsync every message.
-        if ! has nats-server || [ "$(nats-server --version | version_number)" -lt $NATS_MIN ]; then
-            require go
-            run env GOBIN="$TOOLS/bin" CGO_ENABLED=0 go install github.com/nats-io/nats-server/v2@v2.15.3
-        fi
         ;;
     prometheus) has prometheus promtool || add prometheus prometheus ;;
     browser)

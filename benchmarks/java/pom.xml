@@ -10,7 +10,6 @@
 
   <properties>
     <artemis.version>2.57.0</artemis.version>
-    <kafka.version>4.4.0</kafka.version>
   </properties>
 
   <profiles>
@@ -28,29 +27,9 @@
           <version>5.2.0</version>
         </dependency>
         <dependency>
-          <groupId>io.nats</groupId>
-          <artifactId>jnats</artifactId>
-          <version>2.26.4</version>
-        </dependency>
-        <dependency>
-          <groupId>org.apache.kafka</groupId>
-          <artifactId>kafka-clients</artifactId>
-          <version>${kafka.version}</version>
-        </dependency>
-        <dependency>
           <groupId>org.hdrhistogram</groupId>
           <artifactId>HdrHistogram</artifactId>
           <version>2.2.2</version>
-        </dependency>
-      </dependencies>
-    </profile>
-    <profile>
-      <id>kafka</id>
-      <dependencies>
-        <dependency>
-          <groupId>org.apache.kafka</groupId>
-          <artifactId>kafka_2.13</artifactId>
-          <version>${kafka.version}</version>
         </dependency>
       </dependencies>
     </profile>

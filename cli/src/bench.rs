@@ -18,6 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::future::{join_all, try_join_all};
+use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use raftmq_client::{Consumer, ConsumerOptions, Producer, ProducerOptions, RpcError};
 use rand::Rng;
 use serde::Serialize;
@@ -36,6 +37,7 @@ Examples:
   raftmq bench receive --group bench                    drain the backlog
   raftmq bench disk --dir ./data                        upper bound set by the disk
 
+With --remoting, send and receive also work against RocketMQ.
 Percentiles are in microseconds. cpu_s is the CPU time of the benchmark process only.";
 
 /// Benchmark a server, or the machine that it runs on.
@@ -138,6 +140,19 @@ async fn consumers(
     try_join_all((0..connections).map(|_| Consumer::start(options.clone()))).await
 }
 
+/// Returns one remoting client for each connection, and the queues of `topic`.
+async fn remoting_clients(
+    endpoint: &EndpointArgs,
+    topic: &str,
+    connections: u32,
+) -> Result<(Vec<Arc<Cluster>>, Vec<Queue>), Failure> {
+    let name_server = endpoint.endpoints().join(",");
+    let clients: Vec<_> =
+        (0..connections).map(|_| Arc::new(Cluster::new(name_server.clone()))).collect();
+    let queues = clients[0].queues(topic).await?.filter(|queues| !queues.is_empty());
+    Ok((clients, queues.ok_or_else(|| Failure::usage(format!("topic {topic} does not exist")))?))
+}
+
 /// Closes all clients, which notifies the brokers of their termination.
 async fn close<T, F: Future<Output = ()>>(clients: Arc<Vec<T>>, close: impl Fn(T) -> F) {
     // All workers have finished, so this is the last reference.
@@ -162,6 +177,13 @@ fn error_label(error: &RpcError) -> ErrorLabel {
         RpcError::Transport { .. } => ErrorLabel::Broken,
         RpcError::Malformed { .. } => ErrorLabel::Malformed,
         RpcError::Rejected { code, .. } => ErrorLabel::Rejected(*code),
+    }
+}
+
+fn remoting_error_label(error: &RemotingError) -> ErrorLabel {
+    match error {
+        RemotingError::Rejected { .. } => ErrorLabel::Refused,
+        _ => ErrorLabel::Broken,
     }
 }
 

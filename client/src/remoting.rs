@@ -16,15 +16,15 @@ use raftmq_proto::remoting::{Frame, codes, read_frame};
 use raftmq_proto::signature::Credentials;
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 pub use self::remote_queue::{Batch, PullRequest, RemoteQueue};
 use crate::{addresses, credentials};
 
-/// The default timeout for writing a request and for awaiting its response. It exceeds the
-/// long-polling time of a pull.
+/// The default timeout of a request. It exceeds the long-polling time of a pull.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const BUFFER_BYTES: usize = 64 << 10;
+const REQUESTS_PER_WRITE_MAX: usize = 32;
 /// The response codes that mean that the server executed the request.
 const SUCCESS_CODES: [i32; 7] = [
     codes::SUCCESS,
@@ -168,7 +168,7 @@ impl Cluster {
         }
     }
 
-    /// Sets the timeout for writing a request and for awaiting its response.
+    /// Sets the timeout of a request.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
@@ -283,19 +283,14 @@ impl Cluster {
             Some(credentials) => credentials.sign_frame(request),
             None => request,
         };
-        let result = loop {
-            let connecting = self.connection(address);
-            let result = match connecting.clone().await {
-                Ok(connection) => connection.call(request.clone(), self.timeout).await,
-                Err(error) => Err(io::Error::new(error.kind(), error)),
-            };
-            if !matches!(result, Ok(Some(_))) {
-                self.evict(address, &connecting);
-            }
-            if let Some(result) = result.transpose() {
-                break result;
-            }
+        let connecting = self.connection(address);
+        let result = match connecting.clone().await {
+            Ok(connection) => connection.call(request, self.timeout).await,
+            Err(error) => Err(io::Error::new(error.kind(), error)),
         };
+        if result.is_err() {
+            self.evict(address, &connecting);
+        }
         match result {
             Ok(response) if SUCCESS_CODES.contains(&response.code) => Ok(response),
             Ok(Frame { code, remark: text, .. }) => {
@@ -351,17 +346,14 @@ fn quote_numeric_keys(text: &str) -> String {
     quoted
 }
 
-type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 /// The in-flight requests, keyed by `opaque`. It becomes `None` when the server closes the
 /// connection.
 type PendingRequests = Arc<Mutex<Option<HashMap<i32, oneshot::Sender<Frame>>>>>;
 
 /// A connection that multiplexes concurrent requests.
 struct Connection {
-    /// The write half. A request takes it out and restores it after a complete write. If the write
-    /// fails or is cancelled, the connection becomes unusable, because the server would read the
-    /// next request as the rest of the partial one.
-    writer: tokio::sync::Mutex<Option<BufWriter<Writer>>>,
+    /// The queue of the connection's task, so that a cancelled caller cannot leave a partial request.
+    requests: mpsc::UnboundedSender<Frame>,
     /// The requests that await a response.
     pending: PendingRequests,
     next_opaque: AtomicI32,
@@ -372,47 +364,67 @@ impl Connection {
         let connecting = raftmq_transport::stream(address.to_owned());
         let connection = tokio::time::timeout(Duration::from_secs(3), connecting).await??;
         let (reader, writer) = tokio::io::split(connection);
-        let writer = BufWriter::with_capacity(BUFFER_BYTES, Box::new(writer) as Writer);
+        let (requests, queued) = mpsc::unbounded_channel();
         let pending = PendingRequests::new(Mutex::new(Some(HashMap::new())));
-        tokio::spawn(read_responses(reader, pending.clone()));
-        Ok(Self { writer: Some(writer).into(), pending, next_opaque: AtomicI32::new(1) })
+        let shared = pending.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = read_responses(reader, &shared) => (),
+                _closed = write_requests(writer, queued) => (),
+            }
+            // Dropping the senders fails all pending requests immediately.
+            *shared.lock() = None;
+        });
+        Ok(Self { requests, pending, next_opaque: AtomicI32::new(1) })
     }
 
     fn is_closed(&self) -> bool {
         self.pending.lock().is_none()
     }
 
-    /// Sends `request` and awaits its response. Returns `None` if nothing was sent because an
-    /// earlier write failed or was cancelled. A connection that the server has closed is an error.
-    async fn call(&self, mut request: Frame, timeout: Duration) -> io::Result<Option<Frame>> {
+    /// Sends `request` and awaits its response. A connection that the server has closed is an error.
+    async fn call(&self, mut request: Frame, timeout: Duration) -> io::Result<Frame> {
         request.opaque = self.next_opaque.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         match &mut *self.pending.lock() {
             Some(pending) => pending.insert(request.opaque, sender),
             None => return Err(io::ErrorKind::ConnectionReset.into()),
         };
-        let request = request.encode();
-        let mut writer = self.writer.lock().await;
-        let Some(mut stream) = writer.take() else { return Ok(None) };
-        // A write to a dead host could wait for many minutes.
-        tokio::time::timeout(timeout, stream.write_all(&request)).await??;
-        *writer = Some(stream);
-        drop(writer);
-        // Yield so that other ready requests are written first and share one flush.
-        tokio::task::yield_now().await;
-        let mut writer = self.writer.lock().await;
-        let mut stream = writer.take().ok_or(io::ErrorKind::ConnectionReset)?;
-        tokio::time::timeout(timeout, stream.flush()).await??;
-        *writer = Some(stream);
-        drop(writer);
-        let response = tokio::time::timeout(timeout, receiver).await?;
-        // A dropped sender means that the reader task has exited.
-        response.map(Some).map_err(|_| io::ErrorKind::ConnectionReset.into())
+        self.requests.send(request).map_err(|_| io::ErrorKind::ConnectionReset)?;
+        // A dropped sender means that the connection's task has exited.
+        tokio::time::timeout(timeout, receiver)
+            .await?
+            .map_err(|_| io::ErrorKind::ConnectionReset.into())
     }
 }
 
-async fn read_responses(reader: impl AsyncRead + Unpin, pending: PendingRequests) {
-    let mut reader = BufReader::new(reader);
+/// Writes the queued requests until the connection is dropped. Those that are ready together share one write.
+async fn write_requests(
+    writer: impl AsyncWrite + Unpin,
+    mut queued: mpsc::UnboundedReceiver<Frame>,
+) -> io::Result<()> {
+    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
+    let (mut requests, mut head) = (Vec::new(), Vec::new());
+    while queued.recv_many(&mut requests, REQUESTS_PER_WRITE_MAX).await > 0 {
+        let write = async {
+            for request in requests.drain(..) {
+                head.clear();
+                request.encode_head(&mut head);
+                writer.write_all(&head).await?;
+                writer.write_all(&request.body).await?;
+            }
+            // This task runs right after the caller that woke it, so other callers may be ready too.
+            tokio::task::yield_now().await;
+            if queued.is_empty() { writer.flush().await } else { Ok(()) }
+        };
+        // A write to a dead host could wait for many minutes.
+        tokio::time::timeout(RESPONSE_TIMEOUT, write).await??;
+    }
+    Ok(())
+}
+
+async fn read_responses(reader: impl AsyncRead + Unpin, pending: &PendingRequests) {
+    let mut reader = BufReader::with_capacity(BUFFER_BYTES, reader);
     while let Ok(Some(frame)) = read_frame(&mut reader, |_| true).await {
         let sender = pending.lock().as_mut().and_then(|pending| pending.remove(&frame.opaque));
         if let Some(sender) = sender {
@@ -420,13 +432,10 @@ async fn read_responses(reader: impl AsyncRead + Unpin, pending: PendingRequests
             let _ = sender.send(frame);
         }
     }
-    // Dropping the senders fails all pending requests immediately.
-    *pending.lock() = None;
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -451,25 +460,26 @@ mod tests {
         assert!(matches!(refused, Ok(Err(RemotingError::Transport { .. }))));
     }
 
-    /// On a reused connection, the server would read later requests as the rest of the partial one.
+    /// The server would otherwise read later requests as the rest of the partial one.
     #[tokio::test]
-    async fn connection_is_not_reused_after_a_partial_write() {
+    async fn cancelled_request_is_written_completely() {
         let listener = bind().await;
         let address = listener.local_addr().unwrap().to_string();
         let cluster = Cluster::new(String::new());
         // The body exceeds the kernel's socket buffers.
-        let large = Frame::request(codes::SEND_MESSAGE_V2).with_body(vec![0_u8; 64 << 20]);
+        let large = Frame::request(codes::SEND_MESSAGE_V2).with_body(vec![0_u8; 15 << 20]);
         let write_started = async {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            stream.read_u8().await.unwrap();
+            let (stream, _) = listener.accept().await.unwrap();
+            stream.peek(&mut [0]).await.unwrap();
             stream
         };
-        let _truncated_stream = tokio::select! {
+        let stream = tokio::select! {
             _ = cluster.call(&address, large) => panic!("the unread request must not complete"),
             stream = write_started => stream,
         };
         let server = async {
-            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let mut stream = BufReader::new(stream);
+            read_frame(&mut stream, |_| true).await.unwrap().unwrap();
             let request = read_frame(&mut stream, |_| true).await.unwrap().unwrap();
             stream.write_all(&request.response(codes::SUCCESS).encode()).await.unwrap();
         };

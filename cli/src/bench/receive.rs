@@ -8,12 +8,15 @@ use clap::Args;
 use futures::future::join_all;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
+use raftmq_client::remoting::{PullRequest, RemoteQueue};
 use raftmq_client::{Consumer, ReceiveOptions, RpcError};
 use serde::Serialize;
 
 use super::load::{LoadStats, cpu_time, duration_from_seconds, histogram, record};
 use super::report::{Percentiles, Throughput};
-use super::{EndpointArgs, close, consumers, error_label};
+use super::{
+    EndpointArgs, ErrorLabel, close, consumers, error_label, remoting_clients, remoting_error_label,
+};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 
@@ -32,6 +35,11 @@ pub struct ReceiveArgs {
     /// Consumer group to receive with
     #[arg(long, default_value = "bench")]
     group: String,
+
+    /// Pull each queue from its first message with the RocketMQ 4 remoting protocol, without committing
+    /// offsets; --endpoint must then be a name server
+    #[arg(long, conflicts_with = "concurrency")]
+    remoting: bool,
 
     /// Number of concurrent receive requests
     #[arg(long, default_value_t = 32, value_name = "COUNT",
@@ -66,7 +74,9 @@ struct Report<'a> {
     /// The latency of receives that returned at least one message.
     #[serde(flatten)]
     latency: Percentiles,
-    ack_latency: Percentiles,
+    /// Absent for pulls.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ack_latency: Option<Percentiles>,
 }
 
 /// The statistics of all workers combined.
@@ -81,8 +91,6 @@ pub(crate) async fn run(
     endpoint: &EndpointArgs,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    let consumers =
-        Arc::new(consumers(endpoint, &args.topic, &args.group, args.connections).await?);
     let duration = duration_from_seconds("--seconds", args.seconds)?;
     let started = Instant::now();
     let drain = Arc::new(Drain {
@@ -97,14 +105,26 @@ pub(crate) async fn run(
         }),
     });
     let cpu_before = cpu_time();
-    let spawn_worker = |worker: usize| {
-        let drain = Arc::clone(&drain);
-        let consumers = Arc::clone(&consumers);
-        tokio::spawn(async move { drain.run(&consumers[worker % consumers.len()]).await })
-    };
-    join_all((0..args.concurrency as usize).map(spawn_worker)).await;
+    if args.remoting {
+        let (clients, queues) = remoting_clients(endpoint, &args.topic, args.connections).await?;
+        let spawn_worker = |(queue, client)| {
+            let queue = RemoteQueue::new(client, &args.topic, queue);
+            let (drain, group) = (Arc::clone(&drain), args.group.clone());
+            tokio::spawn(async move { drain.pull_all(&queue, &group).await })
+        };
+        join_all(queues.into_iter().zip(clients.iter().cycle()).map(spawn_worker)).await;
+    } else {
+        let consumers =
+            Arc::new(consumers(endpoint, &args.topic, &args.group, args.connections).await?);
+        let spawn_worker = |worker: usize| {
+            let drain = Arc::clone(&drain);
+            let consumers = Arc::clone(&consumers);
+            tokio::spawn(async move { drain.run(&consumers[worker % consumers.len()]).await })
+        };
+        join_all((0..args.concurrency as usize).map(spawn_worker)).await;
+        close(consumers, Consumer::close).await;
+    }
     let cpu = cpu_time().saturating_sub(cpu_before);
-    close(consumers, Consumer::close).await;
 
     let mut stats = drain.stats.lock();
     stats.receives.cpu = cpu;
@@ -114,14 +134,16 @@ pub(crate) async fn run(
         drained: drain.drained.load(Ordering::Relaxed),
         throughput: Throughput::new(&stats.receives, stats.body_bytes),
         latency: Percentiles::from(&stats.receives.latencies),
-        ack_latency: Percentiles::from(&stats.acks),
+        ack_latency: (!args.remoting).then(|| Percentiles::from(&stats.acks)),
     };
     output.print(&report, |report| {
+        let acks =
+            report.ack_latency.as_ref().map(|acks| format!("\n  acknowledge: {}", acks.text()));
         format!(
-            "{}  receive: {}\n  acknowledge: {}",
+            "{}  receive: {}{}",
             report.throughput.text(),
             report.latency.text(),
-            report.ack_latency.text()
+            acks.unwrap_or_default()
         )
     })
 }
@@ -147,12 +169,42 @@ impl Drain {
             match self.receive(consumer, receive).await {
                 Ok(0) if self.is_idle() => return,
                 Ok(_) => {}
-                Err(error) => {
-                    *self.stats.lock().receives.errors.entry(error_label(&error)).or_default() += 1;
-                }
+                Err(error) => self.record_error(error_label(&error)),
             }
         }
         self.drained.store(false, Ordering::Relaxed);
+    }
+
+    /// Reads a queue from its first message to its end, with one pull in flight.
+    async fn pull_all(&self, queue: &RemoteQueue, group: &str) {
+        let mut pull = PullRequest { group, count_max: self.batch, ..PullRequest::default() };
+        while Instant::now() < self.end {
+            let requested_at = Instant::now();
+            match queue.pull(pull).await {
+                Ok(batch) if batch.next_offset() == pull.offset => return,
+                Ok(batch) => {
+                    pull.offset = batch.next_offset();
+                    let sizes = batch.records.iter().map(|record| record.body.len());
+                    self.record_receive(requested_at.elapsed(), sizes);
+                }
+                Err(error) => self.record_error(remoting_error_label(&error)),
+            }
+        }
+        self.drained.store(false, Ordering::Relaxed);
+    }
+
+    fn record_error(&self, cause: ErrorLabel) {
+        *self.stats.lock().receives.errors.entry(cause).or_default() += 1;
+    }
+
+    /// Records a response whose messages have bodies of these sizes.
+    fn record_receive(&self, latency: Duration, sizes: impl ExactSizeIterator<Item = usize>) {
+        let mut stats = self.stats.lock();
+        record(&mut stats.receives.latencies, latency);
+        stats.receives.requests += 1;
+        stats.receives.messages += sizes.len() as u64;
+        stats.receives.elapsed = self.started.elapsed();
+        stats.body_bytes += sizes.sum::<usize>() as u64;
     }
 
     /// Returns whether no worker has received a message for [`IDLE_TIME`].
@@ -174,14 +226,9 @@ impl Drain {
         for result in consumer.ack(&deliveries).await? {
             result?;
         }
-        let mut stats = self.stats.lock();
-        record(&mut stats.receives.latencies, received_at - requested_at);
-        record(&mut stats.acks, received_at.elapsed());
-        stats.receives.requests += 1;
-        stats.receives.messages += deliveries.len() as u64;
-        stats.receives.elapsed = self.started.elapsed();
-        stats.body_bytes +=
-            deliveries.iter().map(|delivery| delivery.body.len() as u64).sum::<u64>();
+        record(&mut self.stats.lock().acks, received_at.elapsed());
+        let sizes = deliveries.iter().map(|delivery| delivery.body.len());
+        self.record_receive(received_at - requested_at, sizes);
         Ok(deliveries.len())
     }
 }

@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use raftmq_client::remoting::{Cluster, Queue, RemotingError};
+use raftmq_client::remoting::Queue;
 use raftmq_client::{MessageId, OutgoingMessage, Producer, remoting};
-use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::record::{BatchMessage, encode_batch};
+use raftmq_proto::remoting::{codes, properties};
 use serde::Serialize;
 
 use super::load::{LoadStats, duration_from_seconds};
 use super::report::{Percentiles, Throughput};
-use super::{EndpointArgs, ErrorLabel, LoadArgs, close, error_label, random_body};
+use super::{
+    EndpointArgs, LoadArgs, close, error_label, random_body, remoting_clients, remoting_error_label,
+};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::parse::now_ms;
@@ -32,7 +34,7 @@ pub struct SendArgs {
     message_groups: Option<u32>,
 
     /// Give each message a tag and a random key, which the broker indexes
-    #[arg(long, conflicts_with = "remoting")]
+    #[arg(long)]
     tag_and_key: bool,
 
     /// Schedule all messages for delivery this many seconds after the run starts; for delay topics
@@ -84,7 +86,7 @@ pub(crate) async fn run(
     let tag_and_key = args.tag_and_key;
     let args = args.load;
     let measured = if is_remoting {
-        remoting_load(&args, endpoint).await?
+        remoting_load(&args, endpoint, tag_and_key).await?
     } else {
         load(&args, endpoint, due, message_groups, tag_and_key).await?
     };
@@ -140,45 +142,48 @@ async fn load(
 
 /// Runs a send load over the remoting protocol. Like a RocketMQ 4 client, it chooses the queue of
 /// each request itself.
-async fn remoting_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<LoadStats, Failure> {
-    let name_server = endpoint.endpoints().join(",");
-    let clients = (0..args.connections).map(|_| Cluster::new(name_server.clone()));
-    let clients: Arc<[Cluster]> = clients.collect();
-    let queues = clients[0].queues(&args.topic).await?.filter(|queues| !queues.is_empty());
-    let queues: Arc<[Queue]> = queues
-        .ok_or_else(|| Failure::usage(format!("topic {} does not exist", args.topic)))?
-        .into();
-    let topic: Arc<str> = args.topic.as_str().into();
+async fn remoting_load(
+    args: &LoadArgs,
+    endpoint: &EndpointArgs,
+    tag_and_key: bool,
+) -> Result<LoadStats, Failure> {
+    let (clients, queues) = remoting_clients(endpoint, &args.topic, args.connections).await?;
     let body = random_body(args.body_bytes);
     let count = args.messages_per_request;
+    let code = if count > 1 { codes::SEND_BATCH_MESSAGE } else { codes::SEND_MESSAGE_V2 };
+    let prepare = |queue: Queue| {
+        let request = remoting::send(code, "bench", &args.topic, &queue).with("f", 0).with("h", 0);
+        (queue.broker, request.with("m", count > 1))
+    };
+    let shared = Arc::new((clients, queues.into_iter().map(prepare).collect::<Vec<_>>(), body));
     let send = move |slot: super::load::RequestSlot| {
-        let clients = clients.clone();
-        let queues = queues.clone();
-        let topic = topic.clone();
-        let body = body.clone();
+        let shared = shared.clone();
         async move {
-            let queue = &queues[rand::random_range(0..queues.len())];
-            let message = || BatchMessage {
+            let (clients, requests, body) = &*shared;
+            let (broker, request) = &requests[rand::random_range(0..requests.len())];
+            let request = request.clone().with("g", now_ms());
+            let message = |_| BatchMessage {
                 flag: 0,
                 body: body.clone(),
-                properties: format!("UNIQ_KEY\u{1}{}\u{2}", MessageId::generate()),
+                properties: properties(tag_and_key),
             };
             let request = match count {
-                1 => remoting::send(codes::SEND_MESSAGE_V2, "bench", &topic, queue)
-                    .with("i", message().properties)
-                    .with_body(body.clone()),
-                _ => remoting::send(codes::SEND_BATCH_MESSAGE, "bench", &topic, queue)
-                    .with("m", true)
-                    .with_body(encode_batch(&(0..count).map(|_| message()).collect::<Vec<_>>())),
+                1 => request.with_text("i", &properties(tag_and_key)).with_body(body.clone()),
+                _ => request.with_body(encode_batch(&(0..count).map(message).collect::<Vec<_>>())),
             };
-            let request = request.with("f", 0).with("g", now_ms()).with("h", 0);
-            let sent = clients[slot.worker % clients.len()].call_broker(&queue.broker, request);
-            match sent.await {
-                Ok(_) => Ok(u64::from(count)),
-                Err(RemotingError::Rejected { .. }) => Err(ErrorLabel::Refused),
-                Err(_) => Err(ErrorLabel::Broken),
-            }
+            let sent = clients[slot.worker % clients.len()].call_broker(broker, request).await;
+            sent.map(|_| u64::from(count)).map_err(|error| remoting_error_label(&error))
         }
     };
     Ok(args.plan()?.run(send).await)
+}
+
+/// Returns the encoded properties of a new remoting message.
+fn properties(tag_and_key: bool) -> String {
+    let id = MessageId::generate().to_string();
+    if !tag_and_key {
+        return properties::encode([("UNIQ_KEY", &*id)]);
+    }
+    let key = rand::random::<u64>().to_string();
+    properties::encode([("UNIQ_KEY", &*id), ("TAGS", "bench"), ("KEYS", &key)])
 }

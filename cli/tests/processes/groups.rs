@@ -567,6 +567,26 @@ fn reply_reaches_a_requester_that_is_connected_to_another_broker_group() {
 
 /// A FIFO topic exists in one broker group, but `mqadmin` may send its changes to any group.
 #[test]
+fn bench_pulls_every_message_that_it_has_sent_over_remoting() {
+    let BrokerGroups { a, name_servers, .. } = &BrokerGroups::start();
+    a.ok("topic create bench");
+    a.ok("group create bench");
+    let name_server = name_servers.nodes[0].client();
+    let bench = |arguments: &str| {
+        let mut bench = command(&["bench", "--output=json", "--endpoint", &name_server]);
+        let output = bench.args(arguments.split(' ')).arg("--remoting").output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(report["errors"], 0, "{report}");
+        report["messages"].as_u64().unwrap()
+    };
+    let send = "send --tag-and-key --concurrency=4 --seconds=0.2 --warmup-seconds=0";
+    let sent = bench(send) + bench(&format!("{send} --messages-per-request=8"));
+    assert!(sent > 0);
+    assert_eq!(bench("receive --seconds=60"), sent);
+}
+
+#[test]
 fn remoting_changes_of_a_fifo_topic_reach_the_group_that_has_it() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.a.ok("topic create ordered --type fifo --queues 3");
