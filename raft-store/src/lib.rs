@@ -86,6 +86,7 @@ pub use node::start::effective_segment_bytes;
 pub use node::{
     ChangeError, FatalError, ForwardingServer, Leadership, Member, MemberInfo, PeerRoutes,
     ProposeError, RaftGroup, RaftHandle, RecordHint, RecordLocation, StartError, StateSizes,
+    TRIAL_BYTES_MAX,
 };
 pub use problems::Problems;
 pub use types::{Body, Node, NodeId, Reply, TypeConfig};

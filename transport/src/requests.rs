@@ -258,6 +258,15 @@ impl RequestPermit {
         fits
     }
 
+    /// Returns whether the requester uses more than half of its share. A server that can apply backpressure then
+    /// does so, before [`Self::add`] fails.
+    pub fn is_half_used(&self) -> bool {
+        let requester = self.charge.requester();
+        let usage = &self.budget.ledger.lock().usage;
+        !usage.is_fair(requester, self.budget.bytes_max / 2)
+            || usage.by_connection.get(&requester) > self.budget.connection_bytes_max / 2
+    }
+
     /// If the connection has still not authenticated, lists the charge in [`Ledger::provisional`] and
     /// returns the connection. Otherwise moves the charge to the connection's user.
     fn list_if_provisional(&self, ledger: &mut Ledger) -> Option<&(IpAddr, Arc<ConnectionOwner>)> {

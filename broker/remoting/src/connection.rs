@@ -374,6 +374,13 @@ impl Session {
         let mut coalescer = SendCoalescer::new(&self, &responses);
         loop {
             let reservation = self.service.request_permit(Some(connection_info));
+            // A producer's backlog waits in its socket, because exceeding the budget would close the connection.
+            while let free @ ..SENDS_MAX = sends.available_permits()
+                && reservation.is_half_used()
+            {
+                coalescer.flush();
+                let _one_has_ended = sends.acquire_many(free as u32 + 1).await;
+            }
             let mut frame = read_buffered_frame(&mut reader, |bytes| reservation.add(bytes))?;
             if frame.is_none() {
                 idle.as_mut().reset(Instant::now() + read_timeout);

@@ -55,6 +55,7 @@ use tonic::service::Routes;
 
 pub use self::leadership::Leadership;
 pub use self::membership::ChangeError;
+pub use self::progress::TRIAL_BYTES_MAX;
 pub use self::propose::ProposeError;
 pub use self::read::{RecordHint, RecordLocation};
 pub use self::reclaim::StateSizes;

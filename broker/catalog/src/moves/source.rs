@@ -29,7 +29,7 @@ use crate::{effects, peer};
 const BATCH_MAX: Limits = Limits { messages: 4096, bytes: 4 << 20 };
 /// The number of steps in flight, so that one travels while the target writes the other.
 const PIPELINED_STEPS_MAX: usize = 2;
-/// The size from which steps are pipelined. The target's proposer may reorder small and large commands.
+/// The size from which steps are pipelined. A small step could overtake a large one that waits for the target's proposer.
 const PIPELINED_BYTES_MIN: u64 = 256 << 10;
 /// The number of steps per second into which a low rate limit is divided.
 const STEPS_PER_SECOND: u64 = 4;

@@ -47,7 +47,7 @@ pub struct MemoryLimits {
     pub admin_connections: usize,
     /// Whether the kernel's receive buffers of these connections have a fixed size.
     pub has_fixed_receive_buffers: bool,
-    /// The number of concurrent requests, and separately of the long polls that wait at a leader.
+    /// The number of concurrent sends, of other requests, and of the long polls that wait at a leader.
     pub requests: usize,
     /// The bytes of the client registry, mostly the subscriptions that clients report.
     pub client_bytes: usize,

@@ -33,7 +33,7 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use raftmq_env::task;
 use raftmq_proto::time::LogTime;
-use raftmq_raft_store::{Flush, ProposeError, RaftHandle, Reply};
+use raftmq_raft_store::{Flush, ProposeError, RaftHandle, Reply, TRIAL_BYTES_MAX};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -56,13 +56,11 @@ const QUEUE_LENGTH: usize = 65_536;
 /// The capacity of each queue in bytes, for its small commands and again for the others. Commands submitted through
 /// a [`Slot`] are not counted.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// The size in bytes up to which a command is small, so that it does not wait for the capacity that a backlog of
-/// batches occupies.
+/// The size in bytes up to which a command is small. It then does not wait for the capacity that a backlog of
+/// batches occupies, and overtakes the larger commands whose turn has come too.
 const SMALL_BYTES_MAX: usize = 16 << 10;
 /// The size at which an entry counts as large. So does one with half of `ENTRY_CHANGES_MAX` changes.
 const LARGE_BYTES: usize = 64 << 10;
-/// The cost in bytes that fair queuing charges for a command without a flow, such as a pop or an admin command.
-const UNATTRIBUTED_COST_BYTES: u64 = 16 << 10;
 /// The time after an entry with sends for which progress commands wait for the next entry. They
 /// wait only if such entries are on average less than half this time apart.
 const PROGRESS_DELAY_MAX: Duration = Duration::from_millis(5);
@@ -370,6 +368,8 @@ async fn run(
     let mut pacing = Pacing::Immediate;
     // The number of urgent commands in all entries so far.
     let mut proposed = 0;
+    // The measurement of the current backlog's progress, and the cost that has been proposed during it.
+    let mut backlog = None;
     loop {
         let is_network_fast = raft.round_trip() < PIPELINED_ROUND_TRIP_MIN;
         let mut flush = pipeline.awaited_flush();
@@ -402,6 +402,10 @@ async fn run(
         let batch = batcher.next_batch(Instant::now());
         assert!(!batch.proposals.is_empty(), "an entry must have a command");
         proposed += batch.urgent_count;
+        backlog.take_if(|(_, cost)| !batcher.is_backlogged || *cost >= TRIAL_BYTES_MAX);
+        if batcher.is_backlogged {
+            backlog.get_or_insert_with(|| (raft.track_backlog(), 0)).1 += batch.cost;
+        }
         let flush = (pacing == Pacing::AfterFlush).then(|| raft.next_flush());
         let now = raft.clock().now();
         let time = Time { log_ms: now.log_ms.max(state.log_time()), ..now };
@@ -420,16 +424,16 @@ async fn wait_until(deadline: Option<Instant>) {
     }
 }
 
-/// The receiving side of a command queue. Under a backlog, it orders commands by self-clocked fair queuing
-/// (Golestani, 1994).
+/// The receiving side of a command queue. Under a backlog, it orders commands by start-time fair queuing.
 struct FairQueue {
     receiver: mpsc::UnboundedReceiver<Queued>,
     /// The next command, if it has already left the backlog or the receiver.
     head: Option<Queued>,
-    /// The backlog, ordered by (virtual finish time, sequence number). A command starts where the previous one of
-    /// its flow finishes, so flows that have used less go first.
-    backlog: BTreeMap<(u64, u64), Queued>,
-    /// The virtual finish time of the most recently dequeued command.
+    /// The commands with their virtual start times, ordered by (rank, sequence number). A command starts where the
+    /// previous one of its flow finishes, so flows that have used less go first. Its rank adds up to
+    /// `SMALL_BYTES_MAX` of its cost.
+    backlog: BTreeMap<(u64, u64), (u64, Queued)>,
+    /// The latest virtual start time of a dequeued command. It never decreases, which would reorder pops.
     virtual_time: u64,
     /// The virtual finish time of the last command of each flow that is ahead of `virtual_time`.
     finish_times: HashMap<u64, u64>,
@@ -465,15 +469,10 @@ impl FairQueue {
         if self.head.is_some() {
             return self.head.take();
         }
-        let Some(((finish, _), next)) = self.backlog.pop_first() else {
+        let Some((_, (start, next))) = self.backlog.pop_first() else {
             return self.receiver.try_recv().ok();
         };
-        assert!(
-            finish >= self.virtual_time,
-            "the virtual time must not decrease from {} to {finish}, which would reorder pops",
-            self.virtual_time
-        );
-        self.virtual_time = finish;
+        self.virtual_time = self.virtual_time.max(start);
         Some(next)
     }
 
@@ -492,19 +491,21 @@ impl FairQueue {
         !self.is_empty()
     }
 
-    /// Assigns a virtual finish time to each newly received command and moves it to the backlog.
+    /// Assigns a virtual start time to each newly received command and moves it to the backlog.
     fn schedule_received(&mut self) {
         self.finish_times.retain(|_, finish| *finish > self.virtual_time);
         while let Ok(proposal) = self.receiver.try_recv() {
-            let finish = match proposal.flow {
+            let (start, rank) = match proposal.flow {
                 Some(flow) => {
+                    let cost = proposal.command.cost();
                     let finish = self.finish_times.entry(flow).or_insert(self.virtual_time);
-                    *finish += proposal.command.cost() as u64;
-                    *finish
+                    let start = std::mem::replace(finish, *finish + cost as u64);
+                    (start, start + cost.min(SMALL_BYTES_MAX) as u64)
                 }
-                None => self.virtual_time + UNATTRIBUTED_COST_BYTES,
+                // Pops and admin commands follow the small commands of each light client.
+                None => [self.virtual_time + SMALL_BYTES_MAX as u64; 2].into(),
             };
-            self.backlog.insert((finish, self.next_sequence), proposal);
+            self.backlog.insert((rank, self.next_sequence), (start, proposal));
             self.next_sequence += 1;
         }
     }
@@ -564,7 +565,7 @@ struct Batcher {
     bulk: FairQueue,
     /// The commands of the next entry. Between entries, it holds waiting progress commands.
     batch: Batch,
-    /// Whether the next entry starts with a bulk command, because it did not fit behind control commands.
+    /// Whether the next entry starts with bulk commands, because one did not fit behind control commands.
     is_bulk_first: bool,
     /// Whether the previous entry left commands behind, which enables fair queuing.
     is_backlogged: bool,
@@ -598,7 +599,7 @@ impl Batcher {
     }
 
     /// Adds queued commands with a total cost of about `cost` to the batch. Control commands go first, but cannot
-    /// starve the producers, who get a quarter of `cost` in addition.
+    /// starve the producers, who get a quarter of `cost` in addition, in at least every second entry.
     fn fill(&mut self, cost: usize) {
         let Self { control, bulk, batch, .. } = self;
         if self.is_backlogged {
@@ -606,7 +607,7 @@ impl Batcher {
             bulk.schedule_received();
         }
         if self.is_bulk_first {
-            bulk.move_to(batch, 1);
+            bulk.move_to(batch, cost / 4);
         }
         let has_control = control.move_to(batch, cost);
         let has_bulk = bulk.move_to(batch, cost.saturating_sub(batch.cost).max(cost / 4));

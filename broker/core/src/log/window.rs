@@ -2,7 +2,7 @@
 //!
 //! Fair queuing can reorder only the commands that have not entered the log. The window therefore holds what the
 //! broker group commits within a *target latency*, which is a little more than its commit latency without a queue.
-//! Under a peak no entry has that latency, so the pipeline drains at intervals, and measures one small entry alone.
+//! Under a peak no entry has that latency, so the pipeline drains at intervals, and measures one entry alone, which is as small as its commands allow.
 //! The congestion control BBR probes the round trip of a busy path in the same way.
 
 use std::time::Duration;
@@ -13,8 +13,8 @@ use tokio::time::Instant;
 pub(super) const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// The smallest window, as a cost in bytes. Below it, the fixed cost of each entry would limit the rate.
 const WINDOW_BYTES_MIN: usize = 256 << 10;
-/// The largest window, which allows 800 MiB/s at a round trip of 10 ms.
-const WINDOW_BYTES_MAX: usize = 8 << 20;
+/// The largest window, which allows 400 MiB/s at a round trip of 10 ms. It must fit into the log's tail cache.
+const WINDOW_BYTES_MAX: usize = 4 << 20;
 /// The share of the target latency that keeps all stages of a commit busy if the disks and the network are fast.
 const QUEUE_TIME: Duration = Duration::from_micros(2500);
 /// The inverse of the weight of each entry in the window's moving average.
@@ -82,8 +82,8 @@ impl Window {
             self.bytes =
                 ((self.bytes * (SMOOTHING - 1) + wanted) / SMOOTHING).max(WINDOW_BYTES_MIN);
         }
-        // A load that fits into the smallest window does not depend on the estimate.
-        if committed >= WINDOW_BYTES_MIN {
+        // A load that the smallest window always admits does not depend on the estimate.
+        if committed >= WINDOW_BYTES_MIN / 4 * 3 {
             self.probe_at.take_if(|probe_at| *probe_at <= now);
         }
     }

@@ -38,7 +38,7 @@ use crate::request::{BrokerRequest, HandleError, Receiver, RequestContext};
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of unfinished requests on one connection: as many as the forwarding node
 /// may admit, including long polls.
-const CALLS_MAX: usize = 2 * REQUESTS_MAX;
+const CALLS_MAX: usize = 3 * REQUESTS_MAX;
 
 /// The interval at which a request that waits for another broker group checks for a new leader.
 const LEADER_INTERVAL: Duration = Duration::from_millis(400);

@@ -92,6 +92,8 @@ pub struct Service {
     /// The local node. It is private, so that a protocol depends only on the methods of this type.
     node: Node,
     request_permits: Arc<Quota>,
+    /// Requests that carry messages have a separate limit, so that a peak cannot lock out consumers.
+    send_permits: Arc<Quota>,
     /// Long polls have a separate limit, so that many idle consumers cannot lock out producers.
     long_poll_permits: Arc<Quota>,
     /// The clients whose connection or disconnection this node is currently reporting to the
@@ -106,6 +108,7 @@ impl Service {
     pub fn new(node: Node) -> Self {
         Self {
             request_permits: Quota::new(node.memory.limits.requests),
+            send_permits: Quota::new(node.memory.limits.requests),
             long_poll_permits: Quota::new(node.memory.limits.requests),
             node,
             pending_registrations: Arc::default(),
@@ -207,7 +210,12 @@ impl Service {
             Some(id) => Either::Right(placement::execute_in(&self.node, id, context, request)),
         };
         let Some(empty_response) = request.empty_response() else {
-            let _permit = self.acquire_permit(context)?;
+            let quota = if request.payload_bytes() > 0 {
+                &self.send_permits
+            } else {
+                &self.request_permits
+            };
+            let _permit = self.acquire_permit(context, quota)?;
             return execute(request).await;
         };
         if !context.response_permit.has_capacity() {
@@ -217,7 +225,7 @@ impl Service {
         let Some(_permit) = self.try_acquire_long_poll(context) else {
             // The request still gets the messages that are available, so that no queue starves. Otherwise
             // the error makes its client back off, and it takes the place of a long poll that has ended.
-            let _permit = self.acquire_permit(context)?;
+            let _permit = self.acquire_permit(context, &self.request_permits)?;
             hurried = request.without_wait();
             let response = Box::pin(execute(hurried.as_deref().unwrap_or(request))).await?;
             if hurried.is_some() && request.is_empty(&response) {
@@ -240,9 +248,13 @@ impl Service {
         tokio::time::sleep(LONG_POLL_SHUTDOWN_GRACE).await;
     }
 
-    fn acquire_permit(&self, context: &RequestContext) -> Result<QuotaPermit, RequestError> {
+    fn acquire_permit(
+        &self,
+        context: &RequestContext,
+        quota: &Arc<Quota>,
+    ) -> Result<QuotaPermit, RequestError> {
         let max = self.node.memory.limits.requests;
-        let permit = self.request_permits.try_acquire(context.response_permit.requester().user);
+        let permit = quota.try_acquire(context.response_permit.requester().user);
         permit.ok_or_else(|| RequestError::over_limit(Limit::Requests { max }))
     }
 

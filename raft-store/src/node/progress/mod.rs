@@ -38,8 +38,8 @@ const LATENCY_RATIO_MIN: u32 = 3;
 /// The minimum ratio if the trial is slow too. A single commit that waits for several slow flushes,
 /// such as those of a purge, then reaches `STALL_THRESHOLD` on any node.
 const SLOW_LATENCY_RATIO_MIN: u32 = 8;
-/// The maximum size of a trial, which is what a leader normally has in flight at most.
-const TRIAL_BYTES_MAX: usize = 3 << 20;
+/// The maximum size of a trial, which is about what a leader has in flight at most.
+pub const TRIAL_BYTES_MAX: usize = 3 << 20;
 /// The time without a response after which a follower no longer counts for CheckQuorum, in maximum
 /// election timeouts. openraft's own check uses one, which an overloaded machine exceeds.
 const SILENCE_ELECTION_TIMEOUTS: u32 = 3;
@@ -255,6 +255,12 @@ async fn step_down(member: &Member, term: u64, successor: NodeId) {
 }
 
 impl Member {
+    /// Counts the lifetime of the result as the latency of a commit of [`TRIAL_BYTES_MAX`]. A proposer with a
+    /// backlog holds it until it has proposed that much, because a small window would hide a lack of bandwidth.
+    pub fn track_backlog(&self) -> impl Sized + Send + use<> {
+        self.health.commits.track(TRIAL_BYTES_MAX)
+    }
+
     /// Returns the ids of the voters, except for this node.
     pub(super) fn other_voters(&self) -> Vec<NodeId> {
         let membership = self.server_metrics().membership_config;

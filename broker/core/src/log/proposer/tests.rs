@@ -206,9 +206,24 @@ async fn commands_that_fill_an_entry_alternate_between_the_queues() {
 async fn small_send_does_not_wait_for_the_large_sends_of_many_clients() {
     let (mut batcher, _control, bulk) = connected_batcher();
     (0..100).for_each(|client| submit_with_changes(&bulk, Some(client), 1, 400));
-    next_entry(&mut batcher).await;
+    for _ in 0..3 {
+        next_entry(&mut batcher).await;
+    }
     submit(&bulk, Some(100), 2);
     assert!(next_entry(&mut batcher).await.contains(&(Some(100), 2)));
+}
+
+#[tokio::test]
+async fn large_send_does_not_wait_for_the_backlogs_of_many_clients() {
+    let (mut batcher, _control, bulk) = connected_batcher();
+    (0..10_000).for_each(|number| submit(&bulk, Some(number % 50), 1));
+    next_entry(&mut batcher).await;
+    submit_with_changes(&bulk, Some(100), 2, COMMANDS_MAX);
+    let mut commands = Vec::new();
+    for _ in 0..3 {
+        commands.extend(next_entry(&mut batcher).await);
+    }
+    assert!(commands.contains(&(Some(100), 2)));
 }
 
 #[tokio::test]
