@@ -1,7 +1,7 @@
 //! Sizes the pipeline from the measured commit rate and latency (`docs/decisions/0036-pipelining.md`).
 //!
 //! Fair queuing can reorder only the commands that have not entered the log. The window therefore holds what the
-//! broker group commits within a *target latency*, which is a little more than its commit latency without a queue.
+//! broker group commits within a *target latency*, which is a small multiple of its commit latency without a queue.
 //! Under a peak no entry has that latency, so the pipeline drains at intervals, and measures one entry alone, which is as small as its commands allow.
 //! The congestion control BBR probes the round trip of a busy path in the same way.
 
@@ -15,8 +15,11 @@ pub(super) const ENTRY_BYTES_MAX: usize = 1 << 20;
 const WINDOW_BYTES_MIN: usize = 256 << 10;
 /// The largest window, which allows 400 MiB/s at a round trip of 10 ms. It must fit into the log's tail cache.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
-/// The share of the target latency that keeps all stages of a commit busy if the disks and the network are fast.
-const QUEUE_TIME: Duration = Duration::from_micros(2500);
+/// The part of the target latency that keeps all stages of a commit busy even if the disks and the network are fast.
+const QUEUE_TIME: Duration = Duration::from_micros(500);
+/// The multiple of the shortest latency in the target latency. On a busy disk, an entry waits for up to two flushes
+/// however small the window is, so a factor of 2 would leave the window no room to grow.
+const LATENCY_FACTOR: u32 = 3;
 /// The inverse of the weight of each entry in the window's moving average.
 const SMOOTHING: usize = 8;
 /// The cost in bytes at which a probe takes no further commands.
@@ -72,7 +75,7 @@ impl Window {
             return;
         }
         self.latencies[0] = self.latencies[0].min(sample.latency);
-        let target = 2 * self.shortest_latency() + QUEUE_TIME;
+        let target = LATENCY_FACTOR * self.shortest_latency() + QUEUE_TIME;
         // Everything that was in flight has been committed within the entry's latency (Little's law).
         let committed = sample.cost_ahead + sample.cost;
         let wanted = (committed as f64 * target.div_duration_f64(sample.latency)) as usize;
@@ -148,7 +151,7 @@ mod tests {
         for path in [&loopback, &zones, &slow_disk, &loopback, &slow_disk, &zones] {
             let (share, latency) = saturate(&mut window, &mut now, path);
             assert!(share > 0.97, "{share} at a delay of {:?}", path.delay);
-            assert!(latency < 5 * path.delay / 2 + 4 * MS, "{latency:?} at {:?}", path.delay);
+            assert!(latency < 4 * path.delay + 2 * MS, "{latency:?} at {:?}", path.delay);
         }
     }
 
