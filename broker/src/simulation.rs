@@ -168,7 +168,14 @@ impl SimulatedBroker {
 
     /// Returns whether any timer is pending, such as the delivery of a delayed message.
     pub fn has_timers(&self) -> bool {
-        self.node.state.read().next_due_ms() != u64::MAX
+        // This is only a lower bound, which a follower keeps after the last timer has been removed.
+        let next_due = self.node.state.read().next_due;
+        let mut has_timers = false;
+        state::timers_from(self.node.raft.store(), next_due, |_, _, _| {
+            has_timers = true;
+            false
+        });
+        has_timers
     }
 
     /// Returns all messages in the queues of this node.

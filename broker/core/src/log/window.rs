@@ -16,7 +16,7 @@ const WINDOW_BYTES_MIN: usize = 256 << 10;
 /// The largest window, which allows 400 MiB/s at a round trip of 10 ms. It must fit into the log's tail cache.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
 /// The part of the target latency that keeps all stages of a commit busy even if the disks and the network are fast.
-const QUEUE_TIME: Duration = Duration::from_micros(500);
+const QUEUE_TIME: Duration = Duration::from_micros(1250);
 /// The multiple of the shortest latency in the target latency. On a busy disk, an entry waits for up to two flushes
 /// however small the window is, so a factor of 2 would leave the window no room to grow.
 const LATENCY_FACTOR: u32 = 3;
