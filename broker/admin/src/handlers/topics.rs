@@ -522,7 +522,7 @@ async fn check_last_deleted(node: &Node, deleted: &wire::TopicRecord) -> Result<
             node.call_peer(Destination::leader_of(&route), &request, DELETION_QUERY_TIMEOUT);
         if matches!(response.await, Ok(Some((at, uid))) if at > deleted_at && uid != deleted.uid) {
             return Err(Status::not_found(format!(
-                "broker group {} has a topic {} that was deleted later; restore that one first",
+                "broker group {} has a topic {} that was deleted later; restore that topic first",
                 route.name, deleted.name
             )));
         }

@@ -18,7 +18,7 @@ const WINDOW_BYTES_MAX: usize = 4 << 20;
 /// The part of the target latency that keeps all stages of a commit busy even if the disks and the network are fast.
 const QUEUE_TIME: Duration = Duration::from_micros(1250);
 /// The multiple of the shortest latency in the target latency. On a busy disk, an entry waits for up to two flushes
-/// however small the window is, so a factor of 2 would leave the window no room to grow.
+/// however small the window is, so the window could not grow with a factor of 2.
 const LATENCY_FACTOR: u32 = 3;
 /// The inverse of the weight of each entry in the window's moving average.
 const SMOOTHING: usize = 8;
