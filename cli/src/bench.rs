@@ -150,7 +150,8 @@ async fn remoting_clients(
     let clients: Vec<_> =
         (0..connections).map(|_| Arc::new(Cluster::new(name_server.clone()))).collect();
     let queues = clients[0].queues(topic).await?.filter(|queues| !queues.is_empty());
-    Ok((clients, queues.ok_or_else(|| Failure::usage(format!("topic {topic} does not exist")))?))
+    let missing = || RemotingError::NotFound(format!("topic {topic} does not exist"));
+    Ok((clients, queues.ok_or_else(missing)?))
 }
 
 /// Closes all clients, which notifies the brokers of their termination.

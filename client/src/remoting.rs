@@ -404,7 +404,8 @@ async fn write_requests(
     mut queued: mpsc::UnboundedReceiver<Frame>,
 ) -> io::Result<()> {
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
-    let (mut requests, mut head) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut head = Vec::new();
     while queued.recv_many(&mut requests, REQUESTS_PER_WRITE_MAX).await > 0 {
         let write = async {
             for request in requests.drain(..) {

@@ -92,9 +92,6 @@ pub(crate) async fn run(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     let duration = duration_from_seconds("--seconds", args.seconds)?;
-    let grpc_connections = if args.remoting { 0 } else { args.connections };
-    let consumers =
-        Arc::new(consumers(endpoint, &args.topic, &args.group, grpc_connections).await?);
     let started = Instant::now();
     let drain = Arc::new(Drain {
         started,
@@ -112,20 +109,23 @@ pub(crate) async fn run(
         let (clients, queues) = remoting_clients(endpoint, &args.topic, args.connections).await?;
         let spawn_worker = |(queue, client)| {
             let queue = RemoteQueue::new(client, &args.topic, queue);
-            let (drain, group) = (Arc::clone(&drain), args.group.clone());
+            let drain = Arc::clone(&drain);
+            let group = args.group.clone();
             tokio::spawn(async move { drain.pull_all(&queue, &group).await })
         };
         join_all(queues.into_iter().zip(clients.iter().cycle()).map(spawn_worker)).await;
     } else {
+        let consumers =
+            Arc::new(consumers(endpoint, &args.topic, &args.group, args.connections).await?);
         let spawn_worker = |worker: usize| {
             let drain = Arc::clone(&drain);
             let consumers = Arc::clone(&consumers);
             tokio::spawn(async move { drain.run(&consumers[worker % consumers.len()]).await })
         };
         join_all((0..args.concurrency as usize).map(spawn_worker)).await;
+        close(consumers, Consumer::close).await;
     }
     let cpu = cpu_time().saturating_sub(cpu_before);
-    close(consumers, Consumer::close).await;
 
     let mut stats = drain.stats.lock();
     stats.receives.cpu = cpu;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use raftmq_proto::limits::DEDUPLICATION_NAME_BYTES_MAX;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::raftmq::{DestinationKind, MessageType, TopicPermission};
@@ -517,10 +518,12 @@ impl BrokerRequest for GetLastDeletion {
 async fn check_last_deleted(node: &Node, deleted: &wire::TopicRecord) -> Result<(), Status> {
     let request = GetLastDeletion(deleted.name.clone());
     let deleted_at = node.to_wall(LogTime(deleted.deleted_ms));
-    for OtherBrokerGroup { route } in node.other_broker_groups().await {
-        let response =
-            node.call_peer(Destination::leader_of(&route), &request, DELETION_QUERY_TIMEOUT);
-        if matches!(response.await, Ok(Some((at, uid))) if at > deleted_at && uid != deleted.uid) {
+    let others = node.other_broker_groups().await;
+    let responses = others.iter().map(|OtherBrokerGroup { route }| {
+        node.call_peer(Destination::leader_of(route), &request, DELETION_QUERY_TIMEOUT)
+    });
+    for (OtherBrokerGroup { route }, response) in others.iter().zip(join_all(responses).await) {
+        if matches!(response, Ok(Some((at, uid))) if at > deleted_at && uid != deleted.uid) {
             return Err(Status::not_found(format!(
                 "broker group {} has a topic {} that was deleted later; restore that topic first",
                 route.name, deleted.name

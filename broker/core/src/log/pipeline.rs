@@ -18,10 +18,7 @@ const ENTRY_COST_MIN: usize = 4 << 10;
 /// An entry in flight.
 struct Entry {
     commands: Vec<EncodedCommand>,
-    cost: usize,
-    /// The cost of the entries that were in flight when this one was submitted.
-    cost_ahead: usize,
-    submitted_at: Instant,
+    sample: Sample,
     /// Returns whether the entry has been applied, or has failed.
     completion: BoxFuture<'static, bool>,
     /// The local flush of the entry, if the next entry waits for it.
@@ -84,16 +81,9 @@ impl Pipeline {
     ) {
         assert!(self.has_capacity(), "no entry may start while {} bytes are in flight", self.cost);
         let cost = commands.iter().map(EncodedCommand::cost).sum::<usize>().max(ENTRY_COST_MIN);
-        let (cost_ahead, submitted_at) = (self.cost, Instant::now());
+        let sample = Sample { cost_ahead: self.cost, cost, submitted_at: Instant::now() };
         self.cost += cost;
-        self.entries.push_back(Entry {
-            commands,
-            cost,
-            cost_ahead,
-            submitted_at,
-            completion,
-            flush,
-        });
+        self.entries.push_back(Entry { commands, sample, completion, flush });
     }
 
     /// Waits until at least one entry completes, and removes the completed ones. This is cancel safe.
@@ -106,13 +96,10 @@ impl Pipeline {
                 let Poll::Ready(is_applied) = entry.completion.poll_unpin(context) else {
                     return true;
                 };
-                self.cost -= entry.cost;
+                self.cost -= entry.sample.cost;
                 self.completed_flush = entry.flush.take();
                 if is_applied {
-                    let Entry { cost, cost_ahead, submitted_at, .. } = *entry;
-                    let now = Instant::now();
-                    self.window
-                        .record(&Sample { cost_ahead, cost, latency: now - submitted_at }, now);
+                    self.window.record(&entry.sample, Instant::now());
                 }
                 false
             });

@@ -456,6 +456,11 @@ impl FairQueue {
         self.head.is_none() && self.backlog.is_empty() && self.receiver.is_empty()
     }
 
+    /// Returns whether the last [`Self::move_to`] stopped at a command that did not fit.
+    fn has_overflowed(&self) -> bool {
+        self.head.is_some()
+    }
+
     /// Waits until there is a command. Returns `None` once all senders have been dropped.
     async fn wait_for_command(&mut self) -> Option<()> {
         if self.is_empty() {
@@ -503,7 +508,10 @@ impl FairQueue {
                     (start, start + cost.min(SMALL_BYTES_MAX) as u64)
                 }
                 // Pops and admin commands follow the small commands of each light client.
-                None => [self.virtual_time + SMALL_BYTES_MAX as u64; 2].into(),
+                None => {
+                    let start = self.virtual_time + SMALL_BYTES_MAX as u64;
+                    (start, start)
+                }
             };
             self.backlog.insert((rank, self.next_sequence), (start, proposal));
             self.next_sequence += 1;
@@ -611,7 +619,7 @@ impl Batcher {
         }
         let has_control = control.move_to(batch, cost);
         let has_bulk = bulk.move_to(batch, cost.saturating_sub(batch.cost).max(cost / 4));
-        self.is_bulk_first = !self.is_bulk_first && bulk.head.is_some();
+        self.is_bulk_first = !self.is_bulk_first && bulk.has_overflowed();
         self.is_backlogged = has_control || has_bulk;
     }
 
@@ -625,7 +633,7 @@ impl Batcher {
 
     /// Returns when the entry after the current batch may start. If this one is full, waiting would not enlarge it.
     fn pacing(&self, is_network_fast: bool) -> Pacing {
-        let is_full = self.control.head.is_some() || self.bulk.head.is_some();
+        let is_full = self.control.has_overflowed() || self.bulk.has_overflowed();
         if is_full || is_network_fast && self.batch.is_minor() {
             Pacing::Immediate
         } else if is_network_fast && !self.batch.is_large() {

@@ -39,14 +39,13 @@ pub(super) struct Window {
     probe_at: Option<Instant>,
 }
 
-/// The measurement of an entry that has been applied.
+/// The state of the pipeline when an entry was submitted.
 pub(super) struct Sample {
     /// The cost of the entries that were in flight before it, in bytes.
     pub(super) cost_ahead: usize,
     /// Its own cost in bytes.
     pub(super) cost: usize,
-    /// The time from its submission until it was applied.
-    pub(super) latency: Duration,
+    pub(super) submitted_at: Instant,
 }
 
 impl Window {
@@ -67,20 +66,21 @@ impl Window {
 
     /// Adjusts the window to an entry that was applied at `now`.
     pub(super) fn record(&mut self, sample: &Sample, now: Instant) {
+        let latency = now - sample.submitted_at;
         if self.probe_at.is_none() && sample.cost_ahead == 0 {
             self.latencies.rotate_right(1);
-            self.latencies[0] = sample.latency;
+            self.latencies[0] = latency;
             let interval = PROBE_INTERVAL_LATENCIES * self.shortest_latency();
             self.probe_at = Some(now + interval.max(PROBE_INTERVAL_MIN));
             return;
         }
-        self.latencies[0] = self.latencies[0].min(sample.latency);
+        self.latencies[0] = self.latencies[0].min(latency);
         let target = LATENCY_FACTOR * self.shortest_latency() + QUEUE_TIME;
         // Everything that was in flight has been committed within the entry's latency (Little's law).
         let committed = sample.cost_ahead + sample.cost;
-        let wanted = (committed as f64 * target.div_duration_f64(sample.latency)) as usize;
+        let wanted = (committed as f64 * target.div_duration_f64(latency)) as usize;
         // A fast entry with little ahead of it shows only that the load is light.
-        if wanted > self.bytes || sample.latency > target {
+        if wanted > self.bytes || latency > target {
             let wanted = wanted.min(WINDOW_BYTES_MAX);
             self.bytes =
                 ((self.bytes * (SMOOTHING - 1) + wanted) / SMOOTHING).max(WINDOW_BYTES_MIN);
@@ -117,15 +117,16 @@ mod tests {
         let measure_from = *now + half;
         let mut in_flight = VecDeque::<(Instant, Sample)>::new();
         let mut busy_until = *now;
-        let (mut committed, mut latencies) = (0, Vec::new());
+        let mut committed = 0;
+        let mut latencies = Vec::new();
         while *now < measure_from + half {
             let cost_ahead = in_flight.iter().map(|(_, sample)| sample.cost).sum();
             if window.admits(cost_ahead) {
                 let cost = window.entry_bytes();
                 busy_until =
                     busy_until.max(*now) + MS.mul_f64(1e3 * cost as f64 / path.bytes_per_s);
-                let latency = busy_until + path.delay - *now;
-                in_flight.push_back((*now + latency, Sample { cost_ahead, cost, latency }));
+                let sample = Sample { cost_ahead, cost, submitted_at: *now };
+                in_flight.push_back((busy_until + path.delay, sample));
                 continue;
             }
             let (applied_at, sample) = in_flight.pop_front().unwrap();
@@ -133,7 +134,7 @@ mod tests {
             window.record(&sample, *now);
             if *now >= measure_from {
                 committed += sample.cost;
-                latencies.push(sample.latency);
+                latencies.push(applied_at - sample.submitted_at);
             }
         }
         latencies.sort_unstable();
@@ -161,8 +162,9 @@ mod tests {
         let mut window = Window::new(now);
         let before = window.entry_bytes();
         for _ in 0..1000 {
+            let sample = Sample { cost_ahead: 40 << 10, cost: 4 << 10, submitted_at: now };
             now += 10 * MS;
-            window.record(&Sample { cost_ahead: 40 << 10, cost: 4 << 10, latency: 10 * MS }, now);
+            window.record(&sample, now);
             assert_eq!(window.entry_bytes(), before);
         }
     }

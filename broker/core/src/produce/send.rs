@@ -594,7 +594,8 @@ fn check_size(message: &wire::Message) -> Result<(), InvalidMessage> {
     let user_properties =
         message.properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     let properties = user_properties.chain(message::system_properties(message, &keys));
-    // In the remoting encoding, a separator byte follows each name and each value. An empty key counts too.
+    // In the remoting encoding, a separator byte follows each name and each value. Empty keys count too,
+    // because nothing else limits their number.
     let empty_keys = message.keys.iter().filter(|key| key.is_empty()).count();
     let bytes =
         properties.map(|(name, value)| name.len() + value.len() + 2).sum::<usize>() + empty_keys;

@@ -188,7 +188,7 @@ impl Service {
             *next = Some((context.clone(), profile));
             return;
         }
-        let Ok(permit) = self.acquire_permit(context, &self.request_permits) else { return };
+        let Ok(permit) = self.acquire_permit(context, 0) else { return };
         pending.insert(context.client_key.to_string(), None);
         let service = self.clone();
         let mut update = Some((context.clone(), profile));

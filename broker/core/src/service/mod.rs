@@ -210,12 +210,7 @@ impl Service {
             Some(id) => Either::Right(placement::execute_in(&self.node, id, context, request)),
         };
         let Some(empty_response) = request.empty_response() else {
-            let quota = if request.payload_bytes() > 0 {
-                &self.send_permits
-            } else {
-                &self.request_permits
-            };
-            let _permit = self.acquire_permit(context, quota)?;
+            let _permit = self.acquire_permit(context, request.payload_bytes())?;
             return execute(request).await;
         };
         if !context.response_permit.has_capacity() {
@@ -225,7 +220,7 @@ impl Service {
         let Some(_permit) = self.try_acquire_long_poll(context) else {
             // The request still gets the messages that are available, so that no queue starves. Otherwise
             // the error makes its client back off, and it takes the place of a long poll that has ended.
-            let _permit = self.acquire_permit(context, &self.request_permits)?;
+            let _permit = self.acquire_permit(context, request.payload_bytes())?;
             hurried = request.without_wait();
             let response = Box::pin(execute(hurried.as_deref().unwrap_or(request))).await?;
             if hurried.is_some() && request.is_empty(&response) {
@@ -248,11 +243,13 @@ impl Service {
         tokio::time::sleep(LONG_POLL_SHUTDOWN_GRACE).await;
     }
 
+    /// Admits a request that does not wait for messages, and that carries `payload_bytes` of messages.
     fn acquire_permit(
         &self,
         context: &RequestContext,
-        quota: &Arc<Quota>,
+        payload_bytes: usize,
     ) -> Result<QuotaPermit, RequestError> {
+        let quota = if payload_bytes > 0 { &self.send_permits } else { &self.request_permits };
         let max = self.node.memory.limits.requests;
         let permit = quota.try_acquire(context.response_permit.requester().user);
         permit.ok_or_else(|| RequestError::over_limit(Limit::Requests { max }))

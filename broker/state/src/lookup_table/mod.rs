@@ -189,7 +189,8 @@ impl Generation {
     }
 
     fn write(&self, batch: &mut Batch) {
-        let (row_count, spill_count) = (self.row_count as u64, self.spill_count.into());
+        let row_count = self.row_count as u64;
+        let spill_count = self.spill_count.into();
         let value = [self.seed, self.end_ms, row_count, spill_count, self.last_row_ms];
         let field_count = if self.last_row_ms == self.end_ms { 4 } else { 5 };
         let key = keys::key(self.kind.generations(), self.id());
@@ -698,7 +699,8 @@ mod tests {
         /// Applies a log entry that adds a row for each number. `value` is below 128.
         fn add(&mut self, numbers: Range<usize>, value: u8, replaces: bool) {
             let time_ms = self.time_ms;
-            let (sent, send_id) = (sent_to(value), replaces.then_some(1));
+            let sent = sent_to(value);
+            let send_id = replaces.then_some(1);
             self.apply(|table, _, batch| {
                 numbers.for_each(|number| table.add(batch, time_ms, &name(number), &sent, send_id));
             });

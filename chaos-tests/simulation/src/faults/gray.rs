@@ -174,7 +174,8 @@ async fn kill_beside_backlog(
     leader: u64,
     followers: &[u64],
 ) {
-    let (slow, current) = (followers[0], &followers[1..]);
+    let slow = followers[0];
+    let current = &followers[1..];
     group.disk(slow).set_faults(|faults| faults.apply_us = 500_000);
     let has_backlog = || {
         let status = group.node(slow).map(|(_, broker)| broker.raft().status());

@@ -46,7 +46,8 @@ pub async fn check(cluster: &Arc<Cluster>) -> BTreeMap<String, u64> {
         client.node_id = Some(node_id);
         client
     };
-    let (producer, consumer) = (client_of(leader), client_of(follower));
+    let producer = client_of(leader);
+    let consumer = client_of(follower);
 
     let mut latencies = Vec::new();
     for offset in 0..SAMPLES {
