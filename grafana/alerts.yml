@@ -139,40 +139,61 @@ groups:
           runbook_url: docs/runbooks/trends.md#raftmqdatarepaired
   - name: raftmq-client-trends
     rules:
-      - alert: RaftmqConsumerLagGrowing
+      # These sums cover all topics and broker groups, and neither drop nor double during a failover.
+      - record: raftmq:consumer_lag_messages
         expr: |
-          max by (cluster, broker_group, consumer_group, topic) (
-            rocketmq_consumer_lag_messages > 1000 and deriv(rocketmq_consumer_lag_messages[10m]) > 0
+          sum by (cluster, consumer_group) (
+            max by (cluster, broker_group, consumer_group, topic) (last_over_time(rocketmq_consumer_lag_messages[1m]))
           )
+      - record: raftmq:consumer_retry_messages
+        expr: |
+          sum by (cluster, consumer_group) (
+            max by (cluster, broker_group, consumer_group, topic) (last_over_time(raftmq_consumer_retry_messages[1m]))
+          )
+      # A failed delivery either still waits for its retry, or has been delivered again.
+      - record: raftmq:consumer_failures:increase5m
+        expr: |
+          sum by (cluster, consumer_group) (
+            raftmq:consumer_retry_messages - (raftmq:consumer_retry_messages offset 5m or 0 * raftmq:consumer_retry_messages)
+            or increase(rocketmq_messages_out_total{is_retry="true"}[5m])
+          )
+      - alert: RaftmqConsumerFailing
+        expr: |
+          raftmq:consumer_failures:increase5m >= 5 unless
+          sum by (cluster, consumer_group) (increase(rocketmq_messages_out_total[5m])) > 2 * raftmq:consumer_failures:increase5m
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "Consumer group {{ $labels.consumer_group }} fails most of its messages."
+          runbook_url: docs/runbooks/trends.md#raftmqconsumerfailing
+      - alert: RaftmqConsumerLagGrowing
+        expr: raftmq:consumer_lag_messages > 1000 and deriv(raftmq:consumer_lag_messages[10m]) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The lag of consumer group {{ $labels.consumer_group }} on topic {{ $labels.topic }} is growing: {{ $value }} messages."
+          summary: "The lag of consumer group {{ $labels.consumer_group }} is growing: {{ $value }} messages."
           runbook_url: docs/runbooks/trends.md#raftmqconsumerlaggrowing
       - alert: RaftmqConsumerStuck
-        expr: |
-          max by (cluster, broker_group, consumer_group, topic) (rocketmq_consumer_lag_latency_milliseconds) > 3600e3
+        expr: max by (cluster, consumer_group) (rocketmq_consumer_lag_latency_milliseconds) > 3600e3
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Consumer group {{ $labels.consumer_group }} has not acknowledged the oldest message of topic {{ $labels.topic }} for an hour."
+          summary: "Consumer group {{ $labels.consumer_group }} has not acknowledged its oldest message for an hour."
           runbook_url: docs/runbooks/trends.md#raftmqconsumerstuck
       - alert: RaftmqGroupWithoutConsumers
         expr: |
-          max by (cluster, broker_group, consumer_group, topic) (
-            rocketmq_consumer_lag_messages and rocketmq_consumer_lag_latency_milliseconds > 60e3
-            unless on (cluster, broker_group, consumer_group) rocketmq_consumer_connections
-          )
-          unless on (cluster, broker_group) raftmq_metrics_truncated{metric="rocketmq_consumer_connections"} == 1
+          raftmq:consumer_lag_messages and on (cluster, consumer_group) rocketmq_consumer_lag_latency_milliseconds > 60e3
+          unless on (cluster, consumer_group) rocketmq_consumer_connections
+          unless on (cluster) raftmq_metrics_truncated{metric="rocketmq_consumer_connections"} == 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} messages of topic {{ $labels.topic }} are waiting for consumer group {{ $labels.consumer_group }}, which has no consumer."
+          summary: "{{ $value }} messages are waiting for consumer group {{ $labels.consumer_group }}, which has no consumer."
           runbook_url: docs/runbooks/trends.md#raftmqgroupwithoutconsumers
       - alert: RaftmqDeadLetters
         # The series starts with the first dead letter, which increase() misses.
         expr: |
-          sum by (cluster, broker_group, consumer_group, topic) (
+          sum by (cluster, consumer_group, topic) (
             increase(rocketmq_send_to_dlq_messages_total[10m]) > 0
             or (rocketmq_send_to_dlq_messages_total unless rocketmq_send_to_dlq_messages_total offset 10m)
           ) > 0
@@ -181,7 +202,7 @@ groups:
           summary: "Consumer group {{ $labels.consumer_group }} dead-lettered messages of topic {{ $labels.topic }}."
           runbook_url: docs/runbooks/trends.md#raftmqdeadletters
       - alert: RaftmqMessagesExpired
-        expr: sum by (cluster, broker_group, consumer_group, topic) (increase(raftmq_expired_unconsumed_messages_total[10m])) > 0
+        expr: sum by (cluster, consumer_group, topic) (increase(raftmq_expired_unconsumed_messages_total[10m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Messages of topic {{ $labels.topic }} expired before consumer group {{ $labels.consumer_group }} consumed them."

@@ -215,15 +215,45 @@ tests:
               runbook_url: docs/runbooks/trends.md#raftmqdatarepaired
   - interval: 1m
     input_series:
-      - {series: 'rocketmq_consumer_lag_messages{cluster="c", broker_group="a", node="a-1", consumer_group="g", topic="t"}', values: '5000x20 5000+100x40'}
+      # A remoting consumer sends everything back, in two broker groups, with a long delay.
+      - {series: 'raftmq_consumer_retry_messages{cluster="c", broker_group="a", node="a-1", consumer_group="classic", topic="%RETRY%classic", is_retry="true"}', values: '_x10 60+60x20'}
+      - {series: 'rocketmq_messages_out_total{cluster="c", broker_group="a", node="a-1", consumer_group="classic", topic="t", is_retry="false"}', values: '0+60x30'}
+      - {series: 'raftmq_consumer_retry_messages{cluster="c", broker_group="b", node="b-1", consumer_group="classic", topic="%RETRY%classic", is_retry="true"}', values: '_x10 60+60x20'}
+      - {series: 'rocketmq_messages_out_total{cluster="c", broker_group="b", node="b-1", consumer_group="classic", topic="t", is_retry="false"}', values: '0+60x30'}
+      # A JMS consumer gets each failed message again at once.
+      - {series: 'raftmq_consumer_retry_messages{cluster="c", broker_group="a", node="a-1", consumer_group="jms", topic="t", is_retry="false"}', values: '0x30'}
+      - {series: 'rocketmq_messages_out_total{cluster="c", broker_group="a", node="a-1", consumer_group="jms", topic="t", is_retry="false"}', values: '0+60x30'}
+      - {series: 'rocketmq_messages_out_total{cluster="c", broker_group="a", node="a-1", consumer_group="jms", topic="t", is_retry="true"}', values: '0x10 0+300x20'}
+      # This consumer fails a tenth of its messages.
+      - {series: 'raftmq_consumer_retry_messages{cluster="c", broker_group="a", node="a-1", consumer_group="sound", topic="t", is_retry="false"}', values: '0+3x30'}
+      - {series: 'rocketmq_messages_out_total{cluster="c", broker_group="a", node="a-1", consumer_group="sound", topic="t", is_retry="false"}', values: '0+60x30'}
+      - {series: 'rocketmq_messages_out_total{cluster="c", broker_group="a", node="a-1", consumer_group="sound", topic="t", is_retry="true"}', values: '0+3x30'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: RaftmqConsumerFailing, exp_alerts: []}
+      - eval_time: 18m
+        alertname: RaftmqConsumerFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, consumer_group: classic}
+            exp_annotations:
+              summary: "Consumer group classic fails most of its messages."
+              runbook_url: docs/runbooks/trends.md#raftmqconsumerfailing
+          - exp_labels: {severity: warning, cluster: c, consumer_group: jms}
+            exp_annotations:
+              summary: "Consumer group jms fails most of its messages."
+              runbook_url: docs/runbooks/trends.md#raftmqconsumerfailing
+  - interval: 1m
+    input_series:
+      # Only the sum of both broker groups exceeds the threshold.
+      - {series: 'rocketmq_consumer_lag_messages{cluster="c", broker_group="a", node="a-1", consumer_group="g", topic="t"}', values: '500x20 500+10x40'}
+      - {series: 'rocketmq_consumer_lag_messages{cluster="c", broker_group="b", node="b-1", consumer_group="g", topic="t"}', values: '600x20 600+10x40'}
     alert_rule_test:
       - {eval_time: 20m, alertname: RaftmqConsumerLagGrowing, exp_alerts: []}
       - eval_time: 50m
         alertname: RaftmqConsumerLagGrowing
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: g, topic: t}
+          - exp_labels: {severity: warning, cluster: c, consumer_group: g}
             exp_annotations:
-              summary: "The lag of consumer group g on topic t is growing: 7900 messages."
+              summary: "The lag of consumer group g is growing: 1680 messages."
               runbook_url: docs/runbooks/trends.md#raftmqconsumerlaggrowing
   - interval: 1m
     input_series:
@@ -233,19 +263,20 @@ tests:
       - eval_time: 80m
         alertname: RaftmqConsumerStuck
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: g, topic: t}
+          - exp_labels: {severity: warning, cluster: c, consumer_group: g}
             exp_annotations:
-              summary: "Consumer group g has not acknowledged the oldest message of topic t for an hour."
+              summary: "Consumer group g has not acknowledged its oldest message for an hour."
               runbook_url: docs/runbooks/trends.md#raftmqconsumerstuck
   - interval: 1m
     input_series:
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", broker_group="a", node="a-1", consumer_group="g", topic="t"}', values: '7x40'}
       - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", broker_group="a", node="a-1", consumer_group="g", topic="t"}', values: '900000x40'}
       - {series: 'rocketmq_consumer_connections{cluster="c", broker_group="a", node="a-2", consumer_group="g", language="JAVA"}', values: '1x10 stale'}
-      # The connection metric is truncated because there are too many consumer groups.
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", broker_group="b", node="b-1", consumer_group="g", topic="t"}', values: '7x40'}
-      - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", broker_group="b", node="b-1", consumer_group="g", topic="t"}', values: '900000x40'}
-      - {series: 'raftmq_metrics_truncated{cluster="c", broker_group="b", node="b-1", metric="rocketmq_consumer_connections"}', values: '1x40'}
+      # The connection metric is truncated because there are too many consumer groups.
+      - {series: 'rocketmq_consumer_lag_messages{cluster="large", broker_group="b", node="b-1", consumer_group="g", topic="t"}', values: '7x40'}
+      - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="large", broker_group="b", node="b-1", consumer_group="g", topic="t"}', values: '900000x40'}
+      - {series: 'raftmq_metrics_truncated{cluster="large", broker_group="b", node="b-1", metric="rocketmq_consumer_connections"}', values: '1x40'}
       # This consumer group consumes in another cluster, and a mirror copies its offsets.
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", broker_group="a", node="a-1", consumer_group="h", topic="t"}', values: '7x40'}
       - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", broker_group="a", node="a-1", consumer_group="h", topic="t"}', values: '5000x40'}
@@ -254,24 +285,25 @@ tests:
       - eval_time: 25m
         alertname: RaftmqGroupWithoutConsumers
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: g, topic: t}
+          - exp_labels: {severity: warning, cluster: c, consumer_group: g}
             exp_annotations:
-              summary: "7 messages of topic t are waiting for consumer group g, which has no consumer."
+              summary: "14 messages are waiting for consumer group g, which has no consumer."
               runbook_url: docs/runbooks/trends.md#raftmqgroupwithoutconsumers
   - interval: 1m
     input_series:
       - {series: 'rocketmq_send_to_dlq_messages_total{cluster="c", broker_group="a", node="a-1", consumer_group="g", topic="t"}', values: '3x12 4x15'}
+      - {series: 'rocketmq_send_to_dlq_messages_total{cluster="c", broker_group="b", node="b-1", consumer_group="g", topic="t"}', values: '3x12 4x15'}
       - {series: 'rocketmq_send_to_dlq_messages_total{cluster="c", broker_group="a", node="a-1", consumer_group="first", topic="t"}', values: '_x13 1x15'}
     alert_rule_test:
       - {eval_time: 12m, alertname: RaftmqDeadLetters, exp_alerts: []}
       - eval_time: 14m
         alertname: RaftmqDeadLetters
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: g, topic: t}
+          - exp_labels: {severity: warning, cluster: c, consumer_group: g, topic: t}
             exp_annotations:
               summary: "Consumer group g dead-lettered messages of topic t."
               runbook_url: docs/runbooks/trends.md#raftmqdeadletters
-          - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: first, topic: t}
+          - exp_labels: {severity: warning, cluster: c, consumer_group: first, topic: t}
             exp_annotations:
               summary: "Consumer group first dead-lettered messages of topic t."
               runbook_url: docs/runbooks/trends.md#raftmqdeadletters
@@ -286,7 +318,7 @@ tests:
       - eval_time: 8m
         alertname: RaftmqMessagesExpired
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: g, topic: t}
+          - exp_labels: {severity: warning, cluster: c, consumer_group: g, topic: t}
             exp_annotations:
               summary: "Messages of topic t expired before consumer group g consumed them."
               runbook_url: docs/runbooks/trends.md#raftmqmessagesexpired

@@ -30,6 +30,7 @@ use raftmq_core::config::Config;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::Service;
 use raftmq_grpc::MessagingService;
+pub use raftmq_remoting::SendBack;
 use raftmq_state as state;
 
 /// The gRPC messaging service of a node, which simulated clients call without a connection.

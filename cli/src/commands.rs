@@ -144,6 +144,14 @@ impl EndpointArgs {
     }
 }
 
+/// The name under which a table lists the retry topic of a consumer group.
+const RETRIES_LABEL: &str = "(retries)";
+
+/// Formats the age of the oldest unconsumed message, which is 0 if there is none.
+fn oldest_text(lag_ms: u64) -> String {
+    if lag_ms == 0 { "-".to_owned() } else { crate::output::duration_ms(lag_ms) }
+}
+
 /// Formats a queue as `broker_group:queue_id`, because queue ids repeat across broker groups.
 fn queue_name(broker_group: &str, queue_id: u32) -> String {
     if broker_group.is_empty() {

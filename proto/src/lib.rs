@@ -28,7 +28,7 @@ pub mod destination;
 pub mod framed;
 pub mod ids;
 pub mod json;
-mod lag;
+pub mod lag;
 pub mod limits;
 pub mod listener;
 pub mod metric_help;
@@ -44,6 +44,7 @@ mod settings;
 pub mod signature;
 mod status;
 mod storage;
+pub mod text;
 pub mod time;
 
 use tonic::metadata::MetadataMap;

@@ -359,6 +359,11 @@ pub fn retry_topic(consumer_group: &str) -> String {
     format!("{RETRY_PREFIX}{consumer_group}")
 }
 
+/// Returns whether `name` is the retry topic of a consumer group.
+pub fn is_retry_topic(name: &str) -> bool {
+    name.starts_with(RETRY_PREFIX)
+}
+
 /// Returns whether the RocketMQ tools should list the topic as a system topic. Retry and
 /// dead-letter topics are excluded, because the tools recognize them by their prefixes.
 pub fn is_system_topic(name: &str) -> bool {

@@ -8,6 +8,9 @@ impl SpaceHolder {
     pub fn reason(&self) -> String {
         let text = match self.kind() {
             Kind::Subscription => return format!("consumer group {}", self.consumer_group),
+            Kind::DeadLetters => {
+                return format!("the dead letters of consumer group {}", self.consumer_group);
+            }
             Kind::NoSubscription => "its first subscription",
             Kind::Retention => "its own retention",
             Kind::Pending => "delayed messages and open transactions",

@@ -4,14 +4,14 @@ import { get, inBrokerGroup, path, send } from './api.js';
 import { COUNT, DURATION, historyCard } from './chart.js';
 import { command, commandIn, option } from './command.js';
 import { confirmDelete, formDialog, ifChanged, missingFromPreview } from './dialog.js';
-import { h, href, link } from './dom.js';
+import { h, href, link, refill } from './dom.js';
 import { ago, bytes, duration, ifKnown, NONE, number, queueName, rate, SECOND_MS, time, timeZone } from './format.js';
 import { groupStatus, lagScale, lagTone } from './health.js';
 import { t } from './i18n.js';
 import { impactPreview } from './impact.js';
 import { destinationKind, queuesCard } from './queues.js';
 import { remoteTable, table } from './table.js';
-import { action, badge, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, status, tiles } from './ui.js';
+import { action, badge, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, poll, prose, status, tiles } from './ui.js';
 
 const CLIENT_TYPES = {
   PUSH_CONSUMER: t('Push consumer'), SIMPLE_CONSUMER: t('Simple consumer'), PULL_CONSUMER: t('Pull consumer'), REMOTING: t('Remoting client'),
@@ -214,28 +214,37 @@ const deleteSubscription = (name, topic) => confirmDelete({
 const queueLag = (queue) => queue.ready_count + queue.inflight_count + queue.retry_count + queue.held_count;
 const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
 const highest = (items, value) => items.reduce((most, it) => Math.max(most, value(it)), 0);
-const lagOf = (progress) => ({ lag_count: sum(progress, queueLag), lag_ms: highest(progress, (it) => it.lag_ms) });
+const lagOf = (progress) => ({ lag_count: sum(progress, queueLag), retry_count: sum(progress, (it) => it.retry_count), lag_ms: highest(progress, (it) => it.lag_ms) });
 const memberCount = (clients) => clients.filter((it) => it.alive).length;
 const oldest = ({ lag_ms }) => (lag_ms ? duration(lag_ms) : NONE);
 
-function summary({ group, progress, clients, filters, block_reason, expired, unreadable_topics }) {
-  const [lag, connected] = [lagOf(progress), memberCount(clients)];
+/** Returns whether a row describes a retry topic, which holds what remoting consumers have sent back. */
+const isRetries = ({ topic }) => topic.startsWith('%RETRY%');
+const topicCell = (it) => link(isRetries(it) ? t('Retries') : it.topic, 'topics', it.topic);
+
+/** Shows why the group lags. The broker samples it twice, so this part is loaded separately. */
+function diagnosis(name) {
+  const element = h('div', { class: 'live' });
+  const show = ({ cause, next, is_healthy }) => refill(element, !is_healthy && notice([
+    h('strong', { class: 'title' }, t('Diagnosis')), prose(cause), h('p', {}, h('code', {}, next))], 'warning'));
+  poll(element, () => get(path`v1/groups/${name}/diagnosis`).then(show).then(() => undefined, (error) => (refill(element), error)));
+  return element;
+}
+
+function summary({ group, total: lag, clients, filters, block_reason, expired }) {
   return [
     block_reason && notice(block_reason, 'danger'),
     expired.map(({ topic, count, last_ms_ago }) => notice([
       t('Messages of {0} that expired before this group consumed them: {1}, most recently {2}.', topic, number(count), ago(last_ms_ago)), ' ',
       link(t('Increase the retention'), 'topics', topic)], 'danger')),
-    group.settings.paused && notice(t('Delivery to this group is paused.'), 'warning'),
-    unreadable_topics.map((topic) => notice(t('The permission of {0} does not allow receiving.', topic), 'warning')),
-    lag.lag_count > 0 && connected === 0 && notice(t('Messages are waiting, but no consumer is connected.'), 'warning'),
     filters.filter((it) => !group.settings.binding && it.expressions.length > 1).map(({ topic, expressions }) => notice(
       t('Members subscribe to {0} with different filters: {1}', topic, expressions.join(', ')), 'warning')),
     tiles([
       { label: t('Lag'), value: number(lag.lag_count), hint: t('Unconsumed messages'), tone: lagTone(lag) },
       { label: t('Time lag'), value: durationValue(lag.lag_ms), hint: t('Oldest unconsumed message'), tone: lagTone(lag) },
-      { label: t('In flight'), value: number(sum(progress, (it) => it.inflight_count)), hint: t('Not yet acknowledged') },
-      { label: t('Retrying'), value: number(sum(progress, (it) => it.retry_count)), hint: t('Waiting for a retry') },
-      { label: t('Members'), value: number(connected), hint: t('Connected now') },
+      { label: t('In flight'), value: number(lag.inflight_count), hint: t('Not yet acknowledged') },
+      { label: t('Retrying'), value: number(lag.retry_count), hint: t('Waiting for a retry') },
+      { label: t('Members'), value: number(memberCount(clients)), hint: t('Connected now') },
     ]),
   ];
 }
@@ -249,7 +258,7 @@ const bindingRows = ({ topic, keeps_unmatched, name, selector, user, client_id }
 ];
 
 const configuration = ({ group, progress }) => card({ title: t('Configuration') }, keyValues([
-  !group.settings.binding && [t('Topics'), progress.length ? h('span', { class: 'row' }, [...new Set(progress.map((it) => it.topic))].slice(0, 20).map((it) => link(it, 'topics', it))) : NONE],
+  !group.settings.binding && [t('Topics'), progress.length ? h('span', { class: 'row' }, [...new Set(progress.filter((it) => !isRetries(it)).map((it) => it.topic))].slice(0, 20).map((it) => link(it, 'topics', it))) : NONE],
   ...(group.settings.binding ? bindingRows(group.settings.binding) : [[t('Mode'), MODES[modeOf(group.settings)]]]),
   [t('Delivery order'), group.settings.fifo ? t('In order within a message group') : group.settings.concurrent ? t('Unordered') : t('In order in FIFO topics')],
   [t('Maximum attempts'), group.settings.max_attempts],
@@ -284,14 +293,14 @@ function subscriptions({ group, progress }) {
     byKey.get(key).push(queue);
   }
   const rows = [...byKey.values()].map((all) => ({ topic: all[0].topic, client_id: all[0].client_id, ...lagOf(all) }));
-  const mayDelete = (it) => isShared(it) && !isTemporary(group.name);
+  const mayDelete = (it) => isShared(it) && !isRetries(it) && !isTemporary(group.name);
   return rows.length > 0 && !group.settings.binding && card({ title: t('Subscriptions'), flush: true }, table({
     label: t('Subscriptions'),
     rows,
     sort: { column: 0 },
     pageSize: 10,
     columns: [
-      { title: t('Topic'), cell: (it) => link(it.topic, 'topics', it.topic), sort: (it) => it.topic },
+      { title: t('Topic'), cell: topicCell, sort: (it) => it.topic },
       !rows.every(isShared) && { title: t('Client'), class: 'mono', cell: (it) => it.client_id || NONE, sort: (it) => it.client_id },
       { title: t('Lag'), numeric: true, cell: (it) => number(it.lag_count), sort: (it) => it.lag_count },
       { title: t('Time lag'), numeric: true, cell: oldest, sort: (it) => it.lag_ms },
@@ -309,7 +318,7 @@ function queues({ progress, isDestination }) {
     sort: progress.length > 16 ? { column: progress.every(isShared) ? 2 : 3, descending: true } : { column: 0 },
     empty: t('This group has not consumed from any topic yet.'),
     columns: (place, rows) => [
-      !isDestination && { title: t('Topic'), cell: (it) => link(it.topic, 'topics', it.topic), sort: (it) => `${it.topic} ${place.sort(it)}` },
+      !isDestination && { title: t('Topic'), cell: topicCell, sort: (it) => `${it.topic} ${place.sort(it)}` },
       place,
       !rows.every(isShared) && { title: t('Client'), class: 'mono', cell: (it) => it.client_id || NONE, sort: (it) => it.client_id },
       lag(lagScale(highest(rows, queueLag))),
@@ -321,10 +330,10 @@ function queues({ progress, isDestination }) {
 }
 
 function groupPage(name, query) {
-  const header = ({ group, progress, clients } = {}) => pageHeader({
+  const header = ({ group, progress, total, clients } = {}) => pageHeader({
     title: name,
     breadcrumbs: [link(t('Consumer groups'), 'groups')],
-    badges: group && [groupStatus({ ...group.settings, ...lagOf(progress), topic_count: progress.length, member_count: memberCount(clients) }), group.settings.fifo && badge(t('FIFO'), 'accent')],
+    badges: group && [groupStatus({ ...group.settings, ...total, topic_count: progress.length, member_count: memberCount(clients) }), group.settings.fifo && badge(t('FIFO'), 'accent')],
     actions: group && !isTemporary(name) && [
       linkButton(t('Dead letters'), href(['dead-letters', name]), { icon: 'dead-letter' }),
       action(group.settings.paused ? t('Resume') : t('Pause'), () => setPaused(name, !group.settings.paused), { icon: group.settings.paused ? 'play' : 'pause' }),
@@ -346,9 +355,10 @@ function groupPage(name, query) {
     const topic = described.group.settings.binding?.topic;
     // The kind is immutable, so it is read once. The topic may be deleted, or hidden from the user.
     isDestination ??= Boolean(topic && await get(path`v1/topics/${topic}`).then((it) => destinationKind(it.topic.settings), () => false));
-    return { ...described, isDestination };
+    return { ...described, progress: described.progress.filter((it) => !isRetries(it) || queueLag(it) > 0), isDestination };
   };
   return livePage(load, header, (slot) => [
+    diagnosis(name),
     slot(summary),
     h('div', { class: 'split' }, historyCard({ title: t('Lag'), charts, query, load: (range) => get(path`v1/groups/${name}/lag`, range) }), slot(configuration)),
     slot((data) => [members(data), subscriptions(data), queues(data)]),
@@ -379,6 +389,7 @@ export const groupsPage = ([name], query) => (name ? groupPage(name, query) : [
       { title: t('Lag'), numeric: true, cell: (it) => number(it.lag_count), sort: 'COUNT' },
       { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: oldest, sort: 'AGE' },
       { title: t('In flight'), numeric: true, class: 'wide-only', cell: (it) => number(it.inflight_count), sort: 'INFLIGHT' },
+      { title: t('Retrying'), numeric: true, class: 'wide-only', cell: (it) => number(it.retry_count) },
       { title: t('Dead letters'), numeric: true, class: 'wide-only', cell: deadLetterCount },
       { title: t('Consumed'), help: t('The average of up to the last 70 seconds'), numeric: true, class: 'wide-only', cell: (it) => rate(it.received_per_second), sort: 'RATE' },
     ],

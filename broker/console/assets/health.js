@@ -23,12 +23,16 @@ const LAGGING_MS = 5 * MINUTE_MS;
 /** Returns the lag that fills a bar, or 0 for no bars, so that a few messages in flight do not look like a backlog. */
 export const lagScale = (highestLag) => (highestLag >= 100 ? highestLag : 0);
 
-export const lagTone = ({ lag_ms }) => (lag_ms > LAGGING_MS ? 'warning' : undefined);
+/** Returns whether most of a lag waits for a retry. */
+const isFailing = ({ retry_count, lag_count }) => retry_count * 2 > lag_count;
+
+export const lagTone = (lag) => (lag.lag_ms > LAGGING_MS || isFailing(lag) ? 'warning' : undefined);
 
 export function groupStatus(group) {
   if (group.paused) return status(t('Paused'));
   if (group.topic_count === 0) return status(t('Unused'));
   if (group.member_count === 0) return status(t('No members'), group.lag_count > 0 && 'warning');
+  if (isFailing(group)) return status(t('Retrying'), 'warning');
   return lagTone(group) ? status(t('Lagging'), 'warning') : status(t('Active'), 'ok');
 }
 

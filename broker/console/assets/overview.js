@@ -98,7 +98,7 @@ const highestLag = ({ lagging, group_count }) => card({ title: t('Consumer lag')
   columns: [
     { title: t('Consumer group'), class: 'truncate', cell: ({ name }) => link(name, 'groups', name) },
     { title: t('Lag'), numeric: true, cell: (it) => number(it.lag_count) },
-    { title: t('Time lag'), numeric: true, cell: (it) => h('span', { class: classes('toned', lagTone(it)) }, duration(it.lag_ms)), sort: (it) => it.lag_ms },
+    { title: t('Time lag'), numeric: true, cell: (it) => h('span', { class: classes('toned', lagTone(it)) }, it.lag_ms || !it.retry_count ? duration(it.lag_ms) : t('Retrying')), sort: (it) => it.lag_ms },
   ],
 }));
 

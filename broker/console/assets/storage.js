@@ -11,6 +11,8 @@ import { card, poll, status } from './ui.js';
 const REFRESH_MS = 15_000;
 
 const HOLDERS = {
+  SUBSCRIPTION: t('Consumer group'),
+  DEAD_LETTERS: t('Dead letters'),
   NO_SUBSCRIPTION: t('Its first subscription'),
   RETENTION: t('Its own retention'),
   PENDING: t('Delayed messages and open transactions'),
@@ -21,7 +23,7 @@ const HOLDERS = {
 };
 
 function holder({ kind, consumer_group: group, bytes: size }, _, all) {
-  const name = kind === 'SUBSCRIPTION' ? [`${t('Consumer group')} `, link(group, 'groups', group)] : HOLDERS[kind];
+  const name = [HOLDERS[kind], group && [' ', link(group, kind === 'DEAD_LETTERS' ? 'dead-letters' : 'groups', group)]];
   return h('p', {}, name, all.length > 1 && h('span', { class: 'muted' }, ` (${bytes(size)})`));
 }
 

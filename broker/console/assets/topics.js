@@ -167,7 +167,7 @@ const deleteTopic = (name) => confirmDelete({
 });
 
 function figures([{ topic, queues, block_reason, is_full, unconsumed_bytes, sent_bytes_per_second, received_bytes_per_second }, stats]) {
-  const source = { BROKER: t('Broker default'), TOPIC: t('Set for this topic'), COMPACTED: t('Newest message per key'), UNTIL_CONSUMED: t('Then until consumed') }[stats.retention_source];
+  const source = { BROKER: t('Broker default'), TOPIC: t('Set for this topic'), COMPACTED: t('Newest message per key'), UNTIL_CONSUMED: t('Then until consumed'), CONSUMER_GROUP: t('Like its group, unless consumed') }[stats.retention_source];
   const [mostLagging] = stats.groups;
   return [block_reason && notice(block_reason, 'danger'), is_full && notice(t('The topic has reached its size limit, and rejects sends until its consumers catch up.'), 'warning'), tiles([
     { label: t('Messages'), value: number(queues.reduce((sum, queue) => sum + queue.message_count, 0)), hint: t('Currently stored') },

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use raftmq_proto::lag::Samples;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_transport::ConnectionInfo;
 use tonic::{Request, Response, Status};
@@ -177,6 +178,25 @@ impl wire::console_server::Console for ConsoleHandler {
         let wire::GetLagHistoryRequest { group, range_ms } = request.into_inner();
         self.authorize(Resources::group(&group))?;
         self.statistics(REQUEST_TIMEOUT).lag_history(group, range_ms).await.map(Response::new)
+    }
+
+    async fn diagnose_lag(
+        &self,
+        request: Request<wire::DiagnoseLagRequest>,
+    ) -> AdminResult<wire::LagDiagnosis> {
+        let origin = admin_api::AdminOrigin::Client(self.access.clone());
+        let admin = Replica::new(self.service()).into_admin_service(origin).cluster_wide();
+        let (metadata, extensions, wire::DiagnoseLagRequest { group }) = request.into_parts();
+        let describe = || {
+            let message = wire::DescribeGroupRequest { name: group.clone(), local: false };
+            admin.describe_group(Request::from_parts(metadata.clone(), extensions.clone(), message))
+        };
+        // The response holds the memory permit of the first sample.
+        let (_, before, _permits) = describe().await?.into_parts();
+        let started_at = tokio::time::Instant::now();
+        tokio::time::sleep(Samples::interval_after(&before)).await;
+        let after = describe().await?.into_inner();
+        Ok(Response::new(Samples { before, after, interval: started_at.elapsed() }.diagnose()))
     }
 
     async fn list_delayed(

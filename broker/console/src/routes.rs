@@ -96,6 +96,7 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("PATCH", "/v1/groups/{name}", "Admin/UpdateGroup", "update_group"),
     ("DELETE", "/v1/groups/{name}", "Admin/DeleteGroup", "delete_group"),
     ("GET", "/v1/groups/{group}/lag", "Console/GetLagHistory", "describe_group"),
+    ("GET", "/v1/groups/{group}/diagnosis", "Console/DiagnoseLag", "describe_group"),
     ("POST", "/v1/groups/{group}/offsets", "Admin/ResetOffset", "reset_offset"),
     ("GET", "/v1/subscriptions", "Admin/ListSubscriptions", "list_subscriptions"),
     (

@@ -51,6 +51,7 @@ mod route;
 mod send_back;
 mod session;
 
+pub use self::send_back::SendBack;
 use futures::future::BoxFuture;
 use raftmq_proto::remoting::lenient_json;
 use raftmq_transport::{Connection, Listener};

@@ -36,21 +36,21 @@ const FIRST_LEVEL: usize = 3;
 /// A request to retry or dead-letter a message. It is idempotent unless the leader changes between
 /// attempts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct SendBack {
+pub struct SendBack {
     /// The consumer group that failed to process the message.
-    pub(super) group: String,
+    pub group: String,
     /// The topic from which the message was consumed.
-    pub(super) topic: String,
+    pub topic: String,
     /// The ID of the queue in `topic` that holds the message.
-    pub(super) queue_id: QueueId,
+    pub queue_id: QueueId,
     /// The offset of the message in that queue.
-    pub(super) offset: QueueOffset,
+    pub offset: QueueOffset,
     /// The retry delay as a level in `delay_levels`. With 0, the delay grows with the retry
     /// count. A negative level dead-letters the message.
-    pub(super) delay_level: i32,
+    pub delay_level: i32,
     /// The number of retries after which the message is dead-lettered. `None` uses the group's
     /// limit.
-    pub(super) retries_max: Option<u32>,
+    pub retries_max: Option<u32>,
 }
 
 impl BrokerRequest for SendBack {
@@ -141,7 +141,8 @@ impl BrokerRequest for SendBack {
             });
             node.proposer.propose(&command).await?.into_result()?;
             if delay.is_none() {
-                count_dead_letter(node, GroupTopic::new(group_id, topic_id));
+                let origin_id = node.topic_id(&record.topic).unwrap_or(topic_id);
+                count_dead_letter(node, GroupTopic::new(group_id, origin_id));
             }
             Ok(())
         })

@@ -182,6 +182,9 @@ pub struct State {
     last_lite_id: QueueId,
     /// The log time of the last applied entry, in milliseconds. Never decreases.
     pub time_ms: u64,
+    /// LEVEL 1: Whether the last applied entry had feature level 1, whose retention rules keep less. It is
+    /// not stored, because applying sets it first.
+    has_level_1_retention: bool,
     /// Converts between log time and wall time.
     pub clock: Arc<ClockHistory>,
     /// The number of messages sent by producers, as of `time_ms`.

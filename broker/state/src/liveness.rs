@@ -19,9 +19,9 @@
 use std::collections::BTreeSet;
 use std::ops::{AddAssign, Range};
 
-use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicQueue};
 use raftmq_proto::time::LogTime;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
@@ -206,27 +206,39 @@ impl State {
             .filter(move |(_, cursor)| cursor.is_some() || !crate::is_lite(ids.queue))
     }
 
-    /// Returns whether the messages of a topic without a subscription wait for the first one. Only a JMS
-    /// topic has no such backlog, because its subscriptions start at the end.
-    fn awaits_subscription(&self, topic_id: TopicId) -> bool {
-        let topic = self.topic_including_deleted(topic_id);
-        topic.is_none_or(|topic| {
-            topic.record.settings().destination_kind() != wire::DestinationKind::Topic
-        })
+    /// Returns whether the messages of a queue wait for its first subscription. One that ends with its client
+    /// only observes them, unless the topic is temporary too. A JMS topic has no such backlog, because its
+    /// subscriptions start at the end.
+    fn awaits_subscription(&self, ids: TopicQueue) -> bool {
+        let Some(topic) = self.topic_including_deleted(ids.topic) else { return true };
+        let is_observer = |group_id| {
+            // LEVEL 1: Every subscription ends the wait.
+            !self.has_level_1_retention
+                && !names::is_ephemeral(&topic.record.name)
+                && self.groups.get(&group_id).is_some_and(|group| names::is_ephemeral(&group.name))
+        };
+        topic.record.settings().destination_kind() != wire::DestinationKind::Topic
+            && self.subscribers(ids).all(|(pair, _)| is_observer(pair.group))
     }
 
-    /// Returns the first unconsumed offset of a queue if it has no subscription.
-    fn unsubscribed_start(&self, topic_id: TopicId, queue: Queue) -> QueueOffset {
-        if self.awaits_subscription(topic_id) { queue.min } else { queue.max }
+    /// Returns the lowest `position` of the subscriptions that must consume a queue.
+    fn lowest_position(
+        &self,
+        ids: TopicQueue,
+        queue: Queue,
+        position: fn(&QueueCursor) -> QueueOffset,
+    ) -> QueueOffset {
+        if self.awaits_subscription(ids) {
+            return queue.min;
+        }
+        let positions = self.subscribers(ids).map(|(_, cursor)| cursor.map_or(queue.min, position));
+        positions.min().unwrap_or(queue.max)
     }
 
     /// Returns the offsets of a queue from the first one that some subscription has not finished.
     pub fn unconsumed_offsets(&self, ids: TopicQueue) -> Range<QueueOffset> {
         let queue = self.queue(ids.topic, ids.queue).copied().unwrap_or_default();
-        let commits = self
-            .subscribers(ids)
-            .map(|(_, cursor)| cursor.map_or(queue.min, QueueCursor::commit_offset));
-        let start = commits.min().unwrap_or_else(|| self.unsubscribed_start(ids.topic, queue));
+        let start = self.lowest_position(ids, queue, QueueCursor::commit_offset);
         start.clamp(queue.min, queue.max)..queue.max
     }
 
@@ -245,9 +257,7 @@ impl State {
         liveness: &Liveness,
     ) -> Verdict {
         let is_awaited = liveness.awaited.contains(entry);
-        let waits_for_first =
-            || self.subscribers(ids).next().is_none() && self.awaits_subscription(ids.topic);
-        if liveness.retained.contains(entry) || is_awaited && waits_for_first() {
+        if liveness.retained.contains(entry) || is_awaited && self.awaits_subscription(ids) {
             return Verdict::Live;
         }
         let mut retrying = Vec::new();
@@ -342,10 +352,9 @@ impl Progress {
         let lags = all().map(|(pair, cursor)| {
             (queue.count_from(next_offset(cursor)) + open_count(cursor), pair.group)
         });
-        let lowest = all().map(|(_, cursor)| next_offset(cursor)).min();
         Some(Self {
             queue,
-            next_offset: lowest.unwrap_or_else(|| state.unsubscribed_start(ids.topic, queue)),
+            next_offset: state.lowest_position(ids, queue, |cursor| cursor.next_offset),
             open: all()
                 .filter(|(_, cursor)| open_count(*cursor) > 0)
                 .map(|(pair, _)| pair)

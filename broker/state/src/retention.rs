@@ -7,16 +7,16 @@ use raftmq_proto::{names, raftmq as wire};
 
 use crate::{State, Topic};
 
-/// The messages that a topic keeps after the cluster's retention has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The messages that a topic keeps after the cluster's retention has ended. A greater rule keeps
+/// unconsumed messages longer, if both have the same kind or one is `Unconsumed`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
     /// The topic keeps the messages that are younger than this many milliseconds.
     Unexpired(u64),
+    /// The topic keeps the unconsumed messages that are younger than this many milliseconds.
+    UnconsumedAndUnexpired(u64),
     /// The topic keeps the unconsumed messages.
     Unconsumed,
-    /// The topic keeps the unconsumed messages that are younger than this many milliseconds. This
-    /// matters only if segments are deleted early to free space.
-    UnconsumedAndUnexpired(u64),
 }
 
 impl Rule {
@@ -26,11 +26,41 @@ impl Rule {
         let settings = topic.record.settings();
         if settings.compacted() || topic.is_lite() && !topic.record.is_quarantined {
             None
-        } else if topic.record.is_quarantined || state.has_retries_to_keep(topic) {
+        } else if topic.record.is_quarantined {
             Some(Self::Unconsumed)
         } else {
-            Self::of_settings(settings, default_ms)
+            let inherited = Self::inherited(state, topic, default_ms);
+            inherited.max(Self::of_settings(settings, default_ms))
         }
+    }
+
+    /// Returns the rule by which a retry or dead-letter topic keeps unconsumed messages as long as any topic
+    /// of its consumer group would. Returns `None` if an operator has set the topic's retention.
+    pub fn inherited(state: &State, topic: &Topic, default_ms: u64) -> Option<Self> {
+        let name = &topic.record.name;
+        let group_id = state.group(names::group_of_topic(name)?)?.id();
+        let mut consumed = (state.consumer_states.ids_for_group(group_id))
+            .filter_map(|ids| state.topics.get(&ids.topic))
+            .filter(|origin| origin.id() != topic.id())
+            .map(|origin| origin.record.settings());
+        let has_quarantined = state.quarantined_topics().any(|origin| {
+            state.consumer_states.has_consumed(GroupTopic::new(group_id, origin.id()))
+        });
+        // LEVEL 1: Only retries inherit a rule, and only `until-consumed`.
+        if state.has_level_1_retention {
+            let until_consumed = has_quarantined || consumed.any(|origin| origin.until_consumed());
+            return (until_consumed && names::is_retry_topic(name)).then_some(Self::Unconsumed);
+        }
+        let own = topic.record.settings();
+        if own.retention_ms() > 0 || own.until_consumed() {
+            return None;
+        }
+        let rules = consumed.filter_map(|origin| match Self::of_settings(origin, default_ms) {
+            _ if origin.compacted() => Some(Self::Unconsumed),
+            Some(Self::Unexpired(age_ms)) => Some(Self::UnconsumedAndUnexpired(age_ms)),
+            rule => rule,
+        });
+        rules.chain(has_quarantined.then_some(Self::Unconsumed)).max()
     }
 
     /// Returns the rule that the settings of a topic select, unless it is a lite or compacted topic.
@@ -87,22 +117,4 @@ pub fn loses_protection(
         && !previous.compacted()
         && Protection::of(settings, limits.next.time_ms)
             < Protection::of(previous, limits.previous.time_ms)
-}
-
-impl State {
-    /// Returns whether `topic` is the retry topic of a group that consumes an `until_consumed` or
-    /// quarantined topic. The group has not finished the messages that it has sent back.
-    fn has_retries_to_keep(&self, topic: &Topic) -> bool {
-        let name = topic.record.name.strip_prefix(names::RETRY_PREFIX);
-        let Some(group) = name.and_then(|name| self.group(name)) else { return false };
-        let mut consumed = self
-            .consumer_states
-            .ids_for_group(group.id())
-            .filter_map(|ids| self.topics.get(&ids.topic));
-        consumed.any(|topic| topic.record.settings().until_consumed())
-            || self.quarantined_topics().any(|topic| {
-                let ids = GroupTopic::new(group.id(), topic.id());
-                self.consumer_states.has_consumed(ids)
-            })
-    }
 }

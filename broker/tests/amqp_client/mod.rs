@@ -18,6 +18,7 @@ const DETACH: u8 = 0x16;
 const CLOSE: u8 = 0x18;
 const ACCEPTED: u8 = 0x24;
 const RELEASED: u8 = 0x26;
+const MODIFIED: u8 = 0x27;
 const SOURCE: u8 = 0x28;
 const TARGET: u8 = 0x29;
 const COORDINATOR: u8 = 0x30;
@@ -287,6 +288,16 @@ impl Client {
     pub async fn release_first(&mut self) {
         let released = described(RELEASED, EMPTY_LIST);
         self.perform(composite(DISPOSITION, &[TRUE, ZERO, NULL, TRUE, &released])).await;
+    }
+
+    /// Accepts or fails a delivery, which the session numbers from 0.
+    pub async fn settle(&mut self, delivery: u32, is_accepted: bool) {
+        let outcome = if is_accepted {
+            described(ACCEPTED, EMPTY_LIST)
+        } else {
+            composite(MODIFIED, &[TRUE])
+        };
+        self.perform(composite(DISPOSITION, &[TRUE, &uint(delivery), NULL, TRUE, &outcome])).await;
     }
 
     /// Attaches a sending link, waits for its credit, and returns its handle.

@@ -27,7 +27,17 @@ const DELETED_FIELDS: [&str; 3] = [
     "ForwardedRequest.awaited_request_id",
     "GroupRoute.routes_remoting_to_leader",
 ];
-/// The CBOR fields and variants that were deleted for the same reason. A sample that contains one
+/// The prefixes of the deleted statistics messages, which may be unavailable while versions are mixed.
+const DELETED_STATISTICS: [&str; 7] = [
+    "field OverviewPart.",
+    "field TopicConsumer.",
+    "field TopicStats.groups 6 ",
+    "cbor statistics/get_overview/",
+    "cbor statistics/get_topic_stats/",
+    "cbor statistics/page_groups/",
+    "cbor statistics/page_topics/",
+];
+/// The CBOR fields and variants that served remoting clients too. A sample that contains one
 /// is exempt.
 const DELETED_CBOR_NAMES: [&str; 2] = ["broker_index", "RequestAbandoned"];
 
@@ -52,6 +62,7 @@ fn released_lines() -> BTreeMap<String, String> {
 
 fn is_deleted(line: &str) -> bool {
     match line.split(' ').collect::<Vec<_>>()[..] {
+        _ if DELETED_STATISTICS.iter().any(|prefix| line.starts_with(prefix)) => true,
         ["field", name, ..] => DELETED_FIELDS.contains(&name),
         ["cbor", _, sample] => {
             DELETED_CBOR_NAMES.iter().any(|name| sample.contains(&hex::encode(name)))

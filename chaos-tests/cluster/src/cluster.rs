@@ -613,6 +613,15 @@ impl Cluster {
         for request in groups {
             let group = retry_unavailable(async || admin.create_group(request.clone()).await).await;
             created.push(group.with_context(|| request.name.clone())?.into_inner());
+            // A dead letter is the only evidence that its message was not lost.
+            let keep = wire::UpdateTopicRequest {
+                name: format!("{DEAD_LETTER_PREFIX}{}", request.name),
+                settings: Some(wire::Retention { retention_ms: 0, until_consumed: true }.into()),
+                execute: true,
+                ..Default::default()
+            };
+            let kept = retry_unavailable(async || admin.update_topic(keep.clone()).await).await;
+            kept.with_context(|| keep.name.clone())?;
         }
         for server in &self.name_servers {
             eventually("routes of the new topics", CLUSTER_TIMEOUT, async || {

@@ -200,6 +200,8 @@ pub enum Feature {
     Latency,
     /// A backlog fills the disks before each fault. Only the plan `full-disk` enables this.
     SmallDisks,
+    /// A consumer sends messages back. Only the plan `send-backs` enables this.
+    SendBacks,
 }
 
 impl Feature {
@@ -459,6 +461,23 @@ pub const DIRECTED: &[DirectedPlan] = &[
         apply: |plan| {
             plan.swarm();
             plan.features.push(Feature::KeptTopics);
+        },
+    },
+    DirectedPlan {
+        name: "send-backs",
+        property: "retries and dead letters outlast the cluster's retention if their topic does",
+        is_known_failure: false,
+        group_counts: &[1],
+        bugs: &["copies-lose-retention"],
+        apply: |plan| {
+            plan.restrict_faults(&[
+                Fault::Kill,
+                Fault::PowerCut,
+                Fault::Partition,
+                Fault::Transfer,
+            ]);
+            plan.features.extend([Feature::KeptTopics, Feature::SendBacks]);
+            plan.enable_trimming();
         },
     },
     DirectedPlan {

@@ -20,7 +20,7 @@ use crate::group::votes;
 use crate::load::consumer::{self, Consumer};
 use crate::load::topics::{self, BACKLOG, GROUP, MAIN, SPREAD};
 use crate::load::transactions::Transactions;
-use crate::load::{latency, producer, pulls};
+use crate::load::{latency, producer, pulls, send_backs};
 use crate::operator::recovery::Operator;
 use crate::operator::{catalog, definitions, moves};
 use crate::plan::{Feature, Plan};
@@ -177,6 +177,8 @@ async fn run_scenario(cluster: &Arc<Cluster>, medians_us: &mut BTreeMap<String, 
         None
     };
     let producers = start_clients(cluster);
+    let send_backs =
+        plan.has(Feature::SendBacks).then(|| tokio::spawn(send_backs::run(cluster.clone())));
     let operators: Vec<_> = cluster
         .groups
         .iter()
@@ -211,6 +213,9 @@ async fn run_scenario(cluster: &Arc<Cluster>, medians_us: &mut BTreeMap<String, 
     catalog::wait_for_convergence(cluster).await;
     definitions::read_all(cluster);
     verdict::check(cluster).await;
+    if let Some(task) = send_backs {
+        send_backs::check(cluster, task.await.expect("a panic ends the run")).await;
+    }
     if plan.has_several_groups() {
         definitions::check_routes_follow_changes(cluster).await;
     }

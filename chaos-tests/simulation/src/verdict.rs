@@ -9,7 +9,7 @@ use raftmq_broker::simulation::StoredMessage;
 use raftmq_env::trace;
 use raftmq_history::check::{self, Checker, Expectations, Verdict};
 use raftmq_history::{Action, Deletion, Phase};
-use raftmq_proto::names::DEAD_LETTER_PREFIX;
+use raftmq_proto::names::{DEAD_LETTER_PREFIX, dead_letter_topic};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Cluster;
@@ -17,6 +17,7 @@ use crate::group::invariants::Trimmed;
 use crate::group::nodes::BrokerGroup;
 use crate::history::{Events, History, Retention};
 use crate::load::client::value_of;
+use crate::load::send_backs;
 use crate::plan::{Fault, Plan};
 use crate::wait::eventually;
 
@@ -156,6 +157,7 @@ fn complete_history(cluster: &Cluster, replicas: &[Replica<'_>]) -> Events {
                     continue;
                 }
                 Some(topic) => (&topic.label, topic.is_spread),
+                None if message.topic == dead_letter_topic(send_backs::GROUP) => continue,
                 None if message.topic.starts_with(DEAD_LETTER_PREFIX) => (&message.topic, true),
                 None => continue,
             };

@@ -5,12 +5,11 @@
 //!
 //! - `report` and `symptoms` have the entry points.
 //! - `probes` adds what only a client's machine can see to the problems that the servers report.
-//! - `lag`, `not_writable` and `slow` each report the most likely cause of one symptom. Their
-//!   checks run in order of priority, and the first match wins.
+//! - `not_writable`, `slow` and [`raftmq_proto::lag`] each report the most likely cause of one symptom.
+//!   Their checks run in order of priority, and the first match wins.
 //! - `liveness` detects broker groups that are entirely down.
 
 mod collector;
-mod lag;
 mod listeners;
 mod liveness;
 mod not_writable;
@@ -21,6 +20,7 @@ mod symptoms;
 
 use std::time::Duration;
 
+use raftmq_proto::lag::is_at_rate_limit;
 use raftmq_proto::names;
 use serde::Serialize;
 
@@ -59,12 +59,6 @@ fn doctor_command(endpoint: &str) -> String {
 
 fn per_second(count: u64, interval: Duration) -> f64 {
     count as f64 / interval.as_secs_f64().max(0.001)
-}
-
-/// Returns whether a sampled `rate` has reached 80% of `limit`, which suggests throttling. A
-/// `limit` of 0 means unlimited.
-fn is_at_rate_limit(rate: f64, limit: u32) -> bool {
-    limit > 0 && rate >= 0.8 * f64::from(limit)
 }
 
 /// Returns `address` without its port.

@@ -6,7 +6,7 @@ use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, ConnectError};
 use raftmq_proto::problem::down_remedy;
 use raftmq_proto::raftmq::{
-    BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, ConsumerLag, ListBrokerGroupsRequest,
+    BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, ListBrokerGroupsRequest,
     MissingBrokerGroup, Problem,
 };
 use raftmq_proto::rpc;
@@ -179,22 +179,4 @@ pub fn problems_text(problems: &[Problem]) -> String {
             format!("  runbook: {}", problem.runbook),
         ]
     }))
-}
-
-/// Summarizes the messages that a consumer group has not consumed yet.
-pub fn lag_text(lag: &ConsumerLag) -> String {
-    match lag.lag_count {
-        0 => "no backlog".to_owned(),
-        count => format!(
-            "{} behind: {} ready, {} in flight ({} redelivered), {} waiting for a retry, {} deferred; \
-             the oldest is {} old",
-            text::plural(count, "message"),
-            lag.ready_count,
-            lag.inflight_count,
-            lag.redelivered_count,
-            lag.retry_count,
-            lag.held_count,
-            text::duration_ms(lag.lag_ms)
-        ),
-    }
 }

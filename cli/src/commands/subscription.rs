@@ -10,6 +10,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
+use crate::commands::{RETRIES_LABEL, oldest_text};
 use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
@@ -184,7 +185,7 @@ async fn dead_letter(
 fn list_text(listed: &ListSubscriptionsResponse) -> String {
     Table::new(&listed.subscriptions)
         .column("CONSUMER GROUP", |found| &found.group)
-        .column("TOPIC", |found| &found.topic)
+        .column("TOPIC", |found| if found.is_retry { RETRIES_LABEL } else { &found.topic })
         .column(
             "MEMBER",
             |found| if found.client_id.is_empty() { "all" } else { found.client_id.as_str() },
@@ -195,10 +196,7 @@ fn list_text(listed: &ListSubscriptionsResponse) -> String {
             Some(_) => "earliest".to_owned(),
         })
         .column(">LAG", |found| found.lag_count)
-        .column(">OLDEST", |found| match found.lag_count {
-            0 => "-".to_owned(),
-            _ => output::duration_ms(found.lag_ms),
-        })
+        .column(">OLDEST", |found| oldest_text(found.lag_ms))
         .text_or(
             "no subscriptions; create one with `raftmq subscription create GROUP --topic TOPIC`",
         )

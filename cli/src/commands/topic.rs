@@ -59,8 +59,11 @@ pub enum TopicCommand {
     /// Shows the plan and asks for confirmation. Clients keep running. If this command is
     /// interrupted, the move continues.
     Move(move_topic::MoveArgs),
-    /// List all topics
+    /// List the topics
     List {
+        /// Also list the retry topics of consumer groups
+        #[arg(long)]
+        all: bool,
         #[command(flatten)]
         read: ReadArgs,
     },
@@ -245,10 +248,11 @@ pub(crate) async fn run(
             })
         }
         TopicCommand::Move(args) => Box::pin(move_topic::run(args, &admin, output)).await,
-        TopicCommand::List { read } => {
+        TopicCommand::List { all, read } => {
             let request = ListTopicsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
-            let listed = admin.call(request, rpc::LIST_TOPICS).await?;
+            let mut listed = admin.call(request, rpc::LIST_TOPICS).await?;
+            listed.topics.retain(|topic| all || !raftmq_proto::names::is_retry_topic(&topic.name));
             let is_empty = listed.topics.is_empty();
             let missing = &listed.missing_broker_groups;
             output.print_list(&listed, is_empty, missing, |listed| list_text(&listed.topics))

@@ -289,6 +289,8 @@ fn why_lag_reports_a_group_without_consumers() {
 async fn why_lag_identifies_the_slow_consumer() {
     let cluster = Cluster::start(1);
     cluster.ok("group create readers");
+    // A single message in flight may be a long job.
+    cluster.send(0);
     cluster.send(0);
     let address = format!("http://{}", cluster.nodes[0].client());
     let channel = Channel::from_shared(address).unwrap().connect().await.unwrap();
@@ -314,7 +316,7 @@ async fn why_lag_identifies_the_slow_consumer() {
             break cause;
         }
     };
-    assert!(cause.starts_with("one slow consumer, slow, has 1 of 1 message "), "{cause}");
+    assert!(cause.starts_with("one slow consumer, slow, has 2 of 2 messages "), "{cause}");
 }
 
 #[test]

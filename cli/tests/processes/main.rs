@@ -25,6 +25,7 @@ mod examples;
 mod fake;
 mod groups;
 mod json;
+mod lag;
 mod listeners;
 mod members;
 mod moves;

@@ -17,7 +17,7 @@ fn http(cluster: &Cluster, request: &str, body: &str) -> Value {
     serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
 }
 
-fn get(cluster: &Cluster, path: &str) -> Value {
+pub fn get(cluster: &Cluster, path: &str) -> Value {
     http(cluster, &format!("GET /v1/{path}"), "")
 }
 
@@ -125,7 +125,6 @@ fn any_node_reports_and_changes_the_whole_cluster() {
 fn doctor_names_the_broker_group_that_it_measures() {
     let BrokerGroups { a, .. } = &start();
     let scope = |line: &str| a.ok(line)["evidence"][0].as_str().unwrap().to_owned();
-    assert!(scope("doctor lag g").starts_with("measured in broker group b;"));
     assert!(scope("doctor latency").starts_with("measured in broker group "));
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use raftmq_proto::ClientKey;
 use raftmq_proto::destination::{NAME_BYTES_MAX, SELECTOR_BYTES_MAX};
-use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::limits::LITE_TOPICS_MAX;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind::ConsumerGroup};
 use raftmq_proto::raftmq::start::Kind;
@@ -17,10 +16,10 @@ use super::{
     run_blocking, validate_limit,
 };
 use crate::shared_ids::shared_client_ids;
-use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
+use raftmq_core::node::progress::Progress;
 use raftmq_state as state;
-use raftmq_state::{LITE_SUBSCRIPTIONS_DEFAULT, Queue, QueueCursor};
+use raftmq_state::LITE_SUBSCRIPTIONS_DEFAULT;
 
 /// The highest allowed maximum number of delivery attempts.
 pub const ATTEMPTS_MAX: u32 = 1000;
@@ -340,8 +339,10 @@ pub async fn list(
 /// Returns the lag of each consumer group that has any.
 fn lags(node: &Node) -> Vec<wire::GroupLag> {
     let mut lags = BTreeMap::<String, u64>::new();
-    for lag in node.consumed_ids().into_iter().filter_map(|ids| Lag::compute(node, ids)) {
-        *lags.entry(lag.group).or_default() += lag.total();
+    for ids in node.subscriptions(None, None) {
+        if let Some(Progress { subscription, .. }) = node.progress(ids) {
+            *lags.entry(subscription.group).or_default() += subscription.lag_count;
+        }
     }
     lags.retain(|_, lag_count| *lag_count > 0);
     lags.into_iter().map(|(group, lag_count)| wire::GroupLag { group, lag_count }).collect()
@@ -355,53 +356,36 @@ pub async fn describe(
     if !request.local {
         node.refresh_remote_consumers().await;
     }
-    let (group_id, group, mut consumed) = {
+    let (group_id, group) = {
         let state = node.state.read();
         let group = state.group(name).ok_or_else(|| group_not_found(name))?;
-        let consumed: Vec<_> = state.consumer_states.ids_for_group(group.id()).collect();
-        (group.id(), Some(to_wire(node, group)), consumed)
+        (group.id(), Some(to_wire(node, group)))
     };
-    consumed.extend(node.unstarted_ids(|ids| ids.group == group_id));
+    let consumed = node.subscriptions(Some(group_id), None);
     let filters = node.state.flat_map_in_steps(&consumed, |state, ids| {
-        let subscriptions = state.consumer_states.get(ids)?.subscriptions.iter();
+        let shared = state.consumer_states.get(ids).filter(|_| ids.group == group_id)?;
+        let subscriptions = shared.subscriptions.iter();
         Some(wire::TopicFilters {
             topic: state.topics.get(&ids.topic)?.record.name.clone(),
             expressions: subscriptions.map(|filter| filter.expression.clone()).collect(),
         })
     });
-    consumed.extend(node.member_subscriptions(group_id));
     let mut unreadable_topics = node.state.flat_map_in_steps(&consumed, |state, ids| {
         let topic = &state.topics.get(&ids.topic)?.record;
         (!topic.settings().permission().is_readable()).then(|| topic.name.clone())
     });
     unreadable_topics.sort_unstable();
     unreadable_topics.dedup();
-    let now_ms = node.log_time().get();
-    let term = node.leading_term().unwrap_or_default();
-    let expired = node.state.flat_map_in_steps(&consumed, |state, ids| {
-        let consumer_state = state.consumer_states.get(ids)?;
-        let count = consumer_state.expired_count(term);
-        if count == 0 {
-            return None;
-        }
-        let last_ms_ago = now_ms.saturating_sub(consumer_state.last_expired_ms());
-        let topic = state.topics.get(&ids.topic)?.record.name.clone();
-        Some(wire::ExpiredMessages { topic, count, last_ms_ago })
-    });
-    let progress = run_blocking(node, move |node| {
-        let mut progress = Vec::new();
-        for ids in consumed {
-            let member =
-                if ids.group == group_id { None } else { node.broadcast_member(ids.group) };
-            let client_id = member.map(|(_, client_id)| client_id).unwrap_or_default();
-            for (topic_id, mut queue) in topic_progress(node, ids) {
-                queue.client_id.clone_from(&client_id);
-                progress.push((topic_id, queue));
-            }
-        }
-        Ok(with_lag(node, now_ms, progress))
-    });
-    let (progress, has_remote_backlog) = progress.await?;
+    let read =
+        move |node: &Node| Ok(consumed.iter().filter_map(|ids| node.progress(*ids)).collect());
+    let subscriptions: Vec<Progress> = run_blocking(node, read).await?;
+    let has_remote_backlog = subscriptions.iter().any(|progress| progress.has_remote_backlog);
+    let mut progress = Vec::new();
+    let mut expired = Vec::new();
+    for subscription in subscriptions {
+        progress.extend(subscription.queues);
+        expired.extend(Some(subscription.expired).filter(|expired| expired.count > 0));
+    }
     let clients = node.clients.clients_in_group(name);
     let may_share = clients.iter().any(|(_, client)| client.profile.options.may_share_id);
     let shared = if may_share { shared_client_ids(node, Some(name)).await } else { Vec::new() };
@@ -436,106 +420,6 @@ pub async fn describe(
     })
 }
 
-/// Returns a consumer group's progress in each queue of a topic, paired with the topic ID. Lite
-/// topics (lightweight subtopics with one queue each) are summed into one item, because there may
-/// be millions.
-fn topic_progress(node: &Node, ids: GroupTopic) -> Vec<(TopicId, wire::QueueProgress)> {
-    if let Some(cursors) = node.start_cursors(ids) {
-        let topic = node.state.read().topics.get(&ids.topic).map(|topic| topic.record.clone());
-        let Some(topic) = topic else { return Vec::new() };
-        let progress = |(queue_id, queue, cursor)| {
-            (ids.topic, queue_progress(&topic, queue_id, queue, &cursor))
-        };
-        return cursors.into_iter().map(progress).collect();
-    }
-    let mut queues = Vec::new();
-    let mut lite = wire::QueueProgress::default();
-    let mut from = QueueId(0);
-    loop {
-        let state = node.state.read();
-        let found = state.consumer_states.get(&ids).zip(state.topics.get(&ids.topic));
-        let Some((consumer_state, topic)) = found else { return Vec::new() };
-        let is_done = state.step(consumer_state.cursors_from(from), |(queue_id, cursor)| {
-            from = queue_id.next();
-            let Some(queue) = topic.queue(queue_id) else { return };
-            let progress = queue_progress(&topic.record, queue_id, *queue, cursor);
-            if state::is_lite(queue_id) {
-                add_lite(&mut lite, &progress)
-            } else {
-                queues.push((ids.topic, progress))
-            }
-        });
-        if is_done {
-            if topic.is_lite() {
-                lite.topic = topic.record.name.clone();
-                queues.push((ids.topic, lite));
-            }
-            return queues;
-        }
-    }
-}
-
-fn queue_progress(
-    topic: &wire::TopicRecord,
-    queue_id: QueueId,
-    queue: Queue,
-    cursor: &QueueCursor,
-) -> wire::QueueProgress {
-    wire::QueueProgress {
-        topic: topic.name.clone(),
-        is_fifo_topic: topic.settings().is_fifo(),
-        queue_id: queue_id.get(),
-        min_offset: queue.min.get(),
-        max_offset: queue.max.get(),
-        next_offset: cursor.next_offset.get(),
-        commit_offset: cursor.commit_offset().get(),
-        inflight_count: cursor.inflight_count(),
-        ready_count: queue.count_from(cursor.next_offset),
-        retry_count: cursor.retry_count(),
-        redelivered_count: cursor.retried_count as u64,
-        held_count: cursor.deferred_count as u64 + cursor.blocked_count,
-        lag_ms: 0,
-        lite_topic_count: 0,
-        ..Default::default()
-    }
-}
-
-fn add_lite(total: &mut wire::QueueProgress, progress: &wire::QueueProgress) {
-    total.lite_topic_count += 1;
-    total.ready_count += progress.ready_count;
-    total.inflight_count += progress.inflight_count;
-    total.retry_count += progress.retry_count;
-    total.redelivered_count += progress.redelivered_count;
-    total.held_count += progress.held_count;
-}
-
-/// Fills in the age of the oldest unconsumed message of each queue, with one state store lookup per
-/// queue. Skips lite topics. Also returns whether any of these messages has left the local log, so
-/// that it must be read from tiered storage.
-fn with_lag(
-    node: &Node,
-    now_ms: u64,
-    progress: Vec<(TopicId, wire::QueueProgress)>,
-) -> (Vec<wire::QueueProgress>, bool) {
-    let first_local_index = node.raft.log_start_index();
-    let mut has_remote_backlog = false;
-    let with_lag = |(topic_id, mut queue): (TopicId, wire::QueueProgress)| {
-        if queue.lite_topic_count > 0 {
-            return queue;
-        }
-        let from = queue.commit_offset();
-        let to = queue.max_offset();
-        let oldest =
-            state::first_index_entry(node.raft.store(), topic_id, queue.queue_id(), from, to);
-        has_remote_backlog |=
-            oldest.as_ref().is_some_and(|(_, entry)| entry.log_index < first_local_index);
-        queue.lag_ms = oldest.map_or(0, |(_, entry)| now_ms.saturating_sub(entry.stored_ms));
-        queue
-    };
-    let progress = progress.into_iter().map(with_lag).collect();
-    (progress, has_remote_backlog)
-}
-
 fn to_wire(node: &Node, group: &wire::GroupRecord) -> wire::ConsumerGroup {
     wire::ConsumerGroup {
         name: group.name.clone(),
@@ -547,8 +431,6 @@ fn to_wire(node: &Node, group: &wire::GroupRecord) -> wire::ConsumerGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raftmq_proto::ids::{GroupId, QueueOffset};
-    use raftmq_state::ConsumerStates;
 
     fn exponential(initial_ms: u64, max_ms: u64, multiplier: f32) -> wire::Backoff {
         wire::Backoff { initial_ms, max_ms, multiplier, ..Default::default() }
@@ -595,28 +477,5 @@ mod tests {
         assert!(check(Kind::Earliest, 0) && check(Kind::Latest, 0) && check(Kind::Timestamp, 1));
         assert!(!check(Kind::Latest, 1) && !check(Kind::Timestamp, 0));
         assert!(check_start(Some(&wire::Start { kind: 9, timestamp_ms: 0 })).is_err());
-    }
-
-    #[test]
-    fn progress_separates_inflight_retried_and_deferred_messages() {
-        let ids = GroupTopic::new(GroupId(1), TopicId(1));
-        let mut states = ConsumerStates::default();
-        states.get_or_insert(ids).cursor_or_insert(QueueId(0)).next_offset = QueueOffset(7);
-        // Attempt 0 marks a deferred message: one that was skipped and has not been delivered yet.
-        for (offset, attempt) in [(3, 0), (4, 1), (5, 1), (6, 4), (2, 2)] {
-            let offset = QueueOffset(offset);
-            let record = wire::InflightRecord { attempt, ..Default::default() };
-            states.insert_delivery(ids, QueueId(0), offset, record.into());
-        }
-        states.remove_delivery(ids, QueueId(0), QueueOffset(2));
-        let cursor = states.get(&ids).unwrap().cursor(QueueId(0)).unwrap();
-        let queue = queue_progress(
-            &wire::TopicRecord::default(),
-            QueueId(0),
-            Queue { min: QueueOffset(0), max: QueueOffset(10), ..Queue::default() },
-            cursor,
-        );
-        assert_eq!((queue.commit_offset, queue.ready_count), (3, 3));
-        assert_eq!((queue.inflight_count, queue.redelivered_count, queue.held_count), (3, 1, 1));
     }
 }

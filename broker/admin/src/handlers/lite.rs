@@ -10,6 +10,7 @@ use tonic::Status;
 
 use super::{find_topic, validate_limit};
 use raftmq_core::node::Node;
+use raftmq_core::node::progress::queue_row;
 use raftmq_state::{LiteTopic, Queue, State, Topic};
 
 const PAGE_DEFAULT: u32 = 100;
@@ -89,14 +90,13 @@ fn describe(state: &State, topic: &Topic, queue_id: QueueId, lite: &LiteTopic) -
     let groups = consumer_states.filter_map(|(ids, consumer_state)| {
         let cursor = consumer_state.cursor(queue_id)?;
         let subscribers = consumer_state.lite.subscribers(queue_id);
-        let ready_count = lite.queue.max.get().saturating_sub(cursor.next_offset.get());
-        let inflight_count = cursor.inflight.len() as u64;
+        let row = queue_row(queue_id, lite.queue, cursor);
         Some(wire::LiteTopicGroup {
             group: state.groups.get(&ids.group)?.name.clone(),
-            next_offset: cursor.next_offset.get(),
-            commit_offset: cursor.commit_offset().get(),
-            inflight_count,
-            lag_count: ready_count + inflight_count,
+            next_offset: row.next_offset,
+            commit_offset: row.commit_offset,
+            inflight_count: row.inflight_count,
+            lag_count: wire::ConsumerLag::from(&row).lag_count,
             subscriber_count: consumer_state.lite.subscriber_count(queue_id) as u64,
             client_ids: subscribers
                 .take(CLIENTS_MAX)

@@ -13,7 +13,6 @@ use super::{
     topic_not_found,
 };
 use raftmq_core::consume::{count_dead_letter, known_start};
-use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::Command;
@@ -28,21 +27,10 @@ pub(crate) async fn list(
 ) -> Result<wire::ListSubscriptionsResponse, Status> {
     node.refresh_remote_consumers().await;
     run_blocking(node, move |node| {
-        let now = node.log_time();
-        let describe = |ids: GroupTopic| {
-            let lag = Lag::compute(node, ids)?;
-            let start = node.state.read().consumer_states.get(&ids).and_then(|found| found.start);
-            Some(wire::TopicSubscription {
-                start,
-                lag_count: lag.total(),
-                lag_ms: lag.oldest_age_ms(node, ids.topic, now),
-                group: lag.group,
-                topic: lag.topic,
-                client_id: lag.client_id,
-            })
-        };
-        let mut subscriptions: Vec<_> =
-            select(node, &request).into_iter().filter_map(describe).collect();
+        let rows = select(node, &request).into_iter().filter_map(|ids| node.progress(ids));
+        let mut subscriptions: Vec<_> = rows.map(|progress| progress.subscription).collect();
+        subscriptions
+            .retain(|row| !row.is_retry || row.lag_count > 0 || row.topic == request.topic);
         subscriptions.sort_by_cached_key(sort_key);
         Ok(wire::ListSubscriptionsResponse { subscriptions, ..Default::default() })
     })
@@ -57,26 +45,11 @@ pub(crate) fn sort_key(subscription: &wire::TopicSubscription) -> [String; 3] {
 /// Returns the subscriptions that a listing asks for. An unknown name selects none, because the caller
 /// may not be allowed to know whether it exists.
 fn select(node: &Node, request: &wire::ListSubscriptionsRequest) -> Vec<GroupTopic> {
-    if request.group.is_empty() && request.topic.is_empty() {
-        return node.consumed_ids();
-    }
-    let (group_id, topic_id, mut all) = {
-        let state = node.state.read();
-        let group_id = state.group(&request.group).map(wire::GroupRecord::id);
-        let topic_id = state.topic(&request.topic).map(state::Topic::id);
-        let all: Vec<_> = match (group_id, topic_id) {
-            (Some(group_id), _) => state.consumer_states.ids_for_group(group_id).collect(),
-            (None, Some(topic_id)) if request.group.is_empty() => {
-                state.consumer_states.ids_for_topic(topic_id).collect()
-            }
-            (None, _) => return Vec::new(),
-        };
-        (group_id, topic_id, all)
-    };
-    all.extend(node.unstarted_ids(|ids| group_id.is_none_or(|id| id == ids.group)));
-    all.extend(group_id.into_iter().flat_map(|id| node.member_subscriptions(id)));
-    all.retain(|ids| request.topic.is_empty() || Some(ids.topic) == topic_id);
-    all
+    let group_id = node.group_id(&request.group).ok();
+    let topic_id = node.topic_id(&request.topic).ok();
+    let is_unknown = group_id.is_none() && !request.group.is_empty()
+        || topic_id.is_none() && !request.topic.is_empty();
+    if is_unknown { Vec::new() } else { node.subscriptions(group_id, topic_id) }
 }
 
 /// Returns the IDs of a consumer group and of a topic that this broker group stores.

@@ -372,6 +372,8 @@ merge! {
         sum.start = sum.start.into_iter().chain(part.start).min_by_key(|start| start.timestamp_ms);
         sum.lag_count += part.lag_count;
         sum.lag_ms = sum.lag_ms.max(part.lag_ms);
+        sum.inflight_count += part.inflight_count;
+        sum.retry_count += part.retry_count;
     }),
 }
 

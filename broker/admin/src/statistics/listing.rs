@@ -5,85 +5,11 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::page_request::Order;
 use tonic::Status;
 
-use super::merge;
-use super::snapshot::StatsSnapshot;
 use crate::handlers::validate_limit;
-use crate::service::fan_out::Parts;
 
 /// The default number of items in a page.
 const COUNT_DEFAULT: u32 = 50;
 const COUNT_MAX: u32 = 100;
-
-/// A response that lists topics or consumer groups.
-pub(super) trait Listing: Default + Send + 'static {
-    /// The method whose permission the list needs.
-    const METHOD: &'static str;
-    const KEY: Key<Self::Row>;
-    type Row: Clone + Default + Send + 'static;
-
-    /// Returns the rows of this broker group, sorted by name.
-    fn local_rows(snapshot: &StatsSnapshot) -> impl Iterator<Item = &Self::Row>;
-
-    /// Returns whether `request` selects this kind of row.
-    fn is_selected(_row: &Self::Row, _request: &wire::PageRequest) -> bool {
-        true
-    }
-
-    /// Combines the rows of several broker groups, sorted by name.
-    fn merge_parts(parts: Parts<Self>) -> Self;
-
-    fn rows(&self) -> &[Self::Row];
-
-    fn with_rows(self, rows: Vec<Self::Row>, total_count: u64) -> Self;
-}
-
-impl Listing for wire::PageTopicsResponse {
-    const METHOD: &'static str = "list_topics";
-    const KEY: Key<Self::Row> = topic_key;
-    type Row = wire::TopicSummary;
-
-    fn local_rows(snapshot: &StatsSnapshot) -> impl Iterator<Item = &Self::Row> {
-        snapshot.topics.iter().map(|row| &row.stats)
-    }
-
-    fn is_selected(row: &Self::Row, request: &wire::PageRequest) -> bool {
-        is_internal_topic(&row.name) == request.internal
-    }
-
-    fn merge_parts(parts: Parts<Self>) -> Self {
-        merge::topics(parts)
-    }
-
-    fn rows(&self) -> &[Self::Row] {
-        &self.topics
-    }
-
-    fn with_rows(self, topics: Vec<Self::Row>, total_count: u64) -> Self {
-        Self { topics, total_count, ..self }
-    }
-}
-
-impl Listing for wire::PageGroupsResponse {
-    const METHOD: &'static str = "list_groups";
-    const KEY: Key<Self::Row> = group_key;
-    type Row = wire::GroupSummary;
-
-    fn local_rows(snapshot: &StatsSnapshot) -> impl Iterator<Item = &Self::Row> {
-        snapshot.groups.iter().map(|row| &row.stats)
-    }
-
-    fn merge_parts(parts: Parts<Self>) -> Self {
-        merge::groups(parts)
-    }
-
-    fn rows(&self) -> &[Self::Row] {
-        &self.groups
-    }
-
-    fn with_rows(self, groups: Vec<Self::Row>, total_count: u64) -> Self {
-        Self { groups, total_count, ..self }
-    }
-}
 
 /// Returns whether the broker, rather than a user, has created the topic.
 pub(super) fn is_internal_topic(name: &str) -> bool {
@@ -95,10 +21,13 @@ pub(super) fn page_size(count: u32) -> Result<u32, Status> {
     validate_limit("count", count, COUNT_DEFAULT, COUNT_MAX)
 }
 
-/// Validates a request for a page of the list `L`, and returns the size of the page.
-pub(super) fn validate<L: Listing>(request: &wire::PageRequest) -> Result<u32, Status> {
+/// Validates a request for a page of the list that `key` sorts, and returns the size of the page.
+pub(super) fn validate<T: Default>(
+    request: &wire::PageRequest,
+    key: Key<T>,
+) -> Result<u32, Status> {
     let order = request.order();
-    if (L::KEY)(&Default::default(), order).1.is_none() {
+    if key(&T::default(), order).1.is_none() {
         let text = format!("this list has no order {}; see /v1/openapi.json", order.as_str_name());
         return Err(Status::invalid_argument(text));
     }
@@ -114,7 +43,7 @@ pub(super) fn validate<L: Listing>(request: &wire::PageRequest) -> Result<u32, S
 /// order does not apply to such rows.
 pub(super) type Key<T> = fn(&T, Order) -> (&str, Option<f64>);
 
-fn topic_key(topic: &wire::TopicSummary, order: Order) -> (&str, Option<f64>) {
+pub(super) fn topic_key(topic: &wire::TopicSummary, order: Order) -> (&str, Option<f64>) {
     let number = match order {
         Order::Name => Some(0.0),
         Order::Count => Some(topic.message_count as f64),
@@ -128,7 +57,7 @@ fn topic_key(topic: &wire::TopicSummary, order: Order) -> (&str, Option<f64>) {
     (&topic.name, number)
 }
 
-fn group_key(group: &wire::GroupSummary, order: Order) -> (&str, Option<f64>) {
+pub(super) fn group_key(group: &wire::GroupSummary, order: Order) -> (&str, Option<f64>) {
     let number = match order {
         Order::Name => Some(0.0),
         Order::Count => Some(group.lag_count as f64),
@@ -142,16 +71,6 @@ fn group_key(group: &wire::GroupSummary, order: Order) -> (&str, Option<f64>) {
     (&group.name, number)
 }
 
-/// Returns the rows whose name contains `text`, ignoring case.
-pub(super) fn search<'a, T: 'a>(
-    rows: impl Iterator<Item = &'a T>,
-    text: &str,
-    key: Key<T>,
-) -> impl Iterator<Item = &'a T> {
-    let text = text.to_lowercase();
-    rows.filter(move |row| key(row, Order::Name).0.to_lowercase().contains(&text))
-}
-
 /// Filters, sorts and paginates `rows`, which must be sorted by name. Returns the page and the
 /// total number of matches.
 pub(super) fn page<'a, T: Clone + 'a>(
@@ -160,7 +79,9 @@ pub(super) fn page<'a, T: Clone + 'a>(
     count: u32,
     key: Key<T>,
 ) -> (Vec<T>, u64) {
-    let mut found: Vec<&T> = search(rows, &request.search, key).collect();
+    let text = request.search.to_lowercase();
+    let matches = |row: &&T| key(row, Order::Name).0.to_lowercase().contains(&text);
+    let mut found: Vec<&T> = rows.filter(matches).collect();
     let number = |row: &T| key(row, request.order()).1.unwrap_or_default();
     found.sort_by(|left, right| number(right).total_cmp(&number(left)));
     if request.reverse {

@@ -1,42 +1,37 @@
-//! Merges the statistics of all broker groups.
+//! Combines the overviews, the topic statistics and the delayed messages of all broker groups.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
-use std::ops::Add;
 
-use crate::service::fan_out::{Parts, combine};
+use super::listing::is_internal_topic;
+use super::rows::{self, add_rates};
+use crate::service::fan_out::Parts;
 use raftmq_core::request::handle;
 use raftmq_proto::ids::TopicId;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::{names, raftmq as wire};
 
 /// The maximum number of lagging consumer groups in the overview.
 const LAGGING_MAX: usize = 5;
 
-pub(super) fn overview(parts: Parts<wire::OverviewPart>) -> wire::Overview {
-    let parts = parts.label(|part, name| {
-        let overview = part.overview.get_or_insert_default();
-        name.clone_into(&mut overview.disk_full_broker_group);
-    });
-    let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
-        sum.visible_topics.extend(part.visible_topics);
-        add_overview(sum.overview.get_or_insert_default(), part.overview.unwrap_or_default());
-    });
-    let mut overview = merged.overview.unwrap_or_default();
-    overview.topic_count += BTreeSet::from_iter(merged.visible_topics).len() as u64;
-    combine(&mut overview.lagging, |group| group.name.clone(), add_group);
-    overview.lagging.retain(|group| group.lag_ms > 0);
-    overview.lagging.sort_by_key(|group| Reverse(group.lag_ms));
-    overview.lagging.truncate(LAGGING_MAX);
-    wire::Overview { missing_broker_groups, ..overview }
+pub(super) fn overview(parts: Parts<wire::StatisticsRows>) -> wire::Overview {
+    let (mut rows, missing_broker_groups) = rows::concatenate(parts);
+    let mut overview =
+        std::mem::take(&mut rows.overviews).into_iter().reduce(add_overview).unwrap_or_default();
+    let mut lagging = rows::groups(&rows);
+    lagging.retain(|group| group.lag_count > 0 && !names::is_ephemeral(&group.name));
+    lagging.sort_by_key(|group| Reverse((group.is_failing(), group.lag_ms)));
+    lagging.truncate(LAGGING_MAX);
+    // Only a user who sees some of the topics gets their rows instead of their number.
+    let visible = rows::topics(rows).into_iter().filter(|topic| !is_internal_topic(&topic.name));
+    overview.topic_count += visible.count() as u64;
+    wire::Overview { lagging, missing_broker_groups, ..overview }
 }
 
-fn add_overview(sum: &mut wire::Overview, part: wire::Overview) {
+fn add_overview(mut sum: wire::Overview, part: wire::Overview) -> wire::Overview {
     sum.sent_per_second = add_rates(sum.sent_per_second, part.sent_per_second);
     sum.received_per_second = add_rates(sum.received_per_second, part.received_per_second);
     sum.send_latency = sum.send_latency.into_iter().chain(part.send_latency).reduce(slowest);
     sum.topic_count = sum.topic_count.max(part.topic_count);
     sum.group_count = sum.group_count.max(part.group_count);
-    sum.lagging.extend(part.lagging);
     sum.dead_letter_count += part.dead_letter_count;
     if part.disk_full_after_ms.unwrap_or(u64::MAX) < sum.disk_full_after_ms.unwrap_or(u64::MAX) {
         sum.disk_full_after_ms = part.disk_full_after_ms;
@@ -44,6 +39,7 @@ fn add_overview(sum: &mut wire::Overview, part: wire::Overview) {
         sum.disk_full_broker_group = part.disk_full_broker_group;
     }
     sum.cluster.get_or_insert_default().other_broker_groups.extend(part.cluster);
+    sum
 }
 
 fn slowest(left: wire::SendLatency, right: wire::SendLatency) -> wire::SendLatency {
@@ -54,64 +50,14 @@ fn slowest(left: wire::SendLatency, right: wire::SendLatency) -> wire::SendLaten
     }
 }
 
-/// Combines two member counts. A consumer connects to every broker group that stores its topics, so
-/// a sum would count it several times.
-fn most_members(left: Option<u32>, right: Option<u32>) -> Option<u32> {
-    Some(left?.max(right?))
-}
-
-fn add_group(sum: &mut wire::GroupSummary, part: wire::GroupSummary) {
-    sum.member_count = most_members(sum.member_count, part.member_count);
-    sum.topic_count = sum.topic_count.max(part.topic_count);
-    sum.lag_count += part.lag_count;
-    sum.lag_ms = sum.lag_ms.max(part.lag_ms);
-    sum.inflight_count += part.inflight_count;
-    sum.received_per_second += part.received_per_second;
-}
-
-/// Returns all topics, sorted by name.
-pub(super) fn topics(parts: Parts<wire::PageTopicsResponse>) -> wire::PageTopicsResponse {
-    let parts = parts.label(|part, name| {
-        for topic in &mut part.topics {
-            if !name.is_empty() {
-                topic.broker_groups.push(name.to_owned());
-            }
-        }
-    });
-    let (mut merged, missing_broker_groups) =
-        parts.reduce(|sum, part| sum.topics.extend(part.topics));
-    combine(
-        &mut merged.topics,
-        |topic| topic.name.clone(),
-        |sum, part| {
-            sum.queue_count += part.queue_count;
-            sum.message_count += part.message_count;
-            sum.stored_bytes += part.stored_bytes;
-            sum.sent_per_second += part.sent_per_second;
-            sum.group_count = sum.group_count.max(part.group_count);
-            sum.lite_topic_count += part.lite_topic_count;
-            sum.sent_bytes_per_second =
-                add_rates(sum.sent_bytes_per_second, part.sent_bytes_per_second);
-            sum.broker_groups.extend(part.broker_groups);
-            sum.broker_groups.sort_unstable();
-        },
-    );
-    wire::PageTopicsResponse { missing_broker_groups, ..merged }
-}
-
-/// Returns all consumer groups, sorted by name.
-pub(super) fn groups(parts: Parts<wire::PageGroupsResponse>) -> wire::PageGroupsResponse {
-    let (mut merged, missing_broker_groups) =
-        parts.reduce(|sum, part| sum.groups.extend(part.groups));
-    combine(&mut merged.groups, |group| group.name.clone(), add_group);
-    wire::PageGroupsResponse { missing_broker_groups, ..merged }
-}
-
 /// Returns the statistics of a topic, with its consumer groups sorted by descending lag.
-pub(super) fn topic_stats(parts: Parts<wire::TopicStats>) -> wire::TopicStats {
+pub(super) fn topic_stats(parts: Parts<wire::StatisticsRows>) -> wire::TopicStats {
     // A limit of 0 means none.
     let or_max = |limit: u64| if limit == 0 { u64::MAX } else { limit };
-    let (mut merged, missing_broker_groups) = parts.reduce(|sum, part| {
+    let (rows, missing_broker_groups) = rows::concatenate(parts);
+    let mut groups = rows::groups(&rows);
+    groups.sort_by_key(|group| Reverse(group.lag_count));
+    let merged = rows.topic_stats.into_iter().reduce(|mut sum, part| {
         sum.sent_per_second = add_rates(sum.sent_per_second, part.sent_per_second);
         sum.received_per_second = add_rates(sum.received_per_second, part.received_per_second);
         if or_max(part.retention_ms) < or_max(sum.retention_ms) {
@@ -121,25 +67,9 @@ pub(super) fn topic_stats(parts: Parts<wire::TopicStats>) -> wire::TopicStats {
         if or_max(part.retention_bytes) < or_max(sum.retention_bytes) {
             sum.retention_bytes = part.retention_bytes;
         }
-        sum.groups.extend(part.groups);
+        sum
     });
-    combine(
-        &mut merged.groups,
-        |group| group.name.clone(),
-        |sum, part| {
-            sum.lag_count += part.lag_count;
-            sum.lag_ms = sum.lag_ms.max(part.lag_ms);
-            sum.inflight_count += part.inflight_count;
-            sum.member_count = most_members(sum.member_count, part.member_count);
-        },
-    );
-    merged.groups.sort_by_key(|group| Reverse(group.lag_count));
-    wire::TopicStats { missing_broker_groups, ..merged }
-}
-
-/// Returns the sum of two rates, which is unknown if either is.
-fn add_rates<T: Add<Output = T>>(sum: Option<T>, part: Option<T>) -> Option<T> {
-    Some(sum? + part?)
+    wire::TopicStats { groups, missing_broker_groups, ..merged.unwrap_or_default() }
 }
 
 /// Returns the first `count` delayed messages of all broker groups.

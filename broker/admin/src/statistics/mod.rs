@@ -2,8 +2,9 @@
 //!
 //! [`Statistics`] serves a request that its caller has authorized, from all selected broker groups.
 //!
-//! - `part` computes one broker group's part of a response, and `merge` combines the parts.
-//! - `snapshot` caches statistics about topics and consumer groups, and `listing` pages them.
+//! - `part` computes one broker group's part of a response, which mostly consists of flat rows.
+//! - `snapshot` caches those rows, `rows` sums them, and `listing` pages the sums.
+//! - `merge` combines what is not a row.
 //! - `sampler` records the time series, and `series` compacts and resamples them.
 //! - `activity` fetches what only the leader knows, and `load` measures the nodes.
 //!
@@ -14,6 +15,7 @@ mod listing;
 mod load;
 mod merge;
 mod part;
+mod rows;
 mod sampler;
 mod series;
 mod snapshot;
@@ -25,12 +27,12 @@ use raftmq_core::node::Node;
 use raftmq_core::request::RequestContext;
 use raftmq_core::service::Service;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::get_rows_request::View;
 use raftmq_proto::raftmq::get_series_request::Subject;
 use raftmq_raft_store::clock::system_ms;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use self::listing::Listing;
 pub use self::part::register_requests;
 use self::part::{Part, PartHandler};
 use self::series::{Kind, RANGE_MAX_MS, Resampled};
@@ -77,10 +79,8 @@ impl Statistics {
     /// Returns the overview, without the topology and the problems.
     pub fn overview(&self) -> BoxFuture<'_, Result<wire::Overview, Status>> {
         Box::pin(async move {
-            let parts = self
-                .parts::<wire::OverviewPart>("cluster_status", &wire::GetOverviewRequest {})
-                .await?;
-            Ok(merge::overview(parts))
+            let view = View::Overview(wire::GetOverviewRequest {});
+            Ok(merge::overview(self.rows("cluster_status", Some(view)).await?))
         })
     }
 
@@ -112,7 +112,8 @@ impl Statistics {
         request: &'a wire::GetTopicStatsRequest,
     ) -> BoxFuture<'a, Result<wire::TopicStats, Status>> {
         Box::pin(async move {
-            Ok(merge::topic_stats(self.parts::<wire::TopicStats>("describe_topic", request).await?))
+            let view = View::Topic(request.topic.clone());
+            Ok(merge::topic_stats(self.rows("describe_topic", Some(view)).await?))
         })
     }
 
@@ -121,7 +122,21 @@ impl Statistics {
         &self,
         request: wire::PageRequest,
     ) -> BoxFuture<'_, Result<wire::PageTopicsResponse, Status>> {
-        Box::pin(async move { self.page(request).await })
+        Box::pin(async move {
+            let count = listing::validate(&request, listing::topic_key)?;
+            let parts = self.rows("list_topics", None).await?;
+            let page = run_blocking(self.local.node(), move |_| {
+                let (rows, missing_broker_groups) = rows::concatenate(parts);
+                let all = rows::topics(rows);
+                let is_selected = |row: &&wire::TopicSummary| {
+                    listing::is_internal_topic(&row.name) == request.internal
+                };
+                let all = all.iter().filter(is_selected);
+                let (topics, total_count) = listing::page(all, &request, count, listing::topic_key);
+                Ok(wire::PageTopicsResponse { topics, total_count, missing_broker_groups })
+            });
+            page.await
+        })
     }
 
     /// Returns a page of the consumer groups.
@@ -129,7 +144,18 @@ impl Statistics {
         &self,
         request: wire::PageRequest,
     ) -> BoxFuture<'_, Result<wire::PageGroupsResponse, Status>> {
-        Box::pin(async move { self.page(request).await })
+        Box::pin(async move {
+            let count = listing::validate(&request, listing::group_key)?;
+            let parts = self.rows("list_groups", None).await?;
+            let page = run_blocking(self.local.node(), move |_| {
+                let (rows, missing_broker_groups) = rows::concatenate(parts);
+                let all = rows::groups(&rows);
+                let all = all.iter();
+                let (groups, total_count) = listing::page(all, &request, count, listing::group_key);
+                Ok(wire::PageGroupsResponse { groups, total_count, missing_broker_groups })
+            });
+            page.await
+        })
     }
 
     /// Returns a page of the delayed messages.
@@ -170,27 +196,12 @@ impl Statistics {
         self.local.all::<P>(&broker_groups, request).await
     }
 
-    async fn page<L>(&self, request: wire::PageRequest) -> Result<L, Status>
-    where
-        L: Listing + Part<Request = wire::PageRequest>,
-    {
-        let count = listing::validate::<L>(&request)?;
-        let broker_groups = self.broker_groups(L::METHOD).await;
-        // The rows of a single broker group are paged in place, because there may be millions.
-        let (snapshot, parts) = if broker_groups.is_local_only() {
-            (Some(self.local.snapshot().await?), None)
-        } else {
-            (None, Some(self.local.all::<L>(&broker_groups, &request).await?))
-        };
-        let page = run_blocking(self.local.node(), move |_| {
-            let merged = parts.map(L::merge_parts).unwrap_or_default();
-            let local = snapshot.as_deref().map(L::local_rows);
-            let all = local.into_iter().flatten().chain(merged.rows());
-            let all = all.filter(|row| L::is_selected(row, &request));
-            let (rows, total_count) = listing::page(all, &request, count, L::KEY);
-            Ok(merged.with_rows(rows, total_count))
-        });
-        page.await
+    async fn rows(
+        &self,
+        method: &'static str,
+        view: Option<View>,
+    ) -> Result<Parts<wire::StatisticsRows>, Status> {
+        self.parts(method, &wire::GetRowsRequest { view }).await
     }
 
     /// Merges the last `range_ms` of a series from all broker groups.

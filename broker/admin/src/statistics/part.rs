@@ -4,8 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_proto::ids::{GroupTopic, TopicId};
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::StatisticsRows as Rows;
+use raftmq_proto::raftmq::get_rows_request::View;
 use raftmq_proto::raftmq::get_series_request::Subject as NamedSubject;
 use raftmq_proto::raftmq::topic_stats::RetentionSource;
 use raftmq_proto::time::{LogTime, WallTime};
@@ -13,15 +15,14 @@ use serde::{Deserialize, Serialize};
 use tonic::{Code, Request, Status};
 
 use super::activity::{Activity, GetActivity};
-use super::listing::{self, Listing};
 use super::load::{self, GetLoad};
 use super::sampler::Subject;
-use super::snapshot::{Stats, StatsSnapshot};
+use super::snapshot::{Stats, group_row};
+use super::{listing, rows};
 use crate::client_error::to_status;
 use crate::handlers as admin;
 use crate::handlers::run_blocking;
 use crate::service::{AdminOrigin, AdminService, fan_out};
-use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
 use raftmq_core::produce::Recall;
 use raftmq_core::remote::visibility::Visibility;
@@ -33,6 +34,7 @@ use raftmq_core::service::throughput::{GetSendLatency, GetThroughput};
 use raftmq_core::service::{RequestRegistry, Service};
 use raftmq_state as state;
 use raftmq_state::TimeScale;
+use raftmq_state::retention::Rule;
 
 /// The maximum number of timers to scan for one page of delayed messages. Each delayed message has
 /// a timer in the state store, but the scan also passes timers of other kinds and other topics.
@@ -76,11 +78,8 @@ macro_rules! parts {
 }
 
 parts! {
-    "get_overview": get_overview(GetOverviewRequest) -> OverviewPart;
+    "get_rows": get_rows(GetRowsRequest) -> StatisticsRows;
     "get_series": get_series(GetSeriesRequest) -> Series;
-    "get_topic_stats": get_topic_stats(GetTopicStatsRequest) -> TopicStats;
-    "page_topics": search(PageRequest) -> PageTopicsResponse;
-    "page_groups": search(PageRequest) -> PageGroupsResponse;
     "list_delayed": list_delayed(ListDelayedRequest) -> ListDelayedResponse;
     "recall_delayed": recall_delayed(RecallDelayedRequest) -> RecallDelayedResponse;
 }
@@ -213,28 +212,34 @@ impl PartHandler {
         }
     }
 
-    /// Returns the visible statistics, which reflect every write that has been acknowledged so far.
-    pub(super) async fn snapshot(&self) -> Result<Arc<StatsSnapshot>, Status> {
-        self.catch_up().await?;
-        let snapshot = self.stats.current_snapshot(self.node()).await;
-        self.visible_part(snapshot.ok_or_else(shutting_down)?).await
-    }
-
-    async fn visible_part(
-        &self,
-        snapshot: Arc<StatsSnapshot>,
-    ) -> Result<Arc<StatsSnapshot>, Status> {
-        if self.visibility.sees_all_names() {
-            return Ok(snapshot);
+    async fn get_rows(&self, request: wire::GetRowsRequest) -> Result<Rows, Status> {
+        match request.view {
+            Some(View::Overview(_)) => Box::pin(self.overview_rows()).await,
+            Some(View::Topic(name)) => Box::pin(self.topic_rows(&name)).await,
+            None => {
+                self.catch_up().await?;
+                let snapshot = self.stats.current_snapshot(self.node()).await;
+                let snapshot = snapshot.ok_or_else(shutting_down)?;
+                self.visible_rows(move |_| snapshot.rows.clone()).await
+            }
         }
-        let visibility = self.visibility.clone();
-        run_blocking(self.node(), move |_| Ok(Arc::new(snapshot.visible_part(&visibility)))).await
     }
 
-    async fn get_overview(
+    /// Runs `read` on a blocking thread, and returns the rows that the caller may see.
+    async fn visible_rows(
         &self,
-        _: wire::GetOverviewRequest,
-    ) -> Result<wire::OverviewPart, Status> {
+        read: impl FnOnce(&Node) -> Rows + Send + 'static,
+    ) -> Result<Rows, Status> {
+        let visibility = self.visibility.clone();
+        let visible = run_blocking(self.node(), move |node| {
+            let mut rows = read(node);
+            rows::retain_visible(&mut rows, &visibility);
+            Ok(rows)
+        });
+        visible.await
+    }
+
+    async fn overview_rows(&self) -> Result<Rows, Status> {
         let node = self.node();
         let admin_service = AdminService::new(node.clone(), AdminOrigin::ThisNode);
         let (cluster, traffic, latency, snapshot, mut loads) = tokio::join!(
@@ -250,12 +255,11 @@ impl PartHandler {
         }
         let snapshot = snapshot.ok_or_else(shutting_down)?;
         if !self.visibility.sees_cluster() {
-            let visible = self.visible_part(snapshot).await?;
-            return Ok(restricted_overview(&visible, cluster));
+            let mut rows = self.visible_rows(move |_| snapshot.rows.clone()).await?;
+            rows.overviews.push(restricted_overview(&rows, cluster));
+            return Ok(rows);
         }
         let traffic = traffic.ok().map(|flows| flows.map(|flow| flow.per_second[0]));
-        let lagging = snapshot.groups.iter().map(|row| &row.stats);
-        let lagging = lagging.filter(|group| !raftmq_proto::names::is_ephemeral(&group.name));
         let (oldest_ms, topic_count, group_count) = {
             let state = node.state.read();
             (state.oldest_message_ms(), cluster_topic_count(&state), state.groups.len() as u64)
@@ -282,14 +286,14 @@ impl PartHandler {
             send_latency: latency.ok().map(to_send_latency),
             topic_count,
             group_count,
-            lagging: lagging.filter(|group| group.lag_count > 0).cloned().collect(),
             dead_letter_count: snapshot.recent_dead_letter_count,
             disk_full_after_ms: first_full.map(|(after_ms, _)| after_ms),
             disk_full_node_id: first_full.map_or(0, |(_, node_id)| node_id),
             cluster: Some(cluster),
             ..Default::default()
         };
-        Ok(wire::OverviewPart { overview: Some(overview), visible_topics: Vec::new() })
+        let lagging = self.visible_rows(move |_| rows::lagging(&snapshot.rows)).await?;
+        Ok(Rows { overviews: vec![overview], ..lagging })
     }
 
     async fn get_series(&self, request: wire::GetSeriesRequest) -> Result<wire::Series, Status> {
@@ -303,29 +307,29 @@ impl PartHandler {
         Ok(wire::Series { spans })
     }
 
-    async fn get_topic_stats(
-        &self,
-        request: wire::GetTopicStatsRequest,
-    ) -> Result<wire::TopicStats, Status> {
+    async fn topic_rows(&self, name: &str) -> Result<Rows, Status> {
         let node = self.node();
         self.catch_up().await?;
-        let topic = local_topic(&node.state.read(), &request.topic)?.record.clone();
-        let topic_id = topic.id();
         let broker_ms = node.settings().retention_ms();
-        let (retention_ms, source) = match topic.settings().retention_ms() {
+        let (topic, inherited) = {
+            let state = node.state.read();
+            let topic = local_topic(&state, name)?;
+            (topic.record.clone(), Rule::inherited(&state, topic, broker_ms))
+        };
+        let topic_id = topic.id();
+        let (retention_ms, source) = match (topic.settings().retention_ms(), inherited) {
             _ if topic.settings().compacted() => (0, RetentionSource::Compacted),
             _ if topic.settings().until_consumed() => (broker_ms, RetentionSource::UntilConsumed),
-            0 => (broker_ms, RetentionSource::Broker),
-            own_ms => (own_ms, RetentionSource::Topic),
+            (_, Some(Rule::UnconsumedAndUnexpired(ms))) => (ms, RetentionSource::ConsumerGroup),
+            (_, Some(_)) => (broker_ms, RetentionSource::UntilConsumed),
+            (0, None) => (broker_ms, RetentionSource::Broker),
+            (own_ms, None) => (own_ms, RetentionSource::Topic),
         };
         let (activity, ()) = tokio::join!(Activity::fetch(node), node.refresh_remote_consumers());
-        let groups =
-            run_blocking(node, move |node| Ok(topic_consumers(node, topic_id, activity.as_ref())))
-                .await?;
-        let groups =
-            groups.into_iter().filter(|group| self.visibility.sees_group(&group.name)).collect();
+        let read = move |node: &Node| topic_consumers(node, topic_id, activity.as_ref());
+        let rows = self.visible_rows(read).await?;
         let rates = self.stats.sampler.rates(topic_id);
-        Ok(wire::TopicStats {
+        let stats = wire::TopicStats {
             sent_per_second: rates.map(|[sent, _]| sent),
             received_per_second: rates.map(|[_, received]| received),
             retention_ms,
@@ -335,19 +339,9 @@ impl PartHandler {
             } else {
                 node.settings().retention_bytes()
             },
-            groups,
             ..Default::default()
-        })
-    }
-
-    /// Returns all rows of the list `L` that match the request's search text.
-    async fn search<L: Listing>(&self, request: wire::PageRequest) -> Result<L, Status> {
-        let snapshot = self.snapshot().await?;
-        let found = run_blocking(self.node(), move |_| {
-            let rows = listing::search(L::local_rows(&snapshot), &request.search, L::KEY);
-            Ok(L::default().with_rows(rows.cloned().collect(), 0))
-        });
-        found.await
+        };
+        Ok(Rows { topic_stats: vec![stats], ..rows })
     }
 
     async fn list_delayed(
@@ -393,25 +387,16 @@ impl PartHandler {
 
 /// Returns an overview whose metrics cover only the `visible` rows. The console derives the state of
 /// the broker group from `cluster`, and then removes it.
-fn restricted_overview(
-    visible: &StatsSnapshot,
-    cluster: wire::ClusterStatusResponse,
-) -> wire::OverviewPart {
-    let topics = visible.topics.iter().map(|row| &row.stats);
-    let topics = topics.filter(|topic| !listing::is_internal_topic(&topic.name));
-    let groups = visible.groups.iter().map(|row| &row.stats);
-    let overview = wire::Overview {
-        sent_per_second: Some(topics.clone().fold(0.0, |sum, topic| sum + topic.sent_per_second)),
-        received_per_second: Some(
-            groups.clone().fold(0.0, |sum, group| sum + group.received_per_second),
-        ),
+fn restricted_overview(visible: &Rows, cluster: wire::ClusterStatusResponse) -> wire::Overview {
+    let topics = visible.topics.iter().filter(|topic| !listing::is_internal_topic(&topic.name));
+    let groups = visible.groups.iter();
+    wire::Overview {
+        sent_per_second: Some(topics.fold(0.0, |sum, topic| sum + topic.sent_per_second)),
+        received_per_second: Some(groups.fold(0.0, |sum, group| sum + group.received_per_second)),
         group_count: visible.groups.len() as u64,
-        lagging: groups.filter(|group| group.lag_count > 0).cloned().collect(),
         cluster: Some(cluster),
         ..Default::default()
-    };
-    let visible_topics = topics.map(|topic| topic.name.clone()).collect();
-    wire::OverviewPart { overview: Some(overview), visible_topics }
+    }
 }
 
 /// Returns the topic `name`, unless it has moved to another broker group.
@@ -419,40 +404,15 @@ fn local_topic<'a>(state: &'a state::State, name: &str) -> Result<&'a state::Top
     state.topic(name).filter(|topic| topic.is_local()).ok_or_else(|| admin::topic_not_found(name))
 }
 
-/// Returns the lag of each consumer group in a topic. Blocks on the state store.
-fn topic_consumers(
-    node: &Node,
-    topic_id: TopicId,
-    activity: Option<&Activity>,
-) -> Vec<wire::TopicConsumer> {
-    let mut all: Vec<_> = node.state.read().consumer_states.ids_for_topic(topic_id).collect();
-    all.extend(node.unstarted_ids(|ids| ids.topic == topic_id));
-    let consumer = |ids: GroupTopic| {
-        let lag = Lag::compute(node, ids)?;
-        let lag_ms = lag.oldest_age_ms(node, topic_id, node.log_time());
-        let state = node.state.read();
-        let group = state.groups.get(&lag.group_id)?;
-        Some(wire::TopicConsumer {
-            name: group.name.clone(),
-            lag_count: lag.total(),
-            lag_ms,
-            inflight_count: lag.inflight,
-            paused: group.settings().paused(),
-            member_count: activity.map(|activity| activity.member_count(&group.name)),
-        })
-    };
-    let mut consumers: Vec<_> = all.into_iter().filter_map(consumer).collect();
-    // Each member of a broadcasting group has its own lag.
-    crate::service::fan_out::combine(
-        &mut consumers,
-        |found| found.name.clone(),
-        |sum, member| {
-            sum.lag_count += member.lag_count;
-            sum.lag_ms = sum.lag_ms.max(member.lag_ms);
-            sum.inflight_count += member.inflight_count;
-        },
-    );
-    consumers
+/// Returns the subscriptions to a topic, and their consumer groups. Blocks on the state store.
+fn topic_consumers(node: &Node, topic_id: TopicId, activity: Option<&Activity>) -> Rows {
+    let all = node.subscriptions(None, Some(topic_id)).into_iter();
+    let subscriptions: Vec<_> =
+        all.filter_map(|ids| Some(node.progress(ids)?.subscription)).collect();
+    let groups = node.state.flat_map_in_steps(&subscriptions, |state, row| {
+        state.group(&row.group).map(|group| group_row(group, activity))
+    });
+    Rows { groups, subscriptions, ..Rows::default() }
 }
 
 /// Returns the timer at which a page of delayed messages starts, with its due time as Unix time.

@@ -17,7 +17,6 @@ use raftmq_proto::raftmq::SeriesSpan as Span;
 use raftmq_raft_store::timer::sleep_aligned;
 
 use super::series::{self, Kind};
-use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
 use raftmq_raft_store::clock::system_ms;
 
@@ -170,7 +169,7 @@ impl Sampler {
             if read_index == Some(status.applied_index) && self.repeat_readings(time_ms) {
                 continue;
             }
-            let totals = read(node, Subject::BrokerGroup, &[]);
+            let totals = read(node, Subject::BrokerGroup);
             self.record(vec![(Subject::BrokerGroup, time_ms, totals)]);
             if Instant::now() < pause_end {
                 read_index = None;
@@ -179,8 +178,7 @@ impl Sampler {
             let subjects = self.select(node);
             let read_all = move |node: &Node| {
                 let started_at = Instant::now();
-                let unstarted = node.unstarted_ids(|_| true);
-                let read = |subject| (subject, system_ms(), read(node, subject, &unstarted));
+                let read = |subject| (subject, system_ms(), read(node, subject));
                 (subjects.into_iter().map(read).collect(), started_at.elapsed())
             };
             if let Some((readings, duration)) = node.spawn_blocking(read_all).await {
@@ -264,9 +262,9 @@ impl Sampler {
     }
 }
 
-/// Reads the state of `subject`, or returns `None` if it does not exist. `unstarted` lists the
-/// consumers that have started only in other broker groups. Blocks on the state store for a group.
-fn read(node: &Node, subject: Subject, unstarted: &[GroupTopic]) -> Option<Reading> {
+/// Reads the state of `subject`, or returns `None` if it does not exist. Blocks on the state store
+/// for a topic or a consumer group.
+fn read(node: &Node, subject: Subject) -> Option<Reading> {
     match subject {
         Subject::BrokerGroup => {
             let state = node.state.read();
@@ -277,25 +275,19 @@ fn read(node: &Node, subject: Subject, unstarted: &[GroupTopic]) -> Option<Readi
         Subject::Topic(topic_id) => {
             let sent = stored_count(node, topic_id)?;
             let all: Vec<_> = node.state.read().consumer_states.ids_for_topic(topic_id).collect();
-            let passed = |ids: GroupTopic| Some((ids.group, Lag::compute(node, ids)?.passed));
+            let passed = |ids: GroupTopic| Some((ids.group, node.progress(ids)?.passed));
             let received = all.into_iter().filter_map(passed).collect();
             Some(Reading::Totals { sent, received, is_reported: false })
         }
         Subject::Group(group_id) => {
-            let mut all: Vec<_> = {
-                let state = node.state.read();
-                state.groups.get(&group_id)?;
-                state.consumer_states.ids_for_group(group_id).collect()
-            };
-            all.extend(unstarted.iter().filter(|ids| ids.group == group_id));
-            all.extend(node.member_subscriptions(group_id));
+            node.state.read().groups.get(&group_id)?;
             let time_ms = system_ms();
             let mut count = 0;
             let mut age_ms = 0;
-            for ids in all {
-                let Some(lag) = Lag::compute(node, ids) else { continue };
-                count += lag.total();
-                age_ms = lag.oldest_age_ms(node, ids.topic, node.log_time()).max(age_ms);
+            for ids in node.subscriptions(Some(group_id), None) {
+                let lag = node.progress(ids).unwrap_or_default().lag;
+                count += lag.lag_count;
+                age_ms = age_ms.max(lag.lag_ms);
             }
             Some(Reading::Lag { count, oldest_ms: (age_ms > 0).then(|| time_ms - age_ms) })
         }

@@ -5,22 +5,23 @@
 //! and once a minute for rates and to find the busiest topics and groups. It reflects what this node
 //! has applied, even if it is not the leader.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
-use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId};
+use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::Leadership;
 
 use super::activity::Activity;
+use super::rows;
 use super::sampler::{BUSY_MAX, Sampler, Subject};
-use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
-use raftmq_core::remote::visibility::Visibility;
+use raftmq_core::node::progress::Progress;
 use raftmq_raft_store::clock::system_ms;
+use raftmq_state::Topic;
 
 /// The maximum age of the snapshot for the overview and the samples.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(2);
@@ -56,30 +57,19 @@ struct History {
     leader_since_ms: u64,
 }
 
-/// A snapshot of the statistics of all topics and consumer groups, sorted by name.
+/// A snapshot of the statistics of all topics, consumer groups and subscriptions.
 pub(super) struct StatsSnapshot {
     /// The time at which the build started.
     taken_at: Instant,
     build_time: Duration,
-    pub(super) topics: Vec<Row<TopicId, wire::TopicSummary>>,
-    pub(super) groups: Vec<Row<GroupId, wire::GroupSummary>>,
+    pub(super) rows: wire::StatisticsRows,
     /// The number of stored messages that were dead-lettered in the last hour.
     pub(super) recent_dead_letter_count: u64,
-    passed: PassedCounts,
-}
-
-/// The sum of each consumer group's cursor offsets in each of its topics. Its growth is the number
-/// of messages that the group has received or skipped.
-type PassedCounts = HashMap<GroupTopic, u64>;
-
-/// The statistics of one topic or consumer group.
-#[derive(Clone)]
-pub(super) struct Row<Id, T> {
-    id: Id,
-    /// The sum of the end offsets of the topic's queues, which counts all messages ever stored in
-    /// them. Zero for a consumer group.
-    total: u64,
-    pub(super) stats: T,
+    /// The sum of the end offsets of each topic's queues, which counts all messages ever stored in them.
+    sent: HashMap<TopicId, u64>,
+    /// The sum of each subscription's cursor offsets. Its growth is the number of messages that the consumer
+    /// group has received or skipped.
+    passed: HashMap<GroupTopic, u64>,
 }
 
 impl Stats {
@@ -112,8 +102,13 @@ impl Stats {
 
     async fn record_sample(&self, node: &Node) {
         let Some(snapshot) = self.snapshot(node).await else { return };
-        let topics = largest(&snapshot.topics, |topic| topic.sent_per_second).map(Subject::Topic);
-        let groups = largest(&snapshot.groups, |group| group.lag_count as f64).map(Subject::Group);
+        let topics = snapshot.rows.topics.iter().map(|row| (row.sent_per_second, &*row.name));
+        let topics =
+            largest(topics).filter_map(|name| node.topic_id(name).ok().map(Subject::Topic));
+        let groups = rows::groups(&snapshot.rows);
+        let groups = groups.iter().map(|row| (row.lag_count as f64, &*row.name));
+        let groups =
+            largest(groups).filter_map(|name| node.group_id(name).ok().map(Subject::Group));
         self.sampler.set_busy(&topics.chain(groups).collect::<Vec<_>>());
         let mut history = self.history.lock();
         if history.snapshots.len() == 2 {
@@ -156,11 +151,8 @@ impl Stats {
             };
             // All requests share one build at a time, so no client is charged for it.
             let _permit = node.memory.working_permit(row_count * ROW_BYTES);
-            let mut snapshot = StatsSnapshot::build(node, baseline.as_deref());
-            if let Some(activity) = activity {
-                snapshot.add_activity(&activity);
-            }
-            let snapshot = Arc::new(snapshot);
+            let snapshot =
+                Arc::new(StatsSnapshot::build(node, baseline.as_deref(), activity.as_ref()));
             *latest = Some(snapshot.clone());
             snapshot
         };
@@ -192,107 +184,100 @@ impl Stats {
     }
 }
 
-/// Returns the IDs of up to [`BUSY_MAX`] rows with the largest positive `value`.
-fn largest<Id: Copy, T>(rows: &[Row<Id, T>], value: fn(&T) -> f64) -> impl Iterator<Item = Id> {
-    let mut found: Vec<_> = rows.iter().filter(|row| value(&row.stats) > 0.0).collect();
-    found.sort_by(|left, right| value(&right.stats).total_cmp(&value(&left.stats)));
-    found.into_iter().take(BUSY_MAX).map(|row| row.id)
+/// Returns up to [`BUSY_MAX`] names with the largest positive values.
+fn largest<'a>(rows: impl Iterator<Item = (f64, &'a str)>) -> impl Iterator<Item = &'a str> {
+    let mut found: Vec<_> = rows.filter(|(value, _)| *value > 0.0).collect();
+    found.sort_by(|(left, _), (right, _)| right.total_cmp(left));
+    found.into_iter().take(BUSY_MAX).map(|(_, name)| name)
+}
+
+/// Returns the row of a consumer group, without a rate.
+pub(super) fn group_row(
+    group: &wire::GroupRecord,
+    activity: Option<&Activity>,
+) -> wire::GroupSummary {
+    wire::GroupSummary {
+        name: group.name.clone(),
+        paused: group.settings().paused(),
+        member_count: activity.map(|activity| activity.member_count(&group.name)),
+        ..Default::default()
+    }
 }
 
 impl StatsSnapshot {
-    /// Returns the rows that a caller sees. Their counts of topics and consumer groups omit hidden ones.
-    pub(super) fn visible_part(&self, visibility: &Visibility) -> Self {
-        let topics = self.topics.iter().filter(|row| visibility.sees_topic(&row.stats.name));
-        let groups = self.groups.iter().filter(|row| visibility.sees_group(&row.stats.name));
-        let mut topics: Vec<_> = topics.cloned().collect();
-        let mut groups: Vec<_> = groups.cloned().collect();
-        let mut group_counts: HashMap<TopicId, u32> =
-            topics.iter().map(|row| (row.id, 0)).collect();
-        let mut topic_counts: HashMap<GroupId, u32> =
-            groups.iter().map(|row| (row.id, 0)).collect();
-        for ids in self.passed.keys() {
-            if let Some(group_count) = group_counts.get_mut(&ids.topic)
-                && let Some(topic_count) = topic_counts.get_mut(&ids.group)
-            {
-                *group_count += 1;
-                *topic_count += 1;
+    /// Builds a snapshot, with rates relative to `baseline`. Blocks on the state store.
+    fn build(node: &Node, baseline: Option<&Self>, activity: Option<&Activity>) -> Self {
+        let mut snapshot = Self {
+            taken_at: Instant::now(),
+            build_time: Duration::ZERO,
+            rows: wire::StatisticsRows::default(),
+            recent_dead_letter_count: count_recent_dead_letters(node),
+            sent: HashMap::new(),
+            passed: HashMap::new(),
+        };
+        snapshot.add_groups(node, baseline, activity);
+        snapshot.add_topics(node, baseline, activity);
+        snapshot.build_time = snapshot.taken_at.elapsed();
+        snapshot
+    }
+
+    /// Returns the rate of `count` events since `baseline`, or 0 without a baseline.
+    fn rate(&self, count: u64, baseline: Option<&Self>) -> f64 {
+        baseline.map_or(0.0, |old| count as f64 / (self.taken_at - old.taken_at).as_secs_f64())
+    }
+
+    fn add_groups(&mut self, node: &Node, baseline: Option<&Self>, activity: Option<&Activity>) {
+        let mut received = HashMap::<String, u64>::new();
+        for ids in node.subscriptions(None, None) {
+            let Some(Progress { subscription, passed, .. }) = node.progress(ids) else { continue };
+            // Count nothing if the baseline lacks this subscription: it may have just started at the
+            // end of the topic, skipping millions of messages.
+            let previous = baseline.and_then(|baseline| baseline.passed.get(&ids));
+            if let Some(previous) = previous.filter(|previous| **previous < passed) {
+                *received.entry(subscription.group.clone()).or_default() += passed - previous;
+            }
+            self.passed.insert(ids, passed);
+            self.rows.subscriptions.push(subscription);
+        }
+        for (id, mut row) in node.state.map_groups(|group| (group.id(), group_row(group, activity)))
+        {
+            // A broadcasting client counts for its broadcasting group.
+            if node.broadcast_member(id).is_none() {
+                row.received_per_second =
+                    self.rate(*received.get(&row.name).unwrap_or(&0), baseline);
+                self.rows.groups.push(row);
             }
         }
-        for row in &mut topics {
-            row.stats.group_count = group_counts[&row.id];
-        }
-        for row in &mut groups {
-            row.stats.topic_count = topic_counts[&row.id];
-        }
-        Self {
-            taken_at: self.taken_at,
-            build_time: self.build_time,
-            topics,
-            groups,
-            recent_dead_letter_count: 0,
-            passed: PassedCounts::new(),
-        }
     }
 
-    fn add_activity(&mut self, activity: &Activity) {
-        for row in &mut self.topics {
-            row.stats.sent_bytes_per_second = Some(activity.sent_bytes_per_second(row.id));
+    fn add_topics(&mut self, node: &Node, baseline: Option<&Self>, activity: Option<&Activity>) {
+        let topics = node.state.filter_map_topics(|topic| {
+            let Topic { record, queues, .. } = topic;
+            let sent = queues.iter().map(|queue| queue.max.get()).sum::<u64>();
+            let row = wire::TopicSummary {
+                name: record.name.clone(),
+                message_types: record.settings().message_types.clone(),
+                queue_count: record.queue_count,
+                message_count: queues.iter().map(|queue| queue.count_from(queue.min)).sum(),
+                lite_topic_count: topic.lite.len() as u64,
+                permission: record.settings().permission().into(),
+                compacted: record.settings().compacted(),
+                destination_kind: record.settings().destination_kind().into(),
+                stored_bytes: topic.stored_bytes(),
+                ..Default::default()
+            };
+            topic.is_local().then_some((topic.id(), sent, row))
+        });
+        for (id, sent, mut row) in topics {
+            // If the topic is not in the baseline, all its messages are new.
+            let previous = baseline.and_then(|baseline| baseline.sent.get(&id));
+            let new = previous.map_or(row.message_count, |previous| sent.saturating_sub(*previous));
+            row.sent_per_second = self.rate(new, baseline);
+            row.sent_bytes_per_second = activity.map(|activity| activity.sent_bytes_per_second(id));
+            self.sent.insert(id, sent);
+            self.rows.topics.push(row);
         }
-        for row in &mut self.groups {
-            row.stats.member_count = Some(activity.member_count(&row.stats.name));
-        }
     }
-
-    /// Builds a snapshot, with rates relative to `baseline`. Blocks on the state store.
-    fn build(node: &Node, baseline: Option<&Self>) -> Self {
-        let at = Instant::now();
-        // Without a baseline, an infinite interval makes all rates zero.
-        let seconds =
-            baseline.map_or(f64::INFINITY, |baseline| (at - baseline.taken_at).as_secs_f64());
-        let (groups, passed) = group_rows(node, baseline, seconds);
-        let topics = topic_rows(node, baseline, seconds, &passed);
-        let recent_dead_letter_count = count_recent_dead_letters(node);
-        let build_time = at.elapsed();
-        Self { taken_at: at, build_time, topics, groups, recent_dead_letter_count, passed }
-    }
-}
-
-/// Returns a row for each consumer group, and the sum of its cursor offsets in each of its topics.
-fn group_rows(
-    node: &Node,
-    baseline: Option<&StatsSnapshot>,
-    seconds: f64,
-) -> (Vec<Row<GroupId, wire::GroupSummary>>, PassedCounts) {
-    let mut groups = BTreeMap::from_iter(node.state.map_groups(|group| {
-        let stats = wire::GroupSummary {
-            name: group.name.clone(),
-            paused: group.settings().paused(),
-            ..Default::default()
-        };
-        (group.id(), Row { id: group.id(), total: 0, stats })
-    }));
-    let now = node.log_time();
-    // A broadcasting client counts for its broadcasting group.
-    groups.retain(|id, _| node.broadcast_member(*id).is_none());
-    let mut subscriptions = BTreeSet::new();
-    let mut passed = HashMap::new();
-    for ids in node.consumed_ids() {
-        let Some(lag) = Lag::compute(node, ids) else { continue };
-        passed.insert(ids, lag.passed);
-        let Some(row) = groups.get_mut(&lag.group_id) else { continue };
-        // Count nothing if the baseline lacks this group and topic: the group may have just started
-        // at the end of the topic, skipping millions of messages.
-        let previous = baseline.and_then(|baseline| baseline.passed.get(&ids));
-        let new = previous.map_or(0, |previous| lag.passed.saturating_sub(*previous));
-        row.stats.received_per_second += new as f64 / seconds;
-        row.stats.topic_count += u32::from(subscriptions.insert((lag.group_id, ids.topic)));
-        row.stats.lag_count += lag.total();
-        row.stats.inflight_count += lag.inflight;
-        row.stats.lag_ms = row.stats.lag_ms.max(lag.oldest_age_ms(node, ids.topic, now));
-    }
-    let mut groups: Vec<_> = groups.into_values().collect();
-    groups.sort_by(|left, right| left.stats.name.cmp(&right.stats.name));
-    (groups, passed)
 }
 
 /// Counts the stored messages that were dead-lettered in the last hour. Blocks on the state store.
@@ -319,51 +304,6 @@ fn count_recent_dead_letters(node: &Node) -> u64 {
         }
     }
     count
-}
-
-/// Returns a row for each topic.
-fn topic_rows(
-    node: &Node,
-    baseline: Option<&StatsSnapshot>,
-    seconds: f64,
-    passed: &PassedCounts,
-) -> Vec<Row<TopicId, wire::TopicSummary>> {
-    let mut consumers = HashMap::<TopicId, u32>::new();
-    for ids in passed.keys() {
-        *consumers.entry(ids.topic).or_default() += 1;
-    }
-    let rows = baseline.into_iter().flat_map(|baseline| &baseline.topics);
-    let totals = rows.map(|row| (row.id, row.total)).collect::<HashMap<TopicId, u64>>();
-    let mut topics = node.state.filter_map_topics(|topic| {
-        let record = &topic.record;
-        let queues = &topic.queues;
-        let total = queues.iter().map(|queue| queue.max.get()).sum::<u64>();
-        if !topic.is_local() {
-            return None;
-        }
-        let message_count: u64 = queues.iter().map(|queue| queue.count_from(queue.min)).sum();
-        // If the topic is not in the baseline, all its messages are new.
-        let new = totals
-            .get(&record.id())
-            .map_or(message_count, |previous| total.saturating_sub(*previous));
-        let stats = wire::TopicSummary {
-            name: record.name.clone(),
-            message_types: record.settings().message_types.clone(),
-            queue_count: record.queue_count,
-            message_count,
-            sent_per_second: new as f64 / seconds,
-            group_count: consumers.get(&record.id()).copied().unwrap_or_default(),
-            lite_topic_count: topic.lite.len() as u64,
-            permission: record.settings().permission().into(),
-            compacted: record.settings().compacted(),
-            destination_kind: record.settings().destination_kind().into(),
-            stored_bytes: topic.stored_bytes(),
-            ..Default::default()
-        };
-        Some(Row { id: record.id(), total, stats })
-    });
-    topics.sort_by(|left, right| left.stats.name.cmp(&right.stats.name));
-    topics
 }
 
 #[cfg(test)]
@@ -407,7 +347,7 @@ mod tests {
         {
             node.proposer.propose(&command).await.unwrap();
         }
-        let mut before = StatsSnapshot::build(&node, None);
+        let mut before = StatsSnapshot::build(&node, None, None);
         // The first pop creates the group's cursor, which is not in the baseline, so only the
         // second pop counts as received.
         for (offset, is_received) in [(0, false), (1, true)] {
@@ -420,8 +360,8 @@ mod tests {
             let pop =
                 wire::Pop { group_id: 1, topic_id: 1, queues: vec![part], ..Default::default() };
             node.proposer.propose(&Command::Pop(pop)).await.unwrap();
-            let now = StatsSnapshot::build(&node, Some(&before));
-            assert_eq!(now.groups[0].stats.received_per_second > 0.0, is_received);
+            let now = StatsSnapshot::build(&node, Some(&before), None);
+            assert_eq!(now.rows.groups[0].received_per_second > 0.0, is_received);
             before = now;
         }
         raft.shutdown().await;

@@ -47,6 +47,7 @@ pub use self::offsets::{CommitOffset, GetOffset, Position, QueryOffset};
 pub(crate) use self::pull::{FollowerRead, is_served};
 pub use self::pull::{Pull, Pulled};
 pub(crate) use self::pull_report::{CheckFilters, PulledTopic, ReportPulls};
+pub(crate) use self::receive::finish::to_completion;
 pub use self::receive::interrupt::Interrupt;
 pub(crate) use self::receive::local_bodies::ReadRecords;
 #[cfg(test)]

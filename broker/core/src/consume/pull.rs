@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::names;
 use raftmq_proto::names::{MIRROR_GROUP_PREFIX, TOOLS_GROUP};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::commit_log::ReadError;
@@ -263,7 +264,12 @@ impl BrokerRequest for Pull {
                 pulled.pause = throttled.or(is_blocked.then_some(BLOCKED_POLL_INTERVAL));
                 let now = Instant::now();
                 if !pulled.messages.is_empty() || now >= poll_deadline {
-                    record_delivery_metrics(node, ids, false, pulled.sizes());
+                    record_delivery_metrics(
+                        node,
+                        ids,
+                        names::is_retry_topic(&self.topic),
+                        pulled.sizes(),
+                    );
                     return Ok(self.with_progress(pulled, epoch));
                 }
                 caller.response_permit.resize(0);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::names;
 use raftmq_raft_store::LogIndex;
 use serde::{Deserialize, Serialize};
 
@@ -67,7 +68,7 @@ impl PulledTopic {
             let reset_at = state.consumer_states.get(&ids).map(|found| found.last_reset_index);
             (group.name.clone(), topic.record.clone(), reset_at)
         };
-        count_deliveries(node, ids, false, self.count, self.bytes);
+        count_deliveries(node, ids, names::is_retry_topic(&topic.name), self.count, self.bytes);
         // A commit that the follower has accepted before a reset would undo it.
         if reset_at == Some(self.reset_at) {
             for (queue_id, offset) in &self.commits {

@@ -8,11 +8,8 @@
 //! A dispatcher is valid for one leader term.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use futures::future::BoxFuture;
 use raftmq_env::sync::Mutex;
 use raftmq_filter::Filter;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
@@ -197,28 +194,23 @@ impl Selector {
         }
     }
 
-    /// Waits for the outcome of a pop and releases its reservation, even if the receive request is
-    /// cancelled.
+    /// Waits for the outcome of a pop and releases its reservation. It must run to completion, which
+    /// `consume::receive::finish` ensures.
     pub(crate) async fn wait_for_outcome(
         &self,
         pending: PendingPop,
     ) -> (IndexEntries, Result<CommandReply, ProposeError>) {
-        let selector = self.clone();
         let PendingPop { submitted, entries, reservation, .. } = pending;
-        let complete = async move {
-            let outcome = submitted.outcome().await;
-            let matched = matches!(
-                &outcome,
-                Ok(CommandReply::Popped(granted)) if granted.len() == entries.len()
-            );
-            match selector {
-                Self::Queues(queues) => queues.complete_pop(&reservation, matched),
-                Self::Lite(lite) => lite.complete_pop(&reservation.queue_ids),
-            }
-            (entries, outcome)
-        };
-        let runtime = raftmq_env::task::Handle::current();
-        SpawnOnDrop { future: Some(Box::pin(complete)), runtime }.await
+        let outcome = submitted.outcome().await;
+        let matched = matches!(
+            &outcome,
+            Ok(CommandReply::Popped(granted)) if granted.len() == entries.len()
+        );
+        match self {
+            Self::Queues(queues) => queues.complete_pop(&reservation, matched),
+            Self::Lite(lite) => lite.complete_pop(&reservation.queue_ids),
+        }
+        (entries, outcome)
     }
 
     /// Wakes a waiting request after this client's pop has completed, because more messages may be
@@ -235,35 +227,6 @@ impl Selector {
         match self {
             Self::Queues(queues) => queues.wake(),
             Self::Lite(lite) => lite.forward_wakeups(client_id),
-        }
-    }
-}
-
-/// A cancellation guard that polls a future inline and spawns it if dropped before completion.
-/// Spawning up front would make every receive request wake another thread.
-struct SpawnOnDrop<T: Send + 'static> {
-    /// `None` once the future has completed.
-    future: Option<BoxFuture<'static, T>>,
-    runtime: raftmq_env::task::Handle,
-}
-
-impl<T: Send + 'static> Future for SpawnOnDrop<T> {
-    type Output = T;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let Some(future) = &mut self.future else { return Poll::Pending };
-        let outcome = future.as_mut().poll(context);
-        if outcome.is_ready() {
-            self.future = None;
-        }
-        outcome
-    }
-}
-
-impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
-    fn drop(&mut self) {
-        if let Some(future) = self.future.take() {
-            drop(self.runtime.spawn(future));
         }
     }
 }

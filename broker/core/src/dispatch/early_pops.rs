@@ -180,6 +180,7 @@ impl EarlyPops {
                 continue;
             };
             let requests = registry.requests[&(ids.topic, ids.group)].iter().take(REQUESTS_MAX);
+            tails.has_rivals = requests.len() > 1;
             let pops = requests.clone().enumerate().filter_map(|(index, (key, (request, _)))| {
                 let capacity = request.delivery_capacity;
                 if !may_add_deliveries(&state, capacity, ids.group, &request.client_id) {
@@ -328,6 +329,8 @@ struct Tails<'a> {
     regular_pops: Vec<&'a wire::Pop>,
     /// The attempt id hashes of the group's unapplied pops.
     attempts: Vec<u64>,
+    /// Whether several requests are registered.
+    has_rivals: bool,
 }
 
 impl<'a> Tails<'a> {
@@ -385,6 +388,7 @@ impl<'a> Tails<'a> {
             queues,
             regular_pops,
             attempts,
+            has_rivals: false,
         })
     }
 
@@ -423,12 +427,12 @@ impl<'a> Tails<'a> {
         let mut queues = Vec::new();
         let available: usize = self.queues.iter().map(|tail| tail.messages.len()).sum();
         let mut count = request.count.min(count_max).min(available.div_ceil(competitor_count + 1));
-        // A claim keeps its message groups, so it takes only one new one while others wait.
-        let takes_one_group = competitor_count > 0 && request.holder.owner().is_some();
-        let mut first_group = None;
+        // A claim keeps its message groups, so the regular selection divides those of a burst.
+        let takes_new_groups =
+            !self.has_rivals || available == 1 || request.holder.owner().is_none();
         let mut may_take = |hash| match self.claims.assignee(self.ids, hash) {
             Some(owner) => owner == request.client_id,
-            None => !takes_one_group || *first_group.get_or_insert(hash) == hash,
+            None => takes_new_groups,
         };
         let mut bytes = request.taken_bytes as u64;
         for tail in &mut self.queues {

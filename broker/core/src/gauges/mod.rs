@@ -12,7 +12,6 @@ mod timers;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::time::LogTime;
 
-pub use self::lag::Lag;
 pub use self::timers::TimerCache;
 use crate::admission::disk;
 use crate::metrics::{MetricsPage, SERIES_MAX};

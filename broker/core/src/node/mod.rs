@@ -16,6 +16,7 @@ pub(crate) mod leases;
 pub(crate) mod moves;
 pub(crate) mod name_servers;
 pub(crate) mod placement;
+pub mod progress;
 pub(crate) mod remote_consumers;
 mod reservations;
 pub mod storage;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::start::Kind as StartKind;
 use raftmq_proto::time::WallTime;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::{Queue, QueueCursor};
 use tokio::time::Instant;
 
@@ -46,13 +46,6 @@ impl Node {
         })
     }
 
-    /// Returns the pairs of consumer group and topic that have started in any broker group.
-    pub fn consumed_ids(&self) -> Vec<GroupTopic> {
-        let mut all = self.state.consumer_state_ids();
-        all.extend(self.unstarted_ids(|_| true));
-        all
-    }
-
     /// Returns the cursors that a first receive would create now. Returns `None` if the consumer
     /// group has started in this broker group, or if it or the topic is gone. Blocks on the state
     /// store.
@@ -64,8 +57,9 @@ impl Node {
             }
             let group = state.groups.get(&ids.group)?;
             let topic = state.topics.get(&ids.topic)?;
-            let start =
-                if is_newer_topic(group, &topic.record) { None } else { group.settings().start };
+            let reads_all =
+                is_newer_topic(group, &topic.record) || names::is_retry_topic(&topic.record.name);
+            let start = if reads_all { None } else { group.settings().start };
             // A lite topic's cursor is created when a client subscribes to it.
             let queues = if topic.is_lite() { Vec::new() } else { topic.queues.clone() };
             (start.unwrap_or_default(), queues)

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftmq_proto::ids::{GroupId, QueueId, TopicId, TopicQueue};
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::space_holder::Kind;
 use raftmq_proto::time::LogTime;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::manifest;
 use raftmq_state::liveness::{Liveness, Meter, Size};
 use raftmq_state::retention::Rule;
@@ -199,6 +199,8 @@ fn holder_of(
         Kind::Move
     } else if let Some(Rule::Unexpired(_)) = Rule::of(state, topic, policy.default_retention_ms) {
         Kind::Retention
+    } else if let Some(group) = topic.record.name.strip_prefix(names::DEAD_LETTER_PREFIX) {
+        return (Kind::DeadLetters, state.group(group).map(wire::GroupRecord::id));
     } else if slowest.is_some() {
         return (Kind::Subscription, slowest);
     } else {

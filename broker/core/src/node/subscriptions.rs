@@ -29,7 +29,7 @@ impl Node {
     }
 
     /// Returns the subscriptions of the members of a broadcasting group.
-    pub fn member_subscriptions(&self, group_id: GroupId) -> Vec<GroupTopic> {
+    pub(super) fn member_subscriptions(&self, group_id: GroupId) -> Vec<GroupTopic> {
         let (name, lease_ids): (String, Vec<u64>) = {
             let state = self.state.read();
             let group = state.groups.get(&group_id).filter(|group| group.settings().broadcasts());

@@ -9,14 +9,14 @@ use futures::{FutureExt, StreamExt};
 use tokio::time::{Instant, timeout};
 
 use super::{BrokerGroupId, Service, routing};
-use crate::consume::{Ack, Delivered, RESPONSE_MARGIN, Receive};
+use crate::consume::{Ack, Delivered, RESPONSE_MARGIN, Receive, to_completion};
 use crate::produce::{Recall, SendMessages, Stored};
 use crate::request::{RequestContext, RequestError, RoutingKey, handle};
 
 /// The time in which a waiting receive visits all broker groups of a spread topic.
 const ROUND_TIME: Duration = Duration::from_millis(400);
-/// The delay after which a receive also tries the next broker group. If both then return messages, one
-/// response is dropped, and its messages are redelivered after their invisible time.
+/// The delay after which a receive also tries the next broker group. If both then return messages, those
+/// of the later response are released.
 const PATIENCE: Duration = Duration::from_millis(400);
 
 impl Service {
@@ -137,6 +137,28 @@ impl Service {
         }
     }
 
+    /// Polls one broker group. If the caller drops the poll, it finishes and releases its messages.
+    fn poll_in(
+        &self,
+        id: BrokerGroupId,
+        context: &RequestContext,
+        receive: Receive,
+    ) -> impl Future<Output = Result<Vec<Delivered>, RequestError>> + use<> {
+        let service = self.clone();
+        let context = context.clone();
+        to_completion(move |abandoned| {
+            Box::pin(async move {
+                let messages = service.call_in(id, &context, &receive).await?;
+                if abandoned.is_cancelled()
+                    && let Some((context, release)) = receive.release(&context, &messages)
+                {
+                    service.call_in(id, &context, &release).await?;
+                }
+                Ok(messages)
+            })
+        })
+    }
+
     /// Polls one broker group at a time, because several responses would exceed the batch size. The first
     /// round does not wait, and starts anywhere, so that no backlog starves.
     fn receive_in_turn<'a>(
@@ -166,9 +188,8 @@ impl Service {
                 };
                 if let Some(broker_group) = idle.pop_front() {
                     let request = Receive { wait, ..receive.clone() };
-                    polls.push(async move {
-                        (broker_group, self.call_in(broker_group, context, &request).await)
-                    });
+                    let poll = self.poll_in(broker_group, context, request);
+                    polls.push(poll.map(move |result| (broker_group, result)));
                 }
                 match timeout(wait + PATIENCE, polls.next()).await {
                     Ok(Some((_, Ok(messages)))) if !messages.is_empty() => return Ok(messages),

@@ -194,6 +194,7 @@ impl Apply for Applier {
         }
         [state.messages_in, state.messages_out] = state.totals(LogTime(time_ms));
         state.time_ms = state.time_ms.max(time_ms);
+        state.has_level_1_retention = command::entry_level(body) < 2;
         let revision = state.revision;
         let mut context = ApplyContext {
             term: position.term,
@@ -444,8 +445,12 @@ impl ApplyContext<'_> {
             let Some(outcome) = self.send_once(send.topic_id, message)? else { break };
             sent.push(outcome);
         }
-        self.state.messages_in.current +=
-            sent.iter().filter(|sent| !sent.is_duplicate).count() as u64;
+        let name = self.state.topics.get(&send.topic_id).map(|topic| topic.record.name.as_str());
+        // LEVEL 1: A message that a consumer sends back counts as produced.
+        if self.level < 2 || name.and_then(raftmq_proto::names::group_of_topic).is_none() {
+            self.state.messages_in.current +=
+                sent.iter().filter(|sent| !sent.is_duplicate).count() as u64;
+        }
         Ok(CommandReply::Sent(sent))
     }
 

@@ -6,8 +6,7 @@
 //! - Retention may delete messages below the `min_offset` of their queue. A message that a group
 //!   has received but not acknowledged must still be retained until it is acknowledged.
 //! - A `deleted` event excuses one message, as [`Deletion`] describes.
-//! - A group need not acknowledge a message that is in its dead-letter topic. Each dead letter that
-//!   retention deleted before anyone read it excuses one message.
+//! - A group need not acknowledge a message that is in its dead-letter topic.
 //!
 //! A delayed message counts once it is due, unless it may have been recalled. A half message counts
 //! once its commit is acknowledged.
@@ -52,7 +51,7 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
         }
     }
     let trimmed = Trimmed::new(view);
-    let mut consumption = Consumption::new(view, &trimmed);
+    let consumption = Consumption::new(view);
     let mut lost = 0;
     for send in &acknowledged {
         let deletion = view.deleted.get(&(send.topic, send.value));
@@ -133,12 +132,10 @@ struct Consumption<'v> {
     view: &'v HistoryView<'v>,
     /// The group and value of each dead letter that a replica stored or a consumer received.
     dead_letters: HashSet<(&'v str, &'v str)>,
-    /// For each group, the number of trimmed dead letters that no message accounts for yet.
-    unread_dead_letters: HashMap<&'v str, u64>,
 }
 
 impl<'v> Consumption<'v> {
-    fn new(view: &'v HistoryView<'v>, trimmed: &Trimmed<'v>) -> Self {
+    fn new(view: &'v HistoryView<'v>) -> Self {
         let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
         let mut dead_letters: HashSet<(&str, &str)> = view.dead_letters.keys().copied().collect();
         for receive in &view.receives {
@@ -150,12 +147,12 @@ impl<'v> Consumption<'v> {
                     .extend(receive.deliveries.iter().map(|letter| (group, &*letter.value)));
             }
         }
-        Self { groups, view, dead_letters, unread_dead_letters: trimmed.unread_dead_letters() }
+        Self { groups, view, dead_letters }
     }
 
     /// Describes each group that has not finished consuming the message. With `may_be_trimmed`,
     /// only groups that received the message are reported.
-    fn describe_unconsumed(&mut self, send: &SendOp<'_>, may_be_trimmed: bool) -> Vec<String> {
+    fn describe_unconsumed(&self, send: &SendOp<'_>, may_be_trimmed: bool) -> Vec<String> {
         let groups = self.groups.get(send.topic).into_iter().flatten();
         let missing = groups.filter_map(|group| {
             if self.view.filters.get(group).is_some_and(|prefix| !send.value.starts_with(prefix)) {
@@ -172,10 +169,6 @@ impl<'v> Consumption<'v> {
             {
                 None
             } else if chain.is_some_and(|chain| !chain.deliveries.is_empty()) {
-                if let Some(unread @ 1..) = self.unread_dead_letters.get_mut(group) {
-                    *unread -= 1;
-                    return None;
-                }
                 Some(format!("received and never acknowledged by group {group}"))
             } else {
                 (!may_be_trimmed).then(|| format!("never received by group {group}"))
@@ -205,20 +198,6 @@ impl<'a> Trimmed<'a> {
             *topic_max = (*topic_max).max(*min_offset);
         }
         trimmed
-    }
-
-    /// Returns for each group the number of trimmed dead letters that the history does not show.
-    fn unread_dead_letters(&self) -> HashMap<&'a str, u64> {
-        let mut counts = HashMap::new();
-        for (&(topic, queue_id), &min_offset) in &self.queues {
-            let Some(group) = dead_letter_group(topic) else { continue };
-            let read = self.positions.values().filter(|(position, _)| {
-                (position.topic, position.queue_id) == (topic, queue_id)
-                    && position.offset < min_offset
-            });
-            *counts.entry(group).or_default() += min_offset.saturating_sub(read.count() as u64);
-        }
-        counts
     }
 
     /// Returns whether retention may have deleted the message. A send acknowledgement has no queue
@@ -332,19 +311,6 @@ mod tests {
         assert_eq!(finding.violation_count, 1);
         let text = &finding.violations[0].text;
         assert!(text.ends_with("received and never acknowledged by group g"), "{text}");
-    }
-
-    #[test]
-    fn each_unread_trimmed_dead_letter_excuses_one_message() {
-        for (min_offset, expected) in [(1, 2), (2, 1), (3, 0)] {
-            let mut history = History::new();
-            history.sent_at("a", 0).sent_at("b", 1).sent_at("c", 2).trimmed(3);
-            history.received("g", &[("a", 1), ("b", 1), ("c", 1)], 10);
-            history.stored_in("%DLQ%g", "n1", 0, 0, "a").mark("drained");
-            history.observe(Action::Trimmed { topic: "%DLQ%g".into(), queue_id: 0, min_offset });
-            history.stored("n1", 0, 9, "x").mark("end");
-            assert_eq!(history.check(Lost).violation_count, expected, "{min_offset}");
-        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ pub mod consumer;
 pub mod latency;
 pub mod producer;
 pub mod pulls;
+pub mod send_backs;
 pub mod topics;
 pub mod transacted;
 pub mod transactions;

@@ -3,23 +3,24 @@
 
 mod client_ports;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::mem;
 use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, ConnectError, probe, remoting};
+use raftmq_proto::lag::Samples;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, ConsumerLag, DescribeGroupRequest, DescribeTopicRequest,
-    DescribeTopicResponse, ListGroupsRequest, ListRoutesResponse, ListTopicsRequest,
-    ListUsersRequest, RouteMember, TopicPermission,
+    ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, DescribeTopicResponse,
+    ListGroupsRequest, ListRoutesResponse, ListTopicsRequest, ListUsersRequest, RouteMember,
+    TopicPermission,
 };
 use raftmq_proto::rpc;
 
 use super::liveness::{Endpoint, Topology, cause};
 use super::not_writable::{Sender, TopicSample};
 use super::probes::{AdvertisedAddress, SkippedCheck};
-use super::{lag, listeners, not_writable, probes, slow};
+use super::{listeners, not_writable, probes, slow};
 use crate::parse::now_ms;
 use crate::status::Overview;
 use crate::{Exit, Failure, status};
@@ -28,8 +29,6 @@ use crate::{Exit, Failure, status};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between the two samples from which rates are computed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// The sample interval for remoting consumers, which commit their offsets only every 5 s.
-const REMOTING_SAMPLE_INTERVAL: Duration = Duration::from_secs(6);
 /// The number of latency probes. The fastest one counts, so that an outlier is ignored.
 const LATENCY_PROBES: usize = 3;
 
@@ -142,40 +141,15 @@ impl Collector {
         Topology { endpoints, broker_groups, missing }
     }
 
-    /// Samples a consumer group twice, in the broker group where its lag is largest. If a broker
-    /// group has no leader, returns only that group's status.
-    pub(crate) async fn lag(
-        &self,
-        topology: &Topology,
-        name: String,
-    ) -> Result<lag::Observations, Failure> {
-        let admin = &self.admin;
-        let mut broker_groups = topology.broker_groups.iter();
-        let leaderless = broker_groups.find(|status| status.leader().is_none()).cloned();
-        if leaderless.is_some() {
-            return Ok(lag::Observations { leaderless, ..lag::Observations::default() });
-        }
+    /// Samples a consumer group twice.
+    pub(crate) async fn lag(&self, name: String) -> Result<Samples, Failure> {
         let request = DescribeGroupRequest { name, local: false };
-        let mut lags: BTreeMap<String, u64> = BTreeMap::new();
-        for queue in admin.call(request.clone(), rpc::DESCRIBE_GROUP).await?.progress {
-            *lags.entry(queue.broker_group.clone()).or_default() +=
-                ConsumerLag::from(&queue).lag_count;
-        }
-        let most_lagging = lags.into_iter().max_by_key(|(_, lag_count)| *lag_count);
-        let admin = scoped(admin, &most_lagging.unwrap_or_default().0);
-        let describe = async || admin.call(request.clone(), rpc::DESCRIBE_GROUP).await;
+        let describe = async || self.admin.call(request.clone(), rpc::DESCRIBE_GROUP).await;
         let before = describe().await?;
         let started_at = Instant::now();
-        let interval = if lag::has_offset_consumer(&before) {
-            REMOTING_SAMPLE_INTERVAL
-        } else {
-            SAMPLE_INTERVAL
-        };
-        tokio::time::sleep(interval).await;
+        tokio::time::sleep(Samples::interval_after(&before)).await;
         let after = describe().await?;
-        let broker_group = admin.broker_group().unwrap_or_default().to_owned();
-        let interval = started_at.elapsed();
-        Ok(lag::Observations { leaderless: None, broker_group, before, after, interval })
+        Ok(Samples { before, after, interval: started_at.elapsed() })
     }
 
     /// Samples a topic twice, preferring a broker group that currently rejects sends. Also fetches

@@ -1,7 +1,9 @@
 //! Samples the cluster for a symptom, and combines its diagnosis with the broker groups that are down.
 
+use raftmq_proto::raftmq::LagDiagnosis;
+
 use super::liveness::{self, Topology};
-use super::{Collector, Finding, lag, not_writable, slow};
+use super::{Collector, Finding, not_writable, slow};
 use crate::{Failure, status};
 
 /// The explanation of a symptom.
@@ -34,9 +36,17 @@ impl Collector {
     /// Explains why the consumer group `group` is lagging.
     pub async fn explain_lag(&self, group: String) -> Result<Diagnosis, Failure> {
         let topology = Box::pin(self.liveness()).await;
-        let observations = self.lag(&topology, group).await?;
-        let finding = lag::diagnose(&observations);
-        Ok(Diagnosis::measured_in(&observations.broker_group, &topology, finding))
+        let mut broker_groups = topology.broker_groups.iter();
+        let finding = if let Some(status) = broker_groups.find(|status| status.leader().is_none()) {
+            let problem = format!("messages are not delivered: {}", status.no_leader_text());
+            let count = status.statuses().count();
+            let evidence = vec![format!("reachable nodes: {count} of {}", status.members.len())];
+            Finding { evidence, ..Finding::new(problem, "raftmq cluster status") }
+        } else {
+            let LagDiagnosis { cause, next, evidence, .. } = self.lag(group).await?.diagnose();
+            Finding { evidence, ..Finding::new(cause, next) }
+        };
+        Ok(Diagnosis::new(&topology, liveness::diagnose(&topology, finding)))
     }
 
     /// Explains why messages cannot be sent to `topic`, by anyone or by `user`. If

@@ -91,6 +91,10 @@ fn remedy(topic: &str, holder: &SpaceHolder) -> String {
             "let consumer group {} catch up, or reset its offsets in topic {topic} to the latest",
             holder.consumer_group
         ),
+        Kind::DeadLetters => format!(
+            "redrive or purge the dead letters of consumer group {} with `raftmq dlq`",
+            holder.consumer_group
+        ),
         Kind::NoSubscription | Kind::Unspecified => format!("consume or purge topic {topic}"),
         Kind::Retention => format!("shorten the retention of topic {topic}, or purge it"),
         Kind::Pending => format!("wait until the messages of topic {topic} are due, or delete it"),

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 
 use raftmq_client::Admin;
-use raftmq_ops::status::lag_text;
-use raftmq_proto::names::shell_quote;
+use raftmq_proto::names::{self, shell_quote};
 use raftmq_proto::raftmq::{
     ConsumerLag, DescribeGroupRequest, DescribeGroupResponse, GroupClient, QueueProgress,
 };
 use raftmq_proto::rpc;
 
 use super::settings::{backoff_text, binding_text, order_text, prefetch_text, start_text};
-use crate::commands::{ReadArgs, messages_per_second, queue_name};
+use crate::commands::{RETRIES_LABEL, ReadArgs, messages_per_second, oldest_text, queue_name};
 use crate::exit::Failure;
 use crate::output;
 use crate::output::{OutputArgs, Table};
@@ -63,8 +62,8 @@ fn text(description: &DescribeGroupResponse) -> String {
     if description.progress.is_empty() {
         text.push_str("\nthe group has not received any messages yet\n");
     } else {
-        let total = lag_text(&description.total.unwrap_or_default());
-        text += &format!("  {total}\n\n{}", progress_table(&description.progress));
+        let total = description.total.unwrap_or_default().summary();
+        text += &format!("  {total}\n\n{}", progress_table(&group.name, &description.progress));
     }
     if !description.clients.is_empty() {
         text.push_str(&format!("\n{}", client_table(&description.clients)));
@@ -92,10 +91,13 @@ fn positions(queue: &QueueProgress) -> [String; 3] {
 }
 
 /// Lists the queues of each topic. A topic with several queues also gets a row with their total.
-fn progress_table(progress: &[QueueProgress]) -> String {
+fn progress_table(group: &str, progress: &[QueueProgress]) -> String {
     let mut topics = BTreeMap::<String, Vec<&QueueProgress>>::new();
+    let retry_topic = names::retry_topic(group);
     for queue in progress {
         let label = match queue.client_id.as_str() {
+            _ if queue.topic == retry_topic && ConsumerLag::from(queue).lag_count == 0 => continue,
+            _ if queue.topic == retry_topic => RETRIES_LABEL.to_owned(),
             "" => queue.topic.clone(),
             member => format!("{} (member {member})", queue.topic),
         };
@@ -124,10 +126,7 @@ fn progress_table(progress: &[QueueProgress]) -> String {
         .column(">RETRY", |(.., lag)| lag.retry_count)
         .column(">HELD", |(.., lag)| lag.held_count)
         .column(">LAG", |(.., lag)| lag.lag_count)
-        .column(">OLDEST", |(.., lag)| match lag.lag_count {
-            0 => "-".to_owned(),
-            _ => output::duration_ms(lag.lag_ms),
-        })
+        .column(">OLDEST", |(.., lag)| oldest_text(lag.lag_ms))
         .to_string()
 }
 

@@ -120,6 +120,50 @@ async fn waiting_consumers_share_a_burst_within_their_credit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn claims_that_ask_again_at_once_get_equal_shares() {
+    const OWNERS: [&str; 4] = ["a", "b", "c", "d"];
+    let layouts: [fn(u64) -> u64; 3] = [|_| 0, |number| 1 + number % 20, |number| 1 + number / 25];
+    for message_group in layouts {
+        let (node, raft, _directory) = single_node_fixture().await;
+        create_queue(&node, &OWNERS).await;
+        let total = &tokio::sync::watch::Sender::new(0);
+        let consumers = OWNERS.map(|owner| (owner, start(&node, owner, claim_of(owner))));
+        let counts = join_all(consumers.map(async |(owner, first)| {
+            let mut count = 0;
+            let mut poll = first;
+            let mut progress = total.subscribe();
+            loop {
+                tokio::select! {
+                    messages = poll => {
+                        count += messages.len();
+                        total.send_modify(|total| *total += messages.len());
+                    }
+                    _ = progress.wait_for(|total| *total == 100) => return count,
+                }
+                let request = Receive { wait: Duration::from_secs(8), ..claim_of(owner) };
+                let node = &node;
+                poll = async move { take(node, &request).await }.boxed();
+            }
+        }));
+        let burst = send(&node, (0..100).map(|number| in_group(message_group(number))));
+        assert_eq!(tokio::join!(burst, counts).1, [25; 4]);
+        raft.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dropped_receive_costs_no_attempt() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let settings = wire::GroupSettings { max_attempts: Some(1), ..Default::default() };
+    create(&node, settings, &[&Filter::All]).await;
+    send(&node, [NewMessage::default()]).await;
+    assert!(take(&node, &receive(1)).now_or_never().is_none(), "the pop is not applied yet");
+    let next = take(&node, &Receive { wait: Duration::from_secs(8), ..receive(1) }).await;
+    assert_eq!((offsets(&next), next[0].attempt), (vec![0], 1));
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn message_group_stays_with_its_claim_until_that_ends() {
     let (node, raft, _directory) = single_node_fixture().await;
     create_queue(&node, &["a", "b"]).await;

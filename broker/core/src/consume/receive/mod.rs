@@ -14,16 +14,17 @@
 //! times survive a leader change.
 
 mod deliver;
+pub(crate) mod finish;
 pub(super) mod interrupt;
 pub(super) mod local_bodies;
 mod pop;
 mod retries;
 mod wait;
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::OptionFuture;
 use raftmq_proto::ClientKey;
 use raftmq_proto::ids::GroupTopic;
@@ -32,6 +33,7 @@ use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use self::interrupt::Interruption;
 use self::wait::Wakeup;
@@ -163,15 +165,17 @@ impl BrokerRequest for Receive {
         caller: &'a RequestContext,
     ) -> HandlerFuture<'a, Vec<Delivered>> {
         Box::pin(async move {
-            let mut receive = Cow::Borrowed(self);
-            let mut caller = Cow::Borrowed(caller);
+            let mut receive = self.clone();
+            let mut caller = caller.clone();
             if let Some(owner) = self.holder.owner() {
-                caller.to_mut().client_key = ClientKey::from_encoded(owner);
+                caller.client_key = ClientKey::from_encoded(owner);
             } else if let Some(group) = self.broadcast_group(node, &caller) {
                 Box::pin(broadcast::join(node, &caller, &self.group, &group)).await?;
-                receive.to_mut().group = group;
+                receive.group = group;
             }
-            let mut messages = receive.long_poll(node, &caller).await?;
+            let node = node.clone();
+            let poll = |abandoned| receive.poll_or_release(node, caller, abandoned).boxed();
+            let mut messages = finish::to_completion(poll).await?;
             local_bodies::omit(&mut messages);
             Ok(messages)
         })
@@ -187,10 +191,26 @@ impl Receive {
         self.holder.owner().is_some() && self.wait.is_zero()
     }
 
+    async fn poll_or_release(
+        self,
+        node: Node,
+        caller: RequestContext,
+        abandoned: CancellationToken,
+    ) -> Result<Vec<Delivered>, HandleError> {
+        let messages = self.long_poll(&node, &caller, &abandoned).await?;
+        if abandoned.is_cancelled()
+            && let Some((context, release)) = self.release(&caller, &messages)
+        {
+            release.handle(&node, &context).await?;
+        }
+        Ok(messages)
+    }
+
     async fn long_poll(
         &self,
         node: &Node,
         caller: &RequestContext,
+        abandoned: &CancellationToken,
     ) -> Result<Vec<Delivered>, HandleError> {
         let owner = self.holder.owner();
         let interruption = owner.map(|_| Interruption::register(node, self.attempt_hash));
@@ -201,6 +221,7 @@ impl Receive {
         loop {
             if session.as_ref().is_some_and(Session::is_closed)
                 || interruption.as_ref().is_some_and(Interruption::is_requested)
+                || abandoned.is_cancelled()
             {
                 // This request may have been woken for the messages that its client has released.
                 session.iter().for_each(|ended| ended.selector.forward_wakeup(&caller.client_key));
@@ -268,6 +289,7 @@ impl Receive {
                     Some(()) = freed => Wakeup::Timer,
                     Some(()) = closed => Wakeup::Timer,
                     Some(()) = interrupted => Wakeup::Timer,
+                    () = abandoned.cancelled() => Wakeup::Timer,
                     () = tokio::time::sleep_until(next_poll) => Wakeup::Timer,
                     () = node.wait_for_leadership_loss(term) => Wakeup::LeadershipLost,
                 }

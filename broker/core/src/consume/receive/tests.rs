@@ -532,7 +532,7 @@ async fn cancelled_receive_forwards_lite_wakeups() {
     node.dispatchers.wake_lite(&node.state, &[TopicQueue::new(TopicId(2), QueueId(9))]);
     assert!(staying.woken().now_or_never().is_none(), "only one subscriber is woken");
     drop(receiving);
-    assert!(staying.woken().now_or_never().is_some());
+    tokio::time::timeout(wait / 2, staying.woken()).await.expect("the wakeup must be forwarded");
     raft.shutdown().await;
 }
 

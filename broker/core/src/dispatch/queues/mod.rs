@@ -162,8 +162,12 @@ impl QueueSelector {
             if must_continue && selection.scan_incomplete || request.is_exhaustive && may_miss {
                 return SelectOutcome::Inconclusive;
             }
+            let mut waiters = self.waiters.lock();
+            if !may_miss {
+                waiters.set_has_backlog(request.filter_hash, false);
+            }
             if selection.scan_incomplete {
-                self.waiters.lock().wake_line(request.filter_hash);
+                waiters.wake_line(request.filter_hash);
             }
             return SelectOutcome::Empty;
         }
@@ -177,6 +181,8 @@ impl QueueSelector {
         } else {
             request.competitor_count > 0
         };
+        let is_shared = pending.has_more && request.competitor_count > 0;
+        self.waiters.lock().set_has_backlog(request.filter_hash, is_shared);
         drop(reservations);
         if pending.has_more && has_work_for_others {
             self.wake();

@@ -2,7 +2,8 @@
 //!
 //! Requests with the same filter form a *line*, in the order in which their consumers began to wait. New
 //! messages wake the first request of each line. That request selects only its share (see
-//! `Selection::share`), and wakes the line again if messages remain.
+//! `Selection::share`), and wakes the line again if messages remain. That starts a *round*, in which the
+//! consumers that were waiting divide the rest, and those that have been served again wait behind them.
 //!
 //! A claim keeps its place until it is served, even if its request ends and a new one arrives. A claim
 //! with assigned message groups is woken after the others too, because no other request can take those.
@@ -29,8 +30,9 @@ pub(crate) struct Place {
     number: u64,
 }
 
-#[cfg(test)]
 impl Place {
+    const LAST: Self = Self { turn: u64::MAX, number: u64::MAX };
+    #[cfg(test)]
     pub(crate) const FIRST: Self = Self { turn: 0, number: 0 };
 }
 
@@ -55,6 +57,8 @@ struct Line {
     answered_count: u64,
     /// The last time that a request polled without being woken.
     last_poll: Option<Instant>,
+    /// The last turn of the current round, if messages remain from a burst.
+    round_end: Option<u64>,
 }
 
 struct Entry {
@@ -76,6 +80,13 @@ impl Waiters {
         self.lines.get_mut(&filter_hash).into_iter().for_each(Line::wake);
     }
 
+    /// Starts or continues the round of a line if a selection has left messages for others, and else ends it.
+    pub(super) fn set_has_backlog(&mut self, filter_hash: u64, has_backlog: bool) {
+        if let Some(line) = self.lines.get_mut(&filter_hash) {
+            line.round_end = has_backlog.then(|| line.round_end.unwrap_or(self.last_number));
+        }
+    }
+
     fn line(&mut self, filter_hash: u64) -> &mut Line {
         self.lines.get_mut(&filter_hash).expect("a registered request keeps its line")
     }
@@ -87,11 +98,18 @@ impl Line {
         self.wake_next();
     }
 
+    /// Returns the last place that competes with the request at `place`.
+    fn last_rival(&self, place: Place) -> Place {
+        let turn = self.round_end.filter(|end| place.turn <= *end);
+        turn.map_or(Place::LAST, |turn| Place { turn, ..Place::LAST })
+    }
+
     /// Wakes the first request that may find a message which no woken request will take.
     fn wake_next(&mut self) {
         let wakeup_count = self.wakeup_count;
         let is_unanswered = self.answered_count < wakeup_count;
-        let next = self.waiting.values_mut().find(|entry| {
+        let last = self.waiting.keys().next().map_or(Place::LAST, |first| self.last_rival(*first));
+        let next = self.waiting.range_mut(..=last).map(|(_, entry)| entry).find(|entry| {
             let may_have_own = entry.has_message_groups && entry.polled_count < wakeup_count;
             !entry.is_woken && (is_unanswered || may_have_own)
         });
@@ -170,7 +188,8 @@ impl QueueWaiter {
             should_poll = true;
         }
         self.polled_count = line.wakeup_count;
-        let others = line.waiting.values().filter(|entry| entry.client_hash != self.client_hash);
+        let rivals = line.waiting.range(..=line.last_rival(self.place));
+        let others = rivals.filter(|(_, entry)| entry.client_hash != self.client_hash);
         Turn { should_poll, competitor_count: others.count() }
     }
 
