@@ -25,13 +25,7 @@ from compare_report import describe, report
 from compare_servers import TARGET, Echo, Failure, RaftMq, RocketMq, compiler_us, counter, cpu_us, threads
 from launcher import Timeout, kill
 
-# The node count and the flush mode of each RaftMQ system.
-CONFIGURATIONS = {
-    "raftmq": (3, "sync"),
-    "raftmq-async": (3, "async"),
-    "raftmq-single": (1, "sync"),
-    "raftmq-single-async": (1, "async"),
-}
+NODE_COUNTS = {"raftmq": 3, "raftmq-single": 1}
 OTHERS = {
     "rocketmq": lambda has_grpc: RocketMq(1, "SYNC_FLUSH", has_grpc),
     "rocketmq-async": lambda has_grpc: RocketMq(1, "ASYNC_FLUSH", has_grpc),
@@ -102,10 +96,9 @@ class Run:
             if name in OTHERS:
                 yield name, functools.partial(self.create, OTHERS[name], has_grpc)
                 continue
-            node_count, flush = CONFIGURATIONS[name]
             settings = [f"--memory-limit={options.memory_limit}"]
             for label, binary in label_binaries(options.binaries):
-                yield f"{name} {label}".strip(), functools.partial(self.create, RaftMq, binary, node_count, flush, settings)
+                yield f"{name} {label}".strip(), functools.partial(self.create, RaftMq, binary, NODE_COUNTS[name], settings)
 
     def create(self, constructor, *arguments):
         server = constructor(*arguments)
@@ -275,7 +268,7 @@ def parse_options():
     add = parser.add_argument
     add("cells", nargs="*", default=["ceiling", "peak"], metavar="CELL", help="cells or sets (default: ceiling peak)")
     add("--binaries", nargs="+", type=Path, default=[TARGET / "dist/raftmq"], metavar="PATH", help="the RaftMQ binaries, the baseline first; the last one also generates the load")
-    add("--systems", nargs="+", choices=[*CONFIGURATIONS, *OTHERS], metavar="SYSTEM",
+    add("--systems", nargs="+", choices=[*NODE_COUNTS, *OTHERS], metavar="SYSTEM",
         help="any of: %(choices)s. All flush before they acknowledge, except for echo, rocketmq-dledger and those named async "
         "(default: raftmq for several binaries, and otherwise raftmq-single rocketmq raftmq rocketmq-dledger)")
     add("--protocols", nargs="+", default=PROTOCOLS, choices=PROTOCOLS, help="the protocols of RaftMQ and RocketMQ")

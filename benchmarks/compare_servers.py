@@ -242,10 +242,9 @@ class RaftMq(Server):
     name = "RaftMQ"
     protocols = ("remoting", "gRPC")
 
-    def __init__(self, binary, node_count, flush, settings=()):
+    def __init__(self, binary, node_count, settings=()):
         self.binary = binary
         self.node_count = node_count
-        self.flush = flush
         self.settings = settings
 
     def start(self):
@@ -260,7 +259,7 @@ class RaftMq(Server):
         variables = self.slow_disk.variables if self.slow_disk else {}
         for node, own in ports.items():
             arguments = broker_arguments(node, self.directory / str(node), own, members)
-            self.spawn(str(node), [self.binary, *arguments, f"--name-servers={self.address}", f"--flush={self.flush}", *self.settings], **variables)
+            self.spawn(str(node), [self.binary, *arguments, f"--name-servers={self.address}", *self.settings], **variables)
         for own in ports.values():
             self.wait_for_port(own[3])
             wait_until_ready(own[3])

@@ -58,7 +58,7 @@ class AmqpRaftMq(RaftMq):
     """A broker group that creates queues on first use. Clients connect to its leader."""
 
     def __init__(self, binary, node_count):
-        super().__init__(binary, node_count, "sync", ["--auto-create-topics=true", f"--memory-limit={MEMORY_LIMIT_MIB}MiB"])
+        super().__init__(binary, node_count, ["--auto-create-topics=true", f"--memory-limit={MEMORY_LIMIT_MIB}MiB"])
 
     def amqp_address(self):
         return f"127.0.0.1:{self.client_ports[self.leader()]}"

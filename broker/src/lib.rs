@@ -33,9 +33,8 @@ pub use http::http_routes;
 pub use peers::requests;
 pub use raftmq_core::broker_settings;
 pub use raftmq_core::config::{
-    Config, FlushMode, Member, Plaintext, Settings, Timing, Tls, check_message_settings,
-    cluster_setting_text, cluster_setting_texts, differing_settings, duration_text, durations_text,
-    size_text,
+    Config, Member, Plaintext, Settings, Timing, Tls, check_message_settings, cluster_setting_text,
+    cluster_setting_texts, differing_settings, duration_text, durations_text, size_text,
 };
 pub use raftmq_env::CorruptStateStore;
 pub use raftmq_raft_store::FatalError;

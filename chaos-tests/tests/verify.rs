@@ -162,6 +162,15 @@ async fn injected_loss_is_a_violation() -> Result<()> {
 
 #[tokio::test]
 #[ignore = "needs a binary with injected bugs: chaos-tests/planted-bugs.sh verify"]
+async fn stranded_message_is_a_violation() -> Result<()> {
+    let fixture = Fixture::start("invisible-forever").await?;
+    let totals = totals(&mut fixture.verify("--duration 10s").await?, 7).await?;
+    assert!(totals["lost"].as_u64() > Some(0), "{totals}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs a binary with injected bugs: chaos-tests/planted-bugs.sh verify"]
 async fn injected_reordering_is_a_violation() -> Result<()> {
     let fixture = Fixture::start("fifo-group-ignored").await?;
     let totals = totals(&mut fixture.verify("--duration 20s").await?, 7).await?;

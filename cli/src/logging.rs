@@ -16,6 +16,7 @@ use std::{io, thread};
 use clap::ValueEnum;
 use parking_lot::Mutex;
 use raftmq_broker::CorruptStateStore;
+use raftmq_ops::text::{escape_each_line, lines};
 use raftmq_proto::raftmq::Setting;
 use raftmq_proto::raftmq::setting::Source;
 use raftmq_raft_store::state_machine::applying_index;
@@ -27,8 +28,6 @@ use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
-
-use crate::output;
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -110,7 +109,7 @@ struct EscapedStderr;
 impl Write for EscapedStderr {
     /// The subscriber passes one complete line to each call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let text = output::lines([String::from_utf8_lossy(line).trim_end()]);
+        let text = lines([String::from_utf8_lossy(line).trim_end()]);
         io::stderr().write_all(text.as_bytes()).map(|()| line.len())
     }
 
@@ -142,7 +141,7 @@ pub fn dropped_lines() -> u64 {
 
 /// Prints text that is not a log line to standard error.
 pub fn print(text: &str) {
-    let text = output::escape_each_line(text);
+    let text = escape_each_line(text);
     match QUEUES.get() {
         // An error means that the process is already exiting.
         Some(queues) => drop(queues.priority.clone().write_all(text.as_bytes())),

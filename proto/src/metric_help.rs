@@ -70,10 +70,6 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     ("raftmq_fetched_bytes_total", "Bytes of segments and snapshots fetched from peers."),
     (
-        "raftmq_flush_sync",
-        "Whether this node flushes an entry to disk before it acknowledges the entry.",
-    ),
-    (
         "raftmq_half_message_age_seconds",
         "Age of the oldest undecided transactional message of the topic.",
     ),

@@ -27,6 +27,12 @@ macro_rules! time_arithmetic {
                 self.0.saturating_sub(earlier.0)
             }
 
+            /// Returns the time that follows this one by `duration_ms`, saturating at the maximum.
+            #[inline]
+            pub const fn saturating_add(self, duration_ms: u64) -> Self {
+                Self(self.0.saturating_add(duration_ms))
+            }
+
             /// Returns the time that precedes this one by `duration_ms`, saturating at 0.
             #[inline]
             pub const fn saturating_sub(self, duration_ms: u64) -> Self {

@@ -1,6 +1,6 @@
 //! The configuration of one Raft node.
 
-use crate::commit_log::{FatalHandler, FlushMode, Identity};
+use crate::commit_log::{FatalHandler, Identity};
 use crate::types::{Node, NodeId};
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -31,8 +31,6 @@ pub struct RaftConfig {
     pub remoting_port: u32,
     /// The addresses of this node's named listeners.
     pub listeners: Vec<raftmq_proto::raftmq::ListenerAddresses>,
-    /// Whether an append completes before or after `fdatasync`.
-    pub flush: FlushMode,
     /// The size at which this node, as leader, ends a log segment so that a new one starts.
     pub segment_bytes: u64,
     /// The interval between the leader's heartbeats.

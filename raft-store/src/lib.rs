@@ -27,7 +27,6 @@
 //! Append an entry to a local commit log and read it back:
 //!
 //! ```rust
-//! use raftmq_raft_store::FlushMode;
 //! use raftmq_raft_store::commit_log::{CommitLog, LogConfig, LogPosition, format};
 //!
 //! # #[tokio::main]
@@ -37,7 +36,6 @@
 //!     directory: directory.path().to_owned(),
 //!     node_id: 1,
 //!     group_hash: 7,
-//!     flush: FlushMode::Sync,
 //!     can_rejoin: false,
 //!     on_fatal: std::sync::Arc::new(|error| panic!("disk failure: {error}")),
 //! })?;
@@ -76,7 +74,7 @@ pub mod state_machine;
 pub mod timer;
 mod types;
 
-pub use commit_log::{Flush, FlushMode};
+pub use commit_log::Flush;
 pub use config::RaftConfig;
 pub use error::{MemberError, ProbeError};
 

@@ -12,7 +12,7 @@ use raftmq_raft_store::log_store::LogStore;
 use raftmq_raft_store::snapshot::SnapshotDirectory;
 use raftmq_raft_store::state::{Batch, StateStore};
 use raftmq_raft_store::state_machine::{Apply, SharedState, StateMachine};
-use raftmq_raft_store::{FlushMode, Reply, TypeConfig};
+use raftmq_raft_store::{Reply, TypeConfig};
 
 /// A minimal state machine; the suite checks only log positions and memberships.
 struct Counter(u64);
@@ -46,7 +46,6 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
             directory: directory.path().join("log"),
             node_id: 1,
             group_hash: 7,
-            flush: FlushMode::Sync,
             can_rejoin: false,
             on_fatal: Arc::new(|error| panic!("{error}")),
         })

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use raftmq_raft_store::FlushMode;
 use raftmq_raft_store::commit_log::format::FrameKind;
 use raftmq_raft_store::commit_log::{
     CommitLog, Identity, LogConfig, LogPosition, OpenError, VoteRecord, format, inspect,
@@ -20,7 +19,6 @@ fn config(directory: &Path) -> LogConfig {
         directory: directory.to_owned(),
         node_id: 1,
         group_hash: 7,
-        flush: FlushMode::Sync,
         can_rejoin: false,
         on_fatal: Arc::new(|error| panic!("{error}")),
     }
@@ -412,21 +410,22 @@ async fn file_lengths(config: LogConfig, body_bytes: usize) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn only_small_synchronous_flushes_use_preallocated_space() {
-    let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let [small, large, unsynced] = directories.each_ref().map(|directory| config(directory.path()));
-    let unsynced = LogConfig { flush: FlushMode::Async, ..unsynced };
-    for (config, body_bytes) in [(large, 40_000), (unsynced, 1000)] {
-        let frame_bytes = (format::FRAME_HEADER_BYTES + body_bytes) as u64;
-        let used = (1..=40).map(|count| format::SEGMENT_HEADER_BYTES + count * frame_bytes);
-        assert_eq!(file_lengths(config, body_bytes).await, used.collect::<Vec<_>>());
-    }
+async fn only_small_flushes_use_preallocated_space() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [small, large] = directories.each_ref().map(|directory| config(directory.path()));
+    let used = |body_bytes: usize, count: u64| {
+        format::SEGMENT_HEADER_BYTES + count * (format::FRAME_HEADER_BYTES + body_bytes) as u64
+    };
+    let expected: Vec<u64> = (1..=40).map(|count| used(40_000, count)).collect();
+    assert_eq!(file_lengths(large, 40_000).await, expected);
     let mut lengths = file_lengths(small, 1000).await;
     lengths.dedup();
     assert!(lengths.len() < 10, "most flushes must not extend the file: {lengths:?}");
     assert_eq!(lengths[0], 4096, "a new log must stay small");
-    let closed = |number: usize| std::fs::read(&segments(directories[number].path())[0]).unwrap();
-    assert!(closed(0) == closed(2), "a closed segment must not depend on preallocation");
+    let footer_bytes = |number: usize, body_bytes| {
+        segments(directories[number].path())[0].metadata().unwrap().len() - used(body_bytes, 40)
+    };
+    assert!(footer_bytes(0, 1000) <= footer_bytes(1, 40_000), "a closed segment keeps no zeros");
 }
 
 #[tokio::test]

@@ -252,7 +252,7 @@ impl Replica {
         let topic = self.topic(topic).ok()?;
         let queue = topic.queues.get(queue_id.index()).filter(|queue| queue.min < queue.max)?;
         let first = self.node.index_entry(topic.id, queue_id, queue.min).await?;
-        Some(self.node.to_wall(first.stored_at()).get())
+        Some(self.node.to_wall(first.stored_at).get())
     }
 
     /// Returns the store time of the first message at or after `from` in the queue of `progress`,
@@ -262,7 +262,7 @@ impl Replica {
         let store = self.node.raft.store();
         let first =
             state::first_index_entry(store, topic_id, queue_id, from.max(queue.min), queue.max);
-        first.map(|(_, entry)| self.node.to_wall(entry.stored_at()).get())
+        first.map(|(_, entry)| self.node.to_wall(entry.stored_at).get())
     }
 
     /// Returns the store time of the message before `offset` as Unix time in milliseconds, or 0 if
@@ -276,7 +276,7 @@ impl Replica {
         let store = self.node.raft.store();
         let last = offset.get().checked_sub(1).map(QueueOffset);
         let entry = last.and_then(|last| state::index_entry(store, topic_id, queue_id, last));
-        entry.map_or(0, |entry| self.node.to_wall(entry.stored_at()).get())
+        entry.map_or(0, |entry| self.node.to_wall(entry.stored_at).get())
     }
 
     /// Counts the messages before offset `end` that were stored within the last `period`. It blocks.
@@ -288,14 +288,12 @@ impl Replica {
         end: QueueOffset,
         period: Duration,
     ) -> u64 {
-        let since_ms = self.node.log_time().get().saturating_sub(period.as_millis() as u64);
+        let since = self.node.log_time().saturating_sub(period.as_millis() as u64);
         // An idle queue costs only a single index lookup.
-        if self.store_time_before(topic_id, queue_id, queue.max)
-            < self.node.to_wall(LogTime(since_ms)).get()
-        {
+        if self.store_time_before(topic_id, queue_id, queue.max) < self.node.to_wall(since).get() {
             return 0;
         }
-        let begin = state::offset_at(self.node.raft.store(), topic_id, queue_id, queue, since_ms);
+        let begin = state::offset_at(self.node.raft.store(), topic_id, queue_id, queue, since);
         end.distance_from(begin)
     }
 
@@ -325,9 +323,9 @@ impl Replica {
         let Some((topic_id, queue)) = self.retry_queue(&names::retry_topic(group)) else {
             return 0;
         };
-        let since_ms = self.node.log_time().get().saturating_sub(period.as_millis() as u64);
+        let since = self.node.log_time().saturating_sub(period.as_millis() as u64);
         let read_entries = move |store: &StateStore| {
-            let begin = state::offset_at(store, topic_id, QueueId(0), queue, since_ms);
+            let begin = state::offset_at(store, topic_id, QueueId(0), queue, since);
             let mut entries = Vec::new();
             let mut bytes = 0;
             state::index_entries(store, topic_id, QueueId(0), begin, queue.max, |_, entry| {

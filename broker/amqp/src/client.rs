@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raftmq_core::clients::traffic::ClientConnection;
 use raftmq_core::clients::{ClientOptions, Profile};
-use raftmq_core::request::{AuthContext, RequestContext, RequestError, RequestName, Resources};
+use raftmq_core::request::{AuthContext, RequestContext, RequestError, RequestName, operation};
 use raftmq_core::service::{BrokerGroupId, Service};
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ClientKey;
@@ -20,9 +20,9 @@ use crate::dispositions::Dispositions;
 use crate::error::{classify, is_transient};
 use crate::protocol::{Condition, Connection, DestinationKind, Error, LinkId, Open};
 
-pub(crate) const OPEN: RequestName = RequestName::Method("open_connection");
-pub(crate) const SEND: RequestName = RequestName::Method("send_message");
-pub(crate) const CONSUME: RequestName = RequestName::CONSUME_DERIVED;
+pub(crate) const OPEN: RequestName = operation::OPEN_CONNECTION.request();
+pub(crate) const SEND: RequestName = operation::SEND_MESSAGE.request();
+pub(crate) const CONSUME: RequestName = operation::CONSUME_DERIVED.request();
 
 /// The timeout of one request. It covers an election.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -126,20 +126,11 @@ impl Client {
         RequestContext { access: self.access(request), connection, ..context }
     }
 
-    /// Authorizes `request` on `topic` against every acknowledged change to users. It precedes a change
-    /// of the catalog or a claim, for which the service itself checks no permission.
-    ///
-    /// # Errors
-    /// Fails if the user lacks the permission, or if this node does not catch up with its leader in time.
-    pub(crate) async fn confirm_permission(
-        &self,
-        request: RequestName,
-        topic: &str,
-    ) -> Result<(), RequestError> {
-        if self.access.user.is_some() {
-            self.service.catch_up(Instant::now() + REQUEST_TIMEOUT).await?;
-        }
-        self.service.authorize(&self.access(request), Resources::topic(topic))
+    /// Returns the context of a claim or of a change of the catalog, which needs the permission of `request` on `topic`.
+    pub(crate) fn context_for(&self, request: RequestName, topic: &str) -> RequestContext {
+        let mut context = self.context(request);
+        context.access.for_topic = Some(topic.into());
+        context
     }
 
     /// Returns the home broker group, and the context for a claim there. If it is another broker group, the

@@ -42,9 +42,8 @@ pub(crate) async fn resolve(
         let kind = client.temporaries.lock().get(name).copied().unwrap_or_default();
         placement.get_or_insert_default().destination_kind = kind;
     } else if placement.is_none() {
-        client.confirm_permission(request, name).await?;
         let define = Define::Topic { name: name.clone(), is_topic: destination.is_topic() };
-        Box::pin(define.execute(client)).await?;
+        Box::pin(define.execute(client, client.context_for(request, name))).await?;
         placement = service.placement(name);
     }
     let placement = placement.ok_or_else(|| not_found(destination))?;
@@ -90,8 +89,7 @@ fn kind_of(is_topic: bool) -> DestinationKind {
     if is_topic { DestinationKind::Topic } else { DestinationKind::Queue }
 }
 
-/// A change of the catalog that [`Client::confirm_permission`] has authorized. It succeeds if it is
-/// already made.
+/// A change of the catalog, which succeeds if it is already made.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Define {
     /// Creates a JMS destination if the settings allow that, and otherwise only makes the catalog current.
@@ -105,8 +103,11 @@ pub(crate) enum Define {
 
 impl Define {
     /// Makes the change, and waits until this node has applied it.
-    pub(crate) async fn execute(self, client: &Client) -> Result<(), Error> {
-        let context = client.context(OPEN);
+    pub(crate) async fn execute(
+        self,
+        client: &Client,
+        context: RequestContext,
+    ) -> Result<(), Error> {
         client.service.call(&context, &self).await?;
         Ok(client.service.catch_up(context.deadline).await?)
     }

@@ -15,6 +15,7 @@ use raftmq_core::request::compression::Conversion;
 use raftmq_core::request::{RequestContext, RequestError};
 use raftmq_core::service::BrokerGroupId;
 use raftmq_env::sync::Mutex;
+use raftmq_proto::time::WallTime;
 use raftmq_state::RENEWAL_MS;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -54,7 +55,7 @@ pub(crate) enum Ending {
 struct Unsettled {
     origin: Arc<Origin>,
     receipt_handle: String,
-    expires_at_ms: u64,
+    expires_at: WallTime,
     generation: Option<Generation>,
 }
 
@@ -167,8 +168,8 @@ impl Consumer {
                     Outcome::Accepted => Settlement::Ack,
                     Outcome::Released => Settlement::Release,
                     Outcome::Failed => Settlement::Fail,
-                    _ if (1..=self.client.service.wall_time().get())
-                        .contains(&delivery.expires_at_ms) =>
+                    _ if (WallTime(1)..=self.client.service.wall_time())
+                        .contains(&delivery.expires_at) =>
                     {
                         Settlement::Ack
                     }
@@ -374,6 +375,7 @@ impl Fetcher<'_> {
             holder: Holder::Claim(self.subscription.owner.clone()),
             attempt_hash,
             one_per_message_group: false,
+            client_filters_tags: false,
             message_bytes_max: None,
         };
         let started = Instant::now();
@@ -440,14 +442,14 @@ impl Fetcher<'_> {
         let mut pending = VecDeque::new();
         let mut records = Vec::new();
         for Delivered { placed, receipt_handle, attempt, is_redelivered, .. } in messages {
-            let expires_at_ms = match &placed.message.extension {
+            let expires_at = match &placed.message.extension {
                 Some(extension) if !placed.is_dead_letter => extension.expires_at_ms,
                 _ => 0,
             };
             pending.push_back(Unsettled {
                 origin: origin.clone(),
                 receipt_handle,
-                expires_at_ms,
+                expires_at: WallTime(expires_at),
                 generation: placed.message.message_group.is_some().then_some(generation),
             });
             records.push((placed.message, attempt - 1 + u32::from(is_redelivered)));

@@ -310,7 +310,7 @@ impl Worker {
         let sender = Sender {
             origin_hash: client.origin_hash,
             has_unique_ids: client.is_jms(),
-            now_ms: client.service.wall_time().get(),
+            now: client.service.wall_time(),
             born_host: &client.address,
             store_host: &client.service.config().client_advertise,
         };

@@ -42,7 +42,6 @@ impl Subscription {
         source: &Source,
     ) -> Result<Self, Error> {
         let topic = &source.destination.name;
-        client.confirm_permission(CONSUME, topic).await?;
         let filter = parse_filter(client, source).await?;
         let owner = format!("{}{OWNER_SEPARATOR}{:016x}", &*client.key, rand::random::<u64>());
         let is_durable = source.is_durable;
@@ -61,7 +60,9 @@ impl Subscription {
             remove_if_changed(client, &group, &binding).await?;
         }
         if !names::is_ephemeral(&group) && client.service.group_id(&group).is_err() {
-            Define::Group(Protobuf(binding.clone())).execute(client).await?;
+            Define::Group(Protobuf(binding.clone()))
+                .execute(client, client.context_for(CONSUME, topic))
+                .await?;
         }
         Ok(Self { group, binding, filter, owner, is_durable })
     }
@@ -84,7 +85,8 @@ impl Subscription {
             group_settings: Some(wire::GroupSettings::of_binding(self.binding.clone())),
             topic_settings: None,
         };
-        let claimed = client.service.claim(broker_group, &client.context(OPEN), command).await;
+        let context = client.context_for(CONSUME, &self.binding.topic);
+        let claimed = client.service.claim(broker_group, &context, command).await;
         claimed.map_err(|error| failure("join", &self.group, error))
     }
 }
@@ -207,7 +209,6 @@ pub(crate) async fn find(
 
 /// Deletes a durable subscription, unless it has a consumer.
 pub(crate) async fn unsubscribe(client: &Client, group: &str, topic: &str) -> Result<(), Error> {
-    client.confirm_permission(CONSUME, topic).await?;
     let service = &client.service;
     // A consumer's node may already know that a move has ended, and hold its claim only in the target.
     let broker_groups =
@@ -219,10 +220,13 @@ pub(crate) async fn unsubscribe(client: &Client, group: &str, topic: &str) -> Re
         let claim =
             wire::Claim { group: group.to_owned(), is_exclusive: true, ..Default::default() };
         let command = wire::AcquireClaim { claim: Some(claim), ..Default::default() };
-        let claimed = service.claim(broker_group, &client.context(OPEN), command).await;
+        let claimed =
+            service.claim(broker_group, &client.context_for(CONSUME, topic), command).await;
         claims.push(claimed.map_err(|error| failure("delete", group, error))?);
     }
-    Define::DeleteGroup(group.to_owned()).execute(client).await?;
+    Define::DeleteGroup(group.to_owned())
+        .execute(client, client.context_for(CONSUME, topic))
+        .await?;
     if service.may_audit(&client.access) {
         tracing::info!(target: "audit", user = client.key.user(), from = %client.access.from, group, "unsubscribed");
     }

@@ -16,7 +16,7 @@ use futures::FutureExt;
 use raftmq_core::commit::{self, Commit, Outcome};
 use raftmq_core::consume::{Ack, Settlement};
 use raftmq_core::produce::SendMessages;
-use raftmq_core::request::{RequestError, RequestName};
+use raftmq_core::request::{RequestError, operation};
 use raftmq_core::service::BrokerGroupId;
 use raftmq_transport::RequestPermit;
 use tokio::time::{Instant, sleep};
@@ -233,7 +233,7 @@ async fn execute(
         let request = &commit;
         let call = || {
             async move {
-                let context = client.context(RequestName::COMMIT_DERIVED);
+                let context = client.context(operation::COMMIT_DERIVED.request());
                 client.service.commit(&context, request, previous).await
             }
             .boxed()

@@ -179,11 +179,11 @@ fn validate(
         )));
     }
     if let Some(user) = entry.user() {
-        let now_ms = node.log_time().get();
+        let now = node.log_time();
         let stored = wire::UserRecord {
             revision: crate::effects::user_revision(user, entry.revision),
-            created_ms: now_ms,
-            changed_ms: now_ms,
+            created_ms: now.get(),
+            changed_ms: now.get(),
             ..user.clone()
         };
         if !Arc::make_mut(users).put(stored) {

@@ -91,7 +91,7 @@ function showNode(brokerGroup, member) {
     ...(node ? [
       node.zone && [t('Zone'), node.zone], ...LOAD_COLUMNS.map(({ title, cell }) => [title, cell(member)]),
       [t('Version'), node.version], [t('Data directory'), code(node.data_dir)], [t('Disk used'), disk(member)], [t('Log size'), bytes(node.log_bytes)],
-      [t('Flush mode'), code(node.flush)], [t('Raft term'), number(node.term)], [t('Last log index'), number(node.last_log_index)],
+      [t('Raft term'), number(node.term)], [t('Last log index'), number(node.last_log_index)],
       [t('Commit index'), number(node.commit_index)], [t('Applied index'), number(node.applied_index)],
       node.certificate_ends_ms > 0 && [t('Certificate expires'), time(node.certificate_ends_ms)],
     ] : []),

@@ -125,7 +125,6 @@ export default {
   'Filters': '筛选',
   'First offset': '起始位点',
   'First steps': '开始使用',
-  'Flush mode': '刷盘方式',
   'Follower': 'Follower',
   'For example: {0}': '例如：{0}',
   'HTTP API': 'HTTP API',

@@ -35,7 +35,8 @@ use tonic::Status;
 use crate::Console;
 use crate::error::error_response;
 use raftmq_admin::service as admin_api;
-use raftmq_core::request::{AuthContext, RequestName, Resources};
+use raftmq_admin::service::operations;
+use raftmq_core::request::{AuthContext, Operation, Resources};
 use raftmq_core::service::Service;
 
 /// The lifetime of a browser session.
@@ -46,8 +47,8 @@ const USER_SESSIONS_MAX: usize = 32;
 /// The maximum size of a sign-in request. It is small because the request is unauthenticated.
 const SIGN_IN_BYTES_MAX: usize = 4 << 10;
 
-/// The admin API method whose permission stands for signing in and for describing the session.
-const SESSION_PERMISSION: &str = "cluster_status";
+/// The operation whose permission stands for signing in and for describing the session.
+const SESSION_PERMISSION: &Operation = operations::CLUSTER_STATUS;
 
 const STATISTICS_ONLY: &str = "access control is disabled, so this port serves only statistics; use \
                             the command line, or set require_auth = true and sign in";
@@ -116,14 +117,14 @@ impl Sessions {
 pub(super) async fn authenticate(
     console: &Console,
     parts: &Parts,
-    permission: &'static str,
+    operation: &'static Operation,
 ) -> Result<AuthContext, Status> {
     let service = &console.service;
     let headers = &parts.headers;
     if parts.method != Method::GET && is_cross_site(headers) {
         return Err(Status::permission_denied("cross-site requests are not allowed"));
     }
-    let request = RequestName::Method(permission);
+    let request = operation.request();
     let connection = parts.extensions.get::<ConnectionInfo>();
     let from = connection.map(|connection| connection.address.ip().to_canonical());
     let from = from.unwrap_or(AuthContext::default().from);
@@ -131,7 +132,7 @@ pub(super) async fn authenticate(
         let config = service.config();
         let is_local =
             (config.open_console || is_loopback(&config.http_listen)) && !is_forwarded(headers);
-        return if is_local || request.reads_metadata_only() {
+        return if is_local || operation.reads_metadata_only() {
             Ok(AuthContext { from, request, ..AuthContext::default() })
         } else {
             Err(Status::permission_denied(STATISTICS_ONLY))
@@ -231,21 +232,20 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
     // Without access control, only local requests may make changes. Test for that with
     // `create_user`, which is refused to all others.
     let may_change = service.settings().require_auth()
-        || authenticate(&console, &parts, "create_user").await.is_ok();
+        || authenticate(&console, &parts, operations::CREATE_USER).await.is_ok();
     // Only a name server returns the routes of all broker groups.
     let endpoint = match &service.config().name_servers[..] {
         [] => service.config().client_advertise.to_string(),
         name_servers => name_servers.join(","),
     };
-    let may = |method| {
-        let access = AuthContext { request: RequestName::Method(method), ..access.clone() };
-        may_change && service.is_authorized(&access, Resources::default())
+    let may = |operation| {
+        may_change && service.has_permission(&access, (operation, Resources::default()))
     };
     let session = json!({
         "user": access.user.as_deref(),
         "may_change": may_change,
-        "may_change_cluster": may("move_topic"),
-        "may_manage_users": may("list_users"),
+        "may_change_cluster": may(operations::MOVE_TOPIC),
+        "may_manage_users": may(operations::LIST_USERS),
         "sees_cluster": service.visibility(&access).sees_cluster(),
         "cluster": service.config().cluster,
         "broker_group": service.config().broker_group,

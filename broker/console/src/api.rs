@@ -30,7 +30,7 @@ use tonic::codegen::{Service, http};
 
 use crate::error::error_response;
 use crate::handlers::{ConsoleHandler, client_key};
-use crate::routes::{BROKER_GROUP_PARAMETER, HttpRoute, ROUTES, has_raw_body, method};
+use crate::routes::{self, BROKER_GROUP_PARAMETER, HttpRoute, has_raw_body, method};
 use crate::{Console, access, openapi};
 use raftmq_admin::client_error::{client_code, to_status};
 use raftmq_admin::handlers::MESSAGE_BYTES_MAX;
@@ -40,6 +40,7 @@ use raftmq_core::admission::memory::{
     MESSAGE_OVERHEAD_BYTES, RequestPermit, ResponsePermit, parsed_json_bytes,
     request_budget_exceeded, response_budget_exceeded,
 };
+use raftmq_core::request::Operation;
 
 /// The maximum size of a JSON request body. The raw body of a message to send is limited by
 /// `BODY_BYTES_MAX` instead.
@@ -50,10 +51,6 @@ const ENCODED_BYTES_MAX: usize = raftmq_proto::limits::BODY_BYTES_MAX + (4 << 20
 /// that received messages are never dropped.
 const MESSAGE_RESPONSES: [&str; 3] =
     ["PeekMessagesResponse", "FindMessagesResponse", "ReceiveResponse"];
-/// The methods of producers and consumers, which count in the request metrics. The permission of
-/// their routes is the name of the equivalent gRPC request.
-const CLIENT_METHODS: [&str; 5] =
-    ["Send", "Receive", "Acknowledge", "CommitTransaction", "RecallDelayed"];
 /// The size up to which a protobuf-encoded response is converted to JSON without a worker.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
@@ -65,16 +62,12 @@ pub(super) fn routes() -> Vec<HttpRoute<Console>> {
         HttpRoute::new("POST", "/v1/session", access::sign_in),
         HttpRoute::new("DELETE", "/v1/session", access::sign_out),
     ];
-    for (verb, path, name, permission) in ROUTES {
-        let route = Arc::new(Route {
-            method: method(name),
-            grpc_path: format!("/raftmq.v1.{name}").parse().expect("the gRPC path is valid"),
-            permission,
-        });
+    for (kind, row) in routes::all() {
+        let route = Arc::new(Route::new(kind, row));
         let handler = move |State(console): State<Console>, params: Params, request: Request| {
             handle_request(route, console, params, request)
         };
-        routes.push(HttpRoute::new(verb, path, handler));
+        routes.push(HttpRoute::new(row.verb, row.path, handler));
     }
     routes
 }
@@ -94,7 +87,8 @@ type Params = Result<RawPathParams, RawPathParamsRejection>;
 struct Route {
     method: MethodDescriptor,
     grpc_path: PathAndQuery,
-    permission: &'static str,
+    operation: &'static Operation,
+    kind: routes::Kind,
 }
 
 async fn handle_request(
@@ -109,9 +103,9 @@ async fn handle_request(
     };
     let started = std::time::Instant::now();
     let result = route.execute(&console, &params, request).await;
-    if CLIENT_METHODS.contains(&route.method.name()) {
+    if route.kind == routes::Kind::Messaging {
         let code = result.as_ref().err().map_or("ok", |status| client_code(status).as_str_name());
-        console.service.record_request("http", route.permission, code, started.elapsed());
+        console.service.record_request("http", route.operation.name, code, started.elapsed());
     }
     match result {
         Ok((body, response_permit)) => {
@@ -127,6 +121,11 @@ async fn handle_request(
 }
 
 impl Route {
+    fn new(kind: routes::Kind, row: raftmq_admin::service::Route) -> Self {
+        let grpc_path = PathAndQuery::from_static(row.grpc_path);
+        Self { method: method(row.grpc_path), grpc_path, operation: row.operation, kind }
+    }
+
     /// Executes the request and returns the JSON response body with the permit for its memory.
     async fn execute(
         &self,
@@ -136,7 +135,7 @@ impl Route {
     ) -> Result<(Vec<u8>, Arc<ResponsePermit>), Status> {
         let service = &console.service;
         let (parts, body) = request.into_parts();
-        let mut access = access::authenticate(console, &parts, self.permission).await?;
+        let mut access = access::authenticate(console, &parts, self.operation).await?;
         service.confirm_users(&mut access).await.map_err(|error| to_status(&error))?;
         let address = parts.extensions.get::<ConnectionInfo>().map(|connection| connection.address);
         let response_permit = service.response_permit(address, &client_key(&access));
@@ -166,12 +165,12 @@ impl Route {
         }
 
         let path = self.grpc_path.clone();
-        let response = match self.method.parent_service().name() {
-            "Admin" => {
+        let response = match self.kind {
+            routes::Kind::Admin => {
                 let admin = Replica::new(service).into_admin_service(AdminOrigin::Client(access));
                 call(AdminGrpcServer::new(admin.cluster_wide()), path, message).await?
             }
-            _ => {
+            routes::Kind::Statistics | routes::Kind::Messaging => {
                 let is_from_browser = parts.headers.contains_key(header::ORIGIN);
                 let handler = ConsoleHandler::new(
                     console.clone(),
@@ -407,9 +406,8 @@ impl Decoder for PassthroughCodec {
 /// Decodes `query` and `body` as a request for every route, for the fuzzer.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(query: &str, body: &Bytes) {
-    for (_, _, name, permission) in ROUTES {
-        let grpc_path = PathAndQuery::from_static("/");
-        let route = Route { method: method(name), grpc_path, permission };
+    for (kind, row) in routes::all() {
+        let route = Route::new(kind, row);
         let _ = route.build_message([], query, body.clone()).map(|message| message.encode_to_vec());
     }
 }
@@ -420,7 +418,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use raftmq_core::request::RequestName;
+
+    fn method(name: &str) -> MethodDescriptor {
+        super::method(&format!("/raftmq.v1.{name}"))
+    }
 
     #[test]
     fn every_admin_method_except_backups_has_a_route() {
@@ -431,16 +432,13 @@ mod tests {
             let is_excluded =
                 admin_method.is_server_streaming() || excluded.contains(&admin_method.name());
             assert!(
-                is_excluded || ROUTES.iter().any(|route| route.2 == name),
+                is_excluded
+                    || routes::all().iter().any(|(_, route)| route.grpc_path.ends_with(&name)),
                 "{name} has no route"
             );
         }
-        for (_, path, name, permission) in ROUTES {
-            assert!(
-                RequestName::Method(permission).lookup_permission().is_some(),
-                "{path} needs {permission}"
-            );
-            let input = method(name).input();
+        for (_, raftmq_admin::service::Route { path, grpc_path, .. }) in routes::all() {
+            let input = super::method(grpc_path).input();
             let mut params = path.split(['{', '}']).skip(1).step_by(2);
             assert!(params.all(|param| input.get_field_by_name(param).is_some()), "{path}");
         }

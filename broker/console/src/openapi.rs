@@ -8,7 +8,8 @@ use axum::http::{HeaderName, header};
 use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
-use crate::routes::{BROKER_GROUP_PARAMETER, ROUTES, has_raw_body, method};
+use crate::routes::{self, BROKER_GROUP_PARAMETER, has_raw_body, method};
+use raftmq_admin::service::Route;
 
 const ABOUT: &str = "Request fields may also be passed as query parameters: use a dot for a nested \
                      field (`scan.tags=paid`), and repeat the parameter for a list. Responses cover \
@@ -27,13 +28,13 @@ fn build_document() -> Value {
     let error_schema = json!({ "type": "object", "properties": { "error": error } });
     let mut paths = Map::new();
     let mut schemas = BTreeMap::from([("Error".to_owned(), error_schema)]);
-    for (verb, path, name, permission) in ROUTES {
-        let method = method(name);
+    for (_, Route { verb, path, grpc_path, operation }) in routes::all() {
+        let method = method(grpc_path);
         let input = method.input();
         let output = method.output();
         let in_path: Vec<_> = path.split(['{', '}']).skip(1).step_by(2).collect();
         let is_in_body =
-            |name: &str| *verb != "GET" && !has_raw_body(&input) && !in_path.contains(&name);
+            |name: &str| verb != "GET" && !has_raw_body(&input) && !in_path.contains(&name);
         let fields =
             input.fields().filter(|field| !is_in_body(field.name()) && field.name() != "body");
         let parameters = fields.flat_map(|field| parameters(&field, &in_path, &mut schemas));
@@ -47,7 +48,7 @@ fn build_document() -> Value {
         let mut operation = json!({
             "operationId": method.name(),
             "description": comment(&method.parent_file(), method.path()),
-            "x-permission": permission,
+            "x-permission": operation.name,
             "parameters": parameters,
             "responses": {
                 "200": { "description": "Success.", "content": content(reference(&output, &mut schemas)) },
@@ -60,11 +61,11 @@ fn build_document() -> Value {
         if has_raw_body(&input) {
             let bytes = json!({ "*/*": { "schema": {} } });
             operation["requestBody"] = json!({ "required": true, "content": bytes });
-        } else if *verb != "GET" {
+        } else if verb != "GET" {
             let content = content(reference(&input, &mut schemas));
             operation["requestBody"] = json!({ "content": content });
         }
-        let operations = paths.entry(*path).or_insert_with(|| json!({}));
+        let operations = paths.entry(path).or_insert_with(|| json!({}));
         operations[verb.to_lowercase()] = operation;
     }
     json!({
@@ -180,8 +181,8 @@ mod tests {
         const PAGE: &str = "docs/reference/http-api.md";
         const MARKER: &str = "<!-- The rest of this page is generated from the route table. -->\n";
         let mut table = String::from("\n| method | path | description |\n|---|---|---|\n");
-        for (verb, path, name, _) in ROUTES {
-            let method = method(name);
+        for (_, Route { verb, path, grpc_path, .. }) in routes::all() {
+            let method = method(grpc_path);
             let about = comment(&method.parent_file(), method.path());
             let summary = about.split(". ").next().unwrap().trim_end_matches('.');
             table += &format!("| {verb} | `{path}` | {summary}. |\n");
@@ -211,8 +212,8 @@ mod tests {
         let properties =
             parameters.iter().find(|parameter| parameter["name"] == "properties").unwrap();
         assert_eq!(properties["style"], "deepObject");
-        for (verb, path, ..) in ROUTES {
-            let about = &description["paths"][*path][verb.to_lowercase()]["description"];
+        for (_, Route { verb, path, .. }) in routes::all() {
+            let about = &description["paths"][path][verb.to_lowercase()]["description"];
             // Require a lowercase letter, so that a comment that only lists error codes, such as
             // `NOT_FOUND`, does not count as a description.
             assert!(about.as_str().unwrap().contains(char::is_lowercase), "{verb} {path}");

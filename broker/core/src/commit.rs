@@ -1,6 +1,8 @@
 //! Local transactions, which acknowledge and send with one command. Unlike a half message, such a
 //! transaction stores nothing before its commit. Its sends to other broker groups pass through `outbox`.
 
+use std::collections::BTreeSet;
+
 use raftmq_env::time::Instant;
 use raftmq_proto::names::{self, shell_quote};
 use raftmq_proto::raftmq as wire;
@@ -14,9 +16,10 @@ use crate::node::Node;
 use crate::node::placement::{BrokerGroupId, Placement};
 use crate::outbox;
 use crate::produce::{SendMessages, count_discarded};
+use crate::request::operation::{ACK_MESSAGE, CONSUME_DERIVED, SEND_MESSAGE};
 use crate::request::{
-    BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError, Resources,
-    TopicAccess, handle,
+    BrokerRequest, HandleError, HandlerFuture, Operation, Permission, RequestContext, RequestError,
+    Resources, TopicAccess, handle,
 };
 
 /// The maximum size of a transaction in bytes.
@@ -28,8 +31,8 @@ const ID_BYTES_MAX: usize = 128;
 /// A request to acknowledge deliveries and to store messages atomically. Use `Service::commit` to send it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Commit {
-    /// An ID that is unique among the user's transactions. A retry within the deduplication window succeeds
-    /// without an effect.
+    /// An ID that is unique among the user's transactions with the same topics. A retry within the deduplication
+    /// window succeeds without an effect.
     pub id: String,
     /// The messages to store.
     pub sends: Vec<SendMessages>,
@@ -68,6 +71,13 @@ impl BrokerRequest for Commit {
         Resources { topic: self.topics().next(), group: None }
     }
 
+    fn permissions(&self, commit: &'static Operation) -> Vec<Permission<'_>> {
+        let ack = if commit.has_derived_group { CONSUME_DERIVED } else { ACK_MESSAGE };
+        let sends = self.sends.iter().flat_map(|send| send.permissions(SEND_MESSAGE));
+        let acks = self.acks.iter().flat_map(|part| part.permissions(ack));
+        [(commit, Resources::default())].into_iter().chain(sends).chain(acks).collect()
+    }
+
     fn topic_access(&self) -> Option<TopicAccess> {
         Some(TopicAccess::Consume)
     }
@@ -97,6 +107,7 @@ impl BrokerRequest for Commit {
         let sent_bytes: usize = sizes.map(|bytes| bytes.max(OPERATION_BYTES_MIN)).sum();
         let ack_count: usize = self.acks.iter().map(|ack| ack.receipt_handles.len()).sum();
         check_size(sent_bytes + ack_count * OPERATION_BYTES_MIN)?;
+        self.acks.iter().try_for_each(|ack| ack.validate(node))?;
         self.sends.iter().try_for_each(|send| send.validate(node))
     }
 
@@ -106,10 +117,8 @@ impl BrokerRequest for Commit {
         caller: &'a RequestContext,
     ) -> HandlerFuture<'a, Self::Response> {
         Box::pin(async move {
-            let header = wire::CommitHeader {
-                id: caller.key_for(&self.id).to_string().into(),
-                ..Default::default()
-            };
+            let header =
+                wire::CommitHeader { id: self.identity(node, caller).into(), ..Default::default() };
             let error = match self.propose_until_stable(node, caller, &header).await {
                 Ok(()) => return Ok(Outcome::Committed),
                 Err(HandleError::Rejected(error)) => error,
@@ -136,6 +145,17 @@ impl Commit {
     pub(crate) fn topics(&self) -> impl Iterator<Item = &str> {
         let acknowledged = self.acks.iter().map(|ack| ack.topic.as_str());
         acknowledged.chain(self.sends.iter().map(|send| send.topic.as_str()))
+    }
+
+    /// Returns the value by which a retry is recognized. It covers the ID, the user and the topics.
+    fn identity(&self, node: &Node, caller: &RequestContext) -> String {
+        let key = caller.key_for(&self.id).to_string();
+        // LEVEL 1: Version 0.3.0 may execute a retry, and ignores the topics.
+        if node.raft.feature_level() < 2 {
+            return key;
+        }
+        let topics = Vec::from_iter(BTreeSet::from_iter(self.topics()));
+        format!("{key}\0{:016x}", command::key_hash(&topics.join("\0")))
     }
 
     /// Replaces an error that a move has caused. During a move, a broker group can lack a topic that the

@@ -15,7 +15,6 @@ use std::time::Duration;
 use raftmq_proto::limits::{BODY_BYTES_DEFAULT, BODY_BYTES_MAX, DELAY_LEVELS_MAX};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::signature::Credentials;
-pub use raftmq_raft_store::FlushMode;
 use raftmq_transport::{NamedListener, is_loopback};
 pub use raftmq_transport::{Plaintext, Tls};
 
@@ -188,9 +187,9 @@ macro_rules! broker_settings {
             => plaintext: Option<Plaintext> = None;
 
         flush("MODE"): Flush,
-            "Flush mode: acknowledge a message once a quorum has it on disk (sync) or in memory \
-             (async)"
-            => flush: FlushMode = FlushMode::Sync;
+            "Deprecated: the broker always flushes a message on a quorum before it acknowledges it, \
+             and treats async as sync"
+            => is_async_flush_configured: bool = false;
 
         segment_size("SIZE"): SizeSetting,
             "Size at which a commit log segment is closed, capped at 256MiB and at 1/64 of the disk size"
@@ -523,7 +522,8 @@ impl Config {
             self.tiered_storage_url.iter().map(|url| ("tiered_storage_url", url.clone()));
         let settings = [
             ("name_servers", name_servers.join(",")),
-            ("flush", self.flush.as_str().to_owned()),
+            // LEVEL 1: version 0.3.0 reports a difference if this setting is missing.
+            ("flush", "sync".to_owned()),
             ("segment_size", size_text(self.segment_bytes)),
             ("founder", self.founder.clone()),
             (

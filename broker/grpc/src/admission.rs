@@ -26,8 +26,11 @@ use tonic::server::NamedService;
 use crate::codes;
 use crate::messaging::MessagingService;
 use raftmq_core::admission::memory::{RequestPermit, ResponsePermit, request_budget_exceeded};
-use raftmq_core::request::{RequestError, RequestName};
+use raftmq_core::request::{Operation, RequestError, operation};
 use raftmq_core::service::Service as BrokerService;
+
+/// The operation under which a failed authentication is logged. The method sets its own afterwards.
+const GRPC_CALL: &Operation = &Operation { name: "gRPC call", ..*operation::UNKNOWN };
 
 /// The maximum size of a send request in bytes: 16 MiB of messages plus encoding overhead.
 const SEND_BYTES_MAX: usize = 17 << 20;
@@ -104,8 +107,7 @@ impl Service<http::Request<Body>> for AdmissionLayer {
             // cheap to reject.
             let signed = || SignedRequest::from_headers(headers);
             let access = {
-                let mut access =
-                    pin!(broker.authenticate(RequestName::Method("gRPC call"), connection, signed));
+                let mut access = pin!(broker.authenticate(GRPC_CALL.request(), connection, signed));
                 match futures::poll!(&mut access) {
                     Poll::Ready(access) => access,
                     // Authentication is throttled, and the body keeps arriving in the meantime.

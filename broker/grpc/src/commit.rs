@@ -16,7 +16,7 @@ use raftmq_core::commit::{Commit, Outcome};
 use raftmq_core::consume::Ack;
 use raftmq_core::log::Record;
 use raftmq_core::produce::SendMessages;
-use raftmq_core::request::{RequestContext, RequestError};
+use raftmq_core::request::{RequestContext, RequestError, operation};
 use raftmq_core::service::Service;
 
 impl StatusResponse for wire::CommitTransactionResponse {
@@ -32,7 +32,7 @@ impl TransactionService for MessagingService {
         request: Request<wire::CommitTransactionRequest>,
     ) -> Result<Response<wire::CommitTransactionResponse>, Status> {
         let reservation = RequestPermit::from_request(&request);
-        self.handle_unary("commit_transaction", request, async |caller, request| {
+        self.handle_unary(operation::COMMIT_TRANSACTION, request, async |caller, request| {
             let bytes = commit_overhead_bytes(&request);
             if reservation.as_ref().is_some_and(|reservation| !reservation.add(bytes)) {
                 return Err(request_budget_exceeded());

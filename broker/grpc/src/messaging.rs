@@ -31,8 +31,8 @@ use raftmq_core::consume::{
 use raftmq_core::log::Record;
 use raftmq_core::produce::{EndTransaction, Recall, Resolution, SendMessages, Stored};
 use raftmq_core::request::{
-    AuthContext, BrokerRequest, InvalidMessage, RequestContext, RequestError, RequestName,
-    Resources,
+    AuthContext, BrokerRequest, InvalidMessage, Operation, RequestContext, RequestError, Resources,
+    operation,
 };
 use raftmq_core::service::Service;
 
@@ -97,7 +97,7 @@ impl MessagingService {
     /// Returns an error if the client ID is missing or too long.
     pub(super) fn context<T>(
         &self,
-        method: &'static str,
+        method: &'static Operation,
         request: &Request<T>,
     ) -> Result<RequestContext, RequestError> {
         let metadata = request.metadata();
@@ -121,8 +121,9 @@ impl MessagingService {
             address: address.map_or_else(String::new, |address| address.to_string()),
             connection: connection.map(|info| ClientConnection::new("grpc", info)),
             deadline: Instant::now() + timeout(metadata),
-            access: AuthContext { request: RequestName::Method(method), ..access },
+            access: AuthContext { request: method.request(), ..access },
             reads_own_log: false,
+            consumes_in_place: false,
         })
     }
 
@@ -140,7 +141,7 @@ impl MessagingService {
     /// becomes a status in the response body.
     pub(super) async fn handle_unary<Q, A, F>(
         &self,
-        method: &'static str,
+        method: &'static Operation,
         request: Request<Q>,
         handler: impl FnOnce(RequestContext, Q) -> F,
     ) -> Result<Response<A>, Status>
@@ -155,7 +156,7 @@ impl MessagingService {
             Ok(caller) => handler(caller, request.into_inner()).await,
             Err(error) => Err(error),
         };
-        record_outcome(&self.service, method, started, result.as_ref().err());
+        record_outcome(&self.service, method.name, started, result.as_ref().err());
         let response =
             result.unwrap_or_else(|error| A::default().with_status(codes::status(&error)));
         Ok(match permit.reserve_unless_small(response.encoded_len()).await {
@@ -401,7 +402,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let shape = shape(&request);
         let listener = ConnectionInfo::listener_of(&request).map(str::to_owned);
         let metadata = request.metadata().clone();
-        self.handle_unary("query_route", request, async |caller, request| {
+        self.handle_unary(operation::QUERY_ROUTE, request, async |caller, request| {
             let topic = request.topic.clone().unwrap_or_default();
             let (group, found) = self.route(&caller, &topic, listener.as_deref()).await?;
             // A client sends heartbeats only along its routes, and the topic's broker groups need them.
@@ -429,7 +430,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let shape = shape(&request);
         let listener = ConnectionInfo::listener_of(&request).map(str::to_owned);
         let metadata = request.metadata().clone();
-        self.handle_unary("query_assignment", request, async |caller, request| {
+        self.handle_unary(operation::QUERY_ASSIGNMENT, request, async |caller, request| {
             let names = [&request.topic, &request.group]
                 .map(|resource| qualified_name(&caller, resource.as_ref()));
             let subject = Resources::topic_and_group(&names[0], &names[1]);
@@ -465,8 +466,10 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::HeartbeatRequest>,
     ) -> GrpcResult<v2::HeartbeatResponse> {
-        self.handle_unary("heartbeat", request, |caller, request| self.heartbeat(caller, request))
-            .await
+        self.handle_unary(operation::HEARTBEAT, request, |caller, request| {
+            self.heartbeat(caller, request)
+        })
+        .await
     }
 
     async fn send_message(
@@ -474,7 +477,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         request: Request<v2::SendMessageRequest>,
     ) -> GrpcResult<v2::SendMessageResponse> {
         let reservation = RequestPermit::from_request(&request);
-        self.handle_unary("send_message", request, async |caller, request| {
+        self.handle_unary(operation::SEND_MESSAGE, request, async |caller, request| {
             let bytes = request.messages.iter().map(overhead_bytes).sum();
             if reservation.as_ref().is_some_and(|reservation| !reservation.add(bytes)) {
                 return Err(request_budget_exceeded());
@@ -490,7 +493,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::ReceiveMessageRequest>,
     ) -> GrpcResult<Self::ReceiveMessageStream> {
-        let caller = self.context("receive_message", &request);
+        let caller = self.context(operation::RECEIVE_MESSAGE, &request);
         let permit = self.response_permit(&caller);
         let reservation = RequestPermit::from_request(&request);
         let service = self.service.clone();
@@ -557,7 +560,10 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::AckMessageRequest>,
     ) -> GrpcResult<v2::AckMessageResponse> {
-        self.handle_unary("ack_message", request, |caller, request| self.ack(caller, request)).await
+        self.handle_unary(operation::ACK_MESSAGE, request, |caller, request| {
+            self.ack(caller, request)
+        })
+        .await
     }
 
     async fn change_invisible_duration(
@@ -567,8 +573,10 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         // Some clients adopt the response's receipt handle even on error, so the old handle is
         // echoed in that case.
         let receipt_handle = request.get_ref().receipt_handle.clone();
-        let response =
-            self.handle_unary("change_invisible_duration", request, async |caller, request| {
+        let response = self.handle_unary(
+            operation::CHANGE_INVISIBLE_DURATION,
+            request,
+            async |caller, request| {
                 let invisible =
                     receive::invisible_duration(request.invisible_duration, Duration::ZERO)?;
                 let change = ChangeInvisible {
@@ -582,7 +590,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 let receipt_handle = changed.map_err(map_delivery_error)?;
                 let status = Some(codes::ok());
                 Ok(v2::ChangeInvisibleDurationResponse { status, receipt_handle })
-            });
+            },
+        );
         let mut response = response.await?;
         if response.get_ref().receipt_handle.is_empty() {
             response.get_mut().receipt_handle = receipt_handle;
@@ -594,7 +603,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::ForwardMessageToDeadLetterQueueRequest>,
     ) -> GrpcResult<v2::ForwardMessageToDeadLetterQueueResponse> {
-        let method = "forward_message_to_dead_letter_queue";
+        let method = operation::FORWARD_MESSAGE_TO_DEAD_LETTER_QUEUE;
         self.handle_unary(method, request, async |caller, request| {
             let forward = ForwardToDeadLetter {
                 topic: qualified_name(&caller, request.topic.as_ref()),
@@ -624,7 +633,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         request: Request<v2::PullMessageRequest>,
     ) -> GrpcResult<Self::PullMessageStream> {
         let started = std::time::Instant::now();
-        let caller = self.context("pull_message", &request);
+        let caller = self.context(operation::PULL_MESSAGE, &request);
         let permit = self.response_permit(&caller);
         let request = request.into_inner();
         let pulled = async {
@@ -644,7 +653,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::UpdateOffsetRequest>,
     ) -> GrpcResult<v2::UpdateOffsetResponse> {
-        self.handle_unary("update_offset", request, async |caller, request| {
+        self.handle_unary(operation::UPDATE_OFFSET, request, async |caller, request| {
             let queue = request.message_queue.unwrap_or_default();
             let commit = CommitOffset {
                 topic: qualified_name(&caller, queue.topic.as_ref()),
@@ -664,7 +673,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::GetOffsetRequest>,
     ) -> GrpcResult<v2::GetOffsetResponse> {
-        self.handle_unary("get_offset", request, async |caller, request| {
+        self.handle_unary(operation::GET_OFFSET, request, async |caller, request| {
             let queue = request.message_queue.unwrap_or_default();
             let get = GetOffset {
                 topic: qualified_name(&caller, queue.topic.as_ref()),
@@ -683,7 +692,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::QueryOffsetRequest>,
     ) -> GrpcResult<v2::QueryOffsetResponse> {
-        self.handle_unary("query_offset", request, async |caller, request| {
+        self.handle_unary(operation::QUERY_OFFSET, request, async |caller, request| {
             let policy =
                 parse_enum::<QueryOffsetPolicy>("offset policy", request.query_offset_policy)?;
             let position = match (policy, request.timestamp) {
@@ -711,7 +720,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::EndTransactionRequest>,
     ) -> GrpcResult<v2::EndTransactionResponse> {
-        self.handle_unary("end_transaction", request, async |caller, request| {
+        self.handle_unary(operation::END_TRANSACTION, request, async |caller, request| {
             let resolution = parse_enum::<TransactionResolution>("resolution", request.resolution)?;
             let end = EndTransaction {
                 topic: qualified_name(&caller, request.topic.as_ref()),
@@ -737,7 +746,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<Streaming<v2::TelemetryCommand>>,
     ) -> GrpcResult<Self::TelemetryStream> {
-        Ok(Response::new(match self.context("telemetry", &request) {
+        Ok(Response::new(match self.context(operation::TELEMETRY, &request) {
             Ok(caller) => telemetry::serve(self.service.clone(), caller, request),
             Err(error) => telemetry::error_stream(&error),
         }))
@@ -749,7 +758,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::NotifyClientTerminationRequest>,
     ) -> GrpcResult<v2::NotifyClientTerminationResponse> {
-        self.handle_unary("notify_client_termination", request, async |caller, _| {
+        self.handle_unary(operation::NOTIFY_CLIENT_TERMINATION, request, async |caller, _| {
             let id = &caller.client_key;
             if !self.service.is_client_owned_by(id, &caller.address)
                 || !self.service.remove_client(id)
@@ -766,7 +775,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::RecallMessageRequest>,
     ) -> GrpcResult<v2::RecallMessageResponse> {
-        self.handle_unary("recall_message", request, async |caller, request| {
+        self.handle_unary(operation::RECALL_MESSAGE, request, async |caller, request| {
             let topic = qualified_name(&caller, request.topic.as_ref());
             let recall = Recall { topic, recall_handle: request.recall_handle };
             let message_id = self.service.recall(&caller, &recall).await?;
@@ -779,7 +788,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::SyncLiteSubscriptionRequest>,
     ) -> GrpcResult<v2::SyncLiteSubscriptionResponse> {
-        self.handle_unary("sync_lite_subscription", request, async |caller, request| {
+        self.handle_unary(operation::SYNC_LITE_SUBSCRIPTION, request, async |caller, request| {
             let names = [&request.topic, &request.group]
                 .map(|resource| qualified_name(&caller, resource.as_ref()));
             let subscribe = subscribe_lite::from_client(request, names)?;
@@ -957,7 +966,7 @@ mod tests {
             let receive =
                 v2::ReceiveMessageRequest { group, auto_renew: true, ..Default::default() };
             let request = request(language, receive);
-            let caller = service.context("receive_message", &request).unwrap();
+            let caller = service.context(operation::RECEIVE_MESSAGE, &request).unwrap();
             let receive =
                 receive::parse_receive(&service.service, request.get_ref(), &caller).await.unwrap();
             assert_eq!(receive.one_per_message_group, expected, "{language}");

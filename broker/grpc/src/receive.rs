@@ -72,6 +72,7 @@ pub(super) async fn parse_receive(
         holder: if request.auto_renew { Holder::Renewed } else { Holder::Simple },
         attempt_hash: message_group_hash(request.attempt_id.as_deref()),
         one_per_message_group,
+        client_filters_tags: false,
         message_bytes_max: LIMITED_LANGUAGES
             .contains(&caller.language.as_str())
             .then_some(LIMITED_MESSAGE_BYTES_MAX),

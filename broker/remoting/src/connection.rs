@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::codes::RemotingError;
 use crate::ordering::{RequestSequencer, Ticket};
-use crate::permissions::request_name;
+use crate::permissions::{operation_of, request_name};
 use crate::request::ClientRequest;
 use crate::session::Session;
 use crate::{admin, codes, consume, members, pop, produce, route};
@@ -405,7 +405,7 @@ impl Session {
                 };
             }
             let Some(frame) = frame else { return Ok(()) };
-            if !frame.is_response() && request_name(frame.code).lookup_permission().is_some() {
+            if !frame.is_response() && operation_of(frame.code).is_some() {
                 // At its connection limit, the listener evicts only connections that are not
                 // protected. With access control, authentication protects a connection.
                 if !self.service.settings().require_auth() {

@@ -659,10 +659,7 @@ struct LockBatchBody {
 /// Handles `LOCK_BATCH_MQ` and `UNLOCK_BATCH_MQ`, and returns a `LockBatchResponseBody`.
 pub(super) async fn lock(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let lock: LockBatchBody = crate::parse_json(&request.body)?;
-    let resolve_queue = |queue: &MessageQueue| {
-        request.service().authorize(&request.caller.access, Resources::topic(&queue.topic))?;
-        Ok((queue.topic.clone(), QueueId(queue.queue_id)))
-    };
+    let queues = lock.mq_set.iter().map(|queue| (queue.topic.clone(), QueueId(queue.queue_id)));
     let lock_queues = LockQueues {
         group: lock.consumer_group,
         client_id: request.caller.key_for(&lock.client_id).to_string(),
@@ -671,7 +668,7 @@ pub(super) async fn lock(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
             id: request.session.connection_id,
             request_number: request.opaque,
         },
-        queues: lock.mq_set.iter().map(resolve_queue).collect::<Result<_, RemotingError>>()?,
+        queues: queues.collect(),
         release: request.code == codes::UNLOCK_BATCH_MQ,
     };
     let locked = request.call(&lock_queues).await?;

@@ -103,7 +103,7 @@ pub fn serve_shared_port(
 
 /// Returns whether the broker serves requests with this code.
 pub fn is_supported(code: i32) -> bool {
-    permissions::request_name(code).lookup_permission().is_some()
+    permissions::operation_of(code).is_some()
 }
 
 /// Parses a JSON request body.

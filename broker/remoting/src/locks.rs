@@ -22,7 +22,8 @@ use crate::connection_queries::{consumer_start, is_connection_open, is_consumer_
 use crate::connection_table::{ConnectionId, LOCK_RELEASE_DELAY, QueueKey};
 use raftmq_core::node::Node;
 use raftmq_core::request::{
-    BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError, Resources,
+    BrokerRequest, HandleError, HandlerFuture, Operation, Permission, RequestContext, RequestError,
+    Resources,
 };
 use raftmq_core::service::Service;
 
@@ -77,6 +78,11 @@ impl BrokerRequest for LockQueues {
 
     fn resources(&self) -> Resources<'_> {
         Resources::group(&self.group)
+    }
+
+    fn permissions(&self, lock: &'static Operation) -> Vec<Permission<'_>> {
+        let topics = self.queues.iter().map(|(topic, _)| Resources::topic(topic));
+        [self.resources()].into_iter().chain(topics).map(|resources| (lock, resources)).collect()
     }
 
     fn validate(&self, _: &Node) -> Result<(), RequestError> {
@@ -215,8 +221,8 @@ impl LockQueues {
                 state.consumer_states.get(&GroupTopic::new(group_id, queue.topic_id()))?;
             let lock = consumer.locks.get(&queue.queue_id())?;
             let can_move = lock.client_id == self.client_id
-                && lock.until_ms > state.time_ms
-                && lock.contested_until_ms <= state.time_ms;
+                && lock.until_ms > state.log_time.get()
+                && lock.contested_until_ms <= state.log_time.get();
             let held_on = lock.connection.filter(|held_on| held_on.id != self.connection.id.0)?;
             can_move.then_some((held_on, *index))
         });
@@ -330,7 +336,7 @@ impl ReleaseLocks {
             let found = state.consumer_states.get(&ids).zip(state.topics.get(&ids.topic));
             let Some((consumer, topic)) = found else { continue };
             for (queue_id, lock) in &consumer.locks {
-                if lock.until_ms > state.time_ms
+                if lock.until_ms > state.log_time.get()
                     && lock.connection.is_some_and(|held_on| held_on.id == self.connection_id.0)
                 {
                     let queue =

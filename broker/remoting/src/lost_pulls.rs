@@ -8,16 +8,15 @@
 //! An orderly consumer cannot release a queue while its listener runs. If it got that queue back meanwhile, it
 //! would not read it for two minutes, so the omission lasts until a rebalance no longer waits for a listener.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use raftmq_env::sync::Mutex;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::readers::ReaderKey;
 use crate::request::ClientRequest;
+use crate::session::PullRestart;
 
 /// The protocol version of Java 5.1.3 (`MQVersion`), which fails the pending requests of a closed connection.
 const FAILS_PENDING_VERSION: i32 = 439;
@@ -32,18 +31,6 @@ const RESTART_TIME_MAX: Duration = Duration::from_secs(120);
 /// The maximum number of consumer groups whose pulls one connection restarts.
 const GROUPS_MAX: usize = 256;
 
-/// The restart of each consumer group, by the hash of its name, or `None` once it is complete. A connection
-/// restarts a group's pulls once.
-#[derive(Default)]
-pub(super) struct Restarts(Mutex<BTreeMap<u64, Option<Restart>>>);
-
-struct Restart {
-    begun_at: Instant,
-    omitted_at: Instant,
-    /// The time of the client's last request for the member list.
-    listed_at: Instant,
-}
-
 /// Restarts the client's pulls if its `commit` for the queue `key` shows that it has lost one.
 pub(super) fn restart_if_lost(commit: &ClientRequest<'_>, key: ReaderKey<'_>) {
     let is_lost = commit.service().config().load_balancer.is_some()
@@ -53,19 +40,19 @@ pub(super) fn restart_if_lost(commit: &ClientRequest<'_>, key: ReaderKey<'_>) {
     if !is_lost {
         return;
     }
-    let mut restarts = commit.session.pull_restarts.0.lock();
+    let mut restarts = commit.session.pull_restarts.lock();
     if restarts.len() < GROUPS_MAX
         && let Entry::Vacant(slot) = restarts.entry(xxh3_64(key.group.as_bytes()))
     {
         let now = Instant::now();
-        slot.insert(Some(Restart { begun_at: now, omitted_at: now, listed_at: now }));
+        slot.insert(Some(PullRestart { begun_at: now, omitted_at: now, listed_at: now }));
         schedule_rebalances(commit, key.group);
     }
 }
 
 /// Records a `request` for the member list of `group`, and returns whether the list must omit the client.
 pub(super) fn omits_client(request: &ClientRequest<'_>, group: &str) -> bool {
-    let mut restarts = request.session.pull_restarts.0.lock();
+    let mut restarts = request.session.pull_restarts.lock();
     let Some(slot) = restarts.get_mut(&xxh3_64(group.as_bytes())) else { return false };
     let Some(restart) = slot else { return false };
     let now = Instant::now();

@@ -104,15 +104,15 @@ fn is_enum_constant(chosen: &str, name: &str, ordinal: u8) -> bool {
 ///
 /// Clients use the time of the last change as the subscription's version, Java in milliseconds and
 /// Go in nanoseconds. Unlike the time of the first heartbeat, it survives a restart of the node.
-fn subscription_time_ms(version: i64, now_ms: u64) -> u64 {
+fn subscription_time_ms(version: i64, now: WallTime) -> u64 {
     const PLAUSIBLE_MS: std::ops::Range<i64> = 1_000_000_000_000..10_000_000_000_000;
     let time_ms = [version, version / 1_000_000].into_iter().find(|ms| PLAUSIBLE_MS.contains(ms));
-    time_ms.map_or(now_ms, |time_ms| now_ms.min(time_ms as u64))
+    time_ms.map_or(now.get(), |time_ms| now.min(WallTime(time_ms as u64)).get())
 }
 
 impl ConsumerData {
     fn into_member(self) -> (String, Member) {
-        let now_ms = clock::system_ms();
+        let now = clock::system_ms();
         // RocketMQ accepts a subscription to a topic that cannot exist, and serves the other ones.
         let subscriptions = self.subscription_data_set.into_iter();
         let valid = subscriptions.filter(|data| names::validate_topic(&data.topic).is_ok());
@@ -121,7 +121,7 @@ impl ConsumerData {
                 is_sql: subscription.is_sql(),
                 expression: subscription.sub_string,
                 version: subscription.sub_version,
-                since_ms: subscription_time_ms(subscription.sub_version, now_ms),
+                since: WallTime(subscription_time_ms(subscription.sub_version, WallTime(now))),
             };
             (subscription.topic, filter)
         });
@@ -140,7 +140,7 @@ impl ConsumerData {
             filters: filters.collect(),
             // `receives` marks a pop consumer. `register_pop_consumer` sets it later.
             receives: false,
-            since_ms: 0,
+            since: WallTime(0),
         };
         (self.group_name, member)
     }
@@ -442,7 +442,7 @@ pub(super) async fn notification(
             let request = Frame::request(codes::NOTIFY_CONSUMER_IDS_CHANGED);
             Some(request.with("consumerGroup", group).one_way())
         }
-        Notification::Reply { reply, sent_ms } => Some(push_reply(session, *reply, sent_ms)),
+        Notification::Reply { reply, sent_at } => Some(push_reply(session, *reply, sent_at)),
         Notification::OffsetsReset { group, topic, offsets } => {
             Some(admin::reset_notification(session, &group, &topic, &offsets))
         }
@@ -501,11 +501,11 @@ fn check_transaction(
 }
 
 /// Builds a `PUSH_REPLY_MESSAGE_TO_CLIENT` request (`ReplyMessageRequestHeader`).
-fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
+fn push_reply(session: &Session, reply: Record, sent_at: WallTime) -> Frame {
     let topic = reply.topic.clone();
-    let born_ms = reply.born_ms.unwrap_or(sent_ms);
+    let born_ms = reply.born_ms.unwrap_or(sent_at.get());
     let born_host = reply.born_host.clone();
-    let queued = unqueued(reply, WallTime(sent_ms));
+    let queued = unqueued(reply, sent_at);
     let location = ClientLocation {
         topic: &topic,
         queue_id: 0,
@@ -526,7 +526,7 @@ fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
         .with("properties", &record.properties)
         .with("bornTimestamp", born_ms)
         .with("bornHost", born_host)
-        .with("storeTimestamp", sent_ms)
+        .with("storeTimestamp", sent_at)
         .with("storeHost", session.local_address);
     request.one_way().with_body(record.body)
 }

@@ -137,6 +137,7 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
         holder: if is_push { Holder::Prefetching } else { Holder::Simple },
         attempt_hash: 0,
         one_per_message_group: true,
+        client_filters_tags: true,
         message_bytes_max: None,
     };
     let service = request.service();

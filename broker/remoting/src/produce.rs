@@ -14,11 +14,11 @@ use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::remoting::record::BatchMessage;
 use raftmq_proto::remoting::{Frame, record};
 use raftmq_proto::signature::ACCESS_KEY;
+use raftmq_proto::time::WallTime;
 use raftmq_proto::{ClientKey, names};
 
 use crate::codes::{RemotingError, bad_request};
 use crate::message::REPLY_TO_CLIENT;
-use crate::permissions::request_name;
 use crate::physical_offset::PhysicalOffset;
 use crate::request::ClientRequest;
 use crate::session::Session;
@@ -27,7 +27,7 @@ use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, response_budget_exc
 use raftmq_core::clients::notification::{Notification, Recipient};
 use raftmq_core::log::Record;
 use raftmq_core::produce::{EndTransaction, Recall, Resolution, SendMessages, SendOptions, Stored};
-use raftmq_core::request::{AuthContext, InvalidMessage, RequestContext, RequestError, Resources};
+use raftmq_core::request::{InvalidMessage, RequestContext, RequestError, Resources};
 use raftmq_raft_store::clock;
 use raftmq_state::NO_OFFSET;
 
@@ -339,11 +339,7 @@ async fn validate(
         let text = format!("the property {name} must be an integer, not {value:?}");
         return Err(RemotingError::new(codes::MESSAGE_ILLEGAL, text));
     }
-    for message in send.messages.iter().filter(|message| message.topic != send.topic) {
-        let request = request_name(codes::PULL_MESSAGE);
-        let access = AuthContext { request, ..caller.access.clone() };
-        session.service.authorize(&access, Resources::topic(&message.topic))?;
-    }
+    session.service.authorize_request(&caller.access, send)?;
     Ok(session.service.measure_compressed(caller, &send.topic, &mut send.messages).await?)
 }
 
@@ -554,7 +550,8 @@ pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, Remoting
     request.service().measure_compressed(request.caller, &reply_topic, replies).await?;
     let client = reply.properties.get(REPLY_TO_CLIENT).cloned();
     let client = client.ok_or_else(|| bad_request("the reply has no REPLY_TO_CLIENT property"))?;
-    let notification = Notification::Reply { reply: Box::new(reply), sent_ms: clock::system_ms() };
+    let notification =
+        Notification::Reply { reply: Box::new(reply), sent_at: WallTime(clock::system_ms()) };
     let recipient = match ClientKey::user_of(&client) {
         Some(_) => Recipient::Client(client.clone()),
         None => Recipient::WithId { id: client.clone(), group: None },

@@ -110,9 +110,9 @@ impl BrokerRequest for SendBack {
                 None => names::dead_letter_topic(&self.group),
             };
             let target_topic_id = ensure_internal_topic(node, &target_topic).await?;
-            let now_ms = node.log_time().get();
+            let now = node.log_time();
             let visibility = delay.map_or(Visibility::Immediate, |delay| {
-                Visibility::Delayed(now_ms + delay.as_millis() as u64)
+                Visibility::Delayed((now + delay.as_millis() as u64).get())
             });
             // The id deduplicates repeated requests for the same message. It includes `reset_at`, so
             // that a message that fails again after an offset reset is retried again. `reset_at` is not
@@ -134,7 +134,7 @@ impl BrokerRequest for SendBack {
                     id_rule: command::IdRule::Unique,
                     deduplication_key: Default::default(),
                     expansion_bytes: record.expansion_bytes(),
-                    expires_ms: entry.expires_ms,
+                    expires_at: entry.expires_at,
                     record: record.bytes().clone(),
                     record_offset: 0,
                 }],

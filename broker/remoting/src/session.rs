@@ -1,7 +1,7 @@
 //! The state that the requests of one remoting connection share: the client's identity, its
 //! addresses and its notification stream.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -27,7 +27,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::connection_queries::local_shared_ids;
 use crate::connection_table::{ConnectionId, ConnectionTable, Outlet};
 use crate::held::HeldSends;
-use crate::lost_pulls::Restarts;
 use crate::permissions::request_name;
 use crate::readers::Readers;
 use crate::{codes, locks};
@@ -77,7 +76,8 @@ pub(super) struct Session {
     /// The time of the first admin request that examined a consumer group.
     first_group_query: OnceLock<Instant>,
     pub(super) readers: Readers,
-    pub(super) pull_restarts: Restarts,
+    /// The restart of each consumer group's pulls, by the hash of its name, or `None` once it is complete.
+    pub(super) pull_restarts: Mutex<BTreeMap<u64, Option<PullRestart>>>,
     /// The time of the last notification that [`Self::schedule_rebalance`] has scheduled.
     rebalance_due: Mutex<Option<Instant>>,
     notifications: mpsc::Sender<QueuedNotification>,
@@ -125,6 +125,14 @@ impl Drop for UnidentifiedProducer {
     }
 }
 
+/// The progress of a restart of lost pulls, which a connection makes once per consumer group.
+pub(super) struct PullRestart {
+    pub(super) begun_at: Instant,
+    pub(super) omitted_at: Instant,
+    /// The time of the client's last request for the member list.
+    pub(super) listed_at: Instant,
+}
+
 impl Session {
     pub(super) fn new(
         service: Service,
@@ -143,7 +151,7 @@ impl Session {
             connections,
             locked_groups: Mutex::default(),
             held_sends: HeldSends::new(service.memory_limits()),
-            pull_restarts: Restarts::default(),
+            pull_restarts: Mutex::default(),
             readers: Readers::new(service.tracked_queue_permits()),
             service,
             connection_info: None,
@@ -200,6 +208,7 @@ impl Session {
             response_permit,
             access: Default::default(),
             reads_own_log: false,
+            consumes_in_place: true,
         }
     }
 

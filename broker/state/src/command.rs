@@ -59,7 +59,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::time::LogTime;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_raft_store::LogIndex;
 pub use raftmq_raft_store::clock::Time;
 
@@ -77,21 +77,6 @@ const LAST_KINDS: [u8; 2] = [53, 53];
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// The name and version of this build, for error messages.
 const THIS_VERSION: &str = concat!("raftmq ", env!("CARGO_PKG_VERSION"));
-/// The command kind of a send. In a busy broker group, sends make up most of the log.
-pub const SEND: u8 = 1;
-const POP: u8 = 6;
-const ACK: u8 = 7;
-const CHANGE_INVISIBLE: u8 = 8;
-const DEAD_LETTER: u8 = 9;
-const RENEW: u8 = 10;
-const FIRE_TIMERS: u8 = 16;
-const END_TRANSACTION: u8 = 18;
-const REDRIVE: u8 = 19;
-const LOCK_QUEUES: u8 = 27;
-const COMMIT_OFFSETS: u8 = 32;
-/// The command kind of a [`Commit`].
-pub const COMMIT: u8 = 45;
-const RELEASE: u8 = 46;
 /// The size of the header of an entry body.
 const ENTRY_HEADER_BYTES: usize = 32;
 const COMMAND_HEADER_BYTES: usize = 8;
@@ -111,64 +96,117 @@ pub const CHANGES_MAX: usize = 500;
 /// tables.
 const DELETION_CHANGES: usize = 20;
 
-/// A state change that the leader has decided on and replicates through the log.
-#[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs, reason = "command.proto documents the message of each variant")]
-pub enum Command {
-    Send(Send),
-    CreateTopic(wire::CreateTopic),
-    DeleteTopic(wire::DeleteTopic),
-    CreateGroup(wire::CreateGroup),
-    DeleteGroup(wire::DeleteGroup),
-    Pop(wire::Pop),
-    Ack(wire::Ack),
-    ChangeInvisible(wire::ChangeInvisible),
-    DeadLetter(wire::DeadLetter),
-    Renew(wire::Renew),
-    ReleaseClient(wire::ReleaseClient),
-    Trim(wire::Trim),
-    TrimQueues(wire::TrimQueues),
-    TrimThrough(wire::TrimThrough),
-    ExpireMessages(wire::ExpireMessages),
-    SetOffsets(wire::SetOffsets),
-    CommitOffsets(wire::CommitOffsets),
-    AddFilter(wire::AddFilter),
-    RemoveFilter(wire::RemoveFilter),
-    CreateSubscription(wire::CreateSubscription),
-    DeleteSubscription(wire::DeleteSubscription),
-    FireTimers(wire::FireTimers),
-    Recall(wire::Recall),
-    EndTransaction(wire::EndTransaction),
-    Redrive(wire::Redrive),
-    Discard(wire::Discard),
-    Relocate(Relocate),
-    UpdateTopic(wire::UpdateTopic),
-    UpdateGroup(wire::UpdateGroup),
-    CreateLiteTopics(wire::CreateLiteTopics),
-    SubscribeLite(wire::SubscribeLite),
-    ExpireLiteTopics(wire::ExpireLiteTopics),
-    LockQueues(wire::LockQueues),
-    RecordBackup(wire::RecordBackup),
-    PutUser(wire::PutUser),
-    DeleteUser(wire::DeleteUser),
-    ExportTopic(wire::ExportTopic),
-    ImportTopic(Box<wire::ImportTopic>),
-    AppendMoved(wire::AppendMoved),
-    UpdateManifest(wire::UpdateManifest),
-    SplitQueues(wire::SplitQueues),
-    AcceptLoss(wire::AcceptLoss),
-    UpdateCatalog(Box<wire::UpdateCatalog>),
-    Tick(wire::Tick),
-    Handover(wire::Handover),
-    UndeleteTopic(wire::UndeleteTopic),
-    PurgeTopic(wire::PurgeTopic),
-    CountChecks(wire::CountChecks),
-    /// Loads due retries into memory.
-    LoadRetries(wire::LoadRetries),
-    Commit(Commit),
-    Release(wire::Release),
-    AcquireClaim(Box<wire::AcquireClaim>),
-    ReleaseClaim(wire::ReleaseClaim),
+/// Defines [`Command`] with its encoding. Each row has the number of a kind in the log, optionally a constant for that
+/// number, and the variant. It may end with these clauses:
+///
+/// - `with`: the functions that encode and decode a body that is not a plain protobuf message.
+/// - `changes`: an estimate of the changes that applying the command makes. The default is 1.
+macro_rules! commands {
+    ($(
+        $kind:literal $(as $constant:ident)? => $variant:ident($body:ty) $(with ($encode:ident, $decode:ident))?
+        $(, changes |$argument:pat_param| $changes:expr)?;
+    )+) => {
+        $($(
+            #[doc = concat!("The kind of [`Command::", stringify!($variant), "`].")]
+            pub const $constant: u8 = $kind;
+        )?)+
+
+        /// A state change that the leader has decided on and replicates through the log.
+        #[derive(Clone, Debug, PartialEq)]
+        #[allow(missing_docs, reason = "command.proto documents the message of each variant")]
+        pub enum Command {
+            $($variant($body),)+
+        }
+
+        /// Encodes a command for a log entry.
+        pub fn encode(command: &Command) -> EncodedCommand {
+            let (kind, body) = match command {
+                $(Command::$variant(body) => ($kind, first!($($encode,)? encode_message)(body)),)+
+            };
+            EncodedCommand { kind, body, changes: estimate_changes(command) }
+        }
+
+        /// Decodes the body of a command, which starts at `offset` in its entry.
+        fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> {
+            match kind {
+                $($kind => first!($($decode,)? decode_message)(body, offset).map(Command::$variant),)+
+                other => Err(DecodeError(format!(
+                    "command kind {other} is not known to {THIS_VERSION}; upgrade to the release that wrote the entry"
+                ))),
+            }
+        }
+
+        fn estimate_changes(command: &Command) -> usize {
+            match command {
+                $(Command::$variant(_body) => first!($({ let $argument = _body; $changes },)? 1),)+
+            }
+        }
+    };
+}
+
+/// Expands to its first argument, so that an optional clause can precede its default.
+macro_rules! first {
+    ($first:expr $(, $default:expr)?) => {
+        $first
+    };
+}
+
+commands! {
+    1 as SEND => Send(Send) with (encode_send, decode_send), changes |send| send.messages.len();
+    2 => CreateTopic(wire::CreateTopic), changes |create| 1 + create.consumers.len() * create.queue_count as usize;
+    3 => DeleteTopic(wire::DeleteTopic), changes |_| DELETION_CHANGES;
+    4 => CreateGroup(wire::CreateGroup);
+    5 => DeleteGroup(wire::DeleteGroup), changes |_| DELETION_CHANGES;
+    6 as POP => Pop(wire::Pop), changes |pop| pop.queues.iter().map(popped_count).sum();
+    7 as ACK => Ack(wire::Ack);
+    8 as CHANGE_INVISIBLE => ChangeInvisible(wire::ChangeInvisible);
+    9 as DEAD_LETTER => DeadLetter(wire::DeadLetter);
+    10 as RENEW => Renew(wire::Renew), changes |renew| renew.receipts.len() + renew.abandoned.len();
+    11 => ReleaseClient(wire::ReleaseClient);
+    12 => Trim(wire::Trim), changes |_| CHANGES_MAX;
+    13 => SetOffsets(wire::SetOffsets), changes |set| set.queues.len();
+    14 => AddFilter(wire::AddFilter);
+    15 => RemoveFilter(wire::RemoveFilter);
+    16 as FIRE_TIMERS => FireTimers(wire::FireTimers), changes |fire| fire.count as usize;
+    17 => Recall(wire::Recall);
+    18 as END_TRANSACTION => EndTransaction(wire::EndTransaction);
+    // Each message is removed from one queue and appended to another.
+    19 as REDRIVE => Redrive(wire::Redrive), changes |redrive| 2 * redrive.messages.len();
+    20 => Discard(wire::Discard), changes |discard| discard.messages.len();
+    21 => Relocate(Relocate) with (encode_relocate, decode_relocate), changes |relocate| relocate.records.len();
+    22 => UpdateTopic(wire::UpdateTopic), changes |update| update.queue_count.map_or(1, |_| CHANGES_MAX);
+    23 => UpdateGroup(wire::UpdateGroup);
+    24 => CreateLiteTopics(wire::CreateLiteTopics), changes |create| create.names.len();
+    25 => SubscribeLite(wire::SubscribeLite), changes |subscribe| subscribe.added.len() + subscribe.removed.len();
+    26 => ExpireLiteTopics(wire::ExpireLiteTopics), changes |_| CHANGES_MAX;
+    27 as LOCK_QUEUES => LockQueues(wire::LockQueues), changes |lock| lock.queues.len();
+    28 => RecordBackup(wire::RecordBackup);
+    29 => PutUser(wire::PutUser);
+    30 => DeleteUser(wire::DeleteUser);
+    31 => ExportTopic(wire::ExportTopic), changes |_| CHANGES_MAX;
+    32 as COMMIT_OFFSETS => CommitOffsets(wire::CommitOffsets), changes |commit| commit.queues.len();
+    33 => TrimQueues(wire::TrimQueues), changes |_| CHANGES_MAX;
+    34 => UpdateManifest(wire::UpdateManifest);
+    35 => SplitQueues(wire::SplitQueues), changes |_| CHANGES_MAX;
+    // This command takes effect only as the first of its entry, so it is charged more than an entry's limit.
+    36 => AcceptLoss(wire::AcceptLoss), changes |_| COMMANDS_MAX;
+    37 => UpdateCatalog(Box<wire::UpdateCatalog>), changes |update| update.entries.len() + update.effects.iter().map(effect_changes).sum::<usize>();
+    38 => UndeleteTopic(wire::UndeleteTopic), changes |_| CHANGES_MAX;
+    39 => PurgeTopic(wire::PurgeTopic), changes |_| DELETION_CHANGES;
+    40 => CountChecks(wire::CountChecks), changes |count| count.transactions.len();
+    41 => ImportTopic(Box<wire::ImportTopic>) with (encode_message, decode_import), changes |_| CHANGES_MAX;
+    42 => Tick(wire::Tick);
+    43 => LoadRetries(wire::LoadRetries), changes |load| load.count as usize;
+    44 => AppendMoved(wire::AppendMoved) with (encode_message, decode_append), changes |_| CHANGES_MAX;
+    45 as COMMIT => Commit(Commit) with (encode_commit, decode_commit), changes |commit| commit.changes();
+    46 as RELEASE => Release(wire::Release), changes |release| release.unprocessed.len() + release.failed.len();
+    47 => AcquireClaim(Box<wire::AcquireClaim>);
+    48 => ReleaseClaim(wire::ReleaseClaim), changes |_| DELETION_CHANGES;
+    49 => TrimThrough(wire::TrimThrough), changes |_| CHANGES_MAX;
+    50 => Handover(wire::Handover), changes |_| CHANGES_MAX;
+    51 => CreateSubscription(wire::CreateSubscription), changes |_| CHANGES_MAX;
+    52 => DeleteSubscription(wire::DeleteSubscription), changes |_| CHANGES_MAX;
+    53 => ExpireMessages(wire::ExpireMessages), changes |_| CHANGES_MAX;
 }
 
 impl Command {
@@ -270,8 +308,8 @@ pub struct NewMessage {
     /// The memory in bytes that the decoded message needs beyond its record; see
     /// [`crate::IndexEntry::expansion_bytes`].
     pub expansion_bytes: u32,
-    /// See [`crate::IndexEntry::expires_ms`].
-    pub expires_ms: u64,
+    /// See [`crate::IndexEntry::expires_at`].
+    pub expires_at: WallTime,
     /// The encoded message.
     pub record: Bytes,
     /// The byte offset of the record in the entry body. Only set by decoding.
@@ -507,7 +545,7 @@ impl EncodedCommand {
 
     /// Decodes the command if it is a pop.
     pub fn decode_pop(&self) -> Option<wire::Pop> {
-        if self.kind == POP { message(self.body.to_bytes()).ok() } else { None }
+        if self.kind == POP { decode_message(self.body.to_bytes(), 0).ok() } else { None }
     }
 
     /// Returns the feature level that introduced this kind of command.
@@ -516,118 +554,15 @@ impl EncodedCommand {
     }
 }
 
-/// Encodes one command.
-pub fn encode(command: &Command) -> EncodedCommand {
-    let (kind, body) = match command {
-        Command::Send(send) => (SEND, encode_send(send)),
-        Command::Commit(commit) => (COMMIT, encode_commit(commit)),
-        Command::Release(message) => (RELEASE, message.encode_to_vec().into()),
-        Command::AcquireClaim(message) => (47, message.encode_to_vec().into()),
-        Command::ReleaseClaim(message) => (48, message.encode_to_vec().into()),
-        Command::TrimThrough(message) => (49, message.encode_to_vec().into()),
-        Command::ExpireMessages(message) => (53, message.encode_to_vec().into()),
-        Command::CreateTopic(message) => (2, message.encode_to_vec().into()),
-        Command::DeleteTopic(message) => (3, message.encode_to_vec().into()),
-        Command::CreateGroup(message) => (4, message.encode_to_vec().into()),
-        Command::DeleteGroup(message) => (5, message.encode_to_vec().into()),
-        Command::Pop(message) => (POP, message.encode_to_vec().into()),
-        Command::Ack(message) => (ACK, message.encode_to_vec().into()),
-        Command::ChangeInvisible(message) => (CHANGE_INVISIBLE, message.encode_to_vec().into()),
-        Command::DeadLetter(message) => (DEAD_LETTER, message.encode_to_vec().into()),
-        Command::Renew(message) => (RENEW, message.encode_to_vec().into()),
-        Command::ReleaseClient(message) => (11, message.encode_to_vec().into()),
-        Command::Trim(message) => (12, message.encode_to_vec().into()),
-        Command::SetOffsets(message) => (13, message.encode_to_vec().into()),
-        Command::AddFilter(message) => (14, message.encode_to_vec().into()),
-        Command::RemoveFilter(message) => (15, message.encode_to_vec().into()),
-        Command::CreateSubscription(message) => (51, message.encode_to_vec().into()),
-        Command::DeleteSubscription(message) => (52, message.encode_to_vec().into()),
-        Command::FireTimers(message) => (FIRE_TIMERS, message.encode_to_vec().into()),
-        Command::Recall(message) => (17, message.encode_to_vec().into()),
-        Command::EndTransaction(message) => (END_TRANSACTION, message.encode_to_vec().into()),
-        Command::Redrive(message) => (REDRIVE, message.encode_to_vec().into()),
-        Command::Discard(message) => (20, message.encode_to_vec().into()),
-        Command::Relocate(relocate) => (21, encode_relocate(relocate)),
-        Command::UpdateTopic(message) => (22, message.encode_to_vec().into()),
-        Command::UpdateGroup(message) => (23, message.encode_to_vec().into()),
-        Command::CreateLiteTopics(message) => (24, message.encode_to_vec().into()),
-        Command::SubscribeLite(message) => (25, message.encode_to_vec().into()),
-        Command::ExpireLiteTopics(message) => (26, message.encode_to_vec().into()),
-        Command::LockQueues(message) => (LOCK_QUEUES, message.encode_to_vec().into()),
-        Command::RecordBackup(message) => (28, message.encode_to_vec().into()),
-        Command::PutUser(message) => (29, message.encode_to_vec().into()),
-        Command::DeleteUser(message) => (30, message.encode_to_vec().into()),
-        Command::ExportTopic(message) => (31, message.encode_to_vec().into()),
-        Command::CommitOffsets(message) => (COMMIT_OFFSETS, message.encode_to_vec().into()),
-        Command::TrimQueues(message) => (33, message.encode_to_vec().into()),
-        Command::UpdateManifest(message) => (34, message.encode_to_vec().into()),
-        Command::SplitQueues(message) => (35, message.encode_to_vec().into()),
-        Command::AcceptLoss(message) => (36, message.encode_to_vec().into()),
-        Command::UpdateCatalog(message) => (37, message.encode_to_vec().into()),
-        Command::AppendMoved(message) => (44, message.encode_to_vec().into()),
-        Command::ImportTopic(message) => (41, message.encode_to_vec().into()),
-        Command::UndeleteTopic(message) => (38, message.encode_to_vec().into()),
-        Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
-        Command::CountChecks(message) => (40, message.encode_to_vec().into()),
-        Command::LoadRetries(message) => (43, message.encode_to_vec().into()),
-        Command::Handover(message) => (50, message.encode_to_vec().into()),
-        Command::Tick(message) => (42, message.encode_to_vec().into()),
-    };
-    EncodedCommand { kind, body, changes: estimate_changes(command) }
+fn popped_count(queue: &wire::QueuePop) -> usize {
+    let new = queue.taken.len() + queue.held.len();
+    new + queue.again.len() + queue.reread.len() + queue.dropped.len()
 }
 
-/// Estimates the number of messages, deliveries and names that a command changes. A rare command
-/// whose count is known only at apply time is charged `CHANGES_MAX`, which nearly fills an entry.
-fn estimate_changes(command: &Command) -> usize {
-    match command {
-        Command::Send(send) => send.messages.len(),
-        Command::Commit(commit) => {
-            commit.header.receipts.len()
-                + commit.header.outbox.len()
-                + commit.sends.iter().map(|send| send.messages.len()).sum::<usize>()
-        }
-        Command::Release(release) => release.unprocessed.len() + release.failed.len(),
-        Command::Pop(pop) => {
-            let counts = pop.queues.iter().map(|queue| {
-                let new = queue.taken.len() + queue.held.len();
-                new + queue.again.len() + queue.reread.len() + queue.dropped.len()
-            });
-            counts.sum()
-        }
-        Command::Renew(renew) => renew.receipts.len() + renew.abandoned.len(),
-        Command::SetOffsets(set) => set.queues.len(),
-        Command::CommitOffsets(commit) => commit.queues.len(),
-        Command::Trim(_) | Command::TrimQueues(_) | Command::ExpireLiteTopics(_) => CHANGES_MAX,
-        Command::UpdateTopic(update) if update.queue_count.is_some() => CHANGES_MAX,
-        Command::ExportTopic(_)
-        | Command::ImportTopic(_)
-        | Command::AppendMoved(_)
-        | Command::Handover(_) => CHANGES_MAX,
-        Command::CreateSubscription(_) | Command::DeleteSubscription(_) => CHANGES_MAX,
-        Command::SplitQueues(_) | Command::UndeleteTopic(_) => CHANGES_MAX,
-        Command::ReleaseClaim(_)
-        | Command::DeleteTopic(_)
-        | Command::PurgeTopic(_)
-        | Command::DeleteGroup(_) => DELETION_CHANGES,
-        // This command takes effect only as the first of its entry. A charge above the limit of an
-        // entry keeps it from being batched with others.
-        Command::AcceptLoss(_) => COMMANDS_MAX,
-        Command::CreateTopic(create) => 1 + create.consumers.len() * create.queue_count as usize,
-        Command::UpdateCatalog(update) => {
-            update.entries.len() + update.effects.iter().map(effect_changes).sum::<usize>()
-        }
-        Command::Relocate(relocate) => relocate.records.len(),
-        // Each message is removed from one queue and appended to another.
-        Command::Redrive(redrive) => 2 * redrive.messages.len(),
-        Command::TrimThrough(_) | Command::ExpireMessages(_) => CHANGES_MAX,
-        Command::Discard(discard) => discard.messages.len(),
-        Command::CreateLiteTopics(create) => create.names.len(),
-        Command::SubscribeLite(subscribe) => subscribe.added.len() + subscribe.removed.len(),
-        Command::FireTimers(fire) => fire.count as usize,
-        Command::LoadRetries(load) => load.count as usize,
-        Command::CountChecks(count) => count.transactions.len(),
-        Command::LockQueues(lock) => lock.queues.len(),
-        _ => 1,
+impl Commit {
+    fn changes(&self) -> usize {
+        let sent: usize = self.sends.iter().map(|send| send.messages.len()).sum();
+        self.header.receipts.len() + self.header.outbox.len() + sent
     }
 }
 
@@ -714,9 +649,9 @@ pub(crate) fn has_only_message_commands(body: &[u8]) -> bool {
 /// # Errors
 /// Returns [`DecodeError`] if the body is truncated or malformed, or uses a format version or
 /// command kind that this build does not support.
-pub fn decode_entry(body: &Bytes) -> Result<(u64, Vec<Command>), DecodeError> {
-    let (time_ms, commands) = decode_entry_filtered(body, |_| true)?;
-    Ok((time_ms, commands.into_iter().map(|(_, command)| command).collect()))
+pub fn decode_entry(body: &Bytes) -> Result<(LogTime, Vec<Command>), DecodeError> {
+    let (time, commands) = decode_entry_filtered(body, |_| true)?;
+    Ok((time, commands.into_iter().map(|(_, command)| command).collect()))
 }
 
 /// Like [`decode_entry`], but decodes only the commands whose kind satisfies `filter`, and returns
@@ -724,7 +659,7 @@ pub fn decode_entry(body: &Bytes) -> Result<(u64, Vec<Command>), DecodeError> {
 pub fn decode_entry_filtered(
     body: &Bytes,
     filter: impl Fn(u8) -> bool,
-) -> Result<(u64, Vec<(u64, Command)>), DecodeError> {
+) -> Result<(LogTime, Vec<(u64, Command)>), DecodeError> {
     let mut rest = body.clone();
     let truncated = || DecodeError("unexpected end of input".to_owned());
     if rest.len() < ENTRY_HEADER_BYTES {
@@ -740,7 +675,7 @@ pub fn decode_entry_filtered(
     }
     rest.advance(3);
     let count = rest.get_u32_le() as usize;
-    let time_ms = rest.get_u64_le();
+    let time = LogTime(rest.get_u64_le());
     rest.advance(16);
     let mut commands = Vec::with_capacity(count.min(COMMANDS_MAX));
     for ordinal in 0..count {
@@ -759,85 +694,29 @@ pub fn decode_entry_filtered(
             commands.push((ordinal as u64, decode(kind, body, offset)?));
         }
     }
-    Ok((time_ms, commands))
+    Ok((time, commands))
 }
 
-fn message<M: Message + Default>(body: Bytes) -> Result<M, DecodeError> {
+fn encode_message(message: &impl Message) -> Parts {
+    message.encode_to_vec().into()
+}
+
+fn decode_message<M: Message + Default>(body: Bytes, _offset: usize) -> Result<M, DecodeError> {
     M::decode(body).map_err(|error| DecodeError(error.to_string()))
 }
 
-fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> {
+fn decode_import(body: Bytes, offset: usize) -> Result<Box<wire::ImportTopic>, DecodeError> {
     let end = offset + body.len();
-    Ok(match kind {
-        SEND => Command::Send(decode_send(body, offset)?),
-        COMMIT => Command::Commit(decode_commit(body, offset)?),
-        RELEASE => Command::Release(message(body)?),
-        47 => Command::AcquireClaim(message(body)?),
-        48 => Command::ReleaseClaim(message(body)?),
-        49 => Command::TrimThrough(message(body)?),
-        53 => Command::ExpireMessages(message(body)?),
-        2 => Command::CreateTopic(message(body)?),
-        3 => Command::DeleteTopic(message(body)?),
-        4 => Command::CreateGroup(message(body)?),
-        5 => Command::DeleteGroup(message(body)?),
-        POP => Command::Pop(message(body)?),
-        ACK => Command::Ack(message(body)?),
-        CHANGE_INVISIBLE => Command::ChangeInvisible(message(body)?),
-        DEAD_LETTER => Command::DeadLetter(message(body)?),
-        RENEW => Command::Renew(message(body)?),
-        11 => Command::ReleaseClient(message(body)?),
-        12 => Command::Trim(message(body)?),
-        13 => Command::SetOffsets(message(body)?),
-        14 => Command::AddFilter(message(body)?),
-        15 => Command::RemoveFilter(message(body)?),
-        51 => Command::CreateSubscription(message(body)?),
-        52 => Command::DeleteSubscription(message(body)?),
-        FIRE_TIMERS => Command::FireTimers(message(body)?),
-        17 => Command::Recall(message(body)?),
-        END_TRANSACTION => Command::EndTransaction(message(body)?),
-        REDRIVE => Command::Redrive(message(body)?),
-        20 => Command::Discard(message(body)?),
-        21 => Command::Relocate(decode_relocate(body, offset)?),
-        22 => Command::UpdateTopic(message(body)?),
-        23 => Command::UpdateGroup(message(body)?),
-        24 => Command::CreateLiteTopics(message(body)?),
-        25 => Command::SubscribeLite(message(body)?),
-        26 => Command::ExpireLiteTopics(message(body)?),
-        LOCK_QUEUES => Command::LockQueues(message(body)?),
-        28 => Command::RecordBackup(message(body)?),
-        29 => Command::PutUser(message(body)?),
-        30 => Command::DeleteUser(message(body)?),
-        31 => Command::ExportTopic(message(body)?),
-        COMMIT_OFFSETS => Command::CommitOffsets(message(body)?),
-        33 => Command::TrimQueues(message(body)?),
-        34 => Command::UpdateManifest(message(body)?),
-        35 => Command::SplitQueues(message(body)?),
-        36 => Command::AcceptLoss(message(body)?),
-        37 => Command::UpdateCatalog(message(body)?),
-        38 => Command::UndeleteTopic(message(body)?),
-        39 => Command::PurgeTopic(message(body)?),
-        43 => Command::LoadRetries(message(body)?),
-        40 => Command::CountChecks(message(body)?),
-        41 => {
-            let mut import: Box<wire::ImportTopic> = message(body)?;
-            import.records_offset = (end - import.records.len()) as u32;
-            Command::ImportTopic(import)
-        }
-        44 => {
-            let mut append: wire::AppendMoved = message(body)?;
-            append.records_offset = (end - append.records.len()) as u32;
-            Command::AppendMoved(append)
-        }
-        50 => Command::Handover(message(body)?),
-        42 => Command::Tick(message(body)?),
-        other => {
-            let text = format!(
-                "command kind {other} is not known to {THIS_VERSION}; \
-                 upgrade to the release that wrote the entry"
-            );
-            return Err(DecodeError(text));
-        }
-    })
+    let mut import: Box<wire::ImportTopic> = decode_message(body, offset)?;
+    import.records_offset = (end - import.records.len()) as u32;
+    Ok(import)
+}
+
+fn decode_append(body: Bytes, offset: usize) -> Result<wire::AppendMoved, DecodeError> {
+    let end = offset + body.len();
+    let mut append: wire::AppendMoved = decode_message(body, offset)?;
+    append.records_offset = (end - append.records.len()) as u32;
+    Ok(append)
 }
 
 #[cfg(test)]

@@ -30,8 +30,10 @@ use std::sync::Arc;
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 
+use crate::Audience;
 use crate::delivery::{Delivery, Inflight};
 use crate::lite::is_lite;
 
@@ -39,9 +41,9 @@ use crate::lite::is_lite;
 /// no other consumer receives the message in between.
 pub const RENEWAL_LEAD_MS: u64 = 10_000;
 
-/// Deliveries ordered by the end of their invisible time: (Unix time in milliseconds, queue ID,
+/// Deliveries ordered by the end of their invisible time: (log time, queue ID,
 /// offset).
-pub(crate) type DeadlineIndex = BTreeSet<(u64, QueueId, QueueOffset)>;
+pub(crate) type DeadlineIndex = BTreeSet<(LogTime, QueueId, QueueOffset)>;
 
 /// The cursors, deliveries, subscriptions and queue locks of one consumer group in one topic.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +66,7 @@ pub struct ConsumerState {
     /// long.
     pub(super) by_owner: BTreeMap<Arc<str>, BTreeSet<(QueueId, QueueOffset)>>,
     /// The queues that have waiting retries, by the log time at which the next one may be due.
-    retries_by_due: BTreeSet<(u64, QueueId)>,
+    retries_by_due: BTreeSet<(LogTime, QueueId)>,
     /// Deferred messages that can now be delivered.
     pub ready: ReadySet,
     /// The messages that were returned to their queues, and that are visible at once.
@@ -101,7 +103,7 @@ pub struct ConsumerState {
 struct ExpiredCounter {
     term: u64,
     count: u64,
-    last_ms: u64,
+    last_at: LogTime,
 }
 
 /// A set of (queue ID, offset) positions, ordered both by position and by the order in which they
@@ -245,9 +247,9 @@ pub struct QueueCursor {
     pub inflight: BTreeMap<QueueOffset, Delivery>,
     /// The number of deferred messages in `inflight`.
     pub deferred_count: usize,
-    /// The end of the invisible time of each in-flight message, as (Unix time in milliseconds,
+    /// The end of the invisible time of each in-flight message, as (log time,
     /// offset), by the hash of the filter with which it was received.
-    pub deadlines_by_filter: BTreeMap<u64, BTreeSet<(u64, QueueOffset)>>,
+    pub deadlines_by_audience: BTreeMap<Audience, BTreeSet<(LogTime, QueueOffset)>>,
     /// The number of messages in `inflight` that were delivered more than once and are not postponed.
     pub retried_count: usize,
     /// The number of messages in `inflight` that their consumer has postponed.
@@ -306,21 +308,23 @@ impl QueueCursor {
         (self.inflight.len() - self.deferred_count - self.postponed_count) as u64
     }
 
-    /// Iterates over the latest ends of invisible times, each with the hash of its filter.
-    fn last_deadlines_ms(&self) -> impl Iterator<Item = (u64, u64)> {
+    /// Iterates over the latest ends of invisible times, each with its audience.
+    fn last_deadlines(&self) -> impl Iterator<Item = (Audience, LogTime)> {
         let in_memory = self
-            .deadlines_by_filter
+            .deadlines_by_audience
             .iter()
-            .filter_map(|(hash, deadlines)| Some((*hash, deadlines.last()?.0)));
+            .filter_map(|(audience, deadlines)| Some((*audience, deadlines.last()?.0)));
         let stored = self.retries.iter().flat_map(|retries| &retries.deadlines);
-        in_memory.chain(stored.map(|deadline| (deadline.filter_hash, deadline.last_due_ms)))
+        in_memory.chain(
+            stored.map(|deadline| (Audience(deadline.filter_hash), LogTime(deadline.last_due_ms))),
+        )
     }
 
-    /// Returns the offset of the first waiting retry if any of them may be due at or after `since_ms`.
+    /// Returns the offset of the first waiting retry if any of them may be due at or after `since`.
     /// Retention then keeps all of them.
-    pub fn first_pinned_retry(&self, since_ms: u64) -> Option<QueueOffset> {
+    pub fn first_pinned_retry(&self, since: LogTime) -> Option<QueueOffset> {
         let mut deadlines = self.retries.as_ref()?.deadlines.iter();
-        let is_pinned = deadlines.any(|deadline| deadline.last_due_ms >= since_ms);
+        let is_pinned = deadlines.any(|deadline| LogTime(deadline.last_due_ms) >= since);
         if is_pinned { self.first_retry() } else { None }
     }
 
@@ -336,20 +340,17 @@ impl QueueCursor {
         last.and_then(|last| self.inflight.get(last)).is_some_and(Delivery::is_deferred)
     }
 
-    /// Returns whether any message is still invisible at `time_ms`.
-    pub(crate) fn has_inflight_at(&self, time_ms: u64) -> bool {
-        self.last_deadlines_ms().any(|(_, until_ms)| until_ms > time_ms)
+    /// Returns whether any message is still invisible at `time`.
+    pub(crate) fn has_inflight_at(&self, time: LogTime) -> bool {
+        self.last_deadlines().any(|(_, until)| until > time)
     }
 
     /// Returns the first offset below `offset` that is protected from retention, because its
-    /// message is in flight with an invisible time that ends at or after `since_ms`.
-    pub fn first_pinned(&self, offset: QueueOffset, since_ms: u64) -> Option<QueueOffset> {
-        let retry = self.first_pinned_retry(since_ms).filter(|retry| *retry < offset);
+    /// message is in flight with an invisible time that ends at or after `since`.
+    pub fn first_pinned(&self, offset: QueueOffset, since: LogTime) -> Option<QueueOffset> {
+        let retry = self.first_pinned_retry(since).filter(|retry| *retry < offset);
         let mut before = self.inflight.range(..retry.unwrap_or(offset));
-        before
-            .find(|(_, delivery)| delivery.is_pinned(since_ms))
-            .map(|(offset, _)| *offset)
-            .or(retry)
+        before.find(|(_, delivery)| delivery.is_pinned(since)).map(|(offset, _)| *offset).or(retry)
     }
 
     /// Iterates over the offsets of a message group's deliveries that precede `offset`.
@@ -371,11 +372,11 @@ impl QueueCursor {
             .is_some_and(|own| **own == *owner)
     }
 
-    /// Returns whether a message still waits for a consumer at `now_ms`: it is new, deferred, blocked or
+    /// Returns whether a message still waits for a consumer at `now`: it is new, deferred, blocked or
     /// visible again.
-    pub fn is_waiting(&self, offset: QueueOffset, message_group_hash: u64, now_ms: u64) -> bool {
+    pub fn is_waiting(&self, offset: QueueOffset, message_group_hash: u64, now: LogTime) -> bool {
         if let Some(delivery) = self.inflight.get(&offset) {
-            return delivery.inflight().is_none_or(|inflight| !inflight.is_held(now_ms));
+            return delivery.inflight().is_none_or(|inflight| !inflight.is_held(now));
         }
         let previous = self.before_in_message_group(message_group_hash, offset).next_back();
         offset >= self.next_offset
@@ -392,8 +393,8 @@ impl QueueCursor {
             self.message_groups.entry(delivery.message_group_hash()).or_default().insert(offset);
         }
         if let Some(record) = delivery.inflight() {
-            let deadlines = self.deadlines_by_filter.entry(record.filter_hash).or_default();
-            deadlines.insert((record.visible_at_ms, offset));
+            let deadlines = self.deadlines_by_audience.entry(record.audience).or_default();
+            deadlines.insert((record.visible_at, offset));
         }
         let previous = self.inflight.insert(offset, delivery);
         assert!(previous.is_none(), "offset {offset} must have only one delivery: {previous:?}");
@@ -407,8 +408,8 @@ impl QueueCursor {
         self.postponed_count -= usize::from(is_postponed);
         self.retried_count -= usize::from(delivery.attempt() > 1 && !is_postponed);
         if let Some(record) = delivery.inflight() {
-            let position = (record.visible_at_ms, offset);
-            remove_from_index(&mut self.deadlines_by_filter, &record.filter_hash, &position);
+            let position = (record.visible_at, offset);
+            remove_from_index(&mut self.deadlines_by_audience, &record.audience, &position);
         }
         remove_from_index(&mut self.message_groups, &delivery.message_group_hash(), &offset);
         assert!(
@@ -429,15 +430,15 @@ impl ConsumerState {
     }
 
     /// Returns the time at which retention last deleted unconsumed messages.
-    pub fn last_expired_ms(&self) -> u64 {
-        self.expired.last_ms
+    pub fn last_expired_at(&self) -> LogTime {
+        self.expired.last_at
     }
 
     /// Records that retention deleted `count` unconsumed messages. A new term restarts the count.
-    pub(super) fn add_expired(&mut self, term: u64, count: u64, time_ms: u64) {
+    pub(super) fn add_expired(&mut self, term: u64, count: u64, time: LogTime) {
         if count > 0 {
             let count = self.expired_count(term) + count;
-            self.expired = ExpiredCounter { term, count, last_ms: time_ms };
+            self.expired = ExpiredCounter { term, count, last_at: time };
         }
     }
 
@@ -465,29 +466,30 @@ impl ConsumerState {
         all.map(|(queue_id, cursor)| (*queue_id, cursor))
     }
 
-    /// Returns whether any message received with the given filter is still invisible at `time_ms`.
+    /// Returns whether any message received with the given filter is still invisible at `time`.
     /// Lite topics are not checked.
-    pub fn has_inflight_for_filter(&self, filter_hash: u64, time_ms: u64) -> bool {
-        let mut deadlines = self.queues.values().flat_map(QueueCursor::last_deadlines_ms);
-        deadlines.any(|(hash, until_ms)| hash == filter_hash && until_ms > time_ms)
+    pub fn has_inflight_for_filter(&self, filter_hash: u64, time: LogTime) -> bool {
+        let mut deadlines = self.queues.values().flat_map(QueueCursor::last_deadlines);
+        deadlines
+            .any(|(audience, until)| audience == Audience::of_filter(filter_hash) && until > time)
     }
 
     /// Returns the earliest log time at which a waiting retry may be due, and its queue.
-    pub fn next_retry(&self) -> Option<(u64, QueueId)> {
+    pub fn next_retry(&self) -> Option<(LogTime, QueueId)> {
         self.retries_by_due.first().copied()
     }
 
-    /// Returns whether a waiting retry may be due at `time_ms`.
-    pub fn has_due_retry(&self, time_ms: u64) -> bool {
-        self.next_retry().is_some_and(|(due_ms, _)| due_ms <= time_ms)
+    /// Returns whether a waiting retry may be due at `time`.
+    pub fn has_due_retry(&self, time: LogTime) -> bool {
+        self.next_retry().is_some_and(|(due_at, _)| due_at <= time)
     }
 
     pub(super) fn set_retries(&mut self, queue_id: QueueId, summary: wire::WaitingRetriesRecord) {
         if let Some(previous) = self.cursor_or_insert(queue_id).retries.take() {
-            self.retries_by_due.remove(&(previous.next_due_ms, queue_id));
+            self.retries_by_due.remove(&(LogTime(previous.next_due_ms), queue_id));
         }
         if summary.count > 0 {
-            self.retries_by_due.insert((summary.next_due_ms, queue_id));
+            self.retries_by_due.insert((LogTime(summary.next_due_ms), queue_id));
             self.cursor_or_insert(queue_id).retries = Some(Box::new(summary));
         }
     }
@@ -543,7 +545,7 @@ impl ConsumerState {
     }
 
     fn schedule(&mut self, queue_id: QueueId, offset: QueueOffset, inflight: &Inflight) {
-        let position = (inflight.visible_at_ms, queue_id, offset);
+        let position = (inflight.visible_at, queue_id, offset);
         let positions = if inflight.is_owned() {
             &mut self.owned
         } else {
@@ -568,7 +570,7 @@ impl ConsumerState {
     }
 
     fn unschedule(&mut self, queue_id: QueueId, offset: QueueOffset, inflight: &Inflight) {
-        let position = (inflight.visible_at_ms, queue_id, offset);
+        let position = (inflight.visible_at, queue_id, offset);
         if inflight.is_owned() {
             self.owned.remove(&position);
         } else {
@@ -585,8 +587,8 @@ impl ConsumerState {
     pub fn unowned(
         &self,
         attempts: impl RangeBounds<u32>,
-        range: Range<(u64, QueueId, QueueOffset)>,
-    ) -> impl Iterator<Item = (u64, QueueId, QueueOffset)> {
+        range: Range<(LogTime, QueueId, QueueOffset)>,
+    ) -> impl Iterator<Item = (LogTime, QueueId, QueueOffset)> {
         let parts = self.unowned.range(attempts);
         let parts = parts.map(|(_, positions)| positions.range(range.clone()).copied().peekable());
         let mut parts = parts.collect::<Vec<_>>();
@@ -604,13 +606,13 @@ impl ConsumerState {
 
     /// Returns the times at which the next owned delivery needs renewal, the next unowned delivery
     /// expires, and the next waiting retry is due.
-    pub(super) fn next_deadlines_ms(&self) -> [Option<u64>; 3] {
-        let first = |positions: &DeadlineIndex| positions.first().map(|(time_ms, ..)| *time_ms);
-        let renewal_ms = first(&self.owned).map(|time_ms| time_ms.saturating_sub(RENEWAL_LEAD_MS));
+    pub(super) fn next_deadlines(&self) -> [Option<LogTime>; 3] {
+        let first = |positions: &DeadlineIndex| positions.first().map(|(time, ..)| *time);
+        let renewal_at = first(&self.owned).map(|time| time.saturating_sub(RENEWAL_LEAD_MS));
         [
-            renewal_ms,
+            renewal_at,
             self.unowned.values().filter_map(first).min(),
-            self.next_retry().map(|(due_ms, _)| due_ms),
+            self.next_retry().map(|(due_at, _)| due_at),
         ]
     }
 
@@ -802,20 +804,26 @@ pub(crate) mod tests {
     fn expired_deliveries_are_ordered_by_deadline_across_attempts() {
         let mut consumer_state = ConsumerState::default();
         for (offset, attempt) in [(1, 2), (2, 1), (3, 5), (4, 1)] {
-            let visible_at_ms = offset;
+            let visible_at = offset;
             let offset = QueueOffset(offset);
             consumer_state.insert(
                 QueueId(0),
                 offset,
-                wire::InflightRecord { visible_at_ms, ..record(attempt, 0) }.into(),
+                wire::InflightRecord { visible_at_ms: visible_at, ..record(attempt, 0) }.into(),
             );
         }
         let due = consumer_state
-            .unowned(..5, (2, QueueId(0), QueueOffset(0))..(9, QueueId(0), QueueOffset(0)))
+            .unowned(
+                ..5,
+                (LogTime(2), QueueId(0), QueueOffset(0))..(LogTime(9), QueueId(0), QueueOffset(0)),
+            )
             .map(|(.., offset)| offset.get());
         assert_eq!(due.collect::<Vec<_>>(), [2, 4]);
         let due = consumer_state
-            .unowned(..5, (0, QueueId(0), QueueOffset(0))..(4, QueueId(0), QueueOffset(0)))
+            .unowned(
+                ..5,
+                (LogTime(0), QueueId(0), QueueOffset(0))..(LogTime(4), QueueId(0), QueueOffset(0)),
+            )
             .map(|(.., offset)| offset.get());
         assert_eq!(due.collect::<Vec<_>>(), [1, 2]);
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq::WaitingRetriesRecord;
+use raftmq_proto::time::LogTime;
 
 use crate::acl::user_hash_of_client;
 use crate::consumer_state::{ConsumerState, QueueCursor, remove_from_index};
@@ -28,10 +29,10 @@ pub struct ConsumerStates {
     /// The primary map, keyed by (topic ID, group ID).
     by_topic: BTreeMap<(TopicId, GroupId), ConsumerState>,
     by_group: BTreeSet<GroupTopic>,
-    /// The pairs ordered by their next deadline, as Unix time in milliseconds. A pair has separate
+    /// The pairs ordered by their next deadline. A pair has separate
     /// entries for renewal and for expiry, so that an expired message that no consumer receives
     /// cannot mask a pending renewal.
-    by_deadline: BTreeSet<(u64, GroupTopic)>,
+    by_deadline: BTreeSet<(LogTime, GroupTopic)>,
     /// The pairs in which each client has owned or abandoned deliveries, or lite subscriptions.
     by_client: BTreeMap<Arc<str>, BTreeSet<GroupTopic>>,
     /// Cursors replaced by a reset, by pair and queue ID. The secondary indexes still reference
@@ -179,7 +180,7 @@ impl ConsumerStates {
 
     /// Iterates over the pairs whose next renewal or expiry deadline is in `times`. A pair may
     /// appear several times.
-    pub fn ids_due_in(&self, times: Range<u64>) -> impl Iterator<Item = GroupTopic> + '_ {
+    pub fn ids_due_in(&self, times: Range<LogTime>) -> impl Iterator<Item = GroupTopic> + '_ {
         let all = self
             .by_deadline
             .range((times.start, GroupTopic::default())..(times.end, GroupTopic::default()));
@@ -217,8 +218,8 @@ impl ConsumerStates {
         }
         self.deliveries_by_group.update(ids.group, consumer_state.delivery_count, 0);
         self.deliveries_by_user.update(consumer_state.receiver, consumer_state.delivery_count, 0);
-        for time_ms in consumer_state.next_deadlines_ms().into_iter().flatten() {
-            self.by_deadline.remove(&(time_ms, ids));
+        for time in consumer_state.next_deadlines().into_iter().flatten() {
+            self.by_deadline.remove(&(time, ids));
         }
         Some(consumer_state)
     }
@@ -449,7 +450,7 @@ impl ConsumerStates {
         mutate: impl FnOnce(&mut ConsumerState) -> T,
     ) -> Option<T> {
         let consumer_state = self.by_topic.get_mut(&(ids.topic, ids.group))?;
-        let before_ms = consumer_state.next_deadlines_ms();
+        let before = consumer_state.next_deadlines();
         let owner = consumer_state.delivery(queue_id, offset).and_then(Delivery::client_id);
         let owner = owner.filter(|owner| client_id.as_ref() != Some(owner)).cloned();
         let counts = |state: &ConsumerState| {
@@ -470,12 +471,12 @@ impl ConsumerStates {
             self.deliveries_by_user.update(receiver, 0, old_deliveries);
         }
         self.deliveries_by_user.update(receiver, old_deliveries, deliveries);
-        let after_ms = consumer_state.next_deadlines_ms();
-        if before_ms != after_ms {
-            for time_ms in before_ms.into_iter().flatten() {
-                self.by_deadline.remove(&(time_ms, ids));
+        let after = consumer_state.next_deadlines();
+        if before != after {
+            for time in before.into_iter().flatten() {
+                self.by_deadline.remove(&(time, ids));
             }
-            self.by_deadline.extend(after_ms.into_iter().flatten().map(|time_ms| (time_ms, ids)));
+            self.by_deadline.extend(after.into_iter().flatten().map(|time| (time, ids)));
         }
         for client_id in owner.into_iter().chain(client_id).filter(|id| !id.is_empty()) {
             if consumer_state.has_client(&client_id) {
@@ -551,7 +552,7 @@ mod tests {
             all.ids_for_group(GroupId(1)).chain(all.ids_for_group(GroupId(2))).collect::<Vec<_>>(),
             [ids(2, 2)]
         );
-        assert_eq!(all.ids_due_in(0..u64::MAX).collect::<Vec<_>>(), [ids(2, 2)]);
+        assert_eq!(all.ids_due_in(LogTime(0)..LogTime::MAX).collect::<Vec<_>>(), [ids(2, 2)]);
         assert_eq!(all.releasable_count("c"), 1);
         assert_eq!(std::iter::from_fn(|| all.take_deleted()).count(), 3);
         all.sweep(2);
@@ -582,18 +583,21 @@ mod tests {
         let ids = ids(1, 2);
         let mut all = ConsumerStates::default();
         all.get_or_insert(ids);
-        let due_count = |all: &ConsumerStates, now_ms| all.ids_due_in(0..now_ms + 1).count();
+        let due_count =
+            |all: &ConsumerStates, now| all.ids_due_in(LogTime(0)..LogTime(now + 1)).count();
         all.insert_delivery(ids, QueueId(0), QueueOffset(1), delivery(1, 0));
         assert_eq!((due_count(&all, 9), due_count(&all, 10)), (0, 1));
         all.insert_delivery(ids, QueueId(0), QueueOffset(1), delivery(3, 0));
         let consumer_state = all.get(&ids).unwrap();
-        let past = || (0, QueueId(0), QueueOffset(0))..(11, QueueId(0), QueueOffset(0));
+        let past =
+            || (LogTime(0), QueueId(0), QueueOffset(0))..(LogTime(11), QueueId(0), QueueOffset(0));
         let due = |max_attempts: u32| consumer_state.unowned(..max_attempts, past()).count();
         let exhausted = |max_attempts: u32| consumer_state.unowned(max_attempts.., past()).count();
         assert_eq!((due(3), exhausted(3), due(4), exhausted(4)), (0, 1, 1, 0));
         let renew_client_id = "c".to_owned();
-        let visible_at_ms = RENEWAL_LEAD_MS + 5;
-        let owned = wire::InflightRecord { renew_client_id, visible_at_ms, ..record(3, 0) };
+        let visible_at = RENEWAL_LEAD_MS + 5;
+        let owned =
+            wire::InflightRecord { renew_client_id, visible_at_ms: visible_at, ..record(3, 0) };
         all.insert_delivery(ids, QueueId(0), QueueOffset(1), owned.into());
         assert_eq!((due_count(&all, 4), due_count(&all, 5)), (0, 1));
         assert_eq!(all.ids_for_client("c").collect::<Vec<_>>(), [ids]);
@@ -608,11 +612,12 @@ mod tests {
         all.get_or_insert(ids);
         all.insert_delivery(ids, QueueId(0), QueueOffset(1), delivery(1, 0));
         let renew_client_id = "c".to_owned();
-        let visible_at_ms = RENEWAL_LEAD_MS + 500;
-        let owned = wire::InflightRecord { renew_client_id, visible_at_ms, ..record(1, 0) };
+        let visible_at = RENEWAL_LEAD_MS + 500;
+        let owned =
+            wire::InflightRecord { renew_client_id, visible_at_ms: visible_at, ..record(1, 0) };
         all.insert_delivery(ids, QueueId(0), QueueOffset(2), owned.into());
-        assert_eq!(all.ids_due_in(400..501).collect::<Vec<_>>(), [ids]);
+        assert_eq!(all.ids_due_in(LogTime(400)..LogTime(501)).collect::<Vec<_>>(), [ids]);
         all.remove(ids);
-        assert_eq!(all.ids_due_in(0..u64::MAX).count(), 0);
+        assert_eq!(all.ids_due_in(LogTime(0)..LogTime::MAX).count(), 0);
     }
 }

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use raftmq_proto::ids::{GroupId, GroupTopic};
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{ClientKey, raftmq as wire};
 
 use crate::acl::{client_hash, user_hash};
@@ -18,7 +19,7 @@ use crate::acl::{client_hash, user_hash};
 pub const RENEWAL_MS: u64 = 30_000;
 
 /// The visible time of all returned messages, which leaves their order to their offsets.
-const RETURNED_MS: u64 = 0;
+const RETURNED_AT: LogTime = LogTime(0);
 
 /// An unconsumed message before the consumer group's cursor, which is the offset in the queue at
 /// which the group reads new messages.
@@ -51,24 +52,42 @@ pub enum InflightState {
     Expiring(Arc<str>),
 }
 
+raftmq_proto::integer_newtype! {
+    /// The receive requests to which an expired delivery returns. Commands and records store it in their
+    /// field `filter_hash`.
+    Audience(u64)
+}
+
+impl Audience {
+    /// Returns the requests whose filter has this hash, which is 0 for those without a filter.
+    pub fn of_filter(hash: u64) -> Self {
+        Self(hash)
+    }
+
+    /// Returns the requests for `topic`, which get its messages from their group's retry topic.
+    pub fn of_original_topic(topic: &str) -> Self {
+        Self(crate::command::key_hash(topic))
+    }
+}
+
 /// A delivered but unacknowledged message. The state store holds it as a [`wire::InflightRecord`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Inflight {
     pub(crate) state: InflightState,
     /// The delivery attempt number, starting at 1.
     pub attempt: u32,
-    /// The end of the invisible time, as Unix time in milliseconds.
-    pub visible_at_ms: u64,
+    /// The end of the invisible time.
+    pub visible_at: LogTime,
     /// The value that a receipt must contain to match this delivery.
     pub nonce: u64,
-    /// The time of the latest delivery, as Unix time in milliseconds.
-    pub delivered_ms: u64,
+    /// The time of the latest delivery.
+    pub delivered_at: LogTime,
     pub(crate) message_group_hash: u64,
     /// The hash of the receive request's attempt ID, which a client repeats when it retries the
     /// request, or 0 if it had none.
     pub attempt_hash: u64,
     pub(crate) previous_nonce: u64,
-    pub(crate) filter_hash: u64,
+    pub(crate) audience: Audience,
     /// The [`user_hash`] of the user that received the message, or 0 without access control.
     pub user_hash: u64,
     /// The [`client_hash`] of the client that received the message, or 0 without access control.
@@ -81,7 +100,7 @@ pub struct Inflight {
 #[derive(Clone, Copy, Debug)]
 pub enum Renewal {
     /// The message stays invisible until this log time.
-    Until(u64),
+    Until(LogTime),
     /// The client is dead, or has held the message for too long.
     Abandoned,
     /// The client has not confirmed the arrival of the message, so the attempt does not count.
@@ -92,7 +111,7 @@ impl Renewal {
     /// Iterates over the receipts of `command` with their decisions.
     pub fn all(command: &wire::Renew) -> impl Iterator<Item = (&wire::Receipt, Self)> {
         let lists = [
-            (&command.receipts, Self::Until(command.visible_at_ms)),
+            (&command.receipts, Self::Until(LogTime(command.visible_at_ms))),
             (&command.abandoned, Self::Abandoned),
             (&command.lost, Self::Lost),
         ];
@@ -110,13 +129,13 @@ pub struct PopContext<'a> {
     pub(crate) user_hash: u64,
     client_hash: u32,
     nonce: u64,
-    time_ms: u64,
+    time: LogTime,
 }
 
 impl<'a> PopContext<'a> {
-    /// Creates the context. `nonce` identifies the resulting deliveries, and `time_ms` is the
+    /// Creates the context. `nonce` identifies the resulting deliveries, and `time` is the
     /// timestamp of the log entry.
-    pub fn new(command: &'a wire::Pop, nonce: u64, time_ms: u64) -> Self {
+    pub fn new(command: &'a wire::Pop, nonce: u64, time: LogTime) -> Self {
         let state = match command.renew_client_id.as_str() {
             "" if command.prefetches => InflightState::Expiring(command.client_id.as_str().into()),
             "" => InflightState::Timed,
@@ -124,7 +143,7 @@ impl<'a> PopContext<'a> {
         };
         let (user_hash, client_hash) = ClientKey::user_of(&command.client_id)
             .map_or((0, 0), |user| (user_hash(user), client_hash(&command.client_id)));
-        Self { command, state, user_hash, client_hash, nonce, time_ms }
+        Self { command, state, user_hash, client_hash, nonce, time }
     }
 
     /// Returns the consumer group and the topic.
@@ -142,13 +161,13 @@ impl<'a> PopContext<'a> {
         Inflight {
             state: self.state.clone(),
             attempt: self.command.imported_attempts.max(1),
-            visible_at_ms: self.command.visible_at_ms,
+            visible_at: LogTime(self.command.visible_at_ms),
             nonce: self.nonce,
-            delivered_ms: self.time_ms,
+            delivered_at: self.time,
             message_group_hash,
             attempt_hash: self.command.attempt_hash,
             previous_nonce: 0,
-            filter_hash: self.command.filter_hash,
+            audience: Audience(self.command.filter_hash),
             user_hash: self.user_hash,
             client_hash: self.client_hash,
             is_redelivered: false,
@@ -160,7 +179,7 @@ impl<'a> PopContext<'a> {
     pub fn next_delivery(&self, delivery: &Delivery) -> Option<Inflight> {
         let first = self.first_delivery(delivery.message_group_hash());
         match delivery {
-            _ if !delivery.is_visible(self.time_ms) => None,
+            _ if !delivery.is_visible(self.time) => None,
             Delivery::Deferred { .. } => Some(first),
             Delivery::Inflight(last) => {
                 let attempt = last.attempt + u32::from(last.state != InflightState::Suspended);
@@ -176,10 +195,10 @@ impl<'a> PopContext<'a> {
         let last = delivery
             .inflight()
             .filter(|inflight| attempt_hash != 0 && inflight.attempt_hash == attempt_hash)?;
-        let Inflight { attempt, message_group_hash, filter_hash, is_redelivered, .. } = *last;
+        let Inflight { attempt, message_group_hash, audience, is_redelivered, .. } = *last;
         Some(Inflight {
             attempt,
-            filter_hash,
+            audience,
             is_redelivered,
             ..self.first_delivery(message_group_hash)
         })
@@ -200,22 +219,22 @@ impl Inflight {
         matches!(self.state, InflightState::Owned(_))
     }
 
-    /// Returns whether the message is still reserved for its consumer at `time_ms`.
-    pub fn is_held(&self, time_ms: u64) -> bool {
-        self.is_owned() || self.visible_at_ms > time_ms
+    /// Returns whether the message is still reserved for its consumer at `time`.
+    pub fn is_held(&self, time: LogTime) -> bool {
+        self.is_owned() || self.visible_at > time
     }
 
     /// Returns whether the consumer has returned the message to its queue.
     pub(crate) fn is_returned(&self) -> bool {
-        self.visible_at_ms == RETURNED_MS
+        self.visible_at == RETURNED_AT
     }
 
     /// Converts the times of the delivery to the log time of another broker group.
-    pub(crate) fn convert_times(&mut self, convert: impl Fn(u64) -> u64) {
+    pub(crate) fn convert_times(&mut self, convert: impl Fn(LogTime) -> LogTime) {
         if !self.is_returned() {
-            self.visible_at_ms = convert(self.visible_at_ms);
+            self.visible_at = convert(self.visible_at);
         }
-        self.delivered_ms = convert(self.delivered_ms);
+        self.delivered_at = convert(self.delivered_at);
     }
 
     /// Returns whether the consumer has set the invisible time, as it does to schedule a retry.
@@ -226,7 +245,7 @@ impl Inflight {
     /// Returns whether an owned delivery has been renewed. The first renewal happens only after the
     /// message was sent to the client, so this tells a new leader that it was sent.
     pub fn is_renewed(&self) -> bool {
-        self.visible_at_ms > self.delivered_ms + RENEWAL_MS
+        self.visible_at > self.delivered_at + RENEWAL_MS
     }
 
     /// Returns the attempt number to compare with the group's limit. It is 0 for a suspended
@@ -236,11 +255,11 @@ impl Inflight {
     }
 
     /// Returns whether the invisible time has ended and the message should be redelivered.
-    pub(super) fn is_redeliverable(&self, time_ms: u64, max_attempts: u32) -> bool {
+    pub(super) fn is_redeliverable(&self, time: LogTime, max_attempts: u32) -> bool {
         // An owned delivery may have expired merely because this node was stalled or down and could
         // not renew it. It is redelivered only after the leader has marked it as `Expiring` or
         // released it.
-        self.visible_at_ms <= time_ms && self.counted_attempts() < max_attempts && !self.is_owned()
+        self.visible_at <= time && self.counted_attempts() < max_attempts && !self.is_owned()
     }
 }
 
@@ -275,25 +294,25 @@ impl Delivery {
         self.inflight()?.client_id()
     }
 
-    /// Returns whether the message is deferred or its invisible time has ended by `time_ms`.
-    pub fn is_visible(&self, time_ms: u64) -> bool {
-        self.inflight().is_none_or(|inflight| inflight.visible_at_ms <= time_ms)
+    /// Returns whether the message is deferred or its invisible time has ended by `time`.
+    pub fn is_visible(&self, time: LogTime) -> bool {
+        self.inflight().is_none_or(|inflight| inflight.visible_at <= time)
     }
 
     /// Returns whether the message is protected from retention: it is in flight and its invisible
-    /// time ends at or after `since_ms`. A message that became visible earlier and was not received
+    /// time ends at or after `since`. A message that became visible earlier and was not received
     /// again is not protected.
-    pub fn is_pinned(&self, since_ms: u64) -> bool {
-        self.inflight().is_some_and(|inflight| inflight.visible_at_ms >= since_ms)
+    pub fn is_pinned(&self, since: LogTime) -> bool {
+        self.inflight().is_some_and(|inflight| inflight.visible_at >= since)
     }
 
     /// Returns whether a receipt with this nonce (delivery number) can acknowledge the message.
-    pub fn is_receipt_valid(&self, nonce: u64, time_ms: u64) -> bool {
+    pub fn is_receipt_valid(&self, nonce: u64, time: LogTime) -> bool {
         // No receipt is valid for a message that was deferred again after an offset reset.
         self.inflight().filter(|inflight| inflight.nonce == nonce).is_some_and(|inflight| {
             match inflight.state {
                 // The client knows the deadline, so the receipt expires with it.
-                InflightState::Timed | InflightState::Suspended => inflight.visible_at_ms > time_ms,
+                InflightState::Timed | InflightState::Suspended => inflight.visible_at > time,
                 InflightState::Owned(_) | InflightState::Expiring(_) => true,
             }
         })
@@ -302,12 +321,12 @@ impl Delivery {
     /// Returns whether `command` moves this message to the dead-letter topic. A client's request
     /// needs a valid receipt. When the leader finds all attempts exhausted, the receipt may have
     /// expired.
-    pub fn should_dead_letter(&self, command: &wire::DeadLetter, time_ms: u64) -> bool {
+    pub fn should_dead_letter(&self, command: &wire::DeadLetter, time: LogTime) -> bool {
         let nonce = command.receipt.unwrap_or_default().nonce;
         if command.exhausted {
             self.inflight().is_some_and(|inflight| inflight.nonce == nonce)
         } else {
-            self.is_receipt_valid(nonce, time_ms)
+            self.is_receipt_valid(nonce, time)
         }
     }
 
@@ -317,21 +336,21 @@ impl Delivery {
         &self,
         command: &wire::ChangeInvisible,
         nonce: u64,
-        time_ms: u64,
+        time: LogTime,
     ) -> Option<Inflight> {
         let inflight = self.inflight()?;
         let previous_nonce = command.receipt.unwrap_or_default().nonce;
         // A client that missed the response retries with the receipt that the change replaced.
         let is_retry = inflight.previous_nonce != 0 && inflight.previous_nonce == previous_nonce;
         let is_valid = if is_retry {
-            inflight.visible_at_ms > time_ms
+            inflight.visible_at > time
         } else {
-            self.is_receipt_valid(previous_nonce, time_ms)
+            self.is_receipt_valid(previous_nonce, time)
         };
         is_valid.then_some(Inflight {
             // An explicit invisible time turns off automatic renewal.
             state: if command.suspended { InflightState::Suspended } else { InflightState::Timed },
-            visible_at_ms: command.visible_at_ms,
+            visible_at: LogTime(command.visible_at_ms),
             nonce: if is_retry { inflight.nonce } else { nonce },
             // The client evidently received the message, so it will not retry the receive request.
             attempt_hash: 0,
@@ -345,8 +364,8 @@ impl Delivery {
         let inflight = self.inflight().filter(|inflight| inflight.nonce == nonce)?;
         let client_id = inflight.client_id()?.clone();
         Some(match renewal {
-            Renewal::Until(visible_at_ms) => {
-                Inflight { state: InflightState::Owned(client_id), visible_at_ms, ..*inflight }
+            Renewal::Until(visible_at) => {
+                Inflight { state: InflightState::Owned(client_id), visible_at, ..*inflight }
             }
             Renewal::Abandoned => {
                 Inflight { state: InflightState::Expiring(client_id), ..*inflight }
@@ -362,19 +381,19 @@ impl Delivery {
         let inflight = self.inflight()?;
         let is_covered = **self.client_id()? == command.client_id
             && [0, group_id.get()].contains(&command.group_id);
-        let visible_at_ms = command.visible_at_ms;
-        let state = if inflight.is_held(visible_at_ms) {
+        let visible_at = LogTime(command.visible_at_ms);
+        let state = if inflight.is_held(visible_at) {
             InflightState::Suspended
         } else {
             InflightState::Timed
         };
-        is_covered.then_some(Inflight { state, visible_at_ms, ..*inflight })
+        is_covered.then_some(Inflight { state, visible_at, ..*inflight })
     }
 
     /// Makes the message visible at once. Only a failed delivery costs an attempt.
     pub fn return_to_queue(&self, has_failed: bool) -> Option<Inflight> {
         let state = if has_failed { InflightState::Timed } else { InflightState::Suspended };
-        Some(Inflight { state, visible_at_ms: RETURNED_MS, attempt_hash: 0, ..*self.inflight()? })
+        Some(Inflight { state, visible_at: RETURNED_AT, attempt_hash: 0, ..*self.inflight()? })
     }
 
     /// Returns the message to its queue because its claim has ended, which costs no attempt.
@@ -392,16 +411,16 @@ impl Delivery {
         };
         wire::InflightRecord {
             attempt: inflight.attempt,
-            visible_at_ms: inflight.visible_at_ms,
+            visible_at_ms: inflight.visible_at.get(),
             nonce: inflight.nonce,
-            delivered_ms: inflight.delivered_ms,
+            delivered_ms: inflight.delivered_at.get(),
             renew_client_id: inflight.client_id().map_or("", |client_id| client_id).to_owned(),
             message_group_hash,
             attempt_hash: inflight.attempt_hash,
             changed_from: inflight.previous_nonce,
             suspended: inflight.state == InflightState::Suspended,
             abandoned: matches!(inflight.state, InflightState::Expiring(_)),
-            filter_hash: inflight.filter_hash,
+            filter_hash: inflight.audience.get(),
             user_hash: inflight.user_hash,
             client_hash: inflight.client_hash,
             is_redelivered: inflight.is_redelivered,
@@ -429,13 +448,13 @@ impl From<wire::InflightRecord> for Delivery {
         Self::from(Inflight {
             state,
             attempt: record.attempt,
-            visible_at_ms: record.visible_at_ms,
+            visible_at: LogTime(record.visible_at_ms),
             nonce: record.nonce,
-            delivered_ms: record.delivered_ms,
+            delivered_at: LogTime(record.delivered_ms),
             message_group_hash: record.message_group_hash,
             attempt_hash: record.attempt_hash,
             previous_nonce: record.changed_from,
-            filter_hash: record.filter_hash,
+            audience: Audience(record.filter_hash),
             user_hash: record.user_hash,
             client_hash: record.client_hash,
             is_redelivered: record.is_redelivered,

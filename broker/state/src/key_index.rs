@@ -10,41 +10,16 @@ use std::ops::{Range, RangeInclusive};
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 use smallvec::SmallVec;
 
-use crate::keys::{BUCKET_MS, put_varint, take_varint};
+use crate::keys::{BUCKET_MS, put_varint};
+pub use crate::lookup_table::row::DedupEntry;
+use crate::lookup_table::row::decode_dedup_entry;
 use crate::lookup_table::{Generation, Kind, LookupTable, Shard};
-use crate::{
-    DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, Sent, SharedState, command, decode, keys, table,
-};
-
-/// A row of the message ID table, which serves both deduplication and lookups by ID.
-#[derive(Clone, Copy, Debug)]
-pub struct DedupEntry {
-    /// The queue ID and offset, or `None` if the message was delayed or in a pending transaction,
-    /// and so not yet in a queue, when the row was written.
-    pub position: Option<(QueueId, QueueOffset)>,
-    /// The queue ID that was returned to the producer, even if the message was not enqueued.
-    pub queue_id: QueueId,
-    /// The time at which the row was written, as Unix time in milliseconds.
-    pub time_ms: u64,
-    /// The timer that enqueues the message when it is due, if the message was delayed when the row
-    /// was written.
-    pub timer: Option<wire::Timer>,
-    /// The send ID of the latest message that reused this message ID, if there is one. That message
-    /// has a row under its [`command::replacement_id`].
-    pub latest_send_id: Option<u64>,
-}
-
-impl DedupEntry {
-    /// Returns the result for a send that duplicates this row's message.
-    pub fn to_duplicate(&self) -> Sent {
-        let offset = self.position.map_or(NO_OFFSET, |(_, offset)| offset);
-        Sent { queue_id: self.queue_id, offset, is_duplicate: true, timer: self.timer }
-    }
-}
+use crate::{DEDUP_WINDOW_MS, IndexEntry, SharedState, command, decode, keys, table};
 
 /// The name of a row in the message ID index or the key index.
 pub(crate) type Name = SmallVec<[u8; 64]>;
@@ -110,49 +85,6 @@ fn has_relocated(state: &SharedState, topic_id: TopicId) -> bool {
     })
 }
 
-/// Appends a queue ID and an offset. The offset is incremented, so that [`NO_OFFSET`] is short.
-pub(crate) fn put_position(bytes: &mut Vec<u8>, queue_id: QueueId, offset: QueueOffset) {
-    put_varint(bytes, queue_id.get().into());
-    put_varint(bytes, offset.get().wrapping_add(1));
-}
-
-fn take_position(bytes: &mut &[u8]) -> (QueueId, QueueOffset) {
-    (QueueId(take_varint(bytes) as u32), QueueOffset(take_varint(bytes).wrapping_sub(1)))
-}
-
-/// Appends the value of a row of the message ID table, which is written `elapsed_ms` after the
-/// start of its hour.
-pub(crate) fn put_dedup_entry(
-    bytes: &mut Vec<u8>,
-    sent: &Sent,
-    elapsed_ms: u64,
-    latest_send_id: Option<u64>,
-) {
-    put_position(bytes, sent.queue_id, sent.offset);
-    put_varint(bytes, elapsed_ms);
-    if let Some(timer) = &sent.timer {
-        keys::put_timer(bytes, timer);
-    }
-    if let Some(send_id) = latest_send_id {
-        bytes.extend_from_slice(&send_id.to_be_bytes());
-    }
-}
-
-/// Decodes the value of a row that was written in the hour that starts at `hour_ms`.
-pub(crate) fn decode_dedup_entry(mut value: &[u8], hour_ms: u64) -> DedupEntry {
-    let (queue_id, offset) = take_position(&mut value);
-    let time_ms = hour_ms + take_varint(&mut value);
-    let has_timer = value.len() >= keys::TIMER_BYTES;
-    let send_id_at = if has_timer { keys::TIMER_BYTES } else { 0 };
-    DedupEntry {
-        position: (offset != NO_OFFSET).then_some((queue_id, offset)),
-        queue_id,
-        time_ms,
-        timer: has_timer.then(|| keys::timer_at(value, 0)),
-        latest_send_id: (value.len() > send_id_at).then(|| keys::u64_at(value, send_id_at)),
-    }
-}
-
 /// Iterates over the rows with this name in `shards`, newest first.
 fn dedup_entries(
     store: &StateStore,
@@ -160,7 +92,7 @@ fn dedup_entries(
     shards: impl Iterator<Item = Shard>,
 ) -> impl Iterator<Item = DedupEntry> {
     shards.flat_map(move |shard| {
-        let decode = |value: &[u8]| decode_dedup_entry(value, shard.start_ms());
+        let decode = |value: &[u8]| decode_dedup_entry(value, shard.start_time());
         shard.find(store, &name, usize::MAX, decode).into_iter().rev()
     })
 }
@@ -179,26 +111,27 @@ pub fn by_message_id(
     let shards = Shard::all(store, Kind::MessageId, name.clone(), newest);
     // A message has another row for each reuse of its ID, and one from before it was enqueued.
     let mut positions = std::collections::BTreeSet::new();
-    let relocated = has_relocated(state, topic_id)
-        .then(|| key_rows(state, store, topic_id, relocated_id_hash(message_id), 0..=u64::MAX));
+    let relocated = has_relocated(state, topic_id).then(|| {
+        key_rows(state, store, topic_id, relocated_id_hash(message_id), LogTime(0)..=LogTime::MAX)
+    });
     dedup_entries(store, name, shards).chain(relocated.into_iter().flatten()).filter(move |entry| {
         (positions.is_empty() || entry.position.is_some()) && positions.insert(entry.position)
     })
 }
 
-/// Returns the earlier message that a send with this ID would duplicate at `now_ms`. It rarely
+/// Returns the earlier message that a send with this ID would duplicate at `now`. It rarely
 /// reads the store if there is none. The caller must not hold the state lock.
 pub fn find_duplicate(
     state: &SharedState,
     store: &StateStore,
     topic_id: TopicId,
     message_id: &[u8],
-    now_ms: u64,
+    now: LogTime,
 ) -> Option<DedupEntry> {
     let name = message_id_name(topic_id, message_id);
     let shards = state.read().message_id_index.recent_shards(&name);
     let newest = dedup_entries(store, name, shards.into_iter()).next();
-    newest.filter(|entry| entry.time_ms >= now_ms.saturating_sub(DEDUP_WINDOW_MS))
+    newest.filter(|entry| entry.written_at >= now.saturating_sub(DEDUP_WINDOW_MS))
 }
 
 /// The work that retention has with the indexes.
@@ -211,26 +144,28 @@ pub enum Cleanup {
     AwaitsOpenSegment,
 }
 
-/// Returns the work that retention has with the indexes at `now_ms`, if any. The caller must not hold the
+/// Returns the work that retention has with the indexes at `now`, if any. The caller must not hold the
 /// state lock.
-pub fn cleanup(state: &SharedState, store: &StateStore, now_ms: u64) -> Option<Cleanup> {
-    let (trimmed_ms, trimmed_before, residents) = {
+pub fn cleanup(state: &SharedState, store: &StateStore, now: LogTime) -> Option<Cleanup> {
+    let (trimmed_until, trimmed_before, residents) = {
         let state = state.read();
         let tables = [&state.message_id_index, &state.key_index, &state.idempotency_keys];
-        (state.trimmed_ms, state.trimmed_before, tables.map(LookupTable::generations))
+        (state.trimmed_until, state.trimmed_before, tables.map(LookupTable::generations))
     };
     let mut found = None;
     for (kind, residents) in Kind::ALL.into_iter().zip(residents) {
         let generations = Generation::deletable(store, kind, &residents);
-        let is_before = |time_ms| move |generation: &Generation| generation.last_row_ms < time_ms;
-        if generations.first().is_some_and(is_before(kind.obsolete_before_ms(now_ms, trimmed_ms))) {
+        let is_before = |time| move |generation: &Generation| generation.last_row_at < time;
+        if generations.first().is_some_and(is_before(kind.obsolete_before(now, trimmed_until))) {
             return Some(Cleanup::Prune);
         }
         let is_idle =
-            generations.last().is_some_and(is_before(now_ms.saturating_sub(DEDUP_WINDOW_MS)));
-        let has_trimmed = generations.first().is_some_and(|first| first.start_ms() < trimmed_ms);
+            generations.last().is_some_and(is_before(now.saturating_sub(DEDUP_WINDOW_MS)));
+        let has_trimmed =
+            generations.first().is_some_and(|first| first.start_time() < trimmed_until);
         // LEVEL 1: A trim does not record its time.
-        let has_trimmed = has_trimmed || trimmed_ms == 0 && trimmed_before > LogIndex(0);
+        let has_trimmed =
+            has_trimmed || trimmed_until == LogTime(0) && trimmed_before > LogIndex(0);
         if kind == Kind::MessageId && is_idle && has_trimmed {
             found = Some(Cleanup::AwaitsOpenSegment);
         }
@@ -244,35 +179,35 @@ pub fn deleted_ranges(store: &StateStore) -> Vec<Range<Vec<u8>>> {
 }
 
 /// Iterates over the rows of the messages that have this key hash and were indexed within the log
-/// times `times_ms`, newest first. A delayed message has one row with its timer, and another one once
+/// times `times`, newest first. A delayed message has one row with its timer, and another one once
 /// it is enqueued. Each relocation adds a row too, so a topic with relocated messages also yields the
-/// rows after `times_ms`. The caller must not hold the state lock.
+/// rows after `times`. The caller must not hold the state lock.
 pub fn by_key(
     state: &SharedState,
     store: &StateStore,
     topic_id: TopicId,
     key_hash: u64,
-    times_ms: RangeInclusive<u64>,
+    times: RangeInclusive<LogTime>,
 ) -> impl Iterator<Item = DedupEntry> {
-    let times_ms =
-        if has_relocated(state, topic_id) { *times_ms.start()..=u64::MAX } else { times_ms };
-    key_rows(state, store, topic_id, key_hash, times_ms)
+    let times = if has_relocated(state, topic_id) { *times.start()..=LogTime::MAX } else { times };
+    key_rows(state, store, topic_id, key_hash, times)
 }
 
-/// Iterates over the rows of a key hash that were written within `times_ms`, newest first.
+/// Iterates over the rows of a key hash that were written within `times`, newest first.
 fn key_rows(
     state: &SharedState,
     store: &StateStore,
     topic_id: TopicId,
     key_hash: u64,
-    times_ms: RangeInclusive<u64>,
+    times: RangeInclusive<LogTime>,
 ) -> impl Iterator<Item = DedupEntry> {
     let name = key_name(topic_id, key_hash);
     let newest = state.read().key_index.newest_shard(&name);
-    let hours = times_ms.start() / keys::BUCKET_MS..=times_ms.end() / keys::BUCKET_MS;
+    let hours = times.start().get() / BUCKET_MS..=times.end().get() / BUCKET_MS;
     let shards = Shard::all(store, Kind::Key, name.clone(), newest);
-    let shards = shards.filter(move |shard| hours.contains(&(shard.start_ms() / keys::BUCKET_MS)));
-    dedup_entries(store, name, shards).filter(move |entry| times_ms.contains(&entry.time_ms))
+    let shards =
+        shards.filter(move |shard| hours.contains(&(shard.start_time().get() / BUCKET_MS)));
+    dedup_entries(store, name, shards).filter(move |entry| times.contains(&entry.written_at))
 }
 
 /// Returns the queue ID and offset of the latest message for `key` in a compacted topic.
@@ -334,9 +269,7 @@ pub fn transaction_outcome(
     transaction_id: &[u8],
 ) -> Option<wire::TransactionOutcomeRecord> {
     bucket_starts(store, table::TRANSACTION_OUTCOME)
-        .find_map(|time_ms| {
-            store.get(&keys::transaction_outcome_key(time_ms, topic_id, transaction_id))
-        })
+        .find_map(|time| store.get(&keys::transaction_outcome_key(time, topic_id, transaction_id)))
         .map(|value| decode(&value))
 }
 
@@ -346,9 +279,8 @@ pub fn is_recalled(store: &StateStore, timer: &wire::Timer) -> bool {
     store.get(&keys::recalled_key(timer)).is_some()
 }
 
-/// Iterates over the hour buckets that a table spans, newest first, yielding the start of each as
-/// Unix time in milliseconds.
-fn bucket_starts(store: &StateStore, table: u8) -> impl Iterator<Item = u64> {
+/// Iterates over the hour buckets that a table spans, newest first, yielding the start of each.
+fn bucket_starts(store: &StateStore, table: u8) -> impl Iterator<Item = LogTime> {
     let hour = |key: &[u8]| u64::from(keys::bucket_of(key));
     let mut first = 0;
     store.scan(&[table], &[table + 1], |key, _| {
@@ -356,5 +288,5 @@ fn bucket_starts(store: &StateStore, table: u8) -> impl Iterator<Item = u64> {
         false
     });
     let after = store.last(&[table], &[table + 1]).map_or(0, |(key, _)| hour(&key) + 1);
-    (first..after).rev().map(|hour| hour * BUCKET_MS)
+    (first..after).rev().map(|hour| LogTime(hour * BUCKET_MS))
 }

@@ -69,6 +69,7 @@ use bytes::Buf;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{ClaimId, OutboxSequence, Timer};
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
@@ -244,23 +245,27 @@ pub(super) fn delivery_offset(key: &[u8]) -> QueueOffset {
 pub(super) fn retry_by_time_key(
     ids: GroupTopic,
     queue_id: QueueId,
-    due_ms: u64,
+    due_at: LogTime,
     offset: QueueOffset,
 ) -> Vec<u8> {
-    let suffix = [due_ms, offset.get()].map(u64::to_be_bytes);
+    let suffix = [due_at.get(), offset.get()].map(u64::to_be_bytes);
     key_with_suffix(table::RETRY_BY_TIME, (ids, queue_id), suffix.as_flattened())
 }
 
 /// The fields of a key built by `retry_by_time_key`, after its consumer group and topic.
 pub(super) struct RetryByTimeKey {
     pub queue_id: QueueId,
-    pub due_ms: u64,
+    pub due_at: LogTime,
     pub offset: QueueOffset,
 }
 
 impl RetryByTimeKey {
     pub(super) fn decode(key: &[u8]) -> Self {
-        Self { queue_id: consumer_queue(key), due_ms: u64_at(key, 13), offset: offset_at(key, 21) }
+        Self {
+            queue_id: consumer_queue(key),
+            due_at: LogTime(u64_at(key, 13)),
+            offset: offset_at(key, 21),
+        }
     }
 }
 
@@ -295,9 +300,14 @@ pub(super) fn catalog_entry_key(kind: Kind, name: &str) -> Vec<u8> {
     [&[table::CATALOG_ENTRY, kind as u8][..], name.as_bytes()].concat()
 }
 
-/// Returns the number of the hour bucket that contains `time_ms`.
-pub(super) fn bucket(time_ms: u64) -> u32 {
-    (time_ms / BUCKET_MS) as u32
+/// Returns the number of the hour bucket that contains `time`.
+pub(super) fn bucket(time: LogTime) -> u32 {
+    (time.get() / BUCKET_MS) as u32
+}
+
+/// Returns the first time in an hour bucket.
+pub(super) fn bucket_start(bucket: u32) -> LogTime {
+    LogTime(u64::from(bucket) * BUCKET_MS)
 }
 
 /// Reads the hour bucket that follows the table byte of a key.
@@ -316,13 +326,13 @@ pub(super) fn journal_key(pages: u8, number: u16) -> [u8; 4] {
     [table::JOURNAL, pages, high, low]
 }
 
-/// Returns the key of the outcome of a transaction that ended at `time_ms`.
+/// Returns the key of the outcome of a transaction that ended at `time`.
 pub(super) fn transaction_outcome_key(
-    time_ms: u64,
+    time: LogTime,
     topic_id: TopicId,
     transaction_id: &[u8],
 ) -> Vec<u8> {
-    key_with_suffix(table::TRANSACTION_OUTCOME, (bucket(time_ms), topic_id), transaction_id)
+    key_with_suffix(table::TRANSACTION_OUTCOME, (bucket(time), topic_id), transaction_id)
 }
 
 /// Returns the key of a client's subscription to a lite topic.
@@ -478,7 +488,7 @@ pub(super) fn timer_by_log(key: &[u8]) -> Timer {
 
 /// Returns the key that marks a delayed message as recalled.
 pub(super) fn recalled_key(timer: &Timer) -> Vec<u8> {
-    let mut key = key(table::RECALLED, bucket(timer.due_ms));
+    let mut key = key(table::RECALLED, bucket(LogTime(timer.due_ms)));
     put_timer(&mut key, timer);
     key
 }

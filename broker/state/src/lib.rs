@@ -78,7 +78,7 @@ use self::catalog::Catalog;
 pub use self::consumer_state::{ConsumerState, CursorReset, QueueCursor, RENEWAL_LEAD_MS};
 pub use self::consumer_states::{ConsumerStates, Counts};
 pub use self::counter::MessageCounter;
-pub use self::delivery::{Delivery, Inflight, PopContext, RENEWAL_MS, Renewal};
+pub use self::delivery::{Audience, Delivery, Inflight, PopContext, RENEWAL_MS, Renewal};
 pub use self::index_cache::TailIndexCache;
 use self::keys::table;
 pub use self::lite::{
@@ -126,7 +126,7 @@ pub const DELETED_TOPIC_TTL_MS: u64 = 24 * 3_600_000;
 /// The offset reported for a delayed message or half message that is not enqueued yet.
 pub const NO_OFFSET: QueueOffset = QueueOffset::MAX;
 
-/// The maximum number of queues that [`State::oldest_message_ms`] scans under the state lock.
+/// The maximum number of queues that [`State::oldest_message_at`] scans under the state lock.
 const OLDEST_QUEUES_SCAN_MAX: usize = 1000;
 /// The number of index blocks to read sequentially before seeking instead. Reading this many costs
 /// about as much as one seek.
@@ -144,8 +144,8 @@ pub struct State {
     pub deleted_topics: BTreeMap<TopicId, Topic>,
     deleted_index: deleted_topics::DeletedIndex,
     /// Queues of topics with per-topic retention, ordered by a lower bound on the expiry of their
-    /// first message: (Unix time in milliseconds, topic ID, queue ID). May differ between replicas.
-    expiring: BTreeSet<(u64, TopicId, QueueId)>,
+    /// first message: (log time, topic ID, queue ID). May differ between replicas.
+    expiring: BTreeSet<(LogTime, TopicId, QueueId)>,
     /// Queues that a trim has moved out of `expiring` because their expiry had passed, and that
     /// remain to be trimmed. They are ordered by ID, so that all replicas trim in the same order.
     overdue: BTreeSet<TopicQueue>,
@@ -175,21 +175,21 @@ pub struct State {
     key_index: LookupTable,
     idempotency_keys: LookupTable,
     /// The log time at which the last trimmed segment was closed.
-    trimmed_ms: u64,
+    trimmed_until: LogTime,
     next_topic_id: TopicId,
     next_group_id: GroupId,
     /// The most recently assigned lite topic queue ID across all parent topics, or 0 if none.
     last_lite_id: QueueId,
     /// The log time of the last applied entry, in milliseconds. Never decreases.
-    pub time_ms: u64,
+    pub log_time: LogTime,
     /// LEVEL 1: Whether the last applied entry had feature level 1, whose retention rules keep less. It is
     /// not stored, because applying sets it first.
     has_level_1_retention: bool,
     /// Converts between log time and wall time.
     pub clock: Arc<ClockHistory>,
-    /// The number of messages sent by producers, as of `time_ms`.
+    /// The number of messages sent by producers, as of `log_time`.
     messages_in: MessageCounter,
-    /// The number of messages delivered to consumers, as of `time_ms`.
+    /// The number of messages delivered to consumers, as of `log_time`.
     messages_out: MessageCounter,
     /// The log index of the last change to a topic, a consumer group or the catalog.
     pub revision: u64,
@@ -438,17 +438,17 @@ impl Queue {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueHead {
     enqueued_index: LogIndex,
-    stored_ms: u64,
+    stored_at: LogTime,
 }
 
 impl QueueHead {
     fn from_entry(entry: &IndexEntry) -> Self {
-        Self { enqueued_index: entry.enqueued_index(), stored_ms: entry.stored_ms }
+        Self { enqueued_index: entry.enqueued_index(), stored_at: entry.stored_at }
     }
 
     /// Returns the time at which the first message expires under the given retention period.
-    fn expires_ms(self, retention_ms: u64) -> u64 {
-        self.stored_ms.saturating_add(retention_ms)
+    fn expires_at(self, retention_ms: u64) -> LogTime {
+        self.stored_at.saturating_add(retention_ms)
     }
 }
 
@@ -516,7 +516,7 @@ impl State {
     pub fn totals(&self, now: LogTime) -> [MessageCounter; 2] {
         [self.messages_in, self.messages_out].map(|total| {
             let [updated_ms, now_ms] =
-                [LogTime(self.time_ms), now].map(|time| self.clock.to_wall(time).get());
+                [self.log_time, now].map(|time| self.clock.to_wall(time).get());
             total.advanced(updated_ms, now_ms)
         })
     }
@@ -524,17 +524,17 @@ impl State {
     /// Returns the timestamp of the last applied entry.
     pub fn time(&self) -> command::Time {
         command::Time {
-            log_ms: LogTime(self.time_ms),
+            log_ms: self.log_time,
             offset_ms: self.clock.offset_ms(),
             downtime_ms: self.clock.downtime_ms(),
         }
     }
 
     /// Returns a lower bound on the log time at which the next timer fires, or `u64::MAX` if none does.
-    pub fn next_due_ms(&self) -> u64 {
-        let [log_ms, wall_ms] =
+    pub fn next_due_at(&self) -> LogTime {
+        let [on_log_scale, on_wall_scale] =
             TimeScale::ALL.map(|scale| self.clock.fires_at(self.next_due.get(scale).due_ms));
-        log_ms.min(wall_ms)
+        on_log_scale.min(on_wall_scale)
     }
 
     /// Returns the delivery at the queue and offset in `receipt`, without checking whether the
@@ -558,11 +558,13 @@ impl State {
 
     /// Returns a lower bound on the time at which the oldest message was enqueued, or 0 if unknown. It
     /// disregards queues with relocated messages, which are older than the log.
-    pub fn oldest_message_ms(&self) -> u64 {
+    pub fn oldest_message_at(&self) -> LogTime {
         let oldest = self.queues_by_age.iter().take(OLDEST_QUEUES_SCAN_MAX);
         let mut queues =
             oldest.filter_map(|(_, topic_id, queue_id)| self.queue(*topic_id, *queue_id));
-        queues.find(|queue| queue.cleaned_end <= queue.min).map_or(0, |queue| queue.head.stored_ms)
+        queues
+            .find(|queue| queue.cleaned_end <= queue.min)
+            .map_or(LogTime(0), |queue| queue.head.stored_at)
     }
 
     /// Returns the most recently deleted topic that satisfies `predicate`.
@@ -644,7 +646,7 @@ impl State {
         let retention_ms = topic.record.settings().retention_ms();
         let Some(queue) = topic.queue_mut(queue_id) else { return };
         self.queues_by_age.remove(&(queue.head.enqueued_index, topic_id, queue_id));
-        self.expiring.remove(&(queue.head.expires_ms(retention_ms), topic_id, queue_id));
+        self.expiring.remove(&(queue.head.expires_at(retention_ms), topic_id, queue_id));
         self.overdue.remove(&TopicQueue::new(topic_id, queue_id));
         if let Some(head) = head
             && queue.compacted_count.is_none()
@@ -653,7 +655,7 @@ impl State {
             self.queues_by_age.insert((head.enqueued_index, topic_id, queue_id));
             // Lite topics expire when they are idle, not by per-topic retention.
             if retention_ms > 0 && !is_lite(queue_id) {
-                self.expiring.insert((head.expires_ms(retention_ms), topic_id, queue_id));
+                self.expiring.insert((head.expires_at(retention_ms), topic_id, queue_id));
             }
         }
     }
@@ -677,12 +679,12 @@ impl State {
         }
     }
 
-    /// Moves the queues that have expired by `time_ms` to `overdue`, so that
+    /// Moves the queues that have expired by `time` to `overdue`, so that
     /// [`Self::expired_queues`] yields them in ID order. They stay there until they are trimmed,
     /// which avoids sorting a large backlog of expired queues again for every trim.
-    fn mark_overdue(&mut self, time_ms: u64) {
-        while let Some((expires_ms, topic_id, queue_id)) = self.expiring.first().copied()
-            && expires_ms < time_ms
+    fn mark_overdue(&mut self, time: LogTime) {
+        while let Some((expires_at, topic_id, queue_id)) = self.expiring.first().copied()
+            && expires_at < time
         {
             self.expiring.pop_first();
             self.overdue.insert(TopicQueue::new(topic_id, queue_id));
@@ -691,8 +693,8 @@ impl State {
 
     /// Iterates over the queues that may contain a message older than their topic's retention
     /// period. The result may include false positives.
-    pub fn expired_queues(&self, time_ms: u64) -> impl Iterator<Item = TopicQueue> + '_ {
-        let newly_expired = self.expiring.range(..(time_ms, TopicId(0), QueueId(0)));
+    pub fn expired_queues(&self, time: LogTime) -> impl Iterator<Item = TopicQueue> + '_ {
+        let newly_expired = self.expiring.range(..(time, TopicId(0), QueueId(0)));
         let newly_expired =
             newly_expired.map(|(_, topic_id, queue_id)| TopicQueue::new(*topic_id, *queue_id));
         self.overdue.iter().copied().chain(newly_expired)
@@ -703,16 +705,18 @@ impl State {
         let mut state =
             Self { next_topic_id: TopicId(1), next_group_id: GroupId(1), ..Self::default() };
         state.load_counters(store);
-        state.message_id_index = LookupTable::load(store, Kind::MessageId, state.time_ms);
-        state.key_index = LookupTable::load(store, Kind::Key, state.time_ms);
-        state.idempotency_keys = LookupTable::load(store, Kind::IdempotencyKey, state.time_ms);
-        state.trimmed_ms = store.get(&keys::TRIMMED_MS).map_or(0, |value| keys::u64_at(&value, 0));
+        state.message_id_index = LookupTable::load(store, Kind::MessageId, state.log_time);
+        state.key_index = LookupTable::load(store, Kind::Key, state.log_time);
+        state.idempotency_keys = LookupTable::load(store, Kind::IdempotencyKey, state.log_time);
+        state.trimmed_until = store
+            .get(&keys::TRIMMED_MS)
+            .map_or(LogTime(0), |value| LogTime(keys::u64_at(&value, 0)));
         scan(store, table::TOPIC, |_, value| state.insert_topic(decode(value)));
         scan(store, table::LITE, |key, value| {
             let TopicQueue { topic: topic_id, queue: queue_id } = keys::topic_queue(key);
             let record: wire::LiteTopicRecord = decode(value);
             let Some(topic) = state.topics.get_mut(&topic_id) else { return };
-            topic.lite.insert(queue_id, &record.name, record.touched_ms);
+            topic.lite.insert(queue_id, &record.name, LogTime(record.touched_ms));
         });
         scan(store, table::EXPORT, |_, value| state.insert_export(decode(value)));
         scan(store, table::IMPORT, |_, value| state.insert_import(decode(value)));
@@ -810,7 +814,7 @@ impl State {
             self.trimmed_before = keys::log_index_at(&value, 16);
         }
         if let Some(value) = store.get(&keys::TIME_AND_TOTALS) {
-            self.time_ms = keys::u64_at(&value, 0);
+            self.log_time = LogTime(keys::u64_at(&value, 0));
             let total = |start| MessageCounter {
                 current: keys::u64_at(&value, start),
                 at_day_start: [keys::u64_at(&value, start + 8), keys::u64_at(&value, start + 16)],
@@ -936,7 +940,7 @@ impl State {
         let is_first = queue.min == queue.max;
         queue.max = last_offset + 1;
         queue.appended_bytes = queue.appended_bytes.max(last.end_bytes());
-        topic.lite.touch(queue_id, last.stored_ms);
+        topic.lite.touch(queue_id, last.stored_at);
         if is_first {
             self.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&first.1)));
         }
@@ -970,7 +974,7 @@ impl State {
     fn encode_time_and_totals(&self) -> [[u8; 8]; 7] {
         let [sent, delivered] = [self.messages_in, self.messages_out]
             .map(|total| [total.current, total.at_day_start[0], total.at_day_start[1]]);
-        [self.time_ms, sent[0], sent[1], sent[2], delivered[0], delivered[1], delivered[2]]
+        [self.log_time.get(), sent[0], sent[1], sent[2], delivered[0], delivered[1], delivered[2]]
             .map(u64::to_be_bytes)
     }
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use raftmq_proto::ids::QueueId;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 
 use crate::Queue;
 
@@ -67,7 +68,7 @@ pub struct LiteTopic {
     /// The offset range of the lite topic's messages.
     pub queue: Queue,
     /// The time of the lite topic's creation or last message, by the leader's clock.
-    pub touched_ms: u64,
+    pub touched_at: LogTime,
 }
 
 impl LiteTopics {
@@ -122,10 +123,10 @@ impl LiteTopics {
         }
     }
 
-    pub(crate) fn insert(&mut self, queue_id: QueueId, name: &str, touched_ms: u64) {
+    pub(crate) fn insert(&mut self, queue_id: QueueId, name: &str, touched_at: LogTime) {
         let name: Arc<str> = name.into();
         self.ids.insert(name.clone(), queue_id);
-        let lite = LiteTopic { name, queue: Queue::default(), touched_ms };
+        let lite = LiteTopic { name, queue: Queue::default(), touched_at };
         self.by_id.insert(queue_id, lite);
     }
 
@@ -135,10 +136,10 @@ impl LiteTopics {
         }
     }
 
-    /// Records that a message was appended to a lite topic at `time_ms`.
-    pub fn touch(&mut self, queue_id: QueueId, time_ms: u64) {
+    /// Records that a message was appended to a lite topic at `time`.
+    pub fn touch(&mut self, queue_id: QueueId, time: LogTime) {
         if let Some(lite) = self.by_id.get_mut(&queue_id) {
-            lite.touched_ms = lite.touched_ms.max(time_ms);
+            lite.touched_at = lite.touched_at.max(time);
         }
     }
 }

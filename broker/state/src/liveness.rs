@@ -33,22 +33,22 @@ use crate::{IndexEntry, Queue, QueueCursor, SharedState, State, Topic, keys};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Suffix {
     enqueued_since: LogIndex,
-    stored_since_ms: u64,
+    stored_since: LogTime,
 }
 
 impl Suffix {
-    const ALL: Self = Self { enqueued_since: LogIndex(0), stored_since_ms: u64::MAX };
-    const NONE: Self = Self { enqueued_since: LogIndex::MAX, stored_since_ms: u64::MAX };
+    const ALL: Self = Self { enqueued_since: LogIndex(0), stored_since: LogTime::MAX };
+    const NONE: Self = Self { enqueued_since: LogIndex::MAX, stored_since: LogTime::MAX };
 
     fn contains(self, entry: &IndexEntry) -> bool {
-        entry.enqueued_index() >= self.enqueued_since || entry.stored_ms >= self.stored_since_ms
+        entry.enqueued_index() >= self.enqueued_since || entry.stored_at >= self.stored_since
     }
 
     /// Returns the first offset of the suffix in `queue`, whose messages were all enqueued before `before`.
     fn start(self, queue: Queue, before: LogIndex, first: FirstEntry<'_>) -> QueueOffset {
         if self.enqueued_since == LogIndex(0) {
             queue.min
-        } else if self.enqueued_since >= before && self.stored_since_ms == u64::MAX {
+        } else if self.enqueued_since >= before && self.stored_since == LogTime::MAX {
             queue.max
         } else {
             crate::search_queue(queue, first, |entry| self.contains(entry))
@@ -67,7 +67,7 @@ pub struct Liveness {
     /// The messages that are live until they are consumed.
     awaited: Suffix,
     /// A message is live if it is in flight until this log time or later.
-    pub(crate) held_since_ms: u64,
+    pub(crate) held_since: LogTime,
 }
 
 /// The part of a message's liveness that the in-memory state determines.
@@ -95,7 +95,8 @@ impl Verdict {
 
 impl Liveness {
     /// Every message is live.
-    pub const ALL: Self = Self { retained: Suffix::ALL, awaited: Suffix::ALL, held_since_ms: 0 };
+    pub const ALL: Self =
+        Self { retained: Suffix::ALL, awaited: Suffix::ALL, held_since: LogTime(0) };
     /// The unconsumed messages are live.
     pub const UNCONSUMED: Self = Self { retained: Suffix::NONE, ..Self::ALL };
     const NONE: Self = Self { awaited: Suffix::NONE, ..Self::UNCONSUMED };
@@ -141,16 +142,14 @@ impl State {
             return Liveness::ALL;
         }
         let mut awaited = cluster;
-        let since_ms = |age_ms| self.clock.cutoff_ms(now, age_ms).get();
+        let since = |age_ms| self.clock.cutoff(now, age_ms);
         match Rule::of(self, topic, policy.default_retention_ms) {
             None => (),
-            Some(Rule::Unexpired(age_ms)) => retained.stored_since_ms = since_ms(age_ms),
+            Some(Rule::Unexpired(age_ms)) => retained.stored_since = since(age_ms),
             Some(Rule::Unconsumed) => awaited = Suffix::ALL,
-            Some(Rule::UnconsumedAndUnexpired(age_ms)) => {
-                awaited.stored_since_ms = since_ms(age_ms)
-            }
+            Some(Rule::UnconsumedAndUnexpired(age_ms)) => awaited.stored_since = since(age_ms),
         }
-        Liveness { retained, awaited, held_since_ms: policy.held_since_ms }
+        Liveness { retained, awaited, held_since: LogTime(policy.held_since_ms) }
     }
 
     /// Returns the messages that the cluster's retention keeps. A message has the age of the segment that
@@ -165,7 +164,7 @@ impl State {
         }
         Suffix {
             enqueued_since: self.trimmed_before,
-            stored_since_ms: self.clock.cutoff_ms(now, policy.default_retention_ms).get(),
+            stored_since: self.clock.cutoff(now, policy.default_retention_ms),
         }
     }
 
@@ -267,11 +266,11 @@ impl State {
             }
             let Some(cursor) = cursor else { continue };
             let delivery = cursor.inflight.get(&offset);
-            if delivery.is_some_and(|delivery| delivery.is_pinned(liveness.held_since_ms)) {
+            if delivery.is_some_and(|delivery| delivery.is_pinned(liveness.held_since)) {
                 return Verdict::Live;
             }
-            let since_ms = if is_awaited { 0 } else { liveness.held_since_ms };
-            if cursor.first_pinned_retry(since_ms).is_some_and(|first| first <= offset) {
+            let since = if is_awaited { LogTime(0) } else { liveness.held_since };
+            if cursor.first_pinned_retry(since).is_some_and(|first| first <= offset) {
                 retrying.push(pair);
             }
         }
@@ -282,7 +281,8 @@ impl State {
 impl QueueCursor {
     /// Returns whether a message is new, in flight, deferred or blocked. Waiting retries are only in the store.
     fn is_open(&self, offset: QueueOffset, entry: &IndexEntry) -> bool {
-        self.inflight.contains_key(&offset) || self.is_waiting(offset, entry.message_group_hash, 0)
+        self.inflight.contains_key(&offset)
+            || self.is_waiting(offset, entry.message_group_hash, LogTime(0))
     }
 }
 

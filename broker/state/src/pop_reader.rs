@@ -14,9 +14,10 @@ use std::ops::Range;
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 
-use crate::{ConsumerState, Delivery, IndexEntry, QueueCursor, SharedState};
+use crate::{Audience, ConsumerState, Delivery, IndexEntry, QueueCursor, SharedState};
 
 /// The maximum number of candidates to copy per lock acquisition.
 const CANDIDATES_MAX: usize = 256;
@@ -30,8 +31,8 @@ pub struct PopReader<'a> {
     pub ids: GroupTopic,
     /// The key of the requesting client, or the owner of its claim.
     pub client_id: &'a str,
-    /// The time against which invisible times are compared, as Unix time in milliseconds.
-    pub now_ms: u64,
+    /// The time against which invisible times are compared.
+    pub now: LogTime,
     /// The consumer group's limit on delivery attempts.
     pub max_attempts: u32,
     /// The maximum number of messages that the request accepts.
@@ -118,12 +119,12 @@ pub enum DeliveryStatus {
 }
 
 impl DeliveryStatus {
-    /// Returns the status of `delivery` at the log time `now_ms`, in a group that
+    /// Returns the status of `delivery` at the log time `now`, in a group that
     /// allows `max_attempts` delivery attempts.
-    pub fn from_delivery(delivery: &Delivery, now_ms: u64, max_attempts: u32) -> Self {
+    pub fn from_delivery(delivery: &Delivery, now: LogTime, max_attempts: u32) -> Self {
         match delivery {
             Delivery::Deferred { .. } => Self::Deferred,
-            Delivery::Inflight(inflight) if inflight.is_redeliverable(now_ms, max_attempts) => {
+            Delivery::Inflight(inflight) if inflight.is_redeliverable(now, max_attempts) => {
                 Self::Redeliverable
             }
             Delivery::Inflight(_) => Self::Inflight,
@@ -160,7 +161,7 @@ impl PopReader<'_> {
             keeps_unmatched: is_jms_queue || !settings.fallback_filter().is_empty(),
             fallback_hash: crate::command::key_hash(settings.fallback_filter()),
             returned_end: consumer_state.returned.end(),
-            has_retry_backlog: consumer_state.has_due_retry(self.now_ms),
+            has_retry_backlog: consumer_state.has_due_retry(self.now),
             last_reset_index: consumer_state.last_reset_index,
             subscription_count: consumer_state.subscriptions.len(),
             subscriptions_revision: consumer_state.subscriptions_revision,
@@ -199,10 +200,10 @@ impl PopReader<'_> {
     /// client. The scan starts at `start` and wraps around.
     pub fn due(
         self,
-        start: (u64, QueueId, QueueOffset),
+        start: (LogTime, QueueId, QueueOffset),
         count: usize,
-    ) -> Vec<(u64, QueueId, QueueOffset)> {
-        let now = (self.now_ms + 1, QueueId(0), QueueOffset(0));
+    ) -> Vec<(LogTime, QueueId, QueueOffset)> {
+        let now = (self.now + 1, QueueId(0), QueueOffset(0));
         let start = start.min(now);
         self.read(|state| {
             let parts = [start..now, Default::default()..start].into_iter();
@@ -213,9 +214,9 @@ impl PopReader<'_> {
     /// Like [`Self::due`], for the keys in `range`. Returned messages have the time 0.
     pub fn due_in(
         self,
-        range: Range<(u64, QueueId, QueueOffset)>,
+        range: Range<(LogTime, QueueId, QueueOffset)>,
         count: usize,
-    ) -> Vec<(u64, QueueId, QueueOffset)> {
+    ) -> Vec<(LogTime, QueueId, QueueOffset)> {
         self.read(|state| state.unowned(..self.max_attempts, range).take(count).collect())
     }
 
@@ -229,12 +230,12 @@ impl PopReader<'_> {
     ) -> Vec<(QueueId, QueueOffset)> {
         self.read(|state| {
             let due = queue_ids.flat_map(|queue_id| {
-                let deadlines = state
-                    .cursor(queue_id)
-                    .and_then(|cursor| cursor.deadlines_by_filter.get(&filter_hash));
+                let deadlines = state.cursor(queue_id).and_then(|cursor| {
+                    cursor.deadlines_by_audience.get(&Audience::of_filter(filter_hash))
+                });
                 let past = deadlines
                     .into_iter()
-                    .flat_map(|deadlines| deadlines.range(..(self.now_ms + 1, QueueOffset(0))));
+                    .flat_map(|deadlines| deadlines.range(..(self.now + 1, QueueOffset(0))));
                 past.map(move |(_, offset)| (queue_id, *offset))
             });
             due.take(count).collect()
@@ -351,7 +352,7 @@ impl PopReader<'_> {
             let hash = delivery_hash.or(entry.map(|entry| entry.message_group_hash)).unwrap_or(0);
             let before = cursor.map(|cursor| cursor.before_in_message_group(hash, offset));
             let status = delivery.map(|delivery| {
-                DeliveryStatus::from_delivery(delivery, self.now_ms, self.max_attempts)
+                DeliveryStatus::from_delivery(delivery, self.now, self.max_attempts)
             });
             let assignee = match state.claims.assignee(self.ids, hash) {
                 None => Assignee::None,

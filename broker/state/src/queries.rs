@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
@@ -56,16 +57,16 @@ pub fn search_queue(
 }
 
 /// Returns the first offset in a queue whose message was stored at or after the log time
-/// `timestamp_ms`.
+/// `time`.
 pub fn offset_at(
     store: &StateStore,
     topic_id: TopicId,
     queue_id: QueueId,
     queue: Queue,
-    timestamp_ms: u64,
+    time: LogTime,
 ) -> QueueOffset {
     let first = |from, to| first_index_entry(store, topic_id, queue_id, from, to);
-    search_queue(queue, first, |entry| entry.stored_ms >= timestamp_ms)
+    search_queue(queue, first, |entry| entry.stored_at >= time)
 }
 
 /// Calls `visit` with the topic ID, transaction ID and record of each half message until it returns

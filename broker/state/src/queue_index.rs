@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use bytes::Buf;
 use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId, TopicQueue};
-use raftmq_proto::time::LogTime;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::{LogIndex, RecordHint, RecordLocation};
 
@@ -55,9 +55,9 @@ pub struct IndexEntry {
     /// The hash of the FIFO message group, or 0; see [`crate::command::message_group_hash`].
     pub message_group_hash: u64,
     /// The log time in milliseconds at which the message was enqueued.
-    pub stored_ms: u64,
-    /// The end of the message's time to live, as Unix time in milliseconds, or 0 if it has none.
-    pub expires_ms: u64,
+    pub stored_at: LogTime,
+    /// The end of the message's time to live, or 0 if it has none.
+    pub expires_at: WallTime,
     /// Whether the message is a dead letter, in which case its record names the original topic.
     pub dead_letter: bool,
     /// The index of the log entry that enqueued the message, if it was enqueued separately from its
@@ -71,12 +71,6 @@ pub struct IndexEntry {
 }
 
 impl IndexEntry {
-    /// Returns `stored_ms` as a typed value.
-    #[inline]
-    pub const fn stored_at(&self) -> LogTime {
-        LogTime(self.stored_ms)
-    }
-
     /// Returns whether the message is meant for a consumer group. Any other group skips it.
     pub fn is_for(&self, group_id: GroupId) -> bool {
         self.recipient.is_none_or(|recipient| recipient == group_id)
@@ -123,7 +117,7 @@ impl IndexEntry {
     /// Appends the entry to `bytes`, and omits the fields that it shares with `previous`.
     fn write(&self, bytes: &mut Vec<u8>, position: u8, previous: Option<&Self>) {
         let is_same_log_entry = previous.is_some_and(|previous| {
-            previous.log_index == self.log_index && previous.stored_ms == self.stored_ms
+            previous.log_index == self.log_index && previous.stored_at == self.stored_at
         });
         let bit = |bit: u64, is_set: bool| if is_set { bit } else { 0 };
         let is_same_tag = previous.is_some_and(|previous| previous.tag_hash == self.tag_hash);
@@ -137,7 +131,7 @@ impl IndexEntry {
             | bit(HAS_ENQUEUED_INDEX, self.requeued_index.is_some())
             | bit(HAS_RECIPIENT, self.recipient.is_some())
             | bit(HAS_BYTES_BEFORE, previous.map(Self::end_bytes) != Some(self.bytes_before))
-            | bit(HAS_EXPIRY, self.expires_ms != 0)
+            | bit(HAS_EXPIRY, self.expires_at != WallTime(0))
             | bit(HAS_EXPANSION, self.expansion_bytes != 0)
             | bit(if is_same_tag { SAME_TAG } else { HAS_TAG }, self.tag_hash != 0);
         let head = position | if is_same_log_entry { SAME_LOG_ENTRY } else { 0 };
@@ -149,7 +143,7 @@ impl IndexEntry {
         }
         if !is_same_log_entry {
             put_varint(bytes, self.log_index.get());
-            put_varint(bytes, self.stored_ms);
+            put_varint(bytes, self.stored_at.get());
         }
         put_varint(bytes, self.offset.into());
         put_varint(bytes, self.length.into());
@@ -172,7 +166,7 @@ impl IndexEntry {
             put_varint(bytes, self.bytes_before);
         }
         if flags & HAS_EXPIRY != 0 {
-            put_varint(bytes, self.expires_ms);
+            put_varint(bytes, self.expires_at.get());
         }
         if let Some(hint) = self.hint {
             if !is_same_frame {
@@ -186,15 +180,15 @@ impl IndexEntry {
     fn read_next(&self, bytes: &mut &[u8]) -> (u64, Self) {
         let head = bytes.get_u8();
         let flags = if head & HAS_FLAGS != 0 { take_varint(bytes) } else { 0 };
-        let (log_index, stored_ms) = if head & SAME_LOG_ENTRY != 0 {
-            (self.log_index, self.stored_ms)
+        let (log_index, stored_at) = if head & SAME_LOG_ENTRY != 0 {
+            (self.log_index, self.stored_at)
         } else {
-            (LogIndex(take_varint(bytes)), take_varint(bytes))
+            (LogIndex(take_varint(bytes)), LogTime(take_varint(bytes)))
         };
         // The fields are evaluated in the order of the encoding.
         let entry = Self {
             log_index,
-            stored_ms,
+            stored_at,
             offset: take_varint(bytes) as u32,
             length: take_varint(bytes) as u32,
             expansion_bytes: if flags & HAS_EXPANSION != 0 { take_varint(bytes) as u32 } else { 0 },
@@ -211,7 +205,7 @@ impl IndexEntry {
             } else {
                 self.end_bytes()
             },
-            expires_ms: if flags & HAS_EXPIRY != 0 { take_varint(bytes) } else { 0 },
+            expires_at: WallTime(if flags & HAS_EXPIRY != 0 { take_varint(bytes) } else { 0 }),
             hint: (flags & HAS_HINT != 0).then(|| RecordHint {
                 frame_offset: match self.hint {
                     Some(previous) if flags & SAME_FRAME_OFFSET != 0 => previous.frame_offset,
@@ -362,20 +356,20 @@ mod tests {
         let number = || prop_oneof![3 => 0..2u64, 1 => any::<u64>()];
         let numbers = (number(), number(), number(), number(), prop::option::of(number()));
         (numbers, any::<(u32, u32, bool)>()).prop_map(
-            |((index, stored_ms, tag_hash, group, requeued), (offset, length, dead_letter))| {
+            |((index, stored_at, tag_hash, group, requeued), (offset, length, dead_letter))| {
                 IndexEntry {
                     recipient: None,
                     hint: (offset % 3 > 0)
                         .then_some(RecordHint { frame_offset: index as u32, crc32c: length }),
                     bytes_before: group / 2,
-                    expires_ms: tag_hash / 2,
+                    expires_at: WallTime(tag_hash / 2),
                     log_index: LogIndex(index),
                     offset,
                     length,
                     expansion_bytes: if length % 2 == 0 { 0 } else { offset },
                     tag_hash,
                     message_group_hash: group,
-                    stored_ms,
+                    stored_at: LogTime(stored_at),
                     dead_letter,
                     requeued_index: requeued.map(LogIndex),
                 }

@@ -41,8 +41,8 @@ pub static LONG_READS: raftmq_env::sync::Mutex<BTreeSet<String>> =
 #[derive(Debug, Default)]
 pub struct SharedState {
     lock: RwLock<State>,
-    /// A copy of `State::time_ms` that can be read without the lock.
-    time_ms: AtomicU64,
+    /// A copy of `State::log_time` that can be read without the lock.
+    log_time: AtomicU64,
     /// A copy of `State::clock`, which can be read with or without the lock.
     clock: raftmq_env::sync::RwLock<Arc<crate::ClockHistory>>,
     /// The number of times that a writer held the lock for too long, in debug builds. It is not
@@ -67,11 +67,11 @@ impl SharedState {
 
     /// Returns the log time of the last applied batch of entries. It never blocks.
     pub fn log_time(&self) -> LogTime {
-        LogTime(self.time_ms.load(Ordering::Acquire))
+        LogTime(self.log_time.load(Ordering::Acquire))
     }
 
-    pub(crate) fn publish_time_ms(&self, time_ms: u64) {
-        self.time_ms.store(time_ms, Ordering::Release);
+    pub(crate) fn publish_log_time(&self, time: LogTime) {
+        self.log_time.store(time.get(), Ordering::Release);
     }
 
     /// Returns the steps of the wall time. The caller may hold the state lock.

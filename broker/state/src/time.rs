@@ -5,7 +5,7 @@
 //! with the [`ClockHistory`].
 //!
 //! The log time includes the unconfirmed downtimes of a single node, which a wrong clock may have
-//! caused. Whatever deletes data by age must therefore use [`ClockHistory::cutoff_ms`].
+//! caused. Whatever deletes data by age must therefore use [`ClockHistory::cutoff`].
 
 use std::ops::Range;
 
@@ -150,11 +150,11 @@ impl ClockHistory {
     }
 
     /// Returns the log time at which a timer fires, unless the wall time steps before then.
-    pub fn fires_at(&self, due_ms: u64) -> u64 {
+    pub fn fires_at(&self, due_ms: u64) -> LogTime {
         if TimeScale::Wall.due_times().contains(&due_ms) {
-            self.due_to_wall(due_ms).get().saturating_add_signed(-self.offset_ms())
+            LogTime(self.due_to_wall(due_ms).get().saturating_add_signed(-self.offset_ms()))
         } else {
-            due_ms
+            LogTime(due_ms)
         }
     }
 
@@ -190,7 +190,7 @@ impl ClockHistory {
     /// Returns the log time up to which data is at least `age_ms` old at `now`, and
     /// may be deleted. Steps and unconfirmed downtimes count as elapsed time only after an operator
     /// has accepted them, and only as far as they do not cancel each other.
-    pub fn cutoff_ms(&self, now: LogTime, age_ms: u64) -> LogTime {
+    pub fn cutoff(&self, now: LogTime, age_ms: u64) -> LogTime {
         let now_ms = now.get();
         let mut cutoff_ms = self.with_downtimes(now_ms.saturating_sub(age_ms));
         let mut accepted: Vec<_> =
@@ -213,13 +213,8 @@ impl ClockHistory {
 
     /// Returns the log time at which data from `time` will be `age_ms` old, or `None`
     /// if it may already be deleted at `now`.
-    pub(crate) fn kept_until_ms(
-        &self,
-        time: LogTime,
-        now: LogTime,
-        age_ms: u64,
-    ) -> Option<LogTime> {
-        (now.get() < age_ms || time > self.cutoff_ms(now, age_ms))
+    pub(crate) fn kept_until(&self, time: LogTime, now: LogTime, age_ms: u64) -> Option<LogTime> {
+        (now.get() < age_ms || time > self.cutoff(now, age_ms))
             .then(|| now + age_ms.saturating_sub(self.age_ms(time, now)).max(1))
     }
 
@@ -266,7 +261,10 @@ mod tests {
     fn step_moves_only_the_timers_on_the_wall_scale() {
         let mut history = ClockHistory::default();
         history.step(1000, 300, 0);
-        assert_eq!(TimeScale::ALL.map(|scale| history.fires_at(scale.due_at(2000))), [2000, 1700]);
+        assert_eq!(
+            TimeScale::ALL.map(|scale| history.fires_at(scale.due_at(2000))),
+            [2000, 1700].map(LogTime)
+        );
         assert_eq!(
             TimeScale::ALL.map(|scale| history.due_to_wall(scale.due_at(2000)).get()),
             [2300, 2000]
@@ -277,10 +275,10 @@ mod tests {
     fn accepted_step_ages_only_the_data_before_it() {
         let mut history = ClockHistory::default();
         history.step(1000, 500, 0);
-        assert_eq!(history.cutoff_ms(LogTime(1200), 400), LogTime(800));
+        assert_eq!(history.cutoff(LogTime(1200), 400), LogTime(800));
         history.accept(LogTime(1200));
-        assert_eq!(history.cutoff_ms(LogTime(1200), 400), LogTime(999));
-        assert_eq!(history.cutoff_ms(LogTime(1200), 900), LogTime(800));
+        assert_eq!(history.cutoff(LogTime(1200), 400), LogTime(999));
+        assert_eq!(history.cutoff(LogTime(1200), 900), LogTime(800));
     }
 
     /// Returns a history with an unconfirmed downtime between the log times 1000 and 6000.
@@ -293,15 +291,15 @@ mod tests {
     #[test]
     fn unconfirmed_downtime_ages_data_only_after_it_is_accepted() {
         let mut history = after_downtime();
-        assert_eq!(history.cutoff_ms(LogTime(6200), 400), LogTime(800));
-        assert_eq!(history.cutoff_ms(LogTime(6500), 400), LogTime(6100));
-        assert_eq!(history.kept_until_ms(LogTime(900), LogTime(6200), 400), Some(LogTime(6300)));
-        assert_eq!(history.kept_until_ms(LogTime(900), LogTime(6300), 400), None);
+        assert_eq!(history.cutoff(LogTime(6200), 400), LogTime(800));
+        assert_eq!(history.cutoff(LogTime(6500), 400), LogTime(6100));
+        assert_eq!(history.kept_until(LogTime(900), LogTime(6200), 400), Some(LogTime(6300)));
+        assert_eq!(history.kept_until(LogTime(900), LogTime(6300), 400), None);
         assert_eq!(history.unconfirmed_ms(LogTime(900)), 5000);
         history.accept(LogTime(6200));
-        assert_eq!(history.cutoff_ms(LogTime(6200), 400), LogTime(5800));
-        assert_eq!(history.cutoff_ms(LogTime(6200), u64::MAX), LogTime(0));
-        assert_eq!(history.cutoff_ms(LogTime(6200), 5400), LogTime(800));
+        assert_eq!(history.cutoff(LogTime(6200), 400), LogTime(5800));
+        assert_eq!(history.cutoff(LogTime(6200), u64::MAX), LogTime(0));
+        assert_eq!(history.cutoff(LogTime(6200), 5400), LogTime(800));
     }
 
     #[test]
@@ -311,7 +309,7 @@ mod tests {
         assert_eq!(history.unconfirmed_ms(LogTime(900)), 0);
         assert_eq!([900, 6200].map(|time_ms| history.to_wall(LogTime(time_ms)).get()), [900, 1200]);
         history.accept(LogTime(6200));
-        assert_eq!(history.cutoff_ms(LogTime(6200), 400), LogTime(800));
+        assert_eq!(history.cutoff(LogTime(6200), 400), LogTime(800));
     }
 
     #[test]
@@ -320,14 +318,14 @@ mod tests {
         for number in 1..=300 {
             history.step(6000 + number, number as i64 % 2, 5000);
         }
-        assert_eq!(history.cutoff_ms(LogTime(6300), 400), LogTime(900));
+        assert_eq!(history.cutoff(LogTime(6300), 400), LogTime(900));
     }
 
     #[test]
     fn accepted_correction_ages_nothing() {
         for mut history in [corrected(500), corrected(-500)] {
             history.accept(LogTime(1200));
-            assert_eq!(history.cutoff_ms(LogTime(1200), 400), LogTime(800));
+            assert_eq!(history.cutoff(LogTime(1200), 400), LogTime(800));
         }
     }
 }

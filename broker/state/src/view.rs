@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
@@ -37,8 +38,8 @@ pub struct LiteView {
     pub queue_id: QueueId,
     /// The name of the lite topic.
     pub name: String,
-    /// The time of its creation or last message, as Unix time in milliseconds.
-    pub touched_ms: u64,
+    /// The time of its creation or last message.
+    pub touched_at: LogTime,
     /// The contents of the backing queue.
     pub queue: QueueView,
 }
@@ -61,7 +62,7 @@ pub struct ConsumerStateView {
     /// The cursors of the regular queues that the group has started to consume, by queue ID.
     pub queues: Vec<(QueueId, QueueCursorView)>,
     /// The in-flight messages, as sorted (end of invisible time, queue ID, offset) tuples.
-    pub due: Vec<(u64, QueueId, QueueOffset)>,
+    pub due: Vec<(LogTime, QueueId, QueueOffset)>,
     /// The deferred messages that can now be delivered, as (queue ID, offset).
     pub ready: Vec<(QueueId, QueueOffset)>,
     /// The messages that a retried receive request can read again, as (attempt ID hash, queue ID,
@@ -85,9 +86,9 @@ impl State {
 }
 
 impl View<'_> {
-    /// Returns the leader's timestamp in the last applied entry, as Unix time in milliseconds.
-    pub fn time_ms(&self) -> u64 {
-        self.state.time_ms
+    /// Returns the leader's timestamp in the last applied entry.
+    pub fn log_time(&self) -> LogTime {
+        self.state.log_time
     }
 
     /// Returns the log index before which no message needs the log.
@@ -95,10 +96,10 @@ impl View<'_> {
         self.state.trimmed_before
     }
 
-    /// Returns a lower bound on the due time of the next timer, or `u64::MAX` if there are no
+    /// Returns a lower bound on the due time of the next timer, or the maximum if there are no
     /// timers. Timers schedule work such as enqueuing a delayed message.
-    pub fn next_due_ms(&self) -> u64 {
-        self.state.next_due_ms()
+    pub fn next_due_at(&self) -> LogTime {
+        self.state.next_due_at()
     }
 
     /// Returns all topics, ordered by ID.
@@ -131,7 +132,7 @@ impl View<'_> {
         let view = |(queue_id, lite): (QueueId, &crate::lite::LiteTopic)| LiteView {
             queue_id,
             name: lite.name.to_string(),
-            touched_ms: lite.touched_ms,
+            touched_at: lite.touched_at,
             queue: self.queue(topic_id, queue_id, lite.queue),
         };
         topic.lite.iter_from(QueueId(0)).map(view).collect()
@@ -159,7 +160,7 @@ impl View<'_> {
                 let prefix = keys::key(table::RETRY_BY_TIME, ids);
                 self.store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
                     let retry = keys::RetryByTimeKey::decode(key);
-                    due.push((retry.due_ms, retry.queue_id, retry.offset));
+                    due.push((retry.due_at, retry.queue_id, retry.offset));
                     true
                 });
                 due.sort_unstable();

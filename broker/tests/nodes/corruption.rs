@@ -5,7 +5,6 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmq_broker::FlushMode;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::v2::Code;
@@ -291,24 +290,22 @@ async fn a_single_node_keeps_its_state_store_when_given_a_foreign_log() {
 /// empty one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_does_not_start_without_its_log() {
-    for flush in [FlushMode::Sync, FlushMode::Async] {
-        let mut cluster = Cluster::start_with(1, |config| config.flush = flush).await;
-        cluster.create_topic_and_group("t", "g").await;
-        let sent = cluster::send(&mut cluster.client(0).await, vec![message("t", "id", "x")]).await;
-        assert_eq!(code(&sent.status), Code::Ok);
-        cluster.stop_node(0).await;
-        let log = cluster.data_dir(0).join("log");
-        let saved = cluster.data_dir(0).join("kept");
-        std::fs::rename(&log, &saved).unwrap();
-        for _ in 0..2 {
-            assert!(cluster.try_start_node(0).await.is_err(), "{flush:?}");
-        }
-        remove(&log);
-        std::fs::rename(&saved, &log).unwrap();
-        cluster.start_node(0).await;
-        cluster.wait_until_ready().await;
-        assert_eq!(cluster.retained_messages(0, "t").await, 1, "{flush:?}");
+    let mut cluster = Cluster::start(1).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let sent = cluster::send(&mut cluster.client(0).await, vec![message("t", "id", "x")]).await;
+    assert_eq!(code(&sent.status), Code::Ok);
+    cluster.stop_node(0).await;
+    let log = cluster.data_dir(0).join("log");
+    let saved = cluster.data_dir(0).join("kept");
+    std::fs::rename(&log, &saved).unwrap();
+    for _ in 0..2 {
+        assert!(cluster.try_start_node(0).await.is_err());
     }
+    remove(&log);
+    std::fs::rename(&saved, &log).unwrap();
+    cluster.start_node(0).await;
+    cluster.wait_until_ready().await;
+    assert_eq!(cluster.retained_messages(0, "t").await, 1);
 }
 
 /// Corrupts the only node of a broker group, and asserts that it serves the remaining messages

@@ -8,6 +8,8 @@ use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_proto::time::LogTime;
+use raftmq_proto::time::WallTime;
 use raftmq_proto::v2::{Code, MessageType, TransactionResolution};
 use raftmq_proto::{raftmq as wire, v2};
 use raftmq_state::command::{Command, NewMessage, Send, Visibility};
@@ -33,7 +35,7 @@ fn new_message(id: &str, keys: &[&str], release: Visibility) -> NewMessage {
         record: "record".into(),
         record_offset: 0,
         expansion_bytes: 0,
-        expires_ms: 0,
+        expires_at: WallTime(0),
         id_rule: Default::default(),
         deduplication_key: Default::default(),
     }
@@ -44,8 +46,13 @@ fn indexed(replica: &Replica) -> Vec<(&'static str, u64)> {
     let mut found = Vec::new();
     for key in ["a", "b", "c", "d"] {
         let hash = command::key_hash(key);
-        let rows =
-            key_index::by_key(&replica.state, &replica.store, TopicId(1), hash, 0..=u64::MAX);
+        let rows = key_index::by_key(
+            &replica.state,
+            &replica.store,
+            TopicId(1),
+            hash,
+            LogTime(0)..=LogTime::MAX,
+        );
         found.extend(rows.filter_map(|row| row.position).map(|(_, offset)| (key, offset.get())));
     }
     found

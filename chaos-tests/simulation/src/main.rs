@@ -159,8 +159,7 @@ fn main() -> anyhow::Result<ExitCode> {
         }
         Command::Plans => {
             for plan in plan::DIRECTED {
-                let state = if plan.is_known_failure { "open" } else { "holds" };
-                println!("{:20} {state:5} {}", plan.name, plan.property);
+                println!("{:20} {}", plan.name, plan.property);
             }
             Ok(ExitCode::SUCCESS)
         }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use raftmq_broker::{FlushMode, Timing};
+use raftmq_broker::Timing;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -328,8 +328,6 @@ pub struct Plan {
     pub queue_count: u32,
     /// Whether the consumer group receives each message group in order.
     pub fifo: bool,
-    /// Whether a send is flushed before it is acknowledged.
-    pub flush: FlushMode,
     /// The maximum number of files and connections that a process may have open.
     pub open_files_max: u64,
     /// Whether each message body embeds a validly encoded log entry (frame), which crash recovery
@@ -343,9 +341,6 @@ pub struct DirectedPlan {
     pub name: &'static str,
     /// The property that the plan checks.
     pub property: &'static str,
-    /// Whether the plan exposes a known, unfixed bug. Such a plan runs only when it is requested by
-    /// name, and is never picked at random.
-    pub is_known_failure: bool,
     /// The injected bugs that this plan must detect in `sim selftest`.
     pub bugs: &'static [&'static str],
     /// The numbers of broker groups from which a seed chooses.
@@ -358,7 +353,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "swarm",
         property: "no mix of features, admin operations and faults loses acknowledged messages",
-        is_known_failure: false,
         group_counts: &[1, 1, 2, 3],
         bugs: &[
             "segment-dated-early",
@@ -381,7 +375,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "catalog",
         property: "broker groups agree on their definitions, and lose no message or revocation",
-        is_known_failure: false,
         group_counts: &[2, 3, 3],
         bugs: &[
             "name-reused-early",
@@ -405,7 +398,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "moves",
         property: "a topic that moves keeps its messages, their order and its consumers' progress",
-        is_known_failure: false,
         group_counts: &[2, 3],
         bugs: &[
             "move-without-fence",
@@ -440,7 +432,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "gray",
         property: "sends resume within 10 s of a gray failure, and no single clock moves the time",
-        is_known_failure: false,
         group_counts: &[1, 1, 2, 3],
         bugs: &[
             "stalled-disk-ignored",
@@ -455,7 +446,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "kept-topics",
         property: "long-retention and until-consumed topics lose nothing when segments are deleted",
-        is_known_failure: false,
         group_counts: &[1, 1, 2, 3],
         bugs: &["relocated-messages-trimmed"],
         apply: |plan| {
@@ -466,7 +456,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "send-backs",
         property: "retries and dead letters outlast the cluster's retention if their topic does",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &["copies-lose-retention"],
         apply: |plan| {
@@ -483,7 +472,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "full-disk",
         property: "sends resume when consumers have freed a part of a full disk with mixed retentions",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &["no-copies-on-full-disk", "full-disk-awaits-garbage"],
         apply: |plan| {
@@ -506,7 +494,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "interrupted-install",
         property: "a node gets all messages even if its snapshot transfer is interrupted",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -517,7 +504,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "killed-install",
         property: "a node that crashes while installing a snapshot can restart",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -528,7 +514,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "small-disk",
         property: "a wiped node does not need disk space for a second copy of the data",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -539,7 +524,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "slow-join",
         property: "a wiped node rejoins over a slow link while clients keep running",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -550,7 +534,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "hung-source",
         property: "a wiped node switches to another snapshot source if the source's disk hangs",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -561,7 +544,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "lost-log",
         property: "a node that lost log entries or its vote does not remain a voter",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -572,7 +554,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "lost-old-segments",
         property: "a node that lost old segments fetches them again",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -583,7 +564,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "lost-tables",
         property: "a node rebuilds or copies its state store after losing part or all of it",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -595,7 +575,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "lost-mark",
         property: "a node that lost only its flush checkpoint keeps working",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| plan.restrict_faults(&[Fault::DataLoss(Loss::FlushCheckpoint)]),
@@ -603,7 +582,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "damaged-footer",
         property: "a node starts if only a segment footer is corrupt",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -614,7 +592,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "frame-in-body",
         property: "a node restarts after a power loss, whatever the message bodies contain",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &["vote-for-shorter-log"],
         apply: |plan| {
@@ -624,23 +601,8 @@ pub const DIRECTED: &[DirectedPlan] = &[
         },
     },
     DirectedPlan {
-        name: "async-flush",
-        property: "a node with asynchronous flushing restarts after a power loss",
-        // Fails for about one seed in 300: in debug builds, Raft accesses log entries that the
-        // power loss erased before the node has detected that they are missing.
-        is_known_failure: true,
-        group_counts: &[1],
-        bugs: &[],
-        apply: |plan| {
-            plan.restrict_faults(&[Fault::PowerCut]);
-            plan.enable_trimming();
-            plan.flush = FlushMode::Async;
-        },
-    },
-    DirectedPlan {
         name: "few-descriptors",
         property: "the number of open files does not grow with the log",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -654,7 +616,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "slow-disks",
         property: "a group elects a leader even if all its disks are slow",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -667,7 +628,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "slow-snapshots",
         property: "retention makes progress when a snapshot takes longer than a retention round",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -678,7 +638,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "slow-reads",
         property: "a leader with slow reads keeps leading during a snapshot and a follower's catch-up",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -692,7 +651,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "damaged-source",
         property: "a leader survives an entry that it can no longer read",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -703,7 +661,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "damaged-pair",
         property: "two nodes that need entries from each other start without the third node",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| {
@@ -715,7 +672,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "lost-entry",
         property: "reads, timers and backups continue after the loss of an entry is accepted",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &["lost-entry-blocks-copies", "lost-timer-kept", "lost-message-stays-indexed"],
         apply: |plan| {
@@ -727,7 +683,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "failed-flush",
         property: "a failed flush does not count towards a quorum",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &["flush-error-ignored"],
         apply: |plan| plan.restrict_faults(&[Fault::FailedFlush, Fault::Isolate]),
@@ -735,7 +690,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "stray-process",
         property: "a second process with the node id of a live member has no effect",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[],
         apply: |plan| plan.restrict_faults(&[Fault::DuplicateNodeId]),
@@ -743,7 +697,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "transactions",
         property: "each input of a transacted consumer has one output, and claims end with nodes",
-        is_known_failure: false,
         group_counts: &[1, 1, 2, 3],
         bugs: &[
             "commit-accepts-stale-receipt",
@@ -759,7 +712,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "outbox",
         property: "each input has one output in another broker group, in order, while that topic moves",
-        is_known_failure: false,
         group_counts: &[2, 2, 3],
         bugs: &["outbox-skips-failed-batch", "outbox-reverses-batch"],
         apply: |plan| {
@@ -775,7 +727,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "zones",
         property: "leadership returns to a healthy node of the preferred zone, and does not flap",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &["return-without-backoff", "return-during-drain"],
         apply: |plan| plan.features.push(Feature::Zones),
@@ -783,7 +734,6 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "latency",
         property: "a send takes one round trip at the leader, and two through a follower",
-        is_known_failure: false,
         group_counts: &[1],
         bugs: &[
             "stop-and-wait",
@@ -816,10 +766,7 @@ impl Plan {
         let name = name.or(rng.random_ratio(2, 3).then_some("swarm"));
         let is_candidate = |directed: &&DirectedPlan| match name {
             Some(name) => directed.name == name,
-            None => {
-                !directed.is_known_failure
-                    && group_count.is_none_or(|count| directed.group_counts.contains(&count))
-            }
+            None => group_count.is_none_or(|count| directed.group_counts.contains(&count)),
         };
         let directed = DIRECTED.iter().filter(is_candidate).choose(&mut rng);
         let directed = directed.with_context(|| format!("unknown plan: {name:?}"))?;
@@ -997,7 +944,6 @@ impl Plan {
             messages_max,
             queue_count,
             fifo: rng.random_bool(0.5),
-            flush: FlushMode::Sync,
             open_files_max: u64::MAX,
             frames_in_bodies: false,
         }

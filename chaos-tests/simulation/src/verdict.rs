@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use raftmq_broker::FlushMode;
 use raftmq_broker::simulation::StoredMessage;
 use raftmq_env::trace;
 use raftmq_history::check::{self, Checker, Expectations, Verdict};
@@ -92,11 +91,6 @@ fn expectations(plan: &Plan) -> Expectations {
     if plan.faults.contains(&Fault::Clock) {
         // Two clocks differ by at most 4 s.
         expect.clock_slack_ms += 4000;
-    }
-    if plan.flush == FlushMode::Async {
-        // A power loss may undo any request.
-        expect.skipped =
-            Checker::ALL.into_iter().filter(|checker| *checker != Checker::Phantom).collect();
     }
     expect
 }

@@ -18,7 +18,7 @@ mod run;
 
 use std::time::Duration;
 
-use raftmq_history::check::{Checker, Expectations};
+use raftmq_history::check::{Checker, Expectations, Retention};
 use raftmq_test_cluster::cluster::ClusterSize;
 use raftmq_workload::Workload;
 use rand_chacha::ChaCha8Rng;
@@ -30,6 +30,9 @@ pub(crate) use self::run::{abort_finding, binary_version};
 pub use self::run::{directory, prepare, run};
 use crate::fault::Step;
 pub use crate::fault::{Options, Requirement};
+
+/// The largest stored message of the drills that set `retention_size`: a body of 4 KiB, and its properties.
+const RECORD_BYTES_MAX: usize = 4608;
 
 /// A fault plan combined with workloads. The seed is chosen when the drill runs.
 #[derive(Clone, Copy)]
@@ -76,11 +79,25 @@ impl Drill {
         if self.benchmark && expect.benchmark_requires_all_sends {
             expect.sends_may_fail = false;
         }
+        expect.retention = self.retention();
         expect.required.extend(self.required_checkers);
         if !self.is_ordered {
             expect.skipped.insert(Checker::Order);
         }
         expect
+    }
+
+    /// Returns the messages that the brokers may delete, according to their size limit and their disks.
+    fn retention(&self) -> Retention {
+        let size_limit = self.broker_options.iter().find_map(|option| {
+            option.strip_prefix("--retention-size=")?.strip_suffix("MiB")?.parse::<usize>().ok()
+        });
+        match size_limit {
+            // Retention evicts once the unconsumed messages fill three quarters of the limit.
+            Some(mib) => Retention::Evicts { backlog_min: (mib << 20) * 3 / 4 / RECORD_BYTES_MAX },
+            None if self.needs.contains(&Requirement::Volumes) => Retention::FreesConsumed,
+            None => Retention::KeepsAll,
+        }
     }
 
     /// Returns `workloads` plus the `extra_workloads` that differ from them in name or topics.

@@ -211,7 +211,14 @@ impl Runner<'_> {
             }
         }
         let replicas: Vec<_> = names.into_iter().zip(admins).collect();
-        load::record_stored_messages(self.recorder, &replicas, topics, groups).await
+        load::record_stored_messages(
+            self.recorder,
+            &replicas,
+            topics,
+            groups,
+            self.drill.retention(),
+        )
+        .await
     }
 
     /// Creates the topics and consumer groups, and records the groups' settings in the history.

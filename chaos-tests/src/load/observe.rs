@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use raftmq_history::Action;
+use raftmq_history::check::Retention;
 use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
@@ -51,13 +52,15 @@ pub(crate) async fn record_stored_messages(
     replicas: &[(String, String)],
     topics: &[String],
     groups: &[String],
+    retention: Retention,
 ) -> anyhow::Result<()> {
     let dead_letter_topics = groups.iter().map(|group| dead_letter_topic(group));
     for topic in topics.iter().cloned().chain(dead_letter_topics) {
         // Retention leaves the same gaps on all replicas, so it does not explain the gap of only one.
         let mut common_gap_ends = BTreeMap::new();
         for (name, admin_address) in replicas {
-            let gap_ends = match read_topic(recorder, name, admin_address, &topic).await {
+            let gap_ends = match read_topic(recorder, name, admin_address, &topic, retention).await
+            {
                 // The topic is in another broker group, or has no dead letter yet. The checker reports
                 // a topic that no broker group has.
                 Err(error) if is_not_found(&error) => continue,
@@ -96,6 +99,7 @@ async fn read_topic(
     name: &str,
     admin_address: &str,
     topic: &str,
+    retention: Retention,
 ) -> anyhow::Result<BTreeMap<u32, u64>> {
     let mut node = AdminClient::new(channel(admin_address, READ_TIMEOUT)?)
         .max_decoding_message_size(usize::MAX);
@@ -115,9 +119,6 @@ async fn read_topic(
             lite_topics.map(|lite| (lite.name, lite.queue_id, lite.min_offset, lite.max_offset)),
         );
     }
-    // Retention keeps a message that is in flight, and can delete later messages of the same queue.
-    let is_trimmed = queues.iter().any(|(_, _, min_offset, _)| *min_offset > 0);
-    let gaps = if is_trimmed { Gaps::Anywhere } else { Gaps::of_untrimmed(topic) };
     let mut gap_ends = BTreeMap::new();
     for (lite_topic, queue_id, min_offset, max_offset) in queues {
         record_trimmed(recorder, topic, queue_id, min_offset);
@@ -127,6 +128,12 @@ async fn read_topic(
             local: true,
             lite_topic,
             ..Default::default()
+        };
+        // Retention keeps a message that is in flight, and can delete later messages of the same queue.
+        // The checker decides for each queue whether it was entitled to.
+        let gaps = match retention {
+            Retention::KeepsAll => Gaps::of_untrimmed(topic),
+            _ => Gaps::Anywhere,
         };
         let mut gap_end = 0;
         let mut next = min_offset;

@@ -1,9 +1,10 @@
 //! The soak test: a long run of three broker groups with network delay, tiered storage, backups,
 //! topic moves and node failures, under steady load from Java clients of all three protocols.
 //!
-//! The run repeats one cycle of [`Step`]s. A slow machine completes fewer cycles, and failed sends
-//! and slow recoveries are only reported. `docs/internals/reliability.md` lists the checks.
+//! The run repeats one cycle of [`Step`]s. A slow machine completes fewer cycles. A fault must
+//! explain each failed send and each pause. `docs/internals/reliability.md` lists the checks.
 
+mod disruptions;
 mod hosts;
 mod servers;
 mod traffic;
@@ -17,6 +18,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use raftmq_history::check::{Finding, Verdict};
+use raftmq_history::{Action, FaultStage};
 use raftmq_test_cluster::{ClusterFailure, paths};
 use raftmq_workload::Recorder;
 use rand::seq::SliceRandom;
@@ -24,6 +26,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{interval, sleep};
 
+use self::disruptions::fault_action;
 use self::hosts::{BROKER_GROUPS, Gray};
 use self::servers::{Failure, Servers, Victim};
 use self::traffic::{TOPICS, Topic, Traffic};
@@ -71,6 +74,21 @@ impl Step {
             }
             _ => number.is_multiple_of(2),
         }
+    }
+
+    /// Returns the history's record of the begin or the end of the step.
+    fn action(self, failure: Failure, stage: FaultStage) -> Action {
+        let verb = if failure.is_kill { "kill" } else { "freeze" };
+        let name = match self {
+            Self::Fail(Victim::Leader(_)) => format!("{verb} of a leader"),
+            Self::Fail(Victim::Follower(_)) => format!("{verb} of a follower"),
+            Self::Fail(Victim::NameServer) => format!("{verb} of a name server"),
+            Self::Degrade(_, fault) => format!("gray failure {fault:?}"),
+            Self::Move(topic) => return fault_action("move", vec![topic.name.to_owned()], stage),
+            Self::CatchUp => "leadership transfer and burst".to_owned(),
+            Self::BackUp(_) => format!("{verb} during a backup"),
+        };
+        fault_action(&name, Vec::new(), stage)
     }
 }
 
@@ -122,7 +140,7 @@ pub async fn run(directory: &Path, duration: Duration, seed: u64) -> anyhow::Res
     let begin = Instant::now();
     let mut samples = Vec::new();
     let mut outcome = tokio::select! {
-        outcome = Box::pin(run_cycles(&mut servers, &traffic, duration, seed)) => outcome,
+        outcome = Box::pin(run_cycles(&mut servers, &traffic, &recorder, duration, seed)) => outcome,
         error = monitor(&traffic, &sampler, &mut samples) => Err(error),
     };
     let elapsed = begin.elapsed();
@@ -178,6 +196,7 @@ pub async fn run(directory: &Path, duration: Duration, seed: u64) -> anyhow::Res
 async fn run_cycles(
     servers: &mut Servers,
     traffic: &Traffic,
+    recorder: &Recorder,
     duration: Duration,
     seed: u64,
 ) -> anyhow::Result<()> {
@@ -194,6 +213,7 @@ async fn run_cycles(
                 duration: Duration::from_secs(random.random_range(FAILURE_SECONDS)),
                 choice: random.random(),
             };
+            recorder.observe(step.action(failure, FaultStage::Begin), None);
             let outcome = match step {
                 Step::Fail(victim) => servers.fail(victim, failure).await,
                 Step::Degrade(group, fault) => servers.degrade_leader(group, fault).await,
@@ -201,6 +221,7 @@ async fn run_cycles(
                 Step::CatchUp => catch_up(servers, traffic).await,
                 Step::BackUp(group) => servers.back_up_with_failure(group, failure).await,
             };
+            recorder.observe(step.action(failure, FaultStage::End), None);
             match outcome {
                 Err(error) if is_timeout(&error) => servers.note(format!("{step:?}: {error:#}")),
                 outcome => outcome?,

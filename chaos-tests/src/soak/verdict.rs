@@ -2,17 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Write as _;
-use std::time::Duration;
 
 use raftmq_history::check::{self, Expectations, Finding, HistoryView, Verdict};
 use raftmq_history::{Action, Event, Phase};
 
+use super::disruptions::Causes;
 use super::hosts::{BROKER_GROUPS, Gray, REPLACEMENT_TIMEOUT};
 use super::servers::{QUEUE_ID_STRIDE, REPLICAS, Tally};
 use super::traffic::{BULK_TOPIC, TOPICS};
-
-/// The longest time without an acknowledged send to a topic. It exceeds the longest failure.
-const SEND_GAP_MAX: Duration = Duration::from_secs(60);
 
 fn judge(checker: &str, violations: Vec<String>, note: &str) -> Finding {
     let verdict = if violations.is_empty() { Verdict::Pass } else { Verdict::Fail };
@@ -118,25 +115,14 @@ fn count(events: &[Event]) -> BTreeMap<&str, Counts<'_>> {
 /// Checks that no broker crashed, that the cluster stayed available, and that the run was not vacuous.
 pub(super) fn check_run(events: &[Event], tally: &Tally) -> [Finding; 4] {
     let topics = count(events);
+    let unexplained = Causes::find(events).unexplained;
     let replaced = format!("each faulty leader was replaced within {REPLACEMENT_TIMEOUT:?}");
     [
         judge("crashes", tally.crashes.clone(), "no broker exited on its own"),
         judge("gray_failures", tally.unreplaced_leaders.clone(), &replaced),
-        check_send_gaps(&topics),
+        judge("disruptions", unexplained, "a fault explains each failed send and each pause"),
         check_vacuity(topics, tally),
     ]
-}
-
-fn check_send_gaps(topics: &BTreeMap<&str, Counts<'_>>) -> Finding {
-    let mut violations = Vec::new();
-    for (topic, counts) in topics {
-        let gap = Duration::from_nanos(counts.gap_max_ns);
-        if *topic != BULK_TOPIC && gap > SEND_GAP_MAX {
-            violations.push(format!("{topic} had no acknowledged send for {gap:.1?}"));
-        }
-    }
-    let note = format!("each topic had an acknowledged send at least every {SEND_GAP_MAX:?}");
-    judge("send_gaps", violations, &note)
 }
 
 fn check_vacuity(mut topics: BTreeMap<&str, Counts<'_>>, tally: &Tally) -> Finding {
@@ -202,7 +188,7 @@ pub(super) fn describe_traffic(events: &[Event]) -> anyhow::Result<String> {
     }
     let twice = stored_twice(events).len();
     writeln!(text, "\nMessages that were stored more than once: {twice}.")?;
-    Ok(text)
+    Ok(text + &Causes::find(events).describe()?)
 }
 
 #[cfg(test)]

@@ -53,6 +53,9 @@ pub(crate) async fn run(args: BrokerArgs) -> Result<(), Failure> {
     for port in config.open_port_warnings() {
         tracing::warn!(risk = %port, "a port is not secured; see `raftmq init-security --help`");
     }
+    if config.is_async_flush_configured {
+        tracing::warn!("flush = async is no longer supported and means sync; remove the setting");
+    }
     let mut stop = std::pin::pin!(stop::requested()?);
     config.descriptors = raise_limit(1);
     config.settings = Some(Arc::new(RuntimeSettings::new(keys, &variables, from, &config)));

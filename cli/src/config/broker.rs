@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use raftmq_broker::{Config, FlushMode, Member, Timing, broker_settings, duration_text};
+use raftmq_broker::{Config, Member, Timing, broker_settings, duration_text};
 use raftmq_proto::limits::{SECRET_KEY_BYTES_MAX, STRONG_KEY_BYTES_MIN};
 use raftmq_proto::names;
 use raftmq_proto::signature::Credentials;
@@ -27,23 +27,17 @@ broker_settings!(declare_settings, BrokerSettings);
 pub enum Flush {
     /// Acknowledge once a quorum has the message on disk
     Sync,
-    /// Acknowledge once a quorum has the message in memory; it is flushed shortly afterwards
+    /// The same as sync
     Async,
 }
 
-impl SettingValue<FlushMode> for Flush {
-    fn to_field(&self) -> FlushMode {
-        match self {
-            Self::Sync => FlushMode::Sync,
-            Self::Async => FlushMode::Async,
-        }
+impl SettingValue<bool> for Flush {
+    fn to_field(&self) -> bool {
+        *self == Self::Async
     }
 
-    fn from_field(field: &FlushMode) -> Option<Self> {
-        Some(match field {
-            FlushMode::Sync => Self::Sync,
-            FlushMode::Async => Self::Async,
-        })
+    fn from_field(is_async: &bool) -> Option<Self> {
+        Some(if *is_async { Self::Async } else { Self::Sync })
     }
 }
 

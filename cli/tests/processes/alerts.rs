@@ -205,7 +205,7 @@ fn stopped_and_misconfigured_nodes() {
     cluster.run(2);
     prometheus.expect(cluster, &[]);
 
-    restart(cluster, 1, &["--flush=async", "--zone=x"]);
+    restart(cluster, 1, &["--segment-size=8MiB", "--zone=x"]);
     restart(cluster, 2, &["--zone=x"]);
     let differences = ["warning settings_differ broker-a", "warning zones_unbalanced broker-a"];
     prometheus.expect(cluster, &differences);
@@ -414,7 +414,7 @@ fn mistakes_across_broker_groups() {
     let prometheus = Prometheus::start(&[a, b, name_servers]);
     let backups = a.dir.path().join("backups").display().to_string();
     a.ok(&format!("backup create {backups} --broker-group a"));
-    restart(b, 0, &["--flush=async", "--retention-size=1GiB"]);
+    restart(b, 0, &["--allow-plaintext=all", "--retention-size=1GiB"]);
     forward(b, "split", &["of-a", "of-b"]);
     let expected = [
         "warning backup_missing b",

@@ -320,7 +320,7 @@ fn forgotten_broker_group_is_rejected_when_it_returns() {
 fn settings_apply_to_all_broker_groups_and_survive_restarts() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     b.ok("config set auto_create_topics true");
-    let options = ["--flush=async", "--retention-size=1MiB", "--amqp-plaintext-passwords"];
+    let options = ["--allow-plaintext=all", "--retention-size=1MiB", "--amqp-plaintext-passwords"];
     b.options.extend(options.map(str::to_owned));
     restart(b);
     send("fresh", "x", &b.nodes[0].client());
@@ -337,7 +337,7 @@ fn settings_apply_to_all_broker_groups_and_survive_restarts() {
     b.wait_for_problem(0, ignored);
     let doctor = printed(a, &format!("doctor --endpoint {}", a.name_server));
     assert!(doctor.contains(ignored), "{doctor}");
-    a.wait_for_problem(0, "flush differs between broker groups: async at b; sync at a");
+    a.wait_for_problem(0, "allow_plaintext differs between broker groups: all at b; default at a");
 
     assert_fails(a, "config set retention 1h", 6, "--execute");
     assert_fails(a, "config set retention_size 1GiB", 6, "--execute");

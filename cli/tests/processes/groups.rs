@@ -267,28 +267,37 @@ fn follow_receives_from_every_broker_group_and_outlasts_a_frozen_one() {
     broker_groups.a.ok("topic create t --broker-groups a,b");
     let name_server = broker_groups.name_servers.nodes[0].client();
     let mut follow = command(&["message", "receive", "t", "--follow", "--group", "g"]);
+    follow.args(["--invisible-duration", "10s"]);
     let path = broker_groups.a.dir.path().join("follow.out");
     let file = File::create(&path).unwrap();
     follow.args(["--endpoint", &name_server]).stdout(file.try_clone().unwrap()).stderr(file);
     let _process = Process::spawn("follow", &mut follow).unwrap();
-    let send_and_receive = |cluster: &Cluster, body: &str, copies: usize| {
-        for _ in 0..copies {
-            client(&format!("message send t {body}"), &cluster.nodes[0].client());
-        }
-        eventually("the message is printed", || {
-            Some(std::fs::read_to_string(&path).unwrap()).filter(|text| text.contains(body))
+    let send = |cluster: &Cluster, body: &str| {
+        client(&format!("message send t {body}"), &cluster.nodes[0].client());
+    };
+    let wait_for_any = |bodies: &[&str]| {
+        eventually(&format!("one of {bodies:?} is printed"), || {
+            let text = std::fs::read_to_string(&path).unwrap();
+            bodies.iter().any(|body| text.contains(body)).then_some(text)
         })
     };
-    send_and_receive(&broker_groups.a, "first", 1);
-    send_and_receive(&broker_groups.b, "second", 1);
-    broker_groups.b.nodes[0].signal("STOP");
-    // The frozen node may have forwarded a receive, which takes one of the two copies.
-    send_and_receive(&broker_groups.a, "third", 2);
-    // The messages must arrive before the long poll of the frozen broker group times out.
-    let printed = send_and_receive(&broker_groups.a, "fourth", 2);
+    let BrokerGroups { a, b, .. } = &broker_groups;
+    send(a, "first");
+    wait_for_any(&["first"]);
+    send(b, "second");
+    wait_for_any(&["second"]);
+    b.nodes[0].signal("STOP");
+    // The frozen node may have forwarded a receive, which takes one message for its invisible time.
+    send(a, "third");
+    send(a, "fourth");
+    // The other message must arrive before the long poll of the frozen broker group times out.
+    let printed = wait_for_any(&["third", "fourth"]);
     assert!(!printed.contains("failed to receive"), "{printed}");
-    broker_groups.b.nodes[0].signal("CONT");
-    send_and_receive(&broker_groups.b, "fifth", 1);
+    wait_for_any(&["third"]);
+    wait_for_any(&["fourth"]);
+    b.nodes[0].signal("CONT");
+    send(b, "fifth");
+    wait_for_any(&["fifth"]);
 }
 
 #[test]

@@ -34,6 +34,8 @@ const POLLED_TOPIC: &str = "victim-polled";
 const REVOKED_USERS: [&str; 2] = ["revoked", "deleted"];
 /// The timeout of a request at the lagging follower, which fails many only at their deadline.
 const LAGGING_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time for which requests are pending before the follower catches up. It is below all their timeouts.
+const PENDING_TIME: Duration = Duration::from_secs(1);
 const LONG_POLL_SECONDS: u64 = 20;
 
 /// A node to which the matrix is sent.
@@ -461,19 +463,29 @@ async fn no_request_reaches_the_resources_of_another_user_at_any_node() {
         assert!(violations.is_empty(), "{}", violations.join("\n"));
         // The follower must have lagged throughout.
         check_lag(lagging).await;
-        // A consumer that is still attaching when the follower catches up must be denied, too.
-        let attach = async |operation, timeout| {
-            let request = Request::Amqp { operation, topic: TOPIC.to_owned() };
-            request.send(lagging.node, &operator, "revoked", timeout).await.0
-        };
-        let operations = [amqp::Operation::Consume, amqp::Operation::Subscribe];
-        let pending = join_all(operations.map(|operation| attach(operation, TEST_TIMEOUT)));
+        // A request that is still being retried when the follower catches up must be denied, too.
+        let mut requests = matrix.requests(lagging, TOPIC, GROUP);
+        requests
+            .retain(|request| !needs_no_permission(request) && !is_served_while_lagging(request));
+        let retried = requests.iter().map(async |request| {
+            let (outcome, text) =
+                request.send(lagging.node, &operator, "revoked", TEST_TIMEOUT).await;
+            let is_filtered = visibility::is_list(request) && !text.contains("victim");
+            let is_rejected = matches!(outcome, Outcome::Denied | Outcome::Unavailable)
+                || has_malformed_receipt(request) && outcome == Outcome::Failed;
+            (!is_rejected && !is_filtered).then(|| format!("{request}: {outcome:?} {text:.200}"))
+        });
         let catch_up = async {
-            let outcome = attach(amqp::Operation::Consume, LAGGING_TIMEOUT).await;
+            // This request times out while the others are pending.
+            let request =
+                Request::Amqp { operation: amqp::Operation::Consume, topic: TOPIC.into() };
+            let outcome = request.send(lagging.node, &operator, "revoked", PENDING_TIME).await.0;
             assert_eq!(outcome, Outcome::Unavailable);
             shims[lagging_index].reset().unwrap();
         };
-        assert_eq!(join(pending, catch_up).await.0, [Outcome::Denied; 2]);
+        let violations: Vec<_> =
+            join(join_all(retried), catch_up).await.0.into_iter().flatten().collect();
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
         check_lag(Target { is_lagging: false, ..lagging }).await;
         assert_eq!([victim_state(leader.node).await, victim_state(other.node).await], before);
     };

@@ -10,8 +10,7 @@
 //! [`CommitLog`] queues writes for a single writer thread and serves reads on the calling thread.
 //! `log_store` adapts it to openraft. Entry bodies are opaque here. Invariants:
 //!
-//! - Entries are consecutive, readable once `append` returns and, with [`FlushMode::Sync`], durable
-//!   once its callback runs.
+//! - Entries are consecutive, readable once `append` returns, and durable once its callback runs.
 //! - A replicated flag in an entry ends its segment, so replicas roll segments at the same indexes.
 //! - The number of open segments is bounded, and startup scans only the active segment.
 //!
@@ -67,27 +66,6 @@ const DELETE_BATCH_SIZE: usize = 8;
 /// The bytes per permit of the semaphore that enforces [`UNFLUSHED_BYTES_MAX`].
 const PERMIT_BYTES: usize = 1 << 10;
 
-/// The point at which an append completes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FlushMode {
-    /// After `fdatasync` (the default), so an acknowledged entry is on the disks of a quorum.
-    Sync,
-    /// After the write, so an acknowledged entry survives a crash of the process. The flush follows
-    /// within 200 ms. If a quorum loses power, entries acknowledged in that window can be lost, and
-    /// a node that still has them later truncates them.
-    Async,
-}
-
-impl FlushMode {
-    /// Returns `sync` or `async`, as used in the configuration and the node status.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Sync => "sync",
-            Self::Async => "async",
-        }
-    }
-}
-
 /// The term and index of a log entry, ordered by term first (Raft thesis, section 3.6.1).
 pub type LogPosition = raftmq_proto::raftmq::LogId;
 
@@ -130,8 +108,6 @@ pub struct LogConfig {
     pub node_id: u64,
     /// The hash of the cluster and group names. Segments of other groups are rejected.
     pub group_hash: u64,
-    /// The point at which an append completes.
-    pub flush: FlushMode,
     /// Whether other replicas are configured, from which this node can recover lost entries.
     pub can_rejoin: bool,
     /// The callback for a failed write or flush.
@@ -153,7 +129,6 @@ impl LogConfig {
             directory: directory.into(),
             node_id: 1,
             group_hash: 7,
-            flush: FlushMode::Sync,
             can_rejoin: true,
             on_fatal: Arc::new(|error| panic!("{error}")),
         }
@@ -216,7 +191,7 @@ pub struct CommitLog {
     queue_slots: Arc<Semaphore>,
 }
 
-/// The completion of one entry's append; see [`FlushMode`]. It does not keep the log open.
+/// The flush of one entry to disk. It does not keep the log open.
 #[derive(Clone)]
 pub struct Flush {
     flushed_next: watch::Receiver<u64>,
@@ -406,7 +381,7 @@ impl CommitLog {
         self.shared.view.read().tail_bytes
     }
 
-    /// Returns the index after the last entry whose append has completed; see [`FlushMode`].
+    /// Returns the index after the last entry that is flushed to disk.
     pub(crate) fn flushed_next(&self) -> u64 {
         *self.shared.flushed_next.borrow()
     }
@@ -416,9 +391,9 @@ impl CommitLog {
         Flush { flushed_next: self.shared.flushed_next.subscribe(), index }
     }
 
-    /// Flushes all previous appends to disk, regardless of the flush mode.
+    /// Waits until all previous appends are flushed to disk.
     pub async fn flush(&self) -> io::Result<()> {
-        self.perform(Writer::force_flush).await
+        self.perform(|_| Ok(())).await
     }
 
     /// Returns the index range of each closed segment, including any gap after it, oldest first.
@@ -443,7 +418,7 @@ impl CommitLog {
     }
 
     /// Appends encoded frames, waiting while too many bytes are unflushed. The frames are readable
-    /// on return, and `done` runs once the append completes; see [`FlushMode`]. This never blocks
+    /// on return, and `done` runs once they are flushed to disk. This never blocks
     /// the calling thread.
     ///
     /// # Errors

@@ -64,7 +64,7 @@ pub(super) struct Preallocator {
     shared: Arc<Shared>,
     zeroer: task::Sender<SpareFile>,
     average_flush_bytes: u64,
-    /// Whether the latest flush and the average flush were small. Never set with `flush = async`.
+    /// Whether the latest flush and the average flush were small.
     has_small_flushes: bool,
 }
 

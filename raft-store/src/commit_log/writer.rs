@@ -1,9 +1,8 @@
 //! The writer thread, which executes appends, votes, truncations and purges in submission order.
 //!
 //! It writes all queued appends, calls `fdatasync` once (group commit), and then runs the
-//! callbacks. Afterwards it preallocates space for the next appends. With `flush = async` it syncs
-//! only periodically, after the callbacks. A segment is durably created before it receives frames
-//! (encoded entries), and synced before its successor receives any.
+//! callbacks. Afterwards it preallocates space for the next appends. A segment is durably created before
+//! it receives frames (encoded entries), and synced before its successor receives any.
 //!
 //! A write to a full disk is retried until it succeeds, blocking all later operations. Any other
 //! failed write or flush stops all acknowledgements and calls the fatal handler: the kernel has
@@ -23,7 +22,7 @@ use super::meta::Meta;
 use super::preallocate::Preallocator;
 use super::segment::Segment;
 use super::view::ClosedFile;
-use super::{FlushMode, LogPosition, Shared, VoteRecord, format, segment};
+use super::{LogPosition, Shared, VoteRecord, format, segment};
 use crate::files::{remove_file_if_exists, with_path};
 use raftmq_env::fs::{self, File};
 use raftmq_env::task::Worker;
@@ -31,8 +30,6 @@ use raftmq_env::time::Instant;
 
 /// The capacity of the writer's queue. `CommitLog` also limits pending appends by size.
 pub(super) const QUEUE_LENGTH: usize = 4096;
-/// The interval between flushes with `flush = async`.
-const ASYNC_FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
@@ -63,8 +60,6 @@ pub(super) struct Writer {
     unwritten: Vec<(LogPosition, Bytes)>,
     /// The appends of the current batch that have not completed, oldest first.
     waiting: Vec<Completion>,
-    unsynced: bool,
-    last_sync: Instant,
     appended_bytes: metrics::Counter,
     appends_per_flush: metrics::Histogram,
     flush_seconds: metrics::Histogram,
@@ -73,9 +68,8 @@ pub(super) struct Writer {
 impl Worker for Writer {
     type Item = Operation;
 
-    /// Wakes the idle thread only while an asynchronous flush is pending.
     fn idle_timeout(&self) -> Option<Duration> {
-        self.unsynced.then(|| ASYNC_FLUSH_INTERVAL.saturating_sub(self.last_sync.elapsed()))
+        None
     }
 
     fn work(&mut self, batch: Vec<Operation>) -> bool {
@@ -99,8 +93,6 @@ impl Writer {
             checkpoint,
             unwritten: Vec::new(),
             waiting: Vec::new(),
-            unsynced: false,
-            last_sync: Instant::now(),
             appended_bytes: metrics::counter!("raftmq_log_appended_bytes_total"),
             appends_per_flush: metrics::histogram!("raftmq_log_appends_per_flush"),
             flush_seconds: metrics::histogram!("raftmq_log_flush_seconds"),
@@ -149,11 +141,6 @@ impl Writer {
         }
     }
 
-    /// Flushes previous writes, regardless of the flush mode.
-    pub(super) fn force_flush(&mut self) -> io::Result<()> {
-        if self.unsynced { self.sync() } else { Ok(()) }
-    }
-
     fn write_frames(&mut self, frames: &[(LogPosition, Bytes)]) -> io::Result<()> {
         let mut rest = frames;
         while let Some((first, _)) = rest.first() {
@@ -169,7 +156,6 @@ impl Writer {
             self.shared.retry_on_disk_full(|| {
                 segment.append(now).inspect_err(|error| self.preallocator.free_space_after(error))
             })?;
-            self.unsynced = true;
             rest = later;
         }
         if let Some((last, _)) = frames.last() {
@@ -259,32 +245,22 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the waiting appends, syncs them if the flush mode requires it, and completes them.
+    /// Writes the waiting appends, syncs them, and completes them.
     fn flush(&mut self) -> io::Result<()> {
         let mut frames = std::mem::take(&mut self.unwritten);
-        self.write_frames(&frames)?;
-        let is_sync = self.shared.config.flush == FlushMode::Sync;
-        if is_sync {
-            self.force_flush()?;
-        }
         let bytes: u64 = frames.iter().map(|(_, frame)| frame.len() as u64).sum();
         if let Some((last, _)) = frames.last() {
+            self.write_frames(&frames)?;
+            self.sync()?;
             self.appended_bytes.increment(bytes);
             self.appends_per_flush.record(self.waiting.len() as f64);
             self.shared.flushed_next.send_replace(last.index + 1);
         }
-        assert!(
-            !is_sync || !self.unsynced,
-            "appends must be flushed before they complete, but {} are not",
-            self.waiting.len()
-        );
         self.complete_appends(|| Ok(()));
         frames.clear();
         self.unwritten = frames;
-        if is_sync && bytes > 0 {
+        if bytes > 0 {
             self.preallocator.after_flush(bytes)?;
-        } else if self.unsynced && self.last_sync.elapsed() >= ASYNC_FLUSH_INTERVAL {
-            self.sync()?;
         }
         Ok(())
     }
@@ -309,9 +285,7 @@ impl Writer {
             let checkpoint = FlushCheckpoint { first_index: segment.first_index, offset };
             self.shared.retry_on_disk_full(|| self.checkpoint.write(checkpoint))?;
         }
-        self.unsynced = false;
-        self.last_sync = Instant::now();
-        self.flush_seconds.record(self.last_sync.duration_since(started).as_secs_f64());
+        self.flush_seconds.record(started.elapsed().as_secs_f64());
         Ok(())
     }
 

@@ -20,7 +20,6 @@
 //! Errors of writes to the log are ignored here, because a failed write terminates the process.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -32,8 +31,8 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 
 use super::membership::{CAUGHT_UP_LAG_MAX, JoinError, TAKEOVER_DELAY};
-use super::{Leadership, Member, Metrics, start};
-use crate::commit_log::{FlushMode, Identity, LogPosition};
+use super::{Leadership, Member, Metrics};
+use crate::commit_log::{Identity, LogPosition};
 use crate::group_id::new_group_id;
 use crate::network::probe::{fetch_statuses, is_empty_node, node_from_status};
 use crate::network::{TargetIdentity, peer_client};
@@ -473,9 +472,6 @@ impl Member {
 
     /// Checks that the leader's log, which contains the positions `sent`, extends the locally
     /// committed entries (Leader Completeness, Raft thesis §3.6).
-    ///
-    /// With `flush = async`, a power loss on a quorum can drop acknowledged entries. The group
-    /// continues without them, so this process exits and discards its applied state on restart.
     pub(crate) fn check_history(
         &self,
         mut sent: impl Iterator<Item = LogPosition>,
@@ -489,17 +485,8 @@ impl Member {
             return Ok(());
         }
         let index = committed.index;
-        let mut text = format!(
-            "the broker group has lost entries that were committed, up to \
-                                {index}"
-        );
-        if self.config.flush == FlushMode::Async {
-            let error = start::request_state_reset(&self.config.directory).err();
-            text = format!("{text}; after a restart, this node follows the broker group's log");
-            (self.config.on_fatal)(&error.unwrap_or_else(|| io::Error::other(text.clone())));
-        } else {
-            self.problems.set(ProblemKind::LogConflict, text.clone());
-        }
+        let text = format!("the broker group has lost entries that were committed, up to {index}");
+        self.problems.set(ProblemKind::LogConflict, text.clone());
         Err(Status::failed_precondition(text))
     }
 

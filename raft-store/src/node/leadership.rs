@@ -13,7 +13,6 @@ use openraft::{ReadPolicy, ServerState};
 use raftmq_env::time::Instant;
 use tokio::sync::{oneshot, watch};
 
-use super::progress::is_backlog;
 use super::{Member, Metrics, match_index};
 use crate::error::MemberError;
 use crate::network::address_book::STOP_TIMEOUT;
@@ -35,6 +34,14 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
 const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum wait until the requested successor has applied its backlog.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of unapplied entries with which a node can still lead. One entry takes at most a few
+/// milliseconds to apply.
+const BACKLOG_ENTRIES_MAX: u64 = 100;
+
+/// Returns whether a node that has applied the entry `applied` is too far behind `committed` to lead.
+pub(super) fn is_backlog(applied: u64, committed: u64) -> bool {
+    committed > applied + BACKLOG_ENTRIES_MAX
+}
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's view of the group's leader.

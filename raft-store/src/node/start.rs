@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::{StartError, install};
 use crate::commit_log::{
-    CommitLog, FlushMode, Identity, LogConfig, LogPosition, OpenError, VoteRecord, format, inspect,
+    CommitLog, Identity, LogConfig, LogPosition, OpenError, VoteRecord, format, inspect,
 };
 use crate::config::RaftConfig;
 use crate::group_id::group_hash;
@@ -108,7 +108,6 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
         directory: directory.join("log"),
         node_id: config.node_id,
         group_hash: group_hash(&config.cluster, &config.group),
-        flush: config.flush,
         can_rejoin: config.members.len() > 1,
         on_fatal: config.on_fatal.clone(),
     })
@@ -279,18 +278,11 @@ fn is_log_on_separate_mount(directory: &Path) -> io::Result<bool> {
     }
 }
 
-/// Makes the next start discard the state store, which has applied committed entries that the group
-/// has since lost (possible with `flush = async`). The log is kept because peers may need it; Raft
-/// or a peer's snapshot truncates its divergent suffix.
-pub(super) fn request_state_reset(directory: &Path) -> io::Result<()> {
-    let marker = directory.join(STATE_RESET_MARKER);
-    fs::File::create(&marker).map_err(|error| files::with_path(&marker, error))?.sync_all()?;
-    fs::File::open(directory)?.sync_all()
-}
-
+/// Discards the state store if it has applied committed entries that the group has since lost.
+// LEVEL 1: only version 0.3.0 writes the marker, with `flush = async`.
 fn finish_state_reset(directory: &Path, incoming: &Incoming) -> io::Result<()> {
     let marker = directory.join(STATE_RESET_MARKER);
-    // `request_state_reset` creates a regular file. A directory with this name is not a marker.
+    // A directory with this name is not a marker.
     if !fs::metadata(&marker).is_ok_and(|found| found.is_file()) {
         return Ok(());
     }
@@ -474,10 +466,7 @@ impl StateRecovery<'_> {
             // Entries reach RocksDB only after the local flush, so the log has lost its tail.
             let end = log.next_index();
             if !log.can_rejoin() {
-                // With `flush = async`, a power loss can drop the tail, but `is_member` stays set.
-                let is_expected = self.config.flush == FlushMode::Async && log.identity().is_member;
-                let behind = StartError::LogBehindState { next: end, applied: applied.index };
-                return if is_expected { Ok(false) } else { Err(behind) };
+                return Err(StartError::LogBehindState { next: end, applied: applied.index });
             }
             tracing::error!(
                 end,
@@ -597,7 +586,7 @@ mod tests {
             fs::create_dir_all(directory.join(name)).unwrap();
         }
         fs::write(directory.join("repair"), "a file in the place of a directory").unwrap();
-        request_state_reset(directory).unwrap();
+        fs::write(directory.join(STATE_RESET_MARKER), "").unwrap();
         finish_state_reset(directory, &Incoming::new(directory.join("incoming"))).unwrap();
         let left = fs::read_dir(directory).unwrap().map(|item| item.unwrap().file_name());
         assert_eq!(left.collect::<Vec<_>>(), ["log"]);

@@ -162,7 +162,7 @@ impl Merge {
             self.next.index = index + 1;
             for (source, entry @ (frame, _)) in heads.filter(|(_, head)| head.0.index == index) {
                 let agrees = end.term >= applied_term && source.agrees_with(next.term, end.term);
-                // Reject older terms even if committed: async flushing can lose committed entries.
+                // Reject older terms even if committed: a disk that ignores flushes can lose committed entries.
                 if frame.term >= self.next.term && (index < source.committed_before || agrees) {
                     self.next.term = frame.term;
                     return Ok(Some(entry.clone()));

@@ -136,7 +136,7 @@ fn to_wire(node: &str, client: ClientSummary) -> wire::ConnectedClient {
         connections: vec![wire::ClientConnection {
             node: node.to_owned(),
             address: client.address,
-            connected_ms: client.connected_ms,
+            connected_ms: client.connected_at.get(),
             connection_count: client.connection_count,
         }],
         sent_per_second: client.rates.sent_per_second,

@@ -59,9 +59,9 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
         let mut add = |count: u64, entry: IndexEntry| {
             status.count += count;
             status.oldest_stored_ms =
-                status.oldest_stored_ms.min(node.to_wall(entry.stored_at()).get());
+                status.oldest_stored_ms.min(node.to_wall(entry.stored_at).get());
             status.newest_stored_ms =
-                status.newest_stored_ms.max(node.to_wall(entry.stored_at()).get());
+                status.newest_stored_ms.max(node.to_wall(entry.stored_at).get());
         };
         if queue.has_holes() {
             state::index_entries(store, topic_id, queue_id, min, max, |_, entry| {

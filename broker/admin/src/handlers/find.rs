@@ -16,7 +16,7 @@ use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::group_state;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
-use raftmq_proto::time::WallTime;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_raft_store::LogIndex;
 use tonic::Status;
 
@@ -48,7 +48,7 @@ pub async fn find(
     permit: Arc<ResponsePermit>,
 ) -> Result<wire::FindMessagesResponse, Status> {
     let queue_id = request.queue_id.map(QueueId);
-    let (record, is_dead_letter_topic, queues, now_ms) = {
+    let (record, is_dead_letter_topic, queues, now) = {
         let state = node.state.read();
         let topic = find_topic(&state, &request.topic)?;
         let needs_lite_topic = topic.is_lite() && request.lite_topic.is_empty();
@@ -58,8 +58,8 @@ pub async fn find(
         } else {
             lite::select_queues(topic, &request.lite_topic, queue_id)?
         };
-        let now_ms = node.wall_time().get();
-        (topic.record.clone(), topic.is_dead_letter_topic(), queues, now_ms)
+        let now = node.wall_time();
+        (topic.record.clone(), topic.is_dead_letter_topic(), queues, now)
     };
     let count = validate_limit("count", request.count, 1, COUNT_MAX)? as usize;
     let query = match request.by {
@@ -79,9 +79,9 @@ pub async fn find(
     };
     let omit_bodies = request.omit_bodies;
     let clock = node.state.clock_history();
-    let until_ms = request.until_ms.filter(|until_ms| *until_ms < now_ms);
-    let times_ms = clock.to_log(WallTime(request.since_ms)).get()
-        ..=until_ms.map_or(u64::MAX, |until_ms| clock.to_log(WallTime(until_ms)).get());
+    let until = request.until_ms.map(WallTime).filter(|until| *until < now);
+    let times = clock.to_log(WallTime(request.since_ms))
+        ..=until.map_or(LogTime::MAX, |until| clock.to_log(until));
     let read_permit = permit.clone();
     let search = move |node: &Node| {
         // The search continues if the request is cancelled.
@@ -92,13 +92,13 @@ pub async fn find(
         let search = Search { node, topic, queues, count, queue_id, omit_bodies, bytes };
         match &query {
             Query::MessageId(id) => Ok((search.by_id(id)?, false, None)),
-            Query::Key(key) => search
-                .by_key(key, times_ms)
-                .map(|(found, is_truncated)| (found, is_truncated, None)),
-            Query::Scan(scan) => search.scan(scan, now_ms),
-            Query::Unindexed(scan) => search
-                .scan(scan, now_ms)
-                .map(|(found, is_truncated, _)| (found, is_truncated, None)),
+            Query::Key(key) => {
+                search.by_key(key, times).map(|(found, is_truncated)| (found, is_truncated, None))
+            }
+            Query::Scan(scan) => search.scan(scan, now),
+            Query::Unindexed(scan) => {
+                search.scan(scan, now).map(|(found, is_truncated, _)| (found, is_truncated, None))
+            }
         }
     };
     let (mut found, is_truncated, scan) = run_blocking(node, search).await?;
@@ -194,7 +194,7 @@ impl Search<'_> {
                     }
                     let found = entry.map(|entry| self.describe_queued(queue_id, offset, &entry));
                     let found = found.transpose()?.flatten();
-                    let since_ms = dedup_entry.time_ms;
+                    let since_ms = dedup_entry.written_at.get();
                     found.unwrap_or_else(|| self.describe_deleted(queue_id, offset, since_ms))
                 }
                 None if self.queue_id.is_some() => continue,
@@ -216,13 +216,14 @@ impl Search<'_> {
         dedup_entry: &DedupEntry,
     ) -> Result<Found, Status> {
         let store = self.node.raft.store();
-        let mut found = wire::FoundMessage { since_ms: dedup_entry.time_ms, ..Default::default() };
+        let mut found =
+            wire::FoundMessage { since_ms: dedup_entry.written_at.get(), ..Default::default() };
         let mut message = None;
         if let Some(timer) = &dedup_entry.timer {
             match state::timer(store, timer) {
                 Some((_, entry)) => {
                     found.set_message_state(MessageState::Delayed);
-                    found.since_ms = entry.stored_ms;
+                    found.since_ms = entry.stored_at.get();
                     found.next_ms = timer.due_ms;
                     found.recall_handle = handle::encode_recall(self.topic.id(), timer);
                     message = self.read_pending(&entry)?;
@@ -268,11 +269,11 @@ impl Search<'_> {
     fn by_key(
         &self,
         key: &str,
-        times_ms: RangeInclusive<u64>,
+        times: RangeInclusive<LogTime>,
     ) -> Result<(Vec<Found>, bool), Status> {
         if self.topic.settings().compacted() {
             let newest = self.latest_for_key(key).filter(|(queue_id, _, entry)| {
-                self.includes_queue(*queue_id) && times_ms.contains(&entry.stored_ms)
+                self.includes_queue(*queue_id) && times.contains(&entry.stored_at)
             });
             let found = newest
                 .map(|(queue_id, offset, entry)| self.describe_queued(queue_id, offset, &entry));
@@ -287,7 +288,7 @@ impl Search<'_> {
             store,
             self.topic.id(),
             key_hash(key),
-            times_ms.clone(),
+            times.clone(),
         );
         let mut rows = rows.filter(|row| self.includes_queue(row.queue_id));
         for row in rows.by_ref().take(KEY_SCAN_MAX) {
@@ -295,7 +296,7 @@ impl Search<'_> {
             let message = match (row.position, row.timer) {
                 (Some((queue_id, offset)), _) => match self.index_entry(queue_id, offset) {
                     Some(entry)
-                        if times_ms.contains(&entry.stored_ms)
+                        if times.contains(&entry.stored_at)
                             && positions.insert((queue_id, offset)) =>
                     {
                         self.describe_queued(queue_id, offset, &entry)?
@@ -303,7 +304,7 @@ impl Search<'_> {
                     _ => None,
                 },
                 (None, Some(timer))
-                    if times_ms.contains(&row.time_ms)
+                    if times.contains(&row.written_at)
                         && timers.insert((timer.log_index, timer.offset)) =>
                 {
                     Some(self.describe_unqueued(&[], &row)?)
@@ -323,9 +324,9 @@ impl Search<'_> {
     fn scan(
         &self,
         scan: &Scan,
-        now_ms: u64,
+        now: WallTime,
     ) -> Result<(Vec<Found>, bool, Option<wire::ScanProgress>), Status> {
-        let scanned = scan.run(self.node, (self.topic.id(), self.queues), self.count, now_ms)?;
+        let scanned = scan.run(self.node, (self.topic.id(), self.queues), self.count, now)?;
         let mut found = Vec::new();
         for (mut queued, entry, before) in scanned.matches {
             self.prepare(&mut queued.message)?;
@@ -371,7 +372,7 @@ impl Search<'_> {
             message_state: MessageState::InQueue.into(),
             queue_id: Some(queue_id.get()),
             offset: Some(offset.get()),
-            since_ms: entry.stored_ms,
+            since_ms: entry.stored_at.get(),
             groups: group_states(self.node, &own).into_iter().map(|(_, state)| state).collect(),
             copies: copies.iter().map(|copy| self.position(copy)).collect(),
             ..Default::default()
@@ -451,7 +452,7 @@ pub(super) fn group_states(
         let delivery_state = match cursor.inflight.get(&offset).or(retry.as_ref()) {
             Some(Delivery::Inflight(record)) => {
                 reported.attempt = record.attempt;
-                reported.until_ms = record.visible_at_ms;
+                reported.until_ms = record.visible_at.get();
                 if record.is_postponed() {
                     group_state::State::WaitingForRetry
                 } else {

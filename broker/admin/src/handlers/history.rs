@@ -170,7 +170,7 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
         let event = wire::HistoryEvent {
             kind: Kind::Stored.into(),
             log_index: position.entry.enqueued_index().get(),
-            time_ms: position.entry.stored_ms,
+            time_ms: position.entry.stored_at.get(),
             place: Some(names.position(position)),
             ..Default::default()
         };
@@ -182,7 +182,7 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
     }
     loop {
         event.log_index = location.0.get();
-        let Some((time_ms, commands)) = commands_at(node, location.0)? else {
+        let Some((time, commands)) = commands_at(node, location.0)? else {
             return Ok(SendInfo { event, position: None, sent_back_from: None });
         };
         let mut relocated_from = None;
@@ -196,7 +196,7 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
                         continue;
                     };
                     let position = original_position(node, send.topic_id, location, position);
-                    event.time_ms = time_ms;
+                    event.time_ms = time.get();
                     event.place = Some(match &position {
                         Some(position) => names.position(position),
                         None => wire::MessagePlace {
@@ -280,7 +280,10 @@ fn original_position(
 
 /// Returns the timestamp and the commands of a log entry, or `None` if the entry is no longer in
 /// the log.
-fn commands_at(node: &Node, log_index: LogIndex) -> Result<Option<(u64, Vec<Command>)>, Status> {
+fn commands_at(
+    node: &Node,
+    log_index: LogIndex,
+) -> Result<Option<(LogTime, Vec<Command>)>, Status> {
     let frames = match node.raft.read_entries(log_index.get()..log_index.get() + 1, 1) {
         Ok(frames) => frames,
         Err(ReadError::Absent { .. }) => return Ok(None),
@@ -336,14 +339,12 @@ impl Scan<'_> {
                 if frame.kind != FrameKind::Normal {
                     continue;
                 }
-                let (time_ms, commands) =
+                let (time, commands) =
                     command::decode_entry_filtered(&frame.body, |kind| has_sends || kind != SEND)
                         .map_err(data_loss)?;
-                response.read_until_ms = response.read_until_ms.max(time_ms);
+                response.read_until_ms = response.read_until_ms.max(time.get());
                 let log_index = LogIndex(frame.index);
-                for (topic_id, copy) in
-                    self.history.replay_entry(log_index, LogTime(time_ms), &commands)
-                {
+                for (topic_id, copy) in self.history.replay_entry(log_index, time, &commands) {
                     self.follow(topic_id, copy, log_index);
                 }
             }

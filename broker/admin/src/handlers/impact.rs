@@ -3,7 +3,6 @@
 //! The functions that count block, and release the state lock between steps.
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
-use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state as state;
 use raftmq_state::retention::{self, LimitsChange};
@@ -76,9 +75,9 @@ pub(super) fn of_topic_update(
     let exposure = of_exposure(node, topic.settings(), update);
     let mut impact = if settings.shortens_retention(topic.settings(), default_ms) {
         let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
-        let since_ms = clock.cutoff_ms(now, settings.effective_retention_ms(default_ms)).get();
+        let since = clock.cutoff(now, settings.effective_retention_ms(default_ms));
         let first_kept = |(queue_id, queue)| {
-            state::offset_at(node.raft.store(), topic_id, queue_id, queue, since_ms)
+            state::offset_at(node.raft.store(), topic_id, queue_id, queue, since)
         };
         let cutoffs: Vec<_> = QueueId::all().zip(queues).map(first_kept).collect();
         of_messages(node, topic_id, &|state, _, queue_id, queue| {
@@ -90,9 +89,9 @@ pub(super) fn of_topic_update(
             }
         })
     } else if settings.shortens_lite_expiration(topic.settings()) {
-        let cutoff = clock.cutoff_ms(now, settings.lite_expiration_ms());
+        let cutoff = clock.cutoff(now, settings.lite_expiration_ms());
         of_messages(node, topic_id, &|state, topic, queue_id, queue| {
-            let touched = topic.lite.get(queue_id).map_or(now, |lite| LogTime(lite.touched_ms));
+            let touched = topic.lite.get(queue_id).map_or(now, |lite| lite.touched_at);
             let mut consumers = state.consumer_states.for_topic(topic_id);
             let expires = touched <= cutoff
                 && consumers.all(|(_, consumer)| consumer.lite.subscriber_count(queue_id) == 0);

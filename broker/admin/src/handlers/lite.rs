@@ -5,7 +5,6 @@ use raftmq_proto::ClientKey;
 use raftmq_proto::ids::QueueId;
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::time::LogTime;
 use tonic::Status;
 
 use super::{find_topic, validate_limit};
@@ -109,7 +108,7 @@ fn describe(state: &State, topic: &Topic, queue_id: QueueId, lite: &LiteTopic) -
         queue_id: queue_id.get(),
         min_offset: lite.queue.min.get(),
         max_offset: lite.queue.max.get(),
-        touched_ms: state.clock.to_wall(LogTime(lite.touched_ms)).get(),
+        touched_ms: state.clock.to_wall(lite.touched_at).get(),
         groups: groups.collect(),
         ..Default::default()
     }

@@ -202,7 +202,7 @@ fn resolve_target(
                 ids.topic,
                 queue_id,
                 queue,
-                node.to_log(WallTime(start.timestamp_ms)).get(),
+                node.to_log(WallTime(start.timestamp_ms)),
             ),
             Err(_) => {
                 let text = format!("invalid position kind {}", start.kind);

@@ -50,7 +50,7 @@ struct Position {
     passed: u64,
     /// If the scan follows the end of the topic, the time since which it does. A broker group that
     /// was missing at that time joins the scan from there.
-    since_ms: u64,
+    since: WallTime,
 }
 
 /// The position of a scan in each broker group, by its [escaped](escape) name.
@@ -72,7 +72,10 @@ impl Cursor {
             let queue_id = |number| u32::try_from(number).ok().map(QueueId);
             let topic_id = TopicId(next()?.try_into().ok()?);
             let key = (LogIndex(next()?), queue_id(next()?)?, QueueOffset(next()?));
-            Some((name.to_owned(), Position { topic_id, key, passed: next()?, since_ms: next()? }))
+            Some((
+                name.to_owned(),
+                Position { topic_id, key, passed: next()?, since: WallTime(next()?) },
+            ))
         };
         text.split_terminator(',').map(part).collect::<Option<_>>().map(Self).ok_or_else(|| {
             Status::invalid_argument("invalid cursor; use the cursor of an earlier response")
@@ -100,11 +103,10 @@ impl Cursor {
 impl fmt::Display for Cursor {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (name, position)) in self.0.iter().enumerate() {
-            let Position { topic_id, key: (log_index, queue_id, offset), passed, since_ms } =
-                position;
+            let Position { topic_id, key: (log_index, queue_id, offset), passed, since } = position;
             let separator = if index == 0 { "" } else { "," };
             let key = format_args!("{log_index}.{queue_id}.{offset}");
-            write!(formatter, "{separator}{name}:{topic_id}.{key}.{passed}.{since_ms}")?;
+            write!(formatter, "{separator}{name}:{topic_id}.{key}.{passed}.{since}")?;
         }
         Ok(())
     }
@@ -174,13 +176,13 @@ impl Scan {
         Self { message_id: Some(message_id), ..Self::for_key(String::new()) }
     }
 
-    /// Returns up to `count` matches from `queues`, whose bounds were read at `now_ms`. It blocks.
+    /// Returns up to `count` matches from `queues`, whose bounds were read at `now`. It blocks.
     pub(super) fn run(
         &self,
         node: &Node,
         (topic_id, queues): (TopicId, &[(QueueId, Queue)]),
         count: usize,
-        now_ms: u64,
+        now: WallTime,
     ) -> Result<Scanned, Status> {
         let started = Instant::now();
         let name = &node.config.broker_group;
@@ -191,9 +193,10 @@ impl Scan {
                  again without a cursor",
             ));
         }
-        let since_ms = self.cursor.0.values().map(|position| position.since_ms).min().unwrap_or(0);
-        let mut merge = Merge::new(node, topic_id, queues, &self.request, start, since_ms);
-        let end = Position { topic_id, key: merge.end, passed: merge.offset_sum, since_ms: now_ms };
+        let since =
+            self.cursor.0.values().map(|position| position.since).min().unwrap_or(WallTime(0));
+        let mut merge = Merge::new(node, topic_id, queues, &self.request, start, since);
+        let end = Position { topic_id, key: merge.end, passed: merge.offset_sum, since: now };
         let passed_before = start.map_or(merge.passed, |start| start.passed);
         let mut scanned_count = 0;
         let mut scanned_bytes = 0;
@@ -208,12 +211,12 @@ impl Scan {
                 let passed = if merge.is_forward { merge.passed.max(examined) } else { 0 };
                 wire::ScanProgress {
                     cursor: cursor
-                        .with(name, Position { topic_id, key: merge.boundary(), passed, since_ms }),
+                        .with(name, Position { topic_id, key: merge.boundary(), passed, since }),
                     scanned_count,
                     scanned_bytes,
                     remaining_count: merge.remaining,
                     deleted_count: if merge.is_forward { deleted } else { 0 },
-                    next_ms: next.map_or(0, |(_, entry)| node.to_wall(entry.stored_at()).get()),
+                    next_ms: next.map_or(0, |(_, entry)| node.to_wall(entry.stored_at).get()),
                     ..Default::default()
                 }
             };
@@ -305,7 +308,7 @@ impl<'a> Merge<'a> {
         queues: &[(QueueId, Queue)],
         request: &wire::Scan,
         start: Option<Position>,
-        since_ms: u64,
+        since: WallTime,
     ) -> Self {
         let is_forward = request.oldest_first;
         let mut merge = Self {
@@ -319,9 +322,9 @@ impl<'a> Merge<'a> {
             passed: 0,
             remaining: 0,
         };
-        let joins_at_ms = if is_forward && start.is_none() { since_ms } else { 0 };
+        let joins_at = if is_forward && start.is_none() { since } else { WallTime(0) };
         let store = node.raft.store();
-        let from_ms = request.from_ms.max(joins_at_ms);
+        let from_ms = request.from_ms.max(joins_at.get());
         for &(queue_id, queue) in queues {
             let last = merge.read(queue_id, (queue.min, queue.max), Keep::Last(1)).pop_back();
             // Checking the last message first makes an idle queue cheap to follow.
@@ -334,8 +337,8 @@ impl<'a> Merge<'a> {
                 state::search_queue(queue, first, is_reached)
             };
             let at_time = |wall_ms| {
-                let time_ms = node.to_log(WallTime(wall_ms)).get();
-                search(&|entry| entry.stored_ms >= time_ms)
+                let time = node.to_log(WallTime(wall_ms));
+                search(&|entry| entry.stored_at >= time)
             };
             let mut from = if from_ms == 0 { queue.min } else { at_time(from_ms) };
             let mut to = if request.to_ms == 0 { queue.max } else { at_time(request.to_ms) };

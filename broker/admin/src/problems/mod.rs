@@ -13,6 +13,7 @@ mod clients;
 mod comparison;
 mod node;
 mod rejected_clients;
+mod status;
 #[cfg(test)]
 mod tests;
 
@@ -29,10 +30,8 @@ use raftmq_raft_store::timer::sleep_aligned;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::broker_group::of_broker_group;
 pub use self::node::{certificate_problem, missing_topics_problem};
 pub use self::rejected_clients::RejectedClients;
-use crate::handlers::cluster;
 
 /// The interval at which the catalog owner compares the broker groups.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(10);
@@ -51,7 +50,7 @@ pub fn of_cluster<'a>(
 
 /// Returns the status of the broker group of `node`, which includes its problems.
 pub fn broker_group_status(node: &Node) -> BoxFuture<'_, ClusterStatusResponse> {
-    Box::pin(cluster::collect_status(node))
+    Box::pin(status::collect_status(node))
 }
 
 /// Runs the periodic checks until `stop` is cancelled.
@@ -95,7 +94,7 @@ async fn all_statuses(node: &Node) -> Vec<ClusterStatusResponse> {
         node.call_peer(Destination::leader_of(&other.route), &GetStatus, STATUS_TIMEOUT)
     });
     let responses = join_all(requests.collect::<Vec<_>>()).await;
-    let mut statuses = vec![cluster::collect_status(node).await];
+    let mut statuses = vec![status::collect_status(node).await];
     statuses.extend(responses.into_iter().flatten().map(|Protobuf(status)| status));
     statuses
 }
@@ -118,7 +117,7 @@ impl BrokerRequest for GetStatus {
         node: &'a Node,
         _: &'a RequestContext,
     ) -> HandlerFuture<'a, Self::Response> {
-        Box::pin(async move { Ok(Protobuf(cluster::collect_status(node).await)) })
+        Box::pin(async move { Ok(Protobuf(status::collect_status(node).await)) })
     }
 }
 

@@ -4,6 +4,7 @@ use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{AbsentNode, MemberStatus, NodeStatusResponse, RaftRole, TopicMove};
 use raftmq_raft_store::MemberInfo;
 
+use super::broker_group::of_broker_group;
 use super::*;
 
 /// Returns the status of a healthy broker group whose leader is node 2 of 3.

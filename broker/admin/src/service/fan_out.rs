@@ -12,7 +12,7 @@ use super::map_transport_error;
 use raftmq_core::node::Node;
 use raftmq_core::node::broker_groups::OtherBrokerGroup;
 use raftmq_core::peers::BrokerGroupChannel;
-use raftmq_core::request::RequestName;
+use raftmq_core::request::Operation;
 
 /// The timeout of a read in a broker group whose leader has responded to a probe. It exceeds the
 /// longest scan of a message history, and is below the admin client's timeout.
@@ -27,8 +27,7 @@ pub type Remote<'a, A> =
 /// The broker groups that a request covers.
 pub struct BrokerGroups<'a> {
     node: &'a Node,
-    /// The name of the request's method in the permission table.
-    method: &'static str,
+    operation: &'static Operation,
     includes_local: bool,
     others: Vec<OtherBrokerGroup>,
     /// If the selected broker group is unknown, the name that the caller probably meant.
@@ -49,7 +48,11 @@ pub struct Parts<A> {
 impl<'a> BrokerGroups<'a> {
     /// Returns the broker group `selected`, or all broker groups if that is `None`. An empty name
     /// selects the broker group of `node`.
-    pub async fn select(node: &'a Node, method: &'static str, selected: Option<&str>) -> Self {
+    pub async fn select(
+        node: &'a Node,
+        operation: &'static Operation,
+        selected: Option<&str>,
+    ) -> Self {
         let is_local = |name: &str| name.is_empty() || name == node.config.broker_group;
         let mut similar_name = None;
         let mut absent_name = None;
@@ -72,7 +75,7 @@ impl<'a> BrokerGroups<'a> {
             }
         };
         let includes_local = selected.is_none_or(is_local);
-        Self { node, method, includes_local, others, similar_name, absent_name }
+        Self { node, operation, includes_local, others, similar_name, absent_name }
     }
 
     /// Fails with `NOT_FOUND` if the cluster does not have the selected broker group.
@@ -162,7 +165,7 @@ impl<'a> BrokerGroups<'a> {
     }
 
     fn is_change(&self) -> bool {
-        RequestName::Method(self.method).is_audited()
+        self.operation.is_audited()
     }
 
     async fn send<A>(
@@ -174,11 +177,11 @@ impl<'a> BrokerGroups<'a> {
         let response = remote(&other.route, channel);
         // Cancelling a change would leave it half done. A keepalive or a timeout bounds it.
         if self.is_change() {
-            return map_transport_error(self.method, response.await);
+            return map_transport_error(self.operation, response.await);
         }
         let result = tokio::time::timeout(READ_TIMEOUT, response).await;
         let timed_out = |_| Status::unavailable("its leader did not respond in time");
-        map_transport_error(self.method, result.map_err(timed_out)?)
+        map_transport_error(self.operation, result.map_err(timed_out)?)
     }
 
     /// Returns the broker groups in `errors` that have failed.

@@ -5,7 +5,7 @@
 
 use raftmq_core::node::Node;
 use raftmq_core::remote::visibility::Visibility;
-use raftmq_core::request::AuthContext;
+use raftmq_core::request::{AuthContext, Operation};
 use raftmq_proto::header;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -66,8 +66,12 @@ pub(super) fn visibility(node: &Node, metadata: &MetadataMap) -> Result<Visibili
     Ok(node.visibility(&AuthContext { from, ..access }))
 }
 
-/// Checks the sender and the user of a request for `method` against this node's catalog.
-pub(super) fn check(node: &Node, method: &str, metadata: &MetadataMap) -> Result<(), Status> {
+/// Checks the sender and the user of a request for `operation` against this node's catalog.
+pub(super) fn check(
+    node: &Node,
+    operation: &Operation,
+    metadata: &MetadataMap,
+) -> Result<(), Status> {
     if let Ok(sender) = header(metadata, SENDER_HEADER).parse::<u64>() {
         let catalog = node.catalog();
         let epoch = header(metadata, SENDER_EPOCH_HEADER).parse().unwrap_or(0);
@@ -83,18 +87,18 @@ pub(super) fn check(node: &Node, method: &str, metadata: &MetadataMap) -> Result
     if node.has_stale_revision(&access) {
         return Err(Status::unavailable("the requesting user has just been changed; retry"));
     }
-    check_anonymous(node, method, metadata)
+    check_anonymous(node, operation, metadata)
 }
 
 /// Rejects a client's request without a user if this node knows that authentication is required.
 pub(super) fn check_anonymous(
     node: &Node,
-    method: &str,
+    operation: &Operation,
     metadata: &MetadataMap,
 ) -> Result<(), Status> {
     let access = user(metadata, AuthContext::default());
     let is_anonymous = access.user.is_none() && !metadata.contains_key(INTERNAL_HEADER);
-    let creates_first_user = || method == "create_user" && !node.acl.borrow().has_super_user();
+    let creates_first_user = || operation.creates_first_user && !node.acl.borrow().has_super_user();
     // The nodes of one broker group may differ during a rolling restart that sets `require_auth`.
     let requires_auth = if metadata.contains_key(SENDER_HEADER) {
         node.settings().require_auth()

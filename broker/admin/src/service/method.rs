@@ -11,7 +11,7 @@ use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::node::Node;
 use raftmq_core::peers::BrokerGroupChannel;
 use raftmq_core::remote::visibility::Visibility;
-use raftmq_core::request::{RequestName, Resources};
+use raftmq_core::request::{Operation, Permission, Resources};
 use raftmq_proto::rpc::{AnyMessage, AnyRpc, AnyValue, downcast};
 use tonic::{Request, Response, Status};
 
@@ -60,7 +60,7 @@ pub(super) enum CatalogPart {
 
 /// An admin request together with its row of the request table.
 pub(super) struct Call {
-    pub(super) name: &'static str,
+    pub(super) operation: &'static Operation,
     pub(super) message: Box<dyn AnyRequest>,
     /// The method with which the request is forwarded, or `None` for a stream, which runs locally.
     pub(super) rpc: Option<AnyRpc>,
@@ -81,18 +81,30 @@ pub(super) struct Call {
 impl Call {
     /// Creates a call that covers one broker group. An audited request reserves no memory, so that
     /// an operator can still remove the cause of an exhausted budget.
-    pub(super) fn new(name: &'static str, target: Target, message: Box<dyn AnyRequest>) -> Self {
+    pub(super) fn new(
+        operation: &'static Operation,
+        target: Target,
+        message: Box<dyn AnyRequest>,
+    ) -> Self {
         Self {
-            name,
+            operation,
             message,
             rpc: None,
             target,
-            reserved_bytes: if RequestName::Method(name).is_audited() { 0 } else { READ_BYTES },
+            reserved_bytes: if operation.is_audited() { 0 } else { READ_BYTES },
             changes: None,
             is_preview: false,
             scope: Scope::Local,
             filter: None,
         }
+    }
+
+    /// Returns every permission that the request needs.
+    pub(super) fn permissions(&self) -> Vec<Permission<'_>> {
+        [(self.operation, self.message.resources())]
+            .into_iter()
+            .chain(self.message.source())
+            .collect()
     }
 
     /// Turns a change into a read. A preview keeps the permission of the change, but is not audited.
@@ -139,9 +151,8 @@ type Handler<R, A> =
 pub(super) struct TypedRequest<R, A> {
     pub(super) message: Arc<R>,
     pub(super) resources: fn(&R) -> Resources<'_>,
-    /// Returns the resource that the request takes data from, if any, with the name of the method
-    /// whose permission that resource requires.
-    pub(super) source: fn(&R) -> Option<(&'static str, Resources<'_>)>,
+    /// Returns the permission for the resource that the request takes data from, if any.
+    pub(super) source: fn(&R) -> Option<Permission<'_>>,
     pub(super) handler: Handler<R, A>,
     /// Returns the bytes that a response is charged until it has been sent.
     pub(super) response_bytes: fn(&A) -> usize,
@@ -172,7 +183,7 @@ pub(super) trait AnyRequest: Send + Sync {
     fn shared(&self) -> Arc<dyn AnyMessage>;
     fn to_json(&self) -> RequestJson;
     fn resources(&self) -> Resources<'_>;
-    fn source(&self) -> Option<(&'static str, Resources<'_>)>;
+    fn source(&self) -> Option<Permission<'_>>;
     fn handle<'a>(
         &self,
         node: &'a Node,
@@ -196,7 +207,7 @@ impl<R: Clone + prost::Name + 'static, A: Send + Sync + 'static> AnyRequest for 
         (self.resources)(&self.message)
     }
 
-    fn source(&self) -> Option<(&'static str, Resources<'_>)> {
+    fn source(&self) -> Option<Permission<'_>> {
         (self.source)(&self.message)
     }
 

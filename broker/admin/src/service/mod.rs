@@ -7,8 +7,7 @@
 //! Nodes forward requests through the `Admin` gRPC service on the peer port. Unlike client
 //! requests, admin requests are never retried.
 //!
-//! `service::permissions` defines the required permissions, and `crate::handlers` implements the
-//! handlers.
+//! `table` defines each operation, and `crate::handlers` implements the handlers.
 
 pub mod fan_out;
 mod filter;
@@ -39,13 +38,14 @@ use self::fan_out::{BrokerGroups, Part, Parts};
 use self::merge::Scope;
 use self::method::{Call, CatalogPart, Target};
 pub use self::server::{AdminGrpcServer, serve_peers};
+pub use self::table::{ROUTES, Route, operations};
 use crate::handlers::backups::USE_A_FOLLOWER;
 use raftmq_core::admission::audit;
 pub use raftmq_core::admission::audit::RequestJson;
 use raftmq_core::admission::memory::{ResponsePermit, response_budget_exceeded};
 use raftmq_core::node::Node;
 use raftmq_core::peers::BrokerGroupChannel;
-use raftmq_core::request::{AuthContext, RequestError, RequestName};
+use raftmq_core::request::{AuthContext, Operation, RequestError};
 use raftmq_state::catalog::Kind;
 
 /// The maximum wait for a leader before a request is rejected.
@@ -111,7 +111,7 @@ impl AdminService {
                 request.metadata_mut().remove(LAST_HOP_HEADER);
             }
             let is_recovery = matches!(self.origin, AdminOrigin::AdminPort)
-                && call.name == "create_user"
+                && call.operation.creates_first_user
                 && recovery_key::redeem(&self.node, &request).await?;
             let access = self.admit(&call, &request, is_recovery).await?;
             let is_audited = match self.origin {
@@ -120,7 +120,7 @@ impl AdminService {
                 // The forwarding node has logged the request. A change to users is logged again,
                 // because a peer with a stolen certificate would not log it.
                 AdminOrigin::PeerPort => call.changes == Some(CatalogPart::Users),
-                AdminOrigin::AdminPort | AdminOrigin::Client(_) => access.request.is_audited(),
+                AdminOrigin::AdminPort | AdminOrigin::Client(_) => call.operation.is_audited(),
             };
             match self.origin {
                 AdminOrigin::PeerPort => (),
@@ -191,7 +191,7 @@ impl AdminService {
         request: &Request<()>,
         is_recovery: bool,
     ) -> Result<AuthContext, Status> {
-        let name = RequestName::Method(call.name);
+        let name = call.operation.request();
         let connection = request.extensions().get::<Connection>();
         let from = connection.map_or(AuthContext::default().from, |peer| peer.address.ip());
         let anonymous = AuthContext { from, request: name, ..AuthContext::default() };
@@ -201,9 +201,9 @@ impl AdminService {
             AdminOrigin::PeerPort => {
                 // A member that is addressed by its ID may lag behind the forwarding node.
                 if request.metadata().contains_key(LAST_HOP_HEADER) {
-                    identity::check_anonymous(&self.node, call.name, request.metadata())?;
+                    identity::check_anonymous(&self.node, call.operation, request.metadata())?;
                 } else {
-                    identity::check(&self.node, call.name, request.metadata())?;
+                    identity::check(&self.node, call.operation, request.metadata())?;
                 }
                 return Ok(identity::user(request.metadata(), anonymous));
             }
@@ -213,7 +213,7 @@ impl AdminService {
                 ..client.clone()
             },
             AdminOrigin::AdminPort => {
-                if call.name == "create_user" && self.allows_bootstrap_user(from).await {
+                if call.operation.creates_first_user && self.allows_bootstrap_user(from).await {
                     return Ok(anonymous);
                 }
                 let signed = || SignedRequest::from_headers(request.metadata().as_ref());
@@ -223,23 +223,16 @@ impl AdminService {
                 access
             }
         };
-        let authorize = |access: &AuthContext, resources| {
-            self.node.authorize(access, resources).map_err(|error| auth_status(&error))
-        };
-        authorize(&access, call.message.resources())?;
-        // These requests can undo the revocation of their own user, so they also need a credential from outside
-        // the catalog: the operator certificate that the admin port requires.
-        // An anonymous client needs it too, because this copy may have missed `require_auth`.
+        self.node
+            .authorize_all(&access, &call.permissions())
+            .map_err(|error| auth_status(&error))?;
+        // An anonymous client needs the certificate too, because this copy may have missed `require_auth`.
         let lacks_certificate = matches!(self.origin, AdminOrigin::Client(_))
             && (access.user.is_some() || self.node.config.authenticates_peers());
-        if matches!(call.name, "promote_catalog" | "admit_broker_group") && lacks_certificate {
+        if call.operation.needs_operator_certificate && lacks_certificate {
             return Err(Status::failed_precondition(
                 "with tls_ca or require_auth, this request needs an operator certificate; use `raftmq catalog`",
             ));
-        }
-        if let Some((method, source)) = call.message.source() {
-            let access = AuthContext { request: RequestName::Method(method), ..access.clone() };
-            authorize(&access, source)?;
         }
         Ok(access)
     }
@@ -307,7 +300,7 @@ impl AdminService {
             // `Unavailable` makes the CLI try its next address, which may be in the target group.
             (Target::Here | Target::HereIf(true) | Target::Member(_), Some(target_group)) => {
                 if self.is_cluster_wide {
-                    BrokerGroups::select(node, call.name, selected).await.check_exists()?;
+                    BrokerGroups::select(node, call.operation, selected).await.check_exists()?;
                 }
                 let text = format!(
                     "this node is in broker group {local_group}; connect to a node of {target_group} (--admin)"
@@ -324,7 +317,7 @@ impl AdminService {
         if scope == Scope::Local {
             return Box::pin(self.execute(call, request, permit)).await;
         }
-        let broker_groups = BrokerGroups::select(node, call.name, selected).await;
+        let broker_groups = BrokerGroups::select(node, call.operation, selected).await;
         if self.is_cluster_wide {
             broker_groups.check_exists()?;
         }
@@ -373,7 +366,7 @@ impl AdminService {
             }
         };
         if let Some(peer) = peer {
-            return map_transport_error(call.name, call.forward(peer, request).await);
+            return map_transport_error(call.operation, call.forward(peer, request).await);
         }
         if matches!(call.target, Target::HereIf(true)) && node.raft.is_quarantined() {
             return Err(Status::unavailable("this node is rebuilding its state; use another node"));
@@ -388,7 +381,7 @@ impl AdminService {
         if changes.is_some_and(|part| part != CatalogPart::LostOwner) {
             raftmq_catalog::sync(node).await?;
             // The request may have been authorized against a copy that lacked a revocation.
-            identity::check(node, call.name, request.metadata())?;
+            identity::check(node, call.operation, request.metadata())?;
         }
         let visibility = identity::visibility(node, request.metadata())?;
         let mut response = Response::new(call.handle(node, permit, visibility).await?);
@@ -460,7 +453,7 @@ fn set_list(metadata: &mut MetadataMap, name: &'static str, values: &[String]) {
 
 /// Maps the transport errors of a forwarded request. If the connection broke or the peer hung, the
 /// outcome of a change is unknown.
-fn map_transport_error<T>(method: &'static str, result: Result<T, Status>) -> Result<T, Status> {
+fn map_transport_error<T>(operation: &Operation, result: Result<T, Status>) -> Result<T, Status> {
     let status = match result {
         // Only transport errors have a source; a status from the peer has none.
         Err(status) if status.source().is_some() => status,
@@ -471,7 +464,7 @@ fn map_transport_error<T>(method: &'static str, result: Result<T, Status>) -> Re
         let text = format!("the target node is unreachable: {error}");
         return Err(Status::unavailable(text));
     }
-    if RequestName::Method(method).is_audited() {
+    if operation.is_audited() {
         let text = "the target node stopped responding; check whether the change was applied \
                     before retrying";
         return Err(Status::unknown(text));
@@ -529,9 +522,9 @@ mod tests {
     fn broken_connection_makes_the_outcome_of_a_change_unknown() {
         let map = |method, status| map_transport_error::<()>(method, Err(status)).unwrap_err();
         let broken = || Status::from_error(std::io::Error::other("connection reset").into());
-        assert_eq!(map("create_topic", broken()).code(), Code::Unknown);
-        assert_eq!(map("describe_topic", broken()).code(), Code::Unavailable);
-        let status = map("create_topic", Status::unavailable("no leader"));
+        assert_eq!(map(operations::CREATE_TOPIC, broken()).code(), Code::Unknown);
+        assert_eq!(map(operations::DESCRIBE_TOPIC, broken()).code(), Code::Unavailable);
+        let status = map(operations::CREATE_TOPIC, Status::unavailable("no leader"));
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "no leader"));
     }
 

@@ -6,7 +6,7 @@ use tonic::Status;
 
 use crate::absent;
 use raftmq_core::node::Node;
-use raftmq_core::request::{AuthContext, RequestName, Resources};
+use raftmq_core::request::{AuthContext, Resources};
 
 /// The maximum number of names whose edit distance is computed for one error.
 const CANDIDATES_MAX: usize = 2000;
@@ -37,16 +37,15 @@ fn similar_name(node: &Node, access: &AuthContext, kind: Kind, name: &str) -> Op
         let is_close = other.len().abs_diff(name.len()) <= 3;
         (is_close && (first == other_first || last == other_last)).then(|| other.clone())
     };
-    let may = |method, resources: Resources<'_>| {
-        let access = AuthContext { request: RequestName::Method(method), ..access.clone() };
-        node.is_authorized(&access, resources)
-    };
     let mut candidates: Vec<String> = match kind {
         Kind::Topic => node.state.filter_map_topics(|topic| candidate(&topic.record.name)),
         Kind::ConsumerGroup => {
             node.state.map_groups(|group| candidate(&group.name)).into_iter().flatten().collect()
         }
-        Kind::User if may("list_users", Resources::default()) => {
+        Kind::User
+            if node
+                .has_permission(access, (super::operations::LIST_USERS, Resources::default())) =>
+        {
             node.acl.borrow().users().filter_map(|user| candidate(&user.name)).collect()
         }
         Kind::User => return None,

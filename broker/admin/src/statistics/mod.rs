@@ -24,7 +24,8 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use raftmq_core::node::Node;
-use raftmq_core::request::RequestContext;
+use raftmq_core::request::operation::RECALL_MESSAGE;
+use raftmq_core::request::{Operation, RequestContext};
 use raftmq_core::service::Service;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::get_rows_request::View;
@@ -40,6 +41,7 @@ use self::snapshot::Stats;
 use crate::handlers::run_blocking;
 use crate::replica::Replica;
 use crate::service::fan_out::{BrokerGroups, Parts};
+use crate::service::operations;
 
 /// The default length of the time range of a history.
 const RANGE_DEFAULT_MS: u64 = 900_000;
@@ -80,7 +82,7 @@ impl Statistics {
     pub fn overview(&self) -> BoxFuture<'_, Result<wire::Overview, Status>> {
         Box::pin(async move {
             let view = View::Overview(wire::GetOverviewRequest {});
-            Ok(merge::overview(self.rows("cluster_status", Some(view)).await?))
+            Ok(merge::overview(self.rows(operations::CLUSTER_STATUS, Some(view)).await?))
         })
     }
 
@@ -113,7 +115,7 @@ impl Statistics {
     ) -> BoxFuture<'a, Result<wire::TopicStats, Status>> {
         Box::pin(async move {
             let view = View::Topic(request.topic.clone());
-            Ok(merge::topic_stats(self.rows("describe_topic", Some(view)).await?))
+            Ok(merge::topic_stats(self.rows(operations::DESCRIBE_TOPIC, Some(view)).await?))
         })
     }
 
@@ -124,7 +126,7 @@ impl Statistics {
     ) -> BoxFuture<'_, Result<wire::PageTopicsResponse, Status>> {
         Box::pin(async move {
             let count = listing::validate(&request, listing::topic_key)?;
-            let parts = self.rows("list_topics", None).await?;
+            let parts = self.rows(operations::LIST_TOPICS, None).await?;
             let page = run_blocking(self.local.node(), move |_| {
                 let (rows, missing_broker_groups) = rows::concatenate(parts);
                 let all = rows::topics(rows);
@@ -146,7 +148,7 @@ impl Statistics {
     ) -> BoxFuture<'_, Result<wire::PageGroupsResponse, Status>> {
         Box::pin(async move {
             let count = listing::validate(&request, listing::group_key)?;
-            let parts = self.rows("list_groups", None).await?;
+            let parts = self.rows(operations::LIST_GROUPS, None).await?;
             let page = run_blocking(self.local.node(), move |_| {
                 let (rows, missing_broker_groups) = rows::concatenate(parts);
                 let all = rows::groups(&rows);
@@ -165,8 +167,9 @@ impl Statistics {
     ) -> BoxFuture<'a, Result<wire::ListDelayedResponse, Status>> {
         Box::pin(async move {
             let count = listing::page_size(request.count)? as usize;
-            let parts =
-                self.parts::<wire::ListDelayedResponse>("list_transactions", request).await?;
+            let parts = self
+                .parts::<wire::ListDelayedResponse>(operations::LIST_TRANSACTIONS, request)
+                .await?;
             Ok(merge::delayed(parts, count))
         })
     }
@@ -177,39 +180,39 @@ impl Statistics {
         request: &'a wire::RecallDelayedRequest,
     ) -> BoxFuture<'a, Result<wire::RecallDelayedResponse, Status>> {
         Box::pin(async move {
-            let broker_groups = self.broker_groups("recall_message").await;
+            let broker_groups = self.broker_groups(RECALL_MESSAGE).await;
             self.local.first::<wire::RecallDelayedResponse>(&broker_groups, request).await
         })
     }
 
-    /// Returns the broker groups that the request covers. `method` is its permission key.
-    async fn broker_groups(&self, method: &'static str) -> BrokerGroups<'_> {
-        BrokerGroups::select(self.local.node(), method, self.broker_group.as_deref()).await
+    /// Returns the broker groups that the request covers.
+    async fn broker_groups(&self, operation: &'static Operation) -> BrokerGroups<'_> {
+        BrokerGroups::select(self.local.node(), operation, self.broker_group.as_deref()).await
     }
 
     async fn parts<P: Part>(
         &self,
-        method: &'static str,
+        operation: &'static Operation,
         request: &P::Request,
     ) -> Result<Parts<P>, Status> {
-        let broker_groups = self.broker_groups(method).await;
+        let broker_groups = self.broker_groups(operation).await;
         self.local.all::<P>(&broker_groups, request).await
     }
 
     async fn rows(
         &self,
-        method: &'static str,
+        operation: &'static Operation,
         view: Option<View>,
     ) -> Result<Parts<wire::StatisticsRows>, Status> {
-        self.parts(method, &wire::GetRowsRequest { view }).await
+        self.parts(operation, &wire::GetRowsRequest { view }).await
     }
 
     /// Merges the last `range_ms` of a series from all broker groups.
     async fn history(&self, subject: Option<Subject>, range_ms: u64) -> Result<History, Status> {
-        let (method, kind) = match &subject {
-            None => ("cluster_status", Kind::Rates),
-            Some(Subject::Topic(_)) => ("describe_topic", Kind::Rates),
-            Some(Subject::Group(_)) => ("describe_group", Kind::Lag),
+        let (operation, kind) = match &subject {
+            None => (operations::CLUSTER_STATUS, Kind::Rates),
+            Some(Subject::Topic(_)) => (operations::DESCRIBE_TOPIC, Kind::Rates),
+            Some(Subject::Group(_)) => (operations::DESCRIBE_GROUP, Kind::Lag),
         };
         let range_ms = if range_ms == 0 { RANGE_DEFAULT_MS } else { range_ms };
         if !(RANGE_MIN_MS..=RANGE_MAX_MS).contains(&range_ms) {
@@ -218,7 +221,7 @@ impl Statistics {
                  (24 hours)"
             )));
         }
-        let broker_groups = self.broker_groups(method).await;
+        let broker_groups = self.broker_groups(operation).await;
         let to_ms = system_ms();
         let from_ms = to_ms.saturating_sub(range_ms);
         let request = wire::GetSeriesRequest { subject, from_ms };

@@ -260,12 +260,12 @@ impl PartHandler {
             return Ok(rows);
         }
         let traffic = traffic.ok().map(|flows| flows.map(|flow| flow.per_second[0]));
-        let (oldest_ms, topic_count, group_count) = {
+        let (oldest, topic_count, group_count) = {
             let state = node.state.read();
-            (state.oldest_message_ms(), cluster_topic_count(&state), state.groups.len() as u64)
+            (state.oldest_message_at(), cluster_topic_count(&state), state.groups.len() as u64)
         };
         let log_age_ms =
-            if oldest_ms == 0 { 0 } else { node.age_ms(LogTime(oldest_ms), node.log_time()) };
+            if oldest == LogTime(0) { 0 } else { node.age_ms(oldest, node.log_time()) };
         let local_bytes = node
             .config
             .tiered_storage_url
@@ -453,7 +453,7 @@ fn scan_delayed(
         // checks, and those that track the newest message of a key in a compacted topic.
         let is_delayed = !record.check && record.newest.is_none();
         if is_delayed && is_listed(record.topic_id()) {
-            found.push((timer, record, entry.stored_ms));
+            found.push((timer, record, entry.stored_at));
         }
         scanned += 1;
         if found.len() >= count || scanned >= TIMERS_MAX {
@@ -464,11 +464,11 @@ fn scan_delayed(
         }
         next.is_empty()
     });
-    let messages = node.state.flat_map_in_steps(&found, |state, (timer, record, stored_ms)| {
+    let messages = node.state.flat_map_in_steps(&found, |state, (timer, record, stored_at)| {
         Some(wire::DelayedMessage {
             topic: state.topics.get(&record.topic_id())?.record.name.clone(),
             message_id: String::from_utf8_lossy(&record.message_id).into_owned(),
-            stored_ms: clock.to_wall(LogTime(*stored_ms)).get(),
+            stored_ms: clock.to_wall(*stored_at).get(),
             due_ms: clock.due_to_wall(timer.due_ms).get(),
             recall_handle: handle::encode_recall(record.topic_id(), timer),
             broker_group: String::new(),

@@ -13,6 +13,7 @@ use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::WallTime;
 use raftmq_raft_store::Leadership;
 
 use super::activity::Activity;
@@ -52,9 +53,9 @@ pub(super) struct Stats {
 struct History {
     /// The last two per-minute snapshots, oldest first.
     snapshots: VecDeque<Arc<StatsSnapshot>>,
-    /// The Unix time in milliseconds at which this node learned of the current leader, or 0 if
+    /// The time at which this node learned of the current leader, or 0 if
     /// there is no leader.
-    leader_since_ms: u64,
+    leader_since: WallTime,
 }
 
 /// A snapshot of the statistics of all topics, consumer groups and subscriptions.
@@ -79,7 +80,8 @@ impl Stats {
         let mut minutes = tokio::time::interval(MINUTE);
         loop {
             let has_leader = *leadership.borrow_and_update() != Leadership::None;
-            self.history.lock().leader_since_ms = if has_leader { system_ms() } else { 0 };
+            self.history.lock().leader_since =
+                if has_leader { WallTime(system_ms()) } else { WallTime(0) };
             loop {
                 tokio::select! {
                     changed = leadership.changed() => match changed {
@@ -180,7 +182,7 @@ impl Stats {
     }
 
     pub(super) fn leader_since_ms(&self) -> u64 {
-        self.history.lock().leader_since_ms
+        self.history.lock().leader_since.get()
     }
 }
 
@@ -282,7 +284,7 @@ impl StatsSnapshot {
 
 /// Counts the stored messages that were dead-lettered in the last hour. Blocks on the state store.
 fn count_recent_dead_letters(node: &Node) -> u64 {
-    let since_ms = node.log_time().saturating_sub(RECENT_MS).get();
+    let since = node.log_time().saturating_sub(RECENT_MS);
     let topics = node.state.filter_map_topics(|topic| {
         (topic.is_dead_letter_topic() && topic.is_local())
             .then(|| (topic.id(), topic.queues.clone()))
@@ -291,7 +293,7 @@ fn count_recent_dead_letters(node: &Node) -> u64 {
     let mut count = 0;
     for (topic_id, queues) in topics {
         for (queue_id, queue) in QueueId::all().zip(queues) {
-            let first = raftmq_state::offset_at(store, topic_id, queue_id, queue, since_ms);
+            let first = raftmq_state::offset_at(store, topic_id, queue_id, queue, since);
             // Redriven and purged messages leave holes, so only the rest of the queue needs no scan.
             let holes_end = queue.holes_end.max(first);
             if first < holes_end {

@@ -53,14 +53,14 @@ pub(crate) fn decode(payload: &Bytes, sender: &Sender<'_>) -> Result<Decoded, Er
         store_host: sender.store_host.to_owned(),
         properties: properties.texts,
         extension: Some(Box::new(wire::MessageExtension {
-            expires_at_ms: expires_at_ms(&header, &fields, sender.now_ms),
+            expires_at_ms: expires_at_ms(&header, &fields, sender.now.get()),
             property_types: properties.types,
             origin_hash: sender.origin_hash,
             envelope,
         })),
         ..Default::default()
     };
-    schedule.apply(&mut message, sender.now_ms);
+    schedule.apply(&mut message, sender.now.get());
     message.set_message_type(message_type(&message, false));
     let kind = destination_kind(annotations.get(TO_KIND));
     let to = fields[field::TO].text().map(|address| Destination::parse(address, kind));

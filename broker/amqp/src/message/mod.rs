@@ -20,6 +20,7 @@ mod vendor;
 mod tests;
 
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::WallTime;
 
 pub(crate) use self::incoming::decode;
 pub(crate) use self::outgoing::encode;
@@ -46,8 +47,8 @@ pub(crate) struct Sender<'a> {
     pub(crate) origin_hash: u64,
     /// Whether the client repeats a message ID only when it retries a send, as Qpid JMS does.
     pub(crate) has_unique_ids: bool,
-    /// The arrival time, as Unix time in milliseconds.
-    pub(crate) now_ms: u64,
+    /// The arrival time.
+    pub(crate) now: WallTime,
     /// The address of the client.
     pub(crate) born_host: &'a str,
     /// The address of this node.
@@ -99,8 +100,13 @@ pub(crate) fn fuzz(data: &[u8]) {
 
     let payload = bytes::Bytes::copy_from_slice(data);
     let queue = Destination { name: "queue".into(), kind: crate::protocol::DestinationKind::Queue };
-    let sender =
-        Sender { origin_hash: 1, has_unique_ids: true, now_ms: 1, born_host: "", store_host: "" };
+    let sender = Sender {
+        origin_hash: 1,
+        has_unique_ids: true,
+        now: WallTime(1),
+        born_host: "",
+        store_host: "",
+    };
     if let Ok(sent) = decode(&payload, &sender) {
         let delivered = encode(&sent.message, &queue, 1).into();
         let again = decode(&delivered, &sender).expect("a delivered message must be valid");

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use raftmq_filter::Filter;
+use raftmq_proto::time::WallTime;
 
 use super::sections::{Kind, Sections, field};
 use super::value::Value;
@@ -13,7 +14,7 @@ use crate::protocol::DestinationKind;
 const QPID: Sender<'static> = Sender {
     origin_hash: 7,
     has_unique_ids: true,
-    now_ms: 1000,
+    now: WallTime(1000),
     born_host: "a:1",
     store_host: "b:2",
 };

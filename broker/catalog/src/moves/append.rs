@@ -245,7 +245,7 @@ impl Transfer<'_> {
             for (message, entry) in queue.messages.iter_mut().zip(&mut entries) {
                 let position = (queue.queue_id.into(), message.offset);
                 let record = record_bytes(records, message);
-                message.source_id = source_id(&prefix, position, entry.stored_ms, &record);
+                message.source_id = source_id(&prefix, position, entry.stored_at.get(), &record);
             }
         }
     }

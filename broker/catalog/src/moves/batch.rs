@@ -105,7 +105,7 @@ impl QueueReader {
             let clock = node.state.clock_history();
             let messages = batch.queues.iter_mut().flat_map(|queue| &mut queue.messages);
             for (entry, moved) in entries.iter().zip(messages) {
-                moved.stored_ms += clock.unconfirmed_ms(entry.stored_at());
+                moved.stored_ms += clock.unconfirmed_ms(entry.stored_at);
             }
         }
         Ok(Batch { entries, ..batch })
@@ -243,10 +243,10 @@ async fn read_records(
                 moved.record_start = records.len() as u32;
                 moved.record_length = entry.length;
                 moved.expansion_bytes = entry.expansion_bytes;
-                moved.expires_ms = entry.expires_ms;
+                moved.expires_ms = entry.expires_at.get();
                 moved.tag_hash = entry.tag_hash;
                 moved.message_group_hash = entry.message_group_hash;
-                moved.stored_ms = clock.to_wall(entry.stored_at()).get();
+                moved.stored_ms = clock.to_wall(entry.stored_at).get();
                 moved.recipients = entry.recipient.map(|group_id| {
                     let name =
                         node.state.read().groups.get(&group_id).map(|group| group.name.clone());

@@ -178,7 +178,7 @@ impl ClientRegistry {
 
     /// Returns the time since which the client has subscribed to `topic` as a member of `group`.
     pub(crate) fn subscribed_since(&self, id: &str, group: &str, topic: &str) -> Option<WallTime> {
-        Some(WallTime(self.index.lock().member(id, group)?.filters.get(topic)?.since_ms))
+        Some(self.index.lock().member(id, group)?.filters.get(topic)?.since)
     }
 
     /// Returns the earliest [`Self::subscribed_since`] of the live broadcasting members that
@@ -195,9 +195,9 @@ impl ClientRegistry {
             let is_candidate = member.broadcasts
                 && member.start == ConsumeFrom::Last
                 && host(&client.profile.address) == host(address);
-            if is_candidate { Some(member.filters.get(topic)?.since_ms) } else { None }
+            if is_candidate { Some(member.filters.get(topic)?.since) } else { None }
         });
-        times.min().map(WallTime)
+        times.min()
     }
 }
 
@@ -208,8 +208,8 @@ mod tests {
 
     fn join(clients: &ClientRegistry, id: &str, expression: &str, version: i64, mode: Member) {
         let expression = expression.to_owned();
-        let since_ms = version as u64;
-        let filter = TopicFilter { is_sql: false, expression, version, since_ms };
+        let since = version as u64;
+        let filter = TopicFilter { is_sql: false, expression, version, since: WallTime(since) };
         let mut profile = test_profile(TestClient::Remoting, &[]);
         let member = Member { filters: [("t".to_owned(), filter)].into(), ..mode };
         profile.groups.insert("g".to_owned(), member);

@@ -174,6 +174,8 @@ impl ClientRegistry {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::time::WallTime;
+
     use std::sync::Arc;
 
     use super::super::profile::test_profile;
@@ -217,12 +219,12 @@ mod tests {
         let kinds = [TestClient::PushConsumer, TestClient::Remoting];
         for (first, second) in [(0, 1), (1, 0)] {
             let clients = ClientRegistry::new(Arc::default());
-            for (since_ms, kind) in [(1, kinds[first]), (2, kinds[second])] {
+            for (since, kind) in [(1, kinds[first]), (2, kinds[second])] {
                 let mut profile = test_profile(kind, &["g"]);
-                profile.groups.get_mut("g").unwrap().since_ms = since_ms;
+                profile.groups.get_mut("g").unwrap().since = WallTime(since);
                 clients.register(&format!("{kind:?}"), profile.clone(), Some(2)).unwrap();
                 // Another node reports the same client with a later join time.
-                profile.groups.get_mut("g").unwrap().since_ms = 9;
+                profile.groups.get_mut("g").unwrap().since = WallTime(9);
                 clients.register(&format!("{kind:?}"), profile, Some(3)).unwrap();
             }
             let modes = || (clients.uses_client_rebalance("g"), clients.uses_pop("g"));

@@ -15,6 +15,7 @@ use std::time::Duration;
 use lru::LruCache;
 use raftmq_env::time::Instant;
 use raftmq_proto::ClientKey;
+use raftmq_proto::time::WallTime;
 use raftmq_transport::{BytesByOwner, Requester, Tenant, UserId};
 
 use super::notify::Stream;
@@ -40,8 +41,8 @@ pub struct Client {
     pub last_seen: Instant,
     /// The open notification streams.
     pub(super) streams: Vec<Stream>,
-    /// The Unix time in milliseconds since which the client has had a stream without interruption.
-    pub(super) connected_ms: u64,
+    /// The time since which the client has had a stream without interruption.
+    pub(super) connected_at: WallTime,
     /// The `ip:port` from which the client last registered on this node. The address in the profile
     /// may come from the report of another node.
     pub(super) local_address: String,
@@ -78,7 +79,7 @@ impl Client {
             profile,
             last_seen,
             streams: Default::default(),
-            connected_ms: 0,
+            connected_at: WallTime(0),
             peer_reports: Default::default(),
             published_topics: Default::default(),
             hosts: Default::default(),
@@ -111,8 +112,8 @@ impl Client {
         self.profile.groups.get(group).is_some_and(|member| member.receives)
     }
 
-    fn joined_ms(&self, group: &str) -> u64 {
-        self.profile.groups.get(group).map_or(u64::MAX, |member| member.since_ms)
+    fn joined_at(&self, group: &str) -> WallTime {
+        self.profile.groups.get(group).map_or(WallTime::MAX, |member| member.since)
     }
 }
 
@@ -357,9 +358,9 @@ impl ClientIndex {
         // Look for a pop member that joined before every rebalancing member. In the common case, in
         // which one of the two modes has no members, this ends immediately.
         let mut rebalancing =
-            self.rebalancing_members(group).map(|(_, client)| client.joined_ms(group)).peekable();
-        pop_members.map(|(_, client)| client.joined_ms(group)).any(|pop_joined_ms| {
-            while rebalancing.next_if(|since_ms| pop_joined_ms < *since_ms).is_some() {}
+            self.rebalancing_members(group).map(|(_, client)| client.joined_at(group)).peekable();
+        pop_members.map(|(_, client)| client.joined_at(group)).any(|pop_joined_at| {
+            while rebalancing.next_if(|since| pop_joined_at < *since).is_some() {}
             rebalancing.peek().is_none()
         })
     }

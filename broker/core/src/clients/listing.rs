@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use raftmq_proto::ClientKey;
 use raftmq_proto::names::RETRY_PREFIX;
+use raftmq_proto::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 use super::index::Client;
@@ -115,8 +116,9 @@ pub struct ClientSummary {
     pub is_truncated: bool,
     /// The `ip:port` of the most recent connection.
     pub address: String,
-    /// The time since which the client has been connected, as Unix time in milliseconds.
-    pub connected_ms: u64,
+    /// The time since which the client has been connected.
+    #[serde(rename = "connected_ms")]
+    pub connected_at: WallTime,
     /// The number of open connections.
     pub connection_count: u32,
     /// The client's rates at this node.
@@ -261,16 +263,16 @@ impl ListedClient<'_> {
 
     /// Returns the address of the most recent connection, the time since which the client has been
     /// connected, and the number of its connections.
-    fn connections(&self) -> (&str, u64, usize) {
+    fn connections(&self) -> (&str, WallTime, usize) {
         let observed_count = self.observed.map_or(0, |client| client.open_connections().count());
         match (self.registered.filter(|client| client.is_connected()), self.observed) {
             (Some(client), _) => (
                 &client.local_address,
-                client.connected_ms,
+                client.connected_at,
                 observed_count.max(client.streams.len()),
             ),
-            (None, Some(client)) => (&client.address, client.since_ms, observed_count),
-            (None, None) => ("", 0, 0),
+            (None, Some(client)) => (&client.address, client.since, observed_count),
+            (None, None) => ("", WallTime(0), 0),
         }
     }
 
@@ -292,7 +294,7 @@ impl ListedClient<'_> {
     fn summarize(&self, rates: ClientRates) -> ClientSummary {
         let profile = self.profile();
         let observed_protocol = self.observed.map_or("", |client| client.protocol);
-        let (address, connected_ms, connection_count) = self.connections();
+        let (address, connected_at, connection_count) = self.connections();
         let subscribed = self.subscribed_topics().chain(&self.group_topics.first);
         let mut is_truncated = false;
         ClientSummary {
@@ -308,7 +310,7 @@ impl ListedClient<'_> {
             subscribed_topics: first_names(subscribed, &mut is_truncated),
             is_truncated,
             address: address.to_owned(),
-            connected_ms,
+            connected_at,
             connection_count: connection_count as u32,
             rates,
         }

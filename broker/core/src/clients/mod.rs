@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
+use raftmq_proto::time::WallTime;
 use tokio::sync::watch;
 
 pub use self::filters::{FILTERS_MAX, FilterLookup};
@@ -184,14 +185,14 @@ impl ClientRegistry {
         }
         let previous = index.by_id.peek(id);
         for (group, member) in &mut profile.groups {
-            if member.since_ms == 0 {
-                member.since_ms = clock::system_ms();
+            if member.since == WallTime(0) {
+                member.since = WallTime(clock::system_ms());
             }
             if let Some(existing) = previous.and_then(|client| client.profile.groups.get(group)) {
                 // `receives` means that the client uses pop. Only the node that got a pop request
                 // knows this, so an update without the flag must not clear it.
                 member.receives |= existing.receives;
-                member.since_ms = member.since_ms.min(existing.since_ms);
+                member.since = member.since.min(existing.since);
                 member.keep_subscription_times(existing);
             }
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
+use raftmq_proto::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 use crate::log::Record;
@@ -44,8 +45,9 @@ pub enum Notification {
     Reply {
         /// The message that the responder sent.
         reply: Box<Record>,
-        /// The time at which the broker received the reply, as Unix time in milliseconds.
-        sent_ms: u64,
+        /// The time at which the broker received the reply.
+        #[serde(rename = "sent_ms")]
+        sent_at: WallTime,
     },
 }
 

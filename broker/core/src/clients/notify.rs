@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raftmq_proto::time::WallTime;
 use raftmq_transport::ConnectionHandle;
 use tokio::sync::{mpsc, oneshot};
 
@@ -202,7 +203,7 @@ impl ClientRegistry {
         let mut index = self.index.lock();
         let client = index.by_id.get_mut(id)?;
         if client.streams.is_empty() {
-            client.connected_ms = clock::system_ms();
+            client.connected_at = WallTime(clock::system_ms());
         }
         client.streams.push(Stream { id: number, sender, connection });
         Some(number)

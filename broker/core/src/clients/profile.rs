@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 /// The behaviour of a client that the broker must take into account. The front end of the client's
@@ -148,8 +149,9 @@ pub struct Member {
     /// Whether a remoting client consumes with pop instead of pulling from its assigned queues. Its
     /// first pop sets the flag, and later heartbeats do not clear it.
     pub receives: bool,
-    /// The join time as Unix time in milliseconds, or 0 if no node has recorded it yet.
-    pub since_ms: u64,
+    /// The join time, or 0 if no node has recorded it yet.
+    #[serde(rename = "since_ms")]
+    pub since: WallTime,
 }
 
 impl Member {
@@ -157,7 +159,7 @@ impl Member {
     pub(super) fn keep_subscription_times(&mut self, previous: &Self) {
         for (topic, filter) in &mut self.filters {
             if let Some(previous) = previous.filters.get(topic) {
-                filter.since_ms = filter.since_ms.min(previous.since_ms);
+                filter.since = filter.since.min(previous.since);
             }
         }
     }
@@ -192,8 +194,9 @@ pub struct TopicFilter {
     /// The subscription version, which increases with each change.
     pub version: i64,
     /// The earliest time at which the client is known to have subscribed to the topic, with any
-    /// filter, as Unix time in milliseconds.
-    pub since_ms: u64,
+    /// filter.
+    #[serde(rename = "since_ms")]
+    pub since: WallTime,
 }
 
 impl TopicFilter {

@@ -10,6 +10,7 @@ use std::num::NonZeroUsize;
 use lru::LruCache;
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
+use raftmq_proto::time::WallTime;
 use raftmq_raft_store::clock;
 use raftmq_transport::{ConnectionHandle, ConnectionInfo};
 use serde::{Deserialize, Serialize};
@@ -105,8 +106,8 @@ pub(super) struct ObservedClient {
     pub(super) protocol: &'static str,
     /// The `ip:port` of the most recent connection.
     pub(super) address: String,
-    /// The time of the first transfer, as Unix time in milliseconds.
-    pub(super) since_ms: u64,
+    /// The time of the first transfer.
+    pub(super) since: WallTime,
     /// The connections that have carried messages, oldest first.
     connections: Vec<ConnectionHandle>,
     /// The topic of the latest send, or empty if there was none.
@@ -144,7 +145,7 @@ impl Entry {
         let client = ObservedClient {
             protocol,
             address: String::new(),
-            since_ms: clock::system_ms(),
+            since: WallTime(clock::system_ms()),
             connections: Vec::new(),
             topic: String::new(),
             group: String::new(),

@@ -118,7 +118,7 @@ async fn examine(
     records: &[&Record],
     started: Instant,
 ) -> Vec<Verdict> {
-    let now = LogTime(node.state.read().time_ms);
+    let now = node.state.read().log_time;
     let ids: Vec<String> = records.iter().map(|record| record.message_id.clone()).collect();
     let state = node.state.clone();
     let find = move |store: &StateStore| {
@@ -221,7 +221,7 @@ fn find_sends(
     now: LogTime,
 ) -> Option<(Row, Option<(String, Row)>)> {
     let find = |id: &str| -> Option<Row> {
-        let row = key_index::find_duplicate(state, store, topic_id, id.as_bytes(), now.get())?;
+        let row = key_index::find_duplicate(state, store, topic_id, id.as_bytes(), now)?;
         let entry = match row.position {
             Some((queue_id, offset)) => state::index_entry(store, topic_id, queue_id, offset),
             None => {
@@ -247,8 +247,12 @@ async fn read(node: &Node, (row, entry): Row, new_id: String) -> Option<StoredSe
         content_hash: command::content_hash(&record),
         send_id: record.send_id,
         // A row is newer than its message after a move, and the responder is then a foreign node.
-        responder_node_id: if entry.stored_ms < row.time_ms { 0 } else { record.responder_node_id },
-        applied_at: LogTime(row.time_ms),
+        responder_node_id: if entry.stored_at < row.written_at {
+            0
+        } else {
+            record.responder_node_id
+        },
+        applied_at: row.written_at,
     })
 }
 

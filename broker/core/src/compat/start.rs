@@ -45,7 +45,7 @@ fn young_since(
         return None;
     }
     let (_, first) = state::first_index_entry(store, topic_id, queue_id, queue.min, queue.max)?;
-    (now.ms_since(first.stored_at()) < YOUNG_QUEUE_MS).then_some(first.stored_at())
+    (now.ms_since(first.stored_at) < YOUNG_QUEUE_MS).then_some(first.stored_at)
 }
 
 /// Returns for each of `queues` whether a group without an offset reads it from its oldest message,

@@ -178,7 +178,7 @@ impl BrokerRequest for ChangeInvisible {
         Box::pin(async move {
             let ids = resolve_ids(node, caller, &self.group, &self.topic)?;
             let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
-            let now_ms = node.log_time().get();
+            let now = node.log_time();
             let mut invisible_ms = self.invisible.as_millis() as u64;
             if !self.suspend {
                 invisible_ms =
@@ -186,7 +186,7 @@ impl BrokerRequest for ChangeInvisible {
             }
             let command = wire::ChangeInvisible {
                 receipt: Some(receipt),
-                visible_at_ms: now_ms + invisible_ms,
+                visible_at_ms: (now + invisible_ms).get(),
                 suspended: self.suspend,
                 undelivered: false,
             };

@@ -152,13 +152,12 @@ fn read_page(
         offsets.end,
         add,
     );
-    let now_ms = node.log_time().get();
+    let now = node.log_time();
     let state = node.state.read();
     let cursor = state.cursor(ids, queue_id);
     entries.retain(|(offset, entry)| {
         entry.is_for(ids.group)
-            && cursor
-                .is_none_or(|cursor| cursor.is_waiting(*offset, entry.message_group_hash, now_ms))
+            && cursor.is_none_or(|cursor| cursor.is_waiting(*offset, entry.message_group_hash, now))
     });
     (entries, end)
 }

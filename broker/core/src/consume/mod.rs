@@ -98,7 +98,7 @@ impl QueuedMessage {
         let stored_at = if is_appended {
             WallTime(message.first_stored_ms)
         } else {
-            node.to_wall(entry.stored_at())
+            node.to_wall(entry.stored_at)
         };
         let is_dead_letter = entry.dead_letter;
         Self { message, queue_id, offset, stored_at, is_dead_letter }

@@ -442,9 +442,9 @@ impl BrokerRequest for QueryOffset {
             let ResolvedQueue { topic_id, queue_id, queue } =
                 find_queue(node, &self.topic, self.queue_id)?;
             let first_since = |time| {
-                let time_ms = node.to_log(time).get();
+                let time = node.to_log(time);
                 node.raft.query_state(move |store: &StateStore| {
-                    state::offset_at(store, topic_id, queue_id, queue, time_ms)
+                    state::offset_at(store, topic_id, queue_id, queue, time)
                 })
             };
             Ok(match self.position {

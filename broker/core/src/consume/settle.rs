@@ -139,14 +139,14 @@ impl BrokerRequest for ReleaseMoved {
 
 /// Returns the command that delays the next attempt, if there is one and an operator has set a backoff.
 fn postponement(node: &Node, receipt: wire::Receipt) -> Option<wire::ChangeInvisible> {
-    let now_ms = node.log_time().get();
+    let now = node.log_time();
     let state = node.state.read();
     let settings = state.groups.get(&receipt.group_id())?.settings();
     let backoff = settings.backoff.as_ref()?;
     let attempt = state.delivery(&receipt)?.attempt();
     let change = wire::ChangeInvisible {
         receipt: Some(receipt),
-        visible_at_ms: now_ms + backoff.delay_ms(attempt),
+        visible_at_ms: (now + backoff.delay_ms(attempt)).get(),
         suspended: false,
         undelivered: false,
     };

@@ -57,6 +57,7 @@ fn receive(group: u32) -> Receive {
         holder: crate::consume::Holder::Simple,
         attempt_hash: 0,
         one_per_message_group: false,
+        client_filters_tags: false,
         message_bytes_max: None,
     }
 }

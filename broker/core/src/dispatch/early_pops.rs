@@ -357,7 +357,7 @@ impl<'a> Tails<'a> {
             return None;
         }
         // A new message must not overtake the messages that were returned to the queue.
-        let returned = Default::default()..(1, QueueId(0), QueueOffset(0));
+        let returned = Default::default()..(LogTime(1), QueueId(0), QueueOffset(0));
         if group.settings().binding.is_some() && consumer.unowned(.., returned).next().is_some() {
             return None;
         }

@@ -394,7 +394,7 @@ impl Members {
 /// `age` ago.
 fn is_full_scan_due(consumer: &ConsumerState, age: Duration, now: LogTime) -> bool {
     let since = now.saturating_sub(FULL_SCAN_INTERVAL.as_millis() as u64);
-    let from = |time: LogTime| (time.get(), QueueId(0), QueueOffset(0));
+    let from = |time| (time, QueueId(0), QueueOffset(0));
     let expired = || consumer.unowned(.., from(since)..from(now + 1)).next();
     age >= FULL_SCAN_INTERVAL || (age >= EXPIRED_SCAN_INTERVAL && expired().is_some())
 }
@@ -417,7 +417,7 @@ impl Deliverable {
         let cursor = consumer.cursor(queue_id)?;
         let queue = topic.queue(queue_id)?;
         let is_deliverable = |delivery: &Delivery| {
-            DeliveryStatus::from_delivery(delivery, request.now.get(), request.max_attempts)
+            DeliveryStatus::from_delivery(delivery, request.now, request.max_attempts)
                 != DeliveryStatus::Inflight
         };
         let redeliveries =

@@ -217,7 +217,7 @@ impl Window {
 fn fixed_capacity(state: &State, request: WindowRequest<'_>, bound: usize) -> usize {
     let Some(consumer) = state.consumer_states.get(&request.ids) else { return bound };
     let capacity = bound.saturating_sub(consumer.owned_count_max(request.client_id));
-    let past = Default::default()..(request.now.get() + 1, Default::default(), Default::default());
+    let past = Default::default()..(request.now + 1, Default::default(), Default::default());
     if capacity >= request.count || consumer.unowned(.., past).next().is_none() {
         return capacity;
     }
@@ -225,7 +225,7 @@ fn fixed_capacity(state: &State, request: WindowRequest<'_>, bound: usize) -> us
     let owned = consumer
         .owned_by(request.client_id)
         .filter_map(|(queue_id, offset)| consumer.delivery(queue_id, offset)?.inflight());
-    bound - owned.filter(|record| record.is_held(request.now.get())).take(bound).count()
+    bound - owned.filter(|record| record.is_held(request.now)).take(bound).count()
 }
 
 impl WindowState {
@@ -286,7 +286,7 @@ impl WindowState {
     fn drop_settled(&mut self, state: &State, now: LogTime) {
         let is_held = |receipt: &wire::Receipt| {
             let record = state.delivery(receipt).and_then(Delivery::inflight);
-            record.is_some_and(|record| record.nonce == receipt.nonce && record.is_held(now.get()))
+            record.is_some_and(|record| record.nonce == receipt.nonce && record.is_held(now))
         };
         while let Some((_, grant)) = self.unstarted.pop_front_if(|(receipt, _)| !is_held(receipt)) {
             if now >= grant.deadline {

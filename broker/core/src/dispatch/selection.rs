@@ -75,7 +75,7 @@ impl SelectQuery<'_> {
     /// Returns a view of the messages that this request may receive.
     pub(super) fn receivable<'a>(&'a self, state: &'a SharedState) -> PopReader<'a> {
         let Self { ids, client_id, now, max_attempts, count, fifo, .. } = *self;
-        PopReader { state, ids, client_id, now_ms: now.get(), max_attempts, count, fifo }
+        PopReader { state, ids, client_id, now: now, max_attempts, count, fifo }
     }
 }
 
@@ -141,7 +141,7 @@ pub(super) struct Selection {
     pub(super) misses: Vec<CacheMiss>,
     /// The (expiry time, queue id, offset) at which the next scan of expired deliveries resumes, or
     /// `None` to leave that position unchanged.
-    pub(super) expired_from: Option<(u64, QueueId, QueueOffset)>,
+    pub(super) expired_from: Option<(LogTime, QueueId, QueueOffset)>,
     /// The sequence number at which the requester's next scan of ready messages resumes, or `None` to
     /// leave that position unchanged.
     pub(super) ready_from: Option<u64>,

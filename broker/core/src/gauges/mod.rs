@@ -136,10 +136,9 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     page.add_gauge("raftmq_disk_reserve_bytes", &[], disk::reserve_bytes(status.disk_total_bytes));
     let lost_messages = node.state.read().lost_messages;
     page.add_sample(("raftmq_lost_messages_total", "counter"), "", &[], lost_messages);
-    page.add_gauge("raftmq_flush_sync", &[], (status.flush == "sync").into());
-    let (topic_count, group_count, oldest_ms) = {
+    let (topic_count, group_count, oldest) = {
         let state = node.state.read();
-        (state.topics.len(), state.groups.len(), state.oldest_message_ms())
+        (state.topics.len(), state.groups.len(), state.oldest_message_at())
     };
     if let Some(begun_at) = node.backup_begun_at() {
         let age_s = node.wall_time().ms_since(begun_at) / 1000;
@@ -152,7 +151,7 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     // The log has grown since `status` was read, because a scrape can wait for a peer.
     let unapplied_bytes = log.bytes_after(node.applied_index()) as u64;
     page.add_gauge("raftmq_clock_jump_seconds", &[], node.unconfirmed_jump_ms() / 1000);
-    let age_ms = if oldest_ms > 0 { node.age_ms(LogTime(oldest_ms), node.log_time()) } else { 0 };
+    let age_ms = if oldest > LogTime(0) { node.age_ms(oldest, node.log_time()) } else { 0 };
     page.add_gauge("rocketmq_storage_size_bytes", &local, status.log_bytes);
     page.add_gauge("rocketmq_storage_flush_behind_bytes", &local, log.unflushed_bytes() as u64);
     page.add_gauge("rocketmq_storage_dispatch_behind_bytes", &local, unapplied_bytes);

@@ -44,9 +44,9 @@ struct PendingCounts {
 
 pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage) {
     let now = node.log_time();
-    let next_due_ms = node.state.read().next_due_ms();
+    let next_due_at = node.state.read().next_due_at();
     let next_due = node.state.read().next_due;
-    page.add_gauge("raftmq_timer_lag_seconds", &[], now.ms_since(LogTime(next_due_ms)) / 1000);
+    page.add_gauge("raftmq_timer_lag_seconds", &[], now.ms_since(next_due_at) / 1000);
     let cached = timers.0.take().filter(|counts| Instant::now() < counts.valid_until);
     let counts = timers.0.insert(cached.unwrap_or_else(|| scan_timers(node, next_due)));
     for metric in ["rocketmq_timing_messages", "rocketmq_half_messages"] {
@@ -79,7 +79,7 @@ fn scan_timers(node: &Node, next_due: state::NextDue) -> Counts {
         let topic = topics.entry(timer.topic_id()).or_insert(empty);
         if timer.check {
             topic.half_messages += 1;
-            topic.oldest_half_at = topic.oldest_half_at.min(LogTime(entry.stored_ms));
+            topic.oldest_half_at = topic.oldest_half_at.min(entry.stored_at);
         } else {
             topic.delayed += 1;
         }

@@ -132,7 +132,6 @@ fn raft_config(config: &Config, limits: &MemoryLimits, on_fatal: FatalHandler) -
         client_address: config.client_advertise.clone(),
         remoting_port: config.advertised_remoting_port().into(),
         listeners: config.advertised_listeners(),
-        flush: config.flush,
         segment_bytes: config.segment_bytes,
         heartbeat: config.timing.heartbeat,
         election: (config.timing.election_min, config.timing.election_max),

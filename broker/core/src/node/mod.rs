@@ -41,6 +41,7 @@ use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::missing_topics::MissingTopics;
 use raftmq_proto::raftmq::{DiscoveredNode, GroupRoute, RouteMember, RouteTopic};
 use raftmq_proto::route::auto_created_topic;
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
@@ -146,7 +147,7 @@ pub struct Components {
     pub metadata: watch::Receiver<()>,
     /// The log time at which the next timer (such as a delayed message or a transaction check) is
     /// due, or `u64::MAX` if there is none.
-    pub(crate) next_due: watch::Receiver<u64>,
+    pub(crate) next_due: watch::Receiver<LogTime>,
     /// The users and ACL policies that this node has applied.
     pub acl: watch::Receiver<Arc<AccessControl>>,
     /// The settings in the catalog, and this broker group's state in it.

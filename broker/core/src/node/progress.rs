@@ -127,7 +127,7 @@ impl Node {
         let (group_id, client_id) =
             self.broadcast_member(ids.group).unwrap_or((ids.group, String::new()));
         let term = self.leading_term().unwrap_or_default();
-        let now_ms = self.log_time().get();
+        let now = self.log_time();
         let state = self.state.read();
         let group = state.groups.get(&group_id)?.name.clone();
         let topic = state.topics.get(&ids.topic)?;
@@ -151,7 +151,7 @@ impl Node {
             progress.expired = wire::ExpiredMessages {
                 topic: topic.record.name.clone(),
                 count: consumer.expired_count(term),
-                last_ms_ago: now_ms.saturating_sub(consumer.last_expired_ms()),
+                last_ms_ago: now.ms_since(consumer.last_expired_at()),
             };
         }
         let start = consumer.and_then(|consumer| consumer.start);
@@ -216,12 +216,12 @@ impl Node {
         };
         let Some(oldest) = first_from(row.commit_offset()) else { return false };
         let now = self.log_time();
-        row.lag_ms = self.age_ms(oldest.stored_at(), now);
+        row.lag_ms = self.age_ms(oldest.stored_at, now);
         row.queueing_ms = if row.next_offset == row.commit_offset {
             row.lag_ms
         } else {
             let ready = first_from(QueueOffset(row.next_offset));
-            ready.map_or(0, |entry| self.age_ms(entry.stored_at(), now))
+            ready.map_or(0, |entry| self.age_ms(entry.stored_at, now))
         };
         oldest.log_index < self.raft.log_start_index()
     }

@@ -76,7 +76,7 @@ impl Node {
                         ids.topic,
                         queue_id,
                         queue,
-                        self.to_log(WallTime(start.timestamp_ms)).get(),
+                        self.to_log(WallTime(start.timestamp_ms)),
                     )
                 }
             };

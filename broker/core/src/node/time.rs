@@ -58,8 +58,8 @@ impl Node {
         let now = self.recorded_log_time();
         let history = self.state.clock_history();
         let retention_ms = self.settings().retention_ms();
-        let cutoff = history.cutoff_ms(now, retention_ms);
-        let oldest = LogTime(self.state.read().oldest_message_ms());
+        let cutoff = history.cutoff(now, retention_ms);
+        let oldest = self.state.read().oldest_message_at();
         let jump_ms = history.unconfirmed_ms(oldest.max(cutoff));
         let keeps_messages = retention_ms > 0
             && oldest > LogTime(0)

@@ -2,6 +2,7 @@
 
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_state::key_index;
 use raftmq_state::moves::recall_hash;
 use serde::{Deserialize, Serialize};
@@ -59,8 +60,14 @@ impl BrokerRequest for Recall {
 async fn find_moved(node: &Node, topic_id: TopicId, handle_hash: u64) -> Option<wire::Timer> {
     node.state.read().topics.get(&topic_id)?.record.origins.first()?;
     let find = move |node: &Node| {
-        key_index::by_key(&node.state, node.raft.store(), topic_id, handle_hash, 0..=u64::MAX)
-            .find_map(|row| row.timer)
+        key_index::by_key(
+            &node.state,
+            node.raft.store(),
+            topic_id,
+            handle_hash,
+            LogTime(0)..=LogTime::MAX,
+        )
+        .find_map(|row| row.timer)
     };
     node.spawn_blocking(find).await?
 }

@@ -33,8 +33,8 @@ use crate::node::topic_size::SizePermit;
 use crate::request::store::store;
 use crate::request::{
     AutoCreation, BrokerRequest, Forwarding, HandleError, HandlerFuture, InvalidLabel,
-    InvalidMessage, Limit, RequestContext, RequestError, Resources, Restriction, RoutingKey,
-    TopicAccess, handle, has_control_chars, validate_label,
+    InvalidMessage, Limit, Operation, Permission, RequestContext, RequestError, Resources,
+    Restriction, RoutingKey, TopicAccess, handle, has_control_chars, operation, validate_label,
 };
 use raftmq_state as state;
 use raftmq_state::command;
@@ -137,6 +137,16 @@ impl BrokerRequest for SendMessages {
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic(&self.topic)
+    }
+
+    /// A consumer that stores a retry or a dead letter must be allowed to consume the topic that it names.
+    fn permissions(&self, send: &'static Operation) -> Vec<Permission<'_>> {
+        let mut all = vec![(send, self.resources())];
+        if names::group_of_topic(&self.topic).is_some() {
+            let copies = self.messages.iter().filter(|message| message.topic != self.topic);
+            all.extend(copies.map(|copy| (operation::PULL_MESSAGE, Resources::topic(&copy.topic))));
+        }
+        all
     }
 
     fn topic_access(&self) -> Option<TopicAccess> {
@@ -402,7 +412,10 @@ async fn choose_queues(
             id_rule: if record.send_id == 0 { IdRule::Unique } else { IdRule::MustBeNew },
             deduplication_key: message::deduplication_key(topic.settings(), record),
             expansion_bytes: record.expansion_bytes(),
-            expires_ms: record.extension.as_ref().map_or(0, |extension| extension.expires_at_ms),
+            expires_at: record
+                .extension
+                .as_ref()
+                .map_or(WallTime(0), |extension| WallTime(extension.expires_at_ms)),
             record: record.bytes().clone(),
             record_offset: 0,
         }

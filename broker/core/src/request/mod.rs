@@ -8,6 +8,7 @@
 
 pub mod compression;
 pub mod handle;
+pub mod operation;
 pub(crate) mod queue;
 pub(crate) mod store;
 
@@ -21,6 +22,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+pub use self::operation::{Operation, Permission};
 use crate::admission::memory::ResponsePermit;
 use crate::clients::traffic::{ClientConnection, Transfer};
 pub use crate::error::HandleError;
@@ -100,6 +102,12 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
 
     /// Returns the topic and consumer group that the request accesses.
     fn resources(&self) -> Resources<'_>;
+
+    /// Returns every permission that the request needs if a client makes it as `operation`. The list is checked
+    /// before the first attempt, and before each retry for which the user has changed.
+    fn permissions(&self, operation: &'static Operation) -> Vec<Permission<'_>> {
+        vec![(operation, self.resources())]
+    }
 
     /// Returns the data of its topic that the request needs, if any. The request waits while a move
     /// transfers that data, and is forwarded to the new broker group afterwards.
@@ -230,21 +238,20 @@ impl<'a> Resources<'a> {
     }
 }
 
-/// The protocol-level name of a request: a gRPC method, or a remoting request code with the gRPC
-/// method whose permission it requires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestName {
-    /// The name of a gRPC method.
-    Method(&'static str),
-    /// A remoting request code, and the name of the gRPC method whose permission it requires.
-    Code(i32, &'static str),
+/// The operation of a request, with the name under which its client knows it.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestName {
+    /// The operation, which determines the required permission.
+    pub operation: &'static Operation,
+    /// The request code of a remoting request.
+    pub code: Option<i32>,
 }
 
 impl fmt::Display for RequestName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Method(name) => f.write_str(name),
-            Self::Code(code, _) => write!(f, "request {code}"),
+        match self.code {
+            None => f.write_str(self.operation.name),
+            Some(code) => write!(f, "request {code}"),
         }
     }
 }
@@ -263,13 +270,17 @@ pub struct AuthContext {
     pub from: IpAddr,
     /// The request name, which determines the required permission.
     pub request: RequestName,
+    /// The topic for which a front end makes a request that does not name it, such as a claim. The request also
+    /// needs its operation's permission on that topic.
+    pub for_topic: Option<Arc<str>>,
 }
 
 /// The default is the anonymous identity of a node's internal requests.
 impl Default for AuthContext {
     fn default() -> Self {
         let from = Ipv4Addr::UNSPECIFIED.into();
-        Self { user: None, revision: 0, key_hash: 0, from, request: RequestName::Method("") }
+        let request = operation::UNKNOWN.request();
+        Self { user: None, revision: 0, key_hash: 0, from, request, for_topic: None }
     }
 }
 
@@ -295,6 +306,8 @@ pub struct RequestContext {
     pub access: AuthContext,
     /// Whether a follower has forwarded the request, and reads the delivered messages from its own log.
     pub reads_own_log: bool,
+    /// Whether the client names a broker group's queues when it consumes, so that no other broker group may serve it.
+    pub consumes_in_place: bool,
 }
 
 impl RequestContext {
@@ -311,6 +324,7 @@ impl RequestContext {
             deadline: Instant::now() + timeout,
             access: AuthContext::default(),
             reads_own_log: false,
+            consumes_in_place: false,
         }
     }
 

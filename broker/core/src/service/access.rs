@@ -2,13 +2,13 @@
 //!
 //! Each protocol calls [`Node::authenticate`] before it reads more of a request than necessary. The
 //! handler then calls [`Node::authorize`] for the request's topic and consumer group. Every
-//! `BrokerRequest` is authorized before it is routed to the leader.
+//! `BrokerRequest` lists its permissions, which are checked before it is routed to the leader.
 //!
 //! A follower's copy of the users may be stale. A forwarded request therefore carries the revision
 //! of its user, which the leader compares with its own. Before a node serves a request without the
 //! leader, it calls [`Node::confirm_users`].
 //!
-//! `service::permissions` defines the required permissions, and [`raftmq_state::acl`] evaluates the
+//! `request::operation` defines the required permissions, and [`raftmq_state::acl`] evaluates the
 //! policies.
 
 use std::net::SocketAddr;
@@ -20,12 +20,15 @@ use raftmq_proto::{names, raftmq as wire};
 use raftmq_transport::{ConnectionInfo, UserId};
 use tokio::time::Instant;
 
-use super::permissions::RequiredPermission;
 use super::read_index;
+use super::registry::AnyRequest;
 use crate::admission::audit;
 use crate::clients::{Profile, has_key, key_hash};
 use crate::node::Node;
-use crate::request::{AuthContext, RequestContext, RequestError, RequestName, Resources};
+use crate::request::{
+    AuthContext, Operation, Permission, RequestContext, RequestError, RequestName, Resources,
+    operation,
+};
 use raftmq_state::acl::{Action, Resource, is_authorized, may_consume};
 
 /// The signed size from which verification counts as blocking work. Hashing this many bytes takes
@@ -61,7 +64,7 @@ impl Node {
         if let Some(connection) = connection {
             access.from = connection.address.ip().to_canonical();
         }
-        if self.is_detached_for(request) {
+        if self.is_detached_for(request.operation) {
             Box::pin(self.wait_for_membership()).await?;
         }
         if !self.settings().require_auth() {
@@ -198,7 +201,7 @@ impl Node {
         };
         // A leader that is only slow, which a client can cause, must not count as an outage.
         let is_diagnosis =
-            || access.request.reads_metadata_only() && !self.raft.receives_heartbeats();
+            || access.request.operation.reads_metadata_only() && !self.raft.receives_heartbeats();
         let started = Instant::now();
         let timeout = if is_diagnosis() { DIAGNOSIS_TIMEOUT } else { CONFIRM_TIMEOUT };
         match Box::pin(read_index::request(self, started + timeout)).await {
@@ -292,24 +295,46 @@ impl Node {
         access: &AuthContext,
         resources: Resources<'_>,
     ) -> Result<(), RequestError> {
-        self.check_permission(access, resources)
+        self.authorize_all(access, &[(access.request.operation, resources)])
+    }
+
+    /// Like [`Self::authorize`], for each of `permissions` and for [`AuthContext::for_topic`].
+    ///
+    /// # Errors
+    /// Returns the first denial.
+    pub fn authorize_all(
+        &self,
+        access: &AuthContext,
+        permissions: &[Permission<'_>],
+    ) -> Result<(), RequestError> {
+        let topic = access.for_topic.as_deref().map(Resources::topic);
+        let implied = topic.map(|resources| (access.request.operation, resources));
+        let mut all = permissions.iter().copied().chain(implied);
+        all.try_for_each(|permission| self.check_permission(access, permission))
             .inspect_err(|error| self.audit_denial(access, error))
     }
 
-    /// Returns whether the user is authorized, without writing to the audit log. Use this to skip
+    /// Checks the permissions that a request lists. Its first attempt and each retry use this function.
+    pub(super) fn authorize_request(
+        &self,
+        access: &AuthContext,
+        request: &dyn AnyRequest,
+    ) -> Result<(), RequestError> {
+        self.authorize_all(access, &request.permissions(access.request.operation))
+    }
+
+    /// Returns whether the user has a permission, without writing to the audit log. Use this to skip
     /// items instead of rejecting the request.
-    pub fn is_authorized(&self, access: &AuthContext, resources: Resources<'_>) -> bool {
-        self.check_permission(access, resources).is_ok()
+    pub fn has_permission(&self, access: &AuthContext, permission: Permission<'_>) -> bool {
+        self.check_permission(access, permission).is_ok()
     }
 
     /// Returns whether the user may send to or consume from `resources`, and may therefore have them
     /// created automatically. Other users can only read them.
     pub fn may_auto_create(&self, access: &AuthContext, resources: Resources<'_>) -> bool {
-        let allows = |method| {
-            let request = RequestName::Method(method);
-            self.is_authorized(&AuthContext { request, ..access.clone() }, resources)
-        };
-        allows("receive_message") || resources.group.is_none() && allows("send_message")
+        let allows = |operation| self.has_permission(access, (operation, resources));
+        allows(operation::RECEIVE_MESSAGE)
+            || resources.group.is_none() && allows(operation::SEND_MESSAGE)
     }
 
     /// Returns whether a client is authorized to end transactions in `topic`, and may therefore see
@@ -318,25 +343,24 @@ impl Node {
         let access = AuthContext {
             user: client.user.as_deref().map(Arc::from),
             from: client.ip().unwrap_or(AuthContext::default().from),
-            request: RequestName::Method("end_transaction"),
             key_hash: client.key_hash,
             ..AuthContext::default()
         };
-        self.is_authorized(&access, Resources::topic(topic))
+        self.has_permission(&access, (operation::END_TRANSACTION, Resources::topic(topic)))
     }
 
-    /// Returns whether this broker group is detached, and `request` does not help to recover it. Only the
+    /// Returns whether this broker group is detached, and `operation` does not help to recover it. Only the
     /// leader checks for a new broker group, because a node that is catching up looks new too.
-    fn is_detached_for(&self, request: RequestName) -> bool {
-        self.catalog_state() == wire::CatalogState::Detached && !request.is_allowed_while_detached()
+    fn is_detached_for(&self, operation: &Operation) -> bool {
+        self.catalog_state() == wire::CatalogState::Detached && !operation.is_allowed_while_detached
     }
 
     fn check_permission(
         &self,
         access: &AuthContext,
-        resources: Resources<'_>,
+        (operation, resources): Permission<'_>,
     ) -> Result<(), RequestError> {
-        if self.is_detached_for(access.request) {
+        if self.is_detached_for(operation) {
             self.check_membership()?;
         }
         if !self.settings().require_auth() {
@@ -349,15 +373,13 @@ impl Node {
         if user.disabled {
             return Err(RequestError::UserDisabled(name.to_owned()));
         }
-        let RequiredPermission { topic, group, cluster, super_user } =
-            access.request.required_permission();
-        if super_user && !user.is_super {
+        let Operation { topic, group, cluster, .. } = *operation;
+        if operation.needs_super_user && !user.is_super {
             return Err(RequestError::NotSuper(name.to_owned()));
         }
         // The name of an ephemeral topic is a secret, and its front end lets only the creator consume it.
         let is_open = |name: &str| {
-            names::is_ephemeral(name)
-                && (topic == [Action::Pub] || access.request == RequestName::CONSUME_DERIVED)
+            names::is_ephemeral(name) && (topic == [Action::Pub] || operation.has_derived_group)
         };
         let needed = [
             Some((Resource::Cluster(&self.config.cluster), cluster)),

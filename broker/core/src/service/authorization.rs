@@ -6,7 +6,9 @@ use raftmq_transport::ConnectionInfo;
 
 use super::Service;
 use crate::remote::visibility::Visibility;
-use crate::request::{AuthContext, RequestError, RequestName, Resources};
+use crate::request::{
+    AuthContext, BrokerRequest, Permission, RequestError, RequestName, Resources,
+};
 
 impl Service {
     /// Identifies the user of a request. `signed` is called only if a signature is needed.
@@ -43,9 +45,26 @@ impl Service {
         self.node.authorize(access, resources)
     }
 
+    /// Checks the permissions that `request` lists, so that a front end can keep it out of a batch.
+    ///
+    /// # Errors
+    /// Fails if the user lacks a permission.
+    pub fn authorize_request(
+        &self,
+        access: &AuthContext,
+        request: &impl BrokerRequest,
+    ) -> Result<(), RequestError> {
+        self.node.authorize_request(access, request)
+    }
+
     /// Returns whether a request may use `resources`.
     pub fn is_authorized(&self, access: &AuthContext, resources: Resources<'_>) -> bool {
-        self.node.is_authorized(access, resources)
+        self.has_permission(access, (access.request.operation, resources))
+    }
+
+    /// Returns whether the user has a permission.
+    pub fn has_permission(&self, access: &AuthContext, permission: Permission<'_>) -> bool {
+        self.node.has_permission(access, permission)
     }
 
     /// Returns what the caller of an authorized request sees.

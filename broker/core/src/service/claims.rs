@@ -203,7 +203,7 @@ impl Drop for ClaimGuard {
 }
 
 impl Service {
-    /// Acquires a claim in a broker group, and assigns its ID. The caller must have authorized it.
+    /// Acquires a claim in a broker group, and assigns its ID. The context names its permission.
     ///
     /// # Errors
     /// Returns [`ApplyError::InUse`] if the claim of a running node excludes it, and
@@ -215,6 +215,7 @@ impl Service {
         mut command: wire::AcquireClaim,
     ) -> BoxFuture<'a, Result<ClaimGuard, RequestError>> {
         Box::pin(async move {
+            self.node.authorize(&context.access, Resources::default())?;
             let lease = Lease::current(&self.node, broker_group);
             let granted = timeout_at(context.deadline, lease.granted.cancelled()).await;
             granted.map_err(|_| broker_group.unavailable(&self.node))?;

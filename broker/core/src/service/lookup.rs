@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use raftmq_proto::raftmq::{GroupRecord, GroupRoute, RouteTopic};
-use raftmq_proto::time::WallTime;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_state::State;
@@ -247,7 +247,7 @@ impl Service {
         let consumed = self.node.consumed_topics(group).unwrap_or_default();
         let locks = self.node.state.flat_map_in_steps(&consumed, |state, ids| {
             let locks = &state.consumer_states.get(ids)?.locks;
-            locks.values().any(|lock| lock.until_ms > state.time_ms).then_some(())
+            locks.values().any(|lock| LogTime(lock.until_ms) > state.log_time).then_some(())
         });
         !locks.is_empty()
     }

@@ -599,6 +599,8 @@ impl BrokerRequest for GetGroupFilter {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::time::LogTime;
+
     use futures::FutureExt;
     use raftmq_proto::raftmq as wire;
     use tokio::net::TcpListener;
@@ -703,7 +705,7 @@ mod tests {
 
         let (node, raft, _directory) = single_node_fixture().await;
         let term = create(&node, 2).await;
-        let receipt = deliver(&node, 0..1, "lives", 1).await;
+        let receipt = deliver(&node, 0..1, "lives", LogTime(1)).await;
         let service = Service::new(node.clone());
         let progress = || node.dispatchers.get_or_create(term, receipt.ids()).progress(&receipt);
         let forward = || {

@@ -29,7 +29,6 @@ mod lookup;
 pub mod members;
 pub mod outbox;
 mod peer_port;
-mod permissions;
 mod placement;
 mod pull;
 mod read_index;
@@ -187,7 +186,7 @@ impl Service {
 
     /// Authorizes and validates a request.
     fn check(&self, access: &AuthContext, request: &dyn AnyRequest) -> Result<(), RequestError> {
-        self.node.authorize(access, request.resources())?;
+        self.node.authorize_request(access, request)?;
         self.validate_names(request.resources())?;
         request.validate(&self.node)
     }
@@ -277,7 +276,7 @@ fn reauthorize(
 ) -> Result<(), RequestError> {
     let revision = node.user_revision(&context.access);
     if revision != context.access.revision {
-        node.authorize(&context.access, request.resources())?;
+        node.authorize_request(&context.access, request)?;
         context.to_mut().access.revision = revision;
     }
     Ok(())
@@ -601,6 +600,7 @@ mod tests {
             holder: crate::consume::Holder::Simple,
             attempt_hash: 0,
             one_per_message_group: false,
+            client_filters_tags: false,
             message_bytes_max: None,
         };
         let pull = Pull::for_test(7, wait);

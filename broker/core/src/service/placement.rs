@@ -14,8 +14,7 @@ use crate::commit::{Commit, Outcome};
 use crate::node::Node;
 use crate::node::placement::{BrokerGroupId, Placement, is_member};
 use crate::request::{
-    AuthContext, BrokerRequest, Forwarding, HandleError, RequestContext, RequestError, RequestName,
-    handle,
+    BrokerRequest, Forwarding, HandleError, RequestContext, RequestError, handle,
 };
 
 /// Executes an authorized request on the leader of any broker group, and retries it until its deadline.
@@ -105,7 +104,7 @@ impl Service {
         self.placement(topic).map_or(self.local_broker_group(), |placement| placement.current[0])
     }
 
-    /// Authorizes each part of a transaction, and commits it at its [`Self::commit_location`].
+    /// Commits a transaction at its [`Self::commit_location`].
     ///
     /// # Errors
     /// After an error, this or an earlier attempt may have committed the transaction.
@@ -116,19 +115,10 @@ impl Service {
         previous: Option<BrokerGroupId>,
     ) -> BoxFuture<'a, Result<Outcome, RequestError>> {
         Box::pin(async move {
-            let access = |method| AuthContext {
-                request: RequestName::Method(method),
-                ..context.access.clone()
-            };
-            for send in &commit.sends {
-                self.check(&access("send_message"), send)?;
-            }
-            for ack in &commit.acks {
-                let is_derived = context.access.request == RequestName::COMMIT_DERIVED;
-                self.check(
-                    &access(if is_derived { "consume_derived" } else { "ack_message" }),
-                    ack,
-                )?;
+            for (_, resources) in
+                BrokerRequest::permissions(commit, context.access.request.operation)
+            {
+                self.validate_names(resources)?;
             }
             self.call_in(self.commit_location(commit, previous), context, commit).await
         })

@@ -17,8 +17,8 @@ use crate::node::Node;
 use crate::remote::sample::Codec;
 use crate::remote::{self, EncodedRequest, ForwardError, Outcome};
 use crate::request::{
-    AutoCreation, BrokerRequest, HandleError, Receiver, RequestContext, RequestError, Resources,
-    RoutingKey,
+    AutoCreation, BrokerRequest, HandleError, Operation, Permission, Receiver, RequestContext,
+    RequestError, Resources, RoutingKey,
 };
 use crate::request::{Forwarding, TopicAccess};
 
@@ -108,6 +108,7 @@ pub(super) trait AnyRequest: Send + Sync {
     fn receiver(&self) -> Receiver;
     fn auto_creation(&self) -> AutoCreation;
     fn resources(&self) -> Resources<'_>;
+    fn permissions(&self, operation: &'static Operation) -> Vec<Permission<'_>>;
     fn topic_access(&self) -> Option<TopicAccess>;
     fn routing_key(&self) -> RoutingKey;
     fn validate(&self, node: &Node) -> Result<(), RequestError>;
@@ -155,6 +156,10 @@ impl<C: BrokerRequest> AnyRequest for C {
 
     fn resources(&self) -> Resources<'_> {
         BrokerRequest::resources(self)
+    }
+
+    fn permissions(&self, operation: &'static Operation) -> Vec<Permission<'_>> {
+        BrokerRequest::permissions(self, operation)
     }
 
     fn routing_key(&self) -> RoutingKey {

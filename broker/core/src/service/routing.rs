@@ -12,9 +12,7 @@ use super::registry::{AnyRequest, AnyResponse, downcast};
 use super::{BACKOFF_MAX, BACKOFF_MIN, Service};
 use crate::node::Node;
 use crate::node::placement::{BrokerGroupId, Placement, is_member};
-use crate::request::{
-    BrokerRequest, RequestContext, RequestError, RequestName, RoutingKey, TopicAccess,
-};
+use crate::request::{BrokerRequest, RequestContext, RequestError, RoutingKey, TopicAccess};
 
 impl Placement {
     /// Selects a broker group. `local` is the node's own one if it stores or forwards the topic.
@@ -57,13 +55,13 @@ pub(super) fn sources(node: &Node, topic: &str) -> Option<Placement> {
     Some(Placement { slots: current.clone(), current, ..Default::default() })
 }
 
-/// Returns whether a request may belong in another broker group. A remoting consumer addresses the
-/// queues of one broker group by its name.
+/// Returns whether a request may belong in another broker group.
 pub(super) fn applies(node: &Node, context: &RequestContext, request: &dyn AnyRequest) -> bool {
-    let is_remoting = matches!(context.access.request, RequestName::Code(..));
     let is_consumer = |access| matches!(access, TopicAccess::Consume | TopicAccess::Settle(_));
     node.published_catalog.borrow().has_other_members
-        && request.topic_access().is_some_and(|access| !is_remoting || !is_consumer(access))
+        && request
+            .topic_access()
+            .is_some_and(|access| !context.consumes_in_place || !is_consumer(access))
 }
 
 /// Executes a request of this node in any broker group, and retries it until its deadline.

@@ -130,8 +130,9 @@ async fn wait_for_work(node: &Node) {
     let next_index = node.raft.applied().next_index();
     let has_work = {
         let state = node.state.read();
-        let until_ms = node.log_time().get() + IDLE_INTERVAL.as_millis() as u64;
-        state.has_garbage() || state.consumer_states.ids_due_in(0..until_ms + 1).next().is_some()
+        let until = node.log_time() + IDLE_INTERVAL.as_millis() as u64;
+        state.has_garbage()
+            || state.consumer_states.ids_due_in(LogTime(0)..until + 1).next().is_some()
     };
     if has_work || node.dispatchers.has_unrenewed() {
         return;
@@ -231,11 +232,12 @@ async fn sweep(node: &Node) {
 
 /// Purges the deleted topics whose grace period has ended at `now`.
 async fn purge_topics(node: &Node, now: LogTime) {
-    let until_ms = node.state.clock_history().cutoff_ms(now, DELETED_TOPIC_TTL_MS).get();
+    let until = node.state.clock_history().cutoff(now, DELETED_TOPIC_TTL_MS);
     loop {
         let expired = {
             let state = node.state.read();
-            let topic = state.purgeable_topics().find(|topic| topic.record.deleted_ms <= until_ms);
+            let topic =
+                state.purgeable_topics().find(|topic| LogTime(topic.record.deleted_ms) <= until);
             topic.map(|topic| topic.record.clone())
         };
         let Some(topic) = expired else { return };
@@ -352,7 +354,7 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::RemoveFilter> {
 async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     // Start collecting each node's list of connected clients for `ClientRegistry::is_alive`.
     node.clients.begin_client_lists(term);
-    let applied_at = LogTime(node.state.read().time_ms);
+    let applied_at = node.state.read().log_time;
     let known = next.term.filter(|known| known.number == term);
     let term = known.unwrap_or(LeaderTerm { number: term, inherited_until: applied_at });
     next.term = Some(term);
@@ -362,9 +364,9 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     // Only a full scan finds a consumer group whose earliest owned delivery is kept long past its
     // invisible time, and that group's other deliveries need renewals too.
     let with_renewals = is_full_scan || now >= next.renewals_at;
-    let from_ms = if is_full_scan { 0 } else { now.saturating_sub(RECENT_WINDOW_MS).get() };
+    let from_time = if is_full_scan { LogTime(0) } else { now.saturating_sub(RECENT_WINDOW_MS) };
     let mut ids =
-        node.state.read().consumer_states.ids_due_in(from_ms..now.get() + 1).collect::<Vec<_>>();
+        node.state.read().consumer_states.ids_due_in(from_time..now + 1).collect::<Vec<_>>();
     if is_full_scan {
         next.loading.clear();
     }
@@ -450,16 +452,14 @@ fn collect(node: &Node, term: LeaderTerm, ids: GroupTopic, now: LogTime, due: &m
     let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
     let max_attempts =
         state.groups.get(&ids.group).map_or(u32::MAX, |group| group.settings().max_attempts());
-    let past = (0, QueueId(0), QueueOffset(0))..(now.get() + 1, QueueId(0), QueueOffset(0));
-    if let Some((due_ms, _)) =
-        consumer_state.next_retry().filter(|(due_ms, _)| LogTime(*due_ms) <= now)
-    {
+    let past = Default::default()..(now + 1, QueueId(0), QueueOffset(0));
+    if let Some((due_at, _)) = consumer_state.next_retry().filter(|(due_at, _)| *due_at <= now) {
         let has_capacity =
             may_add_deliveries(&state, node.memory.state.delivery_capacity(), ids.group, "");
         let limit = if has_capacity { LOADED_RETRIES_MAX } else { LOADED_RETRIES_MIN };
         let room = limit - consumer_state.unowned(.., past.clone()).take(limit).count();
         // One command suffices unless earlier scans have left retries behind.
-        let is_behind = now.ms_since(LogTime(due_ms)) > 2 * POLL_INTERVAL.as_millis() as u64;
+        let is_behind = now.ms_since(due_at) > 2 * POLL_INTERVAL.as_millis() as u64;
         let count = if is_behind { room } else { room.min(CHANGES_MAX) };
         if count > 0 {
             due.load.push((ids, count));
@@ -471,7 +471,7 @@ fn collect(node: &Node, term: LeaderTerm, ids: GroupTopic, now: LogTime, due: &m
     due.exhausted.extend(exhausted.filter_map(|(_, queue_id, offset)| {
         delivery(consumer_state, ids, queue_id, offset).map(|(_, receipt)| receipt)
     }));
-    let recent = (now.saturating_sub(WAKE_WINDOW_MS).get(), QueueId(0), QueueOffset(0))..past.end;
+    let recent = (now.saturating_sub(WAKE_WINDOW_MS), QueueId(0), QueueOffset(0))..past.end;
     let mut redeliverable = consumer_state.unowned(..max_attempts, recent);
     if state.topics.get(&ids.topic).is_some_and(Topic::is_lite) {
         let queues = redeliverable.map(|(_, queue_id, _)| TopicQueue::new(ids.topic, queue_id));
@@ -540,7 +540,7 @@ fn for_each_owned(
     mut add: impl FnMut(wire::Receipt, OwnedAction) -> bool,
 ) {
     let dispatcher = node.dispatchers.get_or_create(term.number, ids);
-    let mut from = (times.start.get(), QueueId(0), QueueOffset(0));
+    let mut from = (times.start, QueueId(0), QueueOffset(0));
     'steps: loop {
         let state = node.state.read();
         let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
@@ -548,8 +548,8 @@ fn for_each_owned(
         let processing_ms_max = group.settings().processing_time_limit_ms();
         // Cache liveness per client, because one client may own thousands of deliveries.
         let mut alive: HashMap<&str, bool> = HashMap::new();
-        for key in consumer_state.owned.range(from..(times.end.get(), QueueId(0), QueueOffset(0))) {
-            let (visible_at_ms, queue_id, offset) = *key;
+        for key in consumer_state.owned.range(from..(times.end, QueueId(0), QueueOffset(0))) {
+            let (visible_at, queue_id, offset) = *key;
             // Skip stale index entries. An offset reset may leave very many of them.
             if let Some((record, receipt)) = delivery(consumer_state, ids, queue_id, offset) {
                 let owner = record.client_id().map_or("", |client_id| client_id);
@@ -557,14 +557,14 @@ fn for_each_owned(
                 let is_claimed = state.claims.has_owner(owner);
                 let is_alive = is_claimed
                     || *alive.entry(owner).or_insert_with(|| node.clients.is_alive(owner));
-                let age_ms = now.ms_since(LogTime(record.delivered_ms));
-                let is_inherited = LogTime(record.delivered_ms) <= term.inherited_until;
+                let age_ms = now.ms_since(record.delivered_at);
+                let is_inherited = record.delivered_at <= term.inherited_until;
                 let progress = dispatcher.progress(&receipt);
                 // An earlier renewal proves that a previous leader confirmed the delivery.
                 let is_confirmed = is_claimed
                     || record.is_renewed()
                     || progress == Some(DeliveryProgress::Confirmed);
-                let is_time_used_up = visible_at_ms >= record.delivered_ms + processing_ms_max;
+                let is_time_used_up = visible_at >= record.delivered_at + processing_ms_max;
                 let action = if !is_alive || is_confirmed && is_time_used_up {
                     OwnedAction::Abandon
                 } else if is_confirmed {
@@ -579,7 +579,7 @@ fn for_each_owned(
                 }
             }
             if state.should_yield() {
-                from = (visible_at_ms, queue_id, offset + 1);
+                from = (visible_at, queue_id, offset + 1);
                 continue 'steps;
             }
         }
@@ -614,7 +614,7 @@ pub(crate) mod tests {
         node: &Node,
         offsets: Range<u64>,
         client_id: &str,
-        visible_at_ms: u64,
+        visible_at: LogTime,
     ) -> wire::Receipt {
         let stored = node.state.read().topics[&TopicId(1)].queues[0].max.get();
         let message = |offset: u64| NewMessage {
@@ -626,7 +626,7 @@ pub(crate) mod tests {
             let send = command::Send { topic_id: TopicId(1), messages };
             node.proposer.propose(&Command::Send(send)).await.unwrap();
         }
-        let pop = new_pop(vec![take_new(0, offsets)], visible_at_ms);
+        let pop = new_pop(vec![take_new(0, offsets)], visible_at.get());
         let pop = wire::Pop { renew_client_id: client_id.to_owned(), ..pop };
         let popped = node.proposer.execute(pop).await.unwrap().unwrap();
         let last = popped.last().unwrap();
@@ -710,7 +710,7 @@ pub(crate) mod tests {
     async fn backlog_of_exhausted_messages_keeps_full_scans_running() {
         let (node, raft, _directory) = single_node_fixture().await;
         let term = create(&node, 1).await;
-        deliver(&node, 0..DUE_MAX as u64 + 1, "", 1).await;
+        deliver(&node, 0..DUE_MAX as u64 + 1, "", LogTime(1)).await;
         let mut next = ScanSchedule::default();
         process_due(&node, term, &mut next).await;
         assert_eq!(next.full_scan_at, LogTime(0), "one exhausted message remains");
@@ -723,7 +723,7 @@ pub(crate) mod tests {
     async fn abandoned_groups_are_skipped_between_full_scans() {
         let (node, raft, _directory) = single_node_fixture().await;
         let term = create(&node, 2).await;
-        deliver(&node, 0..1, "", 1).await;
+        deliver(&node, 0..1, "", LogTime(1)).await;
         let mut next = ScanSchedule::default();
         for is_scanned in [true, false] {
             process_due(&node, term, &mut next).await;
@@ -740,7 +740,7 @@ pub(crate) mod tests {
         let term = create(&node, 2).await;
         let mut next = ScanSchedule::default();
         let count = DUE_MAX as u64 + 1;
-        deliver(&node, 0..count, "lives", node.log_time().get() + RENEWAL_LEAD_MS).await;
+        deliver(&node, 0..count, "lives", node.log_time() + RENEWAL_LEAD_MS).await;
         for offset in (0..count).map(QueueOffset) {
             let state = node.state.read();
             let consumer_state =
@@ -769,10 +769,10 @@ pub(crate) mod tests {
         const MANY: u64 = 3 * DUE_MAX as u64;
         let (node, raft, _directory) = single_node_fixture().await;
         let term = create(&node, 2).await;
-        deliver(&node, 0..MANY, "", 1).await;
-        deliver(&node, MANY..2 * MANY, "gone", 1).await;
-        let soon_ms = node.log_time().get() + RENEWAL_LEAD_MS / 2;
-        let receipt = deliver(&node, 2 * MANY..2 * MANY + 1, "lives", soon_ms).await;
+        deliver(&node, 0..MANY, "", LogTime(1)).await;
+        deliver(&node, MANY..2 * MANY, "gone", LogTime(1)).await;
+        let soon = node.log_time() + RENEWAL_LEAD_MS / 2;
+        let receipt = deliver(&node, 2 * MANY..2 * MANY + 1, "lives", soon).await;
         // Confirm only the live client's delivery.
         node.dispatchers
             .get_or_create(term, GroupTopic::new(GroupId(1), TopicId(1)))
@@ -780,10 +780,10 @@ pub(crate) mod tests {
         // The first scan must renew it, regardless of the backlog.
         process_due(&node, term, &mut ScanSchedule::default()).await;
         let record = node.state.read().delivery(&receipt).and_then(Delivery::inflight).cloned();
-        let visible_at_ms = record.unwrap().visible_at_ms;
-        assert!(visible_at_ms > soon_ms, "the delivery was not renewed");
+        let visible_at = record.unwrap().visible_at;
+        assert!(visible_at > soon, "the delivery was not renewed");
 
-        let begin_ms = node.log_time().get();
+        let begin_ms = node.log_time();
         let next = 2 * MANY + 1;
         let receipts = [
             deliver(&node, next..next + 1, "lives", begin_ms + RENEWAL_MS).await,
@@ -802,8 +802,8 @@ pub(crate) mod tests {
         tokio::time::sleep(Duration::from_millis(1_010)).await;
         assert_eq!(scan().await, [true, false], "only the confirmed delivery is renewed");
 
-        let soon_ms = node.log_time().get() + RENEWAL_MS;
-        let receipt = deliver(&node, next + 2..next + 3, "lives", soon_ms).await;
+        let soon = node.log_time() + RENEWAL_MS;
+        let receipt = deliver(&node, next + 2..next + 3, "lives", soon).await;
         node.dispatchers.confirm(Some(term), receipt);
         // Confirm the delivery as if another node had been the leader at the time.
         node.dispatchers.confirm(None, receipts[1]);
@@ -832,7 +832,7 @@ pub(crate) mod tests {
     async fn delivery_that_may_have_been_sent_stays_with_a_live_owner_for_a_while() {
         let (node, raft, _directory) = single_node_fixture().await;
         let number = create(&node, 2).await;
-        let inherited = deliver(&node, 0..1, "lives", 1).await;
+        let inherited = deliver(&node, 0..1, "lives", LogTime(1)).await;
         let mut next = ScanSchedule::default();
         process_due(&node, number, &mut next).await;
         let term = next.term.unwrap();
@@ -849,7 +849,7 @@ pub(crate) mod tests {
         while node.log_time() <= term.inherited_until {
             tokio::task::yield_now().await;
         }
-        let unsent = deliver(&node, 1..2, "lives", 1).await;
+        let unsent = deliver(&node, 1..2, "lives", LogTime(1)).await;
         assert_eq!(abandoned_after(RENEWAL_MS + 2 * OWNER_GRACE_MS), [unsent]);
 
         // A follower that was given the response may have sent it before failing.
@@ -869,7 +869,7 @@ pub(crate) mod tests {
     async fn renewal_lost_in_a_leader_change_is_retried_by_the_next_leader() {
         let (node, raft, _directory) = single_node_fixture().await;
         let term = create(&node, 2).await;
-        let receipt = deliver(&node, 0..1, "lives", node.log_time().get() + RENEWAL_MS).await;
+        let receipt = deliver(&node, 0..1, "lives", node.log_time() + RENEWAL_MS).await;
         node.dispatchers.confirm(Some(term), receipt);
         let take =
             || node.dispatchers.take_unrenewed(&node.raft, &node.state, Duration::ZERO, usize::MAX);
@@ -880,7 +880,7 @@ pub(crate) mod tests {
         assert_eq!(take(), [receipt]);
         let renew = wire::Renew {
             receipts: vec![receipt],
-            visible_at_ms: node.log_time().get() + RENEWAL_MS + 1,
+            visible_at_ms: (node.log_time() + RENEWAL_MS + 1).get(),
             ..Default::default()
         };
         node.proposer.propose(&Command::Renew(renew)).await.unwrap();

@@ -111,8 +111,8 @@ async fn prune_indexes(node: &Node) {
     if node.raft.feature_level() < 2 {
         return;
     }
-    let now_ms = node.log_time().get();
-    let find = move |node: &Node| key_index::cleanup(&node.state, node.raft.store(), now_ms);
+    let now = node.log_time();
+    let find = move |node: &Node| key_index::cleanup(&node.state, node.raft.store(), now);
     let Some(cleanup) = node.spawn_blocking(find).await.flatten() else { return };
     if cleanup == Cleanup::AwaitsOpenSegment {
         let open_start = node.raft.applied().open_segment.first_index;
@@ -170,10 +170,10 @@ async fn compact_state(node: &Node, freed_bytes: &mut u64) {
 /// Scans as many queues as one trim does, which also warms the cache for that trim.
 fn has_expired_queues(node: &Node, now: LogTime) -> bool {
     let store = node.raft.store();
-    let expired = node.state.read().expired_queues(now.get()).collect::<Vec<_>>();
+    let expired = node.state.read().expired_queues(now).collect::<Vec<_>>();
     let mut pin_hint = state::PinHint::default();
     let is_expired = |ids: &TopicQueue| {
-        state::has_expired_messages(&node.state, store, *ids, now.get(), &mut pin_hint)
+        state::has_expired_messages(&node.state, store, *ids, now, &mut pin_hint)
     };
     let expired = expired.into_iter().filter(is_expired);
     let mut budget = TrimBudget::default();
@@ -244,7 +244,7 @@ mod tests {
             ..Default::default()
         };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
-        let mut until_ms = u64::MAX;
+        let mut until = u64::MAX;
         for number in 0_u32.. {
             let message_id = number.to_be_bytes().to_vec().into();
             let messages = vec![NewMessage { message_id, ..Default::default() }];
@@ -252,8 +252,8 @@ mod tests {
                 .propose(&Command::Send(Send { topic_id: TopicId(1), messages }))
                 .await
                 .unwrap();
-            until_ms = until_ms.min(node.log_time().get() + retention_ms + 10);
-            if node.log_time().get() > until_ms {
+            until = until.min(node.log_time().get() + retention_ms + 10);
+            if node.log_time().get() > until {
                 break;
             }
         }

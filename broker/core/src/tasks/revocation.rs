@@ -235,18 +235,18 @@ impl Search<'_> {
         // An unowned delivery whose invisible time has ended is already visible.
         for is_owned in [true, false] {
             let mut from =
-                (if is_owned { 0 } else { self.now.get() + 1 }, QueueId(0), QueueOffset(0));
+                (if is_owned { LogTime(0) } else { self.now + 1 }, QueueId(0), QueueOffset(0));
             loop {
                 let state = node.state.read();
                 let Some(consumer) = state.consumer_states.get(&self.ids) else { return };
-                let range = from..(u64::MAX, QueueId::MAX, QueueOffset::MAX);
+                let range = from..(LogTime::MAX, QueueId::MAX, QueueOffset::MAX);
                 let keys: Box<dyn Iterator<Item = _>> = if is_owned {
                     Box::new(consumer.owned.range(range).copied())
                 } else {
                     Box::new(consumer.unowned(.., range))
                 };
-                let is_done = state.step(keys, |(visible_at_ms, queue_id, offset)| {
-                    from = (visible_at_ms, queue_id, offset + 1);
+                let is_done = state.step(keys, |(visible_at, queue_id, offset)| {
+                    from = (visible_at, queue_id, offset + 1);
                     let delivery = consumer.delivery(queue_id, offset);
                     commands
                         .extend(delivery.and_then(|delivery| {
@@ -281,7 +281,7 @@ impl Search<'_> {
                 queue_id,
                 first..QueueOffset::MAX,
                 |offset, delivery| {
-                    if !delivery.is_visible(self.now.get()) {
+                    if !delivery.is_visible(self.now) {
                         commands.extend(self.release_delivery(&delivery, queue_id, offset));
                     }
                     commands.len() < RELEASED_RETRIES_MAX
@@ -301,8 +301,8 @@ impl Search<'_> {
         let restricted = self.restricted_clients.get(&(inflight.user_hash, inflight.client_hash));
         let client = inflight.client_id().map(|owner| &**owner).or(restricted.map(String::as_str));
         // A delivery does not record its key, so only a registered client can show that it uses a valid one.
-        let may_have_revoked_key = restricted.is_none()
-            && replaced_key.is_some_and(|(at, _)| LogTime(inflight.delivered_ms) < *at);
+        let may_have_revoked_key =
+            restricted.is_none() && replaced_key.is_some_and(|(at, _)| inflight.delivered_at < *at);
         let is_revoked = may_have_revoked_key
             || match client {
                 Some(client) => self.is_client_revoked(client),

@@ -53,7 +53,7 @@ async fn fire_when_due(node: &Node, checks: &mpsc::Sender<TransactionCheck>) {
     let mut fired_until = LogTime(0);
     loop {
         let term = node.wait_for_leadership().await;
-        let due_at = LogTime(*next_due.borrow_and_update());
+        let due_at = *next_due.borrow_and_update();
         let now = node.log_time();
         if due_at > now {
             tokio::select! {

@@ -27,7 +27,7 @@ use tonic::{Code, Request, Response, Status};
 
 pub(super) use self::groups::reset_notification;
 use crate::codes::RemotingError;
-use crate::permissions::request_name;
+use crate::permissions::operation_of;
 use crate::request::ClientRequest;
 use crate::{codes, consume};
 use raftmq_admin::service::{AdminOrigin, AdminService};
@@ -106,7 +106,7 @@ fn follows_retry_lookup(request: &Frame) -> bool {
 /// Returns whether a request may depend on the replicated state. The other requests are served
 /// even without a quorum: they describe this node or one client, or are not supported.
 fn reads_state(code: i32) -> bool {
-    request_name(code).lookup_permission().is_some()
+    operation_of(code).is_some()
         && !matches!(code, codes::GET_BROKER_CONFIG | codes::GET_CONSUMER_RUNNING_INFO)
 }
 

@@ -109,7 +109,7 @@ pub(super) fn config(request: &ClientRequest<'_>) -> String {
         ("autoCreateTopicEnable", settings.auto_create_topics().to_string()),
         ("autoCreateSubscriptionGroup", settings.auto_create_groups().to_string()),
         ("fileReservedTime", (settings.retention().as_secs() / 3600).to_string()),
-        ("flushDiskType", format!("{}_FLUSH", config.flush.as_str().to_uppercase())),
+        ("flushDiskType", "SYNC_FLUSH".to_owned()),
         ("filterServerNums", "0".to_owned()),
         ("maxMessageSize", settings.message_bytes_max().to_string()),
         ("messageDelayLevel", raftmq_core::config::delay_levels_text(&settings)),

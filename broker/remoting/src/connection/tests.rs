@@ -122,7 +122,7 @@ async fn every_supported_request_has_a_permission() {
     let session = session(&node);
     let caller = session.context(Instant::now() + TEST_TIMEOUT);
     let all = (0..1200).chain(3000..3100).chain(200_000..200_200);
-    for code in all.filter(|code| request_name(*code).lookup_permission().is_none()) {
+    for code in all.filter(|code| operation_of(*code).is_none()) {
         let result = session.dispatch(&caller, &Frame::request(code)).await;
         let error = result.err().map(|error| error.code);
         assert_eq!(

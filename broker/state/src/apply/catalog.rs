@@ -47,8 +47,8 @@ impl ApplyContext<'_> {
     /// group gets it. An item that is not in the catalog is created now.
     pub(super) fn creation_time_ms(&self, kind: Kind, name: &str) -> u64 {
         match self.state.catalog.get(kind, name).map_or(0, |entry| entry.created_ms) {
-            0 => self.time_ms,
-            wall_ms => self.state.clock.to_log(WallTime(wall_ms)).get().min(self.time_ms),
+            0 => self.now.get(),
+            wall_ms => self.state.clock.to_log(WallTime(wall_ms)).min(self.now).get(),
         }
     }
 

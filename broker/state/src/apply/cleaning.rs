@@ -65,7 +65,7 @@ impl ApplyContext<'_> {
         }
         if sweep.is_complete() {
             self.state.trimmed_before = self.state.trimmed_before.max(before);
-            self.prune_lookup_tables(command.stored_before_ms);
+            self.prune_lookup_tables(LogTime(command.stored_before_ms));
             self.batch.put(&keys::NEXT_IDS, &self.state.encode_counters());
         }
         sweep.reply()
@@ -122,7 +122,7 @@ impl ApplyContext<'_> {
         if end <= queue.first_uncleaned() {
             return self.refresh_head(ids.topic, ids.queue, queue);
         }
-        let liveness = self.state.liveness(ids, sweep.policy, LogTime(self.time_ms));
+        let liveness = self.state.liveness(ids, sweep.policy, self.now);
         if !self.cut_dead_prefix(ids, end, sweep.before, &liveness, sweep) {
             return;
         }
@@ -190,7 +190,7 @@ impl ApplyContext<'_> {
         let first_kept = liveness.first_kept(old, enqueued_before, first_unconsumed, &first);
         let all = &self.state.consumer_states;
         let (limit, _) = all.limit_trim(ids.topic, ids.queue, first_kept, sweep.remaining());
-        let min = self.state.first_pinned(ids, limit, liveness.held_since_ms);
+        let min = self.state.first_pinned(ids, limit, liveness.held_since);
         let is_shortened = min == limit && limit < first_kept;
         if min > queue.min {
             sweep.count += all.limit_trim(ids.topic, ids.queue, min, usize::MAX - 1).1;
@@ -220,7 +220,7 @@ impl ApplyContext<'_> {
         }
         let mut queues = BTreeMap::new();
         for (ids, end) in ends {
-            let liveness = self.state.liveness(ids, sweep.policy, LogTime(self.time_ms));
+            let liveness = self.state.liveness(ids, sweep.policy, self.now);
             if !self.cut_dead_prefix(ids, end, LogIndex::MAX, &liveness, sweep) {
                 return;
             }
@@ -266,7 +266,7 @@ impl ApplyContext<'_> {
                 || self.delivery(*pair, ids.queue, offset).is_some()
         });
         for pair in unconsumed.map(|(pair, _)| pair).collect::<Vec<_>>() {
-            self.state.consumer_state(pair).add_expired(self.term, 1, self.time_ms);
+            self.state.consumer_state(pair).add_expired(self.term, 1, self.now);
         }
         self.remove_message(ids.topic, ids.queue, offset);
     }

@@ -42,8 +42,8 @@ impl ApplyContext<'_> {
             newest: Some(wire::CompactedKey { queue_offset: offset.get(), key_hash }),
             ..Default::default()
         };
-        let due_ms = if is_tombstone { self.time_ms + TOMBSTONE_TTL_MS } else { u64::MAX };
-        self.set_compacted_timer(key_hash, due_ms, &entry, &record);
+        let due_at = if is_tombstone { self.now + TOMBSTONE_TTL_MS } else { LogTime::MAX };
+        self.set_compacted_timer(key_hash, due_at.get(), &entry, &record);
         self.update_compacted_stats(&record, true);
         Some((queue_id, offset))
     }
@@ -69,11 +69,7 @@ impl ApplyContext<'_> {
     pub(super) fn expire_tombstone(&mut self, record: &wire::TimerRecord, entry: &IndexEntry) {
         let Some(newest) = record.newest else { return };
         let has_topic = self.state.topic_including_deleted(record.topic_id()).is_some();
-        match self.state.clock.kept_until_ms(
-            entry.stored_at(),
-            LogTime(self.time_ms),
-            TOMBSTONE_TTL_MS,
-        ) {
+        match self.state.clock.kept_until(entry.stored_at, self.now, TOMBSTONE_TTL_MS) {
             Some(until) if has_topic => {
                 self.set_compacted_timer(newest.key_hash, until.get(), entry, record)
             }

@@ -17,7 +17,7 @@ impl ApplyContext<'_> {
         let should_dead_letter = if command.exhausted {
             // The message may have been redelivered since the leader proposed this command.
             let delivery = self.delivery_for(&receipt);
-            delivery.is_some_and(|delivery| delivery.should_dead_letter(command, self.time_ms))
+            delivery.is_some_and(|delivery| delivery.should_dead_letter(command, self.now))
         } else {
             self.check_receipt(&receipt)?
         };

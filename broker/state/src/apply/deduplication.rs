@@ -55,7 +55,7 @@ impl ApplyContext<'_> {
         // The message ID table has the newest row of a half message, and all keys of level 1.
         let tables = [&self.state.idempotency_keys, &self.state.message_id_index];
         let rows = tables.into_iter().filter_map(|table| self.find_in_window(table, name));
-        rows.max_by_key(|row| row.time_ms)
+        rows.max_by_key(|row| row.written_at)
     }
 
     /// Starts the window of a name for [`Self::find_idempotency_key`].
@@ -64,6 +64,6 @@ impl ApplyContext<'_> {
         if self.level < 2 {
             return self.add_message_id_row(name, sent, None);
         }
-        self.state.idempotency_keys.add(self.batch, self.time_ms, name, sent, None);
+        self.state.idempotency_keys.add(self.batch, self.now, name, sent, None);
     }
 }

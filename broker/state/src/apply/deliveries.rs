@@ -19,7 +19,7 @@ impl ApplyContext<'_> {
         match self.delivery_for(receipt) {
             None if self.is_blocked(receipt) => Err(ApplyError::ReceiptExpired),
             None => Ok(false),
-            Some(delivery) if delivery.is_receipt_valid(receipt.nonce, self.time_ms) => Ok(true),
+            Some(delivery) if delivery.is_receipt_valid(receipt.nonce, self.now) => Ok(true),
             Some(_) => Err(ApplyError::ReceiptExpired),
         }
     }
@@ -47,10 +47,9 @@ impl ApplyContext<'_> {
     pub(super) fn change_invisible(&mut self, command: &wire::ChangeInvisible) -> ApplyResult {
         let receipt = command.receipt.unwrap_or_default();
         let nonce = self.nonce();
-        let time_ms = self.time_ms;
+        let time = self.now;
         let delivery = self.delivery_for(&receipt);
-        let record =
-            delivery.and_then(|delivery| delivery.change_invisible(command, nonce, time_ms));
+        let record = delivery.and_then(|delivery| delivery.change_invisible(command, nonce, time));
         let record = record.ok_or(ApplyError::ReceiptExpired)?;
         let nonce = record.nonce;
         self.postpone(&receipt, record);

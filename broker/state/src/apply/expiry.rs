@@ -4,6 +4,7 @@
 //! so a queue whose consumers keep up gets no holes.
 
 use raftmq_proto::ids::{QueueOffset, TopicQueue};
+use raftmq_proto::time::WallTime;
 
 use super::{ApplyContext, CommandReply, IndexEntry, table};
 use crate::command::CHANGES_MAX;
@@ -18,9 +19,9 @@ const BLOCKS_MAX: usize = 64;
 const RETRY_MS: u64 = 30_000;
 
 impl ApplyContext<'_> {
-    /// Has the message at `offset` examined at the Unix time `time_ms`.
-    pub(super) fn schedule_expiry(&mut self, ids: TopicQueue, offset: QueueOffset, time_ms: u64) {
-        let time_s = time_ms.div_ceil(1000);
+    /// Has the message at `offset` examined at `time`.
+    pub(super) fn schedule_expiry(&mut self, ids: TopicQueue, offset: QueueOffset, time: WallTime) {
+        let time_s = time.get().div_ceil(1000);
         let key = ExpiryKey { time_s, ids, block_start: block_start(offset) };
         self.set(key.encode(), Vec::new());
         self.state.next_expiry_s =
@@ -29,22 +30,22 @@ impl ApplyContext<'_> {
 
     /// Replies with `Processed` if more messages may have expired.
     pub(super) fn expire_messages(&mut self) -> CommandReply {
-        let now_ms = self.state.time().wall_time().get();
+        let now = self.state.time().wall_time();
         let Some(first_s) = self.state.next_expiry_s else { return CommandReply::Done };
         let rest = || ExpiryKey::first_at(first_s)..vec![table::EXPIRY + 1];
         let rows = self.first_keys(rest(), BLOCKS_MAX);
         let mut count = 0;
         for key in rows {
             let ExpiryKey { time_s, ids, block_start } = ExpiryKey::decode(&key);
-            if time_s > now_ms / 1000 || count >= CHANGES_MAX {
+            if time_s > now.get() / 1000 || count >= CHANGES_MAX {
                 break;
             }
             self.unset(key);
-            count += self.expire_block(ids, block_start, now_ms);
+            count += self.expire_block(ids, block_start, now);
         }
         self.state.next_expiry_s =
             self.first_keys(rest(), 1).first().map(|key| ExpiryKey::decode(key).time_s);
-        if self.state.next_expiry_s.is_some_and(|next_s| next_s <= now_ms / 1000) {
+        if self.state.next_expiry_s.is_some_and(|next_s| next_s <= now.get() / 1000) {
             CommandReply::Processed { count: count as u64 }
         } else {
             CommandReply::Done
@@ -52,14 +53,15 @@ impl ApplyContext<'_> {
     }
 
     /// Removes the expired messages of one index block, and returns their number.
-    fn expire_block(&mut self, ids: TopicQueue, start: QueueOffset, now_ms: u64) -> usize {
+    fn expire_block(&mut self, ids: TopicQueue, start: QueueOffset, now: WallTime) -> usize {
         let Some(queue) = self.state.queue(ids.topic, ids.queue) else { return 0 };
         let role = self.state.move_role(ids.topic);
         if queue.compacted_count.is_some() || role.is_fenced() {
             return 0;
         }
-        let is_expired =
-            |entry: &IndexEntry| (1..=now_ms).contains(&entry.expires_ms) && !entry.dead_letter;
+        let is_expired = |entry: &IndexEntry| {
+            (WallTime(1)..=now).contains(&entry.expires_at) && !entry.dead_letter
+        };
         let mut expired = Vec::new();
         let from = start.max(queue.min);
         self.index_entries(ids.topic, ids.queue, from, block_end(start), |offset, entry| {
@@ -71,10 +73,10 @@ impl ApplyContext<'_> {
         let mut count = 0;
         for (offset, entry) in expired {
             // Only a confirmed clock deletes messages.
-            let confirmed_ms =
-                entry.expires_ms.saturating_add(self.state.clock.unconfirmed_ms(entry.stored_at()));
-            if confirmed_ms > now_ms || role != MoveRole::None || self.is_in_flight(ids, offset) {
-                self.schedule_expiry(ids, offset, confirmed_ms.max(now_ms + RETRY_MS));
+            let confirmed_at =
+                entry.expires_at.saturating_add(self.state.clock.unconfirmed_ms(entry.stored_at));
+            if confirmed_at > now || role != MoveRole::None || self.is_in_flight(ids, offset) {
+                self.schedule_expiry(ids, offset, confirmed_at.max(now + RETRY_MS));
             } else if self.is_live(ids, offset, &entry, &Liveness::UNCONSUMED) {
                 self.remove_message(ids.topic, ids.queue, offset);
                 count += 1;
@@ -90,6 +92,6 @@ impl ApplyContext<'_> {
     fn is_in_flight(&self, ids: TopicQueue, offset: QueueOffset) -> bool {
         let cursors = self.state.subscribers(ids).filter_map(|(_, cursor)| cursor);
         let mut deliveries = cursors.filter_map(|cursor| cursor.inflight.get(&offset)?.inflight());
-        deliveries.any(|inflight| inflight.is_held(self.time_ms))
+        deliveries.any(|inflight| inflight.is_held(self.now))
     }
 }

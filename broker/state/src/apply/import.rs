@@ -7,7 +7,7 @@ use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, Topi
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::moved_consumer_row::Value;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
-use raftmq_proto::time::WallTime;
+use raftmq_proto::time::{LogTime, WallTime};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, Sent};
 use crate::command::NewMessage;
@@ -21,7 +21,7 @@ const NOBODY: GroupId = GroupId(0);
 pub(super) struct Step {
     pub(super) topic_id: TopicId,
     pub(super) first_queue: u32,
-    pub(super) source_time_ms: u64,
+    pub(super) source_time: LogTime,
     pub(super) records_offset: u32,
 }
 
@@ -39,7 +39,7 @@ impl ApplyContext<'_> {
     /// Converts a deadline of the source so that the remaining time stays the same.
     fn local_deadline(&self, step: Step, time_ms: u64) -> u64 {
         match TimeScale::of(time_ms) {
-            TimeScale::Log => (time_ms + self.time_ms).saturating_sub(step.source_time_ms),
+            TimeScale::Log => (self.now + time_ms).ms_since(step.source_time),
             TimeScale::Wall => time_ms,
         }
     }
@@ -54,8 +54,8 @@ impl ApplyContext<'_> {
             expansion_bytes: message.expansion_bytes,
             tag_hash: message.tag_hash,
             message_group_hash: message.message_group_hash,
-            stored_ms: self.state.clock.to_log(WallTime(message.stored_ms)).get().min(self.time_ms),
-            expires_ms: message.expires_ms,
+            stored_at: self.state.clock.to_log(WallTime(message.stored_ms)).min(self.now),
+            expires_at: WallTime(message.expires_ms),
             dead_letter: self.state.topics[&step.topic_id].is_dead_letter_topic(),
             ..Default::default()
         }
@@ -92,11 +92,11 @@ impl ApplyContext<'_> {
         if message.is_transactional && sent.offset != NO_OFFSET {
             let ended = wire::TransactionOutcomeRecord {
                 outcome: Outcome::Committed.into(),
-                ended_ms: self.time_ms,
+                ended_ms: self.now.get(),
                 queue_id: sent.queue_id.get(),
                 offset: sent.offset.get(),
             };
-            let key = keys::transaction_outcome_key(self.time_ms, topic_id, id);
+            let key = keys::transaction_outcome_key(self.now, topic_id, id);
             self.set(key, ended.encode_to_vec());
         }
     }
@@ -109,7 +109,7 @@ impl ApplyContext<'_> {
             && crate::is_lite(queue_id)
             && topic.lite.get(queue_id).is_none()
         {
-            topic.lite.insert(queue_id, &moved.lite_topic, self.time_ms);
+            topic.lite.insert(queue_id, &moved.lite_topic, self.now);
             self.put_lite(topic_id, queue_id);
             self.state.last_lite_id = self.state.last_lite_id.max(queue_id);
             self.batch.put(&keys::LAST_LITE_ID, &self.state.last_lite_id.get().to_be_bytes());
@@ -172,7 +172,7 @@ impl ApplyContext<'_> {
             sent.timer = Some(self.delay(topic_id, due_ms, entry, &message));
         } else if !self.is_transaction_pending(topic_id, &moved.message_id) {
             let mut half = self.begin_transaction(topic_id, due_ms, entry, &message);
-            half.stored_ms = entry.stored_ms;
+            half.stored_ms = entry.stored_at.get();
             half.checks = moved.checks;
             half.is_expired = moved.is_expired;
             if moved.is_expired {
@@ -246,7 +246,7 @@ impl ApplyContext<'_> {
     fn moved_delivery(&self, step: Step, record: wire::InflightRecord) -> Delivery {
         let mut delivery = Delivery::from(record);
         if let Delivery::Inflight(inflight) = &mut delivery {
-            inflight.convert_times(|time_ms| self.local_deadline(step, time_ms));
+            inflight.convert_times(|time| LogTime(self.local_deadline(step, time.get())));
         }
         delivery
     }
@@ -257,7 +257,7 @@ impl ApplyContext<'_> {
         let step = Step {
             topic_id,
             first_queue: 0,
-            source_time_ms: command.source_time_ms,
+            source_time: LogTime(command.source_time_ms),
             records_offset: command.records_offset,
         };
         for queue in &command.queues {
@@ -311,7 +311,7 @@ impl ApplyContext<'_> {
     }
 
     fn append_message(&mut self, step: Step, queue_id: QueueId, message: &wire::MovedMessage) {
-        let entry = IndexEntry { stored_ms: self.time_ms, ..self.moved_entry(step, message) };
+        let entry = IndexEntry { stored_at: self.now, ..self.moved_entry(step, message) };
         let mut hashes = message.key_hashes.clone();
         hashes.push(key_index::relocated_id_hash(&message.message_id));
         for recipient in self.recipients(step.topic_id, message) {

@@ -117,7 +117,7 @@ impl ApplyContext<'_> {
         let mut count = 0;
         for queue_id in command.queue_ids.iter().copied().map(QueueId) {
             let Some(topic) = self.state.topics.get(&command.topic_id()) else { break };
-            if !self.state.is_idle_lite(topic, queue_id, LogTime(self.time_ms)) {
+            if !self.state.is_idle_lite(topic, queue_id, self.now) {
                 continue;
             }
             count += 1;
@@ -166,7 +166,7 @@ impl ApplyContext<'_> {
             let Some(topic) = self.state.topics.get_mut(&topic_id) else { return };
             let queue_id = topic.lite.next_id(self.state.last_lite_id);
             self.state.last_lite_id = queue_id;
-            topic.lite.insert(queue_id, name, self.time_ms);
+            topic.lite.insert(queue_id, name, self.now);
             self.put_lite(topic_id, queue_id);
         }
         if !names.is_empty() {
@@ -179,8 +179,10 @@ impl ApplyContext<'_> {
     pub(super) fn put_lite(&mut self, topic_id: TopicId, queue_id: QueueId) {
         let Some(topic) = self.state.topic_including_deleted(topic_id) else { return };
         let Some(lite) = topic.lite.get(queue_id) else { return };
-        let record =
-            wire::LiteTopicRecord { name: lite.name.to_string(), touched_ms: lite.touched_ms };
+        let record = wire::LiteTopicRecord {
+            name: lite.name.to_string(),
+            touched_ms: lite.touched_at.get(),
+        };
         let key = keys::key(table::LITE, (topic_id, queue_id));
         self.batch.put(&key, &record.encode_to_vec());
     }
@@ -222,8 +224,7 @@ impl State {
     pub fn is_idle_lite(&self, topic: &Topic, queue_id: QueueId, now: LogTime) -> bool {
         let Some(lite) = topic.lite.get(queue_id) else { return false };
         let Queue { min, max, .. } = lite.queue;
-        let is_idle_for =
-            |age_ms| self.clock.kept_until_ms(LogTime(lite.touched_ms), now, age_ms).is_none();
+        let is_idle_for = |age_ms| self.clock.kept_until(lite.touched_at, now, age_ms).is_none();
         let expiration_ms = topic.record.settings().lite_expiration_ms();
         let idle = (min == max && is_idle_for(EMPTY_LITE_TOPIC_TTL_MS))
             || (expiration_ms > 0 && is_idle_for(expiration_ms));

@@ -3,6 +3,7 @@
 use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
 
@@ -38,11 +39,11 @@ impl ApplyContext<'_> {
         let consumer_state = self.state.consumer_states.get(&ids);
         let existing = consumer_state.and_then(|consumer| consumer.locks.get(&queue_id));
         let with_same_id = existing.filter(|lock| lock.client_id == command.client_id);
-        let held = with_same_id.filter(|lock| is_same_process(lock, command, self.time_ms));
+        let held = with_same_id.filter(|lock| is_same_process(lock, command, self.now));
         let is_holder = held.is_some();
-        let is_free = existing.is_none_or(|lock| lock.until_ms <= self.time_ms);
+        let is_free = existing.is_none_or(|lock| LogTime(lock.until_ms) <= self.now);
         let until_ms =
-            if command.duration_ms == 0 { 0 } else { self.time_ms + command.duration_ms };
+            if command.duration_ms == 0 { 0 } else { self.now.get() + command.duration_ms };
         if let Some(lock) = with_same_id
             && !is_holder
             && !is_free
@@ -74,7 +75,7 @@ impl ApplyContext<'_> {
     pub(super) fn put_lock(&mut self, ids: GroupTopic, queue_id: QueueId, lock: wire::LockRecord) {
         if let Some(previous) = self.state.consumer_state(ids).locks.get(&queue_id) {
             assert!(
-                previous.client_id == lock.client_id || previous.until_ms <= self.time_ms,
+                previous.client_id == lock.client_id || LogTime(previous.until_ms) <= self.now,
                 "a lock must expire before another client gets it: {previous:?}, {lock:?}"
             );
         }
@@ -86,9 +87,9 @@ impl ApplyContext<'_> {
 /// Returns whether `command` comes from the process that holds `lock`, given that both have the same
 /// client ID. While a second process uses that ID, a new connection could belong to either of them,
 /// so only the lock's own connection counts.
-fn is_same_process(lock: &wire::LockRecord, command: &wire::LockQueues, now_ms: u64) -> bool {
+fn is_same_process(lock: &wire::LockRecord, command: &wire::LockQueues, now: LogTime) -> bool {
     let Some(held_on) = lock.connection else { return true };
     command.connection.is_some_and(|connection| connection.id == held_on.id)
-        || lock.contested_until_ms <= now_ms
+        || LogTime(lock.contested_until_ms) <= now
             && command.previous_connection_ids.contains(&held_on.id)
 }

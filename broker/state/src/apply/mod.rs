@@ -55,7 +55,7 @@ use raftmq_env::task;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::time::LogTime;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state::{Batch, StateStore};
 use raftmq_raft_store::state_machine::Apply;
@@ -91,7 +91,7 @@ pub struct Applier {
     state: Arc<SharedState>,
     wake: WakeFn,
     metadata: watch::Sender<()>,
-    next_due: watch::Sender<u64>,
+    next_due: watch::Sender<LogTime>,
     acl: watch::Sender<Arc<AccessControl>>,
     catalog: watch::Sender<Published>,
     /// The regular queues and lite topics to pass to the next [`WakeFn`] call.
@@ -112,7 +112,7 @@ impl Applier {
             state,
             wake,
             metadata: watch::Sender::default(),
-            next_due: watch::Sender::new(u64::MAX),
+            next_due: watch::Sender::new(LogTime::MAX),
             acl: watch::Sender::default(),
             catalog: watch::Sender::default(),
             queues_to_wake: Vec::new(),
@@ -125,7 +125,7 @@ impl Applier {
 
     /// Subscribes to the time at which the next delayed message or transaction check is due, as
     /// log time. The value is `u64::MAX` if there is none.
-    pub fn next_due(&self) -> watch::Receiver<u64> {
+    pub fn next_due(&self) -> watch::Receiver<LogTime> {
         self.next_due.subscribe()
     }
 
@@ -171,29 +171,29 @@ impl Apply for Applier {
             write(batch);
             return Reply(None);
         }
-        let (mut time_ms, commands) = match command::decode_entry(body) {
+        let (mut time, commands) = match command::decode_entry(body) {
             Ok(decoded) => decoded,
             Err(error) => panic!("failed to decode log entry {}: {error}", position.index),
         };
         for command in &commands {
             if let Command::Trim(command) = command {
-                retention::prefetch_trim(&self.state, store, command, time_ms);
+                retention::prefetch_trim(&self.state, store, command, time);
             } else if let Command::TrimQueues(command) = command {
                 let candidates = trim_candidates(&self.state.read(), &command.queues);
                 prefetch_candidates(store, LogIndex(command.before_log_index), &candidates);
             }
         }
         let mut state = self.state.write();
-        let previous_time_ms = state.time_ms;
+        let previous_time = state.log_time;
         let command::Time { offset_ms, downtime_ms, .. } = self.entry_time(body);
         if offset_ms != state.clock.offset_ms() || downtime_ms != state.clock.downtime_ms() {
             // Earlier entries may have the same log time, and must keep their wall time.
-            time_ms = time_ms.max(state.time_ms + 1);
-            Arc::make_mut(&mut state.clock).step(time_ms, offset_ms, downtime_ms);
+            time = time.max(state.log_time + 1);
+            Arc::make_mut(&mut state.clock).step(time.get(), offset_ms, downtime_ms);
             batch.put(&keys::CLOCK_RECORD, &state.clock.0.encode_to_vec());
         }
-        [state.messages_in, state.messages_out] = state.totals(LogTime(time_ms));
-        state.time_ms = state.time_ms.max(time_ms);
+        [state.messages_in, state.messages_out] = state.totals(time);
+        state.log_time = state.log_time.max(time);
         state.has_level_1_retention = command::entry_level(body) < 2;
         let revision = state.revision;
         let mut context = ApplyContext {
@@ -201,7 +201,7 @@ impl Apply for Applier {
             index: LogIndex(position.index),
             body,
             level: command::entry_level(body),
-            time_ms: state.time_ms,
+            now: state.log_time,
             ordinal: 0,
             state: &mut state,
             store,
@@ -233,10 +233,10 @@ impl Apply for Applier {
         context.collect_garbage();
         context.finish();
         assert!(
-            state.time_ms >= previous_time_ms,
-            "log time must not decrease, but entry {} moved it from {previous_time_ms} to {} ms",
+            state.log_time >= previous_time,
+            "log time must not decrease, but entry {} moved it from {previous_time} to {} ms",
             position.index,
-            state.time_ms
+            state.log_time
         );
         let is_metadata_changed = state.revision != revision;
         // Write before unlocking, so that readers never see a change that the store lacks.
@@ -281,13 +281,13 @@ impl Apply for Applier {
     }
 
     fn on_batch_applied(&mut self) {
-        let next_due_ms = {
+        let next_due_at = {
             let state = self.state.read();
-            self.state.publish_time_ms(state.time_ms);
-            state.next_due_ms()
+            self.state.publish_log_time(state.log_time);
+            state.next_due_at()
         };
         self.next_due
-            .send_if_modified(|current| std::mem::replace(current, next_due_ms) != next_due_ms);
+            .send_if_modified(|current| std::mem::replace(current, next_due_at) != next_due_at);
         for queues in [&mut self.queues_to_wake, &mut self.lite_topics_to_wake] {
             queues.sort_unstable();
             queues.dedup();
@@ -314,7 +314,7 @@ struct ApplyContext<'a> {
     /// The feature level of the log entry, which selects the effects of its commands.
     level: u32,
     /// The highest log time of this and all earlier log entries.
-    time_ms: u64,
+    now: LogTime,
     /// The position of the current command in the log entry.
     ordinal: u64,
     state: &'a mut State,
@@ -403,7 +403,7 @@ impl ApplyContext<'_> {
         self.index_writes.write(self.batch);
         let State { message_id_index, key_index, idempotency_keys, .. } = self.state;
         for table in [message_id_index, key_index, idempotency_keys] {
-            table.finish_entry(self.batch, self.time_ms, self.level);
+            table.finish_entry(self.batch, self.now, self.level);
         }
         self.batch.put(&keys::TIME_AND_TOTALS, self.state.encode_time_and_totals().as_flattened());
     }
@@ -503,8 +503,8 @@ impl ApplyContext<'_> {
             expansion_bytes: message.expansion_bytes,
             tag_hash: message.tag_hash,
             message_group_hash: message.message_group_hash,
-            stored_ms: self.time_ms,
-            expires_ms: message.expires_ms,
+            stored_at: self.now,
+            expires_at: message.expires_at,
             // Remoting consumers dead-letter a message by sending it to the dead-letter topic.
             dead_letter: topic.is_dead_letter_topic(),
             requeued_index: None,
@@ -515,7 +515,7 @@ impl ApplyContext<'_> {
             |queue_id, timer| Sent { queue_id, offset: NO_OFFSET, is_duplicate: false, timer };
         let queue_id = topics::queue_after_splits(&topic.record, &message);
         let sent = match message.visibility {
-            Visibility::Delayed(due_ms) if self.state.clock.fires_at(due_ms) > self.time_ms => {
+            Visibility::Delayed(due_ms) if self.state.clock.fires_at(due_ms) > self.now => {
                 let timer = self.delay(topic_id, due_ms, entry, &message);
                 not_enqueued(queue_id, Some(timer))
             }
@@ -552,10 +552,10 @@ impl ApplyContext<'_> {
     }
 
     fn find_in_window(&self, index: &LookupTable, name: &[u8]) -> Option<DedupEntry> {
-        let window_start = self.time_ms.saturating_sub(DEDUP_WINDOW_MS);
-        let (value, hour_ms) = index.find_newest(self.store, name, window_start)?;
-        let entry = key_index::decode_dedup_entry(&value, hour_ms);
-        (entry.time_ms >= window_start).then_some(entry)
+        let window_start = self.now.saturating_sub(DEDUP_WINDOW_MS);
+        let (value, hour_start) = index.find_newest(self.store, name, window_start)?;
+        let entry = crate::lookup_table::row::decode_dedup_entry(&value, hour_start);
+        (entry.written_at >= window_start).then_some(entry)
     }
 
     fn record_message_id(&mut self, topic_id: TopicId, message_id: &[u8], sent: &Sent) {
@@ -563,7 +563,7 @@ impl ApplyContext<'_> {
     }
 
     fn add_message_id_row(&mut self, name: &[u8], sent: &Sent, latest_send_id: Option<u64>) {
-        self.state.message_id_index.add(self.batch, self.time_ms, name, sent, latest_send_id);
+        self.state.message_id_index.add(self.batch, self.now, name, sent, latest_send_id);
     }
 
     /// Records the latest send that reused a message ID, and restarts the ID's deduplication
@@ -662,7 +662,7 @@ impl ApplyContext<'_> {
         let is_lite = crate::is_lite(queue_id);
         let is_incoming = topic.is_incoming(queue_id);
         assert!(
-            is_incoming || entry.stored_ms == self.time_ms,
+            is_incoming || entry.stored_at == self.now,
             "index entries must be enqueued in time order"
         );
         let queue = topic.queue_mut(queue_id)?;
@@ -675,10 +675,10 @@ impl ApplyContext<'_> {
         let ids = TopicQueue::new(topic_id, queue_id);
         let is_first = self.index_writes.append(ids, offset, entry);
         if is_incoming {
-            topic.lite.touch(queue_id, entry.stored_ms);
+            topic.lite.touch(queue_id, entry.stored_at);
         } else if is_first {
             if is_lite {
-                topic.lite.touch(queue_id, self.time_ms);
+                topic.lite.touch(queue_id, self.now);
                 self.lite_topics_to_wake.push(ids);
             } else {
                 self.queues_to_wake.push(ids);
@@ -688,8 +688,8 @@ impl ApplyContext<'_> {
             let key = keys::requeued_key(entry.log_index, topic_id, queue_id, offset);
             self.set(key, enqueued_index.get().to_be_bytes().to_vec());
         }
-        if entry.expires_ms != 0 && !entry.dead_letter {
-            self.schedule_expiry(ids, offset, entry.expires_ms);
+        if entry.expires_at != WallTime(0) && !entry.dead_letter {
+            self.schedule_expiry(ids, offset, entry.expires_at);
         }
         self.state.index_cache.add((topic_id, queue_id, offset), entry);
         if was_empty {
@@ -716,7 +716,7 @@ impl ApplyContext<'_> {
     fn index_keys(&mut self, topic_id: TopicId, key_hashes: &[u64], sent: &Sent) {
         for hash in key_hashes {
             let name = key_index::key_name(topic_id, *hash);
-            self.state.key_index.add(self.batch, self.time_ms, &name, sent, None);
+            self.state.key_index.add(self.batch, self.now, &name, sent, None);
         }
     }
 
@@ -733,7 +733,7 @@ impl ApplyContext<'_> {
     /// Returns a copy of `entry` with which the current log entry can enqueue a message that was
     /// stored earlier, such as a delayed message. The copy points to the same record.
     fn requeued(&self, entry: IndexEntry) -> IndexEntry {
-        IndexEntry { stored_ms: self.time_ms, requeued_index: Some(self.index), ..entry }
+        IndexEntry { stored_at: self.now, requeued_index: Some(self.index), ..entry }
     }
 
     /// Records that the route of a topic has changed.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use raftmq_proto::ids::{QueueId, TopicId, TopicQueue};
 use raftmq_proto::raftmq::{self as wire, MovePhase};
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
 
 use super::import::{Step, rejection};
@@ -339,7 +340,7 @@ impl ApplyContext<'_> {
         let step = Step {
             topic_id: TopicId(import.topic_id),
             first_queue: import.first_queue,
-            source_time_ms: command.source_time_ms,
+            source_time: LogTime(command.source_time_ms),
             records_offset: command.records_offset,
         };
         self.state.topics.get(&step.topic_id).ok_or(ApplyError::TopicNotFound)?;
@@ -383,7 +384,7 @@ impl ApplyContext<'_> {
     /// Adds the incoming queues to the queues that clients see.
     fn open_incoming(&mut self, import: &wire::ImportRecord) {
         let created_ms = self.creation_time_ms(Kind::Topic, &import.topic);
-        let arrived_ms = self.time_ms;
+        let arrived_ms = self.now.get();
         let topic = self.state.topics.get_mut(&TopicId(import.topic_id));
         let topic = topic.expect("the caller has checked the topic");
         topic.queues.append(&mut topic.incoming);

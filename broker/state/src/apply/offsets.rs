@@ -53,7 +53,7 @@ impl ApplyContext<'_> {
                 // A later commit has already moved the cursor further.
                 continue;
             }
-            if cursor.has_inflight_at(self.time_ms) {
+            if cursor.has_inflight_at(self.now) {
                 cursor.next_offset = offset;
                 self.put_cursor(ids, queue_id);
             } else {

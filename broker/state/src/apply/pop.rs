@@ -21,7 +21,7 @@ impl ApplyContext<'_> {
         self.state.topics.get(&ids.topic).ok_or(ApplyError::TopicNotFound)?;
         self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
         self.init_cursors(ids, false);
-        let context = &PopContext::new(command, self.nonce(), self.time_ms);
+        let context = &PopContext::new(command, self.nonce(), self.now);
         if context.user_hash != 0 {
             self.state.consumer_states.set_receiver(ids, context.user_hash);
         }
@@ -32,7 +32,7 @@ impl ApplyContext<'_> {
             }
             for offset in part.dropped.iter().copied().map(QueueOffset) {
                 let delivery = self.delivery(ids, part.queue_id(), offset);
-                if delivery.is_some_and(|delivery| delivery.is_visible(self.time_ms)) {
+                if delivery.is_some_and(|delivery| delivery.is_visible(self.now)) {
                     self.remove_delivery(ids, part.queue_id(), offset);
                 }
             }
@@ -82,16 +82,16 @@ impl ApplyContext<'_> {
         queue: Queue,
         start: &wire::Start,
     ) -> QueueOffset {
-        let start_ms = self.state.clock.to_log(WallTime(start.timestamp_ms)).get();
+        let start_time = self.state.clock.to_log(WallTime(start.timestamp_ms));
         match start.kind() {
             wire::start::Kind::Earliest => queue.min,
             wire::start::Kind::Latest => queue.max,
             // The search below cannot see the messages of this log entry, which are not in the
             // store yet. They also precede a future timestamp, so start after them.
-            wire::start::Kind::Timestamp if start_ms > self.time_ms => queue.max,
+            wire::start::Kind::Timestamp if start_time > self.now => queue.max,
             wire::start::Kind::Timestamp => {
                 let first = |from, to| self.first_index_entry(topic_id, queue_id, from, to);
-                crate::search_queue(queue, first, |entry| entry.stored_ms >= start_ms)
+                crate::search_queue(queue, first, |entry| entry.stored_at >= start_time)
             }
         }
     }

@@ -52,24 +52,28 @@ impl TrimBudget {
 
 impl ApplyContext<'_> {
     /// Deletes the rows of the lookup tables that are too old for their purpose. The log is trimmed up to
-    /// `stored_before_ms`, or further.
-    pub(super) fn prune_lookup_tables(&mut self, stored_before_ms: u64) {
+    /// `stored_before`, or further.
+    pub(super) fn prune_lookup_tables(&mut self, stored_before: LogTime) {
         if self.level >= 2 {
-            let State { message_id_index, key_index, idempotency_keys, trimmed_ms, .. } =
+            let State { message_id_index, key_index, idempotency_keys, trimmed_until, .. } =
                 self.state;
-            *trimmed_ms = stored_before_ms.max(*trimmed_ms);
-            self.batch.put(&keys::TRIMMED_MS, &trimmed_ms.to_be_bytes());
+            *trimmed_until = stored_before.max(*trimmed_until);
+            self.batch.put(&keys::TRIMMED_MS, &trimmed_until.get().to_be_bytes());
             for table in [message_id_index, key_index, idempotency_keys] {
-                table.prune(self.store, self.batch, self.time_ms, *trimmed_ms);
+                table.prune(self.store, self.batch, self.now, *trimmed_until);
             }
         } else {
             // LEVEL 1: A trim deletes whole hours.
             for (kind, window_ms) in [(Kind::MessageId, DEDUP_WINDOW_MS), (Kind::Key, 0)] {
-                self.delete_old_buckets(kind.pages(), stored_before_ms, window_ms);
-                self.delete_old_buckets(kind.generations(), stored_before_ms, window_ms);
+                self.delete_old_buckets(kind.pages(), stored_before, window_ms);
+                self.delete_old_buckets(kind.generations(), stored_before, window_ms);
             }
         }
-        self.delete_old_buckets(table::TRANSACTION_OUTCOME, u64::MAX, TRANSACTION_OUTCOME_TTL_MS);
+        self.delete_old_buckets(
+            table::TRANSACTION_OUTCOME,
+            LogTime::MAX,
+            TRANSACTION_OUTCOME_TTL_MS,
+        );
         for scale in crate::TimeScale::ALL {
             self.delete_buckets(table::RECALLED, scale.due_at(0), self.recall_cutoff_ms(scale));
         }
@@ -106,13 +110,13 @@ impl ApplyContext<'_> {
     pub(super) fn trim_expired(&mut self) {
         // Sort the expired queues, so that every replica picks the same ones if they exceed the
         // budget.
-        self.state.mark_overdue(self.time_ms);
+        self.state.mark_overdue(self.now);
         let view = &*self.state;
-        let cuts = trim_candidates_by_age(view, self.time_ms).filter_map(|candidate| {
-            let TrimCandidate { topic_id, queue_id, queue, stored_before_ms } = candidate;
+        let cuts = trim_candidates_by_age(view, self.now).filter_map(|candidate| {
+            let TrimCandidate { topic_id, queue_id, queue, stored_before } = candidate;
             let first = |from, to| self.first_index_entry(topic_id, queue_id, from, to);
             let first_unexpired =
-                crate::search_queue(queue, first, |entry| entry.stored_ms >= stored_before_ms);
+                crate::search_queue(queue, first, |entry| entry.stored_at >= stored_before);
             let min = candidate.new_min_offset(view, first_unexpired)?;
             Some((TopicQueue::new(topic_id, queue_id), min))
         });
@@ -171,7 +175,7 @@ impl ApplyContext<'_> {
         {
             Some((_, entry)) => QueueHead::from_entry(&entry),
             // Messages appended by the log entry being applied are not in the store yet.
-            None => QueueHead { enqueued_index: self.index, stored_ms: self.time_ms },
+            None => QueueHead { enqueued_index: self.index, stored_at: self.now },
         };
         let mut head = head_from(queue.min);
         if queue.cleaned_end > queue.min {
@@ -188,15 +192,15 @@ impl ApplyContext<'_> {
     }
 
     /// Deletes old rows from a table whose keys start with an hour number. An hour's rows are
-    /// deleted if the hour ended by `before_ms` and at least `window_ms` ago.
-    fn delete_old_buckets(&mut self, table: u8, before_ms: u64, window_ms: u64) {
-        self.delete_buckets(table, 0, before_ms.min(self.time_ms.saturating_sub(window_ms)));
+    /// deleted if the hour ended by `before` and at least `window_ms` ago.
+    fn delete_old_buckets(&mut self, table: u8, before: LogTime, window_ms: u64) {
+        self.delete_buckets(table, 0, before.min(self.now.saturating_sub(window_ms)).get());
     }
 
     /// Deletes the rows from the hour of `from_ms` up to, but excluding, the hour of `to_ms`.
     fn delete_buckets(&mut self, table: u8, from_ms: u64, to_ms: u64) {
-        let from = keys::key(table, keys::bucket(from_ms));
-        let to = keys::key(table, keys::bucket(to_ms));
+        let from = keys::key(table, keys::bucket(LogTime(from_ms)));
+        let to = keys::key(table, keys::bucket(LogTime(to_ms)));
         let mut is_empty = true;
         self.scan(&from, &to, |_| {
             is_empty = false;
@@ -292,7 +296,7 @@ impl ApplyContext<'_> {
                 "a cursor must not stay below trim offset {min} in queue {queue_id} of {ids:?}"
             );
             let count = unconsumed.saturating_sub(left);
-            consumer_state.add_expired(self.term, count, self.time_ms);
+            consumer_state.add_expired(self.term, count, self.now);
         }
     }
 }
@@ -346,7 +350,7 @@ pub struct TrimCandidate {
     queue: Queue,
     /// The age cutoff: messages stored before this time are trimmed. If 0, the trim's log index is
     /// the cutoff instead.
-    stored_before_ms: u64,
+    stored_before: LogTime,
 }
 
 /// Returns a trim candidate for each listed queue that exists and is not compacted.
@@ -366,11 +370,14 @@ fn trim_candidates_by_index(state: &State, before: LogIndex) -> Vec<TrimCandidat
 
 /// Iterates over the queues that have messages older than their topic's retention period. Queues
 /// without expired messages cost nothing.
-fn trim_candidates_by_age(state: &State, time_ms: u64) -> impl Iterator<Item = TrimCandidate> + '_ {
+fn trim_candidates_by_age(
+    state: &State,
+    time: LogTime,
+) -> impl Iterator<Item = TrimCandidate> + '_ {
     let mut hint = PinHint::default();
     state
-        .expired_queues(time_ms)
-        .filter_map(move |ids| TrimCandidate::by_age(state, ids, time_ms, &mut hint))
+        .expired_queues(time)
+        .filter_map(move |ids| TrimCandidate::by_age(state, ids, time, &mut hint))
 }
 
 /// The ID of the consumer group that was last found to pin the first message of a queue, that is,
@@ -381,14 +388,14 @@ pub struct PinHint(GroupId);
 
 impl PinHint {
     /// Returns whether any group holds the first message of the queue or has held it since
-    /// `stored_before_ms`, and remembers that group.
+    /// `stored_before`, and remembers that group.
     fn is_head_pinned(&mut self, state: &State, candidate: &TrimCandidate) -> bool {
-        let TrimCandidate { topic_id, queue_id, queue, stored_before_ms } = *candidate;
+        let TrimCandidate { topic_id, queue_id, queue, stored_before } = *candidate;
         let ids = GroupTopic::new(self.0, topic_id);
         let last = state.consumer_states.get(&ids).map(|consumer_state| (ids, consumer_state));
         let all = std::iter::once_with(|| state.consumer_states.for_topic(topic_id)).flatten();
         let found = last.into_iter().chain(all).find_map(|(ids, consumer_state)| {
-            consumer_state.cursor(queue_id)?.first_pinned(queue.min + 1, stored_before_ms)?;
+            consumer_state.cursor(queue_id)?.first_pinned(queue.min + 1, stored_before)?;
             Some(ids.group)
         });
         if let Some(group_id) = found {
@@ -406,7 +413,7 @@ impl TrimCandidate {
             topic_id,
             queue_id,
             queue,
-            stored_before_ms: 0,
+            stored_before: LogTime(0),
         })
     }
 
@@ -415,7 +422,7 @@ impl TrimCandidate {
     fn by_age(
         state: &State,
         TopicQueue { topic: topic_id, queue: queue_id }: TopicQueue,
-        time_ms: u64,
+        time: LogTime,
         hint: &mut PinHint,
     ) -> Option<Self> {
         // The source may keep an expired message of an incoming queue for a delivery.
@@ -424,10 +431,9 @@ impl TrimCandidate {
             .get(&topic_id)
             .filter(|topic| !topic.is_incoming(queue_id) && !topic.move_role.is_switching_over())?;
         let queue = *topic.queue(queue_id)?;
-        let stored_before_ms =
-            state.clock.cutoff_ms(LogTime(time_ms), topic.record.settings().retention_ms()).get();
-        let candidate = Self { topic_id, queue_id, queue, stored_before_ms };
-        let is_old = queue.min < queue.max && queue.head.stored_ms < stored_before_ms;
+        let stored_before = state.clock.cutoff(time, topic.record.settings().retention_ms());
+        let candidate = Self { topic_id, queue_id, queue, stored_before };
+        let is_old = queue.min < queue.max && queue.head.stored_at < stored_before;
         (is_old
             && !hint.is_head_pinned(state, &candidate)
             && candidate.new_min_offset(state, queue.min + 1).is_some())
@@ -436,45 +442,45 @@ impl TrimCandidate {
 
     /// Returns the new minimum offset, given that the messages before offset `expired_end` have
     /// expired, or `None` if nothing can be trimmed. Messages that a group holds, or has held since
-    /// `stored_before_ms`, are retained.
+    /// `stored_before`, are retained.
     fn new_min_offset(&self, state: &State, expired_end: QueueOffset) -> Option<QueueOffset> {
-        let Self { topic_id, queue_id, queue, stored_before_ms } = *self;
+        let Self { topic_id, queue_id, queue, stored_before } = *self;
         // One trim removes only about `RELEASE_BATCH_MAX` deliveries, so later ones need not be
         // checked for pins.
         let (expired_end, _) =
             state.consumer_states.limit_trim(topic_id, queue_id, expired_end, RELEASE_BATCH_MAX);
         let ids = TopicQueue::new(topic_id, queue_id);
-        Some(state.first_pinned(ids, expired_end, stored_before_ms)).filter(|min| *min > queue.min)
+        Some(state.first_pinned(ids, expired_end, stored_before)).filter(|min| *min > queue.min)
     }
 }
 
 impl State {
-    /// Returns the first offset of a queue whose message is pinned since `since_ms`, but at most `end`.
+    /// Returns the first offset of a queue whose message is pinned since `since`, but at most `end`.
     pub(super) fn first_pinned(
         &self,
         ids: TopicQueue,
         end: QueueOffset,
-        since_ms: u64,
+        since: LogTime,
     ) -> QueueOffset {
         let pinned =
-            self.subscribers(ids).filter_map(|(_, cursor)| cursor?.first_pinned(end, since_ms));
+            self.subscribers(ids).filter_map(|(_, cursor)| cursor?.first_pinned(end, since));
         pinned.fold(end, QueueOffset::min)
     }
 }
 
-/// Returns whether a trim at `time_ms` would remove expired messages from the queue `ids`. This
+/// Returns whether a trim at `time` would remove expired messages from the queue `ids`. This
 /// also warms the store's cache for that trim.
 pub fn has_expired_messages(
     state: &SharedState,
     store: &StateStore,
     ids: TopicQueue,
-    time_ms: u64,
+    time: LogTime,
     hint: &mut PinHint,
 ) -> bool {
-    let candidate = TrimCandidate::by_age(&state.read(), ids, time_ms, hint);
+    let candidate = TrimCandidate::by_age(&state.read(), ids, time, hint);
     candidate.is_some_and(|candidate| {
-        let TrimCandidate { topic_id, queue_id, queue, stored_before_ms } = candidate;
-        let expired_end = crate::offset_at(store, topic_id, queue_id, queue, stored_before_ms);
+        let TrimCandidate { topic_id, queue_id, queue, stored_before } = candidate;
+        let expired_end = crate::offset_at(store, topic_id, queue_id, queue, stored_before);
         candidate.new_min_offset(&state.read(), expired_end).is_some()
     })
 }
@@ -482,16 +488,16 @@ pub fn has_expired_messages(
 /// Warms the store's cache with the index entries that a trim up to log index `before` will read in
 /// these queues.
 pub fn prefetch_candidates(store: &StateStore, before: LogIndex, candidates: &[TrimCandidate]) {
-    for &TrimCandidate { topic_id, queue_id, queue, stored_before_ms } in candidates {
-        let min = match stored_before_ms {
-            0 => first_retained_offset(
+    for &TrimCandidate { topic_id, queue_id, queue, stored_before } in candidates {
+        let min = match stored_before {
+            LogTime(0) => first_retained_offset(
                 Queue { min: queue.first_uncleaned(), ..queue },
                 before,
                 |from, to, visit| {
                     crate::index_entries(store, topic_id, queue_id, from, to, visit);
                 },
             ),
-            _ => crate::offset_at(store, topic_id, queue_id, queue, stored_before_ms),
+            _ => crate::offset_at(store, topic_id, queue_id, queue, stored_before),
         };
         crate::first_index_entry(store, topic_id, queue_id, min, queue.max);
     }
@@ -503,13 +509,13 @@ pub(super) fn prefetch_trim(
     state: &SharedState,
     store: &StateStore,
     command: &wire::Trim,
-    time_ms: u64,
+    time: LogTime,
 ) {
     let before = LogIndex(command.before_log_index);
     let candidates = {
         let state = state.read();
         let mut candidates = trim_candidates_by_index(&state, before);
-        let by_age = trim_candidates_by_age(&state, time_ms.max(state.time_ms));
+        let by_age = trim_candidates_by_age(&state, time.max(state.log_time));
         let mut budget = TrimBudget::default();
         candidates.extend(by_age.take_while(|candidate| budget.charge(&state, candidate.topic_id)));
         candidates
@@ -556,7 +562,7 @@ mod tests {
             state.set_queue_head(
                 id,
                 queue_id,
-                Some(QueueHead { enqueued_index: LogIndex(1), stored_ms: 1 }),
+                Some(QueueHead { enqueued_index: LogIndex(1), stored_at: LogTime(1) }),
             );
         }
         let inflight =
@@ -567,14 +573,14 @@ mod tests {
             QueueOffset(0),
             inflight.into(),
         );
-        let candidates = trim_candidates_by_age(&state, 100);
+        let candidates = trim_candidates_by_age(&state, LogTime(100));
         assert_eq!(
             candidates.map(|candidate| candidate.queue_id).collect::<Vec<_>>(),
             [QueueId(1)]
         );
         let mut hint = PinHint::default();
         assert!(
-            TrimCandidate::by_age(&state, TopicQueue::new(id, QueueId(0)), 100, &mut hint)
+            TrimCandidate::by_age(&state, TopicQueue::new(id, QueueId(0)), LogTime(100), &mut hint)
                 .is_none()
         );
         assert_eq!(
@@ -583,7 +589,7 @@ mod tests {
             "the pinning group must be checked first for the next queue"
         );
         assert!(
-            TrimCandidate::by_age(&state, TopicQueue::new(id, QueueId(1)), 100, &mut hint)
+            TrimCandidate::by_age(&state, TopicQueue::new(id, QueueId(1)), LogTime(100), &mut hint)
                 .is_some()
         );
     }
@@ -603,25 +609,26 @@ mod tests {
             };
             state.insert_topic(record);
             state.topics.get_mut(&id).unwrap().queue_mut(QueueId(0)).unwrap().max = QueueOffset(5);
-            let head = QueueHead { enqueued_index: LogIndex(1), stored_ms: u64::from(id.get()) };
+            let head =
+                QueueHead { enqueued_index: LogIndex(1), stored_at: LogTime(u64::from(id.get())) };
             state.set_queue_head(id, QueueId(0), Some(head));
         }
         assert_eq!(
-            state.expired_queues(13).collect::<Vec<_>>(),
+            state.expired_queues(LogTime(13)).collect::<Vec<_>>(),
             [1, 2].map(|id| TopicQueue::new(TopicId(id), QueueId(0)))
         );
         state.set_retention(TopicId(1), 0);
         state.set_retention(TopicId(2), 50);
         state.set_retention(TopicId(100), 1);
-        assert_eq!(state.expired_queues(13).next(), None);
-        let expired = state.expired_queues(102).collect::<BTreeSet<_>>();
+        assert_eq!(state.expired_queues(LogTime(13)).next(), None);
+        let expired = state.expired_queues(LogTime(102)).collect::<BTreeSet<_>>();
         assert_eq!(expired.len(), 91);
-        state.mark_overdue(102);
+        state.mark_overdue(LogTime(102));
         assert!(
-            state.expired_queues(102).eq(expired),
+            state.expired_queues(LogTime(102)).eq(expired),
             "all replicas must see the queues in ID order"
         );
         state.set_queue_head(TopicId(100), QueueId(0), None);
-        assert!(state.expired_queues(102).all(|ids| ids.topic != TopicId(100)));
+        assert!(state.expired_queues(LogTime(102)).all(|ids| ids.topic != TopicId(100)));
     }
 }

@@ -13,6 +13,7 @@ use prost::Message;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::waiting_retries_record::FilterDeadline;
+use raftmq_proto::time::LogTime;
 
 use super::{ApplyContext, CommandReply, keys, table};
 use crate::{Delivery, Inflight};
@@ -56,9 +57,9 @@ impl ApplyContext<'_> {
         let ids = receipt.ids();
         let queue_id = receipt.queue_id();
         let offset = receipt.offset();
-        let due_ms = record.visible_at_ms;
+        let due_at = record.visible_at;
         let is_ordered = record.message_group_hash != 0 || crate::is_lite(queue_id);
-        if is_ordered || due_ms < self.time_ms + RETRY_DELAY_MIN_MS {
+        if is_ordered || due_at < self.now + RETRY_DELAY_MIN_MS {
             self.take_retry(ids, queue_id, offset);
             return self.put_delivery(ids, queue_id, offset, record.into());
         }
@@ -73,7 +74,7 @@ impl ApplyContext<'_> {
         offset: QueueOffset,
         record: Inflight,
     ) {
-        let due_ms = record.visible_at_ms;
+        let due_at = record.visible_at;
         self.remove_delivery(ids, queue_id, offset);
 
         let empty = wire::WaitingRetriesRecord {
@@ -84,15 +85,17 @@ impl ApplyContext<'_> {
         let mut summary = self.retry_summary(ids, queue_id).unwrap_or(empty);
         summary.count += 1;
         summary.first_offset = summary.first_offset.min(offset.get());
-        summary.next_due_ms = summary.next_due_ms.min(due_ms);
-        summary.deadlines.retain(|deadline| deadline.last_due_ms > self.time_ms);
-        let filter_hash = record.filter_hash;
+        summary.next_due_ms = summary.next_due_ms.min(due_at.get());
+        summary.deadlines.retain(|deadline| deadline.last_due_ms > self.now.get());
+        let filter_hash = record.audience.get();
         match summary.deadlines.iter_mut().find(|deadline| deadline.filter_hash == filter_hash) {
-            Some(deadline) => deadline.last_due_ms = deadline.last_due_ms.max(due_ms),
-            None => summary.deadlines.push(FilterDeadline { filter_hash, last_due_ms: due_ms }),
+            Some(deadline) => deadline.last_due_ms = deadline.last_due_ms.max(due_at.get()),
+            None => {
+                summary.deadlines.push(FilterDeadline { filter_hash, last_due_ms: due_at.get() })
+            }
         }
         self.put_retry_summary(ids, queue_id, summary);
-        self.set(keys::retry_by_time_key(ids, queue_id, due_ms, offset), Vec::new());
+        self.set(keys::retry_by_time_key(ids, queue_id, due_at, offset), Vec::new());
         self.set(
             keys::retry_key(ids, queue_id, offset),
             Delivery::from(record).to_record().encode_to_vec(),
@@ -125,7 +128,12 @@ impl ApplyContext<'_> {
         let key = |offset| keys::retry_key(ids, queue_id, offset);
         for (offset, record) in &taken {
             self.unset(key(*offset));
-            self.unset(keys::retry_by_time_key(ids, queue_id, record.visible_at_ms, *offset));
+            self.unset(keys::retry_by_time_key(
+                ids,
+                queue_id,
+                LogTime(record.visible_at_ms),
+                *offset,
+            ));
         }
         let mut summary =
             self.retry_summary(ids, queue_id).expect("waiting retries have a summary");
@@ -163,36 +171,36 @@ impl ApplyContext<'_> {
         let ids = GroupTopic::new(GroupId(command.group_id), TopicId(command.topic_id));
         let mut remaining = command.count as usize;
         while remaining > 0
-            && let Some((due_ms, queue_id)) =
+            && let Some((due_at, queue_id)) =
                 self.state.consumer_states.get(&ids).and_then(|state| state.next_retry())
-            && due_ms <= self.time_ms
+            && due_at <= self.now
         {
-            remaining -= self.load_queue_retries(ids, queue_id, due_ms, remaining).max(1);
+            remaining -= self.load_queue_retries(ids, queue_id, due_at, remaining).max(1);
         }
         CommandReply::Done
     }
 
-    /// Loads up to `count` due retries of a queue, none of which is due before `from_ms`. Returns
+    /// Loads up to `count` due retries of a queue, none of which is due before `from_time`. Returns
     /// their number.
     fn load_queue_retries(
         &mut self,
         ids: GroupTopic,
         queue_id: QueueId,
-        from_ms: u64,
+        from_time: LogTime,
         count: usize,
     ) -> usize {
-        let key = |due_ms| keys::retry_by_time_key(ids, queue_id, due_ms, QueueOffset(0));
-        let due = self.first_keys(key(from_ms)..key(self.time_ms + 1), count);
+        let key = |due_at| keys::retry_by_time_key(ids, queue_id, due_at, QueueOffset(0));
+        let due = self.first_keys(key(from_time)..key(self.now + 1), count);
         let offsets: Vec<_> =
             due.iter().map(|key| keys::RetryByTimeKey::decode(key).offset).collect();
         for (offset, record) in self.take_retries(ids, queue_id, &offsets) {
             self.put_delivery(ids, queue_id, offset, record.into());
         }
         if let Some(mut summary) = self.retry_summary(ids, queue_id) {
-            let from = due.last().cloned().unwrap_or_else(|| key(self.time_ms));
-            let next = self.first_keys(from..key(u64::MAX), 1).pop();
+            let from = due.last().cloned().unwrap_or_else(|| key(self.now));
+            let next = self.first_keys(from..key(LogTime::MAX), 1).pop();
             let next = next.expect("each waiting retry has a due time");
-            summary.next_due_ms = keys::RetryByTimeKey::decode(&next).due_ms;
+            summary.next_due_ms = keys::RetryByTimeKey::decode(&next).due_at.get();
             self.put_retry_summary(ids, queue_id, summary);
         }
         self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));

@@ -8,6 +8,7 @@
 use prost::Message;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, keys};
 use crate::command::{NewMessage, RelocatedRecord};
@@ -119,14 +120,14 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn fire_timers(&mut self, command: &wire::FireTimers) -> CommandReply {
-        let until_ms = command.until_ms.min(self.time_ms);
+        let until = LogTime(command.until_ms).min(self.now);
         let count = command.count as usize;
         let clock = self.state.clock.clone();
         let fires_at = |timer: &wire::Timer| clock.fires_at(timer.due_ms);
         let mut timers =
-            TimeScale::ALL.map(|scale| self.next_timers(scale, until_ms, count + 1)).concat();
+            TimeScale::ALL.map(|scale| self.next_timers(scale, until, count + 1)).concat();
         timers.sort_by_key(fires_at);
-        let due = timers.iter().take(count).take_while(|timer| fires_at(timer) <= until_ms).count();
+        let due = timers.iter().take(count).take_while(|timer| fires_at(timer) <= until).count();
         self.state.next_due = NextDue::default();
         for timer in &timers[due..] {
             self.state.next_due.include(*timer);
@@ -134,9 +135,9 @@ impl ApplyContext<'_> {
         let mut fired = FiredTimers::default();
         for timer in &timers[..due] {
             assert!(
-                fires_at(timer) <= self.time_ms,
+                fires_at(timer) <= self.now,
                 "a timer must not fire early: {timer:?} at {}",
-                self.time_ms
+                self.now
             );
             let Some(record) = self.timer_record(timer) else { continue };
             let entry = IndexEntry::decode(&record.entry);
@@ -146,18 +147,18 @@ impl ApplyContext<'_> {
             } else if record.check {
                 self.check_transaction(command, &record, entry, &mut fired);
             } else if self.enqueue_delayed(&record, entry) {
-                fired.late_ms.push(self.time_ms.saturating_sub(fires_at(timer)));
+                fired.late_ms.push(self.now.ms_since(fires_at(timer)));
             }
         }
         CommandReply::Fired(fired)
     }
 
     /// Returns the next timers on `scale` in firing order: at least `count` if that many are due by
-    /// `until_ms`, and otherwise all due timers and the one that follows.
+    /// `until`, and otherwise all due timers and the one that follows.
     ///
     /// It starts at `State::next_due`, to avoid rescanning the
     /// RocksDB tombstones of timers that have already fired.
-    fn next_timers(&self, scale: TimeScale, until_ms: u64, count: usize) -> Vec<wire::Timer> {
+    fn next_timers(&self, scale: TimeScale, until: LogTime, count: usize) -> Vec<wire::Timer> {
         let first = self.state.next_due.get(scale);
         let end = wire::Timer { due_ms: scale.due_times().end, ..Default::default() };
         if first.due_ms >= end.due_ms {
@@ -166,7 +167,7 @@ impl ApplyContext<'_> {
         let from = keys::timer_key(&first);
         let to = keys::timer_key(&end);
         // Timers that the log entry being applied has set or removed are only in the overlay.
-        let is_due = |key: &[u8]| self.state.clock.fires_at(keys::timer(key).due_ms) <= until_ms;
+        let is_due = |key: &[u8]| self.state.clock.fires_at(keys::timer(key).due_ms) <= until;
         let is_skipped = |key: &[u8], value: &[u8]| is_due(key) && self.is_timer_suspended(value);
         let set = self.overlay.range(from.clone()..to.clone());
         let set =
@@ -199,7 +200,7 @@ impl ApplyContext<'_> {
     /// Returns the due time on `scale` before whose hour the markers of recalled messages expire.
     pub(super) fn recall_cutoff_ms(&self, scale: TimeScale) -> u64 {
         let now_ms = match scale {
-            TimeScale::Log => self.time_ms,
+            TimeScale::Log => self.now.get(),
             TimeScale::Wall => self.state.time().wall_time().get(),
         };
         scale.due_at(now_ms.saturating_sub(DEDUP_WINDOW_MS))
@@ -235,7 +236,7 @@ impl ApplyContext<'_> {
         {
             return Ok(CommandReply::Recalled { message_id: message_id.into() });
         }
-        let text = if self.state.clock.fires_at(timer.due_ms) <= self.time_ms {
+        let text = if self.state.clock.fires_at(timer.due_ms) <= self.now {
             "cannot recall the message: it was already delivered or never existed"
         } else {
             "no delayed message with this recall handle is pending in this topic"

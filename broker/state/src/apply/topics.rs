@@ -6,6 +6,7 @@ use prost::Message;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::names::{self, COPY_OF, DEAD_LETTER_PREFIX, group_of_topic, queue_group};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 
 use super::retention::POINT_DELETES_MAX;
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
@@ -172,7 +173,7 @@ impl ApplyContext<'_> {
             .unwrap_or_default();
         let record = wire::TopicRecord {
             id,
-            created_ms: self.time_ms,
+            created_ms: self.now.get(),
             settings: Some(record.settings().merged(&inherited)),
             ..record
         };
@@ -203,7 +204,7 @@ impl ApplyContext<'_> {
         if is_restorable {
             let has_messages = topic.stored_bytes() > 0;
             let record = Arc::make_mut(&mut topic.record);
-            record.deleted_ms = self.time_ms.max(1);
+            record.deleted_ms = self.now.max(LogTime(1)).get();
             record.placement.clone_from(&command.placement);
             if command.quarantines {
                 record.is_quarantined = has_messages;

@@ -38,7 +38,7 @@ impl ApplyContext<'_> {
         let half = wire::HalfMessageRecord {
             queue_id: message.queue_id.get(),
             entry: entry.encode().into(),
-            stored_ms: self.time_ms,
+            stored_ms: self.now.get(),
             checks: 0,
             is_expired: false,
             expired_ms: 0,
@@ -104,7 +104,7 @@ impl ApplyContext<'_> {
             self.remove_timer(timer, &entry);
         }
         let mut ended =
-            wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
+            wire::TransactionOutcomeRecord { ended_ms: self.now.get(), ..Default::default() };
         if is_commit {
             let sent = match self.find_by_deduplication_key(topic_id, &half.deduplication_key) {
                 // The commit succeeds, but consumers get only the earlier message.
@@ -138,7 +138,7 @@ impl ApplyContext<'_> {
         self.remove_pending(topic_id, entry);
         self.unset(keys::half_message_key(topic_id, transaction_id));
         self.set(
-            keys::transaction_outcome_key(self.time_ms, topic_id, transaction_id),
+            keys::transaction_outcome_key(self.now, topic_id, transaction_id),
             ended.encode_to_vec(),
         );
     }
@@ -148,11 +148,11 @@ impl ApplyContext<'_> {
         topic_id: TopicId,
         transaction_id: &[u8],
     ) -> Option<wire::TransactionOutcomeRecord> {
-        let window_start = self.time_ms.saturating_sub(TRANSACTION_OUTCOME_TTL_MS);
-        let mut buckets = (window_start / keys::BUCKET_MS..=self.time_ms / keys::BUCKET_MS).rev();
+        let window_start = self.now.saturating_sub(TRANSACTION_OUTCOME_TTL_MS);
+        let mut buckets = (keys::bucket(window_start)..=keys::bucket(self.now)).rev();
         buckets.find_map(|bucket| {
             let key =
-                keys::transaction_outcome_key(bucket * keys::BUCKET_MS, topic_id, transaction_id);
+                keys::transaction_outcome_key(keys::bucket_start(bucket), topic_id, transaction_id);
             self.get(&key).map(|value| crate::decode(&value))
         })
     }
@@ -184,21 +184,18 @@ impl ApplyContext<'_> {
             checks: half.checks,
         };
         // An unconfirmed downtime can make the timer of an expired half message fire early.
-        let kept_until_ms = if half.is_expired {
-            self.state
-                .clock
-                .kept_until_ms(
-                    LogTime(half.expired_ms),
-                    LogTime(self.time_ms),
-                    EXPIRED_HALF_MESSAGE_TTL_MS,
-                )
-                .map(LogTime::get)
+        let kept_until = if half.is_expired {
+            self.state.clock.kept_until(
+                LogTime(half.expired_ms),
+                self.now,
+                EXPIRED_HALF_MESSAGE_TTL_MS,
+            )
         } else {
             None
         };
-        if !is_paused && half.is_expired && kept_until_ms.is_none() {
+        if !is_paused && half.is_expired && kept_until.is_none() {
             let mut ended =
-                wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
+                wire::TransactionOutcomeRecord { ended_ms: self.now.get(), ..Default::default() };
             ended.set_outcome(Outcome::ChecksExhausted);
             self.record_outcome(topic_id, transaction_id, &entry, &ended);
             fired.rolled_back.push(check);
@@ -207,25 +204,25 @@ impl ApplyContext<'_> {
         let interval_ms = command.check_interval_ms.max(1);
         // This time applies only if the check is not counted. Round it to a multiple of the interval,
         // so that all waiting transactions share a few log entries per interval.
-        let mut next_ms =
-            (self.time_ms + interval_ms + interval_ms / 2) / interval_ms * interval_ms;
-        if let Some(until_ms) = kept_until_ms {
-            next_ms = until_ms;
+        let mut next_check =
+            LogTime((self.now.get() + interval_ms + interval_ms / 2) / interval_ms * interval_ms);
+        if let Some(until) = kept_until {
+            next_check = until;
         } else if !is_paused && half.checks >= command.check_max {
             half.is_expired = true;
-            half.expired_ms = self.time_ms;
-            next_ms = self.time_ms + EXPIRED_HALF_MESSAGE_TTL_MS;
+            half.expired_ms = self.now.get();
+            next_check = self.now + EXPIRED_HALF_MESSAGE_TTL_MS;
             fired.expired.push(check);
         } else if !is_paused {
             fired.checks.push(check);
         }
-        half.timer = Some(self.schedule_check(topic_id, next_ms, &entry, transaction_id));
+        half.timer = Some(self.schedule_check(topic_id, next_check.get(), &entry, transaction_id));
         self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
     }
 
     /// Counts checks and schedules the next ones. Ignores transactions that have ended or expired since.
     pub(super) fn count_checks(&mut self, command: &wire::CountChecks) -> CommandReply {
-        let next_ms = self.time_ms + command.check_interval_ms.max(1);
+        let next_check = self.now + command.check_interval_ms.max(1);
         for wire::TransactionId { topic_id, transaction_id } in &command.transactions {
             let topic_id = TopicId(*topic_id);
             if !self.state.topics.contains_key(&topic_id) {
@@ -238,7 +235,8 @@ impl ApplyContext<'_> {
                 self.remove_timer(timer, &entry);
             }
             half.checks = half.checks.saturating_add(1);
-            half.timer = Some(self.schedule_check(topic_id, next_ms, &entry, transaction_id));
+            half.timer =
+                Some(self.schedule_check(topic_id, next_check.get(), &entry, transaction_id));
             self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
         }
         CommandReply::Done

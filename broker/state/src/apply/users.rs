@@ -11,8 +11,8 @@ impl ApplyContext<'_> {
     pub(super) fn put_user(&mut self, command: wire::PutUser) -> ApplyResult {
         let mut user = command.user.unwrap_or_default();
         user.created_ms =
-            self.state.acl.user(&user.name).map_or(self.time_ms, |existing| existing.created_ms);
-        user.changed_ms = self.time_ms;
+            self.state.acl.user(&user.name).map_or(self.now.get(), |existing| existing.created_ms);
+        user.changed_ms = self.now.get();
         let record = user.encode_to_vec();
         let key = keys::name_key(keys::table::USER, &user.name);
         if !Arc::make_mut(&mut self.state.acl).put(user) {

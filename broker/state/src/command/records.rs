@@ -4,6 +4,7 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 use raftmq_proto::ids::{QueueId, TopicId};
+use raftmq_proto::time::WallTime;
 
 use super::parts::{Parts, PartsBuilder};
 use super::{
@@ -33,7 +34,7 @@ pub(super) fn encode_send(send: &Send) -> Parts {
             let keys = (message.key_hashes.len() + usize::from(has_send_id)) * 8;
             let header = MESSAGE_HEADER_BYTES
                 + 4 * usize::from(message.expansion_bytes != 0)
-                + 8 * usize::from(message.expires_ms != 0);
+                + 8 * usize::from(message.expires_at != WallTime(0));
             let deduplication_key = match message.deduplication_key.len() {
                 0 => 0,
                 length => 2 + length,
@@ -62,7 +63,7 @@ pub(super) fn encode_send(send: &Send) -> Parts {
         bytes.put_u64_le(time_ms);
         bytes.put_u16_le(message.message_id.len() as u16);
         let visibility = visibility | if message.expansion_bytes == 0 { 0 } else { EXPANDS };
-        let visibility = visibility | if message.expires_ms == 0 { 0 } else { EXPIRES };
+        let visibility = visibility | if message.expires_at == WallTime(0) { 0 } else { EXPIRES };
         let has_key = !message.deduplication_key.is_empty();
         let visibility = visibility | if has_key { HAS_DEDUPLICATION_KEY } else { 0 };
         bytes.put_u8(match message.id_rule {
@@ -82,8 +83,8 @@ pub(super) fn encode_send(send: &Send) -> Parts {
         if message.expansion_bytes != 0 {
             bytes.put_u32_le(message.expansion_bytes);
         }
-        if message.expires_ms != 0 {
-            bytes.put_u64_le(message.expires_ms);
+        if message.expires_at != WallTime(0) {
+            bytes.put_u64_le(message.expires_at.get());
         }
         key_hashes.iter().for_each(|hash| bytes.put_u64_le(*hash));
         bytes.put_slice(&message.message_id);
@@ -143,7 +144,7 @@ pub(super) fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, Decode
         };
         let expansion_bytes =
             if mode & EXPANDS == 0 { 0 } else { rest.try_get_u32_le().map_err(|_| truncated())? };
-        let expires_ms =
+        let expires_at =
             if mode & EXPIRES == 0 { 0 } else { rest.try_get_u64_le().map_err(|_| truncated())? };
         if rest.len() < key_count * 8 + id_length + record_length {
             return Err(truncated());
@@ -162,7 +163,7 @@ pub(super) fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, Decode
             id_rule,
             deduplication_key,
             expansion_bytes,
-            expires_ms,
+            expires_at: WallTime(expires_at),
             record,
             record_offset,
         });
@@ -234,7 +235,7 @@ pub(super) fn decode_commit(mut rest: Bytes, offset: usize) -> Result<Commit, De
         Ok(length) if length as usize <= rest.len() => Ok(rest.split_to(length as usize)),
         _ => Err(DecodeError("truncated commit command".to_owned())),
     };
-    let header = super::message(next_part(&mut rest)?)?;
+    let header = super::decode_message(next_part(&mut rest)?, 0)?;
     let mut sends = Vec::new();
     while !rest.is_empty() {
         let part = next_part(&mut rest)?;

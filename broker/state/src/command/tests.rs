@@ -17,7 +17,7 @@ fn message(queue_id: QueueId, id: &str, record: &[u8]) -> NewMessage {
         id_rule: [IdRule::Unique, IdRule::MustBeNew, IdRule::Reused(9)][queue_id.index() % 3],
         deduplication_key: vec![4; queue_id.index() % 2].into(),
         expansion_bytes: queue_id.get() << 20,
-        expires_ms: u64::from(queue_id.get()) << 40,
+        expires_at: WallTime(u64::from(queue_id.get()) << 40),
         record: Bytes::copy_from_slice(record),
         record_offset: 0,
     }
@@ -43,7 +43,10 @@ fn decoded_send_offsets_point_to_the_records() {
     let entry =
         encode_entry(Time::unstepped(LogTime(77)), &[encode(&ack), encode(&Command::Send(send))]);
     let (time_ms, commands) = decode_entry(&entry).unwrap();
-    assert_eq!((time_ms, entry_time(&entry).map(Time::wall_time)), (77, Some(WallTime(77))));
+    assert_eq!(
+        (time_ms, entry_time(&entry).map(Time::wall_time)),
+        (LogTime(77), Some(WallTime(77)))
+    );
     assert_eq!(commands[0], ack);
     let Command::Send(send) = &commands[1] else { panic!("expected a send command") };
     for (message, record) in send.messages.iter().zip([&b"one"[..], b"two!"]) {

@@ -16,17 +16,19 @@
 //! `docs/internals/formats.md` specifies the encoding.
 
 mod bloom;
+pub(crate) mod row;
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::{fmt, iter};
 
+use raftmq_proto::time::LogTime;
 use raftmq_raft_store::state::{Batch, StateStore};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::bloom::BloomFilter;
-use crate::keys::{self, BUCKET_MS, table};
-use crate::{DEDUP_WINDOW_IDS, DEDUP_WINDOW_MS, Sent, key_index};
+use crate::keys::{self, table};
+use crate::{DEDUP_WINDOW_IDS, DEDUP_WINDOW_MS, Sent};
 
 /// The number of shards in the first generations of an hour. Later generations are as large as the
 /// last one. A quiet broker group thus needs little memory, and a busy one has few generations.
@@ -86,11 +88,11 @@ impl Kind {
         self != Self::Key
     }
 
-    /// Returns the time before which rows are obsolete at `time_ms`, if the log is trimmed up to
-    /// `trimmed_ms`.
-    pub(crate) fn obsolete_before_ms(self, time_ms: u64, trimmed_ms: u64) -> u64 {
-        let window_start_ms = time_ms.saturating_sub(self.window_ms());
-        if self == Self::IdempotencyKey { window_start_ms } else { window_start_ms.min(trimmed_ms) }
+    /// Returns the time before which rows are obsolete at `time`, if the log is trimmed up to
+    /// `trimmed_until`.
+    pub(crate) fn obsolete_before(self, time: LogTime, trimmed_until: LogTime) -> LogTime {
+        let window_start = time.saturating_sub(self.window_ms());
+        if self == Self::IdempotencyKey { window_start } else { window_start.min(trimmed_until) }
     }
 
     /// Returns the keys that the pages of the deleted generations had.
@@ -141,9 +143,9 @@ pub(crate) struct Generation {
     seed: u64,
     /// The log time after which the generation gets no rows, or 0 once [`DEDUP_WINDOW_IDS`] has removed
     /// it from the deduplication window.
-    end_ms: u64,
+    end_time: LogTime,
     /// An upper bound on the log time of its rows. The stored value excludes the rows of the journal.
-    pub(crate) last_row_ms: u64,
+    pub(crate) last_row_at: LogTime,
     /// The number of rows that were added; see [`ROW_BYTES`]. The stored value excludes the rows of
     /// the journal.
     row_count: usize,
@@ -153,13 +155,22 @@ pub(crate) struct Generation {
 
 impl Generation {
     fn new(kind: Kind, hour: u32, number: u32, seed: u64) -> Self {
-        let end_ms = (u64::from(hour) + 1) * BUCKET_MS;
-        Self { kind, hour, number, seed, end_ms, last_row_ms: end_ms, row_count: 0, spill_count: 0 }
+        let end_time = keys::bucket_start(hour + 1);
+        Self {
+            kind,
+            hour,
+            number,
+            seed,
+            end_time,
+            last_row_at: end_time,
+            row_count: 0,
+            spill_count: 0,
+        }
     }
 
-    /// Returns the stored generations from the hour of `time_ms` on, oldest first.
-    fn read_since(store: &StateStore, kind: Kind, time_ms: u64) -> Vec<Self> {
-        let from = keys::key(kind.generations(), keys::bucket(time_ms));
+    /// Returns the stored generations from the hour of `time` on, oldest first.
+    fn read_since(store: &StateStore, kind: Kind, time: LogTime) -> Vec<Self> {
+        let from = keys::key(kind.generations(), keys::bucket(time));
         let mut all = Vec::new();
         store.scan(&from, &[kind.generations() + 1], |key, value| {
             all.push(Self {
@@ -167,8 +178,8 @@ impl Generation {
                 hour: keys::bucket_of(key),
                 number: keys::generation_number(key),
                 seed: keys::u64_at(value, 0),
-                end_ms: keys::u64_at(value, 8),
-                last_row_ms: keys::u64_at(value, if value.len() > 32 { 32 } else { 8 }),
+                end_time: LogTime(keys::u64_at(value, 8)),
+                last_row_at: LogTime(keys::u64_at(value, if value.len() > 32 { 32 } else { 8 })),
                 row_count: keys::u64_at(value, 16) as usize,
                 spill_count: keys::u64_at(value, 24) as u32,
             });
@@ -185,14 +196,15 @@ impl Generation {
             resident
                 .map_or(Some(stored), |resident| (resident.spill_count > 0).then_some(*resident))
         };
-        Self::read_since(store, kind, 0).into_iter().map_while(current).collect()
+        Self::read_since(store, kind, LogTime(0)).into_iter().map_while(current).collect()
     }
 
     fn write(&self, batch: &mut Batch) {
         let row_count = self.row_count as u64;
         let spill_count = self.spill_count.into();
-        let value = [self.seed, self.end_ms, row_count, spill_count, self.last_row_ms];
-        let field_count = if self.last_row_ms == self.end_ms { 4 } else { 5 };
+        let value =
+            [self.seed, self.end_time.get(), row_count, spill_count, self.last_row_at.get()];
+        let field_count = if self.last_row_at == self.end_time { 4 } else { 5 };
         let key = keys::key(self.kind.generations(), self.id());
         batch.put(&key, value.map(u64::to_be_bytes)[..field_count].as_flattened());
     }
@@ -218,8 +230,8 @@ impl Generation {
     }
 
     /// Returns the log time at which its hour starts.
-    pub(crate) fn start_ms(&self) -> u64 {
-        u64::from(self.hour) * BUCKET_MS
+    pub(crate) fn start_time(&self) -> LogTime {
+        keys::bucket_start(self.hour)
     }
 
     fn page_key(&self, shard: usize, spill: u32) -> Vec<u8> {
@@ -349,7 +361,7 @@ impl Resident {
         generation.spill_count += 1;
         // LEVEL 1: The description has no separate time of the last row.
         if level < 2 {
-            generation.last_row_ms = generation.end_ms;
+            generation.last_row_at = generation.end_time;
         }
         generation.write(batch);
     }
@@ -386,14 +398,14 @@ impl Shard {
         newest: Option<Self>,
     ) -> impl Iterator<Item = Self> {
         let end = newest.as_ref().map(|shard| shard.generation.id());
-        let older = Generation::read_since(store, kind, 0).into_iter().rev();
+        let older = Generation::read_since(store, kind, LogTime(0)).into_iter().rev();
         let older = older.filter(move |generation| end.is_none_or(|end| generation.id() < end));
         newest.into_iter().chain(older.map(move |generation| Self::new(generation, name.as_ref())))
     }
 
-    /// Returns the start of the hour in which the rows were added, as Unix time in milliseconds.
-    pub(crate) fn start_ms(&self) -> u64 {
-        self.generation.start_ms()
+    /// Returns the start of the hour in which the rows were added.
+    pub(crate) fn start_time(&self) -> LogTime {
+        self.generation.start_time()
     }
 
     /// Returns the result of `decode` for the values of the oldest `count_max` rows with this name,
@@ -432,19 +444,19 @@ pub(crate) struct LookupTable {
 }
 
 impl LookupTable {
-    /// Loads a table whose last log entry had the timestamp `time_ms`.
-    pub(crate) fn load(store: &StateStore, kind: Kind, time_ms: u64) -> Self {
+    /// Loads a table whose last log entry had the timestamp `time`.
+    pub(crate) fn load(store: &StateStore, kind: Kind, time: LogTime) -> Self {
         let mut table = Self { kind, ..Self::default() };
-        let start_ms = time_ms.saturating_sub(kind.window_ms());
-        // A generation of the previous hour can end exactly at `start_ms`.
-        for generation in Generation::read_since(store, kind, start_ms.saturating_sub(1)) {
-            if generation.end_ms >= start_ms.max(1) {
+        let start_time = time.saturating_sub(kind.window_ms());
+        // A generation of the previous hour can end exactly at `start_time`.
+        for generation in Generation::read_since(store, kind, start_time.saturating_sub(1)) {
+            if generation.end_time >= start_time.max(LogTime(1)) {
                 let filter = generation.load_filter(store);
                 table.residents.push_back(Resident { generation, buffers: Vec::new(), filter });
             }
         }
         let newest = table.residents.back_mut();
-        let Some(open) = newest.filter(|newest| newest.generation.hour >= keys::bucket(time_ms))
+        let Some(open) = newest.filter(|newest| newest.generation.hour >= keys::bucket(time))
         else {
             return table;
         };
@@ -454,11 +466,10 @@ impl LookupTable {
             rows(value).for_each(|row| open.add(row));
             true
         });
-        let start_ms = open.generation.start_ms();
+        let start_time = open.generation.start_time();
         let buffered = open.buffers.iter().flat_map(|buffer| rows(buffer));
-        let times_ms =
-            buffered.map(|row| key_index::decode_dedup_entry(row.value, start_ms).time_ms);
-        open.generation.last_row_ms = times_ms.max().unwrap_or(open.generation.last_row_ms);
+        let times = buffered.map(|row| row::decode_dedup_entry(row.value, start_time).written_at);
+        open.generation.last_row_at = times.max().unwrap_or(open.generation.last_row_at);
         table
     }
 
@@ -478,13 +489,13 @@ impl LookupTable {
     pub(crate) fn add(
         &mut self,
         batch: &mut Batch,
-        time_ms: u64,
+        time: LogTime,
         name: &[u8],
         sent: &Sent,
         latest_send_id: Option<u64>,
     ) {
         let replaces = latest_send_id.is_some();
-        let hour = keys::bucket(time_ms);
+        let hour = keys::bucket(time);
         let is_open =
             |newest: &Resident| !newest.buffers.is_empty() && newest.generation.hour >= hour;
         if !self.residents.back().is_some_and(is_open) {
@@ -493,25 +504,25 @@ impl LookupTable {
             self.open(batch, Generation::new(self.kind, hour, 0, seed));
         }
         let open = self.residents.back_mut().expect("a generation is open");
-        open.generation.last_row_ms = time_ms;
+        open.generation.last_row_at = time;
         let bytes = &mut self.new_rows;
-        let start = open.generation.start_ms();
+        let start = open.generation.start_time();
         let row_start = bytes.len();
         keys::put_varint(bytes, 2 * name.len() as u64 + u64::from(replaces));
         bytes.extend_from_slice(name);
         bytes.push(0);
         let value_start = bytes.len();
-        key_index::put_dedup_entry(bytes, sent, time_ms.saturating_sub(start), latest_send_id);
+        row::put_dedup_entry(bytes, sent, time.ms_since(start), latest_send_id);
         bytes[value_start - 1] = (bytes.len() - value_start) as u8;
         open.add(Row { name, value: &bytes[value_start..], replaces, bytes: &bytes[row_start..] });
     }
 
     /// Writes the rows of the log entry being applied. Call it at the end of every entry, because
     /// spilled rows are not readable until `batch` is written.
-    pub(crate) fn finish_entry(&mut self, batch: &mut Batch, time_ms: u64, level: u32) {
+    pub(crate) fn finish_entry(&mut self, batch: &mut Batch, time: LogTime, level: u32) {
         // The generation of a past hour is the last one, or precedes one that this entry opened.
         let past = self.residents.iter_mut().rev().take(2).find(|resident| {
-            !resident.buffers.is_empty() && resident.generation.hour < keys::bucket(time_ms)
+            !resident.buffers.is_empty() && resident.generation.hour < keys::bucket(time)
         });
         if let Some(past) = past {
             past.spill(batch, level);
@@ -519,12 +530,12 @@ impl LookupTable {
             self.clear_journal(batch);
         }
         if !self.new_rows.is_empty() {
-            self.write_new_rows(batch, time_ms, level);
+            self.write_new_rows(batch, time, level);
             self.new_rows.clear();
             self.new_rows.shrink_to(4 * JOURNAL_KEY_BYTES);
         }
-        let start_ms = time_ms.saturating_sub(self.kind.window_ms());
-        let has_ended = |oldest: &mut Resident| oldest.generation.end_ms < start_ms;
+        let start_time = time.saturating_sub(self.kind.window_ms());
+        let has_ended = |oldest: &mut Resident| oldest.generation.end_time < start_time;
         while let Some(oldest) = self.residents.pop_front_if(has_ended) {
             oldest.generation.delete_filter(batch);
         }
@@ -542,7 +553,7 @@ impl LookupTable {
         while newer_rows(&self.residents) >= row_count
             && let Some(oldest) = self.residents.pop_front()
         {
-            Generation { end_ms: 0, ..oldest.generation }.write(batch);
+            Generation { end_time: LogTime(0), ..oldest.generation }.write(batch);
             oldest.generation.delete_filter(batch);
         }
     }
@@ -552,17 +563,17 @@ impl LookupTable {
         self.residents.iter().map(|resident| resident.generation).collect()
     }
 
-    /// Deletes the oldest generations, as far as all their rows are obsolete at `time_ms`.
+    /// Deletes the oldest generations, as far as all their rows are obsolete at `time`.
     pub(crate) fn prune(
         &mut self,
         store: &StateStore,
         batch: &mut Batch,
-        time_ms: u64,
-        trimmed_ms: u64,
+        time: LogTime,
+        trimmed_until: LogTime,
     ) {
-        let before_ms = self.kind.obsolete_before_ms(time_ms, trimmed_ms);
+        let before = self.kind.obsolete_before(time, trimmed_until);
         let deletable = Generation::deletable(store, self.kind, &self.generations()).into_iter();
-        let obsolete = deletable.take_while(|generation| generation.last_row_ms < before_ms);
+        let obsolete = deletable.take_while(|generation| generation.last_row_at < before);
         let Some(successor) = obsolete.last().map(|last| last.successor()) else { return };
         for table in [self.kind.pages(), self.kind.generations()] {
             batch.delete_range(&[table], &keys::key(table, successor.id()));
@@ -571,7 +582,7 @@ impl LookupTable {
         while let Some(deleted) = self.residents.pop_front_if(is_deleted) {
             if !deleted.buffers.is_empty() {
                 self.clear_journal(batch);
-                if successor.hour >= keys::bucket(time_ms) {
+                if successor.hour >= keys::bucket(time) {
                     self.open(batch, successor);
                 }
             }
@@ -580,10 +591,10 @@ impl LookupTable {
 
     /// Appends the new rows to the journal, or spills the buffers if the journal or the generation
     /// is full.
-    fn write_new_rows(&mut self, batch: &mut Batch, time_ms: u64, level: u32) {
+    fn write_new_rows(&mut self, batch: &mut Batch, time: LogTime, level: u32) {
         let open = self.residents.back_mut().expect("a generation is open");
         if open.generation.row_count >= open.generation.capacity() {
-            open.generation.end_ms = time_ms;
+            open.generation.end_time = time;
             open.spill(batch, level);
             open.store_filter(batch);
             open.buffers = Vec::new();
@@ -607,17 +618,17 @@ impl LookupTable {
     }
 
     /// Returns the value of the newest row with this name and the start of its hour, including the
-    /// rows of the log entry being applied. Ignores generations that ended before `start_ms`.
+    /// rows of the log entry being applied. Ignores generations that ended before `start_time`.
     pub(crate) fn find_newest(
         &self,
         store: &StateStore,
         name: &[u8],
-        start_ms: u64,
-    ) -> Option<(Vec<u8>, u64)> {
+        start_time: LogTime,
+    ) -> Option<(Vec<u8>, LogTime)> {
         let mut seed_and_hash = None;
         for resident in self.residents.iter().rev() {
             let generation = &resident.generation;
-            if generation.end_ms < start_ms {
+            if generation.end_time < start_time {
                 break;
             }
             // The generations of one hour have the same seed.
@@ -629,7 +640,7 @@ impl LookupTable {
             if resident.filter.may_contain(hash)
                 && let Some(value) = resident.find_newest(store, name, hash)
             {
-                return Some((value, resident.generation.start_ms()));
+                return Some((value, resident.generation.start_time()));
             }
         }
         None
@@ -662,11 +673,12 @@ mod tests {
     use raftmq_raft_store::commit_log::LogPosition;
 
     use super::*;
+    use crate::keys::BUCKET_MS;
 
     struct Fixture {
         table: LookupTable,
         store: StateStore,
-        time_ms: u64,
+        time: LogTime,
         _directory: tempfile::TempDir,
     }
 
@@ -684,7 +696,7 @@ mod tests {
         fn new() -> Self {
             let directory = tempfile::tempdir().unwrap();
             let store = StateStore::open(directory.path()).unwrap();
-            Self { table: LookupTable::default(), store, time_ms: 1, _directory: directory }
+            Self { table: LookupTable::default(), store, time: LogTime(1), _directory: directory }
         }
 
         /// Applies a log entry that calls `change`.
@@ -692,23 +704,23 @@ mod tests {
             let applied = self.store.applied();
             let mut batch = self.store.batch(applied.state_hash);
             change(&mut self.table, &self.store, &mut batch);
-            self.table.finish_entry(&mut batch, self.time_ms, 2);
+            self.table.finish_entry(&mut batch, self.time, 2);
             self.store.write(batch, LogPosition { term: 1, index: applied.next_index() }).unwrap();
         }
 
         /// Applies a log entry that adds a row for each number. `value` is below 128.
         fn add(&mut self, numbers: Range<usize>, value: u8, replaces: bool) {
-            let time_ms = self.time_ms;
+            let time = self.time;
             let sent = sent_to(value);
             let send_id = replaces.then_some(1);
             self.apply(|table, _, batch| {
-                numbers.for_each(|number| table.add(batch, time_ms, &name(number), &sent, send_id));
+                numbers.for_each(|number| table.add(batch, time, &name(number), &sent, send_id));
             });
         }
 
-        fn prune(&mut self, trimmed_ms: u64) {
-            let time_ms = self.time_ms;
-            self.apply(|table, store, batch| table.prune(store, batch, time_ms, trimmed_ms));
+        fn prune(&mut self, trimmed_until: LogTime) {
+            let time = self.time;
+            self.apply(|table, store, batch| table.prune(store, batch, time, trimmed_until));
         }
 
         /// Returns how many of these names pass a filter.
@@ -717,11 +729,13 @@ mod tests {
         }
 
         fn restart(&mut self) {
-            self.table = LookupTable::load(&self.store, Kind::MessageId, self.time_ms);
+            self.table = LookupTable::load(&self.store, Kind::MessageId, self.time);
         }
 
         fn newest(&self, number: usize) -> Option<u8> {
-            self.table.find_newest(&self.store, &name(number), 0).map(|(value, _)| value[0])
+            self.table
+                .find_newest(&self.store, &name(number), LogTime(0))
+                .map(|(value, _)| value[0])
         }
 
         /// Returns the values of a name in all generations, sorted.
@@ -744,7 +758,7 @@ mod tests {
         for step in 0..14 {
             for fixture in [&mut steady, &mut restarting] {
                 // The first generation is full after step 10, and step 12 is in the next hour.
-                fixture.time_ms = BUCKET_MS - 12 + step as u64;
+                fixture.time = LogTime(BUCKET_MS - 12 + step as u64);
                 fixture.add(step * STEP..(step + 1) * STEP, 100, false);
                 fixture.add(0..1, step as u8, false);
             }
@@ -757,8 +771,8 @@ mod tests {
                 assert_eq!(fixture.all(0), (0..=step as u8).chain([100]).collect::<Vec<_>>());
             }
         }
-        assert_eq!(Generation::read_since(&steady.store, Kind::MessageId, 0).len(), 3);
-        steady.time_ms += 2 * BUCKET_MS;
+        assert_eq!(Generation::read_since(&steady.store, Kind::MessageId, LogTime(0)).len(), 3);
+        steady.time = steady.time + 2 * BUCKET_MS;
         steady.add(0..0, 0, false);
         assert!(steady.table.residents.is_empty(), "the filters must be freed");
         assert_eq!(steady.all(14 * STEP - 1), [100]);
@@ -768,7 +782,7 @@ mod tests {
     fn two_generations() -> Fixture {
         let mut fixture = Fixture::new();
         fixture.add(0..270_000, 1, false);
-        fixture.time_ms = 2;
+        fixture.time = LogTime(2);
         fixture.add(270_000..340_000, 2, false);
         fixture.add(340_000..340_001, 2, false);
         fixture
@@ -815,19 +829,19 @@ mod tests {
     #[test]
     fn generation_is_deleted_once_the_log_and_the_window_have_passed_its_rows() {
         let mut fixtures = [two_generations(), two_generations()];
-        let ended_ms = DEDUP_WINDOW_MS + 3;
-        for (time_ms, trimmed_ms, kept) in
-            [(3, 3, 3), (ended_ms, 1, 3), (ended_ms, 2, 2), (ended_ms, 3, 0)]
+        let ended_at = DEDUP_WINDOW_MS + 3;
+        for (time, trimmed_until, kept) in
+            [(3, 3, 3), (ended_at, 1, 3), (ended_at, 2, 2), (ended_at, 3, 0)]
         {
             fixtures[1].restart();
             for fixture in &mut fixtures {
-                fixture.time_ms = time_ms;
-                fixture.prune(trimmed_ms);
+                fixture.time = LogTime(time);
+                fixture.prune(LogTime(trimmed_until));
                 let found = [0, 270_000, 340_000].map(|number| fixture.all(number).len());
                 assert_eq!(
                     found.iter().sum::<usize>(),
                     kept,
-                    "at {time_ms}, trimmed to {trimmed_ms}"
+                    "at {time}, trimmed to {trimmed_until}"
                 );
             }
             assert_eq!(fixtures[0].store.applied(), fixtures[1].store.applied());
@@ -843,9 +857,9 @@ mod tests {
         let Fixture { table, store, .. } = &mut Fixture::new();
         let mut batch = store.batch(0);
         for number in 0..SHARD_COUNTS[0] * SHARD_ROWS / 16 {
-            table.add(&mut batch, 1, &name(number).repeat(32), &sent_to(0), None);
+            table.add(&mut batch, LogTime(1), &name(number).repeat(32), &sent_to(0), None);
         }
-        table.finish_entry(&mut batch, 1, 2);
+        table.finish_entry(&mut batch, LogTime(1), 2);
         assert_eq!(table.residents.len(), 2);
     }
 

@@ -14,7 +14,7 @@ use proptest::test_runner::TestRunner;
 use prost::encoding::{decode_varint, encode_varint};
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::time::LogTime;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_state::command::{
     self, Command, EncodedCommand, IdRule, Reference, Relocate, RelocatedRecord, Send, Visibility,
 };
@@ -173,7 +173,7 @@ fn mutate_send(send: &mut Send, rng: &mut SeededRng) {
             }
             5 => message.id_rule = rng.pick(&[IdRule::MustBeNew, IdRule::Reused(1)]).unwrap(),
             6 => message.deduplication_key = rng.pick(&NAMES).unwrap().into(),
-            7 => message.expires_ms = number(rng),
+            7 => message.expires_at = WallTime(number(rng)),
             8 => message.record = Bytes::new(),
             _ => (),
         }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::time::LogTime;
+use raftmq_proto::time::WallTime;
 use raftmq_proto::v2::TransactionResolution;
 use raftmq_state::command::{Command, NewMessage, Send, Visibility};
 use raftmq_state::{CommandReply, FIRST_LITE_QUEUE_ID, command};
@@ -67,7 +67,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
         deduplication_key: Default::default(),
         record_offset: 0,
         expansion_bytes: id % 4,
-        expires_ms: 0,
+        expires_at: WallTime(0),
         id_rule: Default::default(),
     });
     let send = (1..4u32, prop::collection::vec(message, 1..4)).prop_map(|(topic_id, messages)| {
@@ -220,14 +220,14 @@ pub fn observe(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     let view = state.view(&replica.store);
     let queues: Vec<_> = view.topics().iter().map(|topic| view.queues(topic.id())).collect();
     let lite: Vec<_> = view.topics().iter().map(|topic| view.lite_topics(topic.id())).collect();
-    let totals = state.totals(LogTime(view.time_ms()));
+    let totals = state.totals(view.log_time());
     let metadata = (view.topics(), view.groups(), view.users());
     let roles = state.topics.values().map(|topic| {
         let incoming: Vec<_> = topic.incoming.iter().map(|queue| queue.min..queue.max).collect();
         (topic.move_role, incoming, state.topic(&topic.record.name).is_some())
     });
     let moves = (format!("{:?}", state.moves), roles.collect::<Vec<_>>());
-    (view.time_ms(), totals, metadata, view.consumer_states(), queues, lite, moves)
+    (view.log_time(), totals, metadata, view.consumer_states(), queues, lite, moves)
 }
 
 /// Returns a replica whose memory still holds in-flight records from before an offset reset. Each

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::time::LogTime;
+use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_proto::v2::{MessageType, TransactionResolution};
 use raftmq_raft_store::RaftHandle;
 use raftmq_state::command::{
@@ -281,7 +281,7 @@ impl Writer {
             1,
         ))
         .await;
-        let messages = vec![NewMessage { expires_ms: 1, ..simple::message("expired") }];
+        let messages = vec![NewMessage { expires_at: WallTime(1), ..simple::message("expired") }];
         self.write_one(Command::Send(command::Send { topic_id: TopicId(topic_id), messages }))
             .await;
         self.write_one(Command::ExpireMessages(wire::ExpireMessages {})).await;

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::LogTime;
 use raftmq_state::command::{Command, IdRule, NewMessage};
 use raftmq_state::key_index;
 
@@ -30,7 +31,8 @@ pub fn offsets_by_id(replica: &Replica, id: &str) -> Vec<u64> {
 }
 
 pub fn offsets_by_key(replica: &Replica, key_hash: u64, times_ms: RangeInclusive<u64>) -> Vec<u64> {
-    let rows = key_index::by_key(&replica.state, &replica.store, TopicId(1), key_hash, times_ms);
+    let times = LogTime(*times_ms.start())..=LogTime(*times_ms.end());
+    let rows = key_index::by_key(&replica.state, &replica.store, TopicId(1), key_hash, times);
     rows.map(|row| row.position.unwrap().1.get()).collect()
 }
 
@@ -138,7 +140,13 @@ fn lookups_find_each_message_once_until_retention_drops_its_hour() {
     let reused = |send_id| NewMessage { id_rule: IdRule::Reused(send_id), ..keyed("a") };
     replica.apply(HOUR_MS - 1, &[commands::send(vec![keyed("a"), reused(1)])]);
     replica.apply(HOUR_MS, &[commands::send((2..6).map(reused).collect())]);
-    let row = key_index::find_duplicate(&replica.state, &replica.store, TopicId(1), b"a", HOUR_MS);
+    let row = key_index::find_duplicate(
+        &replica.state,
+        &replica.store,
+        TopicId(1),
+        b"a",
+        LogTime(HOUR_MS),
+    );
     assert_eq!(row.unwrap().latest_send_id, Some(5));
     replica.apply(3 * HOUR_MS, &[commands::send(vec![keyed("a")])]);
     for _ in 0..2 {

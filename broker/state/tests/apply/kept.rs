@@ -3,6 +3,7 @@
 use prost::Message as _;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::WallTime;
 use raftmq_state::command::{self, Command, NewMessage, RelocatedRecord};
 use raftmq_state::liveness::{Liveness, Meter, Size};
 use raftmq_state::retention::{LimitsChange, loses_protection};
@@ -149,7 +150,7 @@ fn dead_letter_shares_the_copy_of_its_original() {
 #[test]
 fn expired_messages_leave_a_queue_unless_they_are_consumed_or_in_flight() {
     let mut replica = replica_with(until_consumed());
-    let expiring = |id| NewMessage { expires_ms: 1000, ..commands::message(id) };
+    let expiring = |id| NewMessage { expires_at: WallTime(1000), ..commands::message(id) };
     let messages = vec![
         expiring("done"),
         expiring("held"),

@@ -610,7 +610,7 @@ proptest! {
                 let lite = &model.lite[&*view.name];
                 let messages: Vec<_> = view.queue.messages.iter().map(|(offset, entry)| (offset.get(), replica.read(entry))).collect();
                 prop_assert_eq!(messages, Vec::from_iter(lite.messages.clone()));
-                prop_assert_eq!((view.queue.max.get(), view.touched_ms), (lite.end, lite.last_active_ms));
+                prop_assert_eq!((view.queue.max.get(), view.touched_at.get()), (lite.end, lite.last_active_ms));
             }
         }
     }

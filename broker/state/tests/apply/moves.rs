@@ -264,7 +264,7 @@ fn fence_suspends_only_the_timers_of_its_topic() {
             setup::apply_one(&mut replica, time_ms, commands::fire_timers(time_ms));
             assert_eq!(messages(&replica, "t"), ["0:a"]);
             assert_eq!(messages(&replica, "other"), ["0:c"]);
-            let next_due_ms = replica.state.read().next_due_ms();
+            let next_due_ms = replica.state.read().next_due_at().get();
             assert!(next_due_ms > time_ms, "a suspended timer must not keep the leader busy");
         }
         replica.apply(60, &[move_steps::end("t", LOCAL), commands::fire_timers(60)]);

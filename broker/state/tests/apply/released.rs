@@ -13,7 +13,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use raftmq_raft_store::commit_log::inspect::inspect;
 use raftmq_raft_store::state::StateStore;
-use raftmq_raft_store::{FlushMode, Leadership, RaftConfig, RaftGroup};
+use raftmq_raft_store::{Leadership, RaftConfig, RaftGroup};
 use raftmq_state::command::FEATURE_LEVEL;
 use raftmq_state::{Applier, SharedState};
 
@@ -46,7 +46,6 @@ pub async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
         client_address: "127.0.0.1:8081".to_owned(),
         remoting_port: 0,
         listeners: Vec::new(),
-        flush: FlushMode::Sync,
         // Small segments, so that even a small archive contains several.
         segment_bytes: 16 << 10,
         heartbeat: Duration::from_millis(150),

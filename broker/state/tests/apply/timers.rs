@@ -30,7 +30,7 @@ fn delivered_ids(replica: &Replica) -> Vec<String> {
 
 fn next_due_ms(replica: &Replica) -> u64 {
     let state = replica.state.read();
-    state.view(&replica.store).next_due_ms()
+    state.view(&replica.store).next_due_at().get()
 }
 
 fn fire_up_to(until_ms: u64, count: u32) -> Command {
@@ -305,8 +305,8 @@ fn store_time_of_delayed_message_is_its_delivery_time() {
     setup::apply_one(&mut replica, 600, commands::fire_timers(600));
     let state = replica.state.read();
     let queue = state.view(&replica.store).queues(TopicId(1)).remove(0);
-    let stored: Vec<_> = queue.messages.iter().map(|(_, entry)| entry.stored_ms).collect();
-    assert_eq!(stored, [10, 600]);
+    let stored: Vec<_> = queue.messages.iter().map(|(_, entry)| entry.stored_at).collect();
+    assert_eq!(stored, [10, 600].map(LogTime));
     assert_eq!(queue.messages[1].1.tag_hash, 3);
     assert_eq!(queue.messages[1].1.enqueued_index().get(), replica.next_index() - 1);
 }

@@ -3,6 +3,7 @@
 
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::WallTime;
 use raftmq_proto::v2::{MessageType, TransactionResolution};
 use raftmq_state::Popped;
 use raftmq_state::command::{Command, Commit, NewMessage, Send, Visibility};
@@ -97,7 +98,7 @@ pub fn message(id: &str) -> NewMessage {
         record: id.to_owned().into(),
         record_offset: 0,
         expansion_bytes: 0,
-        expires_ms: 0,
+        expires_at: WallTime(0),
         id_rule: Default::default(),
         deduplication_key: Default::default(),
     }

@@ -140,8 +140,7 @@ pub struct Expectations {
     /// The checkers that always run. Their verdict is unknown if the history has no relevant
     /// events.
     pub required: BTreeSet<Checker>,
-    /// The checkers that never run, such as `lost` when `flush = async` is combined with power
-    /// loss.
+    /// The checkers that never run, such as `order` for a load that promises no order.
     pub skipped: BTreeSet<Checker>,
     /// The nodes that hold replicas at the end. If empty, all nodes observed in the history count.
     pub replicas: BTreeSet<String>,
@@ -149,6 +148,8 @@ pub struct Expectations {
     pub reads_replicas: bool,
     /// Whether the history records every fault, so that messages must flow at all other times.
     pub records_faults: bool,
+    /// The messages that the brokers may delete.
+    pub retention: super::Retention,
     /// Whether the brokers give up on a half message that no producer decides.
     pub transactions_expire: bool,
     /// The minimum number of faults in the history.
@@ -197,6 +198,7 @@ impl Default for Expectations {
             replicas: BTreeSet::new(),
             reads_replicas: true,
             records_faults: true,
+            retention: super::Retention::KeepsAll,
             transactions_expire: true,
             faults_min: 1,
             ok_sends_per_fault_min: 1,

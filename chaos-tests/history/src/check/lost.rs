@@ -3,24 +3,22 @@
 //! These exceptions apply:
 //!
 //! - Topics and consumer groups that may have been deleted are not checked.
-//! - Retention may delete messages below the `min_offset` of their queue. A message that a group
-//!   has received but not acknowledged must still be retained until it is acknowledged.
+//! - Retention may delete the messages that [`Retention`](super::Retention) permits. It must keep a
+//!   message that a group has received but not acknowledged.
 //! - A `deleted` event excuses one message, as [`Deletion`] describes.
 //! - A group need not acknowledge a message that is in its dead-letter topic.
 //!
 //! A delayed message counts once it is due, unless it may have been recalled. A half message counts
 //! once its commit is acknowledged.
-//!
-//! With `flush = async`, power loss may legitimately lose messages, so such drills (chaos tests)
-//! skip this checker.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::finding_builder::{FindingBuilder, ns_to_ms};
 use super::operation::Outcome;
-use super::view::{HistoryView, Positions, SendOp, dead_letter_group};
+use super::retention::Trimmed;
+use super::view::{HistoryView, SendOp, dead_letter_group};
 use super::{Checker, Expectations, Finding};
-use crate::event::{Action, Deletion};
+use crate::event::Deletion;
 
 /// Checks that every acknowledged send is on every replica, and was received and acknowledged by
 /// each group that receives from its topic. The *final read* lists the contents of each replica at
@@ -50,7 +48,7 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
             report.unknown("no replica was read");
         }
     }
-    let trimmed = Trimmed::new(view);
+    let trimmed = Trimmed::new(view, expect.retention);
     let consumption = Consumption::new(view);
     let mut lost = 0;
     for send in &acknowledged {
@@ -58,14 +56,17 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
         if matches!(deletion, Some(Deletion::Expired | Deletion::Lost)) {
             continue;
         }
-        let may_be_trimmed = trimmed.may_include(send);
-        let not_stored = if may_be_trimmed || deletion.is_some() {
+        let is_trimmed = trimmed.includes(send);
+        let not_stored = if is_trimmed || deletion.is_some() {
             None
         } else {
             storage.describe_missing(view, send)
         };
-        let not_consumed = consumption.describe_unconsumed(send, may_be_trimmed);
-        let problems: Vec<String> = not_stored.into_iter().chain(not_consumed).collect();
+        let not_consumed = consumption.describe_unconsumed(send, is_trimmed);
+        let mut problems: Vec<String> = not_stored.into_iter().chain(not_consumed).collect();
+        if is_trimmed {
+            problems.extend(trimmed.describe_premature(send));
+        }
         if !problems.is_empty() {
             lost += 1;
             let at_ms = send.operation.ok_ns().map_or(0, ns_to_ms);
@@ -150,12 +151,12 @@ impl<'v> Consumption<'v> {
         Self { groups, view, dead_letters }
     }
 
-    /// Describes each group that has not finished consuming the message. With `may_be_trimmed`,
+    /// Describes each group that has not finished consuming the message. With `is_trimmed`,
     /// only groups that received the message are reported.
-    fn describe_unconsumed(&self, send: &SendOp<'_>, may_be_trimmed: bool) -> Vec<String> {
+    fn describe_unconsumed(&self, send: &SendOp<'_>, is_trimmed: bool) -> Vec<String> {
         let groups = self.groups.get(send.topic).into_iter().flatten();
         let missing = groups.filter_map(|group| {
-            if self.view.filters.get(group).is_some_and(|prefix| !send.value.starts_with(prefix)) {
+            if !self.view.is_subscribed(group, send) {
                 return None;
             }
             let chain = self.view.chains.get(&(*group, send.topic, send.value));
@@ -171,48 +172,10 @@ impl<'v> Consumption<'v> {
             } else if chain.is_some_and(|chain| !chain.deliveries.is_empty()) {
                 Some(format!("received and never acknowledged by group {group}"))
             } else {
-                (!may_be_trimmed).then(|| format!("never received by group {group}"))
+                (!is_trimmed).then(|| format!("never received by group {group}"))
             }
         });
         missing.collect()
-    }
-}
-
-/// The offsets that retention has deleted.
-struct Trimmed<'a> {
-    /// The highest observed `min_offset` of each queue, keyed by topic and queue ID.
-    queues: HashMap<(&'a str, u32), u64>,
-    topics: HashMap<&'a str, u64>,
-    positions: &'a Positions<'a>,
-}
-
-impl<'a> Trimmed<'a> {
-    fn new(view: &'a HistoryView<'a>) -> Self {
-        let mut trimmed =
-            Self { queues: HashMap::new(), topics: HashMap::new(), positions: view.positions() };
-        for event in view.events {
-            let Action::Trimmed { topic, queue_id, min_offset } = &event.action else { continue };
-            let queue = trimmed.queues.entry((topic, *queue_id)).or_default();
-            *queue = (*queue).max(*min_offset);
-            let topic_max = trimmed.topics.entry(topic).or_default();
-            *topic_max = (*topic_max).max(*min_offset);
-        }
-        trimmed
-    }
-
-    /// Returns whether retention may have deleted the message. A send acknowledgement has no queue
-    /// ID, so if the message was never observed in a queue, the highest `min_offset` of the topic
-    /// is used.
-    fn may_include(&self, send: &SendOp<'_>) -> bool {
-        let Some(highest_min_offset) = self.topics.get(send.topic) else { return false };
-        match (self.positions.get(&(send.topic, send.value)), send.offset) {
-            (Some((position, _)), _) => {
-                let min = self.queues.get(&(position.topic, position.queue_id));
-                min.is_some_and(|min| position.offset < *min)
-            }
-            (None, Some(offset)) => offset < *highest_min_offset,
-            (None, None) => true,
-        }
     }
 }
 
@@ -221,8 +184,8 @@ mod tests {
     use super::super::fixture::History;
     use super::super::{Verdict, Violation};
     use super::Checker::Lost;
-    use super::{Action, Checker, Deletion};
-    use crate::event::{Phase, RaftRole};
+    use super::{Checker, Deletion};
+    use crate::event::{Action, Phase, RaftRole};
 
     #[test]
     fn message_missing_on_one_replica_is_lost() {
@@ -284,33 +247,6 @@ mod tests {
         history.stored_in("%DLQ%g", "n1", 0, 0, "b").mark("end");
         let finding = history.check(Lost);
         assert_eq!(finding.verdict, Verdict::Pass, "{finding:?}");
-    }
-
-    #[test]
-    fn only_messages_below_min_offset_may_be_trimmed() {
-        let mut history = History::new();
-        history.sent_at("a", 0).sent_at("b", 1).sent_at("c", 2).trimmed(2);
-        history.mark("drained").stored("n1", 0, 9, "x").mark("end");
-        let finding = history.check(Lost);
-        assert_eq!(finding.violation_count, 1);
-        assert!(finding.violations[0].text.starts_with("c of topic t"));
-        // "b" was observed in queue 5, which was not trimmed, so it must still be stored.
-        let mut history = History::new();
-        history.sent_at("b", 1).trimmed(2).stored("n1", 5, 1, "b");
-        history.mark("drained").stored("n1", 0, 2, "x").mark("end");
-        assert_eq!(history.check(Lost).violation_count, 1);
-    }
-
-    #[test]
-    fn retention_must_not_delete_in_flight_messages() {
-        let mut history = History::new();
-        history.sent_at("a", 0).sent_at("b", 1).sent_at("c", 2).trimmed(3);
-        history.received("g", &[("a", 1), ("b", 1)], 10).acked("g", "a", 1);
-        history.mark("drained").stored("n1", 0, 9, "x").mark("end");
-        let finding = history.check(Lost);
-        assert_eq!(finding.violation_count, 1);
-        let text = &finding.violations[0].text;
-        assert!(text.ends_with("received and never acknowledged by group g"), "{text}");
     }
 
     #[test]

@@ -46,6 +46,7 @@ pub mod order;
 pub mod phantom;
 pub mod pull;
 pub mod replicas;
+mod retention;
 pub mod transactions;
 pub mod vacuity;
 mod view;
@@ -56,6 +57,7 @@ use serde::Serialize;
 pub(crate) use self::availability::write_gaps_ms;
 pub use self::expectations::{Checker, Expectations};
 pub(crate) use self::operation::Outcome;
+pub use self::retention::Retention;
 pub use self::view::HistoryView;
 use crate::event::{Action, Event};
 

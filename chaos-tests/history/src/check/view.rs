@@ -377,6 +377,12 @@ impl<'a> HistoryView<'a> {
             || self.windows.iter().any(|window| window.overlaps(from_ns, ok_ns))
     }
 
+    /// Returns whether `group` still exists, and its filter matches the message.
+    pub(super) fn is_subscribed(&self, group: &str, send: &SendOp<'_>) -> bool {
+        let matches = self.filters.get(group).is_none_or(|prefix| send.value.starts_with(prefix));
+        matches && !self.is_group_deleted(group)
+    }
+
     pub(super) fn positions(&self) -> &Positions<'a> {
         &self.positions
     }

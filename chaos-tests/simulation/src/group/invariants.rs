@@ -10,7 +10,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use raftmq_broker::FlushMode;
 use raftmq_env::{Disk, Process, trace};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::Reply;
@@ -66,8 +65,6 @@ struct Model {
     last_status: BTreeMap<u64, ObservedStatus>,
     /// The last reported volume id of each node, which identifies its data directory.
     volumes: BTreeMap<u64, String>,
-    /// Whether entries are flushed before they are acknowledged.
-    is_sync_flush: bool,
 }
 
 /// The log indexes before which trims may delete the messages of topics with the cluster's retention.
@@ -191,14 +188,6 @@ impl Model {
             ));
         }
     }
-
-    /// Removes the entries from `index` onwards.
-    fn truncate(&mut self, index: u64) {
-        self.committed.split_off(&index);
-        self.records.split_off(&index);
-        self.trims.split_off(&index);
-        self.stored.retain(|_, stored_at| *stored_at < index);
-    }
 }
 
 /// Returns the ids of the messages whose records a step of a move contains.
@@ -259,13 +248,11 @@ impl Checks {
             ms => ms,
         };
         let quorum = size as usize / 2 + 1;
-        let flushed = plan.flush == FlushMode::Sync;
         let model = Model {
             disks,
             quorum,
             retention_ms,
             has_small_disks: plan.has(Feature::SmallDisks),
-            is_sync_flush: flushed,
             ..Model::default()
         };
         Arc::new(Self { model: Mutex::new(model) })
@@ -352,11 +339,6 @@ impl Checks {
         self.model.lock().stored.get(message_id).copied()
     }
 
-    /// Returns whether acknowledged entries are guaranteed to be flushed on a quorum.
-    pub fn is_sync_flush(&self) -> bool {
-        self.model.lock().is_sync_flush
-    }
-
     /// Returns the number of committed entries that contain commands.
     pub fn committed_count(&self) -> usize {
         self.model.lock().committed.len()
@@ -391,13 +373,6 @@ impl Checks {
         }
         // A state hash of 0 means that the hash is unknown.
         let entry = Committed { state: if has_diverged { 0 } else { state }, ..entry };
-        // With asynchronous flushing, a power loss can drop an entry from all disks, and a later
-        // term then replaces it.
-        if !model.is_sync_flush
-            && model.committed.get(&index).is_some_and(|committed| committed.term < entry.term)
-        {
-            model.truncate(index);
-        }
         if let Some(before) = model.committed.get(&index) {
             let state = if before.state == 0 || has_diverged { before.state } else { state };
             if *before != (Committed { state, ..entry }) {
@@ -410,7 +385,7 @@ impl Checks {
         }
         let has_entry = |disk: &&Disk| log_file::is_durable(disk, position.term, index);
         let replicas = model.disks.iter().filter(has_entry).count();
-        if model.is_sync_flush && replicas < model.quorum {
+        if replicas < model.quorum {
             trace::violation(format_args!(
                 "entry {index} of term {} is committed but durable on only {replicas} disks; the \
                  quorum is {}",
@@ -486,7 +461,7 @@ impl Checks {
             let disk = &model.disks[number as usize - 1];
             for (index, term) in log_file::entries(disk) {
                 if let Some(entry) = model.committed.get(&index)
-                    && (entry.term > term || entry.term < term && model.is_sync_flush)
+                    && entry.term != term
                 {
                     trace::violation(format_args!(
                         "disk {number} has term {term} at index {index}, but term {} was committed",

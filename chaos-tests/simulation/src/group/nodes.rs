@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftmq_broker::simulation::SimulatedBroker;
-use raftmq_broker::{Config, FlushMode, Member, StartError, Tls};
+use raftmq_broker::{Config, Member, StartError, Tls};
 use raftmq_env::disk::FAILED_FLUSH;
 use raftmq_env::net::LinkQuality;
 use raftmq_env::{Disk, Process, draw, net, trace};
@@ -349,13 +349,7 @@ impl BrokerGroup {
                 net::set_power(self.host(node_id), false);
             }
             let mut state = PreCrashState {
-                // With asynchronous flushing, the group may lose the last entries, so a node is not
-                // required to keep them.
-                last_index: if self.plan.flush == FlushMode::Sync {
-                    log_file::last_index(&disk)
-                } else {
-                    None
-                },
+                last_index: log_file::last_index(&disk),
                 vote: votes::last_persisted(self.host(node_id)),
                 volume_id: self.checks.volume_id(self.host(node_id)),
                 loss: Loss::Nothing,
@@ -477,10 +471,6 @@ impl PreCrashState {
     }
 }
 
-/// Part of the error message with which a node exits when it has committed entries that the rest of
-/// the group lost.
-const LOST_ENTRIES: &str = "the broker group has lost entries";
-
 async fn start(
     group: Arc<BrokerGroup>,
     node_id: u64,
@@ -489,11 +479,9 @@ async fn start(
     process.set_open_files_max(group.plan.open_files_max);
     let config = config(&group, &process, node_id);
     let dying = process.clone();
-    let flush = group.plan.flush;
     let on_fatal = Arc::new(move |error: &std::io::Error| {
         let reason = error.to_string();
-        let is_lost = flush == FlushMode::Async && reason.contains(LOST_ENTRIES);
-        if !is_lost && !reason.contains(FAILED_FLUSH) {
+        if !reason.contains(FAILED_FLUSH) {
             trace::violation(format_args!("{dying:?} exited with a fatal error: {reason}"));
         }
         dying.kill(&format!("fatal error: {error}"));
@@ -535,7 +523,6 @@ pub fn config(group: &BrokerGroup, process: &Process, node_id: u64) -> Config {
             key: "node.key".into(),
             ca: Some("ca.crt".into()),
         },
-        flush: plan.flush,
         segment_bytes: plan.segment_bytes,
         // The cluster must ignore the retention of the other broker groups, even while one is the owner.
         retention: if group.name == FOUNDER { plan.retention } else { Duration::from_secs(1) },
@@ -555,9 +542,7 @@ pub fn config(group: &BrokerGroup, process: &Process, node_id: u64) -> Config {
 
 /// Checks the checkpoints and the status of a node for as long as it runs.
 async fn monitor(group: Arc<BrokerGroup>, process: Process, broker: Arc<SimulatedBroker>) {
-    if group.checks.is_sync_flush() {
-        checkpoints::watch(&broker);
-    }
+    checkpoints::watch(&broker);
     // Stagger the polls of different nodes.
     tokio::time::sleep(draw().micros(0, 50_000)).await;
     loop {

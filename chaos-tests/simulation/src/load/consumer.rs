@@ -104,10 +104,7 @@ impl Consumer {
         // The former source of a spread topic stops forwarding when it gets other queues of it.
         let is_valid =
             requested_at.elapsed() < RECEIPT_VALID && !self.client.is_spread() && !self.is_push;
-        if code == Some(Code::InvalidReceiptHandle)
-            && is_valid
-            && self.client.cluster.groups[0].checks.is_sync_flush()
-        {
+        if code == Some(Code::InvalidReceiptHandle) && is_valid {
             trace::violation(format_args!(
                 "the valid receipt handle of {} was rejected",
                 delivery.message_id

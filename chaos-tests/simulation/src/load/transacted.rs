@@ -160,6 +160,7 @@ impl Session {
             invisible: Duration::from_millis(RENEWAL_MS),
             attempt_hash: self.attempt_hash,
             one_per_message_group: false,
+            client_filters_tags: false,
             message_bytes_max: None,
             holder: Holder::Claim(self.owner.clone()),
         };

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::jms::{BoundGroup, BoundGroupDefinition, DurableSubscriptionDefinition};
-use super::value::{Millis, Size, Text, Types};
+use super::value::{Millis, Size, Text, Types, check_positive};
 use crate::Failure;
 use crate::topic::{Retention, TopicType, validate_new_name};
 
@@ -311,14 +311,6 @@ fn syntax_failure(error: &toml::de::Error, text: &str, source: &str) -> Failure 
         },
         None => failure,
     }
-}
-
-/// Rejects counts of 0, for which the admin API would select a default that the file does not show.
-pub fn check_positive<const N: usize>(counts: [(&str, u32); N]) -> Result<(), Failure> {
-    let zero = counts.into_iter().find(|(_, count)| *count == 0);
-    zero.map_or(Ok(()), |(key, _)| {
-        Err(Failure::usage(format!("{key} is 0; it must be at least 1")))
-    })
 }
 
 impl Default for TopicDefinition {

@@ -4,8 +4,7 @@
 use raftmq_proto::raftmq::{Backoff, Binding, ConsumerGroup, DestinationKind, GroupSettings};
 use serde::{Deserialize, Serialize};
 
-use super::file::check_positive;
-use super::value::Text;
+use super::value::{Text, check_positive};
 use crate::Failure;
 
 /// The settings of a consumer group that affect JMS consumers.

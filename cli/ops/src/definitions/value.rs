@@ -11,6 +11,14 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::topic::{Retention, TopicType, parse_permission};
 use crate::{Failure, parse};
 
+/// Rejects counts of 0, for which the admin API would select a default that the file does not show.
+pub fn check_positive<const N: usize>(counts: [(&str, u32); N]) -> Result<(), Failure> {
+    let zero = counts.into_iter().find(|(_, count)| *count == 0);
+    zero.map_or(Ok(()), |(key, _)| {
+        Err(Failure::usage(format!("{key} is 0; it must be at least 1")))
+    })
+}
+
 /// A value with a text form.
 pub trait Spelling: Sized {
     fn parse(text: &str) -> Result<Self, Failure>;

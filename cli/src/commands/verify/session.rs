@@ -16,11 +16,19 @@ use crate::{logging, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The time for which an available cluster must report no backlog before a missing message counts
+/// The time for which an available cluster must deliver nothing before a missing message counts
 /// as lost. It exceeds the longest delay and the invisible time of the workloads.
 const QUIET_TIME: Duration = Duration::from_secs(15);
 /// The size of the history at which the load ends. Retries add events during an outage.
 const EVENTS_MAX: usize = 2_000_000;
+
+/// The state of all consumers. While it stays the same, the cluster is available and delivers nothing.
+#[derive(PartialEq, Eq)]
+struct Progress {
+    lag: u64,
+    deliveries: usize,
+    failed_receives: usize,
+}
 
 pub struct Session<'a> {
     pub context: &'a Context,
@@ -81,7 +89,7 @@ impl Session<'_> {
         ));
     }
 
-    /// Waits until every message is consumed, or the cluster has no more. Stores each failure in `obstacle`.
+    /// Waits until every message is consumed, or the cluster delivers no more. Stores each failure in `obstacle`.
     async fn drain(&self, obstacle: &mut Failure) {
         while let Err(failure) = self.try_finish().await {
             *obstacle = failure;
@@ -92,20 +100,23 @@ impl Session<'_> {
     async fn try_finish(&self) -> Result<(), Failure> {
         let recorder = &self.context.recorder;
         let is_sending = !self.context.sending.is_empty();
-        self.check_no_backlog().await?;
+        let before = self.progress().await?;
         if is_sending {
             return Err(Failure::failed(
                 "sends, delayed messages or transactions are still pending",
             ));
         }
-        if self.has_missing_messages()? {
-            let failed_receives = recorder.counts().failed_receives;
+        if before.lag > 0 || self.has_missing_messages()? {
             let deadline = Instant::now() + QUIET_TIME;
             while Instant::now() < deadline {
                 sleep(POLL_INTERVAL).await;
-                self.check_no_backlog().await?;
-                if recorder.counts().failed_receives > failed_receives {
+                let now = self.progress().await?;
+                if now.failed_receives > before.failed_receives {
                     return Err(Failure::failed("messages are missing, and receive requests fail"));
+                }
+                if now != before {
+                    let text = format!("the consumers still have a lag of {}", before.lag);
+                    return Err(Failure::failed(text));
                 }
             }
         }
@@ -118,7 +129,9 @@ impl Session<'_> {
         Ok(())
     }
 
-    async fn check_no_backlog(&self) -> Result<(), Failure> {
+    /// Fails if a broker group is unavailable.
+    async fn progress(&self) -> Result<Progress, Failure> {
+        let mut lag = 0;
         for name in self.workloads.iter().flat_map(Workload::groups) {
             let request = wire::DescribeGroupRequest { name: name.clone(), local: false };
             let group = self.context.admin.call(request, rpc::DESCRIBE_GROUP).await?;
@@ -126,16 +139,12 @@ impl Session<'_> {
             if group.progress.is_empty() {
                 Failure::check_complete(&group.missing_broker_groups)?;
             }
-            let lag: u64 = group
-                .progress
-                .iter()
-                .map(|queue| queue.max_offset.saturating_sub(queue.commit_offset))
-                .sum();
-            if lag > 0 {
-                return Err(Failure::failed(format!("consumer group {name} has a lag of {lag}")));
+            for queue in &group.progress {
+                lag += queue.max_offset.saturating_sub(queue.commit_offset);
             }
         }
-        Ok(())
+        let Counts { deliveries, failed_receives, .. } = self.context.recorder.counts();
+        Ok(Progress { lag, deliveries, failed_receives })
     }
 
     /// Returns whether the checker would report a loss if the run ended now.

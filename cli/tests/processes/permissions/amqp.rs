@@ -12,14 +12,16 @@ pub enum Operation {
     Send,
     /// A send on a link without an address, for which only the message names the topic.
     Relay,
+    /// A transaction that sends.
+    Commit,
     Consume,
     Subscribe,
     Browse,
 }
 
 impl Operation {
-    pub const ALL: [Self; 5] =
-        [Self::Send, Self::Relay, Self::Consume, Self::Subscribe, Self::Browse];
+    pub const ALL: [Self; 6] =
+        [Self::Send, Self::Relay, Self::Commit, Self::Consume, Self::Subscribe, Self::Browse];
 
     /// Runs the operation on a new connection, and returns the outcome with the text of any error.
     pub async fn send(self, node: &Node, user: &str, topic: &str) -> (Outcome, String) {
@@ -42,6 +44,7 @@ impl Operation {
         match self {
             Self::Send => client.send(Some(topic), &message(topic, 0, b"x")).await,
             Self::Relay => client.send(None, &message(topic, 0, b"x")).await,
+            Self::Commit => client.commit(topic, &[message(topic, 0, b"x")]).await,
             Self::Consume => client.attach_reader(topic, Reader::Consumer).await,
             Self::Subscribe => client.attach_reader(topic, Reader::Subscriber).await,
             Self::Browse => {

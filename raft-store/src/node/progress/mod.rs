@@ -22,6 +22,7 @@ use raftmq_proto::raftmq as wire;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::leadership::is_backlog;
 use super::{Leadership, Member, leadership, match_index};
 use crate::latency::SLOW;
 use crate::network::probe::fetch_verified_status;
@@ -46,9 +47,6 @@ const SILENCE_ELECTION_TIMEOUTS: u32 = 3;
 /// The number of consecutive heartbeats at which the quorum must be missing. It gives a new or
 /// resumed leader the time to receive responses.
 const QUORUM_CHECKS: u32 = 5;
-/// The number of unapplied entries with which a node can still lead. One entry takes at most a few
-/// milliseconds to apply.
-const BACKLOG_ENTRIES_MAX: u64 = 100;
 /// The interval at which a slow leader looks for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -211,11 +209,6 @@ fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
     });
     let rank = |node_id: &NodeId| (!reports[node_id].is_demoted, match_index(&metrics, *node_id));
     reports.keys().copied().max_by_key(rank)
-}
-
-/// Returns whether a node that has applied the entry `applied` is too far behind `committed` to lead.
-pub(super) fn is_backlog(applied: u64, committed: u64) -> bool {
-    committed > applied + BACKLOG_ENTRIES_MAX
 }
 
 /// Returns a voter that has this leader's whole log and no backlog. A former slow leader is the last resort.

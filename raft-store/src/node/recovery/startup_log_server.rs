@@ -136,7 +136,6 @@ mod tests {
             client_address: String::new(),
             remoting_port: 0,
             listeners: Vec::new(),
-            flush: crate::FlushMode::Sync,
             segment_bytes: 1 << 20,
             heartbeat: Duration::ZERO,
             election: Default::default(),

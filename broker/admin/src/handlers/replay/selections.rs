@@ -120,7 +120,7 @@ impl History {
     /// Lists what the leader decided about the message in one queue of a pop.
     fn pop_queue(&mut self, key: Key, nonce: u64, pop: &wire::Pop, part: &wire::QueuePop) {
         let offset = self.positions[key.0].offset.get();
-        let context = PopContext::new(pop, nonce, self.time.get());
+        let context = PopContext::new(pop, nonce, self.time);
         let is_new = (part.from_offset..part.next_offset).contains(&offset);
         let is_named = [&part.again, &part.reread, &part.dropped]
             .iter()
@@ -275,9 +275,9 @@ impl History {
         } else {
             (Kind::Acked, Origin::Consumer)
         };
-        let time_ms = self.time.get();
+        let time = self.time;
         match self
-            .effect(&receipt, origin, |delivery| delivery.is_receipt_valid(receipt.nonce, time_ms))
+            .effect(&receipt, origin, |delivery| delivery.is_receipt_valid(receipt.nonce, time))
         {
             Effect::Applied(key, selection) => {
                 let attempt = selection.delivery.attempt();
@@ -294,9 +294,9 @@ impl History {
         if header.aborts {
             return;
         }
-        let time_ms = self.time.get();
+        let time = self.time;
         for receipt in &header.receipts {
-            let is_valid = |delivery: &Delivery| delivery.is_receipt_valid(receipt.nonce, time_ms);
+            let is_valid = |delivery: &Delivery| delivery.is_receipt_valid(receipt.nonce, time);
             match self.effect(receipt, Origin::Consumer, is_valid) {
                 Effect::Applied(key, selection) => {
                     let attempt = selection.delivery.attempt();
@@ -311,10 +311,8 @@ impl History {
     pub(super) fn dead_letter(&mut self, command: &wire::DeadLetter) {
         let receipt = command.receipt.unwrap_or_default();
         let origin = if command.exhausted { Origin::Leader } else { Origin::Consumer };
-        let time_ms = self.time.get();
-        match self
-            .effect(&receipt, origin, |delivery| delivery.should_dead_letter(command, time_ms))
-        {
+        let time = self.time;
+        match self.effect(&receipt, origin, |delivery| delivery.should_dead_letter(command, time)) {
             Effect::Applied(key, selection) => {
                 let attempt = selection.delivery.attempt();
                 self.finish(key, Kind::DeadLettered, attempt);
@@ -327,8 +325,8 @@ impl History {
     pub(super) fn change_invisible(&mut self, nonce: u64, change: &wire::ChangeInvisible) {
         let receipt = change.receipt.unwrap_or_default();
         let origin = if change.undelivered { Origin::Undelivered } else { Origin::Consumer };
-        let time_ms = self.time.get();
-        let changed = |delivery: &Delivery| delivery.change_invisible(change, nonce, time_ms);
+        let time = self.time;
+        let changed = |delivery: &Delivery| delivery.change_invisible(change, nonce, time);
         if let Effect::Applied(key, selection) =
             self.effect(&receipt, origin, |delivery| changed(delivery).is_some())
             && let Some(record) = changed(&selection.delivery)
@@ -341,9 +339,9 @@ impl History {
     }
 
     pub(super) fn release(&mut self, release: &wire::Release) {
-        let time_ms = self.time.get();
+        let time = self.time;
         for (receipt, has_failed) in release.outcomes() {
-            let is_valid = |delivery: &Delivery| delivery.is_receipt_valid(receipt.nonce, time_ms);
+            let is_valid = |delivery: &Delivery| delivery.is_receipt_valid(receipt.nonce, time);
             if let Effect::Applied(key, selection) =
                 self.effect(receipt, Origin::Consumer, is_valid)
                 && let Some(record) = selection.delivery.return_to_queue(has_failed)

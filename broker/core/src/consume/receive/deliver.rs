@@ -247,11 +247,11 @@ impl PopAttempt<'_> {
     /// Makes an undelivered message invisible for `time`. If `suspended` is set, the delivery does
     /// not count as an attempt.
     async fn change_invisible(&self, receipt: wire::Receipt, time: Duration, suspended: bool) {
-        let now_ms = self.node.log_time().get();
-        let visible_at_ms = now_ms + time.as_millis() as u64;
+        let now = self.node.log_time();
+        let visible_at = now + time.as_millis() as u64;
         let change = wire::ChangeInvisible {
             receipt: Some(receipt),
-            visible_at_ms,
+            visible_at_ms: visible_at.get(),
             suspended,
             undelivered: true,
         };

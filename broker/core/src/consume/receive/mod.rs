@@ -48,7 +48,7 @@ use crate::dispatch::{
 use crate::node::{Node, remote_consumers};
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError,
-    RequestName, Resources, TopicAccess, handle,
+    Resources, TopicAccess, handle,
 };
 use raftmq_filter::Filter;
 use raftmq_state::command::{self, Command};
@@ -88,6 +88,9 @@ pub struct Receive {
     /// continues with the next message of a response after one fails.
     #[serde(rename = "one_of_each_group")]
     pub one_per_message_group: bool,
+    /// Whether the client discards the messages whose tag it has not subscribed to.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub client_filters_tags: bool,
     /// The size in bytes of the largest record that the client accepts, if it has a limit. A body
     /// counts as uncompressed unless its codec is gzip. A larger message is never delivered, and is
     /// dead-lettered after its last attempt.
@@ -414,9 +417,7 @@ impl Receive {
             && self.check_lite_consumer(node, caller)? != Some(LiteSupport::ManyPerResponse);
         let retry_topic =
             if is_lite { None } else { state.topic(&names::retry_topic(&self.group)) };
-        // A remoting client discards the messages whose tag it has not subscribed to.
-        let checks_tags = matches!(caller.access.request, RequestName::Code(..))
-            && !self.filter.needs_properties();
+        let checks_tags = self.client_filters_tags && !self.filter.needs_properties();
         let fallback = group.settings().fallback_filter();
         Ok(ReceiveTarget {
             ids,

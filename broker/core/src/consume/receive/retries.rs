@@ -5,8 +5,7 @@
 //! changes to pop takes over its retries in two steps:
 //!
 //! 1. The leader *imports* each message that enters the retry topic: it records the message as an
-//!    expired delivery with the attempts that it has had. In place of the hash of a filter, the
-//!    delivery has the hash of the original topic, by which the state indexes it.
+//!    expired delivery with the attempts that it has had. Its [`Audience`] is its original topic.
 //! 2. A receive request pops the expired deliveries of its topic, before any other message.
 //!
 //! From the import on, acknowledgements, renewals and dead-lettering work as for any delivery. The
@@ -32,8 +31,8 @@ use crate::dispatch::{Dispatcher, FilterResults, IndexEntries, evaluate_all, is_
 use crate::node::Node;
 use crate::request::HandleError;
 use raftmq_state as state;
-use raftmq_state::command::{self, Command};
-use raftmq_state::{DeliveryStatus, IndexEntry, State};
+use raftmq_state::command::Command;
+use raftmq_state::{Audience, DeliveryStatus, IndexEntry, State};
 
 /// The only queue of a retry topic.
 const QUEUE: QueueId = QueueId(0);
@@ -54,11 +53,6 @@ const CANDIDATES_MAX: usize = 32;
 /// The time for which a retry waits for a member whose filter matches it. Any member gets it after
 /// that, because it has already passed a filter of the group.
 const FILTER_WAIT_MS: u64 = 120_000;
-
-/// Returns the value that identifies an original topic in the deliveries of its retries.
-fn origin_hash(topic: &str) -> u64 {
-    command::key_hash(topic)
-}
 
 /// An imported message that can be delivered now.
 struct Candidate {
@@ -94,26 +88,29 @@ impl PopAttempt<'_> {
         Box::pin(self.pop_retries(&dispatcher, ids, count)).await
     }
 
-    /// Returns the oldest deliverable retries of one original topic, with the hash of that topic.
-    fn candidates(&self, state: &State, ids: GroupTopic) -> Option<(u64, Vec<Candidate>)> {
+    /// Returns the oldest deliverable retries of one original topic, with their audience.
+    fn candidates(&self, state: &State, ids: GroupTopic) -> Option<(Audience, Vec<Candidate>)> {
         let cursor = state.consumer_states.get(&ids)?.cursor(QUEUE)?;
         let max_attempts = state.groups.get(&ids.group)?.settings().max_attempts();
-        let now_ms = self.node.log_time().get();
-        let hash = origin_hash(&self.receive.topic);
-        let origins = if ids == self.target.ids { 0..=u64::MAX } else { hash..=hash };
-        cursor.deadlines_by_filter.range(origins).find_map(|(origin, deadlines)| {
-            let expired = deadlines.range(..(now_ms + 1, QueueOffset(0))).take(SCANNED_MAX);
+        let now = self.node.log_time();
+        let own = Audience::of_original_topic(&self.receive.topic);
+        let audiences =
+            if ids == self.target.ids { Audience(0)..=Audience::MAX } else { own..=own };
+        cursor.deadlines_by_audience.range(audiences).find_map(|(audience, deadlines)| {
+            let expired = deadlines.range(..(now + 1, QueueOffset(0))).take(SCANNED_MAX);
             let deliverable = expired.filter(|(_, offset)| {
                 cursor.inflight.get(offset).is_some_and(|delivery| {
-                    DeliveryStatus::from_delivery(delivery, now_ms, max_attempts)
+                    DeliveryStatus::from_delivery(delivery, now, max_attempts)
                         == DeliveryStatus::Redeliverable
                 })
             });
-            let candidates = deliverable.take(CANDIDATES_MAX).map(|(visible_at_ms, offset)| {
-                Candidate { offset: *offset, is_overdue: now_ms - visible_at_ms >= FILTER_WAIT_MS }
-            });
+            let candidates =
+                deliverable.take(CANDIDATES_MAX).map(|(visible_at, offset)| Candidate {
+                    offset: *offset,
+                    is_overdue: now.ms_since(*visible_at) >= FILTER_WAIT_MS,
+                });
             let candidates: Vec<_> = candidates.collect();
-            (!candidates.is_empty()).then_some((*origin, candidates))
+            (!candidates.is_empty()).then_some((*audience, candidates))
         })
     }
 
@@ -128,7 +125,7 @@ impl PopAttempt<'_> {
         // A concurrent request would select the same messages.
         let Ok(permit) = dispatcher.index_read_permit.try_acquire() else { return Ok(Vec::new()) };
         let candidates = self.candidates(&node.state.read(), ids);
-        let Some((origin, candidates)) = candidates else { return Ok(Vec::new()) };
+        let Some((audience, candidates)) = candidates else { return Ok(Vec::new()) };
         let mut selected = self.select_retries(dispatcher, ids, candidates).await;
         selected.truncate(count);
         if selected.is_empty() {
@@ -138,13 +135,13 @@ impl PopAttempt<'_> {
             .response_permit
             .resize(selected.iter().map(|(_, entry)| entry.decoded_bytes()).sum());
         let again = selected.iter().map(|(offset, _)| offset.get()).collect();
-        let now_ms = node.log_time().get();
+        let now = node.log_time();
         let pop = Command::Pop(wire::Pop {
             group_id: ids.group.get(),
             topic_id: ids.topic.get(),
             queues: vec![wire::QueuePop { queue_id: QUEUE.get(), again, ..Default::default() }],
-            visible_at_ms: now_ms + receive.invisible.as_millis() as u64,
-            filter_hash: origin,
+            visible_at_ms: (now + receive.invisible.as_millis() as u64).get(),
+            filter_hash: audience.get(),
             ..receive.holder.new_pop(&caller.client_key)
         });
         let popped = self.granted(node.proposer.propose(&pop).await)?;
@@ -249,7 +246,7 @@ async fn import_batch(node: &Node, ids: GroupTopic) -> Option<BTreeSet<String>> 
         let first = crate::consume::offsets::advance_command(ids, queues, None);
         node.proposer.propose(&first).await.ok()?;
     }
-    let (offsets, max_attempts, now_ms) = {
+    let (offsets, max_attempts, now) = {
         let state = node.state.read();
         let max_attempts = state.groups.get(&ids.group)?.settings().max_attempts();
         (importable(&state, ids), max_attempts, node.log_time().get())
@@ -277,23 +274,26 @@ async fn import_batch(node: &Node, ids: GroupTopic) -> Option<BTreeSet<String>> 
             taken,
             ..Default::default()
         }],
-        visible_at_ms: now_ms,
+        visible_at_ms: now,
         ..Default::default()
     };
     let mut pops = Vec::new();
     let mut origins = BTreeSet::new();
     let mut from = start;
     for ((offset, _), message) in entries.iter().zip(read) {
-        let (filter_hash, imported_attempts) = match message {
+        let (audience, imported_attempts) = match message {
             Ok(message) => {
                 origins.insert(message.topic.clone());
-                (origin_hash(&message.topic), message.retries.clamp(1, max_attempts))
+                (
+                    Audience::of_original_topic(&message.topic),
+                    message.retries.clamp(1, max_attempts),
+                )
             }
             Err(ReadError::Remote(_)) => return None,
-            Err(_) => (0, max_attempts),
+            Err(_) => (Audience::default(), max_attempts),
         };
         let one = pop(from..*offset + 1, vec![offset.get()]);
-        pops.push(wire::Pop { filter_hash, imported_attempts, ..one });
+        pops.push(wire::Pop { filter_hash: audience.get(), imported_attempts, ..one });
         from = *offset + 1;
     }
     if pops.is_empty() {

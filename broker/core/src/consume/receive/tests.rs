@@ -56,6 +56,7 @@ pub(super) fn receive(count: usize) -> Receive {
         holder: Holder::Simple,
         attempt_hash: 0,
         one_per_message_group: false,
+        client_filters_tags: false,
         message_bytes_max: None,
     }
 }

@@ -318,7 +318,7 @@ impl QueueSelector {
         let idle = state.flat_map_in_steps(&idle, |state, (subscription, hash, client_id)| {
             let consumer = state.consumer_states.get(&ids)?;
             let has_inflight =
-                hash.is_some_and(|hash| consumer.has_inflight_for_filter(hash, state.time_ms));
+                hash.is_some_and(|hash| consumer.has_inflight_for_filter(hash, state.log_time));
             let is_subscribed = consumer.subscriptions.contains(subscription);
             is_subscribed.then(|| (subscription.clone(), has_inflight, client_id.clone()))
         });

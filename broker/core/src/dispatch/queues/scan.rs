@@ -6,7 +6,7 @@ use std::ops::Range;
 use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::time::LogTime;
-use raftmq_state::{Candidate, IndexEntry, QueueCursor};
+use raftmq_state::{Audience, Candidate, IndexEntry, QueueCursor};
 
 use super::context::SelectContext;
 use crate::dispatch::filter_eval::FilterMatch;
@@ -44,12 +44,12 @@ impl InflightCounts {
     ) -> Self {
         let reserved = next.distance_from(cursor.next_offset) as usize;
         let unconsumed = cursor.inflight.len() + reserved;
-        let deadlines = cursor.deadlines_by_filter.get(&filter_hash);
+        let deadlines = cursor.deadlines_by_audience.get(&Audience::of_filter(filter_hash));
         let filter_inflight = deadlines.map_or(0, BTreeSet::len) + reserved;
         // Stop counting early: there may be many expired deliveries, and every poll repeats this
         // while the limit is reached.
         let count_limit = (filter_inflight + 1).saturating_sub(INFLIGHT_MAX);
-        let future = (now.get() + 1, QueueOffset(0));
+        let future = (now + 1, QueueOffset(0));
         let expired = deadlines.map_or(0, |deadlines| {
             if count_limit <= INFLIGHT_MAX {
                 deadlines.range(..future).take(count_limit).count()

@@ -106,7 +106,7 @@ pub(super) struct Reservations {
     is_expired_turn: bool,
     /// The (expiry time, queue id, offset) at which the scan of expired deliveries resumes. It
     /// rotates for fairness.
-    pub(super) expired_from: (u64, QueueId, QueueOffset),
+    pub(super) expired_from: (LogTime, QueueId, QueueOffset),
     /// The earliest start of the next pass over the expired deliveries.
     next_pass_at: LogTime,
     /// The log index of the last offset reset that `queues` reflects.
@@ -198,12 +198,12 @@ impl Reservations {
         for stage in stages.by_ref() {
             match stage {
                 Stage::Retries => {
-                    let first = |time_ms| (time_ms, QueueId(0), QueueOffset(0));
-                    let due = first(1)..first(view.request.now.get() + 1);
+                    let first = |time| (time, QueueId(0), QueueOffset(0));
+                    let due = first(LogTime(1))..first(view.request.now + 1);
                     self.select_due(view, due, start, selection);
                 }
                 Stage::Returned(queue_id) => {
-                    let first = |queue_id| (0, queue_id, QueueOffset(0));
+                    let first = |queue_id| (LogTime(0), queue_id, QueueOffset(0));
                     let returned = first(queue_id)..first(queue_id.next());
                     only_others &= self.select_due(view, returned, start, selection);
                 }
@@ -249,14 +249,14 @@ impl Reservations {
     fn select_due(
         &self,
         view: &SelectContext<'_>,
-        mut range: Range<(u64, QueueId, QueueOffset)>,
+        mut range: Range<(LogTime, QueueId, QueueOffset)>,
         start: u64,
         selection: &mut Selection,
     ) -> bool {
         let mut only_others = true;
         loop {
             let due = view.state.due_in(range.clone(), EXPIRED_SCANNED_MAX);
-            let Some(&(time_ms, queue_id, offset)) = due.last() else { return only_others };
+            let Some(&(time, queue_id, offset)) = due.last() else { return only_others };
             let positions = due.iter().map(|key| (key.1, key.2));
             for candidate in view.state.candidates(view.state.omit_returned(positions, start)) {
                 if selection.should_stop(view.request) {
@@ -265,7 +265,7 @@ impl Reservations {
                 }
                 only_others &= self.select_expired_candidate(view, &candidate, selection);
             }
-            range.start = (time_ms, queue_id, offset + 1);
+            range.start = (time, queue_id, offset + 1);
         }
     }
 

@@ -1,4 +1,5 @@
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::time::LogTime;
 use raftmq_state::command::{NewMessage, Send};
 
 use super::*;
@@ -34,8 +35,8 @@ async fn oversized_log_keeps_only_the_messages_in_flight() {
     for command in commands.into_iter().chain((0..10).map(send)) {
         node.proposer.propose(&command).await.unwrap();
     }
-    deliver(&node, 0..4, "", node.log_time().get() - 31_000).await;
-    deliver(&node, 4..5, "", node.log_time().get()).await;
+    deliver(&node, 0..4, "", LogTime(node.log_time().get() - 31_000)).await;
+    deliver(&node, 4..5, "", node.log_time()).await;
     while run_round(&node).await == Some(Round::Paused) {}
     let first = node.state.read().topics[&TopicId(1)].queues[0].min;
     assert_eq!(first, QueueOffset(4), "a live consumer could still receive offset 4 again");

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::time::WallTime;
 use raftmq_proto::v2::TransactionResolution;
 use raftmq_state::command::{
     Command, NewMessage, Reference, Relocate, RelocatedRecord, Send, Visibility,
@@ -152,7 +153,7 @@ fn send(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comma
             record: record.into(),
             record_offset: 0,
             expansion_bytes: 0,
-            expires_ms: 0,
+            expires_at: WallTime(0),
             id_rule: Default::default(),
             deduplication_key: Default::default(),
         });

@@ -184,7 +184,7 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
     let view = state.view(&replica.store);
     check_sizes(&state, view);
     let trimmed_before = view.trimmed_before();
-    let next_due_ms = view.next_due_ms();
+    let next_due_ms = view.next_due_at().get();
     let read = |entry: &IndexEntry| {
         assert!(entry.log_index >= trimmed_before, "{entry:?} points into the trimmed log");
         replica.read(entry)
@@ -202,7 +202,7 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
                     record: read(entry),
                     tag: entry.tag_hash,
                     message_group: entry.message_group_hash,
-                    stored_ms: entry.stored_ms,
+                    stored_ms: entry.stored_at.get(),
                     dead_letter: entry.dead_letter,
                     recipient: entry.recipient.map(GroupId::get),
                 })
@@ -211,7 +211,7 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
         queues.collect()
     };
     let observed = ObservedState {
-        time_ms: view.time_ms(),
+        time_ms: view.log_time().get(),
         topics: view
             .topics()
             .into_iter()
@@ -307,7 +307,11 @@ fn consumer_state_from_replica(
     });
     ObservedConsumerState {
         queues: queues.collect(),
-        due: view.due,
+        due: view
+            .due
+            .iter()
+            .map(|&(time, queue_id, offset)| (time.get(), queue_id, offset))
+            .collect(),
         ready: view.ready,
         attempts: view.attempts,
         subscriptions: view.subscriptions,
