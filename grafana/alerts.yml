@@ -150,12 +150,13 @@ groups:
           sum by (cluster, consumer_group) (
             max by (cluster, broker_group, consumer_group, topic) (last_over_time(raftmq_consumer_retry_messages[1m]))
           )
-      # A failed delivery either still waits for its retry, or has been delivered again.
+      # A failed delivery still waits for its retry, has been delivered again, or is a dead letter.
       - record: raftmq:consumer_failures:increase5m
         expr: |
           sum by (cluster, consumer_group) (
             raftmq:consumer_retry_messages - (raftmq:consumer_retry_messages offset 5m or 0 * raftmq:consumer_retry_messages)
             or increase(rocketmq_messages_out_total{is_retry="true"}[5m])
+            or increase(rocketmq_send_to_dlq_messages_total[5m])
           )
       - alert: RaftmqConsumerFailing
         expr: |
@@ -174,11 +175,21 @@ groups:
           summary: "The lag of consumer group {{ $labels.consumer_group }} is growing: {{ $value }} messages."
           runbook_url: docs/runbooks/trends.md#raftmqconsumerlaggrowing
       - alert: RaftmqConsumerStuck
-        expr: max by (cluster, consumer_group) (rocketmq_consumer_lag_latency_milliseconds) > 3600e3
+        # A remoting consumer sends its failed messages back, so its oldest message stays only if a listener
+        # is blocked, or is orderly and keeps failing.
+        expr: |
+          max by (cluster, consumer_group) (
+            rocketmq_consumer_lag_latency_milliseconds > 3600e3
+            or (
+              rocketmq_consumer_lag_latency_milliseconds{is_retry="false"}
+              and delta(rocketmq_consumer_lag_latency_milliseconds[3m]) > 170e3
+              and on (cluster, consumer_group) rocketmq_consumer_connections{protocol_type="remoting"}
+            )
+          ) / 1000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Consumer group {{ $labels.consumer_group }} has not acknowledged its oldest message for an hour."
+          summary: "Consumer group {{ $labels.consumer_group }} has not acknowledged its oldest message for {{ $value | humanizeDuration }}."
           runbook_url: docs/runbooks/trends.md#raftmqconsumerstuck
       - alert: RaftmqGroupWithoutConsumers
         expr: |

@@ -224,6 +224,9 @@ tests:
       - {series: 'raftmq_consumer_retry_messages{cluster="c", broker_group="a", node="a-1", consumer_group="jms", topic="t", is_retry="false"}', values: '0x30'}
       - {series: 'rocketmq_messages_out_total{cluster="c", broker_group="a", node="a-1", consumer_group="jms", topic="t", is_retry="false"}', values: '0+60x30'}
       - {series: 'rocketmq_messages_out_total{cluster="c", broker_group="a", node="a-1", consumer_group="jms", topic="t", is_retry="true"}', values: '0x10 0+300x20'}
+      # This consumer has one attempt, so each failure is a dead letter.
+      - {series: 'rocketmq_messages_out_total{cluster="c", broker_group="a", node="a-1", consumer_group="once", topic="t", is_retry="false"}', values: '0+60x30'}
+      - {series: 'rocketmq_send_to_dlq_messages_total{cluster="c", broker_group="a", node="a-1", consumer_group="once", topic="t"}', values: '0x10 0+60x20'}
       # This consumer fails a tenth of its messages.
       - {series: 'raftmq_consumer_retry_messages{cluster="c", broker_group="a", node="a-1", consumer_group="sound", topic="t", is_retry="false"}', values: '0+3x30'}
       - {series: 'rocketmq_messages_out_total{cluster="c", broker_group="a", node="a-1", consumer_group="sound", topic="t", is_retry="false"}', values: '0+60x30'}
@@ -236,6 +239,10 @@ tests:
           - exp_labels: {severity: warning, cluster: c, consumer_group: classic}
             exp_annotations:
               summary: "Consumer group classic fails most of its messages."
+              runbook_url: docs/runbooks/trends.md#raftmqconsumerfailing
+          - exp_labels: {severity: warning, cluster: c, consumer_group: once}
+            exp_annotations:
+              summary: "Consumer group once fails most of its messages."
               runbook_url: docs/runbooks/trends.md#raftmqconsumerfailing
           - exp_labels: {severity: warning, cluster: c, consumer_group: jms}
             exp_annotations:
@@ -265,7 +272,22 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, consumer_group: g}
             exp_annotations:
-              summary: "Consumer group g has not acknowledged its oldest message for an hour."
+              summary: "Consumer group g has not acknowledged its oldest message for 1h 20m 0s."
+              runbook_url: docs/runbooks/trends.md#raftmqconsumerstuck
+  - interval: 1m
+    input_series:
+      # An orderly remoting consumer fails every message, and another one is slow.
+      - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", consumer_group="orderly", topic="t", is_retry="false"}', values: '0+60000x20'}
+      - {series: 'rocketmq_consumer_connections{cluster="c", consumer_group="orderly", protocol_type="remoting"}', values: '1x20'}
+      - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", consumer_group="slow", topic="t", is_retry="false"}', values: '0+40000x20'}
+      - {series: 'rocketmq_consumer_connections{cluster="c", consumer_group="slow", protocol_type="remoting"}', values: '1x20'}
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: RaftmqConsumerStuck
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, consumer_group: orderly}
+            exp_annotations:
+              summary: "Consumer group orderly has not acknowledged its oldest message for 9m 0s."
               runbook_url: docs/runbooks/trends.md#raftmqconsumerstuck
   - interval: 1m
     input_series:

@@ -14,7 +14,7 @@ use raftmq_core::service::Service;
 use raftmq_env::sync::Mutex;
 use raftmq_state::ApplyError;
 use raftmq_transport::{ConnectionInfo, RequestPermit};
-use tokio::time::timeout;
+use tokio::time::{Instant, interval_at, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -40,6 +40,8 @@ const PENDING_BYTES_MAX: usize = 4 << 20;
 const LINK_BYTES: usize = 12 << 10;
 /// The step in which a connection's buffers and links are charged. The connection limit covers the first.
 const CHARGE_STEP_BYTES: usize = 64 << 10;
+/// The interval at which a connection registers its client again. The leader forgets a follower's client after 75 s.
+const REGISTRATION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Serves an AMQP connection from its protocol header on, until it closes or `stop` is cancelled.
 pub fn serve_connection(
@@ -163,6 +165,8 @@ impl Router {
     ) -> io::Result<()> {
         let client = &registration.client;
         let mut eviction = pin!(wait_for_eviction(registration, stop));
+        let mut renewals =
+            interval_at(Instant::now() + REGISTRATION_INTERVAL, REGISTRATION_INTERVAL);
         loop {
             while let Some(event) = socket.next_event() {
                 self.route(event);
@@ -182,6 +186,7 @@ impl Router {
                     self.end_consumers(Ending::Evicted);
                     client.endpoint.close(error);
                 }
+                _ = renewals.tick() => _ = client.register(),
                 () = client.operations.wait(), if self.is_paused => self.is_paused = false,
                 exchanged = socket.exchange(!self.is_paused) => exchanged?,
                 () = client.endpoint.changed.notified() => (),

@@ -318,6 +318,19 @@ fn check_all_views(name_server: &Cluster, nodes: &[&Cluster], placement: &str) {
     assert!(topics("topic list --all").contains(names::RETRY_PREFIX));
 }
 
+#[tokio::test]
+async fn follower_keeps_reporting_its_jms_consumer_to_the_leader() {
+    let cluster = Cluster::start(3);
+    cluster.ok("topic create jobs");
+    let follower = cluster.nodes[(cluster.leader() + 1) % 3].client();
+    let mut client = amqp_client::Client::connect(&follower, None).await.unwrap();
+    client.attach_reader("jobs", Reader::Consumer).await.unwrap();
+    let line = format!("group describe {}", names::queue_group("jobs"));
+    let silence_ms = || cluster.ok(&line)["clients"][0]["last_seen_ms_ago"].as_u64();
+    eventually("the first report is old", || silence_ms().filter(|ms| *ms > 10_000));
+    eventually("the follower reports again", || silence_ms().filter(|ms| *ms < 10_000));
+}
+
 #[test]
 fn all_views_of_the_lag_agree_in_one_broker_group() {
     let BrokerGroups { name_servers, a, .. } = &BrokerGroups::start();

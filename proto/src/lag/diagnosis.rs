@@ -53,6 +53,7 @@ impl Samples {
             .or_else(|| case.restriction())
             .or_else(|| case.absence())
             .or_else(|| case.throttling())
+            .or_else(|| case.dead_letters())
             .or_else(|| case.failures())
             .or_else(|| case.no_backlog())
             .or_else(|| case.obstruction())
@@ -234,12 +235,31 @@ impl<'a> Case<'a> {
         ))
     }
 
+    /// Checks whether most messages leave the lag as dead letters, which happens at once without a backoff.
+    fn dead_letters(&self) -> Option<LagDiagnosis> {
+        let Samples { before, after, interval } = self.samples;
+        let count = after.dead_lettered_count.saturating_sub(before.dead_lettered_count);
+        let cause = format!(
+            "{} dead-lettered in {}: consumers fail to process messages; check their logs",
+            counted(count, "message was", "messages were"),
+            text::duration(*interval)
+        );
+        let is_most = count as f64 * 2.0 > self.rates.consumed * interval.as_secs_f64();
+        is_most.then(|| problem(cause, format!("raftmq dlq peek {}", shell_quote(&self.name))))
+    }
+
     /// Checks whether failed messages are the lag, or are added to it faster than anything else.
     fn failures(&self) -> Option<LagDiagnosis> {
-        let Self { lag, rates, .. } = self;
-        let is_main_cause = lag.retry_count > lag.inflight_count + lag.ready_count
-            || lag.queueing_ms < self.recent_ms
-            || rates.failed * 2.0 > rates.consumed;
+        let Self { lag, rates, name, .. } = self;
+        let is_current = lag.queueing_ms < self.recent_ms;
+        let fails_most = rates.failed * 2.0 > rates.consumed;
+        let are_few = lag.retry_count as f64 <= rates.consumed * self.recent_ms as f64 / 1000.0;
+        if lag.retry_count > 0 && is_current && are_few && !fails_most {
+            let waiting = counted(lag.retry_count, "message waits", "messages wait");
+            return Some(self.healthy(format!("{name} is not behind, but {waiting} for a retry")));
+        }
+        let is_main_cause =
+            lag.retry_count > lag.inflight_count + lag.ready_count || is_current || fails_most;
         if lag.retry_count > 0 && is_main_cause {
             let cause = format!(
                 "{} for a retry: consumers fail to process messages; check their logs",
@@ -530,6 +550,23 @@ mod tests {
         assert_eq!(found.cause, "no consumer of readers is running: start one");
         let found = diagnose_after(|group| *group = DescribeGroupResponse::default());
         assert!(found.cause.contains("start one"), "{found:?}");
+    }
+
+    #[test]
+    fn failures_count_only_if_they_are_frequent() {
+        let retrying = |retry_count| {
+            let mut samples = recorded();
+            samples.before.progress = vec![QueueProgress { retry_count, ..queue(1000, [0; 4]) }];
+            samples.after.progress = vec![QueueProgress { retry_count, ..queue(1100, [0; 4]) }];
+            samples
+        };
+        assert!(retrying(20).diagnose().is_healthy);
+        assert!(retrying(2000).diagnose().cause.starts_with("2000 messages wait for a retry"));
+        let mut samples = retrying(0);
+        samples.after.dead_lettered_count = 2;
+        assert!(samples.diagnose().is_healthy);
+        samples.after.dead_lettered_count = 90;
+        assert!(samples.diagnose().cause.starts_with("90 messages were dead-lettered in 2"));
     }
 
     #[test]

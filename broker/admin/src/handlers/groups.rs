@@ -407,8 +407,11 @@ pub async fn describe(
     let unreadable = || if has_remote_backlog { node.raft.tier_read_failure() } else { None };
     let block_reason =
         node.disk_budget.delivery_block_reason().or_else(unreadable).unwrap_or_default();
+    let dead_lettered_count = (node.state.read().topic(&names::dead_letter_topic(name)))
+        .map_or(0, |topic| topic.queues.iter().map(|queue| queue.max.get()).sum());
     Ok(wire::DescribeGroupResponse {
         group,
+        dead_lettered_count,
         total: Some(wire::ConsumerLag::total(&progress)),
         progress,
         clients,

@@ -321,6 +321,7 @@ pub(super) fn group(
         sum.filters.extend(part.filters);
         sum.expired.extend(part.expired);
         sum.unreadable_topics.extend(part.unreadable_topics);
+        sum.dead_lettered_count += part.dead_lettered_count;
         first_text(&mut sum.block_reason, part.block_reason);
     });
     merged.progress.sort_by(|left, right| left.topic.cmp(&right.topic));
