@@ -38,8 +38,9 @@ WRONG = [
     ({"external": {"access": "nodePorts", "domain": "a"}, "brokerGroups": {"broker-b": {}}}, "have the same node ports"),
     ({"broker": {"storage": {"size": "10"}}}, SCHEMA),
     ({"namesrv": {"env": {"RAFTMQ_ALLOW_PLAINTEXT": "all"}}}, "use the values under security"),
-    ({"pod": {"labels": {"app.kubernetes.io/name": "x"}}}, "is set by the chart"),
-    ({"pod": {"serviceAccountName": "x"}, "serviceAccount": {"annotations": {"a": "b"}}}, "has no effect"),
+    ({"commonLabels": {"app.kubernetes.io/name": "x"}}, "is set by the chart"),
+    ({"namesrv": {"podTemplate": {"metadata": {"labels": {COMPONENT: "x"}}}}}, "is set by the chart"),
+    ({"broker": {"podTemplate": {"nodeSelector": {}}}}, SCHEMA),
     ({"definitions": {"file": "definitions.toml"}}, "use --set-file"),
     ({"definitions": {"file": "[topics.t]", "existingConfigMap": "x"}}, "not both"),
     ({"backup": {"enabled": True}}, "is not on a volume"),
@@ -48,34 +49,51 @@ WRONG = [
     ({"ingress": {"enabled": True, "host": "a"}, "security": {"users": False}}, "requires security.users"),
     ({"ingress": {"enabled": True, "host": "a"}, "networkPolicy": {"metrics": [{}]}}, "would block the ingress"),
 ]
-EXTRAS = {
-    "env": {"RUST_LOG": "debug", "KEY": {"secretKeyRef": {"name": "keys", "key": "key"}}},
-    "extraVolumes": [{"name": "extra", "emptyDir": {}}],
-    "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
+ENV = {"RUST_LOG": "debug", "KEY": {"secretKeyRef": {"name": "keys", "key": "key"}}}
+POD_FIELDS = {
+    "imagePullSecrets": [{"name": "registry"}],
+    "tolerations": [{"key": "mq", "operator": "Exists"}],
+    "initContainers": [{"name": "agent", "image": "agent", "restartPolicy": "Always"}],
 }
+NODE_AFFINITY = {
+    "requiredDuringSchedulingIgnoredDuringExecution": {
+        "nodeSelectorTerms": [{"matchExpressions": [{"key": "pool", "operator": "Exists"}]}]
+    }
+}
+VOLUME, MOUNT = {"name": "extra", "emptyDir": {}}, {"name": "extra", "mountPath": "/extra"}
+
+
+def extras(container):
+    containers = [{"name": container, "volumeMounts": [MOUNT]}, {"name": "sidecar", "image": "sidecar"}]
+    spec = {**POD_FIELDS, "affinity": {"nodeAffinity": NODE_AFFINITY}, "volumes": [VOLUME], "containers": containers}
+    return {"env": ENV, "podTemplate": {"metadata": {"annotations": {"example.com/team": "mq"}}, "spec": spec}}
+
+
 CONTROLLER = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "ingress"}}}
 # Used together with prod.yaml.
 ALL_OPTIONS = {
-    "image": {"repository": "registry.example.com:5000/raftmq", "tag": "1.2.3", "pullPolicy": "Always"},
-    "brokerGroups": {"broker-b": {"storage": {"size": "1Ti"}, "env": {"RAFTMQ_SEGMENT_SIZE": "256Mi"}}},
-    "broker": EXTRAS,
-    "namesrv": {"replicas": 3, **EXTRAS},
+    "enabled": True,
+    "global": {"imageRegistry": "registry.example.com:5000"},
+    "image": {"tag": "1.2.3", "pullPolicy": "Always"},
+    "commonLabels": {"team": "mq"},
+    "extraObjects": [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "{{ .Release.Name }}-extra"}}],
+    "brokerGroups": {
+        "broker-b": {
+            "storage": {"size": "1Ti"},
+            "env": {"RAFTMQ_SEGMENT_SIZE": "256Mi"},
+            "podTemplate": {"spec": {"containers": [{"name": "broker", "livenessProbe": {"periodSeconds": 99}}]}},
+        }
+    },
+    "broker": extras("broker"),
+    "namesrv": {"replicas": 3, **extras("namesrv")},
     "security": {"existingSecret": "certificates"},
     "objectStore": {"existingSecret": "bucket"},
     "serviceAccount": {"annotations": {"example.com/role": "bucket"}},
-    "definitions": {"file": "[topics.orders]\n", "existingSecret": "users", "extraArgs": ["--execute"], **EXTRAS},
-    "backup": {"enabled": True, "existingClaim": "backups", "keepLast": 7, "keepWithin": "30d", **EXTRAS},
+    "definitions": {"file": "[topics.orders]\n", "existingSecret": "users", "extraArgs": ["--execute"], **extras("apply")},
+    "backup": {"enabled": True, "existingClaim": "backups", "keepLast": 7, "keepWithin": "30d", **extras("backup")},
     "ingress": {"enabled": True, "className": "nginx", "host": "mq.example.com", "tlsSecret": "console"},
     "networkPolicy": {"console": [CONTROLLER]},
     "monitoring": {"runbookUrl": "https://wiki.example.com/runbooks", "labels": {"release": "prometheus"}},
-    "pod": {
-        "annotations": {"example.com/team": "mq"},
-        "labels": {"team": "mq"},
-        "imagePullSecrets": [{"name": "registry"}],
-        "nodeSelector": {"pool": "mq"},
-        "tolerations": [{"key": "mq", "operator": "Exists"}],
-        "priorityClassName": "high",
-    },
 }
 
 
@@ -146,9 +164,10 @@ def check_defaults(rendered):
         (container,) = pod["spec"]["containers"]
         require(container["image"] == f"raftmq:{version}", f"set appVersion in Chart.yaml to {version}")
         require("RAFTMQ_RETENTION_SIZE" not in variables(pod), f"{name} would delete unconsumed messages by size")
-    existing = objects(render("--set=pod.serviceAccountName=mq"))
-    require(all(kind != "ServiceAccount" for kind, _ in existing), "the chart creates an unused service account")
-    require({it["spec"]["serviceAccountName"] for it in pods(existing).values()} == {"mq"}, "pod.serviceAccountName is ignored")
+    for option, prefix in (("nameOverride=mq", "shop-mq"), ("fullnameOverride=mq", "mq")):
+        renamed = render(f"--set={option},security.issuer.name=ca", release="shop")
+        require(all(name.startswith(prefix) for _, name in objects(renamed)), f"an object ignores {option}")
+        require(not re.search(r"shop-(?!mq)", renamed), f"a reference ignores {option}")
     removed = objects(render("--set=brokerGroups.broker-b=null,broker.env.RUST_LOG=null"))
     for (kind, name), it in rendered.items():
         # The name of the Job depends on how the values are written.
@@ -169,33 +188,36 @@ def check_defaults(rendered):
 def check_options(rendered):
     """`rendered` has the objects for ALL_OPTIONS."""
     standard = {"name": "raftmq", "instance": "raftmq", "version": "1.2.3", "managed-by": "Helm"}
+    require(rendered.pop(("ConfigMap", "raftmq-extra"), None), "extraObjects is ignored")
     for it in [*rendered.values(), *pods(rendered).values()]:
         labels = it["metadata"].get("labels", {})
+        require(labels.get("team") == "mq", f"{it['metadata']} ignores commonLabels")
         require(all(labels.get(f"app.kubernetes.io/{key}") == value for key, value in standard.items()), f"{it['metadata']} lacks a standard label")
 
     for name, pod in pods(rendered).items():
         spec, env, component = pod["spec"], variables(pod), pod["metadata"]["labels"][COMPONENT]
-        (container,) = spec["containers"]
+        container, sidecar = spec["containers"]
         require(container["image"] == "registry.example.com:5000/raftmq:1.2.3", f"{name} ignores the image")
         require(len(env) == len(container["env"]), f"{name} sets a variable twice")
         require(spec["enableServiceLinks"] is False, f"{name} would get unknown RAFTMQ_ variables")
         require("RAFTMQ_ADMIN" not in env, f"{name} must need only the address of the name servers")
-        for field, value in ALL_OPTIONS["pod"].items():
-            applied = value.items() <= pod["metadata"][field].items() if field in ("annotations", "labels") else spec[field] == value
-            require(applied, f"{name} ignores pod.{field}")
+        require(POD_FIELDS.items() <= spec.items() and sidecar["name"] == "sidecar", f"{name} ignores its podTemplate")
+        require(VOLUME in spec["volumes"] and MOUNT in container["volumeMounts"], f"{name} lacks the extra volume")
+        require("example.com/team" in pod["metadata"]["annotations"], f"{name} lacks the extra annotation")
+        is_spread = "podAntiAffinity" in spec["affinity"]
+        require("nodeAffinity" in spec["affinity"] and is_spread == (component in ("broker", "namesrv")), f"{name} has the wrong affinity")
         require("certificates" in json.dumps(spec["volumes"]), f"{name} ignores security.existingSecret")
         account = rendered["ServiceAccount", spec["serviceAccountName"]]["metadata"]
         require(("annotations" in account) == (component != "namesrv"), f"{name} has the wrong cloud identity")
         has_bucket = {"secretRef": {"name": "bucket", "optional": False}} in container["envFrom"]
         require(has_bucket == (component in ("broker", "backup")), f"{name} has the wrong object store credentials")
         if component != "test":
-            require(EXTRAS["env"].items() <= env.items(), f"{name} ignores env")
-            require(EXTRAS["extraVolumes"][0] in spec["volumes"], f"{name} ignores extraVolumes")
-            require(EXTRAS["extraVolumeMounts"][0] in container["volumeMounts"], f"{name} ignores extraVolumeMounts")
+            require(ENV.items() <= env.items(), f"{name} ignores env")
         if component == "broker":
             hosts = [address.partition(":")[0] for address in env["RAFTMQ_NAME_SERVERS"].split(",")]
             require(len(hosts) == 3 and all(("Service", host) in rendered for host in hosts), f"{name} ignores namesrv.replicas")
             require(("RAFTMQ_SEGMENT_SIZE" in env) == (name == "raftmq-broker-b"), f"{name} has the settings of another broker group")
+            require((container["livenessProbe"]["periodSeconds"] == 99) == (name == "raftmq-broker-b"), f"{name} has the wrong podTemplate")
 
     for rules in rendered["PrometheusRule", "raftmq"]["spec"]["groups"]:
         for rule in filter(lambda rule: "alert" in rule, rules["rules"]):

@@ -87,7 +87,7 @@ struct Cli {
 /// of its `Args` struct.
 #[derive(Subcommand)]
 enum Command {
-    Dev(commands::dev::DevArgs),
+    Dev(Box<commands::dev::DevArgs>),
     Namesrv(commands::namesrv::NamesrvArgs),
     Broker(Box<commands::broker::BrokerArgs>),
     /// Create, update, list, describe and delete topics.
@@ -187,6 +187,9 @@ fn main() -> ExitCode {
         logging::init(cli.log_format, logging::COMMAND_FILTER, logging::escaped_stderr());
     }
     variables::warn_about_unknown(Cli::command);
+    if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+        output::keep_rows_whole();
+    }
     let code = match run(cli.command, cli.profile) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => exit::report(&failure),
@@ -208,7 +211,7 @@ async fn run(command: Command, profile: Option<String>) -> Result<(), Failure> {
 
 async fn dispatch(command: Command) -> Result<(), Failure> {
     match command {
-        Command::Dev(args) => Box::pin(commands::dev::run(args)).await,
+        Command::Dev(args) => Box::pin(commands::dev::run(*args)).await,
         Command::Namesrv(args) => Box::pin(commands::namesrv::run(args)).await,
         Command::Broker(args) => Box::pin(commands::broker::run(*args)).await,
         Command::Topic(args) => args.run(commands::topic::run).await,

@@ -7,6 +7,9 @@
 #   RocketMQ 5 clients  127.0.0.1:8081        console     http://127.0.0.1:8184
 #   RocketMQ 4 clients  127.0.0.1:9876        Grafana     http://127.0.0.1:3000
 #   JMS, AMQP 1.0       127.0.0.1:5672        Prometheus  http://127.0.0.1:9090
+#
+# Ports 5672 and 8184 belong to broker-1. To survive its failure, a JMS client lists ports 8181, 8281
+# and 8381 in a failover URI. The other brokers serve the console on ports 8284 and 8384.
 name: raftmq
 
 x-raftmq: &raftmq
@@ -18,9 +21,15 @@ x-raftmq: &raftmq
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
 
-x-broker: &broker
+x-server: &server
   <<: *raftmq
   network_mode: service:network
+  # A restart of `network` creates a new namespace, which the servers must join.
+  depends_on:
+    network: {condition: service_started, restart: true}
+
+x-broker: &broker
+  <<: *server
   command: [broker]
   stop_grace_period: 30s
   healthcheck:
@@ -60,8 +69,7 @@ services:
       - 127.0.0.1:10931:10931 # remoting clients
 
   namesrv:
-    <<: *raftmq
-    network_mode: service:network
+    <<: *server
     command: [namesrv]
     environment:
       RAFTMQ_LISTEN: 0.0.0.0:8081

@@ -1,7 +1,16 @@
 # All supported values. values.schema.json rejects any other key. profiles/ has complete examples.
 
+# Objects are named after the release. `nameOverride` is appended to that name, and becomes the label
+# app.kubernetes.io/name. `fullnameOverride` replaces the whole name. Neither can change after the installation.
+nameOverride: ""
+fullnameOverride: ""
+# Labels for all objects and pods.
+commonLabels: {}
+# Further objects to install. Each is a map or a string, and may contain Helm template actions.
+extraObjects: []
+
 image:
-  # No image is published. Build deploy/Dockerfile, and push the image to your own registry.
+  # No image is published yet, so push yours to your own registry. `global.imageRegistry` is prepended if it is set.
   repository: raftmq
   # Empty selects the chart's appVersion.
   tag: ""
@@ -52,9 +61,9 @@ broker:
   #   HTTPS_PROXY: {secretKeyRef: {name: proxy, key: url}}
   # A change restarts the brokers. Put cluster-wide settings, such as the retention, into `definitions`.
   env: {}
-  # Additional volumes of the pods and their mounts, in Kubernetes syntax.
-  extraVolumes: []
-  extraVolumeMounts: []
+  # A pod template that is merged over the generated one, for placement, sidecars, volumes, pull secrets
+  # and so on. The container is called `broker`. See "Pod templates" in docs/reference/chart.md.
+  podTemplate: {}
   # The first two digits of the node ports if external.access is nodePorts: 30, 31 or 32. Each
   # broker group needs a different value.
   nodePorts: 30
@@ -70,8 +79,7 @@ namesrv:
     limits: {memory: 256Mi}
   # As in `broker`.
   env: {}
-  extraVolumes: []
-  extraVolumeMounts: []
+  podTemplate: {}
 
 # The placement of a broker group's nodes, and of the name servers:
 #   hosts       on different machines, and in different zones if possible
@@ -101,7 +109,7 @@ objectStore:
   existingSecret: ""
 
 # The chart creates one service account for brokers and jobs, and another for name servers. To use
-# an existing account for all pods instead, set pod.serviceAccountName.
+# an existing account instead, set spec.serviceAccountName in each podTemplate.
 serviceAccount:
   # Annotations for the account of brokers and jobs, such as a cloud identity for a bucket.
   annotations: {}
@@ -122,8 +130,7 @@ definitions:
     limits: {memory: 256Mi}
   # As in `broker`. The variables are available to `secret_key_env`.
   env: {}
-  extraVolumes: []
-  extraVolumeMounts: []
+  podTemplate: {}
 
 # A CronJob that backs up all broker groups with `raftmq backup create`.
 backup:
@@ -147,8 +154,7 @@ backup:
     limits: {memory: 1Gi}
   # As in `broker`.
   env: {}
-  extraVolumes: []
-  extraVolumeMounts: []
+  podTemplate: {}
 
 # Access for clients outside Kubernetes. See "From outside the cluster" in docs/guides/kubernetes.md.
 external:
@@ -169,11 +175,9 @@ ingress:
   host: ""
   # The Secret with the certificate for `host`. Empty selects the controller's default certificate.
   tlsSecret: ""
-  # The controller must connect with HTTPS, and keep each browser on one node. These annotations
-  # configure ingress-nginx to do so.
-  annotations:
-    nginx.ingress.kubernetes.io/backend-protocol: HTTPS
-    nginx.ingress.kubernetes.io/affinity: cookie
+  # The controller must connect with HTTPS, and keep each browser on one node. Set the annotations with
+  # which your controller does so.
+  annotations: {}
   # For controllers that read such options from the Service.
   serviceAnnotations: {}
 
@@ -197,13 +201,3 @@ monitoring:
   runbookUrl: ""
   # The labels by which Prometheus selects these resources, such as {release: prometheus}.
   labels: {}
-
-# Settings for all pods.
-pod:
-  annotations: {}
-  labels: {}
-  serviceAccountName: ""
-  imagePullSecrets: []
-  nodeSelector: {}
-  tolerations: []
-  priorityClassName: ""

@@ -756,7 +756,7 @@ impl RouteTable {
         }
         match (self.no_route(topic, now), self.creator(now)) {
             (NoRoute::UnknownTopic, Some(creator)) if names::validate_new_topic(topic).is_ok() => {
-                to_items(creator, &route::auto_created_topic(topic))
+                to_items(creator, &route::first_use_topic(topic, creator.auto_creates_mixed_topics))
             }
             (reason, _) => Err(reason),
         }

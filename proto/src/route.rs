@@ -143,6 +143,19 @@ pub fn auto_created_topic(name: &str) -> RouteTopic {
     }
 }
 
+/// The message types of a mixed topic, which behaves like a topic of RocketMQ 4.
+pub const MIXED_TYPES: [MessageType; 4] =
+    [MessageType::Normal, MessageType::Fifo, MessageType::Delay, MessageType::Transaction];
+
+/// Like [`auto_created_topic`], in a broker group that may create mixed topics.
+pub fn first_use_topic(name: &str, is_mixed: bool) -> RouteTopic {
+    let mut topic = auto_created_topic(name);
+    if is_mixed && !names::is_broker_managed_topic(name) {
+        topic.message_types = MIXED_TYPES.map(i32::from).into();
+    }
+    topic
+}
+
 /// Returns the queues of `topic` for a producer or simple consumer, starting with the leader's
 /// queues.
 ///

@@ -47,14 +47,17 @@ const PAGES = [
 /** Returns the page that shows more about a problem. */
 export const problemPage = ({ kind, subject }) => PAGES.find(([kinds]) => kinds.test(kind))?.[1](subject) ?? '#/nodes';
 
+/** Links to the runbook that the broker serves. The text fragment scrolls to the heading of the problem. */
+const runbookLink = (kind) => h('a', { href: `console/problems.md#:~:text=%23%23%20${kind.toLowerCase()}`, target: '_blank', rel: 'noopener' }, t('Runbook'));
+
 /** Lists the `problems` of the overview. With `linked`, each one leads to the page that shows more. */
 export const problemList = (problems, { linked = false } = {}) => problems.length > 0 && h('ul', { class: 'problems' }, problems.map((problem) => {
-  const { severity, kind, subject, summary, remedy, runbook } = problem;
+  const { severity, kind, subject, summary, remedy } = problem;
   // The title of NO_LEADER is "No leader". A user who cannot see the cluster gets no summary or remedy.
   const title = t(kind[0] + kind.slice(1).toLowerCase().replaceAll('_', ' '));
   return h('li', {}, h(linked ? 'a' : 'div', { href: linked && problemPage(problem) },
     badge(...SEVERITIES[severity]),
     h('span', { class: 'grow' }, h('strong', {}, `${title}: ${subject}`), ' ', h('span', { class: 'muted' }, prose(summary)),
-      remedy && h('span', { class: 'subtext' }, t('Remedy:'), ' ', prose(remedy), ' (', h('code', {}, runbook), ')')),
+      remedy && h('span', { class: 'subtext' }, t('Remedy:'), ' ', prose(remedy), !linked && [' ', runbookLink(kind)])),
     linked && icon('chevron-right')));
 }));

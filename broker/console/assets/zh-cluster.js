@@ -179,4 +179,5 @@ export default {
   'Missing topic': '主题不存在',
   'Missing consumer group': '消费者组不存在',
   'Remedy:': '处理方法：',
+  'Runbook': '处理手册',
 };

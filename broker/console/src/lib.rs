@@ -59,6 +59,13 @@ macro_rules! asset {
     };
 }
 
+/// The runbook to which each problem links, as a row like those of [`FILES`].
+const RUNBOOK: (&str, &str, &str) = (
+    "/console/problems.md",
+    "text/plain; charset=utf-8",
+    include_str!("../../../docs/runbooks/problems.md"),
+);
+
 /// The static files, as (path, content type, content).
 const FILES: &[(&str, &str, &str)] = &[
     ("/", HTML, include_str!("../assets/index.html")),
@@ -125,7 +132,7 @@ impl Console {
     /// Returns the table of the console's routes: the API and the pages.
     pub fn routes() -> Vec<HttpRoute<Self>> {
         let mut routes = api::routes();
-        routes.extend(FILES.iter().map(|&(path, kind, content)| {
+        routes.extend(FILES.iter().chain([&RUNBOOK]).map(|&(path, kind, content)| {
             HttpRoute::new("GET", path, ([(header::CONTENT_TYPE, kind)], content))
         }));
         routes

@@ -188,8 +188,7 @@ macro_rules! broker_settings {
 
         flush("MODE"): Flush,
             "Deprecated: the broker always flushes a message on a quorum before it acknowledges it, \
-             and treats async as sync"
-            => is_async_flush_configured: bool = false;
+             and treats async as sync [default: sync]";
 
         segment_size("SIZE"): SizeSetting,
             "Size at which a commit log segment is closed, capped at 256MiB and at 1/64 of the disk size"
@@ -352,6 +351,8 @@ macro_rules! declare_config {
             pub settings: Option<Arc<dyn Settings>>,
             /// The settings for which a flag, a variable or the file states a value, even the default.
             pub stated_keys: BTreeSet<String>,
+            /// Whether the topics that are created on first use accept all ordinary message types, as in `raftmq dev`.
+            pub auto_creates_mixed_topics: bool,
         }
 
         impl Default for $name {
@@ -367,6 +368,7 @@ macro_rules! declare_config {
                     descriptors: 1 << 16,
                     settings: None,
                     stated_keys: BTreeSet::new(),
+                    auto_creates_mixed_topics: false,
                 }
             }
         }

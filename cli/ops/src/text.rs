@@ -12,7 +12,7 @@ use jiff::tz::{Offset, TimeZone};
 pub use raftmq_proto::text::{counted, duration, duration_ms, plural};
 
 pub use self::escaping::{escape, escape_each_line, lines};
-pub use self::table::{COLUMNS_MAX, Table};
+pub use self::table::{COLUMNS_MAX, Table, keep_rows_whole};
 
 /// Formats a size in binary units, such as `512 B` or `1.5 GiB`.
 pub fn bytes(bytes: u64) -> String {

@@ -22,9 +22,6 @@ pub struct TopicType {
 }
 
 impl TopicType {
-    const MIXED: &[MessageType] =
-        &[MessageType::Normal, MessageType::Fifo, MessageType::Delay, MessageType::Transaction];
-
     /// The default type.
     pub const NORMAL: Self = Self {
         name: "normal",
@@ -79,13 +76,13 @@ impl TopicType {
         Self {
             name: "mixed",
             description: "Normal, fifo, delay and transaction messages",
-            message_types: Self::MIXED,
+            message_types: &raftmq_proto::route::MIXED_TYPES,
             ..Self::NORMAL
         },
         Self {
             name: "jms-queue",
             description: "A JMS queue: keeps each message until one consumer has consumed it",
-            message_types: Self::MIXED,
+            message_types: &raftmq_proto::route::MIXED_TYPES,
             destination_kind: DestinationKind::Queue,
             ..Self::NORMAL
         },
@@ -93,7 +90,7 @@ impl TopicType {
             name: "jms-topic",
             description: "A JMS topic: keeps each message until all its durable subscriptions have \
                           consumed it",
-            message_types: Self::MIXED,
+            message_types: &raftmq_proto::route::MIXED_TYPES,
             destination_kind: DestinationKind::Topic,
             ..Self::NORMAL
         },

@@ -28,37 +28,51 @@ Flags override variables, which override the file. Show the result with --print-
 #[command(after_long_help = AFTER_HELP)]
 pub struct BrokerArgs {
     #[command(flatten)]
+    sources: SettingArgs,
+}
+
+// The sources of a broker's settings, which `raftmq dev` shares. A doc comment would become help text.
+#[derive(Args)]
+pub struct SettingArgs {
+    #[command(flatten)]
     variables: EnvArgIds,
     #[command(flatten)]
-    source: ConfigArgs,
+    pub file: ConfigArgs,
     #[command(flatten)]
-    settings: BrokerSettings,
+    overrides: BrokerSettings,
+}
+
+impl SettingArgs {
+    /// Merges the flags, the variables and the file, and applies the log level.
+    pub fn load(&self) -> Result<BrokerSettings, Failure> {
+        let settings = self.overrides.clone().with_file(&self.file)?;
+        if let Some(level) = settings.log_level() {
+            let source = match self.overrides.log_level() {
+                Some(_) if self.variables.contains(logging::LOG_LEVEL) => Source::Variable,
+                Some(_) => Source::Flag,
+                None => Source::File,
+            };
+            logging::set_initial_level(level, source).map_err(Failure::usage)?;
+        }
+        if settings.has_async_flush() {
+            tracing::warn!("flush = async is no longer supported and means sync; remove the setting");
+        }
+        Ok(settings)
+    }
 }
 
 pub(crate) async fn run(args: BrokerArgs) -> Result<(), Failure> {
-    let BrokerArgs { variables, source: from, settings: keys } = args;
-    let settings = keys.clone().with_file(&from)?;
-    if let Some(level) = settings.log_level() {
-        let source = match keys.log_level() {
-            Some(_) if variables.contains(logging::LOG_LEVEL) => Source::Variable,
-            Some(_) => Source::Flag,
-            None => Source::File,
-        };
-        logging::set_initial_level(level, source).map_err(Failure::usage)?;
-    }
-    let mut config = settings.into_config()?;
-    if from.print_config {
+    let mut config = args.sources.load()?.into_config()?;
+    let SettingArgs { variables, file, overrides } = args.sources;
+    if file.print_config {
         return output::print(&broker_to_file(&config)?);
     }
     for port in config.open_port_warnings() {
         tracing::warn!(risk = %port, "a port is not secured; see `raftmq init-security --help`");
     }
-    if config.is_async_flush_configured {
-        tracing::warn!("flush = async is no longer supported and means sync; remove the setting");
-    }
     let mut stop = std::pin::pin!(stop::requested()?);
     config.descriptors = raise_limit(1);
-    config.settings = Some(Arc::new(RuntimeSettings::new(keys, &variables, from, &config)));
+    config.settings = Some(Arc::new(RuntimeSettings::new(overrides, &variables, file, &config)));
     config.memory_limit_bytes = config.memory_limit_bytes.or_else(memory::detect_limit);
     let name = config.broker_name();
     // A killed process logs no shutdown, so only this line shows where a restart begins.

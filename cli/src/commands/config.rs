@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use futures::future::join_all;
 use raftmq_client::{Admin, AdminError};
 use raftmq_ops::{ResponseJson, impact, settings};
@@ -14,6 +14,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::rpc;
 
+use crate::config::BrokerSettings;
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, Failure};
 use crate::output;
@@ -93,6 +94,7 @@ pub(crate) async fn run(
         ConfigCommand::Set { key, value, node, .. }
             if !settings::keys().contains(&key.as_str()) =>
         {
+            check_known(&key)?;
             return set_on_nodes(&admin.for_one_broker_group().await?, key, value, node, output)
                 .await;
         }
@@ -124,6 +126,18 @@ async fn show(admin: &Admin, node: Option<u64>, output: OutputArgs) -> Result<()
     output.print(&json.collect::<Vec<_>>(), |_| {
         titled_text(admin.broker_group().unwrap_or_default(), &nodes)
     })
+}
+
+/// Rejects a misspelled key, before the command asks for the broker group of its nodes.
+fn check_known(key: &str) -> Result<(), Failure> {
+    let flags = BrokerSettings::augment_args(clap::Command::new("broker"));
+    let known: Vec<&str> = flags.get_arguments().map(|flag| flag.get_id().as_str()).collect();
+    match crate::variables::suggestion(key, known.iter().copied()) {
+        Some(similar) if !known.contains(&key) => {
+            Err(Failure::usage(format!("unknown setting `{key}`")).hint(format!("did you mean `{similar}`?")))
+        }
+        _ => Ok(()),
+    }
 }
 
 async fn set_on_nodes(

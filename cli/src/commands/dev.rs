@@ -5,17 +5,19 @@ mod demo;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::{fs, io};
 
 use clap::builder::ArgPredicate;
-use clap::{ArgAction, Args};
+use clap::{Arg, Args};
 use futures::future::{join_all, select_all, try_join_all};
 use raftmq_broker::{Broker, Config, Member};
 use raftmq_namesrv::NameServer;
 use raftmq_transport::NamedListener;
 
 use self::demo::Demo;
-use crate::config::{RuntimeSettings, remoting_address};
+use super::broker::SettingArgs;
+use crate::config::{RuntimeSettings, broker_to_file, remoting_address};
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
 use crate::{memory, output, recorder, stop};
@@ -32,7 +34,18 @@ const AMQP_PORT: u16 = 5672;
 /// The name of the listener that `--listen` adds to the name server and the first node.
 const LISTENER: &str = "published";
 
+/// The settings that `dev` derives from its own flags, or cannot give to the name server.
+const REJECTED_SETTINGS: [&str; 18] = [
+    "node_id", "members", "name_servers", "listeners", "load_balancer", "client_listen", "client_advertise",
+    "remoting_listen", "remoting_advertise_port", "amqp_listen", "peer_listen", "admin_listen", "admin_advertise",
+    "http_listen", "tls_certificate", "tls_key", "tls_ca", "allow_plaintext",
+];
+
 const AFTER_HELP: &str = "\
+Every setting of `raftmq broker` works as a flag, a variable or a key of --config, apart from the
+addresses and the certificates, which are rejected. auto_create_topics defaults to true, and those
+topics are mixed.
+
 Ports, with --port 8081:
   8081               client endpoint; configure your application with this port
   8080               metrics and health probes of the name server
@@ -48,12 +61,8 @@ Ctrl-C shuts down gracefully; a restart with the same --data-dir keeps all data.
 
 /// Run a name server and a broker group in one process, for development and tests.
 #[derive(Args)]
-#[command(after_long_help = AFTER_HELP)]
+#[command(after_long_help = AFTER_HELP, mut_args = hide_setting)]
 pub struct DevArgs {
-    /// Data directory, created if it is missing
-    #[arg(long, default_value = "./data", value_name = "DIR")]
-    data_dir: PathBuf,
-
     /// Number of brokers in the broker group, typically 1, 3 or 5; with --listen, the default is 1
     #[arg(long, default_value_t = 3, value_name = "COUNT",
           default_value_if("listen", ArgPredicate::IsPresent, "1"),
@@ -79,21 +88,24 @@ pub struct DevArgs {
     #[arg(long)]
     demo: bool,
 
-    /// Create unknown topics automatically on first use
-    #[arg(long, default_value_t = true, value_name = "BOOL", num_args = 0..=1,
-          require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
-    auto_create_topics: bool,
+    #[command(flatten)]
+    settings: SettingArgs,
+}
 
-    /// Create unknown consumer groups automatically on first use
-    #[arg(long, default_value_t = true, value_name = "BOOL", num_args = 0..=1,
-          require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
-    auto_create_groups: bool,
+/// Keeps the broker's settings out of the help, apart from the data directory.
+fn hide_setting(argument: Arg) -> Arg {
+    let is_own = argument.get_env().is_none() || ["listen", "data_dir"].contains(&argument.get_id().as_str());
+    argument.hide(!is_own)
 }
 
 pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     let mut stop = std::pin::pin!(stop::requested()?);
-    prepare(&args.data_dir, args.nodes)?;
-    let Servers { name_server: name_server_config, nodes } = Servers::new(&args);
+    let common = common_config(&args)?;
+    let Servers { name_server: name_server_config, nodes } = Servers::new(&args, &common);
+    if args.settings.file.print_config {
+        return output::print(&broker_to_file(&nodes[0])?);
+    }
+    prepare(&common.data_dir, args.nodes)?;
     let endpoint = name_server_config.listen.clone();
     // The nodes share the recorder, so its series belong to none of them.
     let [cluster, broker_group, (node, _)] = nodes[0].metric_labels();
@@ -107,7 +119,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
         let mut config = Config { descriptors, ..config };
         let node_id = config.node_id;
         config.settings = Some(Arc::new(RuntimeSettings::for_dev(&config)));
-        config.memory_limit_bytes = memory_limit_bytes;
+        config.memory_limit_bytes = config.memory_limit_bytes.or(memory_limit_bytes);
         let metrics = metrics.clone();
         async move {
             Broker::start(config, metrics).await.map_err(|error| {
@@ -122,7 +134,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
 
     let result = tokio::select! {
         () = stop => Ok(()),
-        result = serve(&args, endpoint, &name_server, &brokers) => result,
+        result = serve(&args, &common, endpoint, &name_server, &brokers) => result,
     };
     // Stop all brokers concurrently and without a leadership transfer, because no node remains to
     // take over.
@@ -131,10 +143,36 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     result
 }
 
+/// Returns the configuration that all nodes share: the ordinary settings, with the defaults of `dev`.
+fn common_config(args: &DevArgs) -> Result<Config, Failure> {
+    let settings = args.settings.load()?;
+    let stated = settings.stated_keys();
+    if let Some(key) = REJECTED_SETTINGS.into_iter().find(|key| stated.contains(*key)) {
+        return Err(Failure::usage(format!("`raftmq dev` does not support the setting {key}"))
+            .hint("use --nodes, --port, --listen and --advertise, or run `raftmq broker`"));
+    }
+    let mut config = settings.into_config()?;
+    if args.demo && config.require_auth {
+        return Err(Failure::usage("--demo has no credentials, so it cannot run with require_auth"));
+    }
+    if !stated.contains("founder") {
+        config.founder.clone_from(&config.broker_group);
+    }
+    // No password is checked without `require_auth`, and a mapped port hides that a client is local.
+    let is_open = args.listen.is_some() && !config.require_auth;
+    config.amqp_plaintext_passwords |= is_open && !stated.contains("amqp_plaintext_passwords");
+    config.open_console |= is_open && !stated.contains("open_console");
+    config.auto_create_topics |= !stated.contains("auto_create_topics");
+    config.stated_keys.extend(["auto_create_topics", "auto_create_groups"].map(str::to_owned));
+    config.auto_creates_mixed_topics = true;
+    Ok(config)
+}
+
 /// Prints the startup banner once clients can find a leader, and runs the demo. Exits the process
 /// if a node fails.
 async fn serve(
     args: &DevArgs,
+    common: &Config,
     name_server_address: String,
     name_server: &NameServer,
     brokers: &[Broker],
@@ -145,7 +183,7 @@ async fn serve(
         name_server.ready().await;
         let demo =
             if args.demo { Some(Box::pin(Demo::start(name_server_address)).await?) } else { None };
-        output::print(&banner(args))?;
+        output::print(&banner(args, common, &program()))?;
         if let Some(demo) = demo {
             demo.run().await;
         }
@@ -201,15 +239,16 @@ struct Servers {
 }
 
 impl Servers {
-    fn new(args: &DevArgs) -> Self {
+    fn new(args: &DevArgs, common: &Config) -> Self {
         let name_server = raftmq_namesrv::Config {
             listen: address(args.port),
             http_listen: address(args.port - 1),
             remoting_listen: (args.port == PORT_DEFAULT)
                 .then(|| address(REMOTING_NAME_SERVER_PORT)),
+            tls: common.tls.clone(),
             ..raftmq_namesrv::Config::default()
         };
-        let nodes = (1..=args.nodes).map(|node_id| node_config(args, node_id)).collect();
+        let nodes = (1..=args.nodes).map(|node_id| node_config(args, common, node_id)).collect();
         let mut servers = Self { name_server, nodes };
         if let Some(ip) = args.listen {
             servers.publish(args, ip);
@@ -231,8 +270,6 @@ impl Servers {
         }
         for node in &mut self.nodes {
             node.name_servers = vec![self.name_server.listen.clone()];
-            // No password is checked, and a mapped port hides that a client is local.
-            node.amqp_plaintext_passwords = true;
         }
 
         let first = &mut self.nodes[0];
@@ -252,7 +289,6 @@ impl Servers {
         first.remoting_listen = None;
         first.amqp_listen = first.amqp_listen.is_some().then(|| published(AMQP_PORT));
         first.http_listen = published(client_port(args, 1) + 3);
-        first.open_console = true;
     }
 }
 
@@ -268,7 +304,7 @@ fn remoting_port(args: &DevArgs, node_id: u64) -> u16 {
     }
 }
 
-fn node_config(args: &DevArgs, node_id: u64) -> Config {
+fn node_config(args: &DevArgs, common: &Config, node_id: u64) -> Config {
     let member =
         |node_id| Member { node_id, peer_address: address(client_port(args, node_id) + 1) };
     let client = client_port(args, node_id);
@@ -283,10 +319,10 @@ fn node_config(args: &DevArgs, node_id: u64) -> Config {
         admin_listen: address(client + 2),
         http_listen: address(client + 3),
         name_servers: vec![address(args.port)],
-        auto_create_topics: args.auto_create_topics,
-        auto_create_groups: args.auto_create_groups,
-        stated_keys: ["auto_create_topics", "auto_create_groups"].map(str::to_owned).into(),
-        ..Config::single(directory(&args.data_dir, node_id))
+        data_dir: directory(&common.data_dir, node_id),
+        // Each node can change its own rate at run time.
+        recovery_bytes_per_second: Arc::new(common.recovery_bytes_per_second.load(Relaxed).into()),
+        ..common.clone()
     }
 }
 
@@ -294,7 +330,21 @@ fn address(port: u16) -> String {
     format!("{HOST}:{port}")
 }
 
-fn banner(args: &DevArgs) -> String {
+/// Returns the words with which the user runs this binary in another terminal.
+fn program() -> String {
+    // Docker and Podman mark their containers with these files, and name the host after the container's ID.
+    let engines = [("/.dockerenv", "docker"), ("/run/.containerenv", "podman")];
+    let engine = engines.into_iter().find(|(marker, _)| Path::new(marker).exists());
+    match (engine, std::env::var("HOSTNAME")) {
+        (Some((_, engine)), Ok(id)) if std::process::id() == 1 => format!("{engine} exec {id} raftmq"),
+        _ => {
+            let path = std::env::args_os().next().unwrap_or_default();
+            raftmq_proto::names::shell_quote(&path.to_string_lossy()).to_string()
+        }
+    }
+}
+
+fn banner(args: &DevArgs, common: &Config, program: &str) -> String {
     let nodes = match args.nodes {
         1 => "1 node".to_owned(),
         nodes => format!("{nodes} nodes"),
@@ -304,32 +354,30 @@ fn banner(args: &DevArgs) -> String {
         PORT_DEFAULT => String::new(),
         port => format!(" --endpoint {HOST}:{port}"),
     };
-    let (exposure, place) = match args.listen {
-        Some(ip) => (
-            format!(
-                "These ports listen on {ip} without authentication. Behind a port mapping, use the \
-                 mapped ports.\n"
-            ),
-            "on this host or in this container",
+    let exposure = match args.listen {
+        _ if common.require_auth => "Commands also need RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY.\n".to_owned(),
+        Some(ip) => format!(
+            "These ports listen on {ip} without authentication. Behind a port mapping, use the \
+             mapped ports.\n"
         ),
-        None => (String::new(), "in another terminal"),
+        None => String::new(),
     };
     format!(
         "\
 RaftMQ is ready: {nodes}, data in {data_dir}
-  endpoint for RocketMQ 5 clients   {HOST}:{port} (plaintext and TLS)
+  endpoint for RocketMQ 5 clients   {HOST}:{port}
   name server for RocketMQ 4        {HOST}:{remoting}
   URI for JMS and AMQP 1.0 clients  amqp://{HOST}:{amqp}
   console, in a browser             http://{HOST}:{http}
   metrics                           http://{HOST}:{http}/metrics
 {exposure}
-Next, {place}:
-  raftmq topic create demo{endpoint}
-  raftmq message send demo 'hello'{endpoint}
+Next, in another terminal:
+  {program} topic create demo{endpoint}
+  {program} message send demo 'hello'{endpoint}
 
 Press Ctrl-C to stop; all data is kept.
 ",
-        data_dir = args.data_dir.display(),
+        data_dir = common.data_dir.display(),
         port = args.port,
         remoting = if args.port == PORT_DEFAULT { REMOTING_NAME_SERVER_PORT } else { args.port },
         amqp = if args.port == PORT_DEFAULT { AMQP_PORT } else { client_port(args, 1) },
@@ -341,22 +389,24 @@ Press Ctrl-C to stop; all data is kept.
 mod tests {
     use super::*;
 
-    fn args(nodes: u64, port: u16) -> DevArgs {
-        DevArgs {
-            data_dir: "data".into(),
-            nodes,
-            port,
-            listen: None,
-            advertise: None,
-            demo: false,
-            auto_create_topics: true,
-            auto_create_groups: false,
-        }
+    fn args(flags: &str) -> DevArgs {
+        let command = DevArgs::augment_args(clap::Command::new("dev").no_binary_name(true));
+        let matches = command.try_get_matches_from(flags.split_whitespace()).unwrap();
+        clap::FromArgMatches::from_arg_matches(&matches).unwrap()
+    }
+
+    fn node(flags: &str, node_id: u64) -> Config {
+        let args = args(flags);
+        node_config(&args, &common_config(&args).unwrap(), node_id)
+    }
+
+    fn text(flags: &str) -> String {
+        banner(&args(flags), &Config::default(), "bin/raftmq")
     }
 
     #[test]
     fn ports_match_the_documentation() {
-        let second = node_config(&args(3, 8081), 2);
+        let second = node("--data-dir data", 2);
         assert_eq!(second.client_listen, "127.0.0.1:8281");
         assert_eq!(second.peer_listen, "127.0.0.1:8282");
         assert_eq!(second.admin_listen, "127.0.0.1:8283");
@@ -364,30 +414,49 @@ mod tests {
         assert_eq!(second.members.len(), 3);
         assert_eq!(second.members[1].peer_address, second.peer_listen);
         assert_eq!(second.data_dir, Path::new("data/node-2"));
-        assert!(second.auto_create_topics && !second.auto_create_groups);
-        node_config(&args(9, 64_000), 9);
-        assert_eq!(
-            node_config(&args(3, 8081), 1).remoting_listen.as_deref(),
-            Some("127.0.0.1:10911")
-        );
-        assert!(banner(&args(3, 8081)).contains("127.0.0.1:9876"));
+        node("--nodes 9 --port 64000", 9);
+        assert_eq!(node("", 1).remoting_listen.as_deref(), Some("127.0.0.1:10911"));
+        assert!(text("").contains("127.0.0.1:9876"));
+    }
+
+    #[test]
+    fn every_setting_takes_effect_or_is_rejected() {
+        let settings = |config: &Config| broker_to_file(config).unwrap().parse::<toml::Table>().unwrap();
+        let args = args("--listen 0.0.0.0 --nodes 3");
+        let common = common_config(&args).unwrap();
+        let stated = settings(&common);
+        for node in Servers::new(&args, &common).nodes {
+            for (key, value) in settings(&node) {
+                let is_derived = REJECTED_SETTINGS.contains(&&*key) || key == "data_dir";
+                assert!(is_derived || stated.get(&key) == Some(&value), "{key} is overwritten");
+            }
+        }
+        let rejected = common_config(&self::args("--peer-listen a:1")).unwrap_err().to_string();
+        assert!(rejected.contains("does not support the setting peer_listen"), "{rejected}");
+    }
+
+    #[test]
+    fn settings_override_the_defaults() {
+        let default = node("--listen 0.0.0.0", 1);
+        assert!(default.auto_create_topics && default.open_console);
+        let stated = node("--listen 0.0.0.0 --auto-create-topics=false --open-console=false", 1);
+        assert!(!stated.auto_create_topics && !stated.open_console);
+        assert_eq!(node("--retention 1h", 2).retention.as_secs(), 3600);
     }
 
     #[test]
     fn only_the_first_node_of_the_default_cluster_opens_the_amqp_port() {
-        assert_eq!(node_config(&args(3, 8081), 1).amqp_listen.as_deref(), Some("127.0.0.1:5672"));
-        assert_eq!(node_config(&args(3, 8081), 2).amqp_listen, None);
-        assert_eq!(node_config(&args(3, 9081), 1).amqp_listen, None);
-        assert!(banner(&args(3, 8081)).contains("amqp://127.0.0.1:5672\n"));
-        assert!(banner(&args(3, 9081)).contains("amqp://127.0.0.1:9181\n"));
+        assert_eq!(node("", 1).amqp_listen.as_deref(), Some("127.0.0.1:5672"));
+        assert_eq!(node("", 2).amqp_listen, None);
+        assert_eq!(node("--port 9081", 1).amqp_listen, None);
+        assert!(text("").contains("amqp://127.0.0.1:5672\n"));
+        assert!(text("--port 9081").contains("amqp://127.0.0.1:9181\n"));
     }
 
     #[test]
     fn banner_adds_address_flags_for_non_default_ports() {
-        assert!(banner(&args(3, 8081)).contains("raftmq topic create demo\n"));
-        let text = banner(&args(3, 9081));
-        assert!(text.contains("topic create demo --endpoint 127.0.0.1:9081\n"), "{text}");
-        assert!(text.contains("--endpoint 127.0.0.1:9081\n"), "{text}");
+        assert!(text("").contains("bin/raftmq topic create demo\n"));
+        assert!(text("--port 9081").contains("topic create demo --endpoint 127.0.0.1:9081\n"));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Converts and validates the settings of a broker node, which `broker_settings!` declares.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -31,22 +32,11 @@ pub enum Flush {
     Async,
 }
 
-impl SettingValue<bool> for Flush {
-    fn to_field(&self) -> bool {
-        *self == Self::Async
-    }
-
-    fn from_field(is_async: &bool) -> Option<Self> {
-        Some(if *is_async { Self::Async } else { Self::Sync })
-    }
-}
-
 impl BrokerSettings {
     /// Applies the defaults and validates everything that can be checked without starting the node.
     pub fn into_config(self) -> Result<Config, Failure> {
         let mut config = self.to_fields();
-        let stated = super::fields(&self).into_iter().filter(|(_, value)| !value.is_null());
-        config.stated_keys = stated.map(|(key, _)| key).collect();
+        config.stated_keys = self.stated_keys();
         // Kubernetes passes a missing label as an empty variable.
         config.zone.take_if(|zone| zone.is_empty());
         config.leader_zone.take_if(|zone| zone.is_empty());
@@ -86,9 +76,20 @@ impl BrokerSettings {
         Ok(config)
     }
 
+    /// Returns the keys of the settings that have a value.
+    pub fn stated_keys(&self) -> BTreeSet<String> {
+        let stated = super::fields(self).into_iter().filter(|(_, value)| !value.is_null());
+        stated.map(|(key, _)| key).collect()
+    }
+
     /// Returns the configured log level, if any.
     pub fn log_level(&self) -> Option<&str> {
         self.log_level.as_deref()
+    }
+
+    /// Returns whether the removed flush mode is configured.
+    pub fn has_async_flush(&self) -> bool {
+        self.flush == Some(Flush::Async)
     }
 
     /// Converts `config` back to settings. Omits `bootstrap_user`, which contains a secret key.

@@ -315,7 +315,7 @@ fn config_show_reports_sources_and_values_after_restart() {
     let data_dir = data_dir.to_str().unwrap();
     let host = unique_host().to_string();
     let mut broker = command(&["broker", "--config", file_text, "--data-dir", data_dir]);
-    broker.args(listen_args(&host, PORT)).arg("--flush=async").env_remove("RUST_LOG");
+    broker.args(listen_args(&host, PORT)).arg("--zone=east").env_remove("RUST_LOG");
     let _broker = Server::start(broker.env("RAFTMQ_DELAY_MAX", "5s"));
     let config = |line: &str| {
         let line = format!("config {line} --admin {host}:{} --output json", PORT + 2);
@@ -335,7 +335,7 @@ fn config_show_reports_sources_and_values_after_restart() {
     let shown = retry(|| config("show")).json();
     assert_eq!(setting(&shown, "retention"), expected(["1s", "FILE"], None));
     assert_eq!(setting(&shown, "delay_max"), expected(["5s", "VARIABLE"], None));
-    assert_eq!(setting(&shown, "flush"), expected(["async", "FLAG"], None));
+    assert_eq!(setting(&shown, "zone"), expected(["east", "FLAG"], None));
     assert_eq!(setting(&shown, "broker_group"), expected(["broker-a", "DEFAULT"], None));
     std::fs::write(&file, "retention = '2s'\nbootstrap_user = 'admin:long-secret-key'").unwrap();
     let shown = config("show").json();

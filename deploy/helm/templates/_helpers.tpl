@@ -6,9 +6,6 @@
 {{- if and (ne .Values.external.access "none") (not .Values.external.domain) }}
 {{- fail "external.access requires external.domain, which brokers advertise to external clients" }}
 {{- end }}
-{{- if and .Values.pod.serviceAccountName .Values.serviceAccount.annotations }}
-{{- fail "serviceAccount.annotations has no effect with pod.serviceAccountName; annotate the existing account instead" }}
-{{- end }}
 {{- $taken := dict }}
 {{- $has_staying := false }}
 {{- range $group, $broker := include "raftmq.brokerGroups" . | fromJson }}
@@ -30,6 +27,64 @@
 {{- end }}
 {{- end }}
 
+{{/* The prefix of the names of all objects. */}}
+{{- define "raftmq.fullname" }}
+{{- .Values.fullnameOverride | default (list .Release.Name .Values.nameOverride | compact | join "-") }}
+{{- end }}
+
+{{/*
+Merges the map `over` into the map `base`, which it changes. Like a strategic merge patch, it merges maps and
+lists of named items, replaces other values, and removes a key whose value is null. A mount is named by its path.
+*/}}
+{{- define "raftmq.merge" }}
+{{- $base := .base }}
+{{- range $key, $value := .over }}
+{{- $old := get $base $key }}
+{{- if kindIs "invalid" $value }}
+{{- $_ := unset $base $key }}
+{{- else if and (kindIs "map" $value) (kindIs "map" $old) }}
+{{- include "raftmq.merge" (dict "base" $old "over" $value) }}
+{{- else if and (kindIs "slice" $value) (has $key (list "containers" "env" "ports" "volumes" "volumeMounts")) }}
+{{- $id := eq $key "volumeMounts" | ternary "mountPath" "name" }}
+{{- $items := $old | default list }}
+{{- range $item := $value }}
+{{- $same := dict }}
+{{- range $items }}
+{{- if eq (get . $id) (get $item $id) }}
+{{- $same = . }}
+{{- end }}
+{{- end }}
+{{- if $same }}
+{{- include "raftmq.merge" (dict "base" $same "over" $item) }}
+{{- else }}
+{{- $items = append $items (deepCopy $item) }}
+{{- end }}
+{{- end }}
+{{- $_ := set $base $key $items }}
+{{- else if and (kindIs "slice" $value) (eq $key "envFrom") }}
+{{- $_ := set $base $key (concat ($old | default list) $value) }}
+{{- else }}
+{{- $_ := set $base $key (deepCopy $value) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The pod template whose text is `generated`, with the `podTemplate` of `values` merged over it. */}}
+{{- define "raftmq.podTemplate" }}
+{{- if .values.podTemplate }}
+{{- $pod := fromYaml .generated }}
+{{- range $key, $_ := dig "metadata" "labels" dict .values.podTemplate }}
+{{- if hasKey $pod.metadata.labels $key }}
+{{- fail (printf "the label %s is set by the chart and cannot be changed" $key) }}
+{{- end }}
+{{- end }}
+{{- include "raftmq.merge" (dict "base" $pod "over" .values.podTemplate) }}
+{{- toYaml $pod }}
+{{- else }}
+{{- .generated }}
+{{- end }}
+{{- end }}
+
 {{/*
 The values of each broker group as JSON, including the defaults from `broker` and the `name` of its
 objects. The objects of broker-a have a shorter name, because most clusters have no other broker
@@ -40,8 +95,9 @@ release, because Helm then restores it from values.yaml.
 {{- $all := dict }}
 {{- range $group, $own := .Values.brokerGroups }}
 {{- if kindIs "map" $own }}
-{{- $name := printf "%s-%s" $.Release.Name (eq $group "broker-a" | ternary "broker" $group) }}
-{{- $broker := mergeOverwrite (deepCopy $.Values.broker) $own (dict "name" $name) }}
+{{- $name := printf "%s-%s" (include "raftmq.fullname" $) (eq $group "broker-a" | ternary "broker" $group) }}
+{{- $broker := mergeOverwrite (deepCopy $.Values.broker) (omit $own "podTemplate") (dict "name" $name) }}
+{{- include "raftmq.merge" (dict "base" $broker "over" (pick $own "podTemplate")) }}
 {{- if $broker.enabled }}
 {{- $_ := set $all $group $broker }}
 {{- end }}
@@ -55,7 +111,7 @@ The labels that select the pods of the release, or only those of `component` and
 flow mapping. Kubernetes does not allow a StatefulSet's selector to change.
 */}}
 {{- define "raftmq.selector" -}}
-{app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: {{ quote .root.Release.Name }}
+{app.kubernetes.io/name: {{ .root.Values.nameOverride | default "raftmq" }}, app.kubernetes.io/instance: {{ quote .root.Release.Name }}
 {{- with .component }}, app.kubernetes.io/component: {{ . }}{{ end }}
 {{- with .brokerGroup }}, raftmq/broker-group: {{ . }}{{ end }}}
 {{- end }}
@@ -64,7 +120,7 @@ flow mapping. Kubernetes does not allow a StatefulSet's selector to change.
 {{- .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
-{{/* The labels of an object. It takes the arguments of raftmq.selector, and `extra` labels. */}}
+{{/* The labels of an object. It takes the arguments of raftmq.selector. */}}
 {{- define "raftmq.labels" }}
 {{- $labels := include "raftmq.selector" . | fromYaml }}
 {{- $version := include "raftmq.tag" .root | splitList "@" | first | trunc 63 | trimAll "._-" }}
@@ -74,7 +130,7 @@ flow mapping. Kubernetes does not allow a StatefulSet's selector to change.
 {{- if not .isPod }}
 {{- $_ := set $labels "helm.sh/chart" (printf "%s-%s" .root.Chart.Name .root.Chart.Version | replace "+" "_") }}
 {{- end }}
-{{- range $key, $value := .extra }}
+{{- range $key, $value := .root.Values.commonLabels }}
 {{- if hasKey $labels $key }}
 {{- fail (printf "the label %s is set by the chart and cannot be changed" $key) }}
 {{- end }}
@@ -83,11 +139,11 @@ flow mapping. Kubernetes does not allow a StatefulSet's selector to change.
 {{- toYaml $labels }}
 {{- end }}
 
-{{/* The labels and annotations of a pod. It takes the arguments of raftmq.selector, and default `annotations`. */}}
+{{/* The labels and annotations of a pod. It takes the arguments of raftmq.selector, and `annotations`. */}}
 {{- define "raftmq.podMetadata" -}}
 labels:
-  {{- include "raftmq.labels" (merge (dict "isPod" true "extra" .root.Values.pod.labels) .) | nindent 2 }}
-{{- with merge (dict) (.root.Values.pod.annotations | default dict) (.annotations | default dict) }}
+  {{- include "raftmq.labels" (merge (dict "isPod" true) .) | nindent 2 }}
+{{- with .annotations }}
 annotations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -136,7 +192,7 @@ spec:
 {{/* The fields that all pods share. `account` is the service account that the chart creates for the pod. */}}
 {{- define "raftmq.pod" -}}
 {{- $values := .root.Values -}}
-serviceAccountName: {{ $values.pod.serviceAccountName | default .account | quote }}
+serviceAccountName: {{ quote .account }}
 automountServiceAccountToken: false
 # Service link variables would start with RAFTMQ_ and collide with the configuration variables.
 enableServiceLinks: false
@@ -149,11 +205,6 @@ securityContext:
   {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
-{{- range $field, $value := omit $values.pod "annotations" "labels" "serviceAccountName" }}
-{{- if $value }}
-{{ $field }}: {{ toJson $value }}
-{{- end }}
-{{- end }}
 {{- end }}
 
 {{/* The placement of pods with the same `selector`. See `spread` in values.yaml. */}}
@@ -185,7 +236,7 @@ topologySpreadConstraints:
 
 {{/* The fields that all containers share. */}}
 {{- define "raftmq.container" -}}
-image: "{{ .Values.image.repository }}:{{ include "raftmq.tag" . }}"
+image: "{{ list (dig "imageRegistry" "" (.Values.global | default dict)) .Values.image.repository | compact | join "/" }}:{{ include "raftmq.tag" . }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false
@@ -193,13 +244,13 @@ securityContext:
   capabilities: {drop: [ALL]}
 # Optional extra settings for all servers. See docs/reference/chart.md.
 envFrom:
-  - configMapRef: {name: {{ .Release.Name }}-security, optional: true}
+  - configMapRef: {name: {{ include "raftmq.fullname" . }}-security, optional: true}
 {{- end }}
 
 {{/* The envFrom entry with the object store credentials. */}}
 {{- define "raftmq.objectStore" }}
 {{- $named := .Values.objectStore.existingSecret -}}
-- secretRef: {name: {{ $named | default (printf "%s-object-store" .Release.Name) | quote }}, optional: {{ not $named }}}
+- secretRef: {name: {{ $named | default (printf "%s-object-store" (include "raftmq.fullname" .)) | quote }}, optional: {{ not $named }}}
 {{- end }}
 
 {{/* The entries for the variables in `env`. Logs are JSON unless `env` selects another format. */}}
@@ -237,7 +288,7 @@ envFrom:
 {{- end }}
 
 {{- define "raftmq.secret" }}
-{{- .Values.security.existingSecret | default (printf "%s-security" .Release.Name) }}
+{{- .Values.security.existingSecret | default (printf "%s-security" (include "raftmq.fullname" .)) }}
 {{- end }}
 
 {{/* The volume with the certificates and the bootstrap user. cert-manager writes to a separate Secret. */}}
@@ -249,47 +300,57 @@ envFrom:
       {{- $needed := or .Values.security.users (and .Values.security.tls (not $issued)) }}
       - secret: {name: {{ include "raftmq.secret" . | quote }}, optional: {{ not $needed }}}
       {{- if $issued }}
-      - secret: {name: {{ .Release.Name }}-certificate}
+      - secret: {name: {{ include "raftmq.fullname" . }}-certificate}
       {{- end }}
 {{- end }}
 
 {{/*
-The spec of a pod that runs commands against the cluster. `values` has its resources, env and extra
-volumes, and `volumes` and `mounts` are those that the chart adds. It presents the brokers'
-certificate, because the admin port rejects that of the name servers.
+The template of a pod that runs commands against the cluster. `values` has its resources, env and podTemplate,
+and `volumes` and `mounts` are those that the chart adds. It presents the brokers' certificate, because the
+admin port rejects that of the name servers.
 */}}
-{{- define "raftmq.commandPod" -}}
-restartPolicy: {{ .restartPolicy | default "Never" }}
-{{ include "raftmq.pod" (dict "root" .root "account" .root.Release.Name) }}
-containers:
-  - name: {{ .component }}
-    {{- include "raftmq.container" .root | nindent 4 }}
-    {{- if eq .component "backup" }}
-      {{- include "raftmq.objectStore" .root | nindent 6 }}
-    {{- end }}
-    command: {{ toJson .command }}
-    env:
-      - {name: RAFTMQ_ENDPOINT, value: "{{ .root.Release.Name }}-namesrv:8081"}
-      {{- print (include "raftmq.security" .root) (include "raftmq.env" .values) | trim | nindent 6 }}
-    terminationMessagePolicy: FallbackToLogsOnError
-    resources: {{ toJson .values.resources }}
-    volumeMounts:
-      - {name: security, mountPath: /security, readOnly: true}
-      - {name: tmp, mountPath: /tmp}
-      {{- with concat (.mounts | default list) (.values.extraVolumeMounts | default list) }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
-volumes:
-  {{- include "raftmq.volume" .root | nindent 2 }}
-  - {name: tmp, emptyDir: {}}
-  {{- with concat (.volumes | default list) (.values.extraVolumes | default list) }}
-  {{- toYaml . | nindent 2 }}
+{{- define "raftmq.commandPod" }}
+{{- include "raftmq.podTemplate" (dict "values" .values "generated" (include "raftmq.generatedCommandPod" .)) }}
+{{- end }}
+
+{{- define "raftmq.generatedCommandPod" -}}
+metadata:
+  {{- include "raftmq.podMetadata" . | nindent 2 }}
+spec:
+  restartPolicy: {{ .restartPolicy | default "Never" }}
+  {{- with .graceSeconds }}
+  terminationGracePeriodSeconds: {{ . }}
   {{- end }}
+  {{- include "raftmq.pod" (dict "root" .root "account" (include "raftmq.fullname" .root)) | nindent 2 }}
+  containers:
+    - name: {{ .container | default .component }}
+      {{- include "raftmq.container" .root | nindent 6 }}
+      {{- if eq .component "backup" }}
+        {{- include "raftmq.objectStore" .root | nindent 8 }}
+      {{- end }}
+      command: {{ toJson .command }}
+      env:
+        - {name: RAFTMQ_ENDPOINT, value: "{{ include "raftmq.fullname" .root }}-namesrv:8081"}
+        {{- print (include "raftmq.security" .root) (include "raftmq.env" .values) | trim | nindent 8 }}
+      terminationMessagePolicy: FallbackToLogsOnError
+      resources: {{ toJson .values.resources }}
+      volumeMounts:
+        - {name: security, mountPath: /security, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
+        {{- with .mounts }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  volumes:
+    {{- include "raftmq.volume" .root | nindent 4 }}
+    - {name: tmp, emptyDir: {}}
+    {{- with .volumes }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 {{- end }}
 
 {{/* The volume with the topology that `raftmq apply` reads, and its mount. A subPath would get no updates. */}}
 {{- define "raftmq.topologyVolume" -}}
-{name: topology, configMap: {name: {{ .Release.Name }}-topology}}
+{name: topology, configMap: {name: {{ include "raftmq.fullname" . }}-topology}}
 {{- end }}
 {{- define "raftmq.topologyMount" -}}
 {name: topology, mountPath: /etc/raftmq/topology, readOnly: true}

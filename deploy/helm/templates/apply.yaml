@@ -10,13 +10,13 @@ change: Helm and Argo CD start a hook only when all pods are ready, which a remo
 {{- $labels := include "raftmq.labels" $scope }}
 {{- /* The revision stands for the inputs that the chart cannot read, such as an existing ConfigMap. */}}
 {{- $input := list .Values .Chart.Version .Chart.AppVersion .Release.Revision }}
-{{- $job := printf "%s-apply-%s" .Release.Name (toJson $input | sha256sum | trunc 10) }}
+{{- $job := printf "%s-apply-%s" (include "raftmq.fullname" .) (toJson $input | sha256sum | trunc 10) }}
 ---
 # The name is constant, so that an earlier Job that is still running also converges to this topology.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-topology
+  name: {{ include "raftmq.fullname" . }}-topology
   labels: {{- $labels | nindent 4 }}
 data:
   job: |
@@ -31,7 +31,7 @@ data:
 {{- $script := list "raftmq apply --file /etc/raftmq/topology/topology.toml --execute" }}
 {{- $volumes := list (include "raftmq.topologyVolume" . | fromYaml) }}
 {{- $mounts := list (include "raftmq.topologyMount" . | fromYaml) }}
-{{- $config_map := $values.existingConfigMap | default (printf "%s-definitions" .Release.Name) }}
+{{- $config_map := $values.existingConfigMap | default (printf "%s-definitions" (include "raftmq.fullname" .)) }}
 {{- if or $values.file $values.existingConfigMap }}
 {{- /* Only the newest Job applies the definitions, because an earlier one has outdated arguments. */}}
 {{- $script = append $script "read -r newest < /etc/raftmq/topology/job" }}
@@ -79,11 +79,7 @@ spec:
   # The Job retries until the cluster matches, and its pod keeps the log of the last attempt.
   backoffLimit: 1000000
   template:
-    metadata:
-      {{- include "raftmq.podMetadata" $scope | nindent 6 }}
-    spec:
-      # `raftmq apply` can be interrupted at any time.
-      terminationGracePeriodSeconds: 1
-      {{- $command := concat (list "sh" "-ec" (join "\n" $script) $job) ($values.extraArgs | default list | compact) }}
-      {{- $pod := dict "command" $command "values" $values "volumes" $volumes "mounts" $mounts "restartPolicy" "OnFailure" }}
-      {{- include "raftmq.commandPod" (merge $pod $scope) | nindent 6 }}
+    {{- $command := concat (list "sh" "-ec" (join "\n" $script) $job) ($values.extraArgs | default list | compact) }}
+    {{- /* `raftmq apply` can be interrupted at any time. */}}
+    {{- $pod := dict "command" $command "values" $values "volumes" $volumes "mounts" $mounts "restartPolicy" "OnFailure" "graceSeconds" 1 }}
+    {{- include "raftmq.commandPod" (merge $pod $scope) | nindent 4 }}

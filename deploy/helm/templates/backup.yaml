@@ -9,7 +9,9 @@
 {{- $mounts = list (dict "name" "backups" "mountPath" "/backups") }}
 {{- end }}
 {{- $is_durable := regexMatch "^[a-z0-9]+://" $values.location }}
-{{- range concat $mounts ($values.extraVolumeMounts | default list) }}
+{{- $pod := include "raftmq.commandPod" (merge (dict "values" $values "mounts" $mounts) $scope) | fromYaml }}
+{{- /* The first two mounts are the certificates and a temporary directory. */}}
+{{- range slice (first $pod.spec.containers).volumeMounts 2 }}
 {{- $is_durable = or $is_durable (hasPrefix (printf "%s/" (clean .mountPath)) (printf "%s/" (clean $values.location))) }}
 {{- end }}
 {{- if not $is_durable }}
@@ -33,7 +35,7 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ $.Release.Name }}-{{ .name }}
+  name: {{ include "raftmq.fullname" $ }}-{{ .name }}
   labels: {{- include "raftmq.labels" $scope | nindent 4 }}
 spec:
   schedule: {{ quote .schedule }}
@@ -46,9 +48,6 @@ spec:
       # A retry continues the work of the failed attempt.
       backoffLimit: 3
       template:
-        metadata:
-          {{- include "raftmq.podMetadata" $scope | nindent 10 }}
-        spec:
-          {{- include "raftmq.commandPod" (merge (dict "command" .command "values" $values "volumes" $volumes "mounts" $mounts) $scope) | nindent 10 }}
+        {{- include "raftmq.commandPod" (merge (dict "command" .command "values" $values "volumes" $volumes "mounts" $mounts) $scope) | nindent 8 }}
 {{- end }}
 {{- end }}

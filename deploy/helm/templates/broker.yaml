@@ -12,13 +12,8 @@
 # connection attempt gets no response in either case, and an attempt that was routed to the deleted
 # pod never will, so clients should use a short connect timeout and retry.
 {{- include "raftmq.check" . }}
-{{- $release := .Release.Name }}
+{{- $release := include "raftmq.fullname" . }}
 {{- $own_pods := dict "podSelector" (dict "matchLabels" (include "raftmq.selector" (dict "root" $) | fromYaml)) }}
-{{- $name_servers := list }}
-{{- range until (int .Values.namesrv.replicas) }}
-{{- $name_servers = append $name_servers (printf "%s-namesrv-%d:8081" $release .) }}
-{{- end }}
-{{- if not .Values.pod.serviceAccountName }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -29,7 +24,6 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 automountServiceAccountToken: false
-{{- end }}
 {{- range $group, $broker := include "raftmq.brokerGroups" . | fromJson }}
 {{- $name := $broker.name }}
 {{- $scope := dict "root" $ "component" "broker" "brokerGroup" $group }}
@@ -184,117 +178,8 @@ spec:
   selector:
     matchLabels: {{ $selector }}
   template:
-    metadata:
-      {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "8084" }}
-      {{- include "raftmq.podMetadata" (merge (dict "annotations" $scrape) $scope) | nindent 6 }}
-    spec:
-      {{- include "raftmq.pod" (dict "root" $ "account" $release) | nindent 6 }}
-      {{- include "raftmq.spread" (dict "spread" $.Values.spread "selector" $selector) | nindent 6 }}
-      # The drain wait, plus 35 s for clients to move, up to 10 s for a leadership transfer after
-      # the preStop hook, and a few seconds for in-flight requests.
-      terminationGracePeriodSeconds: {{ add $broker.drainSeconds 60 }}
-      containers:
-        - name: broker
-          {{- include "raftmq.container" $ | nindent 10 }}
-            # Object store credentials, such as AWS_ACCESS_KEY_ID.
-            {{- include "raftmq.objectStore" $ | nindent 12 }}
-          args: [broker]
-          env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: POD_NAMESPACE
-              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            - name: RAFTMQ_NODE_ID
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
-            # The name includes the namespace, so that clients in other namespaces can resolve it.
-            # It omits the cluster domain, which differs between clusters.
-            - {name: RAFTMQ_CLIENT_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8081"}
-            {{- if not (hasKey ($broker.env | default dict) "RAFTMQ_LOAD_BALANCER") }}
-            - {name: RAFTMQ_LOAD_BALANCER, value: "{{ $name }}-clients.$(POD_NAMESPACE).svc:8081"}
-            {{- end }}
-            {{- if ne $external.access "none" }}
-            {{- $host := eq $external.access "loadBalancers" | ternary "$(POD_NAME)" $name }}
-            {{- $advertise := printf "advertise=%s.%s:8081 remoting_advertise_port=10911" $host $external.domain }}
-            {{- if eq $external.access "nodePorts" }}
-            {{- $digits := printf "%v$(RAFTMQ_NODE_ID)" $broker.nodePorts }}
-            {{- $advertise = printf "advertise=%s:%s81 remoting_advertise_port=%s11" $external.domain $digits $digits }}
-            {{- end }}
-            - {name: RAFTMQ_LISTENERS, value: "{{ include "raftmq.listener" $ }} remoting_listen=[::]:11911 {{ $advertise }}"}
-            {{- end }}
-            # The admin port is never exposed outside the cluster.
-            - {name: RAFTMQ_ADMIN_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8083"}
-            - {name: RAFTMQ_BROKER_GROUP, value: {{ $group }}}
-            - {name: RAFTMQ_FOUNDER, value: {{ include "raftmq.founder" $ }}}
-            {{- if not (get ($broker.env | default dict) "RAFTMQ_ZONE") }}
-            # Kubernetes 1.35 and later copy this label from the machine to the pod.
-            - name: RAFTMQ_ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            {{- end }}
-            {{- with $broker.leaderZone }}
-            - {name: RAFTMQ_LEADER_ZONE, value: {{ quote . }}}
-            {{- end }}
-            - name: RAFTMQ_MEMBERS
-              valueFrom: {configMapKeyRef: {name: {{ $name }}-members, key: members}}
-            - {name: RAFTMQ_NAME_SERVERS, value: {{ join "," $name_servers | quote }}}
-            - {name: RAFTMQ_CLIENT_LISTEN, value: "[::]:8081"}
-            - {name: RAFTMQ_REMOTING_LISTEN, value: "[::]:10911"}
-            - {name: RAFTMQ_AMQP_LISTEN, value: "[::]:5672"}
-            - {name: RAFTMQ_PEER_LISTEN, value: "[::]:8082"}
-            - {name: RAFTMQ_ADMIN_LISTEN, value: "[::]:8083"}
-            - {name: RAFTMQ_HTTP_LISTEN, value: "[::]:8084"}
-            - {name: RAFTMQ_DATA_DIR, value: /data}
-            # The address for commands that run in this pod. This node is the fallback if no name
-            # server is ready.
-            - {name: RAFTMQ_ENDPOINT, value: "{{ $release }}-namesrv:8081,127.0.0.1:8081"}
-            {{- print (include "raftmq.security" $) (include "raftmq.env" $broker) | trim | nindent 12 }}
-          ports:
-            - {name: client, containerPort: 8081}
-            - {name: peer, containerPort: 8082}
-            - {name: admin, containerPort: 8083}
-            - {name: http, containerPort: 8084}
-            - {name: amqp, containerPort: 5672}
-            - {name: remoting, containerPort: 10911}
-            - {name: vip, containerPort: 10909}
-            {{- range $port, $number := $listener_ports }}
-            - {name: {{ $port }}, containerPort: {{ $number }}}
-            {{- end }}
-          lifecycle:
-            preStop:
-              exec:
-                # Transfers leadership, waits until all other nodes are ready and none is stopping,
-                # then gives clients 35 s to move. On timeout, the pod stops anyway and Kubernetes
-                # records a FailedPreStopHook event.
-                command: [raftmq, cluster, drain-node, --admin, "127.0.0.1:8083", --broker-group, {{ $group }}, --wait, {{ $broker.drainSeconds }}s]
-          startupProbe:
-            # Succeeds once the node is a member. The node may be copying a whole disk or waiting
-            # for another pod. A restart would only delay that, so the limit is 23 days.
-            httpGet: {path: /startupz, port: http}
-            periodSeconds: 2
-            timeoutSeconds: 5
-            failureThreshold: 1000000
-          readinessProbe:
-            httpGet: {path: /readyz, port: http}
-            periodSeconds: 2
-            timeoutSeconds: 5
-            failureThreshold: 3
-          livenessProbe:
-            httpGet: {path: /livez, port: http}
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 6
-          resources:
-            {{- toYaml $broker.resources | nindent 12 }}
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            - {name: security, mountPath: /security, readOnly: true}
-            {{- with $broker.extraVolumeMounts }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-      volumes:
-        {{- include "raftmq.volume" $ | nindent 8 }}
-        {{- with $broker.extraVolumes }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+    {{- $generated := include "raftmq.brokerPod" (merge (dict "broker" $broker "listenerPorts" $listener_ports) $scope) }}
+    {{- include "raftmq.podTemplate" (dict "generated" $generated "values" $broker) | nindent 4 }}
   # Volumes outlive pods and the StatefulSet. This is also the default.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   volumeClaimTemplates:
@@ -305,4 +190,123 @@ spec:
         storageClassName: {{ . }}
         {{- end }}
         resources: {requests: {storage: {{ $broker.storage.size }}}}
+{{- end }}
+{{- define "raftmq.brokerPod" }}
+{{- $root := .root }}
+{{- $group := .brokerGroup }}
+{{- $broker := .broker }}
+{{- $name := $broker.name }}
+{{- $release := include "raftmq.fullname" $root }}
+{{- $external := $root.Values.external }}
+{{- $listener_ports := .listenerPorts }}
+{{- $selector := include "raftmq.selector" . }}
+{{- $name_servers := list }}
+{{- range until (int $root.Values.namesrv.replicas) }}
+{{- $name_servers = append $name_servers (printf "%s-namesrv-%d:8081" $release .) }}
+{{- end -}}
+metadata:
+  {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "8084" }}
+  {{- include "raftmq.podMetadata" (merge (dict "annotations" $scrape) .) | nindent 2 }}
+spec:
+  {{- include "raftmq.pod" (dict "root" $root "account" $release) | nindent 2 }}
+  {{- include "raftmq.spread" (dict "spread" $root.Values.spread "selector" $selector) | nindent 2 }}
+  # The drain wait, plus 35 s for clients to move, up to 10 s for a leadership transfer after
+  # the preStop hook, and a few seconds for in-flight requests.
+  terminationGracePeriodSeconds: {{ add $broker.drainSeconds 60 }}
+  containers:
+    - name: broker
+      {{- include "raftmq.container" $root | nindent 6 }}
+        # Object store credentials, such as AWS_ACCESS_KEY_ID.
+        {{- include "raftmq.objectStore" $root | nindent 8 }}
+      args: [broker]
+      env:
+        - name: POD_NAME
+          valueFrom: {fieldRef: {fieldPath: metadata.name}}
+        - name: POD_NAMESPACE
+          valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+        - name: RAFTMQ_NODE_ID
+          valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+        # The name includes the namespace, so that clients in other namespaces can resolve it.
+        # It omits the cluster domain, which differs between clusters.
+        - {name: RAFTMQ_CLIENT_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8081"}
+        {{- if not (hasKey ($broker.env | default dict) "RAFTMQ_LOAD_BALANCER") }}
+        - {name: RAFTMQ_LOAD_BALANCER, value: "{{ $name }}-clients.$(POD_NAMESPACE).svc:8081"}
+        {{- end }}
+        {{- if ne $external.access "none" }}
+        {{- $host := eq $external.access "loadBalancers" | ternary "$(POD_NAME)" $name }}
+        {{- $advertise := printf "advertise=%s.%s:8081 remoting_advertise_port=10911" $host $external.domain }}
+        {{- if eq $external.access "nodePorts" }}
+        {{- $digits := printf "%v$(RAFTMQ_NODE_ID)" $broker.nodePorts }}
+        {{- $advertise = printf "advertise=%s:%s81 remoting_advertise_port=%s11" $external.domain $digits $digits }}
+        {{- end }}
+        - {name: RAFTMQ_LISTENERS, value: "{{ include "raftmq.listener" $root }} remoting_listen=[::]:11911 {{ $advertise }}"}
+        {{- end }}
+        # The admin port is never exposed outside the cluster.
+        - {name: RAFTMQ_ADMIN_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8083"}
+        - {name: RAFTMQ_BROKER_GROUP, value: {{ $group }}}
+        - {name: RAFTMQ_FOUNDER, value: {{ include "raftmq.founder" $root }}}
+        {{- if not (get ($broker.env | default dict) "RAFTMQ_ZONE") }}
+        # Kubernetes 1.35 and later copy this label from the machine to the pod.
+        - name: RAFTMQ_ZONE
+          valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+        {{- end }}
+        {{- with $broker.leaderZone }}
+        - {name: RAFTMQ_LEADER_ZONE, value: {{ quote . }}}
+        {{- end }}
+        - name: RAFTMQ_MEMBERS
+          valueFrom: {configMapKeyRef: {name: {{ $name }}-members, key: members}}
+        - {name: RAFTMQ_NAME_SERVERS, value: {{ join "," $name_servers | quote }}}
+        - {name: RAFTMQ_CLIENT_LISTEN, value: "[::]:8081"}
+        - {name: RAFTMQ_REMOTING_LISTEN, value: "[::]:10911"}
+        - {name: RAFTMQ_AMQP_LISTEN, value: "[::]:5672"}
+        - {name: RAFTMQ_PEER_LISTEN, value: "[::]:8082"}
+        - {name: RAFTMQ_ADMIN_LISTEN, value: "[::]:8083"}
+        - {name: RAFTMQ_HTTP_LISTEN, value: "[::]:8084"}
+        - {name: RAFTMQ_DATA_DIR, value: /data}
+        # The address for commands that run in this pod. This node is the fallback if no name
+        # server is ready.
+        - {name: RAFTMQ_ENDPOINT, value: "{{ $release }}-namesrv:8081,127.0.0.1:8081"}
+        {{- print (include "raftmq.security" $root) (include "raftmq.env" $broker) | trim | nindent 8 }}
+      ports:
+        - {name: client, containerPort: 8081}
+        - {name: peer, containerPort: 8082}
+        - {name: admin, containerPort: 8083}
+        - {name: http, containerPort: 8084}
+        - {name: amqp, containerPort: 5672}
+        - {name: remoting, containerPort: 10911}
+        - {name: vip, containerPort: 10909}
+        {{- range $port, $number := $listener_ports }}
+        - {name: {{ $port }}, containerPort: {{ $number }}}
+        {{- end }}
+      lifecycle:
+        preStop:
+          exec:
+            # Transfers leadership, waits until all other nodes are ready and none is stopping,
+            # then gives clients 35 s to move. On timeout, the pod stops anyway and Kubernetes
+            # records a FailedPreStopHook event.
+            command: [raftmq, cluster, drain-node, --admin, "127.0.0.1:8083", --broker-group, {{ $group }}, --wait, {{ $broker.drainSeconds }}s]
+      startupProbe:
+        # Succeeds once the node is a member. The node may be copying a whole disk or waiting
+        # for another pod. A restart would only delay that, so the limit is 23 days.
+        httpGet: {path: /startupz, port: http}
+        periodSeconds: 2
+        timeoutSeconds: 5
+        failureThreshold: 1000000
+      readinessProbe:
+        httpGet: {path: /readyz, port: http}
+        periodSeconds: 2
+        timeoutSeconds: 5
+        failureThreshold: 3
+      livenessProbe:
+        httpGet: {path: /livez, port: http}
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: 6
+      resources:
+        {{- toYaml $broker.resources | nindent 8 }}
+      volumeMounts:
+        - {name: data, mountPath: /data}
+        - {name: security, mountPath: /security, readOnly: true}
+  volumes:
+    {{- include "raftmq.volume" $root | nindent 4 }}
 {{- end }}

@@ -1,5 +1,5 @@
 {{- if and .Values.security.tls .Values.security.issuer }}
-{{- $namesrv := printf "%s-namesrv" .Release.Name }}
+{{- $namesrv := printf "%s-namesrv" (include "raftmq.fullname" .) }}
 {{- $namespace := .Release.Namespace }}
 {{- $domain := .Values.external.domain }}
 {{- $is_address := regexMatch "^[0-9.]+$" $domain }}
@@ -16,7 +16,7 @@
 {{- $broker_names = concat $broker_names (list $domain (printf "*.%s" $domain)) }}
 {{- $namesrv_names = concat $namesrv_names (list $domain (printf "%s.%s" $namesrv $domain)) }}
 {{- end }}
-{{- range $owner, $names := dict .Release.Name $broker_names $namesrv $namesrv_names }}
+{{- range $owner, $names := dict (include "raftmq.fullname" .) $broker_names $namesrv $namesrv_names }}
 ---
 # Every server has the name raftmq-node. The name raftmq-broker or raftmq-namesrv sets its role.
 apiVersion: cert-manager.io/v1

@@ -9,7 +9,7 @@
 {{- if and .Values.networkPolicy.metrics (not .Values.networkPolicy.console) }}
 {{- fail "networkPolicy.metrics would block the ingress controller; list the controller in networkPolicy.console" }}
 {{- end }}
-{{- $name := printf "%s-console" .Release.Name }}
+{{- $name := printf "%s-console" (include "raftmq.fullname" .) }}
 {{- $labels := include "raftmq.labels" (dict "root" $ "component" "console") }}
 ---
 apiVersion: v1

@@ -4,7 +4,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "raftmq.fullname" . }}
   labels: {{ toJson $labels }}
 spec:
   selector:
@@ -17,7 +17,7 @@ spec:
         - sourceLabels: [cluster]
           regex: DefaultCluster
           targetLabel: cluster
-          replacement: {{ .Release.Namespace }}/{{ .Release.Name }}
+          replacement: {{ .Release.Namespace }}/{{ include "raftmq.fullname" . }}
 {{- end }}
 {{- if and (or .Values.monitoring.rules .Values.monitoring.dashboards) (not (.Files.Get "files/alerts.yml")) }}
 {{- fail "the chart's source has no alerts or dashboards; install the packaged chart, or assemble it with deploy/chart.sh" }}
@@ -27,7 +27,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "raftmq.fullname" . }}
   labels: {{ toJson $labels }}
 spec:
   {{- $runbooks := .Values.monitoring.runbookUrl | default "docs/runbooks" | trimSuffix "/" }}
@@ -38,7 +38,7 @@ spec:
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-dashboards
+  name: {{ include "raftmq.fullname" . }}-dashboards
   labels: {{ merge (dict "grafana_dashboard" "1") $labels | toJson }}
 data:
   {{- (.Files.Glob "files/dashboards/*.json").AsConfig | nindent 2 }}

@@ -6,13 +6,12 @@
 #
 # Name servers are stateless. They run as a StatefulSet because its rolling update restarts them one
 # at a time, and stops if one does not become ready.
-{{- $release := .Release.Name }}
+{{- $release := include "raftmq.fullname" . }}
 {{- $own_pods := dict "podSelector" (dict "matchLabels" (include "raftmq.selector" (dict "root" $) | fromYaml)) }}
 {{- $name := printf "%s-namesrv" $release }}
 {{- $scope := dict "root" $ "component" "namesrv" }}
 {{- $labels := include "raftmq.labels" $scope }}
 {{- $selector := include "raftmq.selector" $scope }}
-{{- if not .Values.pod.serviceAccountName }}
 ---
 # Name servers have a separate account, so that they do not share the brokers' cloud identity.
 apiVersion: v1
@@ -21,7 +20,6 @@ metadata:
   name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
 automountServiceAccountToken: false
-{{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -111,71 +109,73 @@ spec:
   selector:
     matchLabels: {{ $selector }}
   template:
-    metadata:
-      {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "8080" }}
-      {{- include "raftmq.podMetadata" (merge (dict "annotations" $scrape) $scope) | nindent 6 }}
-    spec:
-      {{- include "raftmq.pod" (dict "root" $ "account" $name) | nindent 6 }}
-      {{- include "raftmq.spread" (dict "spread" $.Values.spread "selector" $selector) | nindent 6 }}
-      terminationGracePeriodSeconds: 15
-      containers:
-        - name: namesrv
-          {{- include "raftmq.container" $ | nindent 10 }}
-          args: [namesrv]
-          env:
-            - {name: RAFTMQ_LISTEN, value: "[::]:8081"}
-            - {name: RAFTMQ_REMOTING_LISTEN, value: "[::]:9876"}
-            {{- if ne $external.access "none" }}
-            - {name: RAFTMQ_LISTENERS, value: {{ include "raftmq.listener" $ | quote }}}
-            {{- end }}
-            - {name: RAFTMQ_HTTP_LISTEN, value: "[::]:8080"}
-            - {name: RAFTMQ_TLS_NAMES, value: {{ join "," $tls_names | quote }}}
-            {{- print (include "raftmq.tls" $) (include "raftmq.env" .Values.namesrv) | trim | nindent 12 }}
-          ports:
-            - {name: client, containerPort: 8081}
-            - {name: remoting, containerPort: 9876}
-            {{- if ne $external.access "none" }}
-            - {name: ext-client, containerPort: 9081}
-            {{- end }}
-            - {name: http, containerPort: 8080}
-          startupProbe:
-            httpGet: {path: /startupz, port: http}
-            periodSeconds: 1
-            timeoutSeconds: 5
-            failureThreshold: 60
-          readinessProbe:
-            httpGet: {path: /readyz, port: http}
-            # A name server starts without routes, and leaders register every 2 s. The delay keeps
-            # clients away until then.
-            initialDelaySeconds: 5
-            periodSeconds: 5
-            timeoutSeconds: 5
-          livenessProbe:
-            httpGet: {path: /livez, port: http}
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 6
-          resources:
-            {{- toYaml $.Values.namesrv.resources | nindent 12 }}
-          volumeMounts:
-            - {name: security, mountPath: /security, readOnly: true}
-            {{- with .Values.namesrv.extraVolumeMounts }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-      volumes:
-        - name: security
-          projected:
-            sources:
-              {{- $issued := and .Values.security.tls .Values.security.issuer }}
-              {{- if $issued }}
-              - secret: {name: {{ $name }}-certificate}
-              {{- else }}
-              - secret:
-                  name: {{ include "raftmq.secret" . | quote }}
-                  optional: {{ not .Values.security.tls }}
-                  # Omits the brokers' key and the bootstrap user, which grant access to all data.
-                  items: [{key: ca.crt, path: ca.crt}, {key: namesrv.crt, path: tls.crt}, {key: namesrv.key, path: tls.key}]
-              {{- end }}
-        {{- with .Values.namesrv.extraVolumes }}
-        {{- toYaml . | nindent 8 }}
+    {{- $generated := include "raftmq.namesrvPod" (merge (dict "tlsNames" $tls_names) $scope) }}
+    {{- include "raftmq.podTemplate" (dict "generated" $generated "values" .Values.namesrv) | nindent 4 }}
+{{- define "raftmq.namesrvPod" }}
+{{- $root := .root }}
+{{- $name := printf "%s-namesrv" (include "raftmq.fullname" $root) }}
+{{- $external := $root.Values.external }}
+{{- $selector := include "raftmq.selector" . -}}
+metadata:
+  {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "8080" }}
+  {{- include "raftmq.podMetadata" (merge (dict "annotations" $scrape) .) | nindent 2 }}
+spec:
+  {{- include "raftmq.pod" (dict "root" $root "account" $name) | nindent 2 }}
+  {{- include "raftmq.spread" (dict "spread" $root.Values.spread "selector" $selector) | nindent 2 }}
+  terminationGracePeriodSeconds: 15
+  containers:
+    - name: namesrv
+      {{- include "raftmq.container" $root | nindent 6 }}
+      args: [namesrv]
+      env:
+        - {name: RAFTMQ_LISTEN, value: "[::]:8081"}
+        - {name: RAFTMQ_REMOTING_LISTEN, value: "[::]:9876"}
+        {{- if ne $external.access "none" }}
+        - {name: RAFTMQ_LISTENERS, value: {{ include "raftmq.listener" $root | quote }}}
         {{- end }}
+        - {name: RAFTMQ_HTTP_LISTEN, value: "[::]:8080"}
+        - {name: RAFTMQ_TLS_NAMES, value: {{ join "," .tlsNames | quote }}}
+        {{- print (include "raftmq.tls" $root) (include "raftmq.env" $root.Values.namesrv) | trim | nindent 8 }}
+      ports:
+        - {name: client, containerPort: 8081}
+        - {name: remoting, containerPort: 9876}
+        {{- if ne $external.access "none" }}
+        - {name: ext-client, containerPort: 9081}
+        {{- end }}
+        - {name: http, containerPort: 8080}
+      startupProbe:
+        httpGet: {path: /startupz, port: http}
+        periodSeconds: 1
+        timeoutSeconds: 5
+        failureThreshold: 60
+      readinessProbe:
+        httpGet: {path: /readyz, port: http}
+        # A name server starts without routes, and leaders register every 2 s. The delay keeps
+        # clients away until then.
+        initialDelaySeconds: 5
+        periodSeconds: 5
+        timeoutSeconds: 5
+      livenessProbe:
+        httpGet: {path: /livez, port: http}
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: 6
+      resources:
+        {{- toYaml $root.Values.namesrv.resources | nindent 8 }}
+      volumeMounts:
+        - {name: security, mountPath: /security, readOnly: true}
+  volumes:
+    - name: security
+      projected:
+        sources:
+          {{- $issued := and $root.Values.security.tls $root.Values.security.issuer }}
+          {{- if $issued }}
+          - secret: {name: {{ $name }}-certificate}
+          {{- else }}
+          - secret:
+              name: {{ include "raftmq.secret" $root | quote }}
+              optional: {{ not $root.Values.security.tls }}
+              # Omits the brokers' key and the bootstrap user, which grant access to all data.
+              items: [{key: ca.crt, path: ca.crt}, {key: namesrv.crt, path: tls.crt}, {key: namesrv.key, path: tls.key}]
+          {{- end }}
+{{- end }}

@@ -101,10 +101,10 @@ fn limit_problems(name: &str) -> Vec<Problem> {
     let mut limits_of_node = Vec::new();
     for rejection in rejections::lasting() {
         let seconds = rejection.duration.as_secs();
-        let summary = format!("{} rejections in {seconds} s: {}", rejection.count, rejection.error);
+        let counted = format!("{} rejections in {seconds} s", rejection.count);
         match rejection.topic {
-            Some(topic) => problems.push(Problem::new(ProblemKind::TopicFull, topic, summary)),
-            None => limits_of_node.push(summary),
+            Some(topic) => problems.push(Problem::new(ProblemKind::TopicFull, topic, counted + " at the topic's size limit")),
+            None => limits_of_node.push(format!("{counted}: {}", rejection.error)),
         }
     }
     if !limits_of_node.is_empty() {

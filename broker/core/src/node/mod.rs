@@ -413,6 +413,7 @@ impl Node {
             members: members.collect(),
             revision,
             auto_create_topics: self.settings().auto_create_topics(),
+            auto_creates_mixed_topics: self.config.auto_creates_mixed_topics,
             broker_group_id: self.raft.broker_group_id(),
             catalog: catalog.version,
             catalog_members: catalog.members.iter().map(|member| member.broker_group_id).collect(),

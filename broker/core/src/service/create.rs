@@ -192,7 +192,7 @@ pub(super) async fn ensure_topic(
         return Err(RequestError::TopicNotFound(name.to_owned()).into());
     }
     check_capacity(node, client_key, TOPIC_BYTES)?;
-    let topic = route::auto_created_topic(name);
+    let topic = route::first_use_topic(name, node.config.auto_creates_mixed_topics);
     let definition = Definition::Topic(wire::TopicDefinition {
         queue_count: queue_count.unwrap_or(topic.queue_count),
         settings: Some(wire::TopicSettings {

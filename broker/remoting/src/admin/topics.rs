@@ -266,7 +266,7 @@ fn message_types(attributes: &str, wants_order: bool) -> Result<Vec<i32>, Remoti
     let types = match attribute(attributes, TYPE_ATTRIBUTE) {
         None | Some("UNSPECIFIED") if is_compacted(attributes) => vec![Normal],
         None | Some("UNSPECIFIED") if wants_order => vec![Fifo],
-        None | Some("UNSPECIFIED" | "MIXED") => vec![Normal, Fifo, Delay, Transaction],
+        None | Some("UNSPECIFIED" | "MIXED") => raftmq_proto::route::MIXED_TYPES.into(),
         Some("NORMAL") => vec![Normal],
         Some("FIFO") => vec![Fifo],
         Some("LITE") => vec![MessageType::Lite],

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use comfy_table::{CellAlignment, presets};
 
@@ -9,8 +11,15 @@ use super::escape;
 
 /// The width that tables and help texts fit into.
 pub const COLUMNS_MAX: usize = 100;
+/// Whether tables exceed [`COLUMNS_MAX`] instead of moving cells to other lines.
+static KEEPS_ROWS_WHOLE: AtomicBool = AtomicBool::new(false);
 /// The number of spaces between two columns of a table.
 const GAP: usize = 2;
+
+/// Makes all tables print each row on one line, as the programs in a pipe expect.
+pub fn keep_rows_whole() {
+    KEEPS_ROWS_WHOLE.store(true, Relaxed);
+}
 
 /// A text table that fits into [`COLUMNS_MAX`] columns without truncating a value.
 ///
@@ -51,7 +60,7 @@ impl<Row> fmt::Display for Table<'_, Row> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut columns: Vec<_> =
             self.columns.iter().map(|(heading, cells)| Column::new(heading, cells)).collect();
-        while table_width(&columns) > COLUMNS_MAX {
+        while table_width(&columns) > COLUMNS_MAX && !KEEPS_ROWS_WHOLE.load(Relaxed) {
             // Numbers are compared down a column, so they are the last to leave it.
             let shown = columns.iter_mut().filter(|column| column.width > 0);
             let widest = shown.max_by_key(|column| (!column.is_numeric, column.width));
