@@ -100,19 +100,19 @@ fn is_enum_constant(chosen: &str, name: &str, ordinal: u8) -> bool {
     chosen.eq_ignore_ascii_case(name) || chosen.parse() == Ok(ordinal)
 }
 
-/// Returns the time since which a subscription is known to exist, as Unix time in milliseconds.
+/// Returns the time since which a subscription is known to exist.
 ///
 /// Clients use the time of the last change as the subscription's version, Java in milliseconds and
 /// Go in nanoseconds. Unlike the time of the first heartbeat, it survives a restart of the node.
-fn subscription_time_ms(version: i64, now: WallTime) -> u64 {
+fn subscription_time(version: i64, now: WallTime) -> WallTime {
     const PLAUSIBLE_MS: std::ops::Range<i64> = 1_000_000_000_000..10_000_000_000_000;
     let time_ms = [version, version / 1_000_000].into_iter().find(|ms| PLAUSIBLE_MS.contains(ms));
-    time_ms.map_or(now.get(), |time_ms| now.min(WallTime(time_ms as u64)).get())
+    time_ms.map_or(now, |time_ms| now.min(WallTime(time_ms as u64)))
 }
 
 impl ConsumerData {
     fn into_member(self) -> (String, Member) {
-        let now = clock::system_ms();
+        let now = WallTime(clock::system_ms());
         // RocketMQ accepts a subscription to a topic that cannot exist, and serves the other ones.
         let subscriptions = self.subscription_data_set.into_iter();
         let valid = subscriptions.filter(|data| names::validate_topic(&data.topic).is_ok());
@@ -121,7 +121,7 @@ impl ConsumerData {
                 is_sql: subscription.is_sql(),
                 expression: subscription.sub_string,
                 version: subscription.sub_version,
-                since: WallTime(subscription_time_ms(subscription.sub_version, WallTime(now))),
+                since: subscription_time(subscription.sub_version, now),
             };
             (subscription.topic, filter)
         });

@@ -176,9 +176,9 @@ async fn run_scenario(cluster: &Arc<Cluster>, medians_us: &mut BTreeMap<String, 
     } else {
         None
     };
-    let producers = start_clients(cluster);
     let send_backs =
-        plan.has(Feature::SendBacks).then(|| tokio::spawn(send_backs::run(cluster.clone())));
+        if plan.has(Feature::SendBacks) { Some(send_backs::start(cluster).await) } else { None };
+    let producers = start_clients(cluster);
     let operators: Vec<_> = cluster
         .groups
         .iter()

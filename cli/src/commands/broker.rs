@@ -55,7 +55,9 @@ impl SettingArgs {
             logging::set_initial_level(level, source).map_err(Failure::usage)?;
         }
         if settings.has_async_flush() {
-            tracing::warn!("flush = async is no longer supported and means sync; remove the setting");
+            tracing::warn!(
+                "flush = async is no longer supported and means sync; remove the setting"
+            );
         }
         Ok(settings)
     }

@@ -134,7 +134,8 @@ fn check_known(key: &str) -> Result<(), Failure> {
     let known: Vec<&str> = flags.get_arguments().map(|flag| flag.get_id().as_str()).collect();
     match crate::variables::suggestion(key, known.iter().copied()) {
         Some(similar) if !known.contains(&key) => {
-            Err(Failure::usage(format!("unknown setting `{key}`")).hint(format!("did you mean `{similar}`?")))
+            Err(Failure::usage(format!("unknown setting `{key}`"))
+                .hint(format!("did you mean `{similar}`?")))
         }
         _ => Ok(()),
     }

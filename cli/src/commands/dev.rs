@@ -36,9 +36,24 @@ const LISTENER: &str = "published";
 
 /// The settings that `dev` derives from its own flags, or cannot give to the name server.
 const REJECTED_SETTINGS: [&str; 18] = [
-    "node_id", "members", "name_servers", "listeners", "load_balancer", "client_listen", "client_advertise",
-    "remoting_listen", "remoting_advertise_port", "amqp_listen", "peer_listen", "admin_listen", "admin_advertise",
-    "http_listen", "tls_certificate", "tls_key", "tls_ca", "allow_plaintext",
+    "node_id",
+    "members",
+    "name_servers",
+    "listeners",
+    "load_balancer",
+    "client_listen",
+    "client_advertise",
+    "remoting_listen",
+    "remoting_advertise_port",
+    "amqp_listen",
+    "peer_listen",
+    "admin_listen",
+    "admin_advertise",
+    "http_listen",
+    "tls_certificate",
+    "tls_key",
+    "tls_ca",
+    "allow_plaintext",
 ];
 
 const AFTER_HELP: &str = "\
@@ -94,7 +109,8 @@ pub struct DevArgs {
 
 /// Keeps the broker's settings out of the help, apart from the data directory.
 fn hide_setting(argument: Arg) -> Arg {
-    let is_own = argument.get_env().is_none() || ["listen", "data_dir"].contains(&argument.get_id().as_str());
+    let is_own = argument.get_env().is_none()
+        || ["listen", "data_dir"].contains(&argument.get_id().as_str());
     argument.hide(!is_own)
 }
 
@@ -153,7 +169,9 @@ fn common_config(args: &DevArgs) -> Result<Config, Failure> {
     }
     let mut config = settings.into_config()?;
     if args.demo && config.require_auth {
-        return Err(Failure::usage("--demo has no credentials, so it cannot run with require_auth"));
+        return Err(Failure::usage(
+            "--demo has no credentials, so it cannot run with require_auth",
+        ));
     }
     if !stated.contains("founder") {
         config.founder.clone_from(&config.broker_group);
@@ -336,7 +354,9 @@ fn program() -> String {
     let engines = [("/.dockerenv", "docker"), ("/run/.containerenv", "podman")];
     let engine = engines.into_iter().find(|(marker, _)| Path::new(marker).exists());
     match (engine, std::env::var("HOSTNAME")) {
-        (Some((_, engine)), Ok(id)) if std::process::id() == 1 => format!("{engine} exec {id} raftmq"),
+        (Some((_, engine)), Ok(id)) if std::process::id() == 1 => {
+            format!("{engine} exec {id} raftmq")
+        }
         _ => {
             let path = std::env::args_os().next().unwrap_or_default();
             raftmq_proto::names::shell_quote(&path.to_string_lossy()).to_string()
@@ -355,7 +375,9 @@ fn banner(args: &DevArgs, common: &Config, program: &str) -> String {
         port => format!(" --endpoint {HOST}:{port}"),
     };
     let exposure = match args.listen {
-        _ if common.require_auth => "Commands also need RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY.\n".to_owned(),
+        _ if common.require_auth => {
+            "Commands also need RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY.\n".to_owned()
+        }
         Some(ip) => format!(
             "These ports listen on {ip} without authentication. Behind a port mapping, use the \
              mapped ports.\n"
@@ -421,7 +443,8 @@ mod tests {
 
     #[test]
     fn every_setting_takes_effect_or_is_rejected() {
-        let settings = |config: &Config| broker_to_file(config).unwrap().parse::<toml::Table>().unwrap();
+        let settings =
+            |config: &Config| broker_to_file(config).unwrap().parse::<toml::Table>().unwrap();
         let args = args("--listen 0.0.0.0 --nodes 3");
         let common = common_config(&args).unwrap();
         let stated = settings(&common);

@@ -253,7 +253,9 @@ pub(crate) async fn run(
             let admin = read.scoped_admin(&admin).await?;
             let mut listed = admin.call(request, rpc::LIST_TOPICS).await?;
             listed.topics.retain(|topic| all || !raftmq_proto::names::is_retry_topic(&topic.name));
-            listed.topics.sort_by_key(|topic| raftmq_proto::names::is_broker_managed_topic(&topic.name));
+            listed
+                .topics
+                .sort_by_key(|topic| raftmq_proto::names::is_broker_managed_topic(&topic.name));
             let is_empty = listed.topics.is_empty();
             let missing = &listed.missing_broker_groups;
             output.print_list(&listed, is_empty, missing, |listed| list_text(&listed.topics))

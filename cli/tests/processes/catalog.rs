@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::Output;
 
+use raftmq_proto::remoting::{Frame, codes};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually};
@@ -281,6 +282,10 @@ fn early_backup_founds_no_cluster_while_a_later_member_is_down() {
     // This problem appears once the route of the previous process has expired.
     a.wait_for_problem(0, "is detached");
     assert_fails(a, "topic delete t --execute", 4, "is detached");
+    let remoting = raftmq_client::remoting::Cluster::new(a.nodes[0].client());
+    let request = remoting.call_name_server(Frame::request(codes::GET_BROKER_CONFIG));
+    let error = tokio::runtime::Runtime::new().unwrap().block_on(request).unwrap_err();
+    assert!(error.to_string().contains("is detached"), "{error}");
 }
 
 #[test]

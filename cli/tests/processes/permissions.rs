@@ -471,7 +471,11 @@ async fn no_request_reaches_the_resources_of_another_user_at_any_node() {
             let (outcome, text) =
                 request.send(lagging.node, &operator, "revoked", TEST_TIMEOUT).await;
             let is_filtered = visibility::is_list(request) && !text.contains("victim");
-            let is_rejected = matches!(outcome, Outcome::Denied | Outcome::Unavailable)
+            // The broker retries an AMQP request without a limit. Any other can time out before the follower has caught up.
+            let has_timed_out =
+                outcome == Outcome::Unavailable && !matches!(request, Request::Amqp { .. });
+            let is_rejected = outcome == Outcome::Denied
+                || has_timed_out
                 || has_malformed_receipt(request) && outcome == Outcome::Failed;
             (!is_rejected && !is_filtered).then(|| format!("{request}: {outcome:?} {text:.200}"))
         });

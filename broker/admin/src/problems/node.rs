@@ -103,7 +103,11 @@ fn limit_problems(name: &str) -> Vec<Problem> {
         let seconds = rejection.duration.as_secs();
         let counted = format!("{} rejections in {seconds} s", rejection.count);
         match rejection.topic {
-            Some(topic) => problems.push(Problem::new(ProblemKind::TopicFull, topic, counted + " at the topic's size limit")),
+            Some(topic) => problems.push(Problem::new(
+                ProblemKind::TopicFull,
+                topic,
+                counted + " at the topic's size limit",
+            )),
             None => limits_of_node.push(format!("{counted}: {}", rejection.error)),
         }
     }

@@ -64,7 +64,7 @@ impl Node {
         if let Some(connection) = connection {
             access.from = connection.address.ip().to_canonical();
         }
-        if self.is_detached_for(request.operation) {
+        if self.is_detached_for(request) {
             Box::pin(self.wait_for_membership()).await?;
         }
         if !self.settings().require_auth() {
@@ -349,10 +349,12 @@ impl Node {
         self.has_permission(&access, (operation::END_TRANSACTION, Resources::topic(topic)))
     }
 
-    /// Returns whether this broker group is detached, and `operation` does not help to recover it. Only the
+    /// Returns whether this broker group is detached, and `request` does not help to recover it. Only the
     /// leader checks for a new broker group, because a node that is catching up looks new too.
-    fn is_detached_for(&self, operation: &Operation) -> bool {
-        self.catalog_state() == wire::CatalogState::Detached && !operation.is_allowed_while_detached
+    fn is_detached_for(&self, request: RequestName) -> bool {
+        // Remoting requests share the operations of the admin API, but no recovery uses them.
+        let helps = request.operation.is_allowed_while_detached && request.code.is_none();
+        self.catalog_state() == wire::CatalogState::Detached && !helps
     }
 
     fn check_permission(
@@ -360,7 +362,7 @@ impl Node {
         access: &AuthContext,
         (operation, resources): Permission<'_>,
     ) -> Result<(), RequestError> {
-        if self.is_detached_for(operation) {
+        if self.is_detached_for(RequestName { operation, ..access.request }) {
             self.check_membership()?;
         }
         if !self.settings().require_auth() {

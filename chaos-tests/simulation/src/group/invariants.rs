@@ -188,6 +188,14 @@ impl Model {
             ));
         }
     }
+
+    /// Removes the entries from `index` onwards.
+    fn truncate(&mut self, index: u64) {
+        self.committed.split_off(&index);
+        self.records.split_off(&index);
+        self.trims.split_off(&index);
+        self.stored.retain(|_, stored_at| *stored_at < index);
+    }
 }
 
 /// Returns the ids of the messages whose records a step of a move contains.

@@ -8,6 +8,7 @@ use raftmq_broker::simulation::SendBack;
 use raftmq_env::{draw, trace};
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::{names, raftmq as wire};
+use tokio::task::JoinHandle;
 use tonic::Status;
 
 use super::claims::context;
@@ -20,17 +21,26 @@ use crate::wait::retry;
 pub const GROUP: &str = "mailer";
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Sends back each message in the first queue of [`ARCHIVE`] during the faults. Returns their number.
-pub async fn run(cluster: Arc<Cluster>) -> u64 {
+/// Subscribes to [`ARCHIVE`], and starts the task that sends its messages back.
+pub async fn start(cluster: &Arc<Cluster>) -> JoinHandle<u64> {
     let broker_group = &cluster.groups[0];
-    topics::create_group(&cluster, GROUP, false).await;
+    topics::create_group(cluster, GROUP, false).await;
     let subscribe = wire::CreateSubscriptionRequest {
         group: GROUP.to_owned(),
         topic: ARCHIVE.to_owned(),
         start: None,
     };
-    retry("subscribe", async || Ok(admin!(broker_group, create_subscription, subscribe.clone())?))
-        .await;
+    retry("subscribe", async || {
+        admin!(broker_group, create_subscription, subscribe.clone())?;
+        Ok(())
+    })
+    .await;
+    tokio::spawn(run(cluster.clone()))
+}
+
+/// Sends back each message in the first queue of [`ARCHIVE`] during the faults. Returns their number.
+async fn run(cluster: Arc<Cluster>) -> u64 {
+    let broker_group = &cluster.groups[0];
     let mut count = 0;
     while cluster.stage() == Stage::Faults {
         let request = SendBack {
