@@ -186,7 +186,7 @@ impl Router {
                     self.end_consumers(Ending::Evicted);
                     client.endpoint.close(error);
                 }
-                _ = renewals.tick() => _ = client.register(),
+                _ = renewals.tick() => drop(client.register()),
                 () = client.operations.wait(), if self.is_paused => self.is_paused = false,
                 exchanged = socket.exchange(!self.is_paused) => exchanged?,
                 () = client.endpoint.changed.notified() => (),

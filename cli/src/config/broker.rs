@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use super::listeners::REMOTING_PORTS;
 use super::units::{DurationListSetting, DurationSetting, RateSetting, SizeSetting};
 use super::{
-    PlaintextMode, SecretString, SettingValue, TlsMode, bind_address, declare_settings, host,
-    is_wildcard, listeners, tls, to_toml, without_blanks,
+    PlaintextMode, SecretString, TlsMode, bind_address, declare_settings, host, is_wildcard,
+    listeners, tls, to_toml, without_blanks,
 };
 use crate::exit::Failure;
 
