@@ -188,7 +188,7 @@ macro_rules! broker_settings {
 
         flush("MODE"): Flush,
             "Deprecated: the broker always flushes a message on a quorum before it acknowledges it, \
-             and treats async as sync [default: sync]";
+             and treats async as sync";
 
         segment_size("SIZE"): SizeSetting,
             "Size at which a commit log segment is closed, capped at 256MiB and at 1/64 of the disk size"

@@ -99,6 +99,7 @@ impl BrokerSettings {
         Self {
             members: Some(config.members.iter().map(member).collect()),
             listeners: Some(config.listeners.iter().map(listeners::to_text).collect()),
+            flush: Some(Flush::Sync),
             tls: Some(tls),
             tls_certificate,
             tls_key,

@@ -254,7 +254,10 @@ fn dev_auto_creates_resources_and_limits_can_be_updated() {
     );
     let topic = admin("topic describe never-made").json();
     assert_eq!(topic["topic"]["total_queue_count"], 8);
-    assert_eq!(topic["topic"]["settings"]["message_types"], serde_json::json!(["NORMAL"]));
+    assert_eq!(
+        topic["topic"]["settings"]["message_types"],
+        serde_json::json!(["NORMAL", "FIFO", "DELAY", "TRANSACTION"])
+    );
     assert_eq!(topic["groups"], serde_json::json!(["nobody"]));
     assert_eq!(admin("group describe nobody").json()["group"]["settings"]["max_attempts"], 17);
     assert_eq!(client("message send %DLQ%nobody x").code(), 3, "only the broker creates these");

@@ -260,7 +260,7 @@ fn block_reads(node: &Node) -> impl Sized {
 /// If the pop of a cancelled receive never completed, later receives of the FIFO group would
 /// wait for it forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn pop_completes_after_its_receive_is_cancelled() {
+async fn pop_of_a_cancelled_receive_is_released() {
     let (node, raft, _directory) = single_node_fixture().await;
     let message = |message_group_hash: u64| NewMessage {
         message_group_hash,
@@ -286,11 +286,13 @@ async fn pop_completes_after_its_receive_is_cancelled() {
     let group = wire::CreateGroup { name: "other".to_owned(), ..Default::default() };
     node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
     let receive = Receive { wait: Duration::from_secs(9), ..receive };
-    let received = receive.handle(&node, &caller).await.unwrap();
-    assert_eq!(
-        received.iter().map(|delivered| delivered.placed.offset.get()).collect::<Vec<_>>(),
-        [2]
-    );
+    // The release races with the next receive, so the order of the two messages is open.
+    let mut offsets = Vec::new();
+    for _ in 0..2 {
+        offsets.push(receive.handle(&node, &caller).await.unwrap()[0].placed.offset.get());
+    }
+    offsets.sort_unstable();
+    assert_eq!(offsets, [1, 2]);
     raft.shutdown().await;
 }
 
