@@ -154,7 +154,8 @@ impl Commit {
         if node.raft.feature_level() < 2 {
             return key;
         }
-        let topics = Vec::from_iter(BTreeSet::from_iter(self.topics()));
+        let topics: BTreeSet<_> = self.topics().collect();
+        let topics: Vec<_> = topics.into_iter().collect();
         format!("{key}\0{:016x}", command::key_hash(&topics.join("\0")))
     }
 

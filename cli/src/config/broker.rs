@@ -28,7 +28,7 @@ broker_settings!(declare_settings, BrokerSettings);
 pub enum Flush {
     /// Acknowledge once a quorum has the message on disk
     Sync,
-    /// The same as sync
+    /// Deprecated; the broker treats it as sync
     Async,
 }
 

@@ -92,7 +92,10 @@ impl Subject {
         let consumer = json!({ "groupName": self.group, "subscriptionDataSet": [subscription] });
         let heartbeat = json!({ "clientID": self.group, "consumerDataSet": [consumer] });
         let mut offset = 0;
-        while self.behavior != Behavior::Stopped {
+        if self.behavior == Behavior::Stopped {
+            return;
+        }
+        loop {
             let heartbeat = Frame::request(codes::HEART_BEAT).with_body(heartbeat.to_string());
             queue.call(heartbeat).await.unwrap();
             if !self.is_ready(true).await {

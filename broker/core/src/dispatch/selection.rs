@@ -75,7 +75,7 @@ impl SelectQuery<'_> {
     /// Returns a view of the messages that this request may receive.
     pub(super) fn receivable<'a>(&'a self, state: &'a SharedState) -> PopReader<'a> {
         let Self { ids, client_id, now, max_attempts, count, fifo, .. } = *self;
-        PopReader { state, ids, client_id, now: now, max_attempts, count, fifo }
+        PopReader { state, ids, client_id, now, max_attempts, count, fifo }
     }
 }
 

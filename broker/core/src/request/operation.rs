@@ -8,7 +8,7 @@ use raftmq_state::acl::Action::{Create, Delete, Get, List, Pub, Sub, Update};
 
 use super::{RequestName, Resources};
 
-/// What a request does, with the permission that it needs: any one of the listed actions on its topic, on its
+/// A kind of request, with the permission that it needs: any one of the listed actions on its topic, on its
 /// consumer group and on the cluster. An empty list requires nothing.
 #[derive(Debug)]
 pub struct Operation {

@@ -1,4 +1,4 @@
-//! Lets a poll finish after its caller has dropped it, and releases the messages that nobody will see.
+//! Lets a poll finish after its caller has dropped it, and releases the messages that no consumer will see.
 //!
 //! A pop costs an attempt as soon as it is applied. Dropping the poll, for example at its deadline, would
 //! therefore move a message towards the dead-letter topic although no consumer has received it.
