@@ -71,9 +71,12 @@ fn failures_and_pauses(events: &[Event]) -> Vec<Disruption<'_>> {
         let pause = Disruption { topic, begin, end, failed_sends: 0, pause_max, error: None };
         (pause_max >= PAUSE_MIN && topic != BULK_TOPIC).then_some(pause)
     };
-    for event in events.iter().skip_while(|event| !is_mark(event, "faults")) {
+    for event in events {
         let end = time(event);
-        if is_mark(event, "stop") {
+        if is_mark(event, "faults") {
+            // The warm-up does not count, but a pause can begin with its last acknowledgement.
+            found.clear();
+        } else if is_mark(event, "stop") {
             let pauses = last_acknowledged.iter().map(|(topic, last)| pause(topic, *last, end));
             found.extend(pauses.flatten());
             break;
