@@ -211,8 +211,21 @@ abstract class ApplicationClients {
         }
 
         void close() throws Exception {
-            consumers.forEach(Clients::closeInBackground);
+            consumers.forEach(Grpc::closeInBackground);
             producer.close();
+        }
+
+        /** Closes a consumer on another thread, because that waits for its long polls. */
+        private static void closeInBackground(AutoCloseable consumer) {
+            var thread = new Thread(() -> {
+                try {
+                    consumer.close();
+                } catch (Exception error) {
+                    error.printStackTrace();
+                }
+            });
+            thread.setDaemon(true);
+            thread.start();
         }
     }
 }
