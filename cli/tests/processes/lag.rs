@@ -248,12 +248,7 @@ async fn offset_lag(cluster: &remoting::Cluster, group: &str) -> u64 {
 }
 
 /// Creates a subject's topic and consumer group, and starts its clients.
-async fn start(
-    subject: &Subject,
-    node: &Cluster,
-    placement: &str,
-    remoting: &Arc<remoting::Cluster>,
-) {
+async fn start(subject: &Subject, node: &Cluster, placement: &str, name_server: &Cluster) {
     let Subject { topic, group, .. } = subject;
     let endpoint = node.nodes[0].client();
     node.ok(&format!("topic create {topic} --queues 1 --broker-groups {placement}"));
@@ -266,6 +261,8 @@ async fn start(
         node.ok(&format!("group create {group}"));
     }
     if subject.protocol == Protocol::Remoting {
+        // A connection belongs to one client ID, so each consumer needs its own.
+        let remoting = &Arc::new(remoting::Cluster::new(name_server.nodes[0].client()));
         for queue in remoting.queues(topic).await.unwrap().unwrap() {
             tokio::spawn(subject.clone().pull(RemoteQueue::new(remoting, topic, queue)));
         }
@@ -278,7 +275,7 @@ async fn start(
 fn check_all_views(name_server: &Cluster, nodes: &[&Cluster], placement: &str) {
     use Behavior::*;
     let runtime = Runtime::new().unwrap();
-    let remoting = Arc::new(remoting::Cluster::new(name_server.nodes[0].client()));
+    let remoting = remoting::Cluster::new(name_server.nodes[0].client());
     let is_frozen = Arc::new(AtomicBool::new(false));
     let mut subjects = Vec::new();
     for protocol in [Protocol::Remoting, Protocol::Grpc, Protocol::Jms] {
@@ -288,7 +285,7 @@ fn check_all_views(name_server: &Cluster, nodes: &[&Cluster], placement: &str) {
             let group = if is_queue { names::queue_group(&topic) } else { topic.clone() };
             let subject =
                 Subject { protocol, behavior, topic, group, is_frozen: is_frozen.clone() };
-            runtime.block_on(start(&subject, nodes[0], placement, &remoting));
+            runtime.block_on(start(&subject, nodes[0], placement, name_server));
             subjects.push(subject);
         }
     }

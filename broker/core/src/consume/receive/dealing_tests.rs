@@ -127,7 +127,13 @@ async fn claims_that_ask_again_at_once_get_equal_shares() {
         let (node, raft, _directory) = single_node_fixture().await;
         create_queue(&node, &OWNERS).await;
         let total = &tokio::sync::watch::Sender::new(0);
-        let consumers = OWNERS.map(|owner| (owner, start(&node, owner, claim_of(owner))));
+        let mut consumers = OWNERS.map(|owner| (owner, start(&node, owner, claim_of(owner))));
+        // Each arrival wakes an earlier claim, which is idle again only after its next poll.
+        for _ in OWNERS {
+            for (_, poll) in &mut consumers {
+                assert!(poll.now_or_never().is_none(), "no message is available yet");
+            }
+        }
         let counts = join_all(consumers.map(async |(owner, first)| {
             let mut count = 0;
             let mut poll = first;
