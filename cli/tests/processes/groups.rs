@@ -266,6 +266,9 @@ fn follow_receives_from_every_broker_group_and_outlasts_a_frozen_one() {
     broker_groups.run_b();
     broker_groups.a.ok("topic create t --broker-groups a,b");
     let name_server = broker_groups.name_servers.nodes[0].client();
+    let node = broker_groups.a.nodes[0].client();
+    client("message send t abandoned", &node);
+    client("message receive t --group g --no-ack --invisible-duration 10s", &node);
     let mut follow = command(&["message", "receive", "t", "--follow", "--group", "g"]);
     follow.args(["--invisible-duration", "10s"]);
     let path = broker_groups.a.dir.path().join("follow.out");
@@ -295,6 +298,7 @@ fn follow_receives_from_every_broker_group_and_outlasts_a_frozen_one() {
     assert!(!printed.contains("failed to receive"), "{printed}");
     wait_for_any(&["third"]);
     wait_for_any(&["fourth"]);
+    wait_for_any(&["abandoned"]);
     b.nodes[0].signal("CONT");
     send(b, "fifth");
     wait_for_any(&["fifth"]);
