@@ -164,13 +164,7 @@ async fn dropped_receive_costs_no_attempt() {
     create(&node, settings, &[&Filter::All]).await;
     send(&node, [NewMessage::default()]).await;
     // Block the replica thread, so that the pop cannot complete before its receive is dropped.
-    let (release, released) = std::sync::mpsc::channel::<()>();
-    let (blocking, blocked) = tokio::sync::oneshot::channel();
-    node.raft.spawn_on_replica_thread(async move {
-        blocking.send(()).unwrap();
-        released.recv().unwrap_err();
-    });
-    blocked.await.unwrap();
+    let release = super::tests::block_replica_thread(&node).await;
     assert!(take(&node, &receive(1)).now_or_never().is_none(), "the pop is not applied yet");
     drop(release);
     let next = take(&node, &Receive { wait: Duration::from_secs(8), ..receive(1) }).await;

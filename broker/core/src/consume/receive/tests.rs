@@ -12,6 +12,18 @@ use crate::node::test_util::{
 use raftmq_state::command::{NewMessage, Send};
 use raftmq_state::{CommandReply, TailIndexCache};
 
+/// Keeps the node from applying entries until the result is dropped.
+pub async fn block_replica_thread(node: &Node) -> std::sync::mpsc::Sender<()> {
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (blocking, blocked) = tokio::sync::oneshot::channel();
+    node.raft.spawn_on_replica_thread(async move {
+        blocking.send(()).unwrap();
+        released.recv().unwrap_err();
+    });
+    blocked.await.unwrap();
+    release
+}
+
 /// Creates consumer group `g`, and topic `t` with these messages in its only queue.
 pub async fn fill(node: &Node, fifo: bool, messages: Vec<NewMessage>) {
     node.wait_for_leadership().await;
@@ -273,13 +285,7 @@ async fn pop_of_a_cancelled_receive_is_released() {
     // The first receive also registers the subscription.
     assert_eq!(receive.handle(&node, &caller).await.unwrap().len(), 1);
     // Block the replica thread, so that the pop cannot complete before the cancellation.
-    let (release, released) = std::sync::mpsc::channel::<()>();
-    let (blocking, blocked) = tokio::sync::oneshot::channel();
-    node.raft.spawn_on_replica_thread(async move {
-        blocking.send(()).unwrap();
-        released.recv().unwrap_err();
-    });
-    blocked.await.unwrap();
+    let release = block_replica_thread(&node).await;
     assert!(receive.handle(&node, &caller).now_or_never().is_none());
     drop(release);
     // This command is applied after the cancelled pop.
