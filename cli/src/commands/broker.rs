@@ -35,7 +35,7 @@ pub struct BrokerArgs {
 #[derive(Args)]
 pub struct SettingArgs {
     #[command(flatten)]
-    variables: EnvArgIds,
+    pub variables: EnvArgIds,
     #[command(flatten)]
     pub file: ConfigArgs,
     #[command(flatten)]

@@ -134,7 +134,9 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     let start = |config| {
         let mut config = Config { descriptors, ..config };
         let node_id = config.node_id;
-        config.settings = Some(Arc::new(RuntimeSettings::for_dev(&config)));
+        let SettingArgs { variables, file, .. } = &args.settings;
+        let settings = RuntimeSettings::for_dev(variables, file.clone(), &config);
+        config.settings = Some(Arc::new(settings));
         config.memory_limit_bytes = config.memory_limit_bytes.or(memory_limit_bytes);
         let metrics = metrics.clone();
         async move {

@@ -107,14 +107,18 @@ impl RuntimeSettings {
         }
     }
 
-    /// Creates the settings of a `raftmq dev` broker. Every non-default value is attributed to a
-    /// flag, because `dev` derives the configuration from its own flags.
-    pub fn for_dev(config: &Config) -> Self {
+    /// Creates the settings of a `raftmq dev` broker. The values that `dev` derives count as flags.
+    pub fn for_dev(env_args: &EnvArgIds, config_args: ConfigArgs, config: &Config) -> Self {
         let defaults = fields(&BrokerSettings::from_config(&Config::default()));
+        let in_file = BrokerSettings::default().with_file(&config_args).unwrap_or_default();
+        let in_file = fields(&in_file);
         let mut overrides = fields(&BrokerSettings::from_config(config));
-        overrides.retain(|key, value| defaults.get(key) != Some(&*value));
+        overrides.retain(|key, value| {
+            let stated = in_file.get(key).filter(|stated| !stated.is_null());
+            stated.or(defaults.get(key)) != Some(&*value)
+        });
         let overrides = serde_json::from_value(Value::Object(overrides)).unwrap_or_default();
-        Self::new(overrides, &EnvArgIds::default(), ConfigArgs::default(), config)
+        Self::new(overrides, env_args, config_args, config)
     }
 
     /// Returns the current state of a setting, given its state at startup.

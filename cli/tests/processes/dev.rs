@@ -82,6 +82,19 @@ fn healthy_start_and_stop_print_only_the_banner() {
 }
 
 #[test]
+fn config_show_names_the_source_of_each_setting() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("dev.toml"), "recovery_bytes_per_second = \"5MiB\"").unwrap();
+    let (dev, port) = start_on_free_ports(directory.path(), &["--nodes=1", "--config=dev.toml"]);
+    let endpoint = format!("127.0.0.1:{port}");
+    let shown = command(&["config", "show", "--endpoint", &endpoint]).output().unwrap();
+    let shown = String::from_utf8(shown.stdout).unwrap();
+    let row = shown.lines().find(|row| row.starts_with("recovery_bytes_per_second"));
+    assert!(row.is_some_and(|row| row.contains(" file")), "{shown}");
+    dev.stop_quietly();
+}
+
+#[test]
 fn demo_has_several_topic_types_a_lagging_group_and_dead_letters() {
     let directory = tempfile::tempdir().unwrap();
     let (dev, port) = start_on_free_ports(directory.path(), &["--demo", "--nodes", "1"]);
