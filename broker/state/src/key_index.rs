@@ -15,7 +15,7 @@ use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 use smallvec::SmallVec;
 
-use crate::keys::{BUCKET_MS, put_varint};
+use crate::keys::put_varint;
 pub use crate::lookup_table::row::DedupEntry;
 use crate::lookup_table::row::decode_dedup_entry;
 use crate::lookup_table::{Generation, Kind, LookupTable, Shard};
@@ -203,10 +203,9 @@ fn key_rows(
 ) -> impl Iterator<Item = DedupEntry> {
     let name = key_name(topic_id, key_hash);
     let newest = state.read().key_index.newest_shard(&name);
-    let hours = times.start().get() / BUCKET_MS..=times.end().get() / BUCKET_MS;
+    let hours = keys::bucket(*times.start())..=keys::bucket(*times.end());
     let shards = Shard::all(store, Kind::Key, name.clone(), newest);
-    let shards =
-        shards.filter(move |shard| hours.contains(&(shard.start_time().get() / BUCKET_MS)));
+    let shards = shards.filter(move |shard| hours.contains(&keys::bucket(shard.start_time())));
     dedup_entries(store, name, shards).filter(move |entry| times.contains(&entry.written_at))
 }
 
@@ -281,12 +280,11 @@ pub fn is_recalled(store: &StateStore, timer: &wire::Timer) -> bool {
 
 /// Iterates over the hour buckets that a table spans, newest first, yielding the start of each.
 fn bucket_starts(store: &StateStore, table: u8) -> impl Iterator<Item = LogTime> {
-    let hour = |key: &[u8]| u64::from(keys::bucket_of(key));
     let mut first = 0;
     store.scan(&[table], &[table + 1], |key, _| {
-        first = hour(key);
+        first = keys::bucket_of(key);
         false
     });
-    let after = store.last(&[table], &[table + 1]).map_or(0, |(key, _)| hour(&key) + 1);
-    (first..after).rev().map(|hour| LogTime(hour * BUCKET_MS))
+    let after = store.last(&[table], &[table + 1]).map_or(0, |(key, _)| keys::bucket_of(&key) + 1);
+    (first..after).rev().map(keys::bucket_start)
 }

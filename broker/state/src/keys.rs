@@ -302,7 +302,7 @@ pub(super) fn catalog_entry_key(kind: Kind, name: &str) -> Vec<u8> {
 
 /// Returns the number of the hour bucket that contains `time`.
 pub(super) fn bucket(time: LogTime) -> u32 {
-    (time.get() / BUCKET_MS) as u32
+    u32::try_from(time.get() / BUCKET_MS).unwrap_or(u32::MAX)
 }
 
 /// Returns the first time in an hour bucket.

@@ -186,8 +186,9 @@ impl Service {
 
     /// Authorizes and validates a request.
     fn check(&self, access: &AuthContext, request: &dyn AnyRequest) -> Result<(), RequestError> {
-        self.node.authorize_request(access, request)?;
-        self.validate_names(request.resources())?;
+        let permissions = request.permissions(access.request.operation);
+        self.node.authorize_all(access, &permissions)?;
+        permissions.iter().try_for_each(|(_, resources)| self.validate_names(*resources))?;
         request.validate(&self.node)
     }
 

@@ -114,14 +114,7 @@ impl Service {
         commit: &'a Commit,
         previous: Option<BrokerGroupId>,
     ) -> BoxFuture<'a, Result<Outcome, RequestError>> {
-        Box::pin(async move {
-            for (_, resources) in
-                BrokerRequest::permissions(commit, context.access.request.operation)
-            {
-                self.validate_names(resources)?;
-            }
-            self.call_in(self.commit_location(commit, previous), context, commit).await
-        })
+        Box::pin(self.call_in(self.commit_location(commit, previous), context, commit))
     }
 
     /// Returns the broker group for a transaction, which does not depend on the node that receives it.
