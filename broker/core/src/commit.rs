@@ -117,8 +117,11 @@ impl BrokerRequest for Commit {
         caller: &'a RequestContext,
     ) -> HandlerFuture<'a, Self::Response> {
         Box::pin(async move {
-            let header =
-                wire::CommitHeader { id: self.identity(node, caller).into(), ..Default::default() };
+            let header = wire::CommitHeader {
+                id: caller.key_for(&self.id).to_string().into(),
+                topics_hash: self.topics_hash(),
+                ..Default::default()
+            };
             let error = match self.propose_until_stable(node, caller, &header).await {
                 Ok(()) => return Ok(Outcome::Committed),
                 Err(HandleError::Rejected(error)) => error,
@@ -147,16 +150,10 @@ impl Commit {
         acknowledged.chain(self.sends.iter().map(|send| send.topic.as_str()))
     }
 
-    /// Returns the value by which a retry is recognized. It covers the ID, the user and the topics.
-    fn identity(&self, node: &Node, caller: &RequestContext) -> String {
-        let key = caller.key_for(&self.id).to_string();
-        // LEVEL 1: Version 0.3.0 may execute a retry, and ignores the topics.
-        if node.raft.feature_level() < 2 {
-            return key;
-        }
+    /// Returns the hash that distinguishes a retry from another transaction with the same ID and user.
+    fn topics_hash(&self) -> u64 {
         let topics: BTreeSet<_> = self.topics().collect();
-        let topics: Vec<_> = topics.into_iter().collect();
-        format!("{key}\0{:016x}", command::key_hash(&topics.join("\0")))
+        topics.into_iter().map(command::key_hash).fold(0, u64::wrapping_add)
     }
 
     /// Replaces an error that a move has caused. During a move, a broker group can lack a topic that the

@@ -17,8 +17,16 @@ impl ApplyContext<'_> {
         if !header.sequences.is_empty() {
             return self.store_forwarded(sends, &header.sequences);
         }
-        let name = key_index::message_id_name(COMMITS, &header.id);
-        if let Some(ended) = self.find_idempotency_key(&name) {
+        // LEVEL 1: The name lacks the topics. An attempt at that level also counts for a retry at level 2.
+        let short_name = key_index::message_id_name(COMMITS, &header.id);
+        let mut name = short_name.clone();
+        if self.level >= 2 {
+            let id = [&header.id[..], &[0], &header.topics_hash.to_be_bytes()].concat();
+            name = key_index::message_id_name(COMMITS, &id);
+        }
+        if let Some(ended) =
+            self.find_idempotency_key(&name).or_else(|| self.find_idempotency_key(&short_name))
+        {
             return Ok(if ended.to_duplicate().queue_id == ABORTED {
                 CommandReply::Aborted
             } else {

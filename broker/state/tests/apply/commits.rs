@@ -1,7 +1,9 @@
 //! The commit command, which acknowledges and sends atomically and at most once.
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::command::{Command, Commit};
+use raftmq_proto::time::LogTime;
+use raftmq_raft_store::commit_log::LogPosition;
+use raftmq_state::command::{Command, Commit, Time, encode, encode_entry};
 use raftmq_state::{ApplyError, CommandReply, Popped};
 
 use crate::replica::{Replica, commands};
@@ -58,6 +60,26 @@ fn commit_acknowledges_its_inputs_and_indexes_each_record() {
         assert_eq!(records(&replica, 3), ["a longer one", "last"]);
         replica.reload();
     }
+}
+
+#[test]
+fn retry_is_recognized_after_the_feature_level_has_risen() {
+    let (mut replica, inputs) = replica_with_inputs();
+    let with_topics = |mut commit: Command, topics_hash| {
+        let Command::Commit(Commit { header, .. }) = &mut commit else { unreachable!() };
+        header.topics_hash = topics_hash;
+        commit
+    };
+    let attempt = || with_topics(commit("c", &inputs, &[(2, "old")]), 7);
+    let at_level_1 = encode_entry(Time::unstepped(LogTime(5)), &[encode(&attempt())]);
+    replica.apply_entry(LogPosition { term: 1, index: replica.next_index() }, at_level_1);
+    assert_eq!(setup::apply_one(&mut replica, 6, attempt()), CommandReply::Done);
+
+    // At level 2, the same ID with other topics is another transaction.
+    for (topics_hash, record) in [(1, "first"), (1, "retry"), (2, "second")] {
+        replica.apply(7, &[with_topics(commit("d", &[], &[(2, record)]), topics_hash)]);
+    }
+    assert_eq!(records(&replica, 2), ["old", "first", "second"]);
 }
 
 #[test]
