@@ -115,6 +115,11 @@ impl ApplyContext<'_> {
     ) {
         let Some(record) = self.state.delivery(receipt).and_then(transition) else { return };
         self.put_delivery(receipt.ids(), receipt.queue_id(), receipt.offset(), record.into());
-        self.queues_to_wake.push(TopicQueue::new(receipt.topic_id(), receipt.queue_id()));
+        let queue = TopicQueue::new(receipt.topic_id(), receipt.queue_id());
+        if crate::is_lite(receipt.queue_id()) {
+            self.lite_topics_to_wake.push(queue);
+        } else {
+            self.queues_to_wake.push(queue);
+        }
     }
 }

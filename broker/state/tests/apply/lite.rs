@@ -337,7 +337,16 @@ fn message_without_subscriber_is_never_due_for_redelivery() {
 /// A delivery is abandoned when the client that held it is gone. Without the wakeup, subscribers
 /// would find the message only at the leader's next periodic scan, up to 10 s later.
 #[test]
-fn abandoned_message_wakes_subscribers() {
+fn abandoned_or_released_message_wakes_subscribers() {
+    assert_wakes_subscribers(|popped| {
+        let abandoned = vec![commands::receipt(&popped[0])];
+        Command::Renew(wire::Renew { abandoned, ..Default::default() })
+    });
+    assert_wakes_subscribers(|popped| commands::release(popped, &[]));
+}
+
+/// Asserts that the command which `give_up` returns for a delivery wakes its lite topic.
+fn assert_wakes_subscribers(give_up: impl FnOnce(&[Popped]) -> Command) {
     let mut replica = lite_replica(false);
     setup::apply_one(&mut replica, 2, subscribe_add("c", &["a"]));
     send(&mut replica, 3, "a", &["1"]);
@@ -354,10 +363,8 @@ fn abandoned_message_wakes_subscribers() {
     let (wake, woken) = mpsc::channel();
     let wake = move |_: &[TopicQueue], lite: &[TopicQueue]| wake.send(lite.to_vec()).unwrap();
     let mut applier = Applier::new(replica.state.clone(), Box::new(wake));
-    let abandoned = vec![commands::receipt(&popped[0])];
-    let renew = Command::Renew(wire::Renew { abandoned, ..Default::default() });
-    let body =
-        command::encode_entry(command::Time::unstepped(LogTime(5_000)), &[command::encode(&renew)]);
+    let commands = [command::encode(&give_up(&popped))];
+    let body = command::encode_entry(command::Time::unstepped(LogTime(5_000)), &commands);
     let position = LogPosition { term: 1, index: replica.next_index() };
     let batch = replica.store.batch(replica.applied.state_hash);
     let mut write = |batch| {

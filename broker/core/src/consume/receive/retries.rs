@@ -98,18 +98,16 @@ impl PopAttempt<'_> {
             if ids == self.target.ids { Audience(0)..=Audience::MAX } else { own..=own };
         cursor.deadlines_by_audience.range(audiences).find_map(|(audience, deadlines)| {
             let expired = deadlines.range(..(now + 1, QueueOffset(0))).take(SCANNED_MAX);
-            let deliverable = expired.filter(|(_, offset)| {
-                cursor.inflight.get(offset).is_some_and(|delivery| {
-                    DeliveryStatus::from_delivery(delivery, now, max_attempts)
-                        == DeliveryStatus::Redeliverable
-                })
+            let candidates = expired.filter_map(|(visible_at, offset)| {
+                let delivery = cursor.inflight.get(offset)?;
+                // The visible time of a released message is 0.
+                let waits_since = delivery.inflight()?.delivered_at.max(*visible_at);
+                let is_overdue = now.ms_since(waits_since) >= FILTER_WAIT_MS;
+                let status = DeliveryStatus::from_delivery(delivery, now, max_attempts);
+                (status == DeliveryStatus::Redeliverable)
+                    .then_some(Candidate { offset: *offset, is_overdue })
             });
-            let candidates =
-                deliverable.take(CANDIDATES_MAX).map(|(visible_at, offset)| Candidate {
-                    offset: *offset,
-                    is_overdue: now.ms_since(*visible_at) >= FILTER_WAIT_MS,
-                });
-            let candidates: Vec<_> = candidates.collect();
+            let candidates: Vec<_> = candidates.take(CANDIDATES_MAX).collect();
             (!candidates.is_empty()).then_some((*audience, candidates))
         })
     }
