@@ -3,17 +3,20 @@
 //!
 //! `SERVER_BINARY` is the old version, which also runs the commands. `NEW_SERVER_BINARY` is the new one.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
 use raftmq_client::{OutgoingMessage, ReceiveOptions};
 use raftmq_proto::v2::ClientType;
 use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
 use raftmq_test_cluster::process::Process;
 use raftmq_test_cluster::{eventually, paths};
-use raftmq_workload::direct::{DirectConsumer, DirectProducer};
+use raftmq_workload::direct::{DirectConsumer, DirectProducer, Transaction};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 const BROKER_GROUPS: [&str; 2] = ["broker-a", "broker-b"];
@@ -194,6 +197,78 @@ impl Fixture {
     }
 }
 
+/// The messages that the old version stores before the upgrade, and that nobody consumes until it is complete.
+struct Backlog {
+    producer: DirectProducer,
+    /// The IDs of the messages that must be delivered.
+    message_ids: BTreeSet<String>,
+    open_transactions: Vec<Transaction>,
+}
+
+impl Backlog {
+    /// The name of the topic and of its consumer group.
+    const NAME: &str = "backlog";
+    const MESSAGE_COUNT: u32 = 20_000;
+    /// The delivery times of the delayed messages are spread over this period, which outlasts the upgrade.
+    const DELAY_MAX: Duration = Duration::from_secs(240);
+
+    /// Stores the messages. Of each hundred, one is delayed, and one belongs to an open transaction.
+    async fn store(fixture: &Fixture) -> Result<Self> {
+        let name = Self::NAME;
+        fixture.run_expecting(&format!("topic create {name} --type mixed"), &[0, 4]).await?;
+        fixture.run_expecting(&format!("group create {name}"), &[0, 4]).await?;
+        let (producer, _checks) = DirectProducer::start(&fixture.cluster.client_addresses(), name)?;
+        let send = async |number: u32| {
+            let mut message = OutgoingMessage::new(vec![b'x'; 1024]);
+            let delay = Self::DELAY_MAX * number / Self::MESSAGE_COUNT;
+            message.deliver_at = (number % 100 == 1).then(|| SystemTime::now() + delay);
+            let sent = eventually("a send", TIMEOUT, async || match number % 100 {
+                2 => Ok(producer.send_half(&message, Some(Duration::from_secs(3600))).await?),
+                _ => Ok(producer.send(&message).await?),
+            });
+            sent.await
+        };
+        let sends = stream::iter(0..Self::MESSAGE_COUNT).map(send).buffered(64);
+        let sent: Vec<_> = sends.try_collect().await?;
+        let message_ids = sent.iter().map(|entry| entry.message_id.clone()).collect();
+        let halves = sent.into_iter().skip(2).step_by(100);
+        let open_transactions = halves
+            .map(|half| Transaction { message_id: half.message_id, id: half.transaction_id })
+            .collect();
+        Ok(Self { producer, message_ids, open_transactions })
+    }
+
+    /// Commits half of the transactions and rolls back the others. Each remaining message must then arrive once.
+    async fn consume(mut self, cluster: &Cluster) -> Result<()> {
+        for (number, transaction) in self.open_transactions.iter().enumerate() {
+            let commits = number % 2 == 0;
+            eventually("the end of a transaction", TIMEOUT, async || {
+                Ok(self.producer.end_transaction(transaction, commits, false).await?)
+            })
+            .await?;
+            if !commits {
+                self.message_ids.remove(&transaction.message_id);
+            }
+        }
+        let nodes = cluster.client_addresses();
+        let consumer =
+            DirectConsumer::start(&nodes, Self::NAME, Self::NAME, ClientType::SimpleConsumer)?;
+        let deadline = Instant::now() + Self::DELAY_MAX + TIMEOUT;
+        while !self.message_ids.is_empty() {
+            ensure!(Instant::now() < deadline, "{} messages are missing", self.message_ids.len());
+            let attempt_id = rand::random::<u64>().to_string();
+            let messages = consumer.receive(ReceiveOptions::default(), &attempt_id).await?;
+            let deliveries =
+                messages.iter().filter_map(|message| message.system_properties.as_ref());
+            for id in deliveries.clone().map(|delivery| &delivery.message_id) {
+                ensure!(self.message_ids.remove(id), "{id} is a duplicate, or was rolled back");
+            }
+            try_join_all(deliveries.map(|delivery| consumer.ack(delivery))).await?;
+        }
+        Ok(())
+    }
+}
+
 /// Sends a message through one node, and receives and acknowledges it there.
 async fn send_and_consume(address: &str, topic: &str) -> Result<()> {
     let node = [address.to_owned()];
@@ -222,6 +297,7 @@ async fn cluster_rolls_forward_and_back_until_the_feature_level_rises() -> Resul
     let old = Version::of(paths::binary()?)?;
     let adds_level = new.feature_level > old.feature_level;
     let mut fixture = Fixture::start().await?;
+    let backlog = Backlog::store(&fixture).await?;
     let mut verify = fixture.spawn("verify", "verify --duration 1h --rate 16 --report report")?;
     eventually("the load", TIMEOUT, async || {
         ensure!(verify.log_tail().contains("deliveries"), "{}", verify.log_tail());
@@ -248,6 +324,8 @@ async fn cluster_rolls_forward_and_back_until_the_feature_level_rises() -> Resul
             old.feature_level
         );
     }
+
+    backlog.consume(&fixture.cluster).await?;
 
     ensure!(verify.exit_status()?.is_none(), "the load ended early\n{}", verify.log_tail());
     verify.signal("INT")?;
