@@ -48,5 +48,5 @@ bench: ## Compare RaftMQ with other brokers on an idle machine; SUITE=list lists
 docs: ## Build the documentation site into target/site, and check its links
 	@scripts/docs.sh
 
-release: ## Build the archive, Debian package, image and chart in target/release-VERSION
+release: ## Build the archives, Debian packages, images and chart in target/release-VERSION
 	@deploy/release.sh

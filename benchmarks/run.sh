@@ -23,11 +23,11 @@ list) ## this list
     list_cases benchmarks/run.sh
     ;;
 compare) ## the default: the ceiling and a quiet topic beside a peak, against RocketMQ; CELLS selects loads, BINARIES="old new" compares builds, OPTIONS=--help lists both
-    read -r -a arguments <<< "${CELLS:-} ${OPTIONS:-} --binaries ${BINARIES:-${SERVER_BINARY:-$CARGO_TARGET_DIR/dist/raftmq}}"
+    read -r -a arguments <<< "${CELLS:-} ${OPTIONS:-} --binaries ${BINARIES:-${SERVER_BINARY:-$(dist_binary "$(uname -m)")}}"
     if [[ ${OPTIONS:-} != *--help* ]]; then
         scripts/setup.sh java
         raise_descriptor_limit
-        [[ -n ${BINARIES:-}${SERVER_BINARY:-} ]] || build_dist
+        [[ -n ${BINARIES:-}${SERVER_BINARY:-} ]] || build_dist "$(uname -m)"
         [[ ${OPTIONS:-} != *echo* ]] || build_benchmark_programs
     fi
     exec python3 benchmarks/compare.py "${arguments[@]}"

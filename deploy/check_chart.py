@@ -74,7 +74,7 @@ CONTROLLER = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name
 ALL_OPTIONS = {
     "enabled": True,
     "global": {"imageRegistry": "registry.example.com:5000"},
-    "image": {"tag": "1.2.3", "pullPolicy": "Always"},
+    "image": {"repository": "other.example.com/mq/raftmq", "tag": "1.2.3", "pullPolicy": "Always"},
     "commonLabels": {"team": "mq"},
     "extraObjects": [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "{{ .Release.Name }}-extra"}}],
     "brokerGroups": {
@@ -197,7 +197,7 @@ def check_options(rendered):
     for name, pod in pods(rendered).items():
         spec, env, component = pod["spec"], variables(pod), pod["metadata"]["labels"][COMPONENT]
         container, sidecar = spec["containers"]
-        require(container["image"] == "registry.example.com:5000/raftmq:1.2.3", f"{name} ignores the image")
+        require(container["image"] == "registry.example.com:5000/mq/raftmq:1.2.3", f"{name} ignores the image")
         require(len(env) == len(container["env"]), f"{name} sets a variable twice")
         require(spec["enableServiceLinks"] is False, f"{name} would get unknown RAFTMQ_ variables")
         require("RAFTMQ_ADMIN" not in env, f"{name} must need only the address of the name servers")

@@ -1,30 +1,43 @@
 #!/usr/bin/env bash
-# image.sh BINARY DIRECTORY: builds the root filesystem of the image in DIRECTORY. It contains the
+# image.sh BINARY DIRECTORY [SYSROOT]: builds the root filesystem of the image in DIRECTORY. It contains the
 # raftmq binary, its shared libraries, a shell for hooks and kubectl exec, and an SBOM (sbom.py).
-# The libraries are copied from the build machine, so they always match the binary.
+# The shell and the libraries come from the Debian system in SYSROOT (sysroot.sh), or else from this machine.
 # release.sh and the Dockerfile both run this script. Run the image with the entry point
 # /usr/bin/raftmq as any non-root user. The broker writes only to /data.
 set -euo pipefail
 
-if [ $# -ne 2 ] || [ ! -x "$1" ]; then
+if [ $# -lt 2 ] || [ ! -x "$1" ]; then
     sed -n '2,6p' "${BASH_SOURCE[0]}" >&2
     exit 2
 fi
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-binary=$1 root=$2
+binary=$1 root=$2 sysroot=${3:-}
 uid=10001
 
 # Starts from an empty directory, so that no file of an earlier build remains in the image.
 rm -rf "$root"
-mkdir -p "$root"/{usr/bin,etc,tmp,data}
-ln -s usr/bin "$root/bin"
+mkdir -p "$root"/{usr/{bin,lib,lib64},etc,tmp,data}
+# Uses Debian's merged /usr layout.
+for directory in bin lib lib64; do ln -s usr/$directory "$root/$directory"; done
 # World-writable, because some clusters assign an arbitrary user id.
 chmod 1777 "$root"/{tmp,data}
 
 install -m 755 "$binary" "$root/usr/bin/raftmq"
-install -m 755 "$(readlink -f "$(command -v dash || command -v sh)")" "$root/usr/bin/sh"
+install -m 755 "$sysroot/bin/dash" "$root/usr/bin/sh"
 
-"$here/libraries.sh" "$root" "$root/usr/bin/raftmq" "$root/usr/bin/sh"
+ldd=(ldd)
+[ -z "$sysroot" ] || ldd=("$sysroot/run" -E LD_TRACE_LOADED_OBJECTS=1)
+# The loader prints libraries as "name => /path (address)", and itself as "/path (address)".
+for program in "$root"/usr/bin/*; do
+    libraries=$("${ldd[@]}" "$program")
+    if grep 'not found' <<< "$libraries" >&2; then
+        echo "image.sh: the libraries above, which $program needs, were not found" >&2
+        exit 1
+    fi
+    grep --only-matching '/[^ ]*' <<< "$libraries" | while read -r library; do
+        install -D -m 755 "$sysroot$library" "$root$library"
+    done
+done
 
 # The C library's resolver reads these files. The "files" and "dns" sources are built in.
 echo "hosts: files dns" > "$root/etc/nsswitch.conf"
@@ -36,8 +49,6 @@ printf 'root:x:0:\nraftmq:x:%s:\n' $uid > "$root/etc/group"
 mkdir -p "$root/etc/ssl/certs"
 awk 1 /usr/share/ca-certificates/mozilla/*.crt > "$root/etc/ssl/certs/ca-certificates.crt"
 install -D -m 644 "$here/../LICENSE" "$root/usr/share/doc/raftmq/LICENSE"
-"$here/sbom.py" "$root/usr/share/sbom/raftmq.cdx.json" "$root/usr/share/doc/raftmq/THIRD-PARTY-LICENSES" "$root"
-
-# Verifies that no library is missing. chroot requires root.
-if [ "$(id -u)" -eq 0 ]; then chroot --userspec=12345:0 "$root" /usr/bin/raftmq --version; fi
+DPKG_ROOT=$sysroot "$here/sbom.py" "$root/usr/share/sbom/raftmq.cdx.json" \
+    "$root/usr/share/doc/raftmq/THIRD-PARTY-LICENSES" "$root"
 du -sh "$root" | sed 's/^/image: /'

@@ -1,24 +1,18 @@
 #!/usr/bin/env bash
-# package-test.sh: tests the artifacts of `make release`. It boots a minimal Debian without RocksDB in
-# systemd-nspawn, and runs the commands of docs/guides/install.md there. It needs root.
+# package-test.sh: tests the artifacts of `make release`. docs/internals/releasing.md describes the parts.
+# It needs root, micromamba and a Docker engine.
 #
-#   RELEASE=  the directory with the artifacts (default: target/release-VERSION)
-#   PARTS=    the part_* functions to run (default: "debian compose files")
-#   SUITE=    the Debian release to boot (default: this machine's, or trixie if it does not run Debian)
+#   RELEASE=       the directory with the artifacts (default: target/release-VERSION)
+#   PARTS=         the part_* functions to run (default: all)
+#   SUITE=         the Debian release to boot (default: this machine's, or trixie if it does not run Debian)
+#   NEAR_ENGINE=   a command that runs its arguments where they reach the Docker engine and its published ports,
+#                  if the engine has a network namespace of its own
 
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/../scripts/common.sh"
 
-same() { [ "$2" = "$3" ] || fail "$1: expected '$2', found '$3'"; }
-
-# await DESCRIPTION COMMAND...: retries the command for up to 180 s until it succeeds.
-await() {
-    local deadline=$((SECONDS + 180))
-    until "${@:2}" &> "$work/await.out"; do
-        [ $SECONDS -lt $deadline ] || fail "timed out waiting until $1: $(cat "$work/await.out")"
-        sleep 0.2
-    done
-}
+# shellcheck source=deploy/test-helpers.sh
+source deploy/test-helpers.sh
 
 part_files() {
     (cd "$release" && sha256sum --check SHA256SUMS)
@@ -26,7 +20,8 @@ part_files() {
     lintian --allow-root --jobs 1 --fail-on error,warning "$release"/*.deb
     helm lint --quiet "$release/raftmq-$version.tgz"
     deploy/chart.sh "$work/chart"
-    diff <(helm template raftmq "$work/chart") <(helm template raftmq "$release/raftmq-$version.tgz")
+    diff <(helm template raftmq "$work/chart") \
+        <(helm template raftmq "$release/raftmq-$version.tgz" --set image.repository=raftmq)
 
     skopeo inspect --config "oci-archive:$image" | jq --exit-status '.config.User == "10001:10001"'
     # The process tests run the Dockerfile's default command.
@@ -38,14 +33,88 @@ part_files() {
     umoci raw unpack --image "$work/oci:$version" "$work/image"
     same "version in the image" "raftmq $version" \
         "$(chroot --userspec=10001:10001 "$work/image" /usr/bin/raftmq --version)"
+}
 
-    # The installation guide states the requirements of a binary that was built on Debian 12 for x86-64.
-    local binary=$work/image/usr/bin/raftmq glibc glibcxx
-    if [ "$(uname -m)" = x86_64 ] && [[ $(readelf --string-dump .comment "$binary") = *"(Debian 12."* ]]; then
-        glibc=$(newest_symbol_version "$binary" GLIBC) glibcxx=$(newest_symbol_version "$binary" GLIBCXX)
-        grep --fixed-strings "**glibc ${glibc#*_}** and **libstdc++ with \`$glibcxx\`**" docs/guides/install.md ||
-            fail "docs/guides/install.md must state that the binary needs $glibc and $glibcxx"
-    fi
+# Runs each binary with the oldest glibc under qemu-user. Its cluster is killed and restarted under `raftmq verify`.
+part_portable() {
+    local archive machine emulator raftmq verify
+    scripts/setup.sh old-glibc
+    grep --fixed-strings "**glibc $OLDEST_GLIBC**" docs/guides/install.md > /dev/null ||
+        fail "docs/guides/install.md must state that the binary needs glibc $OLDEST_GLIBC"
+    for archive in "$release"/*-linux.tar.gz; do
+        machine=${archive%-linux.tar.gz}
+        machine=${machine##*-}
+        echo "--- $machine"
+        tar --extract --directory "$work" --file "$archive"
+        emulator=("qemu-$machine" -L "$TOOLS/old-glibc/$machine-conda-linux-gnu/sysroot" -E LD_LIBRARY_PATH=/lib64)
+        raftmq=("${emulator[@]}" "$work/raftmq-$version-$machine-linux/bin/raftmq")
+        start_dev
+        "${raftmq[@]}" message send kept survivor
+        "${raftmq[@]}" verify --duration 40s --rate 20 --report "$work/verify-$machine" &
+        verify=$!
+        await "verify has stored messages" has_verify_messages
+        kill -KILL "$server"
+        wait "$server" || true
+        start_dev
+        wait "$verify"
+        "${raftmq[@]}" verify --duration 10s --rate 20 --remoting
+        "${raftmq[@]}" message receive kept --group late | grep survivor
+        kill "$server"
+        wait "$server"
+        server=''
+    done
+}
+
+start_dev() {
+    "${raftmq[@]}" dev --port 28081 --data-dir "$work/data-$machine" > "$work/dev.out" &
+    server=$!
+    export RAFTMQ_ENDPOINT=127.0.0.1:28081
+    await "raftmq dev is ready" grep "RaftMQ is ready" "$work/dev.out"
+}
+
+has_verify_messages() {
+    "${raftmq[@]}" topic list --output json | jq --exit-status '[.topics[].stored_bytes] | add > 20000'
+}
+
+# Publishes to a registry on loopback, and pulls the chart and the image of each architecture from it.
+part_publish() {
+    local registry=127.0.0.1:28500 machine
+    # The other parts also accept the artifacts of one architecture.
+    [ -f "$release/raftmq-$version-aarch64.oci.tar" ] || fail "$release has no image for arm64"
+    openssl req -x509 -newkey rsa:2048 -noenc -subj /CN=registry -addext subjectAltName=IP:127.0.0.1 \
+        -keyout "$work/registry.key" -out "$work/registry.crt" 2> /dev/null
+    jq --null-input --arg work "$work" --arg address $registry '{version: "0.1",
+        storage: {filesystem: {rootdirectory: "\($work)/registry"}},
+        http: {addr: $address, tls: {certificate: "\($work)/registry.crt", key: "\($work)/registry.key"}}}' \
+        > "$work/registry.yml"
+    docker-registry serve "$work/registry.yml" &> "$work/registry.log" &
+    server=$!
+    await "the registry listens" grep "listening on" "$work/registry.log"
+
+    # This is the release that `make release IMAGE=...` would have written.
+    mkdir "$work/publish"
+    ln --symbolic "$release"/*.oci.tar "$work/publish"
+    tar --extract --directory "$work" --file "$release/raftmq-$version.tgz"
+    sed -i "s#^  repository: .*#  repository: $registry/owner/raftmq#" "$work/raftmq/values.yaml"
+    helm package --destination "$work/publish" "$work/raftmq"
+    (cd "$work/publish" && sha256sum raftmq* > SHA256SUMS)
+
+    local -x SSL_CERT_FILE=$work/registry.crt
+    deploy/publish.sh "$work/publish" $registry/owner/raftmq $registry/owner/charts
+    same "image of the published chart" "$registry/owner/raftmq:$version" \
+        "$(helm template oci://$registry/owner/charts/raftmq --version "$version" |
+            sed -n 's/^ *image: *"\?\([^"]*\).*/\1/p' | sort -u)"
+    for machine in x86_64 aarch64; do
+        skopeo --override-arch "$(debian_architecture $machine)" copy --quiet \
+            "docker://$registry/owner/raftmq:$version" "oci:$work/pulled:$machine"
+        umoci raw unpack --image "$work/pulled:$machine" "$work/pulled-$machine"
+        # The emulator falls back on this machine's files, which have the wrong architecture for one of the images.
+        same "version in the image for $machine" "raftmq $version" \
+            "$("qemu-$machine" -L "$work/pulled-$machine" "$work/pulled-$machine/usr/bin/raftmq" --version)"
+        "qemu-$machine" -L "$work/pulled-$machine" "$work/pulled-$machine/usr/bin/sh" -c :
+    done
+    kill "$server"
+    server=''
 }
 
 # inside SCRIPT: runs a shell script as root in the booted system.
@@ -63,7 +132,7 @@ boot() {
     local suite
     # shellcheck source=/dev/null
     suite=${SUITE:-$(. /etc/os-release && [ "$ID" = debian ] && echo "$VERSION_CODENAME" || echo trixie)}
-    debootstrap --variant=minbase --include=systemd,dbus,libstdc++6 "$suite" "$work/debian" > "$work/debootstrap.log" ||
+    debootstrap --variant=minbase --include=systemd,dbus "$suite" "$work/debian" > "$work/debootstrap.log" ||
         fail "debootstrap failed: $(tail "$work/debootstrap.log")"
     same "RocksDB in the new system" "" "$(find "$work/debian" -iname '*rocksdb*')"
     echo "127.0.0.1 localhost" > "$work/debian/etc/hosts"
@@ -81,9 +150,7 @@ boot() {
 
 # documented HEADING: prints the first code block below a heading of the installation guide.
 documented() {
-    awk -v heading="## $1" '$0 == heading { found = 1 } found && /^```/ { if (code++) exit; next } code' \
-        docs/guides/install.md |
-        sed "s/amd64/$(dpkg --print-architecture)/; s/x86_64/$(uname -m)/"
+    code_block docs/guides/install.md "^## $1$" | sed "s/amd64/$(dpkg --print-architecture)/; s/x86_64/$(uname -m)/"
 }
 
 property() { inside "systemctl show --value --property $1 raftmq-broker raftmq-namesrv" | xargs; }
@@ -118,9 +185,10 @@ part_debian() {
 
     echo "--- an upgrade restarts nothing, and keeps the configuration"
     processes=$(property MainPID)
+    # shellcheck disable=SC2016
     # The host name also tests name resolution under the unit's restrictions, after the next restart.
     inside 'sed -i s/127.0.0.1:9876/localhost:9876/ /etc/raftmq/broker.toml
-        dpkg --install target/*/*.deb
+        dpkg --install target/*/*_$(dpkg --print-architecture).deb
         grep localhost:9876 /etc/raftmq/broker.toml'
     same processes "$processes" "$(property MainPID)"
 
@@ -144,40 +212,19 @@ part_debian() {
     same "filtered system calls" "" "$(inside journalctl | grep 'status=31/SYS')"
 }
 
-compose() {
-    IMAGE=raftmq:$version docker-compose --progress quiet --project-name "raftmq-test-$$" \
-        --file deploy/compose/compose.yaml "$@"
-}
-
-# Starts the RaftMQ services of the Compose file, and uses them from the host through the published ports.
-part_compose() {
-    local raftmq=$work/bin/raftmq node
-    same "image in compose.yaml" "raftmq:$version" \
-        "$(IMAGE='' docker-compose --file deploy/compose/compose.yaml config --format json |
-            jq -r .services.namesrv.image)"
-    same "published addresses" 127.0.0.1 \
-        "$(compose config --format json | jq -r '.services[].ports[]?.host_ip' | sort -u)"
+# Builds the examples, which needs the network, and then runs container-test.sh.
+part_containers() {
+    local example
+    scripts/setup.sh java
     cp deploy/compose/prometheus.yml grafana/alerts.yml "$work"
     promtool check config "$work/prometheus.yml"
-    if ! docker info &> /dev/null; then
-        echo "SKIPPED starting the Compose file: no Docker engine is running"
-        return
-    fi
-
-    tar --extract --strip-components 1 --directory "$work" --file "$release"/*-linux.tar.gz
-    docker load --input "$image"
-    composing=yes
-    compose up --wait --wait-timeout 180 namesrv broker-{1,2,3}
-    await "the topic is created" "$raftmq" topic create demo
-    for node in 1 2 3; do
-        await "the cluster is healthy" "$raftmq" doctor
-        compose stop broker-$node
-        await "a send succeeds without broker-$node" "$raftmq" message send demo "without $node"
-        "$raftmq" message receive demo --group readers
-        compose start broker-$node
+    cp --recursive examples "$work"
+    for example in java-grpc java-remoting spring-jms; do
+        (cd "$work/examples/$example" && mvn --quiet compile dependency:copy-dependencies)
     done
-    compose down --volumes
-    composing=''
+    # Surefire downloads its JUnit provider only when it runs tests, so this selects none by a tag.
+    (cd "$work/examples/testcontainers" && mvn --quiet test -Dgroups=none)
+    ${NEAR_ENGINE:-} deploy/container-test.sh "$image" "$work/examples"
 }
 
 finish() {
@@ -187,10 +234,7 @@ finish() {
         kill "$nspawn" || true
         wait "$nspawn" || true
     fi
-    if [ -n "$composing" ]; then
-        [ $code = 0 ] || compose logs --tail 10 || true
-        compose down --volumes
-    fi
+    [ -z "$server" ] || { kill "$server" && wait "$server"; } || true
     rm -rf --one-file-system "$work"
 }
 
@@ -202,8 +246,8 @@ image=$release/raftmq-$version-$(uname -m).oci.tar
 [ -f "$image" ] || fail "$release has no artifacts; run \`make release\`"
 # Keeps the user's profiles from redirecting commands to another cluster.
 export XDG_CONFIG_HOME=/nonexistent
-work=$(mktemp -d) nspawn='' init='' composing=''
+work=$(mktemp -d) nspawn='' init='' server=''
 trap finish EXIT
-for part in ${PARTS:-debian compose files}; do
+for part in ${PARTS:-files portable debian containers publish}; do
     step "$part" "a few minutes" "part_$part"
 done

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# `make release`: builds raftmq for this machine's architecture, and writes the archive, the Debian
-# package, the OCI image, the chart, the SBOM and their checksums to target/release-VERSION.
+# `make release`: builds raftmq for x86-64 and arm64, and writes the archives, the Debian packages, the OCI
+# images, the SBOMs, the chart and their checksums to target/release-VERSION.
 # docs/internals/releasing.md describes the release procedure.
 #
-#   BINARY=             package this binary instead of building one
+#   MACHINES=           the architectures (default: "x86_64 aarch64")
+#   BINARY=             package this binary instead of building one; MACHINES defaults to this machine
+#   IMAGE=              the image repository that the chart installs by default (default: raftmq)
 #   OUT=                write to this directory, which must not exist
 #   SOURCE_DATE_EPOCH=  the time of all packaged files (default: that of the last commit)
 #   MAINTAINER=         the name and address in the Debian package
@@ -11,15 +13,21 @@
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/../scripts/common.sh"
 
-# Fails if the binary needs a shared library other than those of glibc, libgcc and libstdc++.
+# Fails if the binary needs anything but glibc $OLDEST_GLIBC.
 check_binary() {
-    local others
+    local others newest
     others=$(readelf --dynamic "$binary" | sed -n 's/.*(NEEDED).*\[\(.*\)\]/\1/p' |
-        sed -E '/^(lib(c|m|dl|rt|pthread|gcc_s|stdc\+\+)|ld-linux-.*)\.so/d')
-    [ -z "$others" ] || fail "$binary is not self-contained, because it needs ${others//$'\n'/, };" \
-        "build it with ROCKSDB_COMPILE=1"
-    [ "$("$binary" --version)" = "raftmq $version" ] || fail "$binary is not raftmq $version"
-    echo "the binary needs $(newest_symbol_version "$binary" GLIBC) and $(newest_symbol_version "$binary" GLIBCXX)"
+        sed -E '/^(lib(c|m|dl|rt|pthread|util)|ld-linux-.*)\.so/d')
+    [ -z "$others" ] || fail "$binary is not portable, because it needs ${others//$'\n'/, }; omit BINARY to build one"
+    newest=$(readelf --version-info "$binary" | sed -n 's/.*Name: GLIBC_\([0-9.]*\) .*/\1/p' | sort -V | tail -n 1)
+    dpkg --compare-versions "$newest" le $OLDEST_GLIBC ||
+        fail "$binary needs glibc $newest instead of $OLDEST_GLIBC; omit BINARY to build one"
+    [ "$(raftmq --version)" = "raftmq $version" ] || fail "$binary is not raftmq $version for $machine"
+}
+
+# Runs the binary, which may be for another architecture.
+raftmq() {
+    "$work/sysroot/run" "$binary" "$@"
 }
 
 # pack DIRECTORY ARGUMENT...: writes a tar file that depends only on names, modes and contents.
@@ -44,14 +52,14 @@ build_tree() {
 
     install -m 644 deploy/package/etc/*.env "$tree/etc/raftmq"
     for server in broker namesrv; do
-        deploy/package/config.py "$tree/bin/raftmq" $server deploy/package/etc/$server.toml \
+        deploy/package/config.py $server deploy/package/etc/$server.toml "$work/sysroot/run" "$tree/bin/raftmq" \
             > "$tree/etc/raftmq/$server.toml"
     done
 
-    "$tree/bin/raftmq" completions bash > "$tree/share/bash-completion/completions/raftmq"
-    "$tree/bin/raftmq" completions zsh > "$tree/share/zsh/site-functions/_raftmq"
-    "$tree/bin/raftmq" completions fish > "$tree/share/fish/vendor_completions.d/raftmq.fish"
-    "$tree/bin/raftmq" man --dir "$tree/share/man/man1" > /dev/null
+    raftmq completions bash > "$tree/share/bash-completion/completions/raftmq"
+    raftmq completions zsh > "$tree/share/zsh/site-functions/_raftmq"
+    raftmq completions fish > "$tree/share/fish/vendor_completions.d/raftmq.fish"
+    raftmq man --dir "$tree/share/man/man1" > /dev/null
     gzip -9 --no-name "$tree"/share/man/man1/*
 
     deploy/package/documents.py "$tree/share/doc/raftmq" README*.md CHANGELOG.md SECURITY.md LICENSE docs examples \
@@ -68,9 +76,8 @@ build_archive() {
 }
 
 build_deb() {
-    local root=$work/debian/raftmq architecture depends
+    local root=$work/debian/raftmq
     local maintainer=${MAINTAINER:-RaftMQ maintainers <maintainers@raftmq.invalid>}
-    architecture=$(dpkg --print-architecture)
     mkdir -p "$root"/{DEBIAN,usr}
     cp -a "$tree/etc" "$root"
     cp -a "$tree"/{bin,lib,share} "$root/usr"
@@ -83,9 +90,6 @@ build_deb() {
         "$version" "$maintainer" "$(date --utc --rfc-email --date "@$SOURCE_DATE_EPOCH")" |
         gzip -9 --no-name > "$root/usr/share/doc/raftmq/changelog.gz"
 
-    # dpkg-shlibdeps requires a source package's control file, but needs nothing from it.
-    touch "$work/debian/control"
-    depends=$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/raftmq")
     {
         echo "Package: raftmq"
         echo "Version: $version"
@@ -93,7 +97,7 @@ build_deb() {
         echo "Maintainer: $maintainer"
         echo "Installed-Size: $(find "$root" -type f -printf '%s\n' |
             awk '{ kib += int($1 / 1024) + 1 } END { print kib }')"
-        sed "s/@LIBRARIES@/${depends#*=}/" deploy/package/debian/control
+        sed "s/@GLIBC@/$OLDEST_GLIBC/" deploy/package/debian/control
     } > "$root/DEBIAN/control"
     find "$root/etc" -type f -printf '/etc/%P\n' | sort > "$root/DEBIAN/conffiles"
     (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum > DEBIAN/md5sums)
@@ -106,16 +110,16 @@ build_image() {
     local layout=$work/oci image=$work/oci:$version label=--config.label=org.opencontainers.image
     local created name manifest
     created=$(date --utc --date "@$SOURCE_DATE_EPOCH" +%FT%TZ)
-    deploy/image.sh "$binary" "$work/image"
+    deploy/image.sh "$binary" "$work/image" "$work/sysroot"
     pack "$work/image" . > "$work/layer.tar"
     umoci init --layout "$layout"
     umoci new --image "$image"
     umoci raw add-layer --image "$image" --history.created "$created" \
         --history.created_by "make release" "$work/layer.tar"
-    umoci config --image "$image" --no-history --created "$created" --config.user 10001:10001 \
-        --config.workingdir /data --config.entrypoint /usr/bin/raftmq --config.env PATH=/usr/bin \
-        --config.cmd dev --config.env RAFTMQ_DEV_LISTEN=0.0.0.0 \
-        --config.exposedports 8081/tcp --config.exposedports 5672/tcp --config.exposedports 8184/tcp \
+    umoci config --image "$image" --no-history --created "$created" --architecture "$architecture" \
+        --config.user 10001:10001 --config.workingdir /data --config.entrypoint /usr/bin/raftmq \
+        --config.cmd dev --config.env PATH=/usr/bin --config.env RAFTMQ_DEV_LISTEN=0.0.0.0 \
+        --config.exposedports={5672,8081,8184,9876,10911}/tcp \
         "$label.title=RaftMQ" "$label.description=Raft-replicated message broker for RocketMQ clients" \
         "$label.licenses=Apache-2.0" "$label.version=$version" "$label.created=$created" \
         "$label.revision=$(git describe --always --abbrev=40 --dirty --exclude '*')"
@@ -139,6 +143,7 @@ build_image() {
 # A packaged chart is a tar file of the chart's directory, so building it needs no Helm.
 build_chart() {
     deploy/chart.sh "$work/chart/raftmq"
+    sed -i "s#^  repository: raftmq\$#  repository: ${IMAGE:-raftmq}#" "$work/chart/raftmq/values.yaml"
     pack "$work/chart" --mode=u=rwX,go=rX raftmq | gzip --no-name > "$out/raftmq-$version.tgz"
 }
 
@@ -147,23 +152,31 @@ export LC_ALL=C
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
 [ -n "$SOURCE_DATE_EPOCH" ] || fail "\`make release\` needs a Git checkout"
 version=$(workspace_version)
-machine=$(uname -m)
 destination=${OUT:-$CARGO_TARGET_DIR/release-$version}
 [ ! -e "${OUT:-}" ] || fail "$OUT already exists"
+machines=${MACHINES:-${BINARY:+$(uname -m)}}
 
-[ -n "${BINARY:-}" ] || step "compiling the binary" "up to an hour the first time" build_dist
-binary=${BINARY:-$CARGO_TARGET_DIR/dist/raftmq}
-[ -x "$binary" ] || fail "$binary is not an executable"
-check_binary
-
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
 umask 022
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-tree=$work/tree out=$work/out
+out=$scratch/out
 mkdir "$out"
-for part in tree archive deb image chart; do
-    step "$part" "under 2 min" "build_$part"
+for machine in ${machines:-x86_64 aarch64}; do
+    architecture=$(debian_architecture "$machine")
+    [ -n "${BINARY:-}" ] || step "compiling for $machine" "40 min the first time" build_dist "$machine"
+    binary=${BINARY:-$(dist_binary "$machine")}
+    [ -x "$binary" ] || fail "$binary is not an executable"
+    work=$scratch/$machine
+    tree=$work/tree
+    mkdir "$work"
+    deploy/sysroot.sh "$machine" "$work/sysroot"
+    check_binary
+    for part in tree archive deb image; do
+        # The SBOM lists the crates of this target.
+        CARGO_BUILD_TARGET=$machine-unknown-linux-gnu step "$part for $machine" "under 2 min" "build_$part"
+    done
 done
+build_chart
 (cd "$out" && sha256sum -- raftmq* > SHA256SUMS)
 
 # A failed run leaves the previous artifacts in place.

@@ -2,7 +2,7 @@
 """sbom.py SBOM LICENSES [ROOT]: writes a CycloneDX SBOM of raftmq, and the license texts of its components.
 
 The components are the crates of the released binary, the C and C++ libraries that these crates bundle, and the Debian
-packages that own the programs and libraries under ROOT.
+packages that own the programs and libraries under ROOT. DPKG_ROOT selects the system that has these packages.
 """
 
 import json
@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 CARGO_HOME = Path(os.environ.get("CARGO_HOME", Path.home() / ".cargo"))
+SYSTEM = Path(os.environ.get("DPKG_ROOT") or "/")
 # The statically linked libraries whose version follows the "+" in the version of a crate: name, package URL, license.
 BUNDLED = {
     "librocksdb-sys": ("rocksdb", "pkg:github/facebook/rocksdb@v{}", "Apache-2.0 OR GPL-2.0-only"),
@@ -75,7 +76,7 @@ def packages(names):
     for line in shown.splitlines():
         name, version, machine = line.split()
         purl = f"pkg:deb/debian/{name}@{quote(version)}?arch={machine}"
-        yield component(name, version, purl), list(Path("/usr/share/doc", name).glob("copyright"))
+        yield component(name, version, purl), list((SYSTEM / "usr/share/doc" / name).glob("copyright"))
 
 
 def notices(components):

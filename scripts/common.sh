@@ -12,6 +12,8 @@ export RUST_LIB_BACKTRACE=0
 # Tools that no system package provides. scripts/setup.sh installs them here.
 TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/tools
 export PATH=$TOOLS/bin:$PATH
+# The released binaries run with this version of glibc, which is that of RHEL 7, or a later one.
+OLDEST_GLIBC=2.17
 
 fail() {
     echo "error: $*" >&2
@@ -32,9 +34,13 @@ workspace_version() {
     sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml
 }
 
-# newest_symbol_version BINARY PREFIX: prints the newest version that the binary needs, such as GLIBC_2.34.
-newest_symbol_version() {
-    readelf --version-info "$1" | sed -n "s/.*Name: \($2_[0-9.]*\) .*/\1/p" | sort --version-sort | tail -n 1
+# debian_architecture MACHINE: prints the name that Debian and container images use for x86_64 or aarch64.
+debian_architecture() {
+    case $1 in
+    x86_64) echo amd64 ;;
+    aarch64) echo arm64 ;;
+    *) fail "there is no release for the machine \"$1\", only for x86_64 and aarch64" ;;
+    esac
 }
 
 # cargo_workspace SUBCOMMAND ARGUMENT...: always selects the whole workspace. Any other selection
@@ -57,10 +63,21 @@ build_release() {
     export SERVER_BINARY=$CARGO_TARGET_DIR/release/raftmq
 }
 
-# Builds target/dist/raftmq, the binary that is released: with LTO, the bundled RocksDB and object storage.
+# build_dist MACHINE: builds the binary that is released for x86_64 or aarch64, with LTO, the bundled RocksDB and object
+# storage. Zig links its own C++ library statically, and limits the binary to the symbols of $OLDEST_GLIBC.
 build_dist() {
-    ROCKSDB_COMPILE=1 scripts/setup.sh build
-    ROCKSDB_COMPILE=1 cargo build --profile dist --locked --package raftmq --features object-store
+    ROCKSDB_COMPILE=1 scripts/setup.sh build zigbuild
+    rustup target add "$1-unknown-linux-gnu"
+    # Zig cannot strip debug information without the symbols, which backtraces need. -g0 therefore omits most of it.
+    # The binary contains no date, but Cargo would compile it again for each value of SOURCE_DATE_EPOCH.
+    env --unset SOURCE_DATE_EPOCH PATH="$TOOLS/zigbuild/bin:$PATH" ROCKSDB_COMPILE=1 CFLAGS=-g0 CXXFLAGS=-g0 \
+        cargo zigbuild --profile dist --locked --package raftmq --features object-store \
+        --target "$1-unknown-linux-gnu.$OLDEST_GLIBC" --config 'profile.dist.package.raftmq.strip="none"'
+}
+
+# dist_binary MACHINE: prints the path of the binary that `build_dist` builds.
+dist_binary() {
+    echo "$CARGO_TARGET_DIR/$1-unknown-linux-gnu/dist/raftmq"
 }
 
 # create_patched_copy PATCH COPY REMEDY: copies the source to the directory COPY, and applies PATCH there.

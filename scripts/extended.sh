@@ -146,18 +146,18 @@ run_shard() {
     console) ## every page and action in a browser; PARTS="pages users" selects some
         broker/console/tests/check.sh
         ;;
-    package) ## `make release`, then the artifacts in a clean Debian under systemd; RELEASE=DIR skips the build; needs root
+    package) ## `make release`, then the artifacts under qemu-user, systemd and Docker; RELEASE=DIR skips the build; needs root and a Docker engine
         [ -n "${RELEASE:-}" ] || deploy/release.sh
         deploy/package-test.sh
         ;;
-    platforms) ## type-checks the workspace for macOS and arm64 Linux; needs rustup
+    platforms) ## type-checks the workspace for macOS; needs rustup
         scripts/platforms.sh
         ;;
     lint) ## dependencies, shell scripts, the GitHub workflow, the injected bugs, the documentation site, the chart and the dashboards
         scripts/setup.sh cargo-deny shellcheck actionlint python helm prometheus
         check_dependencies
         shellcheck --external-sources .ci/run {scripts,benchmarks,benchmarks/java,chaos-tests,chaos-tests/{simulation,fuzz},broker/console/tests}/*.sh
-        shellcheck --external-sources deploy/{release,chart,image,libraries,package-test}.sh deploy/package/debian/{post,pre}*
+        shellcheck --external-sources deploy/{release,publish,chart,image,sysroot,package-test,container-test}.sh deploy/package/debian/{post,pre}*
         actionlint
         scripts/docs.sh
         deploy/check.sh

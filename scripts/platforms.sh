@@ -1,23 +1,20 @@
 #!/usr/bin/env bash
-# Type-checks the workspace for macOS and arm64 Linux, on any Linux machine. It compiles no C or C++
-# code for these targets, and links and runs nothing. It omits the feature `object-store`, whose
+# Type-checks the workspace for macOS, on any Linux machine. It compiles no C or C++
+# code for that target, and links and runs nothing. It omits the feature `object-store`, whose
 # cryptography library needs a cross-compiler even for that.
 
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"
 
-targets=(aarch64-apple-darwin aarch64-unknown-linux-gnu)
+target=aarch64-apple-darwin
 directory=$CARGO_TARGET_DIR/platforms
-rustup target add "${targets[@]}"
+rustup target add $target
 
 # A table with the `links` name of a native library replaces its build script, which would need a cross-compiler.
 ring_version=$(cargo pkgid --locked ring | sed 's/.*@//')
-arguments=()
-for target in "${targets[@]}"; do
-    arguments+=(--target "$target")
-    for library in "ring_core_${ring_version//./_}_" jemalloc z bzip2; do
-        arguments+=(--config "target.$target.$library.rustc-link-lib=[]")
-    done
+arguments=(--target "$target")
+for library in "ring_core_${ring_version//./_}_" jemalloc z bzip2; do
+    arguments+=(--config "target.$target.$library.rustc-link-lib=[]")
 done
 
 # The build script of RocksDB generates bindings from a header that needs only the compiler's own includes.

@@ -211,17 +211,32 @@ require() {
         ;;
     release)
         [ "$manager" = apt-get ] || fail "\`make release\` needs Debian or Ubuntu; see docs/guides/install.md"
-        has dpkg-shlibdeps readelf git jq python3 skopeo umoci || add "dpkg-dev binutils git jq python3 skopeo umoci" ""
+        has readelf git jq python3 skopeo umoci mmdebstrap qemu-aarch64 \
+            || add "binutils git jq python3 skopeo umoci mmdebstrap qemu-user" ""
+        [ -f /usr/share/keyrings/debian-archive-keyring.gpg ] || add debian-archive-keyring ""
         [ -d /usr/share/ca-certificates/mozilla ] || add ca-certificates ""
         ;;
     package-test)
-        [ "$manager" = apt-get ] || fail "the test of the Debian package needs Debian or Ubuntu"
-        has debootstrap systemd-nspawn lintian jq pgrep || add "debootstrap systemd-container lintian jq procps" ""
-        [ -f /usr/share/keyrings/debian-archive-keyring.gpg ] || add debian-archive-keyring ""
-        has skopeo umoci || add "skopeo umoci" ""
+        require release
+        require publish
+        has debootstrap systemd-nspawn lintian pgrep docker-registry openssl \
+            || add "debootstrap systemd-container lintian procps docker-registry openssl" ""
         require prometheus
-        require helm
         conda_tool docker-compose docker-compose
+        ;;
+    publish)
+        has buildah || add buildah buildah
+        require helm
+        ;;
+    old-glibc)
+        [ -d "$TOOLS/old-glibc" ] || run micromamba create --quiet --yes --prefix "$TOOLS/old-glibc" \
+            --channel conda-forge sysroot_linux-{64,aarch64}=$OLDEST_GLIBC
+        ;;
+    zigbuild)
+        require python
+        install_packages
+        [ -x "$TOOLS/zigbuild/bin/pip" ] || run python3 -m venv "$TOOLS/zigbuild"
+        "$TOOLS/zigbuild/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.25.1 ziglang==0.15.2
         ;;
     shellcheck) has shellcheck || add shellcheck ShellCheck ;;
     actionlint) conda_tool actionlint actionlint ;;

@@ -46,7 +46,8 @@ jobs:
     name: make extended SHARD=${{ matrix.shard }}
     needs: shards
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    # The package shard compiles RocksDB for two architectures.
+    timeout-minutes: ${{ matrix.shard == 'package' && 180 || 60 }}
     strategy:
       fail-fast: false
       matrix:

@@ -1,7 +1,7 @@
 name: Release
 
-# A tag creates a draft release, which a maintainer publishes (docs/internals/releasing.md).
-# A manual run only builds and tests the artifacts.
+# A tag publishes the archives, the packages, the image and the chart (docs/internals/releasing.md).
+# A manual run only builds and tests them. The repository variable REGISTRY is the host name of GitHub's container registry.
 on:
   push:
     tags: ["v*"]
@@ -16,8 +16,17 @@ env:
 jobs:
   check:
     runs-on: ubuntu-24.04
+    outputs:
+      image: ${{ steps.names.outputs.image }}
     steps:
       - uses: actions/checkout@v4
+      - name: Derive the name of the image
+        id: names
+        env:
+          REGISTRY: ${{ vars.REGISTRY }}
+        run: |
+          : "${REGISTRY:?set the repository variable REGISTRY; see docs/internals/releasing.md}"
+          echo "image=$REGISTRY/${GITHUB_REPOSITORY,,}" >> "$GITHUB_OUTPUT"
       - name: Check the tag, the changelog and the data fixture
         if: github.ref_type == 'tag'
         run: |
@@ -32,28 +41,21 @@ jobs:
 
   build:
     needs: check
-    strategy:
-      matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.runner }}
-    # The binary needs the glibc and libstdc++ of the system that builds it, so this image sets the
-    # minimum versions in docs/guides/install.md.
-    container: rust:1.95.0-bookworm
-    timeout-minutes: 120
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # jemalloc fails on a kernel with larger pages than it was built for, and arm64 kernels use up to 64 KiB.
-      - if: runner.arch == 'ARM64'
-        run: echo JEMALLOC_SYS_WITH_LG_PAGE=16 >> "$GITHUB_ENV"
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: make release OUT=target/artifacts
+        env:
+          IMAGE: ${{ needs.check.outputs.image }}
       - name: Check that the build used the committed files
         run: |
           git status --porcelain
           [ -z "$(git status --porcelain)" ]
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.runner }}
+          name: release
           path: target/artifacts
           if-no-files-found: error
 
@@ -64,12 +66,12 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - uses: actions/download-artifact@v4
         with:
-          name: ${{ matrix.runner }}
+          name: release
           path: target/artifacts
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" deploy/package-test.sh
@@ -77,30 +79,34 @@ jobs:
           RELEASE: target/artifacts
           SUITE: bookworm
 
-  draft:
+  publish:
     if: github.ref_type == 'tag'
-    needs: test
+    needs: [check, test]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      packages: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      IMAGE: ${{ needs.check.outputs.image }}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/download-artifact@v4
         with:
+          name: release
           path: target/artifacts
-      - name: Merge the artifacts of both architectures
+      - name: Push the image and the chart
         run: |
-          mkdir target/release
-          # The chart is the same for both, which the checksums confirm.
-          for directory in target/artifacts/*; do cp "$directory"/raftmq* target/release; done
-          sort --unique target/artifacts/*/SHA256SUMS | sort --key 2 > target/release/SHA256SUMS
-          cd target/release
-          sha256sum --check SHA256SUMS
-      - name: Create the draft release
-        env:
-          GH_TOKEN: ${{ github.token }}
+          buildah login --username "$GITHUB_ACTOR" --password-stdin "${IMAGE%%/*}" <<< "$GH_TOKEN"
+          helm registry login --username "$GITHUB_ACTOR" --password-stdin "${IMAGE%%/*}" <<< "$GH_TOKEN"
+          deploy/publish.sh target/artifacts "$IMAGE" "${IMAGE%/*}/charts"
+      - name: Create the release
         run: |
-          awk -v version="${GITHUB_REF_NAME#v}" '/^## / { wanted = $2 == version; next } wanted' \
-            CHANGELOG.md > target/notes.md
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "RaftMQ ${GITHUB_REF_NAME#v}" \
-            --notes-file target/notes.md target/release/*
+          version=${GITHUB_REF_NAME#v}
+          {
+            echo "The image is \`$IMAGE:$version\`, and the chart is \`oci://${IMAGE%/*}/charts/raftmq\`."
+            awk -v version="$version" '/^## / { wanted = $2 == version; next } wanted' CHANGELOG.md |
+              sed "s#](docs/#]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs/#g"
+          } > target/notes.md
+          gh release create "$GITHUB_REF_NAME" --verify-tag --title "RaftMQ $version" \
+            --notes-file target/notes.md target/artifacts/*

@@ -10,7 +10,7 @@ commonLabels: {}
 extraObjects: []
 
 image:
-  # No image is published yet, so push yours to your own registry. `global.imageRegistry` is prepended if it is set.
+  # `global.imageRegistry` replaces the registry of this repository, or is prepended if it has none.
   repository: raftmq
   # Empty selects the chart's appVersion.
   tag: ""

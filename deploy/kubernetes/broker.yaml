@@ -23,7 +23,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 spec:
   podSelector:
@@ -58,7 +58,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 spec:
   # A three-node broker group keeps its quorum with one node down.
@@ -74,7 +74,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 automountServiceAccountToken: false
 ---
 # A node reads this list when it starts. It is not part of the pod template, so that a different
@@ -87,7 +87,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 data:
   members: "1=raftmq-broker-1:8082,2=raftmq-broker-2:8082,3=raftmq-broker-3:8082"
@@ -100,7 +100,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 spec:
   # The headless Service of the StatefulSet. Metrics scrapers use it to discover the pods.
@@ -120,7 +120,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 spec:
   selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: broker, raftmq/broker-group: broker-a}
@@ -137,7 +137,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -160,7 +160,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -183,7 +183,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -206,7 +206,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -229,7 +229,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -252,7 +252,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     raftmq/broker-group: broker-a
 spec:
   serviceName: raftmq-broker
@@ -269,7 +269,7 @@ spec:
         app.kubernetes.io/component: broker
         app.kubernetes.io/instance: raftmq
         app.kubernetes.io/name: raftmq
-        app.kubernetes.io/version: 0.3.0
+        app.kubernetes.io/version: 0.4.0
         raftmq/broker-group: broker-a
       annotations:
         prometheus.io/port: "8084"
@@ -299,7 +299,7 @@ spec:
       terminationGracePeriodSeconds: 180
       containers:
         - name: broker
-          image: "raftmq:0.3.0"
+          image: "raftmq:0.4.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -15,7 +15,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: namesrv}
@@ -36,7 +36,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 spec:
   maxUnavailable: 1
   selector:
@@ -51,7 +51,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 automountServiceAccountToken: false
 ---
 apiVersion: v1
@@ -62,7 +62,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 spec:
   selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: namesrv}
   ports:
@@ -77,7 +77,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 spec:
   # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
@@ -94,7 +94,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 spec:
   # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
@@ -111,7 +111,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 spec:
   serviceName: raftmq-namesrv
   replicas: 2
@@ -127,7 +127,7 @@ spec:
         app.kubernetes.io/component: namesrv
         app.kubernetes.io/instance: raftmq
         app.kubernetes.io/name: raftmq
-        app.kubernetes.io/version: 0.3.0
+        app.kubernetes.io/version: 0.4.0
       annotations:
         prometheus.io/port: "8080"
         prometheus.io/scrape: "true"
@@ -154,7 +154,7 @@ spec:
       terminationGracePeriodSeconds: 15
       containers:
         - name: namesrv
-          image: "raftmq:0.3.0"
+          image: "raftmq:0.4.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""config.py BINARY SERVER FILE: prints FILE, followed by all other settings of the server as comments.
+"""config.py SERVER FILE COMMAND...: prints FILE, followed by all other settings of the server as comments.
 
-The names, descriptions and defaults come from the binary's --help and --print-config, so they cannot become outdated.
+COMMAND runs the binary. The names, descriptions and defaults come from its --help and --print-config, so they cannot
+become outdated.
 """
 
 import re
@@ -26,12 +27,12 @@ def settings(usage):
 
 
 def main():
-    if len(sys.argv) != 4:
+    if len(sys.argv) < 4:
         sys.exit(__doc__)
-    binary, server, path = sys.argv[1:]
+    server, path, *command = sys.argv[1:]
     head = Path(path).read_text()
-    defaults = dict(line.split(" = ", 1) for line in run(binary, server, "--print-config").splitlines())
-    known = list(settings(run(binary, server, "--help")))
+    defaults = dict(line.split(" = ", 1) for line in run(*command, server, "--print-config").splitlines())
+    known = list(settings(run(*command, server, "--help")))
     if missing := defaults.keys() - {key for key, *_ in known}:
         sys.exit(f"config.py: the output of `raftmq {server} --help` does not describe {sorted(missing)}")
 

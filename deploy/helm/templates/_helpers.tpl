@@ -236,7 +236,11 @@ topologySpreadConstraints:
 
 {{/* The fields that all containers share. */}}
 {{- define "raftmq.container" -}}
-image: "{{ list (dig "imageRegistry" "" (.Values.global | default dict)) .Values.image.repository | compact | join "/" }}:{{ include "raftmq.tag" . }}"
+{{- $repository := .Values.image.repository -}}
+{{- with dig "imageRegistry" "" (.Values.global | default dict) -}}
+{{- $repository = printf "%s/%s" . (regexReplaceAll "^[^/]*[.:][^/]*/" $repository "") -}}
+{{- end -}}
+image: "{{ $repository }}:{{ include "raftmq.tag" . }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false
