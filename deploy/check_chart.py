@@ -10,6 +10,7 @@ import json
 import os
 import pathlib
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -137,6 +138,8 @@ def main():
     check_security({file.stem: objects(file.read_text()) for file in directory.glob("*.yaml")})
 
     check_topology()
+    check_merges()
+    check_dependency(directory)
 
     in_zones = objects((directory / "prod-zones.yaml").read_text())["StatefulSet", "raftmq-broker"]
     if in_zones["spec"]["template"]["spec"]["topologySpreadConstraints"][0].get("minDomains") != 3:
@@ -224,6 +227,32 @@ def check_options(rendered):
             pages = [f"trends.md#{rule['alert'].lower()}", "problems.md#{{ $labels.kind }}"]
             expected = [f"https://wiki.example.com/runbooks/{page}" for page in pages]
             require(rule["annotations"]["runbook_url"] in expected, f"{rule['alert']} ignores monitoring.runbookUrl")
+
+
+def check_merges():
+    """Checks a broker group's podTemplate over that of all brokers, over the generated one."""
+    zone = {"name": "RAFTMQ_ZONE", "value": "east"}
+    container = {"name": "broker", "env": [zone], "ports": [{"containerPort": 9000}, {"containerPort": 9001}]}
+    shared = {"containers": [container], "initContainers": [{"name": "first"}], "securityContext": {"runAsUser": 7}}
+    volume = {"name": "security", "csi": {"driver": "certificates"}}
+    own = {"initContainers": [{"name": "second"}], "securityContext": {"fsGroup": None}, "volumes": [volume]}
+    values = {"broker": {"podTemplate": {"spec": shared}}, "brokerGroups": {"broker-a": {"podTemplate": {"spec": own}}}}
+    spec = pods(objects(render("--values=-", input=json.dumps(values))))["raftmq-broker"]["spec"]
+    (merged,) = spec["containers"]
+    require({8081, 9000, 9001} <= {port["containerPort"] for port in merged["ports"]}, "a port without a name is lost")
+    require(zone in merged["env"] and volume in spec["volumes"], "a variable or a volume has two sources")
+    require([it["name"] for it in spec["initContainers"]] == ["first", "second"], "an init container is lost")
+    require(spec["securityContext"]["runAsUser"] == 7 and "fsGroup" not in spec["securityContext"], "null must remove a field")
+
+
+def check_dependency(directory):
+    """Checks that the objects of a dependency cannot collide with those of its parent."""
+    parent = directory / "shop"
+    shutil.copytree(os.environ["CHART"], parent / "charts/raftmq")
+    (parent / "Chart.yaml").write_text(json.dumps({"apiVersion": "v2", "name": "shop", "version": "1.0.0"}))
+    rendered = subprocess.run([*RENDER, "shop", parent], check=True, capture_output=True, text=True).stdout
+    shutil.rmtree(parent)
+    require(all(name.startswith("shop-raftmq") for _, name in objects(rendered)), "an object lacks the name of the dependency")
 
 
 def check_topology():

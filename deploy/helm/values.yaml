@@ -1,10 +1,10 @@
 # All supported values. values.schema.json rejects any other key. profiles/ has complete examples.
 
-# Objects are named after the release. `nameOverride` is appended to that name, and becomes the label
-# app.kubernetes.io/name. `fullnameOverride` replaces the whole name. Neither can change after the installation.
+# Objects are named after the release. `nameOverride` is appended to that name, and becomes the label app.kubernetes.io/name.
+# In a dependency, it defaults to the chart's name. `fullnameOverride` replaces the whole name. Neither can change after the installation.
 nameOverride: ""
 fullnameOverride: ""
-# Labels for all objects and pods.
+# Labels for all generated objects and pods, apart from volume claims, whose template cannot change.
 commonLabels: {}
 # Further objects to install. Each is a map or a string, and may contain Helm template actions.
 extraObjects: []

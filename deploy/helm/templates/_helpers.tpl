@@ -27,16 +27,18 @@
 {{- end }}
 {{- end }}
 
-{{/* The prefix of the names of all objects. */}}
+{{/* The prefix of the names of all objects. A dependency adds its name, because its parent may use the bare release name. */}}
 {{- define "raftmq.fullname" }}
-{{- .Values.fullnameOverride | default (list .Release.Name .Values.nameOverride | compact | join "-") }}
+{{- $name := .Values.nameOverride | default (ternary "" .Chart.Name .Chart.IsRoot) }}
+{{- .Values.fullnameOverride | default (list .Release.Name $name | compact | join "-") }}
 {{- end }}
 
 {{/*
 Merges the map `over` into the map `base`, which it changes. Like a strategic merge patch, it merges maps and
-lists of named items, replaces other values, and removes a key whose value is null. A mount is named by its path.
+the lists in `$ids`, replaces other values, and removes a key whose value is null.
 */}}
 {{- define "raftmq.merge" }}
+{{- $ids := dict "containers" "name" "initContainers" "name" "env" "name" "volumes" "name" "volumeMounts" "mountPath" "ports" "containerPort" }}
 {{- $base := .base }}
 {{- range $key, $value := .over }}
 {{- $old := get $base $key }}
@@ -44,17 +46,23 @@ lists of named items, replaces other values, and removes a key whose value is nu
 {{- $_ := unset $base $key }}
 {{- else if and (kindIs "map" $value) (kindIs "map" $old) }}
 {{- include "raftmq.merge" (dict "base" $old "over" $value) }}
-{{- else if and (kindIs "slice" $value) (has $key (list "containers" "env" "ports" "volumes" "volumeMounts")) }}
-{{- $id := eq $key "volumeMounts" | ternary "mountPath" "name" }}
+{{- else if and (kindIs "slice" $value) (hasKey $ids $key) }}
+{{- $id := get $ids $key }}
 {{- $items := $old | default list }}
 {{- range $item := $value }}
 {{- $same := dict }}
 {{- range $items }}
-{{- if eq (get . $id) (get $item $id) }}
+{{- if eq (get . $id | toString) (get $item $id | toString) }}
 {{- $same = . }}
 {{- end }}
 {{- end }}
 {{- if $same }}
+{{- /* A variable or a volume has only one source. */}}
+{{- if has $key (list "env" "volumes") }}
+{{- range keys $same }}
+{{- $_ := unset $same . }}
+{{- end }}
+{{- end }}
 {{- include "raftmq.merge" (dict "base" $same "over" $item) }}
 {{- else }}
 {{- $items = append $items (deepCopy $item) }}
@@ -69,16 +77,19 @@ lists of named items, replaces other values, and removes a key whose value is nu
 {{- end }}
 {{- end }}
 
-{{/* The pod template whose text is `generated`, with the `podTemplate` of `values` merged over it. */}}
+{{/* The pod template whose text is `generated`, with the `podTemplate` and the `groupPodTemplate` of `values` merged over it. */}}
 {{- define "raftmq.podTemplate" }}
-{{- if .values.podTemplate }}
+{{- if or .values.podTemplate .values.groupPodTemplate }}
 {{- $pod := fromYaml .generated }}
-{{- range $key, $_ := dig "metadata" "labels" dict .values.podTemplate }}
-{{- if hasKey $pod.metadata.labels $key }}
+{{- $labels := keys $pod.metadata.labels }}
+{{- range $template := list .values.podTemplate .values.groupPodTemplate | compact }}
+{{- range $key, $_ := dig "metadata" "labels" dict $template }}
+{{- if has $key $labels }}
 {{- fail (printf "the label %s is set by the chart and cannot be changed" $key) }}
 {{- end }}
 {{- end }}
-{{- include "raftmq.merge" (dict "base" $pod "over" .values.podTemplate) }}
+{{- include "raftmq.merge" (dict "base" $pod "over" $template) }}
+{{- end }}
 {{- toYaml $pod }}
 {{- else }}
 {{- .generated }}
@@ -97,7 +108,7 @@ release, because Helm then restores it from values.yaml.
 {{- if kindIs "map" $own }}
 {{- $name := printf "%s-%s" (include "raftmq.fullname" $) (eq $group "broker-a" | ternary "broker" $group) }}
 {{- $broker := mergeOverwrite (deepCopy $.Values.broker) (omit $own "podTemplate") (dict "name" $name) }}
-{{- include "raftmq.merge" (dict "base" $broker "over" (pick $own "podTemplate")) }}
+{{- $_ := set $broker "groupPodTemplate" $own.podTemplate }}
 {{- if $broker.enabled }}
 {{- $_ := set $all $group $broker }}
 {{- end }}
@@ -111,7 +122,7 @@ The labels that select the pods of the release, or only those of `component` and
 flow mapping. Kubernetes does not allow a StatefulSet's selector to change.
 */}}
 {{- define "raftmq.selector" -}}
-{app.kubernetes.io/name: {{ .root.Values.nameOverride | default "raftmq" }}, app.kubernetes.io/instance: {{ quote .root.Release.Name }}
+{app.kubernetes.io/name: {{ .root.Values.nameOverride | default .root.Chart.Name }}, app.kubernetes.io/instance: {{ quote .root.Release.Name }}
 {{- with .component }}, app.kubernetes.io/component: {{ . }}{{ end }}
 {{- with .brokerGroup }}, raftmq/broker-group: {{ . }}{{ end }}}
 {{- end }}
@@ -238,7 +249,7 @@ topologySpreadConstraints:
 {{- define "raftmq.container" -}}
 {{- $repository := .Values.image.repository -}}
 {{- with dig "imageRegistry" "" (.Values.global | default dict) -}}
-{{- $repository = printf "%s/%s" . (regexReplaceAll "^[^/]*[.:][^/]*/" $repository "") -}}
+{{- $repository = printf "%s/%s" (trimSuffix "/" .) (regexReplaceAll "^[^/]*[.:][^/]*/" $repository "") -}}
 {{- end -}}
 image: "{{ $repository }}:{{ include "raftmq.tag" . }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
