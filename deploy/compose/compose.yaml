@@ -33,7 +33,8 @@ x-broker: &broker
   command: [broker]
   stop_grace_period: 30s
   healthcheck:
-    test: [CMD-SHELL, "raftmq cluster status --admin 127.0.0.1:$${RAFTMQ_ADMIN_LISTEN#*:}"]
+    # The alias does not resolve in a namespace that a restart of `network` has left behind.
+    test: [CMD-SHELL, "raftmq cluster status --admin raftmq:$${RAFTMQ_ADMIN_LISTEN#*:}"]
     interval: 5s
     start_period: 1m
 
