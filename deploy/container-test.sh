@@ -83,6 +83,15 @@ case_readme() {
     wait "$docker_run"
 }
 
+# The commands of the banner depend neither on the host name nor on the process ID.
+case_banner() {
+    container=$(docker run --detach --rm --init --hostname mq "raftmq:$version")
+    await "the container is ready" bash -c "docker logs $container | grep 'Press Ctrl-C'"
+    docker logs "$container" | grep --only-matching 'docker exec .*' | bash -ex | grep hello
+    docker stop "$container"
+    container=''
+}
+
 case_application() {
     local java directory
     java=$(realpath "$(command -v java)")
@@ -98,6 +107,10 @@ case_application() {
     exchange in_container
     "${compose[@]}" down --volumes --remove-orphans
     compose=()
+}
+
+has_unhealthy_broker() {
+    [[ $("${compose[@]}" ps) = *unhealthy* ]]
 }
 
 case_compose() {
@@ -132,6 +145,11 @@ case_compose() {
     consume on_host java-remoting
     consume on_host spring-jms
     CLIENTS=java-grpc exchange on_host
+    echo "--- a restart of the network container alone is noticed, and can be repaired"
+    docker restart "$("${compose[@]}" ps --quiet network)"
+    await "the brokers are unhealthy" has_unhealthy_broker
+    "${compose[@]}" restart network
+    await "the cluster is healthy" "${raftmq[@]}" doctor
     "${compose[@]}" down --volumes
     compose=()
 }
@@ -161,6 +179,6 @@ unset IMAGE RAFTMQ_ENDPOINT AMQP_URL
 work=$(mktemp -d) consumer='' container='' compose=()
 trap finish EXIT
 docker load --input "$1"
-for name in ${CASES:-readme application compose testcontainers}; do
+for name in ${CASES:-readme banner application compose testcontainers}; do
     step "$name" "a minute" "case_$name"
 done

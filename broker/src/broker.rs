@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_env::net;
-use raftmq_proto::raftmq::PortKind;
+use raftmq_proto::raftmq::{ClusterSettings, PortKind};
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
 use raftmq_raft_store::commit_log::FatalHandler;
 use raftmq_raft_store::state_machine::Apply;
@@ -274,6 +274,12 @@ impl Broker {
     /// Returns the node's memory budgets. It is intended for tests.
     pub fn memory(&self) -> &MemoryBudget {
         &self.node.memory
+    }
+
+    /// Returns the cluster-wide settings that are in effect, or `None` unless this node leads. A follower
+    /// may not have applied the newest ones.
+    pub fn leader_settings(&self) -> Option<Arc<ClusterSettings>> {
+        self.node.leading_term().map(|_| self.node.settings())
     }
 
     /// Waits until the broker group has a leader that is ready to serve requests.

@@ -20,7 +20,8 @@ const POLICY_HINT: &str = "check the access key and the secret key; a super user
 
 /// The hint for an unreachable server.
 const CONNECT_HINT: &str = "is a server running there? Start one with `raftmq dev`, or pass a name \
-                       server's address in --endpoint, RAFTMQ_ENDPOINT or a profile";
+    server's address in --endpoint, RAFTMQ_ENDPOINT or a profile. If `raftmq dev` runs in a \
+    container, run admin commands with `docker exec`";
 
 /// The hint for a port that requires TLS, or that does not support it.
 const TLS_HINT: &str = "RAFTMQ_TLS_CA, RAFTMQ_TLS_CERTIFICATE and RAFTMQ_TLS_KEY, or a profile, name \

@@ -11,8 +11,11 @@ use std::{fs, io};
 use clap::builder::ArgPredicate;
 use clap::{Arg, Args};
 use futures::future::{join_all, select_all, try_join_all};
-use raftmq_broker::{Broker, Config, Member};
+use raftmq_broker::{
+    Broker, Config, Member, cluster_setting_text, cluster_setting_texts, differing_settings,
+};
 use raftmq_namesrv::NameServer;
+use raftmq_proto::raftmq::ClusterSettings;
 use raftmq_transport::NamedListener;
 
 use self::demo::Demo;
@@ -35,9 +38,10 @@ const AMQP_PORT: u16 = 5672;
 const LISTENER: &str = "published";
 
 /// The settings that `dev` derives from its own flags, or cannot give to the name server.
-const REJECTED_SETTINGS: [&str; 18] = [
+const REJECTED_SETTINGS: [&str; 19] = [
     "node_id",
     "members",
+    "founder",
     "name_servers",
     "listeners",
     "load_balancer",
@@ -58,8 +62,9 @@ const REJECTED_SETTINGS: [&str; 18] = [
 
 const AFTER_HELP: &str = "\
 Every setting of `raftmq broker` works as a flag, a variable or a key of --config, apart from the
-addresses and the certificates, which are rejected. auto_create_topics defaults to true, and those
-topics are mixed.
+topology, the addresses and the certificates, which are rejected. auto_create_topics defaults to
+true, and those topics are mixed. A cluster-wide setting, such as retention, stays in effect when a
+later run omits it; the banner lists these.
 
 Ports, with --port 8081:
   8081               client endpoint; configure your application with this port
@@ -175,15 +180,15 @@ fn common_config(args: &DevArgs) -> Result<Config, Failure> {
             "--demo has no credentials, so it cannot run with require_auth",
         ));
     }
-    if !stated.contains("founder") {
-        config.founder.clone_from(&config.broker_group);
-    }
+    config.founder.clone_from(&config.broker_group);
     // No password is checked without `require_auth`, and a mapped port hides that a client is local.
     let is_open = args.listen.is_some() && !config.require_auth;
     config.amqp_plaintext_passwords |= is_open && !stated.contains("amqp_plaintext_passwords");
     config.open_console |= is_open && !stated.contains("open_console");
     config.auto_create_topics |= !stated.contains("auto_create_topics");
-    config.stated_keys.extend(["auto_create_topics", "auto_create_groups"].map(str::to_owned));
+    // A stated value replaces the one that an earlier run has stored.
+    let derived = ["auto_create_topics", "auto_create_groups", "amqp_plaintext_passwords"];
+    config.stated_keys.extend(derived.map(str::to_owned));
     config.auto_creates_mixed_topics = true;
     Ok(config)
 }
@@ -203,7 +208,9 @@ async fn serve(
         name_server.ready().await;
         let demo =
             if args.demo { Some(Box::pin(Demo::start(name_server_address)).await?) } else { None };
-        output::print(&banner(args, common, &program()))?;
+        let effective = brokers.iter().find_map(Broker::leader_settings);
+        let effective = effective.unwrap_or_else(|| Arc::new(common.cluster_settings()));
+        output::print(&banner(args, common, &effective, &program(args)))?;
         if let Some(demo) = demo {
             demo.run().await;
         }
@@ -266,6 +273,7 @@ impl Servers {
             remoting_listen: (args.port == PORT_DEFAULT)
                 .then(|| address(REMOTING_NAME_SERVER_PORT)),
             tls: common.tls.clone(),
+            detect_consumers: common.detect_consumers,
             ..raftmq_namesrv::Config::default()
         };
         let nodes = (1..=args.nodes).map(|node_id| node_config(args, common, node_id)).collect();
@@ -351,22 +359,43 @@ fn address(port: u16) -> String {
 }
 
 /// Returns the words with which the user runs this binary in another terminal.
-fn program() -> String {
-    // Docker and Podman mark their containers with these files, and name the host after the container's ID.
+fn program(args: &DevArgs) -> String {
+    // Docker and Podman mark their containers with these files. Without `--listen`, the user works inside the container.
     let engines = [("/.dockerenv", "docker"), ("/run/.containerenv", "podman")];
     let engine = engines.into_iter().find(|(marker, _)| Path::new(marker).exists());
-    match (engine, std::env::var("HOSTNAME")) {
-        (Some((_, engine)), Ok(id)) if std::process::id() == 1 => {
-            format!("{engine} exec {id} raftmq")
-        }
-        _ => {
-            let path = std::env::args_os().next().unwrap_or_default();
-            raftmq_proto::names::shell_quote(&path.to_string_lossy()).to_string()
-        }
+    if let Some((_, engine)) = engine.filter(|_| args.listen.is_some()) {
+        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+        return format!("{engine} exec {} raftmq", container_id(&mounts).unwrap_or("CONTAINER"));
     }
+    let path = std::env::args_os().next().unwrap_or_default();
+    raftmq_proto::names::shell_quote(&path.to_string_lossy()).to_string()
 }
 
-fn banner(args: &DevArgs, common: &Config, program: &str) -> String {
+/// Returns the container's short ID. The engine mounts `/etc/hostname` from a directory that is named after the full ID.
+fn container_id(mountinfo: &str) -> Option<&str> {
+    let mount = mountinfo.lines().find(|line| line.contains(" /etc/hostname "))?;
+    let is_id = |name: &&str| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    mount.rsplit('/').find(is_id).map(|id| &id[..12])
+}
+
+/// Describes the `effective` settings that an earlier run has stored, and that this run does not replace.
+fn kept_settings(common: &Config, effective: &ClusterSettings) -> String {
+    let stated = common.stated_settings();
+    let differing =
+        cluster_setting_texts(&differing_settings(effective, &common.cluster_settings()));
+    // The leader is about to store the stated values, but no configuration disables `require_auth`.
+    let kept = differing
+        .into_iter()
+        .filter(|(key, _)| *key == "require_auth" || cluster_setting_text(&stated, key).is_none());
+    kept.map(|(key, value)| {
+        format!(
+            "An earlier run has set {key} to {value}. Change it with `config set {key} VALUE`.\n"
+        )
+    })
+    .collect()
+}
+
+fn banner(args: &DevArgs, common: &Config, effective: &ClusterSettings, program: &str) -> String {
     let nodes = match args.nodes {
         1 => "1 node".to_owned(),
         nodes => format!("{nodes} nodes"),
@@ -377,7 +406,7 @@ fn banner(args: &DevArgs, common: &Config, program: &str) -> String {
         port => format!(" --endpoint {HOST}:{port}"),
     };
     let exposure = match args.listen {
-        _ if common.require_auth => {
+        _ if effective.require_auth() => {
             "Commands also need RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY.\n".to_owned()
         }
         Some(ip) => format!(
@@ -390,19 +419,21 @@ fn banner(args: &DevArgs, common: &Config, program: &str) -> String {
         "\
 RaftMQ is ready: {nodes}, data in {data_dir}
   endpoint for RocketMQ 5 clients   {HOST}:{port}
-  name server for RocketMQ 4        {HOST}:{remoting}
+  name server for RocketMQ 4        {remoting_host}:{remoting}
   URI for JMS and AMQP 1.0 clients  amqp://{HOST}:{amqp}
   console, in a browser             http://{HOST}:{http}
   metrics                           http://{HOST}:{http}/metrics
-{exposure}
+{exposure}{kept}
 Next, in another terminal:
-  {program} topic create demo{endpoint}
   {program} message send demo 'hello'{endpoint}
+  {program} message receive demo --group readers{endpoint}
 
 Press Ctrl-C to stop; all data is kept.
 ",
         data_dir = common.data_dir.display(),
+        kept = kept_settings(common, effective),
         port = args.port,
+        remoting_host = args.advertise.as_ref().map_or(HOST, |(host, _)| host),
         remoting = if args.port == PORT_DEFAULT { REMOTING_NAME_SERVER_PORT } else { args.port },
         amqp = if args.port == PORT_DEFAULT { AMQP_PORT } else { client_port(args, 1) },
         http = client_port(args, 1) + 3,
@@ -425,7 +456,8 @@ mod tests {
     }
 
     fn text(flags: &str) -> String {
-        banner(&args(flags), &Config::default(), "bin/raftmq")
+        let common = Config::default();
+        banner(&args(flags), &common, &common.cluster_settings(), "bin/raftmq")
     }
 
     #[test]
@@ -467,6 +499,8 @@ mod tests {
         let stated = node("--listen 0.0.0.0 --auto-create-topics=false --open-console=false", 1);
         assert!(!stated.auto_create_topics && !stated.open_console);
         assert_eq!(node("--retention 1h", 2).retention.as_secs(), 3600);
+        let args = args("--detect-consumers=false");
+        assert!(!Servers::new(&args, &common_config(&args).unwrap()).name_server.detect_consumers);
     }
 
     #[test]
@@ -480,8 +514,23 @@ mod tests {
 
     #[test]
     fn banner_adds_address_flags_for_non_default_ports() {
-        assert!(text("").contains("bin/raftmq topic create demo\n"));
-        assert!(text("--port 9081").contains("topic create demo --endpoint 127.0.0.1:9081\n"));
+        assert!(text("").contains("bin/raftmq message send demo 'hello'\n"));
+        assert!(text("--port 9081").contains("--group readers --endpoint 127.0.0.1:9081\n"));
+        assert!(text("--listen 0.0.0.0 --advertise mq:10911").contains(" mq:9876\n"));
+    }
+
+    #[test]
+    fn container_id_comes_from_the_mount_of_the_host_name() {
+        let id = "0123456789abcdef".repeat(4);
+        let volume =
+            format!("1 2 8:1 /volumes/{}/_data /data rw - ext4 /dev/sda1 rw", "f".repeat(64));
+        for source in [format!("containers/{id}"), format!("overlay-containers/{id}/userdata")] {
+            let mounts = format!(
+                "{volume}\n3 2 8:1 /{source}/hostname /etc/hostname rw - ext4 /dev/sda1 rw"
+            );
+            assert_eq!(container_id(&mounts), Some("0123456789ab"));
+        }
+        assert_eq!(container_id(&volume), None);
     }
 
     #[test]

@@ -82,6 +82,28 @@ fn healthy_start_and_stop_print_only_the_banner() {
 }
 
 #[test]
+fn banner_lists_the_settings_that_an_earlier_run_has_left() {
+    let directory = tempfile::tempdir().unwrap();
+    let user = "--bootstrap-user=admin:a-long-secret-key-for-admin";
+    let first = ["--require-auth", user, "--retention=1h", "--delay-max=2h"];
+    let (dev, port) = start_on_free_ports(directory.path(), &first);
+    let endpoint = format!("--endpoint=127.0.0.1:{port}");
+    let mut send = command(&["message", "send", "t", "hello", &endpoint]);
+    send.env("RAFTMQ_ACCESS_KEY", "admin").env("RAFTMQ_SECRET_KEY", "a-long-secret-key-for-admin");
+    assert_eq!(send.output().unwrap().code(), 0);
+    assert!(!dev.process.stdout().unwrap().contains("earlier run"));
+    drop(dev);
+
+    let mut second = command(&["dev", "--port", &port, "--data-dir", &port]);
+    second.args(["--require-auth=false", "--delay-max=3h"]);
+    let banner = Dev::start(directory.path(), second).unwrap().process.stdout().unwrap();
+    for part in ["RAFTMQ_ACCESS_KEY", "has set require_auth to true", "has set retention to 1h"] {
+        assert!(banner.contains(part), "{banner}");
+    }
+    assert!(!banner.contains("delay_max"), "{banner}");
+}
+
+#[test]
 fn config_show_names_the_source_of_each_setting() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("dev.toml"), "recovery_bytes_per_second = \"5MiB\"").unwrap();
