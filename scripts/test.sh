@@ -42,7 +42,7 @@ run_tests() {
 step "installing missing build tools" "1 min the first time" scripts/setup.sh test
 case ${1:-} in
 fast)
-    step "compiling the tests" "16 min the first time, then up to 2 min" cargo_workspace test --no-run --tests
+    step "compiling the tests" "8 to 16 min the first time, then up to 2 min" cargo_workspace test --no-run --tests
     step "running the tests" "3 min" run_tests --tests
     step "running the fast process tests" "1 min" run_tests --test processes -- "${FAST_PROCESS_TESTS[@]}"
     step "running the examples in the API documentation" "20 s" cargo_workspace test --doc
