@@ -177,7 +177,7 @@ def check_defaults(rendered):
         if kind != "Job" and name != "raftmq-topology":
             require(removed.get((kind, name)) == it, "null must remove a variable")
     require(len(removed) == len(rendered), "null must remove a broker group")
-    disabled = objects(render("--set=brokerGroups.broker-a.enabled=false,brokerGroups.broker-b.nodes=3"))
+    disabled = objects(render("--set=brokerGroups.broker-a.enabled=false,brokerGroups.broker-b.nodes=3,founder=broker-a"))
     require(("StatefulSet", "raftmq-broker") not in disabled, "a disabled broker group has pods")
     other = pods(objects(render(release="other")))
     for (_, name), it in rendered.items():

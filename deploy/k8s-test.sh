@@ -9,6 +9,7 @@
 #   RELEASE=  a directory that `make release` wrote, whose image, chart and binary are tested
 #   BINARY=   without RELEASE: the binary to test with the chart in helm/ (default: built with Cargo)
 #   OLD=      the binary of the previous version, for the part "upgrade"
+#   OLD_CHART=  the chart of that version (default: the tested chart)
 #   BENCH_S=  the duration of each measurement of the part "disks", in seconds (default: 15)
 #   HELM=     the path of helm, if it is not in PATH
 #   KEEP=1    after a failure, keep the cluster and the client logs
@@ -76,7 +77,7 @@ TOML
 part_drill() {
     install
     helm test raftmq --timeout 5m --logs
-    k debug raftmq-test --copy-to drill --keep-labels --container test --stdin --attach=false -- sh
+    k debug raftmq-test --copy-to drill --keep-labels --container apply --stdin --attach=false -- sh
     k wait pod/drill --for condition=Ready --timeout 5m
     k exec drill -- raftmq verify --duration 30s --rate 20 --report /tmp/drill &> drill.out &
     local drill=$!
@@ -153,29 +154,37 @@ part_kill() {
 # Deletes a name server pod, then replaces the image of two broker groups in a rolling update. With
 # OLD, it upgrades from that binary at its feature level, and rolls back.
 part_upgrade() {
-    local next tags=("$tag") options=()
+    local options=()
     if [ -n "$old_binary" ]; then
         load_image "$old_binary" "$tag-old"
-        tags+=("$tag-old")
         options=(--set-string "broker.env.RAFTMQ_FEATURE_LEVEL=$("$old_binary" broker --help |
             grep -A 3 -e --feature-level | grep -oP 'default: \K[0-9]+')")
+        # The upgrade guide requires that remoting clients stop during an upgrade from this version.
+        [ "$("$old_binary" --version)" != "raftmq 0.3.0" ] || clients="java go"
     else
         ctr_ image tag "$(ctr_ image list --quiet | grep "/raftmq:$tag$")"{,-old} > /dev/null
     fi
-    install --set "image.tag=$tag-old,brokerGroups.broker-b.nodes=3" "${options[@]}"
+    chart=${old_chart:-$chart} install --set "image.tag=$tag-old,brokerGroups.broker-b.nodes=3" "${options[@]}"
     start_load
     k delete pod raftmq-namesrv-0 > /dev/null
     settle
-    for next in "${tags[@]}"; do
-        change --set "image.tag=$next"
-        settle
-        same images "raftmq:$next" "$(k get pods --selector "$servers" \
-            --output jsonpath='{range .items[*]}{.spec.containers[0].image}{"\n"}{end}' | sort -u)"
-    done
+    change --set "image.tag=$tag"
+    settle_on_image "$tag"
+    if [ -n "$old_binary" ]; then
+        helm rollback raftmq
+        settle_on_image "$tag-old"
+    fi
     end_load
     same "failed preStop hooks" "" "$(k get events --field-selector reason=FailedPreStopHook --output name)"
     same "messages stored" "$(awk '$1 == "java-normal" {print $3 + 0}' load.out)" \
         "$(raftmq topic describe java-normal --output json | json 'sum(queue["max_offset"] for queue in it["queues"])')"
+}
+
+# settle_on_image TAG: waits for the rolling update, after which all servers must run that image.
+settle_on_image() {
+    settle
+    same images "raftmq:$1" "$(k get pods --selector "$servers" \
+        --output jsonpath='{range .items[*]}{.spec.containers[0].image}{"\n"}{end}' | sort -u)"
 }
 
 # Deletes the leader's pod while external clients connect through one load balancer per node.
@@ -694,7 +703,7 @@ start_load() {
         nsenter --target "$pid" --net nft "add table ip outside; add chain ip outside out { type filter hook output priority 0; };
             add rule ip outside out ip daddr != { $(cut -d ' ' -f 1 hosts | paste -sd ,) } reject"
     fi
-    run_in "$pod" "$here/k8s_load.py" "$target/clients" "$host:8081" "$host:${2:-9876}" "$namespace" "$prefix" > load.out 2> load.err &
+    run_in "$pod" "$here/k8s_load.py" "$target/clients" "$host:8081" "$host:${2:-9876}" "$namespace" "$prefix" "$clients" > load.out 2> load.err &
     load=$!
     until grep -qs running load.out; do
         kill -0 $load 2> /dev/null || fail "the clients did not start"
@@ -774,6 +783,7 @@ main() {
     type -P "${HELM:-helm}" > /dev/null || cannot "helm is missing (set HELM)"
 
     old_binary=${OLD:+$(realpath "$OLD")}
+    old_chart=${OLD_CHART:+$(realpath "$OLD_CHART")}
     # The image tag is unique per run, so that no pod runs the image of an earlier run.
     work=$(mktemp -d) tag=test-$$-$(date +%s) started_lab=
     # The requests are low enough for one small machine.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""The load generator of k8s-test.sh: k8s_load.py DRIVERS GRPC_ADDRESS CLASSIC_ADDRESS SECRET_KEY TOPIC_PREFIX
+"""The load generator of k8s-test.sh: k8s_load.py DRIVERS GRPC_ADDRESS CLASSIC_ADDRESS SECRET_KEY TOPIC_PREFIX CLIENTS
 
-The official Java and Go clients of both protocols each send to and receive from a normal topic and a FIFO topic.
+CLIENTS names official clients, such as "java classic-go". Each sends to and receives from a normal topic and a FIFO topic.
 The script prints "running" once every client has received from both topics, and sends until the file "stop" exists.
 The file "stop-TOPIC" stops one producer early. Failed sends are retried, as an application would do.
 
@@ -21,7 +21,6 @@ import threading
 import time
 
 DRIVER = pathlib.Path(__file__).resolve().parent.parent / "chaos-tests/clients/driver.sh"
-CLIENTS = ["java", "go", "classic-java", "classic-go"]
 PAUSE_SECONDS = 0.25
 MESSAGE_GROUPS = 4
 # Covers the invisible time of messages in flight on a failed node, and the 30 s route refresh of remoting clients.
@@ -123,9 +122,9 @@ def wait_for(condition):
 
 
 def main():
-    drivers, grpc, classic, secret_key, prefix = sys.argv[1:]
+    drivers, grpc, classic, secret_key, prefix, clients = sys.argv[1:]
     flows = []
-    for client in CLIENTS:
+    for client in clients.split():
         driver = Driver(client, drivers)
         address = classic if client.startswith("classic") else grpc
         if client == "classic-go":  # This client accepts a host name only in a URL.
