@@ -415,6 +415,7 @@ part_groups() {
     k delete pvc --selector raftmq/broker-group=broker-a
     pause_for_routes
     raftmq cluster status
+    await "the cluster has no problem" has_no_problem
     end_load
 }
 
@@ -455,6 +456,7 @@ voters() {
     raftmq cluster status --broker-group broker-a --output json |
         json '*(m["node_id"] if m.get("status", {}).get("membership") == "VOTER" else "?" for m in it["members"])'
 }
+has_no_problem() { [ "$(raftmq cluster status --output json | json 'len(it["problems"])')" = 0 ]; }
 broker_groups() { raftmq cluster status --output json | json '*sorted(g["broker_group"] for g in [it, *it["other_broker_groups"]])'; }
 has_problem() { { raftmq cluster status --output json || true; } | json '*(p["kind"] for p in it["problems"])' | grep -i "$1"; }
 job_says() { k logs --selector app.kubernetes.io/component=apply --tail=-1 | grep -e "$1"; }

@@ -8,13 +8,14 @@ use raftmq_proto::raftmq::{ClusterStatusResponse, NodeStatusResponse, Problem, P
 pub(super) const KINDS: [ProblemKind; 3] =
     [ProblemKind::VersionsDiffer, ProblemKind::SettingsDiffer, ProblemKind::BackupMissing];
 
-/// The settings that only determine where a broker group stores its messages and has its leader.
-const INDIVIDUAL_SETTINGS: [&str; 5] = [
+/// The settings that only determine where a broker group stores its messages, has its leader and is reached.
+const INDIVIDUAL_SETTINGS: [&str; 6] = [
     "segment_size",
     "local_retention",
     "local_retention_size",
     "tiered_storage_url",
     "leader_zone",
+    "load_balancer",
 ];
 
 /// The status of a node, with the name by which a summary refers to it.

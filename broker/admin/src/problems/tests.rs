@@ -202,6 +202,8 @@ fn broker_groups_are_compared() {
     let mut statuses = [healthy("a"), healthy("b")];
     for (status, size) in statuses.iter_mut().zip(["1MiB", "2MiB"]) {
         own(status, 2).settings.insert("segment_size".to_owned(), size.to_owned());
+        let balancer = format!("{}-clients:8081", status.broker_group);
+        own(status, 2).settings.insert("load_balancer".to_owned(), balancer);
     }
     assert_eq!(comparison::of_broker_groups("c", &statuses), []);
     statuses[0].backup_begun_ms = 1;
