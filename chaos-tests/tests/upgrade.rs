@@ -197,7 +197,7 @@ impl Fixture {
     }
 }
 
-/// The messages that the old version stores before the upgrade, and that nobody consumes until it is complete.
+/// The messages that the old version stores before the upgrade. The test consumes them after the upgrade.
 struct Backlog {
     producer: DirectProducer,
     /// The IDs of the messages that must be delivered.

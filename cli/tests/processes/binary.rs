@@ -166,7 +166,7 @@ fn quick_start_commands_work_against_dev() {
 #[test]
 fn the_commands_of_the_readme_work() {
     let mut blocks = include_str!("../../../README.md").split("```").skip(1).step_by(2);
-    let block = blocks.find(|block| block.contains("raftmq topic create")).unwrap();
+    let block = blocks.find(|block| block.contains("raftmq message send")).unwrap();
     let (_language, commands) = block.split_once('\n').unwrap();
     let dir = tempfile::tempdir().unwrap();
     // The README expects the binary at the path where `make run` builds it.
@@ -185,7 +185,7 @@ fn the_commands_of_the_readme_work() {
         .output()
         .unwrap();
     assert_eq!(pasted.code(), 0, "{}{}", pasted.out(), pasted.err());
-    // Match a whole line, because the hint printed by `topic create` also contains "hello".
+    // Match a whole line, because a hint can also contain "hello".
     assert!(pasted.out().lines().any(|line| line.trim() == "hello"), "{}", pasted.out());
 }
 
