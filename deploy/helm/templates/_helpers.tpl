@@ -29,7 +29,7 @@
 
 {{/* The prefix of the names of all objects. A dependency adds its name, because its parent may use the bare release name. */}}
 {{- define "raftmq.fullname" }}
-{{- $name := .Values.nameOverride | default (ternary "" .Chart.Name .Chart.IsRoot) }}
+{{- $name := .Values.nameOverride | default (ternary "" (lower .Chart.Name) .Chart.IsRoot) }}
 {{- .Values.fullnameOverride | default (list .Release.Name $name | compact | join "-") }}
 {{- end }}
 
