@@ -276,10 +276,11 @@ impl Broker {
         &self.node.memory
     }
 
-    /// Returns the cluster-wide settings that are in effect, or `None` unless this node leads. A follower
-    /// may not have applied the newest ones.
-    pub fn leader_settings(&self) -> Option<Arc<ClusterSettings>> {
-        self.node.leading_term().map(|_| self.node.settings())
+    /// Returns the cluster-wide settings that result from this node's configuration and the catalog. Returns
+    /// `None` unless this node leads, because a follower may not have applied the newest catalog.
+    pub fn leader_settings(&self) -> Option<ClusterSettings> {
+        self.node.leading_term()?;
+        Some(raftmq_catalog::settings::after_storing(&self.node.config, &self.node.catalog()))
     }
 
     /// Waits until the broker group has a leader that is ready to serve requests.

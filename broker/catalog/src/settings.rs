@@ -30,6 +30,11 @@ pub(crate) fn next_base(config: &Config, catalog: &wire::CatalogHeader) -> wire:
     base.unwrap_or_else(|| config.cluster_settings()).merged(&stated)
 }
 
+/// Returns the settings that are in effect once the owner's leader has stored those of `config`.
+pub fn after_storing(config: &Config, catalog: &wire::CatalogHeader) -> wire::ClusterSettings {
+    next_base(config, catalog).merged(&catalog.pinned())
+}
+
 /// Applies `raftmq config set` and `raftmq config unset` to `catalog`.
 pub fn pin(catalog: &mut wire::CatalogHeader, request: &wire::UpdateClusterSettingsRequest) {
     let mut update = request.settings.clone().unwrap_or_default();

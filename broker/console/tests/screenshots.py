@@ -2,7 +2,7 @@
 """Takes screenshots of every page and dialog in light, dark, Chinese and phone layouts, with the traffic of a small shop.
 
     screenshots.py RAFTMQ DIRECTORY
-    WARM_UP_S=300                       the time for which the charts fill before the first screenshot
+    WARM_UP_S=240                       the time for which the charts fill; at 300 s, the open transaction becomes a problem
 
 DIRECTORY/docs gets the images for docs/images.
 """
@@ -113,7 +113,7 @@ def take_for_docs(browser):
 def main(raftmq, screenshots):
     screenshots = pathlib.Path(screenshots)
     with Shop.running(raftmq, 0, screenshots) as shop:
-        time.sleep(int(os.environ.get("WARM_UP_S", "300")))
+        time.sleep(int(os.environ.get("WARM_UP_S", "240")))
         with Browser(shop, None, screenshots) as browser:
             take_for_docs(browser)
             for layout in LAYOUTS:

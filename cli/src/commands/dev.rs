@@ -11,9 +11,7 @@ use std::{fs, io};
 use clap::builder::ArgPredicate;
 use clap::{Arg, Args};
 use futures::future::{join_all, select_all, try_join_all};
-use raftmq_broker::{
-    Broker, Config, Member, cluster_setting_text, cluster_setting_texts, differing_settings,
-};
+use raftmq_broker::{Broker, Config, Member, cluster_setting_texts, differing_settings};
 use raftmq_namesrv::NameServer;
 use raftmq_proto::raftmq::ClusterSettings;
 use raftmq_transport::NamedListener;
@@ -175,11 +173,7 @@ fn common_config(args: &DevArgs) -> Result<Config, Failure> {
             .hint("use --nodes, --port, --listen and --advertise, or run `raftmq broker`"));
     }
     let mut config = settings.into_config()?;
-    if args.demo && config.require_auth {
-        return Err(Failure::usage(
-            "--demo has no credentials, so it cannot run with require_auth",
-        ));
-    }
+    check_demo(args, config.require_auth)?;
     config.founder.clone_from(&config.broker_group);
     // No password is checked without `require_auth`, and a mapped port hides that a client is local.
     let is_open = args.listen.is_some() && !config.require_auth;
@@ -191,6 +185,16 @@ fn common_config(args: &DevArgs) -> Result<Config, Failure> {
     config.stated_keys.extend(derived.map(str::to_owned));
     config.auto_creates_mixed_topics = true;
     Ok(config)
+}
+
+fn check_demo(args: &DevArgs, requires_auth: bool) -> Result<(), Failure> {
+    if args.demo && requires_auth {
+        return Err(Failure::usage(
+            "--demo has no credentials, so it cannot run with require_auth",
+        )
+        .hint("omit --demo, or use a new --data-dir without that setting"));
+    }
+    Ok(())
 }
 
 /// Prints the startup banner once clients can find a leader, and runs the demo. Exits the process
@@ -206,11 +210,12 @@ async fn serve(
     let announce = async {
         join_all(brokers.iter().map(Broker::ready)).await;
         name_server.ready().await;
+        let effective = brokers.iter().find_map(Broker::leader_settings);
+        let effective = effective.unwrap_or_else(|| common.cluster_settings());
+        check_demo(args, effective.require_auth())?;
         let demo =
             if args.demo { Some(Box::pin(Demo::start(name_server_address)).await?) } else { None };
-        let effective = brokers.iter().find_map(Broker::leader_settings);
-        let effective = effective.unwrap_or_else(|| Arc::new(common.cluster_settings()));
-        output::print(&banner(args, common, &effective, &program(args)))?;
+        output::print(&banner(args, common, &effective, &program()))?;
         if let Some(demo) = demo {
             demo.run().await;
         }
@@ -359,15 +364,18 @@ fn address(port: u16) -> String {
 }
 
 /// Returns the words with which the user runs this binary in another terminal.
-fn program(args: &DevArgs) -> String {
-    // Docker and Podman mark their containers with these files. Without `--listen`, the user works inside the container.
+fn program() -> String {
+    // Docker and Podman mark their containers with these files. With another path than the image's, the user
+    // works inside the container.
     let engines = [("/.dockerenv", "docker"), ("/run/.containerenv", "podman")];
     let engine = engines.into_iter().find(|(marker, _)| Path::new(marker).exists());
-    if let Some((_, engine)) = engine.filter(|_| args.listen.is_some()) {
-        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        return format!("{engine} exec {} raftmq", container_id(&mounts).unwrap_or("CONTAINER"));
-    }
     let path = std::env::args_os().next().unwrap_or_default();
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    if let (Some((_, engine)), Some(id)) = (engine, container_id(&mounts))
+        && path == "/usr/bin/raftmq"
+    {
+        return format!("{engine} exec {id} raftmq");
+    }
     raftmq_proto::names::shell_quote(&path.to_string_lossy()).to_string()
 }
 
@@ -378,21 +386,18 @@ fn container_id(mountinfo: &str) -> Option<&str> {
     mount.rsplit('/').find(is_id).map(|id| &id[..12])
 }
 
-/// Describes the `effective` settings that an earlier run has stored, and that this run does not replace.
+/// Describes the `effective` settings that differ from the configured ones, because an earlier run has stored them.
 fn kept_settings(common: &Config, effective: &ClusterSettings) -> String {
-    let stated = common.stated_settings();
-    let differing =
-        cluster_setting_texts(&differing_settings(effective, &common.cluster_settings()));
-    // The leader is about to store the stated values, but no configuration disables `require_auth`.
-    let kept = differing
-        .into_iter()
-        .filter(|(key, _)| *key == "require_auth" || cluster_setting_text(&stated, key).is_none());
-    kept.map(|(key, value)| {
-        format!(
-            "An earlier run has set {key} to {value}. Change it with `config set {key} VALUE`.\n"
-        )
-    })
-    .collect()
+    let kept = cluster_setting_texts(&differing_settings(effective, &common.cluster_settings()));
+    if kept.is_empty() {
+        return String::new();
+    }
+    let kept: Vec<_> = kept.iter().map(|(key, value)| format!("{key} = {value}")).collect();
+    format!(
+        "An earlier run has left {}. To change a setting, state it at startup. If it is then still \
+         listed here, `cluster status` shows the remedy.\n",
+        kept.join(", ")
+    )
 }
 
 fn banner(args: &DevArgs, common: &Config, effective: &ClusterSettings, program: &str) -> String {
@@ -415,6 +420,13 @@ fn banner(args: &DevArgs, common: &Config, effective: &ClusterSettings, program:
         ),
         None => String::new(),
     };
+    let commands = [
+        (!effective.auto_create_topics()).then_some("topic create demo"),
+        (!effective.auto_create_groups()).then_some("group create readers"),
+        Some("message send demo 'hello'"),
+        Some("message receive demo --group readers"),
+    ];
+    let commands = commands.iter().flatten().map(|words| format!("  {program} {words}{endpoint}"));
     format!(
         "\
 RaftMQ is ready: {nodes}, data in {data_dir}
@@ -425,12 +437,12 @@ RaftMQ is ready: {nodes}, data in {data_dir}
   metrics                           http://{HOST}:{http}/metrics
 {exposure}{kept}
 Next, in another terminal:
-  {program} message send demo 'hello'{endpoint}
-  {program} message receive demo --group readers{endpoint}
+{commands}
 
 Press Ctrl-C to stop; all data is kept.
 ",
         data_dir = common.data_dir.display(),
+        commands = commands.collect::<Vec<_>>().join("\n"),
         kept = kept_settings(common, effective),
         port = args.port,
         remoting_host = args.advertise.as_ref().map_or(HOST, |(host, _)| host),
@@ -456,7 +468,7 @@ mod tests {
     }
 
     fn text(flags: &str) -> String {
-        let common = Config::default();
+        let common = common_config(&args(flags)).unwrap();
         banner(&args(flags), &common, &common.cluster_settings(), "bin/raftmq")
     }
 
@@ -517,6 +529,12 @@ mod tests {
         assert!(text("").contains("bin/raftmq message send demo 'hello'\n"));
         assert!(text("--port 9081").contains("--group readers --endpoint 127.0.0.1:9081\n"));
         assert!(text("--listen 0.0.0.0 --advertise mq:10911").contains(" mq:9876\n"));
+    }
+
+    #[test]
+    fn banner_creates_the_topic_only_if_the_send_would_not() {
+        assert!(!text("").contains(" create "));
+        assert!(text("--auto-create-topics=false").contains("raftmq topic create demo\n"));
     }
 
     #[test]

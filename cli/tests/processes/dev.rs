@@ -88,16 +88,18 @@ fn banner_lists_the_settings_that_an_earlier_run_has_left() {
     let first = ["--require-auth", user, "--retention=1h", "--delay-max=2h"];
     let (dev, port) = start_on_free_ports(directory.path(), &first);
     let endpoint = format!("--endpoint=127.0.0.1:{port}");
-    let mut send = command(&["message", "send", "t", "hello", &endpoint]);
-    send.env("RAFTMQ_ACCESS_KEY", "admin").env("RAFTMQ_SECRET_KEY", "a-long-secret-key-for-admin");
-    assert_eq!(send.output().unwrap().code(), 0);
+    let mut pin = command(&["config", "set", "transaction_timeout", "7s", &endpoint]);
+    pin.env("RAFTMQ_ACCESS_KEY", "admin").env("RAFTMQ_SECRET_KEY", "a-long-secret-key-for-admin");
+    eventually("the setting is pinned", || (pin.output().unwrap().code() == 0).then_some(()));
     assert!(!dev.process.stdout().unwrap().contains("earlier run"));
     drop(dev);
 
     let mut second = command(&["dev", "--port", &port, "--data-dir", &port]);
-    second.args(["--require-auth=false", "--delay-max=3h"]);
+    second.args(["--require-auth=false", "--delay-max=3h", "--transaction-timeout=8s"]);
     let banner = Dev::start(directory.path(), second).unwrap().process.stdout().unwrap();
-    for part in ["RAFTMQ_ACCESS_KEY", "has set require_auth to true", "has set retention to 1h"] {
+    for part in
+        ["RAFTMQ_ACCESS_KEY", "require_auth = true", "retention = 1h", "transaction_timeout = 7s"]
+    {
         assert!(banner.contains(part), "{banner}");
     }
     assert!(!banner.contains("delay_max"), "{banner}");
