@@ -123,10 +123,7 @@ inside() {
         DEBIAN_FRONTEND=noninteractive bash -euo pipefail -c "cd; sudo() { \"\$@\"; }; $1" < /dev/null
 }
 
-# Finds the init process of the booted system, and succeeds once it has finished booting.
-has_booted() {
-    init=$(pgrep --parent "$nspawn" --exact systemd) && inside 'systemctl is-active multi-user.target'
-}
+find_init() { pgrep --parent "$nspawn" --exact systemd; }
 
 boot() {
     local suite
@@ -145,7 +142,9 @@ boot() {
         --link-journal=no --console=passive --bind-ro "$release:/root/target/release-$version" \
         &> "$work/console.log" &
     nspawn=$!
-    await "Debian $suite has booted" has_booted
+    await "systemd has started" find_init
+    init=$(find_init)
+    await "Debian $suite has booted" inside 'systemctl is-active multi-user.target'
 }
 
 # documented HEADING: prints the first code block below a heading of the installation guide.
