@@ -30,7 +30,7 @@ pub(crate) fn next_base(config: &Config, catalog: &wire::CatalogHeader) -> wire:
     base.unwrap_or_else(|| config.cluster_settings()).merged(&stated)
 }
 
-/// Returns the settings that are in effect once the owner's leader has stored those of `config`.
+/// Returns the settings that are in effect once the owner's leader has stored the values that `config` states.
 pub fn after_storing(config: &Config, catalog: &wire::CatalogHeader) -> wire::ClusterSettings {
     next_base(config, catalog).merged(&catalog.pinned())
 }
