@@ -92,8 +92,8 @@ pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
     status.is_some_and(|status| status.code() == tonic::Code::NotFound)
 }
 
-/// Records the messages of one replica. Returns for each queue the offset of the message that follows
-/// its last gap, or 0 if it has no gap.
+/// Records the messages of one replica. Returns for each queue the offset that follows its last
+/// gap, or 0 if it has no gap.
 async fn read_topic(
     recorder: &Recorder,
     name: &str,
@@ -152,6 +152,9 @@ async fn read_topic(
                 message_id: properties.message_id,
             };
             recorder.observe(stored, Some(name.to_owned()));
+        }
+        if gaps == Gaps::Anywhere && next < max_offset {
+            gap_end = max_offset;
         }
         gap_ends.insert(queue_id, gap_end);
     }

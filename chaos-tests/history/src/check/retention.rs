@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use super::operation::Operation;
 use super::view::{HistoryView, MessagePosition, SendOp};
 use crate::event::{Action, Delivery};
 
@@ -17,7 +18,8 @@ pub enum Retention {
     FreesConsumed,
     /// `retention_size` is set, which also deletes messages that a consumer group has not received.
     Evicts {
-        /// The number of sends by which the group must be behind for that.
+        /// The number of messages by which the group must be behind for that. Older messages count
+        /// while they are in flight, because the brokers keep them in preference to newer ones.
         backlog_min: usize,
     },
 }
@@ -56,6 +58,28 @@ pub(super) struct Trimmed<'a> {
     occupied: HashSet<MessagePosition<'a>>,
     /// The readers, keyed by topic and consumer group.
     readers: HashMap<&'a str, BTreeMap<&'a str, Reader<'a>>>,
+    /// The result of [`completion_indexes`].
+    completions: Vec<u64>,
+}
+
+/// Returns, in ascending order, the event index at which each send and all acknowledgements of its
+/// message had ended. From then on, the message cannot displace one that is sent later.
+fn completion_indexes(view: &HistoryView<'_>) -> Vec<u64> {
+    let end_index = |operation: Operation<'_>| operation.end.map_or(u64::MAX, |end| end.index);
+    let mut last_acks = HashMap::<_, u64>::new();
+    for (&(_, topic, value), chain) in &view.chains {
+        for ack in &chain.acks {
+            let last = last_acks.entry((topic, value)).or_default();
+            *last = (*last).max(end_index(ack.operation));
+        }
+    }
+    let completions = view.sends.iter().map(|send| {
+        let last_ack = last_acks.get(&(send.topic, send.value)).copied().unwrap_or_default();
+        end_index(send.operation).max(last_ack)
+    });
+    let mut completions: Vec<_> = completions.collect();
+    completions.sort_unstable();
+    completions
 }
 
 impl<'a> Trimmed<'a> {
@@ -84,7 +108,8 @@ impl<'a> Trimmed<'a> {
             }
         }
         let occupied = view.sightings().map(|sighting| sighting.position).collect();
-        Self { view, retention, min_offsets, occupied, readers }
+        let completions = completion_indexes(view);
+        Self { view, retention, min_offsets, occupied, readers, completions }
     }
 
     /// Returns the deleted positions that the message can have had. The response to a send has no queue
@@ -125,8 +150,9 @@ impl<'a> Trimmed<'a> {
         let Retention::Evicts { backlog_min } = self.retention else { return false };
         let sends_before =
             |index| self.view.sends.partition_point(|other| other.operation.invoke.index < index);
-        let earlier = sends_before(send.operation.invoke.index);
-        let backlog = |position| sends_before(reader.passed_at(position)).saturating_sub(earlier);
+        let completed =
+            self.completions.partition_point(|index| *index < send.operation.invoke.index);
+        let backlog = |position| sends_before(reader.passed_at(position)).saturating_sub(completed);
         self.deleted_positions(send).into_iter().any(|position| backlog(position) >= backlog_min)
     }
 }
@@ -162,6 +188,21 @@ mod tests {
         assert_eq!(lost(&history, FreesConsumed), "a");
         assert_eq!(lost(&history, Evicts { backlog_min: 3 }), "a");
         assert_eq!(lost(&history, Evicts { backlog_min: 2 }), "");
+    }
+
+    #[test]
+    fn older_message_counts_towards_the_backlog_only_while_it_is_in_flight() {
+        for (is_in_flight, expected) in [(true, ""), (false, "b")] {
+            let mut history = History::new();
+            history.sent_at("a", 0).received_at("g", "a", 0, 0);
+            if is_in_flight {
+                history.sent_at("b", 1).acked("g", "a", 1);
+            } else {
+                history.acked("g", "a", 1).sent_at("b", 1);
+            }
+            history.trimmed(2).mark("drained").stored("n1", 0, 9, "x").mark("end");
+            assert_eq!(lost(&history, Evicts { backlog_min: 2 }), expected);
+        }
     }
 
     #[test]
