@@ -1,5 +1,7 @@
 //! Maps the source of a link to a consumer group.
 
+use std::collections::BTreeMap;
+
 use raftmq_core::remote::Protobuf;
 use raftmq_core::request::{RequestError, Resources};
 use raftmq_core::service::{BrokerGroupId, ClaimGuard};
@@ -211,18 +213,22 @@ pub(crate) async fn find(
 pub(crate) async fn unsubscribe(client: &Client, group: &str, topic: &str) -> Result<(), Error> {
     let service = &client.service;
     // A consumer's node may already know that a move has ended, and hold its claim only in the target.
-    let broker_groups =
+    let broker_groups = || {
         service.placement(topic).map_or(vec![service.local_broker_group()], |placement| {
             [&placement.current[..1], &placement.planned].concat()
-        });
-    let mut claims = Vec::new();
-    for broker_group in std::collections::BTreeSet::from_iter(broker_groups) {
+        })
+    };
+    let mut claims = BTreeMap::new();
+    // A contested claim waits, and a whole move can pass in that time, so each turn reads the placement again.
+    while let Some(broker_group) =
+        broker_groups().into_iter().filter(|id| !claims.contains_key(id)).min()
+    {
         let claim =
             wire::Claim { group: group.to_owned(), is_exclusive: true, ..Default::default() };
         let command = wire::AcquireClaim { claim: Some(claim), ..Default::default() };
         let claimed =
             service.claim(broker_group, &client.context_for(CONSUME, topic), command).await;
-        claims.push(claimed.map_err(|error| failure("delete", group, error))?);
+        claims.insert(broker_group, claimed.map_err(|error| failure("delete", group, error))?);
     }
     Define::DeleteGroup(group.to_owned())
         .execute(client, client.context_for(CONSUME, topic))
@@ -230,7 +236,7 @@ pub(crate) async fn unsubscribe(client: &Client, group: &str, topic: &str) -> Re
     if service.may_audit(&client.access) {
         tracing::info!(target: "audit", user = client.key.user(), from = %client.access.from, group, "unsubscribed");
     }
-    for claim in claims {
+    for claim in claims.into_values() {
         claim.release(false).await;
     }
     Ok(())
