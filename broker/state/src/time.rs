@@ -215,7 +215,7 @@ impl ClockHistory {
     /// if it may already be deleted at `now`.
     pub(crate) fn kept_until(&self, time: LogTime, now: LogTime, age_ms: u64) -> Option<LogTime> {
         (now.get() < age_ms || time > self.cutoff(now, age_ms))
-            .then(|| now + age_ms.saturating_sub(self.age_ms(time, now)).max(1))
+            .then(|| now.saturating_add(age_ms.saturating_sub(self.age_ms(time, now)).max(1)))
     }
 
     /// Marks the steps up to `until` as accepted.
@@ -295,6 +295,7 @@ mod tests {
         assert_eq!(history.cutoff(LogTime(6500), 400), LogTime(6100));
         assert_eq!(history.kept_until(LogTime(900), LogTime(6200), 400), Some(LogTime(6300)));
         assert_eq!(history.kept_until(LogTime(900), LogTime(6300), 400), None);
+        assert_eq!(history.kept_until(LogTime(900), LogTime(6300), u64::MAX), Some(LogTime::MAX));
         assert_eq!(history.unconfirmed_ms(LogTime(900)), 5000);
         history.accept(LogTime(6200));
         assert_eq!(history.cutoff(LogTime(6200), 400), LogTime(5800));
