@@ -40,10 +40,19 @@ pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage
 }
 
 impl ApplyContext<'_> {
-    pub(super) fn create_topic(&mut self, command: wire::CreateTopic) -> ApplyResult {
-        if self.state.topic_ids.contains_key(&command.name) {
-            return Err(ApplyError::Exists(format!("topic {}", command.name)));
+    /// Rejects the name of a topic, and the name that the incomplete copy of a move will take.
+    fn check_name_is_free(&self, name: &str) -> Result<(), ApplyError> {
+        let is_reserved = self.state.moves.import(name).is_some_and(|import| {
+            import.phase() == wire::MovePhase::Copying && import.first_queue == 0
+        });
+        if is_reserved || self.state.topic_ids.contains_key(name) {
+            return Err(ApplyError::Exists(format!("topic {name}")));
         }
+        Ok(())
+    }
+
+    pub(super) fn create_topic(&mut self, command: wire::CreateTopic) -> ApplyResult {
+        self.check_name_is_free(&command.name)?;
         let group = command.name.strip_prefix(DEAD_LETTER_PREFIX);
         let record = wire::TopicRecord {
             dead_letters_of: group.unwrap_or_default().to_owned(),
@@ -258,9 +267,7 @@ impl ApplyContext<'_> {
     pub(super) fn undelete_topic(&mut self, command: wire::UndeleteTopic) -> ApplyResult {
         let id = command.topic_id();
         let name = command.name;
-        if self.state.topic_ids.contains_key(&name) {
-            return Err(ApplyError::Exists(format!("topic {name}")));
-        }
+        self.check_name_is_free(&name)?;
         let mut topic = self.state.remove_deleted(id).ok_or(ApplyError::TopicNotFound)?;
         let record = Arc::make_mut(&mut topic.record);
         record.name = name;

@@ -127,6 +127,25 @@ fn cancelled_import_leaves_no_rows() {
     }
 }
 
+/// With two topics of one name, a restart would change which of them the name refers to.
+#[test]
+fn incomplete_copy_reserves_its_name() {
+    let mut replica = new_replica();
+    let [begin, copy, open, ..] = move_steps::import_steps("new");
+    let delete = wire::DeleteTopic { name: "t".to_owned(), ..Default::default() };
+    apply(
+        &mut replica,
+        [Command::DeleteTopic(delete), move_steps::plan("new", INBOUND), begin, copy],
+    );
+    let undelete = wire::UndeleteTopic { topic_id: 1, name: "new".to_owned() };
+    for command in [move_steps::topic("new", 1), Command::UndeleteTopic(undelete)] {
+        let reply = setup::apply_one(&mut replica, NOW_MS, command);
+        assert!(matches!(reply, CommandReply::Rejected(ApplyError::Exists(_))), "{reply:?}");
+    }
+    apply(&mut replica, [open]);
+    assert_eq!(messages(&replica, "new"), ["1:v", "2:w", "3:x"]);
+}
+
 /// Applies `commands` to two replicas, of which one reloads after each, and returns that one.
 fn apply_with_reloads(commands: Vec<Command>) -> Replica {
     let mut steady = new_replica();
