@@ -52,6 +52,14 @@ impl ApplyContext<'_> {
                 *before_log_index <= self.index.get(),
                 "a trim must not pass its own log entry",
             ),
+            Command::Discard(wire::Discard { topic_id, .. })
+            | Command::Redrive(wire::Redrive { topic_id, .. }) => {
+                let topic = self.state.topics.get(&TopicId(*topic_id));
+                require(
+                    topic.is_none_or(|topic| !topic.record.settings().compacted()),
+                    "a compacted topic has no dead letters to discard or redrive",
+                )
+            }
             Command::AcquireClaim(acquire) => check_claim(acquire),
             Command::ImportTopic(step) => self.check_import(step),
             Command::AppendMoved(append) => self.check_append(append),

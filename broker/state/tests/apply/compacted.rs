@@ -78,6 +78,19 @@ fn unconfirmed_downtime_does_not_expire_a_tombstone() {
     }
 }
 
+/// The key would still point at the removed message, and the next send would remove it again.
+#[test]
+fn discard_and_redrive_are_rejected() {
+    let mut replica = compacted_replica(commands::group("g", 3));
+    setup::apply_one(&mut replica, 2, send(&["a1"]));
+    for command in [commands::discard(1, &[0]), commands::redrive(1, &[0])] {
+        let reply = setup::apply_one(&mut replica, 3, command);
+        assert!(matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
+    }
+    setup::apply_one(&mut replica, 4, send(&["a2"]));
+    assert_eq!(readable(&replica), [(1, "a2".to_owned())]);
+}
+
 #[test]
 fn message_supersedes_previous_message_with_same_key() {
     let mut replica = compacted_replica(commands::group("g", 3));
