@@ -18,8 +18,9 @@ pub enum Retention {
     FreesConsumed,
     /// `retention_size` is set, which also deletes messages that a consumer group has not received.
     Evicts {
-        /// The number of messages by which the group must be behind for that. Older messages count
-        /// while they are in flight, because the brokers keep them in preference to newer ones.
+        /// The number of messages by which the group must be behind for that. An older message counts
+        /// until its last acknowledgement, because the brokers keep it while it is in flight, and a lost
+        /// response can hide when that began.
         backlog_min: usize,
     },
 }
