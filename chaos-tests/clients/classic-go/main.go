@@ -6,6 +6,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
+	"runtime/debug"
+	"strings"
 	"sync"
 
 	"github.com/apache/rocketmq-client-go/v2/primitive"
@@ -63,6 +65,7 @@ func main() {
 	if err := rlog.SetOutputPath("client.log"); err != nil {
 		panic(err)
 	}
+	primitive.PanicHandler = ignoreFailedAsyncSend
 	lines := bufio.NewReader(os.Stdin)
 	for {
 		line, err := lines.ReadBytes('\n')
@@ -81,6 +84,14 @@ func main() {
 			}
 			write(answer)
 		}()
+	}
+}
+
+// Client 2.1.2 reports the timeout of an asynchronous send to its callback, and then dereferences
+// the missing response. Every other panic still ends the driver.
+func ignoreFailedAsyncSend(cause any) {
+	if !strings.Contains(string(debug.Stack()), "(*defaultProducer).sendAsync") {
+		panic(cause)
 	}
 }
 

@@ -726,7 +726,8 @@ impl Cluster {
     /// Connects to the admin service of any running broker.
     async fn admin(&self) -> anyhow::Result<AdminClient<Channel>> {
         let mut last_error = anyhow::anyhow!("no broker is running");
-        for node in self.brokers.iter().filter(|node| node.server.is_up()) {
+        // A paused broker accepts the connection, and never responds.
+        for node in self.brokers.iter().filter(|node| node.server.is_running()) {
             match connect(&node.admin()).await {
                 Ok(channel) => return Ok(AdminClient::new(channel)),
                 Err(error) => last_error = error,

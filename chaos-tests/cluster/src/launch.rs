@@ -4,6 +4,7 @@
 
 use std::path::Path;
 use std::process::{Command, ExitStatus};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -19,6 +20,7 @@ const DOWN: &str = "the server is down";
 #[derive(Default)]
 pub struct Server {
     process: Option<Process>,
+    is_paused: AtomicBool,
 }
 
 impl Server {
@@ -26,6 +28,7 @@ impl Server {
     /// server is already up. `name` identifies the server in errors.
     pub fn start(&mut self, name: &str, logs: Logs, command: Command) -> anyhow::Result<u32> {
         ensure!(!self.is_up(), "{name} is already running");
+        *self.is_paused.get_mut() = false;
         Ok(self.process.insert(Process::with_logs(name, logs, command)?).pid())
     }
 
@@ -35,6 +38,11 @@ impl Server {
         self.process.is_some()
     }
 
+    /// Returns whether the server is up, and [`Self::signal`] has not paused it.
+    pub fn is_running(&self) -> bool {
+        self.is_up() && !self.is_paused.load(Ordering::Relaxed)
+    }
+
     /// Returns the process ID, or `None` if the server is down.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Process::pid)
@@ -42,6 +50,9 @@ impl Server {
 
     /// Sends a signal, given by its name without the `SIG` prefix. Fails if the server is down.
     pub fn signal(&self, name: &str) -> anyhow::Result<()> {
+        if matches!(name, "STOP" | "CONT") {
+            self.is_paused.store(name == "STOP", Ordering::Relaxed);
+        }
         self.process.as_ref().context(DOWN)?.signal(name)
     }
 
