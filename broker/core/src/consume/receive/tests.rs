@@ -303,6 +303,37 @@ async fn pop_of_a_cancelled_receive_is_released() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn released_retry_waits_for_a_receive_with_its_filter() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    node.wait_for_leadership().await;
+    let topic = wire::CreateTopic { name: "%RETRY%g".into(), queue_count: 1, ..Default::default() };
+    let settings = Some(wire::GroupSettings { max_attempts: Some(4), ..Default::default() });
+    let retry = NewMessage { tag_hash: raftmq_filter::tag_hash(Some("a")), ..Default::default() };
+    for command in [
+        Command::CreateTopic(topic),
+        Command::CreateGroup(wire::CreateGroup { name: "g".to_owned(), settings }),
+        Command::Send(Send { topic_id: TopicId(1), messages: vec![retry] }),
+    ] {
+        node.proposer.propose(&command).await.unwrap();
+    }
+    let receive_tag = |tag, seconds| Receive {
+        topic: "%RETRY%g".to_owned(),
+        filter: Filter::parse(wire::FilterType::Tag, tag).unwrap(),
+        wait: Duration::from_secs(seconds),
+        ..receive(1)
+    };
+    let caller = RequestContext::for_test(&node);
+    let matching = receive_tag("a", 9);
+    let delivered = matching.handle(&node, &caller).await.unwrap();
+    let (context, release) = matching.release(&caller, &delivered).unwrap();
+    release.handle(&node, &context).await.unwrap();
+
+    assert!(receive_tag("b", 0).handle(&node, &caller).await.unwrap().is_empty());
+    assert_eq!(matching.handle(&node, &caller).await.unwrap().len(), 1);
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn receive_fails_as_unavailable_when_the_read_times_out() {
     let (node, raft, _directory) = single_node_fixture().await;
     // The record is too large to be cached in memory.
