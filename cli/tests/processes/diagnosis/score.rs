@@ -241,7 +241,7 @@ const REPLICAS: &[Case] = &[
         fault: "a node has different settings",
         inject: |scenario| scenario.restart(2, &["--retention=1h"]),
         command: "doctor",
-        cause: "retention differs between the nodes",
+        cause: "the cluster ignores the configured retention = 1h",
     },
     Case {
         fault: "the quorum is lost",
