@@ -66,6 +66,17 @@ impl Subject {
         }
     }
 
+    /// Returns how many messages the consumer takes at a time.
+    ///
+    /// Receiving and acknowledging are two writes, and a send is one. On a slow disk, a consumer
+    /// therefore only keeps pace if it takes batches.
+    fn batch_size(&self) -> u32 {
+        match self.behavior {
+            Behavior::Healthy | Behavior::Failing => 32,
+            Behavior::Slow | Behavior::Stopped | Behavior::Blocked => 1,
+        }
+    }
+
     /// Waits until the consumer takes its next message. Returns `false` if it only stays connected.
     async fn is_ready(&self, has_message: bool) -> bool {
         let is_idle = match self.behavior {
@@ -102,10 +113,9 @@ impl Subject {
                 continue;
             }
             let pull = PullRequest { group: &self.group, offset, ..PullRequest::default() };
-            let batch = queue.pull(PullRequest { count_max: 1, wait: STEP, ..pull }).await.unwrap();
-            if let Some(record) =
-                batch.records.first().filter(|_| self.behavior == Behavior::Failing)
-            {
+            let pull = PullRequest { count_max: self.batch_size(), wait: STEP, ..pull };
+            let batch = queue.pull(pull).await.unwrap();
+            for record in batch.records.iter().filter(|_| self.behavior == Behavior::Failing) {
                 let send_back = Frame::request(codes::CONSUMER_SEND_MSG_BACK)
                     .with("group", &self.group)
                     .with("originTopic", &self.topic)
@@ -128,24 +138,20 @@ impl Subject {
             if !self.is_ready(has_message).await {
                 continue;
             }
-            let options = ReceiveOptions { count_max: 1, wait: STEP, invisible: LONG };
+            let options =
+                ReceiveOptions { count_max: self.batch_size(), wait: STEP, invisible: LONG };
             let deliveries = consumer.receive(options).await.unwrap().deliveries;
-            let Some(delivery) = deliveries.first() else { continue };
+            if deliveries.is_empty() {
+                continue;
+            }
             has_message = true;
             match self.behavior {
                 Behavior::Blocked => (),
                 Behavior::Failing => {
-                    let named =
-                        |name: &str| v2::Resource { name: name.into(), ..Default::default() };
-                    let mut request = tonic::Request::new(v2::ChangeInvisibleDurationRequest {
-                        group: Some(named(&self.group)),
-                        topic: Some(named(&self.topic)),
-                        receipt_handle: delivery.receipt_handle.clone(),
-                        invisible_duration: LONG.try_into().ok(),
-                        ..Default::default()
-                    });
-                    request.metadata_mut().insert("x-mq-client-id", "raw".parse().unwrap());
-                    raw.change_invisible_duration(request).await.unwrap();
+                    for delivery in deliveries {
+                        let request = self.retry_request(delivery.receipt_handle);
+                        raw.change_invisible_duration(request).await.unwrap();
+                    }
                 }
                 _ => drop(consumer.ack(&deliveries).await.unwrap()),
             }
@@ -153,6 +159,23 @@ impl Subject {
                 return consumer.close().await;
             }
         }
+    }
+
+    /// Returns the request with which a gRPC consumer reports that it failed to process a message.
+    fn retry_request(
+        &self,
+        receipt_handle: String,
+    ) -> tonic::Request<v2::ChangeInvisibleDurationRequest> {
+        let named = |name: &str| v2::Resource { name: name.into(), ..Default::default() };
+        let mut request = tonic::Request::new(v2::ChangeInvisibleDurationRequest {
+            group: Some(named(&self.group)),
+            topic: Some(named(&self.topic)),
+            receipt_handle,
+            invisible_duration: LONG.try_into().ok(),
+            ..Default::default()
+        });
+        request.metadata_mut().insert("x-mq-client-id", "raw".parse().unwrap());
+        request
     }
 
     async fn listen(self, mut client: amqp_client::Client) {
