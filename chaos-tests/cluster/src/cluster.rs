@@ -456,7 +456,7 @@ impl Cluster {
     pub async fn wait_for_leader(&self) -> anyhow::Result<usize> {
         eventually("a leader", CLUSTER_TIMEOUT, async || {
             let mut found = Err(anyhow::anyhow!("no broker is running"));
-            for broker in (0..self.size()).filter(|broker| self.brokers[*broker].server.is_up()) {
+            for broker in self.running_brokers() {
                 found = self.leader_seen_by(broker).await;
                 if found.is_ok() {
                     break;
@@ -723,12 +723,17 @@ impl Cluster {
         running.map(|node| node.server.log_tail()).collect()
     }
 
+    /// Returns the indexes of the brokers that are neither stopped nor paused. A paused broker
+    /// accepts connections, and never responds.
+    fn running_brokers(&self) -> impl Iterator<Item = usize> {
+        (0..self.size()).filter(|broker| self.brokers[*broker].server.is_running())
+    }
+
     /// Connects to the admin service of any running broker.
     async fn admin(&self) -> anyhow::Result<AdminClient<Channel>> {
         let mut last_error = anyhow::anyhow!("no broker is running");
-        // A paused broker accepts the connection, and never responds.
-        for node in self.brokers.iter().filter(|node| node.server.is_running()) {
-            match connect(&node.admin()).await {
+        for broker in self.running_brokers() {
+            match connect(&self.brokers[broker].admin()).await {
                 Ok(channel) => return Ok(AdminClient::new(channel)),
                 Err(error) => last_error = error,
             }
