@@ -88,6 +88,15 @@ impl Client {
         client
     }
 
+    /// Starts the group's only member at offset 0. Like a real consumer, it queries its offset only
+    /// once the leader lists it, because a follower reports a heartbeat asynchronously.
+    async fn start_consumer(cluster: &Cluster, node: usize) -> Self {
+        let mut consumer = Self::join(cluster, node, MEMBER).await;
+        consumer.wait_for_member_count(1).await;
+        assert_eq!(consumer.offset(codes::QUERY_CONSUMER_OFFSET).await, Some(0));
+        consumer
+    }
+
     async fn response(&mut self) -> Frame {
         cluster::read_frame_where(&mut self.0, Frame::is_response).await
     }
@@ -363,8 +372,7 @@ impl Client {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pull_waits_at_its_follower_and_its_commit_reaches_the_leader() {
     let (cluster, [leader, follower, _]) = start(3, "a").await;
-    let mut consumer = Client::join(&cluster, follower, MEMBER).await;
-    assert_eq!(consumer.offset(codes::QUERY_CONSUMER_OFFSET).await, Some(0));
+    let mut consumer = Client::start_consumer(&cluster, follower).await;
     let mut producer = Client::new(&cluster, leader).await;
     assert_eq!(consumer.push_pull(0).await, (codes::SUCCESS, 1, 1));
     for offset in 1..4 {
@@ -390,8 +398,7 @@ async fn a_pull_that_does_not_wait_sees_every_acknowledged_send() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reset_and_a_deletion_end_a_pull_that_waits_at_a_follower() {
     let (cluster, [leader, follower, _]) = start(3, "aaa").await;
-    let mut consumer = Client::join(&cluster, follower, MEMBER).await;
-    assert_eq!(consumer.offset(codes::QUERY_CONSUMER_OFFSET).await, Some(0));
+    let mut consumer = Client::start_consumer(&cluster, follower).await;
     assert_eq!(consumer.push_pull(0).await, (codes::SUCCESS, 3, 3));
     consumer.wait_at(&cluster, follower, 3).await;
     reset(&cluster, 1).await;
@@ -407,8 +414,7 @@ async fn a_reset_and_a_deletion_end_a_pull_that_waits_at_a_follower() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiting_pull_outlasts_its_leader() {
     let (mut cluster, [leader, follower, other]) = start(3, "").await;
-    let mut consumer = Client::join(&cluster, follower, MEMBER).await;
-    assert_eq!(consumer.offset(codes::QUERY_CONSUMER_OFFSET).await, Some(0));
+    let mut consumer = Client::start_consumer(&cluster, follower).await;
     consumer.wait_at(&cluster, follower, 0).await;
     cluster.stop_node(leader).await;
     Client::new(&cluster, other).await.send("a").await;
