@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftmq_client::remoting::{self, PullRequest, RemoteQueue};
+use raftmq_client::wire::{Connection, Identity, resource};
 use raftmq_client::{
     Consumer, ConsumerOptions, OutgoingMessage, Producer, ProducerOptions, ReceiveOptions,
 };
 use raftmq_proto::remoting::{Frame, codes};
-use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::{names, v2};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -112,8 +112,13 @@ impl Subject {
             if !self.is_ready(true).await {
                 continue;
             }
-            let pull = PullRequest { group: &self.group, offset, ..PullRequest::default() };
-            let pull = PullRequest { count_max: self.batch_size(), wait: STEP, ..pull };
+            let pull = PullRequest {
+                group: &self.group,
+                offset,
+                count_max: self.batch_size(),
+                wait: STEP,
+                ..PullRequest::default()
+            };
             let batch = queue.pull(pull).await.unwrap();
             for record in batch.records.iter().filter(|_| self.behavior == Behavior::Failing) {
                 let send_back = Frame::request(codes::CONSUMER_SEND_MSG_BACK)
@@ -129,8 +134,7 @@ impl Subject {
     }
 
     async fn receive(self, endpoint: String) {
-        let channel = tonic::transport::Endpoint::new(format!("http://{endpoint}")).unwrap();
-        let mut raw = MessagingServiceClient::new(channel.connect_lazy());
+        let connection = Connection::new(&endpoint, Identity::generate(), LONG).unwrap();
         let options = ConsumerOptions::new(vec![endpoint], &self.topic, &self.group);
         let consumer = Consumer::start(options).await.unwrap();
         let mut has_message = false;
@@ -149,8 +153,14 @@ impl Subject {
                 Behavior::Blocked => (),
                 Behavior::Failing => {
                     for delivery in deliveries {
-                        let request = self.retry_request(delivery.receipt_handle);
-                        raw.change_invisible_duration(request).await.unwrap();
+                        let request = v2::ChangeInvisibleDurationRequest {
+                            group: Some(resource(&self.group)),
+                            topic: Some(resource(&self.topic)),
+                            receipt_handle: delivery.receipt_handle,
+                            invisible_duration: LONG.try_into().ok(),
+                            ..Default::default()
+                        };
+                        connection.change_invisible(request).await.unwrap();
                     }
                 }
                 _ => drop(consumer.ack(&deliveries).await.unwrap()),
@@ -159,23 +169,6 @@ impl Subject {
                 return consumer.close().await;
             }
         }
-    }
-
-    /// Returns the request with which a gRPC consumer reports that it failed to process a message.
-    fn retry_request(
-        &self,
-        receipt_handle: String,
-    ) -> tonic::Request<v2::ChangeInvisibleDurationRequest> {
-        let named = |name: &str| v2::Resource { name: name.into(), ..Default::default() };
-        let mut request = tonic::Request::new(v2::ChangeInvisibleDurationRequest {
-            group: Some(named(&self.group)),
-            topic: Some(named(&self.topic)),
-            receipt_handle,
-            invisible_duration: LONG.try_into().ok(),
-            ..Default::default()
-        });
-        request.metadata_mut().insert("x-mq-client-id", "raw".parse().unwrap());
-        request
     }
 
     async fn listen(self, mut client: amqp_client::Client) {
