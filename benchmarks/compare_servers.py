@@ -90,7 +90,7 @@ def jar_version(directory, artifact):
 def compile_c(source, *options):
     """Compiles a C file of the repository, and returns the path of the result."""
     path = TARGET / "bench" / Path(source).stem
-    output("cc", "-O2", ROOT / source, "-o", path, *options)
+    output("cc", "-std=c23", "-O2", ROOT / source, "-o", path, *options)
     return path
 
 

@@ -9,6 +9,7 @@
  * Only file systems on loop devices are shut down. A path that is no longer a mount point belongs
  * to the host's file system, which must not be affected.
  */
+#define _POSIX_C_SOURCE 200809L
 #include <errno.h>
 #include <fcntl.h>
 #include <linux/ioctl.h>

@@ -29,7 +29,7 @@ pub struct Artifact {
 pub static SHIM: Artifact = Artifact {
     name: "shim.so",
     source: include_str!("../../shim/shim.c"),
-    flags: &["-O2", "-fPIC", "-shared", "-pthread", "-ldl"],
+    flags: &["-std=c23", "-O2", "-fPIC", "-shared", "-pthread", "-ldl"],
     built: OnceLock::new(),
 };
 
@@ -37,7 +37,7 @@ pub static SHIM: Artifact = Artifact {
 pub static VOLUME: Artifact = Artifact {
     name: "volume",
     source: include_str!("../../shim/volume.c"),
-    flags: &["-O2", "-pthread"],
+    flags: &["-std=c23", "-O2", "-pthread"],
     built: OnceLock::new(),
 };
 

@@ -144,7 +144,7 @@ fn build_entropy_library(directory: &Path) -> anyhow::Result<PathBuf> {
         let built = directory.join(format!("entropy-{}.new", std::process::id()));
         std::fs::write(&source, ENTROPY)?;
         let compiled = Command::new("cc")
-            .args(["-O2", "-fPIC", "-shared", "-o"])
+            .args(["-std=c23", "-O2", "-fPIC", "-shared", "-o"])
             .args([&built, &source])
             .status()
             .context("failed to run cc; install a C compiler")?;
