@@ -12,6 +12,8 @@ export RUST_LIB_BACKTRACE=0
 # Tools that no system package provides. scripts/setup.sh installs them here.
 TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/tools
 export PATH=$TOOLS/bin:$PATH
+# shellcheck disable=SC2034 # The scripts that run linters add this to PATH.
+LINTER_PATH=$TOOLS/python-linters/bin:$TOOLS/node-linters/node_modules/.bin
 # The released binaries run with this version of glibc, which is that of RHEL 7, or a later one.
 OLDEST_GLIBC=2.17
 
@@ -113,13 +115,11 @@ create_patched_copy() {
 }
 
 # Installs the toolchains of the official clients and builds a driver for each of them.
+# Most builds use one core or wait for downloads, so two run at a time.
 build_client_drivers() {
-    local directory client
     scripts/setup.sh java go node python
-    for directory in chaos-tests/clients/*/; do
-        client=$(basename "$directory")
-        DRIVER_OUT=$CARGO_TARGET_DIR/clients/$client chaos-tests/clients/driver.sh build "$client"
-    done
+    basename --multiple chaos-tests/clients/*/ \
+        | xargs -P 2 -I {} env "DRIVER_OUT=$CARGO_TARGET_DIR/clients/{}" chaos-tests/clients/driver.sh build {}
 }
 
 # In-process brokers of many tests need more file descriptors than the usual soft limit.

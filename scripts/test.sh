@@ -12,7 +12,7 @@ check_format() {
     git apply --check chaos-tests/planted-bugs.patch \
         || fail "chaos-tests/planted-bugs.patch no longer applies; see docs/internals/planted-bugs.md"
     git apply --check chaos-tests/next-version.patch \
-        || fail "chaos-tests/next-version.patch no longer applies; \`make extended SHARD=upgrade\` shows how to update it"
+        || fail "chaos-tests/next-version.patch no longer applies; \`make extended JOB=upgrade\` shows how to update it"
 }
 
 lint() {
@@ -29,7 +29,7 @@ check_documentation() {
 run_tests() {
     scripts/setup.sh nextest
     raise_descriptor_limit
-    # The same commit must give the same result. `make extended SHARD=large` uses new seeds.
+    # The same commit must give the same result. `make extended JOB=properties` uses new seeds.
     export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
     if command -v cargo-nextest > /dev/null; then
         cargo nextest run --locked --workspace "$@"
@@ -39,6 +39,8 @@ run_tests() {
     fi
 }
 
+# The other linters need seconds and no build, so they come first.
+[ "${1:-}" != check ] || step "checking the files that are not Rust" "30 s the first time, then 10 s" scripts/lint.sh
 step "installing missing build tools" "1 min the first time" scripts/setup.sh test
 case ${1:-} in
 fast)
@@ -48,6 +50,7 @@ fast)
     step "running the examples in the API documentation" "20 s" cargo_workspace test --doc
     ;;
 slow)
+    scripts/setup.sh gcc
     skipped=()
     for module in "${FAST_PROCESS_TESTS[@]}"; do
         skipped+=(--skip "$module")
