@@ -1,6 +1,6 @@
 # Each target calls one script. CONTRIBUTING.md describes the test tiers.
 
-.PHONY: help run check fmt test test-slow drills sim-quick compat extended sim chaos soak bench docs release
+.PHONY: help run check lint fmt test test-slow drills sim-quick compat extended sim chaos soak bench docs release
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' Makefile
@@ -11,8 +11,12 @@ run: ## Install what is missing, build, and start a three-node cluster with its 
 check: ## Check formatting, lints and API documentation without running tests
 	@scripts/test.sh check
 
-fmt: ## Format the Rust code
+lint: ## Run only the part of `make check` for the languages other than Rust
+	@scripts/lint.sh
+
+fmt: ## Format the Rust code, and the Python, JavaScript and Go files that `make lint` checks
 	cargo fmt --all
+	@scripts/lint.sh format
 
 test: ## Run the Rust tests, apart from the slow process tests
 	@scripts/test.sh fast
@@ -21,25 +25,29 @@ test-slow: ## Run the slow process tests and the memory tests
 	@scripts/test.sh slow
 
 drills: ## Run four failure drills
+	@scripts/setup.sh gcc
 	@chaos-tests/run.sh suite smoke --jobs 4 --allow-missing
 
 sim-quick: ## Run a few seeds of the simulation
+	@scripts/setup.sh gcc
 	@chaos-tests/simulation/run.sh quick
 
 compat: ## Test the official RocketMQ clients; installs Java, Go, Node.js and Python
 	@scripts/compat.sh
 
-extended: ## Run slow tests: SHARD=name, or no SHARD to list the shards
-	@scripts/extended.sh $(SHARD)
+extended: ## Run slow tests: SUITE=name or JOB=name, optionally with PART=k/n, or neither to list them
+	@scripts/extended.sh
 
 sim: ## Run the deterministic simulation: SEEDS=1..200, optionally with PLAN=swarm
+	@scripts/setup.sh gcc
 	@chaos-tests/simulation/run.sh seeds $(or $(SEEDS),1..200) $(PLAN)
 
 chaos: ## Run one failure drill: DRILL=kill-leader SEED=1, or no DRILL to list the drills
+	@scripts/setup.sh gcc
 	@chaos-tests/run.sh $(if $(DRILL),drill $(DRILL) --seed $(or $(SEED),1),list)
 
 soak: ## Run three broker groups under load, moves and failures: BINARY=path/to/raftmq MINUTES=60 SEED=1
-	@scripts/setup.sh java
+	@scripts/setup.sh java gcc
 	@$(if $(BINARY),SERVER_BINARY='$(abspath $(BINARY))') chaos-tests/run.sh soak --minutes $(or $(MINUTES),60) --seed $(or $(SEED),1)
 
 bench: ## Compare RaftMQ with other brokers on an idle machine; SUITE=list lists the other suites

@@ -59,7 +59,7 @@ const DELAYED: [(Group, usize); 3] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: make extended SHARD=workloads-1"]
+#[ignore = "takes minutes: make extended JOB=applications"]
 async fn rolling_deployment_during_a_rolling_restart_loses_nothing() -> anyhow::Result<()> {
     const MEMBERS: usize = 5;
     let (mut cluster, workload) = Workload::start("workload-deployment", &ORDINARY).await?;
@@ -90,7 +90,7 @@ async fn rolling_deployment_during_a_rolling_restart_loses_nothing() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: make extended SHARD=workloads-1"]
+#[ignore = "takes minutes: make extended JOB=applications"]
 async fn downstream_outage_of_two_minutes_loses_nothing() -> anyhow::Result<()> {
     const OUTAGE_MS: u64 = 120_000;
     let (mut cluster, workload) = Workload::start("workload-outage", &ORDINARY).await?;
@@ -114,7 +114,7 @@ async fn downstream_outage_of_two_minutes_loses_nothing() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: make extended SHARD=workloads-2"]
+#[ignore = "takes minutes: make extended JOB=timers"]
 async fn million_delayed_messages_due_in_one_second_all_arrive() -> anyhow::Result<()> {
     /// The time for storing the messages and starting the consumers.
     const LEAD_MS: u64 = 100_000;
@@ -140,7 +140,7 @@ async fn million_delayed_messages_due_in_one_second_all_arrive() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: make extended SHARD=workloads-2"]
+#[ignore = "takes minutes: make extended JOB=timers"]
 async fn million_waiting_retries_do_not_delay_new_messages() -> anyhow::Result<()> {
     const GROUP: &str = "retrying";
     let directory = paths::scratch("workload-retries")?;

@@ -469,8 +469,8 @@ fn count_files(directory: &std::path::Path) -> usize {
     entries.map(|entry| if entry.path().is_dir() { count_files(&entry.path()) } else { 1 }).sum()
 }
 
-/// The environment variable `RAFTMQ_LITE_TOPICS` sets the number of lite topics. The `large` part
-/// of `make extended` sets it to 100,000.
+/// The environment variable `RAFTMQ_LITE_TOPICS` sets the number of lite topics. The `lite-topics`
+/// job of `make extended` sets it to 100,000.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_lite_topics_need_no_file_or_thread_each() {
     let count: usize =

@@ -98,7 +98,7 @@ const CLIENT_PLANS: &[&str] =
 /// The client loads that the `ci` suite omits to stay within its time budget.
 const CLIENTS_NOT_IN_CI: &[&str] = &["go", "node", "rust"];
 /// The plans that the `ci` suite does not run under their default load. They run under other loads,
-/// repeat a fault many times to measure its impact, or have a separate shard.
+/// repeat a fault many times to measure its impact, or have a separate job.
 const NOT_IN_CI: &[&str] =
     &["kills", "faults", "slow-restart", "leader-kills", "power-cuts", "move"];
 

@@ -37,7 +37,7 @@ enum Setup {
     Secure,
 }
 
-/// Returns the tests. The shard `jms` of `make extended` runs the ignored ones.
+/// Returns the tests. The job `jms` of `make extended` runs the ignored ones.
 pub fn trials() -> Vec<Trial> {
     vec![
         trial("scenarios", Setup::ThreeNodes, "jms", None),

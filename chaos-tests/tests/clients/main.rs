@@ -66,7 +66,7 @@ const CONCURRENT_SCENARIOS: usize = 8;
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The scenarios that measure how long clients wait when a consumer or a broker joins or leaves.
-/// They are ignored by default. The `failover` shards of `make extended` run them, one at a time.
+/// They are ignored by default. The `client-waits` job of `make extended` runs them, one at a time.
 const MEASURED: [&str; 5] = [
     "queues_are_rebalanced_within_a_second",
     "fifo_sends_survive_a_leader_kill",

@@ -36,7 +36,7 @@ pub struct Mover {
     task: JoinHandle<BTreeMap<String, Move>>,
 }
 
-/// Returns whether this run moves topics, as the shard `broker-groups` does.
+/// Returns whether this run moves topics, as the job `broker-groups` does.
 pub fn is_enabled() -> bool {
     std::env::var_os("MOVE_TOPICS").is_some()
 }

@@ -30,7 +30,7 @@ const BROKER_NAME: &str = "broker-a";
 const AUTO_CREATION_FILE: &str = "auto-creation";
 
 #[tokio::test]
-#[ignore = "needs Java and Maven; run it with `make extended SHARD=interop`"]
+#[ignore = "needs Java and Maven; run it with `make extended JOB=interop`"]
 async fn responses_differ_from_rocketmq_only_as_intended() -> anyhow::Result<()> {
     let intended = IntendedDifferences::load()?;
     let selection = std::env::var("SEQUENCES").unwrap_or_default();

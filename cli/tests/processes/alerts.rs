@@ -32,7 +32,7 @@ const VIEW_TIMEOUT: Duration = TEST_TIMEOUT.saturating_add(Duration::from_secs(1
 const UNTESTED_KINDS: [(&str, &str); 3] = [
     ("address_unusable", "only `raftmq doctor` shows it, because it needs a probe from a client"),
     ("shared_name_server", "only `raftmq doctor` shows it, because it concerns two clusters"),
-    ("versions_differ", "it needs two versions, which only the `upgrade` shard has"),
+    ("versions_differ", "it needs two versions, which only the `upgrade` job has"),
 ];
 
 /// A Prometheus server with the project's alerts.
@@ -192,7 +192,7 @@ fn every_kind_of_problem_has_a_test_or_a_reason() {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn stopped_and_misconfigured_nodes() {
     let cluster = &mut Cluster::start(3);
     let prometheus = Prometheus::start(&[cluster]);
@@ -220,7 +220,7 @@ fn stopped_and_misconfigured_nodes() {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn slow_disk_and_wrong_clock_of_one_node() {
     let cluster = &mut Cluster::start(3);
     restart_with_shim(cluster, 2, &[]);
@@ -253,7 +253,7 @@ fn slow_disk_and_wrong_clock_of_one_node() {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn limits_and_mistakes_of_clients() {
     let cluster = &mut Cluster::start(1);
     restart(cluster, 0, &["--memory-limit=512MiB", "--auto-create-groups=false"]);
@@ -297,7 +297,7 @@ fn limits_and_mistakes_of_clients() {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn time_passes_for_a_certificate_and_a_backup() {
     let cluster = &mut Cluster::start(1);
     // A jump of the clock is a problem only while retention keeps a message because of it.
@@ -340,7 +340,7 @@ impl Drop for Volume {
 }
 
 #[test]
-#[ignore = "needs Prometheus and root: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus and root: make extended JOB=alerts"]
 fn full_and_corrupt_disk() {
     let cluster = &mut Cluster::new(1);
     let volume = Volume(cluster.dir.path().join("volume"));
@@ -375,7 +375,7 @@ fn full_and_corrupt_disk() {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn broker_groups_and_name_servers_fail() {
     let BrokerGroups { a, b, name_servers } = &mut crate::routing::start();
     let prometheus = Prometheus::start(&[a, b, name_servers]);
@@ -408,7 +408,7 @@ fn broker_groups_and_name_servers_fail() {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn mistakes_across_broker_groups() {
     let BrokerGroups { a, b, name_servers } = &mut crate::routing::start();
     let prometheus = Prometheus::start(&[a, b, name_servers]);
@@ -444,7 +444,7 @@ fn mistakes_across_broker_groups() {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn rolling_restart_move_and_drain_raise_nothing_critical() {
     let name_servers = &mut Cluster::new(2);
     (0..2).for_each(|node| name_servers.run_name_server(node));

@@ -353,7 +353,7 @@ fn last_surviving_node_starts_a_new_group_and_others_join() {
 
 /// Backs up `BACKUP_GB` GiB of messages (default: 10), and needs four times that in free space.
 #[test]
-#[ignore = "takes minutes: make extended SHARD=large"]
+#[ignore = "takes minutes: make extended JOB=cli"]
 fn large_group_is_restored_completely() {
     let bytes = std::env::var("BACKUP_GB").map_or(10, |text| text.parse::<u64>().unwrap()) << 30;
     let cluster = Cluster::start(1);

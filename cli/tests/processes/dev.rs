@@ -225,7 +225,7 @@ async fn assert_grpc_works(endpoint: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs network namespaces: make extended SHARD=large"]
+#[ignore = "needs network namespaces: make extended JOB=cli"]
 async fn image_serves_grpc_amqp_and_the_console_on_any_published_port() {
     let container = Container::start(&[]);
     assert_grpc_works(&container.publish(8081)).await;
@@ -256,7 +256,7 @@ async fn image_serves_grpc_amqp_and_the_console_on_any_published_port() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs network namespaces: make extended SHARD=large"]
+#[ignore = "needs network namespaces: make extended JOB=cli"]
 async fn image_serves_remoting_at_the_advertised_address() {
     const MAPPED_PORT: u16 = 7911;
     let host = unique_host();

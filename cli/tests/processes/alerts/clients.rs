@@ -19,7 +19,7 @@ fn heartbeat(connection: &TcpStream, id: &str, tag: &str, version: u64) {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn consumers_conflict_and_a_producer_abandons_a_transaction() {
     let cluster = &mut Cluster::start(1);
     cluster.ok("group create g");

@@ -32,7 +32,7 @@ fn requests((from, to): (usize, usize)) -> Link {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn links_of_a_follower_fail() {
     let proxy = Proxy::start(&[PORTS, PROCESSES].concat(), 0).unwrap();
     let cluster = &mut start(&proxy);

@@ -35,7 +35,7 @@ fn number(cluster: &Cluster, node: usize, field: &str) -> u64 {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn damaged_files_wait_for_a_stopped_node() {
     // Each entry has its own segment.
     let cluster = &mut start(&["--segment-size=1B", "--scrub-interval=1ms"]);
@@ -70,7 +70,7 @@ fn damaged_files_wait_for_a_stopped_node() {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn majority_returns_with_stale_disks() {
     let cluster = &mut start(&[]);
     let prometheus = Prometheus::start(&[cluster]);
@@ -104,7 +104,7 @@ fn majority_returns_with_stale_disks() {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn follower_has_no_space_for_entries_or_a_snapshot() {
     let cluster = &mut start(&SMALL_LOG);
     let mut shim = Shim::create().unwrap();
@@ -143,7 +143,7 @@ fn follower_has_no_space_for_entries_or_a_snapshot() {
 }
 
 #[test]
-#[ignore = "needs Prometheus: make extended SHARD=alerts"]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn object_store_is_unavailable_after_a_restore() {
     let (mut cluster, tier) = start_tiered();
     let cluster = &mut cluster;

@@ -274,7 +274,7 @@ const fn healthy_case(command: &'static str, cause: &'static str) -> Case {
 }
 
 #[test]
-#[ignore = "starts many clusters at once: make extended SHARD=large"]
+#[ignore = "starts many clusters at once: make extended JOB=cli"]
 fn at_least_18_of_20_faults_are_diagnosed() {
     let (faults, control) = std::thread::scope(|scope| {
         let scenarios = SCENARIOS.map(|(nodes, cases)| {

@@ -20,7 +20,7 @@ use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
 /// Returns a configuration with few but long cases, because each case opens several databases. The
-/// `large` shard of `make extended` sets `PROPTEST_CASES` to run more.
+/// `properties` job of `make extended` sets `PROPTEST_CASES` to run more.
 fn config() -> ProptestConfig {
     let regressions = FileFailurePersistence::WithSource("regressions");
     let default = ProptestConfig::default();
