@@ -18,7 +18,7 @@ concurrency:
 env:
   CARGO_INCREMENTAL: 0
   # Newer Clippy versions add lints, so the toolchain is fixed.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   test:
@@ -26,42 +26,44 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - uses: actions/checkout@v7
+        with:
+          # `make check` compares scripts/older-files.txt with an old commit.
+          fetch-depth: 0
+      - uses: ./.github/actions/toolchains
       - uses: Swatinem/rust-cache@v2
-      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
 
-  shards:
+  suites:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     outputs:
-      names: ${{ steps.list.outputs.names }}
+      parts: ${{ steps.list.outputs.parts }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: list
-        run: echo "names=$(scripts/extended.sh --names | jq -Rnc '[inputs]')" >> "$GITHUB_OUTPUT"
+        run: echo "parts=$(scripts/extended.sh --matrix)" >> "$GITHUB_OUTPUT"
 
   extended:
-    name: make extended SHARD=${{ matrix.shard }}
-    needs: shards
+    name: make extended SUITE=${{ matrix.suite }} PART=${{ matrix.part }}
+    needs: suites
     runs-on: ubuntu-24.04
-    # The package shard compiles RocksDB for two architectures.
-    timeout-minutes: ${{ matrix.shard == 'package' && 180 || 60 }}
+    # The release suite compiles RocksDB for two architectures.
+    timeout-minutes: ${{ matrix.suite == 'release' && 180 || 90 }}
     strategy:
       fail-fast: false
       matrix:
-        shard: ${{ fromJSON(needs.shards.outputs.names) }}
+        include: ${{ fromJSON(needs.suites.outputs.parts) }}
     steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: ./.github/actions/toolchains
       # Power cuts and full disks need loop devices, and therefore root.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make extended SHARD="$SHARD"
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make extended SUITE="$SUITE" PART="$PART"
         env:
-          SHARD: ${{ matrix.shard }}
+          SUITE: ${{ matrix.suite }}
+          PART: ${{ matrix.part }}
           # The default of 10 needs more disk space than a hosted runner has.
           BACKUP_GB: 1
       - name: Publish the failover matrix
-        if: ${{ !cancelled() && startsWith(matrix.shard, 'failover-') }}
+        if: ${{ !cancelled() && matrix.suite == 'failover' }}
         run: cat target/chaos/failover-*/results.md >> "$GITHUB_STEP_SUMMARY"

@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 env:
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   check:
@@ -19,7 +19,7 @@ jobs:
     outputs:
       image: ${{ steps.names.outputs.image }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: Derive the name of the image
         id: names
         env:
@@ -44,8 +44,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: actions/setup-python@v7
+        with:
+          python-version-file: .python-version
       - run: make release OUT=target/artifacts
         env:
           IMAGE: ${{ needs.check.outputs.image }}
@@ -53,7 +56,7 @@ jobs:
         run: |
           git status --porcelain
           [ -z "$(git status --porcelain)" ]
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: target/artifacts
@@ -68,12 +71,16 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v7
+      - uses: actions/download-artifact@v8
         with:
           name: release
           path: target/artifacts
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-java@v6
+        with:
+          distribution: temurin
+          java-version: "25"
+      - uses: mamba-org/setup-micromamba@v3
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" deploy/package-test.sh
         env:
           RELEASE: target/artifacts
@@ -90,8 +97,8 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       IMAGE: ${{ needs.check.outputs.image }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v7
+      - uses: actions/download-artifact@v8
         with:
           name: release
           path: target/artifacts
