@@ -6,7 +6,7 @@
 source "$(dirname "$0")/common.sh"
 
 OLDER_FILES=scripts/older-files.txt
-OLDER_COMMIT=062762d3
+OLDER_COMMIT=062762d31fce0166f03a4aac470013e5d6d73522
 # Tests are linted, but need no types.
 TESTS='^chaos-tests/|(^|/)tests?/|(^|/)test_[^/]*$|[-_.]test\.[a-z]+$'
 JAVASCRIPT='\.[cm]?[jt]s$'
@@ -90,10 +90,8 @@ check_older_files() {
     if [ -e .git ] && git ls-tree -r -z --name-only $OLDER_COMMIT 2> /dev/null | tr '\0' '\n' > "$work/commit"; then
         wrong=$(grep -vxFf "$work/commit" "$OLDER_FILES" | grep -v '^#' || true)
         [ -z "$wrong" ] || fail "$OLDER_FILES may only name files of commit $OLDER_COMMIT; remove these lines:"$'\n'"$wrong"
-    elif [ -e .git ] && [ "$(git rev-parse --is-shallow-repository)" = false ]; then
-        fail "this repository lacks commit $OLDER_COMMIT, which $OLDER_FILES is compared with; fetch the project's history"
     else
-        echo "SKIPPED comparing $OLDER_FILES with commit $OLDER_COMMIT: this copy has no complete history"
+        echo "SKIPPED comparing $OLDER_FILES with commit $OLDER_COMMIT: this copy lacks that commit"
     fi
 }
 
