@@ -5,6 +5,7 @@ import { createInterface } from 'node:readline';
 import { start } from './consumers.js';
 import { write } from './output.js';
 import { Sender } from './producer.js';
+import './server-name.js';
 
 const clients = new Map();
 
