@@ -1,5 +1,5 @@
 module raftmq/amqp
 
-go 1.24
+go 1.27
 
-require github.com/Azure/go-amqp v1.5.1
+require github.com/Azure/go-amqp v1.7.0
