@@ -1,6 +1,6 @@
 # Builds the image for the builder's architecture, on a machine where `make release` does not work:
 #   docker build -f deploy/Dockerfile -t raftmq:0.4.0 .
-FROM rust:1-bookworm AS build
+FROM rust:1.100-bookworm AS build
 RUN apt-get update \
     && apt-get install -y --no-install-recommends libclang-dev python3 ca-certificates
 WORKDIR /src

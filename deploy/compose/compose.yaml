@@ -118,7 +118,7 @@ services:
     volumes: ["broker-3:/data"]
 
   prometheus:
-    image: prom/prometheus:v3.5.0
+    image: prom/prometheus:v3.17.0
     restart: unless-stopped
     ports: ["127.0.0.1:9090:9090"]
     volumes:
@@ -127,7 +127,7 @@ services:
       - prometheus:/prometheus
 
   grafana:
-    image: grafana/grafana:12.1.1
+    image: grafana/grafana:13.2.3
     restart: unless-stopped
     ports: ["127.0.0.1:3000:3000"]
     environment:
