@@ -3,13 +3,21 @@
 use futures::future::BoxFuture;
 use raftmq_core::node::Node;
 use raftmq_core::tasks::{
-    disk, leader_zone, leases, redelivery, registrar, retention, tiering, timers,
+    disk, leader_transfer, leader_zone, leases, offset_commits, redelivery, registrar, retention,
+    stale_clients, stale_subscriptions, state_budget, throughput, tiering, timers, topic_purge,
 };
 
 /// Returns the tasks, which end when the node stops.
 pub(crate) fn background_tasks(node: &Node) -> Vec<BoxFuture<'static, ()>> {
     let mut tasks = vec![
         redelivery::run,
+        offset_commits::run,
+        leader_transfer::run,
+        stale_clients::run,
+        stale_subscriptions::run,
+        topic_purge::run,
+        state_budget::run,
+        throughput::run,
         retention::run,
         disk::watch,
         timers::run,

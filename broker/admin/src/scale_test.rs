@@ -16,7 +16,7 @@ use raftmq_core::gauges;
 use raftmq_core::gauges::TimerCache;
 use raftmq_core::node::Node;
 use raftmq_core::node::test_util::single_node_fixture;
-use raftmq_core::tasks::redelivery;
+use raftmq_core::tasks::{redelivery, stale_clients, stale_subscriptions, state_budget};
 use raftmq_state::command::{Command, NewMessage, Send};
 use raftmq_state::{CommandReply, LONG_READS};
 
@@ -103,7 +103,8 @@ async fn state_lock_is_never_held_for_long() {
     }
 
     let stop = CancellationToken::new();
-    let redelivery_task = tokio::spawn(redelivery::run(node.clone(), stop.clone()));
+    let tasks = [redelivery::run, stale_clients::run, stale_subscriptions::run, state_budget::run]
+        .map(|run| tokio::spawn(run(node.clone(), stop.clone())));
     let status = crate::problems::broker_group_status(&node).await;
     gauges::collect(&node, &status, &mut TimerCache::default());
     lite_topics::sweep(&node, Duration::ZERO).await;
@@ -119,7 +120,7 @@ async fn state_lock_is_never_held_for_long() {
     );
     tokio::time::sleep(Duration::from_secs(1)).await;
     stop.cancel();
-    redelivery_task.await.unwrap();
+    futures::future::try_join_all(tasks).await.unwrap();
     let topic = "lite".to_owned();
     let group = "g".to_owned();
     propose(&node, Command::DeleteGroup(wire::DeleteGroup { name: group })).await;

@@ -5,9 +5,6 @@
 //! renews only confirmed deliveries, which are known to have reached their client. An unconfirmed
 //! delivery may have reached its client too if an earlier leader made it or a follower was given
 //! it, so it stays reserved for a live owner for a limited time.
-//!
-//! This task also commits the offsets reported by pulls, cleans up stale clients and subscriptions,
-//! and purges deleted topics after their grace period.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Range;
@@ -22,15 +19,13 @@ use raftmq_proto::time::LogTime;
 use raftmq_raft_store::timer::sleep_aligned;
 use tokio_util::sync::CancellationToken;
 
+use super::until_cancelled;
 use crate::admission::state::may_add_deliveries;
-use crate::clients::STANDBY_NODE;
-use crate::consume::{ack, flush_buffered_commits, lite_topics};
+use crate::consume::ack;
 use crate::dispatch::DeliveryProgress;
 use crate::node::Node;
 use raftmq_state::command::{CHANGES_MAX, Command};
-use raftmq_state::{
-    ConsumerState, DELETED_TOPIC_TTL_MS, Delivery, Inflight, RENEWAL_LEAD_MS, RENEWAL_MS, Topic,
-};
+use raftmq_state::{ConsumerState, Delivery, Inflight, RENEWAL_LEAD_MS, RENEWAL_MS, Topic};
 
 /// The interval between scans while there is work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -64,13 +59,6 @@ const SCAN_BATCH_SIZE: usize = 64;
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of first renewals in one scan.
 const FIRST_RENEWALS_MAX: usize = 256;
-/// The interval between cleanups of stale client and delivery records.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// The time for which messages are deferred (kept for later delivery) for a filter that no consumer
-/// uses. A long poll lasts up to 20 s, and a busy consumer may need a while to poll again.
-const SUBSCRIPTION_TTL: Duration = Duration::from_secs(120);
-/// The time after which the fallback members of a consumer group get the messages of an unused filter.
-const LANE_TTL: Duration = Duration::from_secs(20);
 /// The maximum time for which an unconfirmed delivery stays reserved for its owner, if an earlier
 /// leader or a follower may have sent it. If that node failed before it sent the response, the
 /// message and the rest of its message group are delayed for this long.
@@ -83,17 +71,9 @@ const LOADED_RETRIES_MIN: usize = 32;
 /// no waiting poll wants it; each also rechecks on its own every second.
 const WAKE_WINDOW_MS: u64 = OWNER_GRACE_MS + 1_000;
 
-/// Runs the redelivery and cleanup loops until `stop` is cancelled.
+/// Scans the deliveries whenever this node is the leader, until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        tokio::select! {
-            () = stop.cancelled() => (),
-            () = run_deliveries(&node) => (),
-            () = renew_before_leader_transfers(&node) => (),
-            () = sweep(&node) => (),
-            () = recount_state(&node) => (),
-        }
-    })
+    until_cancelled(stop, async move { run_deliveries(&node).await })
 }
 
 async fn run_deliveries(node: &Node) {
@@ -108,7 +88,6 @@ async fn run_deliveries(node: &Node) {
                 node.clients.compensate_stall(pause);
             }
         }
-        flush_buffered_commits(node).await;
     }
 }
 
@@ -137,27 +116,19 @@ async fn wait_for_work(node: &Node) {
     if has_work || node.dispatchers.has_unrenewed() {
         return;
     }
-    tokio::select! {
-        // Any entry may set an earlier deadline. An error means that Raft has stopped.
-        _ = node.raft.wait_for_index(next_index) => (),
-        () = node.pull_commits.wait_for_commit() => (),
-    }
+    // Any entry may set an earlier deadline. An error means that Raft has stopped.
+    let _ = node.raft.wait_for_index(next_index).await;
 }
 
-/// Renews recently confirmed deliveries before a leadership transfer, because the next leader would
-/// not know that they were confirmed.
-async fn renew_before_leader_transfers(node: &Node) {
-    let mut transfers = node.raft.subscribe_to_transfers();
-    while let Some(_transfer_guard) = transfers.recv().await {
-        let take = |node: &Node| {
-            node.dispatchers.take_unrenewed(&node.raft, &node.state, Duration::ZERO, usize::MAX)
-        };
-        let confirmed = node.spawn_blocking(take).await.unwrap_or_default();
-        // Add 1 ms, so that a message delivered in this millisecond also counts as renewed.
-        let visible_at = node.log_time() + RENEWAL_MS + 1;
-        renew(node, &DueActions { renew: confirmed, ..Default::default() }, visible_at).await;
-        flush_buffered_commits(node).await;
-    }
+/// Renews all confirmed deliveries that have no renewal in the log yet.
+pub(super) async fn renew_confirmed(node: &Node) {
+    let take = |node: &Node| {
+        node.dispatchers.take_unrenewed(&node.raft, &node.state, Duration::ZERO, usize::MAX)
+    };
+    let confirmed = node.spawn_blocking(take).await.unwrap_or_default();
+    // Add 1 ms, so that a message delivered in this millisecond also counts as renewed.
+    let visible_at = node.log_time() + RENEWAL_MS + 1;
+    renew(node, &DueActions { renew: confirmed, ..Default::default() }, visible_at).await;
 }
 
 /// Renews and releases deliveries, in small commands that interleave with client commands. Returns
@@ -179,78 +150,6 @@ async fn renew(node: &Node, due: &DueActions, visible_at: LogTime) -> bool {
     let commands: Vec<_> = renewals.chain(abandoned).chain(lost).map(Command::Renew).collect();
     let outcomes = join_all(commands.iter().map(|command| node.proposer.propose(command))).await;
     outcomes.iter().all(Result::is_ok)
-}
-
-/// Keeps the budgets for the replicated state up to date, from the start of each term as leader.
-async fn recount_state(node: &Node) {
-    loop {
-        let term = node.wait_for_leadership().await;
-        // Joining fails only if the node is shutting down.
-        let _ = node.spawn_blocking(|node| node.memory.state.recount(&node.state)).await;
-        tokio::select! {
-            () = sleep_aligned(SWEEP_INTERVAL) => (),
-            () = node.wait_for_leadership_loss(term) => node.memory.state.clear(),
-        }
-    }
-}
-
-async fn sweep(node: &Node) {
-    let mut leading = (0, Instant::now());
-    let mut reported = 0;
-    loop {
-        sleep_aligned(SWEEP_INTERVAL).await;
-        node.clients.mark_changed(node.clients.sweep());
-        node.throughput.sample();
-        let _stopping = node
-            .spawn_blocking(|node| node.dispatchers.windows.prune(&node.state, node.log_time()))
-            .await;
-        if let Some(term) = node.leading_term() {
-            let unreachable = node.raft.members().into_iter().filter(|member| member.unreachable);
-            for node_id in unreachable.map(|member| member.node_id).chain([STANDBY_NODE]) {
-                node.clients.mark_changed(node.clients.expire_unreachable_node(node_id));
-            }
-            if leading.0 != term {
-                leading = (term, Instant::now());
-            }
-            let (_, since) = leading;
-            report_messages_out(node, &mut reported).await;
-            // There may be very many dispatchers and deliveries, so keep this off the async worker
-            // threads.
-            let unused = node.spawn_blocking(move |node| sweep_dispatchers(node, term)).await;
-            for unsubscribe in unused.unwrap_or_default() {
-                // On failure, the next sweep retries.
-                let _ = node.proposer.propose(&Command::RemoveFilter(unsubscribe)).await;
-            }
-            lite_topics::sweep(node, since.elapsed()).await;
-            // An outdated catalog may lack the restore of a deleted topic.
-            if node.may_expire_messages() {
-                purge_topics(node, node.recorded_log_time()).await;
-            }
-        }
-    }
-}
-
-/// Purges the deleted topics whose grace period has ended at `now`.
-async fn purge_topics(node: &Node, now: LogTime) {
-    let until = node.state.clock_history().cutoff(now, DELETED_TOPIC_TTL_MS);
-    loop {
-        let expired = {
-            let state = node.state.read();
-            let topic =
-                state.purgeable_topics().find(|topic| LogTime(topic.record.deleted_ms) <= until);
-            topic.map(|topic| topic.record.clone())
-        };
-        let Some(topic) = expired else { return };
-        let purge = Command::PurgeTopic(wire::PurgeTopic { topic_id: topic.id().get() });
-        if node.proposer.propose(&purge).await.is_err() {
-            // The next sweep retries.
-            return;
-        }
-        tracing::info!(
-            topic = topic.name.as_str(),
-            "purged a deleted topic after its grace period"
-        );
-    }
 }
 
 /// The times of the next infrequent scans, and the current term.
@@ -301,52 +200,6 @@ struct DueActions {
     wake: Vec<GroupTopic>,
     /// The lite topics whose long polls to wake.
     wake_lite: Vec<TopicQueue>,
-}
-
-/// Adds the messages that this node has delivered since the last report to the replicated total.
-/// `reported` is the number already reported. A leader crash loses the count of its last seconds.
-async fn report_messages_out(node: &Node, reported: &mut u64) {
-    let delivered = node.throughput.delivered();
-    let messages_out = delivered - *reported;
-    let command = Command::Renew(wire::Renew { messages_out, ..Default::default() });
-    if messages_out > 0 && node.proposer.propose(&command).await.is_ok() {
-        *reported = delivered;
-    }
-}
-
-/// Drops stale dispatcher state. Returns the subscriptions that no consumer has used recently; they
-/// must be removed, so that their messages are not deferred forever.
-fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::RemoveFilter> {
-    let subscribed =
-        node.state.flat_map_in_steps(&node.state.consumer_state_ids(), |state, ids| {
-            (state.consumer_states.get(ids)?.subscriptions.len() > 1).then_some(*ids)
-        });
-    // Include filters from previous terms, because they may use up a consumer group's filter limit.
-    for ids in subscribed {
-        node.dispatchers.get_or_create(term, ids).queues.refresh_filters(&node.state, ids);
-    }
-    let mut unused = Vec::new();
-    for (ids, dispatcher) in node.dispatchers.active(term) {
-        if node.state.read().consumer_states.get(&ids).is_none() {
-            // A long poll that waits on this dispatcher rechecks within a second.
-            node.dispatchers.remove(ids);
-            continue;
-        }
-        dispatcher.prune(&node.state, ids);
-        let settings =
-            node.state.read().groups.get(&ids.group).map(|group| group.settings().clone());
-        let has_fallback = settings.is_some_and(|settings| !settings.fallback_filter().is_empty());
-        // With a fallback filter, removing a filter skips no message, so it need not wait for a dead member.
-        let ttl = if has_fallback { LANE_TTL } else { SUBSCRIPTION_TTL };
-        let may_return = |client_id: &str| !has_fallback || node.clients.is_alive(client_id);
-        let unseen = dispatcher.queues.idle_subscriptions(ttl, &may_return, &node.state, ids);
-        unused.extend(unseen.into_iter().map(|subscription| wire::RemoveFilter {
-            group_id: ids.group.get(),
-            topic_id: ids.topic.get(),
-            subscription: Some(subscription),
-        }));
-    }
-    unused
 }
 
 /// Runs one scan and executes the resulting actions. Returns whether urgent work remains, in which
@@ -660,7 +513,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn idle_leader_waits_for_a_log_entry_or_a_buffered_commit() {
+    async fn idle_leader_waits_for_a_log_entry() {
         let (node, raft, _directory) = single_node_fixture().await;
         let timeout = Duration::from_secs(30);
         node.wait_for_leadership().await;
@@ -668,41 +521,6 @@ pub(crate) mod tests {
         assert!(futures::FutureExt::now_or_never(&mut work).is_none());
         create(&node, 1).await;
         tokio::time::timeout(timeout, work).await.unwrap();
-
-        let mut work = Box::pin(wait_for_work(&node));
-        assert!(futures::FutureExt::now_or_never(&mut work).is_none());
-        let ids = GroupTopic { group: GroupId(1), topic: TopicId(1) };
-        node.pull_commits.record(ids, Default::default(), QueueId(0), QueueOffset(1));
-        tokio::time::timeout(timeout, work).await.unwrap();
-        raft.shutdown().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn filters_from_previous_terms_are_counted_and_expire() {
-        let (node, raft, _directory) = single_node_fixture().await;
-        let term = create(&node, 1).await;
-        for tag in ["a", "b"] {
-            let subscription =
-                wire::FilterExpression { expression: tag.repeat(1000), ..Default::default() };
-            let subscription = Some(subscription);
-            let subscribe =
-                wire::AddFilter { group_id: 1, topic_id: 1, subscription, from_first: false };
-            node.proposer.propose(&Command::AddFilter(subscribe)).await.unwrap();
-        }
-        assert!(sweep_dispatchers(&node, term).is_empty());
-        node.memory.state.recount(&node.state);
-        assert_eq!(node.memory.state.filter_bytes(), 2000);
-        let unseen = node
-            .dispatchers
-            .get_or_create(term, GroupTopic::new(GroupId(1), TopicId(1)))
-            .queues
-            .idle_subscriptions(
-                Duration::ZERO,
-                &|_| true,
-                &node.state,
-                GroupTopic::new(GroupId(1), TopicId(1)),
-            );
-        assert_eq!(unseen.len(), 2);
         raft.shutdown().await;
     }
 
@@ -886,26 +704,6 @@ pub(crate) mod tests {
         node.proposer.propose(&Command::Renew(renew)).await.unwrap();
         assert!(take().is_empty());
         assert!(node.dispatchers.confirmed_within(Duration::MAX).is_empty());
-        raft.shutdown().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_deleted_topic_is_purged_after_its_grace_period() {
-        let (node, raft, _directory) = single_node_fixture().await;
-        node.wait_for_leadership().await;
-        let create = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
-        let create = Command::CreateTopic(wire::CreateTopic { uid: 7, ..create });
-        for command in [
-            create,
-            Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned(), ..Default::default() }),
-        ] {
-            node.proposer.propose(&command).await.unwrap();
-        }
-        let deleted_ms = node.state.read().deleted_topics[&TopicId(1)].record.deleted_ms;
-        for (age_ms, count) in [(DELETED_TOPIC_TTL_MS - 1, 1), (DELETED_TOPIC_TTL_MS, 0)] {
-            purge_topics(&node, LogTime(deleted_ms + age_ms)).await;
-            assert_eq!(node.state.read().deleted_topics.len(), count);
-        }
         raft.shutdown().await;
     }
 }
