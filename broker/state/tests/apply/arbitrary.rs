@@ -48,7 +48,7 @@ static SCRIPT: LazyLock<Vec<(u64, Command)>> = LazyLock::new(|| {
     runtime.block_on(async {
         let directory = tempfile::tempdir().unwrap();
         let (group, state) = released::start(directory.path()).await;
-        let mut writer = Writer::new(group.handle());
+        let mut writer = Writer::new(group.handle(), &state);
         writer.write_remaining_kinds(&state).await;
         let mut runner = TestRunner::deterministic();
         while !writer.missing.is_empty() {

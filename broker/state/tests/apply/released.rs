@@ -1,6 +1,6 @@
-//! Compatibility with released versions (see `docs/internals/releasing.md`). This version must open
-//! each archived data directory, and replaying its log must produce the same state. The same check runs
-//! on an archive that this version writes.
+//! Compatibility with released versions (see `docs/internals/formats.md`). This version must open
+//! each archived data directory, and replaying its log must produce the same state. That must still hold
+//! after this version has continued the log at its own feature level.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -22,8 +22,10 @@ use crate::every_kind::Writer;
 use crate::replica::commands as simple;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The archive whose log has entries of every released feature level.
+const UPGRADED_ARCHIVE: &str = "0.3.0.tar.gz";
 
-/// Returns the directory that holds one archive per released version.
+/// Returns the directory that holds the archives of the released versions.
 fn archive_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
 }
@@ -71,63 +73,88 @@ pub async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
     (group, state)
 }
 
+/// Checks that the node in `directory` opens with its stored state, and that its log produces that state.
+async fn check_replay(directory: &Path) {
+    let written = StateStore::open(&directory.join("state")).unwrap().applied();
+    assert!(inspect(&directory.join("log"), |_| ()).unwrap().is_empty());
+    // The second start has no state store or snapshot, so it replays the whole log.
+    for is_replay in [false, true] {
+        for derived in ["state", "snapshots"].into_iter().filter(|_| is_replay) {
+            std::fs::remove_dir_all(directory.join(derived)).unwrap();
+        }
+        let (group, state) = start(directory).await;
+        assert_eq!(group.handle().applied().state_hash, written.state_hash);
+        assert!(state.read().topic("orders").is_some());
+        group.shutdown().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn released_data_opens_and_replays_to_same_state_hash() {
-    let files = std::fs::read_dir(archive_dir()).into_iter().flatten();
-    let mut archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
-    let current = tempfile::NamedTempFile::new().unwrap();
-    write_archive(current.path()).await;
-    archives.push(current.path().to_owned());
-    for archive in archives {
+    for archive in std::fs::read_dir(archive_dir()).unwrap() {
+        let archive = archive.unwrap().path();
         println!("{}", archive.display());
         let directory = tempfile::tempdir().unwrap();
-        let directory = directory.path();
-        tar("--extract", &archive, directory, &[]);
-        let written = StateStore::open(&directory.join("state")).unwrap().applied();
-        assert!(inspect(&directory.join("log"), |_| ()).unwrap().is_empty());
-        // The second start has no state store or snapshot, so it replays the whole log.
-        for _ in 0..2 {
-            let (group, state) = start(directory).await;
-            assert_eq!(group.handle().applied().state_hash, written.state_hash);
-            assert!(state.read().topic("orders").is_some());
-            group.shutdown().await;
-            for derived in ["state", "snapshots"] {
-                std::fs::remove_dir_all(directory.join(derived)).unwrap();
-            }
-        }
+        tar("--extract", &archive, directory.path(), &[]);
+        check_replay(directory.path()).await;
+        continue_log(directory.path()).await;
+        check_replay(directory.path()).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_this_version_opens_and_replays_to_same_state_hash() {
+    let directory = tempfile::tempdir().unwrap();
+    write_new_log(directory.path()).await;
+    check_replay(directory.path()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "archives the data of this version; see docs/internals/releasing.md"]
 async fn write_data_fixture_for_this_release() {
-    std::fs::create_dir_all(archive_dir()).unwrap();
-    let archive = archive_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
-    write_archive(&archive).await;
+    let version = env!("CARGO_PKG_VERSION");
+    let new = tempfile::tempdir().unwrap();
+    write_new_log(new.path()).await;
+    freeze(new.path(), &format!("{version}-level-2"));
+    let upgraded = tempfile::tempdir().unwrap();
+    tar("--extract", &archive_dir().join(UPGRADED_ARCHIVE), upgraded.path(), &[]);
+    continue_log(upgraded.path()).await;
+    freeze(upgraded.path(), &format!("0.3.0-to-{version}"));
 }
 
-/// Archives the data of a node of this version.
-async fn write_archive(archive: &Path) {
-    let directory = tempfile::tempdir().unwrap();
-    let (group, state) = start(directory.path()).await;
-    let node = group.handle();
-    let mut writer = Writer::new(group.handle());
-    let mut runner = TestRunner::deterministic();
-    let entries = prop::collection::vec(determinism::commands(), 1..8);
-    for number in 0..300 {
-        let commands = match number {
-            0 => vec![simple::topic("orders", 2), simple::group("billing", 2)],
-            _ => entries.new_tree(&mut runner).unwrap().current(),
-        };
-        writer.write(&commands).await;
-        if number == 200 {
-            node.snapshot().await.unwrap();
-        }
-    }
+fn freeze(directory: &Path, name: &str) {
+    let archive = archive_dir().join(format!("{name}.tar.gz"));
+    assert!(!archive.exists(), "{archive:?} is released and must not change");
+    // RocksDB's info log contains details of the local machine, and the ballast file has no data.
+    tar("--create", &archive, directory, &["--exclude=LOG*", "--exclude=spare", "."]);
+}
+
+/// Writes commands of every kind to an empty data directory.
+async fn write_new_log(directory: &Path) {
+    let (group, state) = start(directory).await;
+    let mut writer = Writer::new(group.handle(), &state);
+    writer.write(&[simple::topic("orders", 2), simple::group("billing", 2)]).await;
+    write_random_entries(&group, &mut writer).await;
     writer.write_remaining_kinds(&state).await;
     let missing = &writer.missing;
     assert!(missing.is_empty(), "add commands of the kinds {missing:?} to every_kind.rs");
     group.shutdown().await;
-    // RocksDB's info log contains details of the local machine, and the ballast file has no data.
-    tar("--create", archive, directory.path(), &["--exclude=LOG*", "--exclude=spare", "."]);
+}
+
+/// Appends random commands to the log of an existing data directory.
+async fn continue_log(directory: &Path) {
+    let (group, state) = start(directory).await;
+    write_random_entries(&group, &mut Writer::new(group.handle(), &state)).await;
+    group.shutdown().await;
+}
+
+async fn write_random_entries(group: &RaftGroup, writer: &mut Writer) {
+    let mut runner = TestRunner::deterministic();
+    let entries = prop::collection::vec(determinism::commands(), 1..8);
+    for number in 1..300 {
+        writer.write(&entries.new_tree(&mut runner).unwrap().current()).await;
+        if number == 200 {
+            group.handle().snapshot().await.unwrap();
+        }
+    }
 }
