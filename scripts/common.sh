@@ -104,9 +104,9 @@ create_patched_copy() {
             fi
         done
         mv "$copy/target" "$copy.new/"
-    elif [ -d "$CARGO_TARGET_DIR/debug/deps" ]; then
+    elif [ -d "$CARGO_TARGET_DIR/debug/build" ]; then
         mkdir "$copy.new/target"
-        (cd "$CARGO_TARGET_DIR" && tar --create --format=posix debug/.fingerprint debug/build debug/deps/lib*) \
+        (cd "$CARGO_TARGET_DIR" && tar --create --format=posix --exclude='debug/build/raftmq*' debug/build) \
             | tar --extract --directory="$copy.new/target"
     fi
     rm -rf "$copy"
