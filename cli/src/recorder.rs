@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
-use raftmq_proto::metric_help;
+use raftmq_diagnostics::metric_help;
 
 use crate::exit::Failure;
 use crate::logging;
@@ -66,6 +66,8 @@ pub fn install(labels: &[(&str, String)]) -> Result<PrometheusHandle, Failure> {
         // The exporter keeps help texts by name, regardless of the type of the metric.
         metrics::describe_gauge!(*name, *help);
     }
+    let process = metrics_process::Collector::default();
+    process.describe();
     let upkeep = handle.clone();
     tokio::spawn(async move {
         let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
@@ -75,59 +77,15 @@ pub fn install(labels: &[(&str, String)]) -> Result<PrometheusHandle, Failure> {
             metrics::counter!("raftmq_dropped_log_lines_total").absolute(dropped);
             // Aggregating takes time for each sample, and counting the open files for each
             // connection, so neither may delay requests.
-            let upkeep = upkeep.clone();
+            let (upkeep, process) = (upkeep.clone(), process.clone());
             let sample = move || {
                 upkeep.run_upkeep();
-                record_process_metrics();
+                process.collect();
             };
             let _ = tokio::task::spawn_blocking(sample).await;
         }
     });
     Ok(handle)
-}
-
-/// Samples Prometheus's standard `process_` metrics. `metrics_process::Collector` cannot do that,
-/// because it reports to the recorder of an older version of `metrics`.
-fn record_process_metrics() {
-    let process = metrics_process::collector::collect();
-    if let Some(seconds) = process.cpu_seconds_total {
-        metrics::describe_counter!(
-            "process_cpu_seconds_total",
-            "Total user and system CPU time spent in seconds."
-        );
-        metrics::counter!("process_cpu_seconds_total").absolute(seconds as u64);
-    }
-    let gauges = [
-        ("process_max_fds", process.max_fds, "Maximum number of open file descriptors."),
-        ("process_open_fds", process.open_fds, "Number of open file descriptors."),
-        (
-            "process_resident_memory_bytes",
-            process.resident_memory_bytes,
-            "Resident memory size in bytes.",
-        ),
-        (
-            "process_start_time_seconds",
-            process.start_time_seconds,
-            "Start time of the process since unix epoch in seconds.",
-        ),
-        ("process_threads", process.threads, "Number of OS threads in the process."),
-        (
-            "process_virtual_memory_bytes",
-            process.virtual_memory_bytes,
-            "Virtual memory size in bytes.",
-        ),
-        (
-            "process_virtual_memory_max_bytes",
-            process.virtual_memory_max_bytes,
-            "Maximum amount of virtual memory available in bytes.",
-        ),
-    ];
-    for (name, value, help) in gauges {
-        if let Some(value) = value {
-            metrics::describe_gauge!(name, help);
-            metrics::gauge!(name).set(value as f64);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -232,7 +232,7 @@ pub(crate) struct MessageLimits(Vec<Option<FieldLimits>>);
 
 /// The number of entries of each field, indexed by field number. Only a message type with unusually
 /// high field numbers needs an allocation.
-type EntryCounts = SmallVec<[usize; 36]>;
+type EntryCounts = SmallVec<usize, 36>;
 
 struct FieldLimits {
     /// The dot-separated path of the field, starting at the request.
@@ -258,7 +258,7 @@ pub(crate) fn for_request(request: &str) -> Option<&'static MessageLimits> {
 impl MessageLimits {
     /// Checks an encoded message against the limits without decoding it.
     pub(crate) fn check(&self, mut bytes: &[u8]) -> Result<(), RejectedRequest> {
-        let mut entries = EntryCounts::from_elem(0, self.0.len());
+        let mut entries: EntryCounts = smallvec::from_elem(0, self.0.len());
         while !bytes.is_empty() {
             let key = varint(&mut bytes)?;
             let value = match key & 7 {

@@ -22,7 +22,7 @@ use crate::lookup_table::{Generation, Kind, LookupTable, Shard};
 use crate::{DEDUP_WINDOW_MS, IndexEntry, SharedState, command, decode, keys, table};
 
 /// The name of a row in the message ID index or the key index.
-pub(crate) type Name = SmallVec<[u8; 64]>;
+pub(crate) type Name = SmallVec<u8, 64>;
 
 /// The value of each upper-case hexadecimal digit by its ASCII code, and 0xff for other codes.
 static HEX_VALUES: [u8; 256] = {
@@ -53,7 +53,7 @@ pub(crate) fn message_id_name(topic_id: TopicId, message_id: &[u8]) -> Name {
         name[0] |= 1;
     } else {
         name.truncate(id_start);
-        name.extend_from_slice(message_id);
+        name.extend_from_slice_copy(message_id);
     }
     name
 }
@@ -62,7 +62,7 @@ pub(crate) fn message_id_name(topic_id: TopicId, message_id: &[u8]) -> Name {
 pub(crate) fn key_name(topic_id: TopicId, key_hash: u64) -> Name {
     let mut name = Name::new();
     put_varint(&mut name, topic_id.get().into());
-    name.extend_from_slice(&key_hash.to_be_bytes());
+    name.extend_from_slice_copy(&key_hash.to_be_bytes());
     name
 }
 

@@ -149,7 +149,8 @@ pub(crate) async fn run(args: VerifyArgs) -> Result<(), Failure> {
     };
     let deleted = resources.delete().await;
     if let (Err(_), Err(leftover)) = (&outcome, &deleted) {
-        crate::exit::report(leftover);
+        // The failure of the run decides the exit code.
+        let _code = crate::exit::report(leftover);
     }
     outcome.and(deleted)
 }

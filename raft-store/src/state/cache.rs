@@ -78,7 +78,7 @@ impl Layers {
         }
         let keys = visible.into_iter().flat_map(|layer| layer.range(from, end));
         let changes = keys.filter_map(|(key, _)| Some((key.clone(), self.get(key)?))).collect();
-        Step { end: Key::from_slice(end), changes, is_deleted, epoch: self.epoch }
+        Step { end: Key::from(end), changes, is_deleted, epoch: self.epoch }
     }
 }
 
@@ -186,7 +186,7 @@ impl Cache {
         (from, to): (&[u8], &[u8]),
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) {
-        let mut from = Key::from_slice(from);
+        let mut from = Key::from(from);
         let mut keys_max = FIRST_STEP_KEYS;
         while &from[..] < to {
             let step = self.0.read().step(&from, to, keys_max);
@@ -266,7 +266,7 @@ impl Cache {
 
     /// Returns RocksDB's last key in `from..to` that is outside the cache's deleted ranges.
     fn last_stored_key(&self, db: &KvStore, from: &[u8], to: &[u8]) -> Option<Vec<u8>> {
-        let mut to = Key::from_slice(to);
+        let mut to = Key::from(to);
         while from < &to[..] {
             let (key, _) = db.last(from, &to)?;
             let layers = self.0.read();

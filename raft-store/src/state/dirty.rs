@@ -12,7 +12,7 @@ use super::batch::Operation;
 const ENTRY_OVERHEAD_BYTES: usize = 112;
 
 /// A key. Most keys fit inline, so that a search in the tree follows no further pointer.
-pub(super) type Key = SmallVec<[u8; 32]>;
+pub(super) type Key = SmallVec<u8, 32>;
 
 /// The change to one key, relative to the layers below.
 #[derive(Clone, Debug)]
@@ -94,7 +94,7 @@ impl Layer {
                 Operation::Delete | Operation::DeleteRange => Change::Delete,
             };
             self.bytes += ENTRY_OVERHEAD_BYTES + key.len() + change.bytes();
-            self.keys.insert(Key::from_slice(key), change);
+            self.keys.insert(Key::from(key), change);
             return;
         };
         debug_assert!(
@@ -120,8 +120,8 @@ impl Layer {
         if from >= to {
             return;
         }
-        let mut from = Key::from_slice(from);
-        let mut to = Key::from_slice(to);
+        let mut from = Key::from(from);
+        let mut to = Key::from(to);
         for (key, change) in self.keys.extract_if(from.clone()..to.clone(), |_, _| true) {
             self.bytes -= ENTRY_OVERHEAD_BYTES + key.len() + change.bytes();
         }

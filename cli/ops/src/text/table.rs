@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use comfy_table::{CellAlignment, presets};
+use unicode_width::UnicodeWidthStr;
 
 use super::escape;
 
@@ -114,18 +115,18 @@ impl<'a> Column<'a> {
         let texts =
             [heading.trim_start_matches('>')].into_iter().chain(cells.iter().map(|cell| &**cell));
         let cells: Vec<_> = texts.map(escape).collect();
-        let width = cells.iter().map(|cell| width(cell)).max().unwrap_or(0);
+        let width = cells.iter().map(|cell| cell.width()).max().unwrap_or(0);
         Self { cells, is_numeric: heading.starts_with('>'), width }
     }
 
     fn fits(&self, row: usize) -> bool {
-        width(&self.cells[row]) <= self.width
+        self.cells[row].width() <= self.width
     }
 
     /// Moves the widest cells out of the column. The heading leaves with the last cell.
     fn shrink(&mut self) {
-        let heading = width(&self.cells[0]);
-        let widths = self.cells[1..].iter().map(|cell| width(cell));
+        let heading = self.cells[0].width();
+        let widths = self.cells[1..].iter().map(|cell| cell.width());
         self.width = match widths.filter(|width| (1..self.width).contains(width)).max() {
             Some(widest) if heading < self.width => widest.max(heading),
             _ => 0,
@@ -139,19 +140,14 @@ fn table_width(columns: &[Column<'_>]) -> usize {
     shown.map(|(_, column)| column.width.max(1) + GAP).sum::<usize>().saturating_sub(GAP)
 }
 
-/// Returns an upper bound of the number of terminal columns that `text` occupies.
-fn width(text: &str) -> usize {
-    text.chars().map(|character| if character < '\u{1100}' { 1 } else { 2 }).sum()
-}
-
 /// Appends `text` to `label`, and breaks it into indented lines after spaces and commas.
 fn wrap(label: &str, text: &str) -> String {
     const INDENT: &str = "      ";
     let mut lines = Vec::new();
     let mut line = if label.is_empty() { String::new() } else { format!("{label} ") };
     for word in text.split_inclusive([' ', ',']) {
-        let word_width = width(word.trim_end());
-        if width(&line) + word_width > COLUMNS_MAX && !line.trim().is_empty() {
+        let word_width = word.trim_end().width();
+        if line.width() + word_width > COLUMNS_MAX && !line.trim().is_empty() {
             lines.push(line.trim_end().to_owned());
             line = INDENT[..INDENT.len().min(COLUMNS_MAX.saturating_sub(word_width))].to_owned();
         }
