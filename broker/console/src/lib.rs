@@ -16,15 +16,17 @@
 //!   authorizes each request, and takes the numbers from [`raftmq_admin::statistics`].
 //! - `health` derives the topology and the problems of the overview.
 //! - `openapi` generates the OpenAPI document from the routes.
+//! - `assets` serves the pages, which are static files without a build step
+//!   (`docs/decisions/0020-console.md`).
 //!
-//! The pages are static files in `assets/`, embedded in the binary without a build step (see
-//! `docs/decisions/0020-console.md`). `raftmq-broker` serves metrics and probes on the same port.
+//! `raftmq-broker` serves metrics and probes on the same port.
 //!
 //! Sessions are kept in the memory of each node, and are lost on restart. Handlers
 //! run on the Tokio runtime, and move state scans and JSON encoding to the blocking thread pool.
 
 mod access;
 mod api;
+mod assets;
 mod error;
 mod handlers;
 mod health;
@@ -47,71 +49,6 @@ pub use self::api::fuzz;
 pub use self::routes::HttpRoute;
 use raftmq_core::service::Service;
 
-const HTML: &str = "text/html; charset=utf-8";
-const CSS: &str = "text/css; charset=utf-8";
-const SVG: &str = "image/svg+xml";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-
-/// Embeds a file of `assets/` as a row of [`FILES`].
-macro_rules! asset {
-    ($kind:expr, $name:literal) => {
-        (concat!("/console/", $name), $kind, include_str!(concat!("../assets/", $name)))
-    };
-}
-
-/// The runbook to which each problem links, as a row like those of [`FILES`].
-const RUNBOOK: (&str, &str, &str) = (
-    "/console/problems.md",
-    "text/plain; charset=utf-8",
-    include_str!("../../../docs/runbooks/problems.md"),
-);
-
-/// The static files, as (path, content type, content).
-const FILES: &[(&str, &str, &str)] = &[
-    ("/", HTML, include_str!("../assets/index.html")),
-    asset!(SVG, "logo.svg"),
-    asset!(CSS, "style.css"),
-    asset!(CSS, "pages.css"),
-    asset!(CSS, "messages.css"),
-    asset!(SCRIPT, "api.js"),
-    asset!(SCRIPT, "chart.js"),
-    asset!(SCRIPT, "clients.js"),
-    asset!(SCRIPT, "command.js"),
-    asset!(SCRIPT, "dead-letters.js"),
-    asset!(SCRIPT, "dialog.js"),
-    asset!(SCRIPT, "dom.js"),
-    asset!(SCRIPT, "format.js"),
-    asset!(SCRIPT, "groups.js"),
-    asset!(SCRIPT, "health.js"),
-    asset!(SCRIPT, "i18n.js"),
-    asset!(SCRIPT, "icons.js"),
-    asset!(SCRIPT, "impact.js"),
-    asset!(SCRIPT, "main.js"),
-    asset!(SCRIPT, "message-detail.js"),
-    asset!(SCRIPT, "message-table.js"),
-    asset!(SCRIPT, "message-body.js"),
-    asset!(SCRIPT, "message-history.js"),
-    asset!(SCRIPT, "messages.js"),
-    asset!(SCRIPT, "moves.js"),
-    asset!(SCRIPT, "storage.js"),
-    asset!(SCRIPT, "queues.js"),
-    asset!(SCRIPT, "name-servers.js"),
-    asset!(SCRIPT, "nodes.js"),
-    asset!(SCRIPT, "overview.js"),
-    asset!(SCRIPT, "pending.js"),
-    asset!(SCRIPT, "reference.js"),
-    asset!(SCRIPT, "send-message.js"),
-    asset!(SCRIPT, "settings.js"),
-    asset!(SCRIPT, "sign-in.js"),
-    asset!(SCRIPT, "table.js"),
-    asset!(SCRIPT, "topics.js"),
-    asset!(SCRIPT, "ui.js"),
-    asset!(SCRIPT, "users.js"),
-    asset!(SCRIPT, "zh.js"),
-    asset!(SCRIPT, "zh-cluster.js"),
-    asset!(SCRIPT, "zh-messages.js"),
-];
-
 /// The content security policy. It forbids third-party resources, inline scripts and framing.
 const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
@@ -132,9 +69,7 @@ impl Console {
     /// Returns the table of the console's routes: the API and the pages.
     pub fn routes() -> Vec<HttpRoute<Self>> {
         let mut routes = api::routes();
-        routes.extend(FILES.iter().chain([&RUNBOOK]).map(|&(path, kind, content)| {
-            HttpRoute::new("GET", path, ([(header::CONTENT_TYPE, kind)], content))
-        }));
+        routes.extend(assets::routes());
         routes
     }
 
@@ -189,43 +124,4 @@ async fn add_security_headers(mut response: Response) -> Response {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_text_of_the_pages_has_a_translation() {
-        let chinese = FILES.iter().filter(|(path, ..)| path.starts_with("/console/zh"));
-        let chinese: String = chinese.map(|&(_, _, content)| content).collect();
-        let mut count = 0;
-        for (path, _, script) in FILES {
-            for (at, begin) in script.match_indices("t('") {
-                // Skip other function names that end in `t`.
-                if script[..at].ends_with(|before: char| before.is_alphanumeric()) {
-                    continue;
-                }
-                let text = script[at + begin.len()..].split('\'').next().unwrap();
-                assert!(chinese.contains(&format!("'{text}': '")), "{path}: {text}");
-                count += 1;
-            }
-        }
-        assert!(count > 200, "only {count} texts");
-    }
-
-    #[test]
-    fn static_files_total_less_than_320_kib() {
-        let bytes: usize = FILES.iter().map(|(_, _, content)| content.len()).sum();
-        assert!(bytes < 320 << 10, "{bytes} bytes, uncompressed");
-    }
-
-    #[test]
-    fn index_page_preloads_all_scripts() {
-        let (_, _, index) = FILES[0];
-        for &(path, kind, _) in FILES {
-            let is_preloaded = index.contains(&format!("href=\"{}\"", &path[1..]));
-            assert!(kind != SCRIPT || is_preloaded || path == "/console/main.js", "{path}");
-        }
-    }
 }

@@ -13,7 +13,7 @@ use raftmq_core::request::operation;
 /// of these, so that tests can enumerate everything that the port serves.
 pub struct HttpRoute<S> {
     verb: &'static str,
-    path: &'static str,
+    path: String,
     handler: MethodRouter<S>,
 }
 
@@ -22,13 +22,10 @@ impl<S: Clone + Send + Sync + 'static> HttpRoute<S> {
     ///
     /// # Panics
     /// Panics if `verb` is not a standard HTTP method.
-    pub fn new<T: 'static>(
-        verb: &'static str,
-        path: &'static str,
-        handler: impl Handler<T, S>,
-    ) -> Self {
+    pub fn new<T: 'static>(verb: &'static str, path: &str, handler: impl Handler<T, S>) -> Self {
         let filter = verb.parse::<Method>().ok().and_then(|verb| verb.try_into().ok());
-        Self { verb, path, handler: on(filter.expect("the HTTP method is valid"), handler) }
+        let handler = on(filter.expect("the HTTP method is valid"), handler);
+        Self { verb, path: path.to_owned(), handler }
     }
 
     /// Returns the HTTP method and the path, such as `GET /v1/topics/{name}`.
@@ -38,7 +35,7 @@ impl<S: Clone + Send + Sync + 'static> HttpRoute<S> {
 
     /// Builds the router that serves the routes of `table`.
     pub fn router(table: impl IntoIterator<Item = Self>) -> Router<S> {
-        let add = |router: Router<S>, route: Self| router.route(route.path, route.handler);
+        let add = |router: Router<S>, route: Self| router.route(&route.path, route.handler);
         table.into_iter().fold(Router::new(), add)
     }
 }
