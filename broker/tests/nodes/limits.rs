@@ -1,19 +1,26 @@
 //! Tests of the limits on request size, memory and connections. Exceeding a limit must not affect
 //! other clients.
 
+use std::io;
+use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmq_broker::Config;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
 use raftmq_proto::remoting::{Frame, codes, read_frame};
 use raftmq_proto::v2::Code;
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::pull_message_response::Content;
 use raftmq_proto::{raftmq as wire, v2};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tonic::transport::Endpoint;
+use tonic::Streaming;
+use tonic::transport::{Channel, Endpoint};
 
 use crate::cluster;
 use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource};
@@ -136,14 +143,17 @@ async fn sends_waiting_for_a_leader_are_bounded_by_a_memory_budget() {
     tokio::time::timeout(TEST_TIMEOUT, admitted).await.expect("the memory was not released");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_does_not_read_responses_is_throttled_alone() {
-    let cluster = Cluster::start(3).await;
+/// Creates the topic `t` with messages of 1, 4 and 3 MiB, and the consumer group `g`.
+async fn store_large_messages(cluster: &Cluster, settings: wire::GroupSettings) {
     let leader = cluster.leader().await;
     let mut admin = cluster.admin(leader).await;
     let topic = wire::CreateTopicRequest { name: "t".into(), queue_count: 1, ..Default::default() };
     admin.create_topic(topic).await.unwrap();
-    let group = wire::CreateGroupRequest { name: "g".into(), ..Default::default() };
+    let group = wire::CreateGroupRequest {
+        name: "g".into(),
+        settings: Some(settings),
+        ..Default::default()
+    };
     admin.create_group(group).await.unwrap();
     let mut client = cluster.client(leader).await;
     for mib in [1, 4, 3] {
@@ -151,32 +161,38 @@ async fn a_client_that_does_not_read_responses_is_throttled_alone() {
         let message = v2::Message { body, ..message("t", &format!("id-{mib}"), "") };
         assert_eq!(code(&cluster::send(&mut client, vec![message]).await.status), Code::Ok);
     }
-    let pull_request = |client_id: &'static str, offset, seconds| {
-        let message = v2::PullMessageRequest {
-            group: Some(resource("g")),
-            message_queue: Some(v2::MessageQueue {
-                topic: Some(resource("t")),
-                ..Default::default()
-            }),
-            offset,
-            batch_size: 32,
-            long_polling_timeout: Some(prost_types::Duration { seconds, nanos: 0 }),
-            ..Default::default()
-        };
-        let mut request = request(message, TEST_TIMEOUT);
-        request.metadata_mut().insert("x-mq-client-id", client_id.parse().unwrap());
-        request
+}
+
+/// Pulls from the topic of [`store_large_messages`], but reads only the status of the response.
+async fn pull_status(
+    mut client: MessagingServiceClient<Channel>,
+    client_id: &'static str,
+    offset: i64,
+) -> (Code, Streaming<v2::PullMessageResponse>) {
+    let message = v2::PullMessageRequest {
+        group: Some(resource("g")),
+        message_queue: Some(v2::MessageQueue { topic: Some(resource("t")), ..Default::default() }),
+        offset,
+        batch_size: 32,
+        long_polling_timeout: Some(prost_types::Duration::default()),
+        ..Default::default()
     };
-    // Pulls a response of 5 MiB, but reads only its status.
-    let pull = async |node: usize, client_id: &'static str| {
-        let request = pull_request(client_id, 0, 0);
-        let response = cluster.client(node).await.pull_message(request).await;
-        let mut parts = response.unwrap().into_inner();
-        match parts.message().await.unwrap().unwrap().content.unwrap() {
-            Content::Status(status) => (status.code(), parts),
-            other => panic!("the response starts with {other:?} instead of a status"),
-        }
-    };
+    let mut request = request(message, TEST_TIMEOUT);
+    request.metadata_mut().insert("x-mq-client-id", client_id.parse().unwrap());
+    let mut parts = client.pull_message(request).await.unwrap().into_inner();
+    match parts.message().await.unwrap().unwrap().content.unwrap() {
+        Content::Status(status) => (status.code(), parts),
+        other => panic!("the response starts with {other:?} instead of a status"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_does_not_read_responses_is_throttled_alone() {
+    let cluster = Cluster::start(3).await;
+    store_large_messages(&cluster, wire::GroupSettings::default()).await;
+    let leader = cluster.leader().await;
+    // Each response has 5 MiB.
+    let pull = async |node, client_id| pull_status(cluster.client(node).await, client_id, 0).await;
     for node in [leader, (leader + 1) % 3] {
         let mut unread = Vec::new();
         for _ in 0..20 {
@@ -190,34 +206,78 @@ async fn a_client_that_does_not_read_responses_is_throttled_alone() {
         let admitted = async { while pull(node, "lazy").await.0 != Code::Ok {} };
         tokio::time::timeout(TEST_TIMEOUT, admitted).await.expect("the memory was not released");
     }
+}
 
-    // With many concurrent pulls, responses that exceed a follower's memory budget must not clog
-    // its connections to the leader.
-    let follower = (leader + 1) % 3;
-    let lazy = cluster.client(follower).await;
-    let mut eager = cluster.client(follower).await;
-    let _unread = cluster::wait_for_ok("the buffered responses reach 32 MiB", async || {
-        let pulls = (0..60).map(|_| {
-            let mut lazy = lazy.clone();
-            let pull = pull_request("lazy", 2, 20);
-            async move { lazy.pull_message(pull).await }
-        });
-        let unread: JoinSet<_> = pulls.collect();
-        let full = async {
-            for node in [follower, leader] {
-                while memory_bytes(&cluster, node, "responses").await < 32 << 20 {}
+/// Moves the peer port of a node behind a relay, which passes its responses only while `is_open` is true.
+fn gate_peer_responses(config: &mut Config, is_open: watch::Receiver<bool>) {
+    let listener = std::net::TcpListener::bind(&config.peer_listen).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let target = SocketAddr::new(listener.local_addr().unwrap().ip(), 28085);
+    config.peer_listen = target.to_string();
+    let listener = TcpListener::from_std(listener).unwrap();
+    let relay = async move |mut peer: TcpStream, mut is_open: watch::Receiver<bool>| {
+        let mut node = TcpStream::connect(target).await?;
+        peer.set_nodelay(true).and(node.set_nodelay(true))?;
+        let ((mut from_peer, mut to_peer), (mut from_node, mut to_node)) =
+            (peer.split(), node.split());
+        let responses = async {
+            let mut buffer = vec![0; 64 << 10];
+            while let length @ 1.. = from_node.read(&mut buffer).await? {
+                is_open.wait_for(|is_open| *is_open).await.map(drop).map_err(io::Error::other)?;
+                to_peer.write_all(&buffer[..length]).await?;
             }
+            Ok(())
         };
-        if tokio::time::timeout(TEST_TIMEOUT / 4, full).await.is_ok() {
-            return Ok(unread);
+        tokio::select! {
+            ended = tokio::io::copy(&mut from_peer, &mut to_node) => ended.map(drop),
+            ended = responses => ended,
         }
-        // If the pulls arrive slowly, the follower rejects most of them before they reach the leader.
-        drop(unread);
-        let is_released = async || memory_bytes(&cluster, follower, "responses").await < 1 << 20;
-        cluster::wait_for("the memory is released", is_released).await;
-        Err("too few pulls reached the leader")
+    };
+    tokio::spawn(async move {
+        while let Ok((peer, _)) = listener.accept().await {
+            tokio::spawn(relay(peer, is_open.clone()));
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn responses_that_exceed_the_budget_of_a_follower_do_not_block_its_other_requests() {
+    let (leader, follower) = (0, 1);
+    let (gate, is_open) = watch::channel(true);
+    let cluster = Cluster::start_with(3, |config| {
+        if config.node_id == 1 {
+            gate_peer_responses(config, is_open.clone());
+        }
     })
     .await;
+    cluster.make_leader(leader).await;
+    // A follower forwards every pull of a consumer group with a rate limit.
+    let settings = wire::GroupSettings { receive_rate_max: Some(100_000), ..Default::default() };
+    store_large_messages(&cluster, settings).await;
+    cluster.wait_for_convergence().await;
+    let wait_for_responses = async |node, mib: Range<usize>| {
+        let description = format!("node {node} holds {mib:?} MiB of responses");
+        let held_mib = async || memory_bytes(&cluster, node, "responses").await >> 20;
+        cluster::wait_for(&description, async || mib.contains(&held_mib().await)).await;
+    };
+
+    // Ten responses of 3 MiB leave room for one more in the client's budget of 32 MiB.
+    let mut unread = Vec::new();
+    for _ in 0..10 {
+        unread.push(pull_status(cluster.client(follower).await, "lazy", 2).await);
+    }
+    wait_for_responses(follower, 30..32).await;
+    wait_for_responses(leader, 0..1).await;
+    // The follower admits ten further pulls before it sees the first of their responses.
+    gate.send_replace(false);
+    let lazy = cluster.client(follower).await;
+    let _blocked: JoinSet<_> = (0..10).map(|_| pull_status(lazy.clone(), "lazy", 2)).collect();
+    wait_for_responses(leader, 30..32).await;
+    gate.send_replace(true);
+    wait_for_responses(follower, 32..36).await;
+    wait_for_responses(leader, 27..30).await;
+
+    let mut eager = cluster.client(follower).await;
     for number in 0..100 {
         let sent = cluster::send(&mut eager, vec![message("t", &format!("small-{number}"), "x")]);
         let sent = tokio::time::timeout(TEST_TIMEOUT / 2, sent).await;
