@@ -1,10 +1,6 @@
-//! Sums the lag of a consumer group over its queues, and diagnoses its cause.
+//! Sums the lag of a consumer group over its queues.
 
-mod diagnosis;
-
-pub use self::diagnosis::{Samples, is_at_rate_limit};
-use crate::raftmq::{ConsumerLag, GroupSummary, QueueProgress};
-use crate::text;
+use crate::raftmq::{ConsumerLag, QueueProgress};
 
 impl From<&QueueProgress> for ConsumerLag {
     fn from(queue: &QueueProgress) -> Self {
@@ -28,32 +24,5 @@ impl ConsumerLag {
             total.queueing_ms = total.queueing_ms.max(queue.queueing_ms);
         }
         total
-    }
-
-    /// Returns one line that describes the unconsumed messages.
-    pub fn summary(&self) -> String {
-        if self.lag_count == 0 {
-            return "no backlog".to_owned();
-        }
-        let Self {
-            ready_count, inflight_count, redelivered_count, retry_count, held_count, ..
-        } = self;
-        // The age of a retry that was sent back is unknown until it is due.
-        let age = match self.lag_ms {
-            0 => String::new(),
-            lag_ms => format!("; the oldest is {} old", text::duration_ms(lag_ms)),
-        };
-        format!(
-            "{} behind: {ready_count} ready, {inflight_count} in flight ({redelivered_count} \
-             redelivered), {retry_count} waiting for a retry, {held_count} deferred{age}",
-            text::plural(self.lag_count, "message")
-        )
-    }
-}
-
-impl GroupSummary {
-    /// Returns whether most of the group's lag waits for a retry.
-    pub fn is_failing(&self) -> bool {
-        self.retry_count * 2 > self.lag_count
     }
 }

@@ -10,7 +10,6 @@
 //! - [`json`]: the JSON form of responses, for the HTTP API and the command line.
 //! - [`route`]: the topic routes that gRPC clients receive.
 //! - [`listener`]: the addresses that the clients of a named listener receive.
-//! - [`problem`]: the severity and the remedy of each kind of problem.
 //! - [`names`] and [`limits`]: the validation of names and field sizes.
 //! - [`signature`] and [`checksum`]: request signatures, and checksums of Raft messages.
 //!
@@ -18,7 +17,7 @@
 //! `apache.rocketmq.v2`.
 //!
 //! The crate opens no connections or files, spawns no tasks, and contains no consensus, storage or
-//! broker logic.
+//! broker logic. The texts that explain a status to an operator are in `raftmq-diagnostics`.
 
 mod catalog;
 pub mod checksum;
@@ -28,14 +27,13 @@ pub mod destination;
 pub mod framed;
 pub mod ids;
 pub mod json;
-pub mod lag;
+mod lag;
 pub mod limits;
 pub mod listener;
-pub mod metric_help;
 pub mod missing_topics;
 pub mod names;
 mod permission;
-pub mod problem;
+mod problem;
 pub mod remoting;
 mod roles;
 pub mod route;
@@ -43,8 +41,6 @@ pub mod rpc;
 mod settings;
 pub mod signature;
 mod status;
-mod storage;
-pub mod text;
 pub mod time;
 
 use tonic::metadata::MetadataMap;

@@ -1,6 +1,6 @@
 //! The quorum and the leader of a broker group, according to the statuses of its nodes.
 
-use crate::raftmq::{ClusterStatusResponse, NodeStatusResponse, ProblemKind};
+use crate::raftmq::{ClusterStatusResponse, NodeStatusResponse};
 
 impl ClusterStatusResponse {
     /// Returns the self-reported status of each reachable node.
@@ -31,34 +31,5 @@ impl ClusterStatusResponse {
             return None;
         }
         self.statuses().find(|status| self.is_led_by(status))
-    }
-
-    /// Returns a sentence that explains why the broker group has no leader.
-    pub fn no_leader_text(&self) -> String {
-        let name = &self.broker_group;
-        if !self.has_formed()
-            && let Some(own) = self.statuses().next()
-        {
-            let reason =
-                own.problem_summary(ProblemKind::NodeNotMember).unwrap_or("it is starting");
-            return format!("node {} has not joined broker group {name}: {reason}", own.node_id);
-        }
-        let missing = self.members.iter().filter(|member| member.status.is_none());
-        let missing: Vec<_> = missing.map(|member| member.node_id.to_string()).collect();
-        let nodes = match &*missing {
-            [] => {
-                return format!(
-                    "broker group {name} has no leader, although all its nodes are reachable"
-                );
-            }
-            [one] => format!("node {one} is unreachable"),
-            all => format!("nodes {} are unreachable", all.join(", ")),
-        };
-        let reason = if self.has_quorum() {
-            "the others have not elected one yet, which takes two seconds".to_owned()
-        } else {
-            format!("a majority of {} voters is needed", self.voter_count)
-        };
-        format!("broker group {name} has no leader: {nodes}, and {reason}")
     }
 }

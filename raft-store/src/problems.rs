@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use raftmq_diagnostics::problem::{self, SUBJECTS_MAX};
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
-use raftmq_proto::problem::SUBJECTS_MAX;
 use raftmq_proto::raftmq::{Problem, ProblemKind};
 
 /// The current problems of a node. One component owns each kind, and replaces its problems after
@@ -35,7 +35,7 @@ impl Problems {
 
     /// Records the result of a check of `subject`: a problem if there is a `summary`, or else none.
     pub fn update_for(&self, kind: ProblemKind, subject: &str, summary: Option<String>) {
-        self.replace(kind, summary.map(|summary| Problem::new(kind, subject, summary)));
+        self.replace(kind, summary.map(|summary| problem::new(kind, subject, summary)));
     }
 
     /// Like [`Self::update_for`], with this node as the subject.
@@ -62,7 +62,8 @@ impl Problems {
     pub(crate) fn current(&self) -> Vec<Problem> {
         let by_kind = self.by_kind.lock();
         let all = by_kind.values().flatten();
-        let lasting = all.filter(|(problem, since)| since.elapsed() >= problem.kind().delay());
+        let lasting =
+            all.filter(|(problem, since)| since.elapsed() >= problem::delay(problem.kind()));
         lasting.map(|(problem, _)| problem.clone()).collect()
     }
 
@@ -82,9 +83,9 @@ mod tests {
         let problems = Problems::new("a-1".to_owned());
         problems.set(kind, "first".to_owned());
         assert_eq!(problems.current(), []);
-        problems.by_kind.lock().get_mut(&kind).unwrap()[0].1 -= kind.delay();
+        problems.by_kind.lock().get_mut(&kind).unwrap()[0].1 -= problem::delay(kind);
         problems.set(kind, "second".to_owned());
-        assert_eq!(problems.current(), [Problem::new(kind, "a-1", "second")]);
+        assert_eq!(problems.current(), [problem::new(kind, "a-1", "second")]);
         problems.clear(kind);
         problems.set(kind, "third".to_owned());
         assert_eq!(problems.current(), []);
@@ -94,7 +95,7 @@ mod tests {
     fn number_of_subjects_is_limited() {
         let kind = ProblemKind::TopicFull;
         let problems = Problems::new("a-1".to_owned());
-        problems.replace(kind, (0..1000).map(|topic| Problem::new(kind, topic.to_string(), "")));
+        problems.replace(kind, (0..1000).map(|topic| problem::new(kind, topic.to_string(), "")));
         assert_eq!(problems.current().len(), SUBJECTS_MAX);
     }
 }

@@ -2,7 +2,8 @@
 
 use futures::future::BoxFuture;
 use raftmq_core::node::Node;
-use raftmq_proto::raftmq::{BrokerGroup, CatalogState, Problem, ProblemKind};
+use raftmq_diagnostics::problem;
+use raftmq_proto::raftmq::{BrokerGroup, CatalogState, ProblemKind};
 use raftmq_raft_store::timer::{sleep_aligned, until_aligned};
 use tokio_util::sync::CancellationToken;
 
@@ -74,7 +75,7 @@ fn report_outages(node: &Node, listed: &[BrokerGroup]) {
     down.retain(|member| is_informed && !is_listed(member.broker_group_id));
     let problems = down
         .iter()
-        .map(|member| Problem::broker_group_down(&member.name, "no name server lists a leader"));
+        .map(|member| problem::broker_group_down(&member.name, "no name server lists a leader"));
     node.raft.problems.replace(ProblemKind::BrokerGroupDown, problems);
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmq_proto::lag::Samples;
+use raftmq_diagnostics::lag::Samples;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_transport::ConnectionInfo;
 use tonic::{Request, Response, Status};

@@ -134,6 +134,8 @@ fn summarize_node(
 
 #[cfg(test)]
 mod tests {
+    use raftmq_diagnostics::problem;
+
     use super::*;
 
     fn overview(problems: Vec<wire::Problem>) -> wire::Overview {
@@ -154,7 +156,7 @@ mod tests {
             (ProblemKind::NodeUnreachable, State::Degraded),
             (ProblemKind::NoLeader, State::Down),
         ] {
-            let problems = vec![wire::Problem::new(kind, "a", "")];
+            let problems = vec![problem::new(kind, "a", "")];
             let overview = overview(problems.clone());
             assert_eq!(overview.broker_groups[0].state(), state);
             assert_eq!(overview.problems, problems);
@@ -164,7 +166,7 @@ mod tests {
     #[test]
     fn restricted_overview_reports_outages_but_no_text_of_a_node() {
         let kinds = [ProblemKind::NoLeader, ProblemKind::TopicQuarantined];
-        let problems = kinds.map(|kind| wire::Problem::new(kind, "a", "topic payroll"));
+        let problems = kinds.map(|kind| problem::new(kind, "a", "topic payroll"));
         let restricted = without_cluster_details(overview(problems.into()));
         assert_eq!(restricted.problems.len(), 1);
         assert!(!format!("{restricted:?}").contains("payroll"));

@@ -5,7 +5,7 @@
 //!
 //! - `report` and `symptoms` have the entry points.
 //! - `probes` adds what only a client's machine can see to the problems that the servers report.
-//! - `not_writable`, `slow` and [`raftmq_proto::lag`] each report the most likely cause of one symptom.
+//! - `not_writable`, `slow` and [`raftmq_diagnostics::lag`] each report the most likely cause of one symptom.
 //!   Their checks run in order of priority, and the first match wins.
 //! - `liveness` detects broker groups that are entirely down.
 
@@ -20,7 +20,7 @@ mod symptoms;
 
 use std::time::Duration;
 
-use raftmq_proto::lag::is_at_rate_limit;
+use raftmq_diagnostics::lag::is_at_rate_limit;
 use raftmq_proto::names;
 use serde::Serialize;
 

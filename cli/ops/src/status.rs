@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, ConnectError};
-use raftmq_proto::problem::down_remedy;
+use raftmq_diagnostics::problem::{self, down_remedy};
 use raftmq_proto::raftmq::{
     BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, ListBrokerGroupsRequest,
     MissingBrokerGroup, Problem,
@@ -150,7 +150,7 @@ pub fn check_available(
     missing: &[MissingBrokerGroup],
 ) -> Result<(), Failure> {
     let leaderless = broker_groups.iter().filter(|status| status.leader().is_none());
-    let leaderless: Vec<_> = leaderless.map(ClusterStatusResponse::no_leader_text).collect();
+    let leaderless: Vec<_> = leaderless.map(problem::no_leader_text).collect();
     let name = if let [only] = missing { &only.name } else { "NAME" };
     let complete =
         Failure::check_complete(missing).map_err(|failure| failure.hint(down_remedy(name)));

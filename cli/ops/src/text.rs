@@ -9,7 +9,7 @@ use bytesize::ByteSize;
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
 
-pub use raftmq_proto::text::{counted, duration, duration_ms, plural};
+pub use raftmq_diagnostics::text::{counted, duration, duration_ms, plural};
 
 pub use self::escaping::{escape, escape_each_line, lines};
 pub use self::table::{COLUMNS_MAX, Table, keep_rows_whole};

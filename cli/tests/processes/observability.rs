@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use raftmq_proto::metric_help;
+use raftmq_diagnostics::metric_help;
 
 use crate::cluster::{Cluster, Node, NodeExt, eventually};
 
@@ -256,7 +256,17 @@ fn reference_page_describes_every_metric() {
 /// Returns the path and the code, without unit tests, of every source file of the `raftmq` binary.
 fn sources() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let crates = ["broker", "cli", "client", "env", "namesrv", "proto", "raft-store", "transport"];
+    let crates = [
+        "broker",
+        "cli",
+        "client",
+        "diagnostics",
+        "env",
+        "namesrv",
+        "proto",
+        "raft-store",
+        "transport",
+    ];
     let mut pending = Vec::from(crates.map(|name| root.join(name)));
     let mut sources = Vec::new();
     while let Some(path) = pending.pop() {
@@ -277,7 +287,7 @@ fn every_metric_in_the_source_code_has_help() {
     let mut used = BTreeSet::new();
     for (path, code) in sources() {
         // The CLI reads histograms by the names of their series.
-        if path == "proto/src/metric_help.rs" || path.starts_with("cli/src/bench") {
+        if path == "diagnostics/src/metric_help.rs" || path.starts_with("cli/src/bench") {
             continue;
         }
         let is_name = |text: &&str| {

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
+use raftmq_diagnostics::problem;
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
@@ -270,7 +271,7 @@ fn rejection_problem(member: &Member, response: &wire::JoinResponse) -> Option<w
         return None;
     }
     let name = member.problems.node_name();
-    let problem = wire::Problem::new(ProblemKind::NodeNotMember, name, &response.rejection);
+    let problem = problem::new(ProblemKind::NodeNotMember, name, &response.rejection);
     if response.reason() != Reason::NotAMember {
         return Some(problem);
     }

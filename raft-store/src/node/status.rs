@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use openraft::ServerState;
-use raftmq_proto::problem;
+use raftmq_diagnostics::problem;
 use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{self as wire, Problem, ProblemKind};
 
@@ -97,7 +97,7 @@ impl Member {
             self.failed_installation().map(|summary| (ProblemKind::SnapshotFailed, summary)),
             self.segments.failure_summary(),
         ];
-        let own = |(kind, summary)| Problem::new(kind, self.problems.node_name(), summary);
+        let own = |(kind, summary)| problem::new(kind, self.problems.node_name(), summary);
         problem::normalize(
             found.into_iter().flatten().map(own).chain(self.problems.current()).collect(),
         )

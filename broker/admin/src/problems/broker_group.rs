@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use raftmq_diagnostics::problem::{self, normalize};
 use raftmq_proto::names::shell_quote;
-use raftmq_proto::problem::normalize;
 use raftmq_proto::raftmq::{
     AbsentNode, ClusterStatusResponse, MemberStatus, NodeStatusResponse, Problem, ProblemKind,
 };
@@ -27,9 +27,9 @@ pub(crate) fn of_broker_group(
         let kind = ProblemKind::NodeNotMember;
         // The problem that a node reports itself comes first, because it has the precise remedy.
         let subjects = status.members.iter().map(|member| member.broker_name.as_str());
-        problems.extend(subjects.map(|name| Problem::new(kind, name, "")));
+        problems.extend(subjects.map(|name| problem::new(kind, name, "")));
         for unjoined in problems.iter_mut().filter(|problem| problem.kind() == kind) {
-            unjoined.summary = status.no_leader_text();
+            unjoined.summary = problem::no_leader_text(status);
         }
         return normalize(problems);
     }
@@ -56,8 +56,9 @@ pub(crate) fn of_broker_group(
 
 /// Reports a lost quorum at once, and an election only when it has taken longer than usual.
 fn check_leader(status: &ClusterStatusResponse) -> Option<Problem> {
-    let problem =
-        || Problem::new(ProblemKind::NoLeader, &status.broker_group, status.no_leader_text());
+    let problem = || {
+        problem::new(ProblemKind::NoLeader, &status.broker_group, problem::no_leader_text(status))
+    };
     if !status.has_quorum() {
         return Some(problem().with_remedy(
             "start the unreachable nodes, or repair the network between the nodes; if a majority is \
@@ -72,7 +73,7 @@ fn unreachable_node(status: &ClusterStatusResponse, member: &MemberStatus) -> Pr
     let MemberStatus { node_id, broker_name, peer_address, unreachable, .. } = member;
     let summary =
         format!("{broker_name} is unreachable from its peers at {peer_address}: {unreachable}");
-    let problem = Problem::new(ProblemKind::NodeUnreachable, broker_name, summary);
+    let problem = problem::new(ProblemKind::NodeUnreachable, broker_name, summary);
     // Without a quorum, a node can neither rejoin with an empty disk nor be replaced.
     if !status.has_quorum() {
         return problem;
@@ -95,14 +96,14 @@ fn check_readiness(
     if is_cut_off && !own.has_leader_contact {
         let summary =
             format!("{name} is running, but its leader cannot reach it at {}", member.peer_address);
-        let problem = Problem::new(ProblemKind::NodeUnreachable, name, summary);
+        let problem = problem::new(ProblemKind::NodeUnreachable, name, summary);
         return Some(problem.with_remedy("repair the network between the node and its leader"));
     }
     // A learner is expected to lag, but an operator wants to know for how long a large fetch runs.
     if own.not_ready.is_empty() || !own.is_voter() && own.fetch_total_bytes == 0 {
         return None;
     }
-    Some(Problem::new(ProblemKind::NodeNotReady, name, &own.not_ready))
+    Some(problem::new(ProblemKind::NodeNotReady, name, &own.not_ready))
 }
 
 /// Reports a broker group that has a quorum only together with a slow disk.
@@ -116,7 +117,7 @@ fn check_disks(status: &ClusterStatusResponse) -> Option<Problem> {
     let name = &status.broker_group;
     let summary =
         format!("the sends of broker group {name} wait for a slow disk, because no quorum is fast");
-    Some(Problem::new(ProblemKind::WritesStalled, name, summary))
+    Some(problem::new(ProblemKind::WritesStalled, name, summary))
 }
 
 /// Reports a configured node that waits to be added, or without which the broker group tolerates no failure.
@@ -134,7 +135,7 @@ fn check_absent_node(status: &ClusterStatusResponse, node: &AbsentNode) -> Optio
     let voters = if *voter_count == 1 { "voter" } else { "voters" };
     let summary =
         format!("broker group {name} has {voter_count} {voters}, and node {node_id} {state}");
-    let problem = Problem::new(ProblemKind::NodeNotMember, format!("{name}-{node_id}"), summary);
+    let problem = problem::new(ProblemKind::NodeNotMember, format!("{name}-{node_id}"), summary);
     Some(problem.with_remedy(format!(
         "{remedy}; if it was removed, it joins only after `raftmq cluster readmit-node {node_id} \
          --broker-group {}`",
@@ -155,7 +156,7 @@ fn check_zone_majority(status: &ClusterStatusResponse) -> Option<Problem> {
         "zone {zone} has {count} of the {voter_count} voters of {name}, so its failure stops the broker \
          group and can lose messages"
     );
-    Some(Problem::new(ProblemKind::ZonesUnbalanced, name, summary))
+    Some(problem::new(ProblemKind::ZonesUnbalanced, name, summary))
 }
 
 /// Reports a preferred zone that has no node. An unreachable node may be in any zone.
@@ -168,5 +169,5 @@ fn check_leader_zone(status: &ClusterStatusResponse) -> Option<Problem> {
         return None;
     }
     let summary = format!("leader_zone of {name} is {zone}, but none of its nodes is in that zone");
-    Some(Problem::new(ProblemKind::ZonesUnbalanced, name, summary))
+    Some(problem::new(ProblemKind::ZonesUnbalanced, name, summary))
 }

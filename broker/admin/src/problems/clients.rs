@@ -6,6 +6,7 @@ use std::time::Duration;
 use raftmq_core::config::duration_text;
 use raftmq_core::node::Node;
 use raftmq_core::remote::visibility::Visibility;
+use raftmq_diagnostics::problem;
 use raftmq_env::time::Instant;
 use raftmq_proto::ClientKey;
 use raftmq_proto::ids::TopicId;
@@ -97,7 +98,7 @@ fn check_order(node: &Node, group: &str) -> Option<Problem> {
             "consumer group {group} is concurrent, so it may process the FIFO topic {} out of order",
             topic.name
         );
-        let problem = Problem::new(ProblemKind::UnorderedConsumer, group, summary);
+        let problem = problem::new(ProblemKind::UnorderedConsumer, group, summary);
         if is_pulled {
             return Some(problem);
         }
@@ -125,7 +126,7 @@ fn old_transactions(node: &Node) -> Vec<Problem> {
         let age = duration_text(Duration::from_mins(oldest_ms.div_ceil(60_000)));
         let summary =
             format!("a transaction of topic {topic} has been pending for {age} (overdue: {count})");
-        Some(Problem::new(ProblemKind::TransactionPending, topic, summary))
+        Some(problem::new(ProblemKind::TransactionPending, topic, summary))
     });
     problems.collect()
 }
@@ -138,7 +139,7 @@ fn shared_id_problem(SharedClientId { group, client_id, addresses }: &SharedClie
         ClientKey::id_of(client_id),
         addresses.join(", ")
     );
-    Problem::new(ProblemKind::SharedClientId, group, summary)
+    problem::new(ProblemKind::SharedClientId, group, summary)
 }
 
 /// Reports a move whose last attempt has failed.
@@ -148,7 +149,7 @@ pub(super) fn check_move(unfinished: &wire::TopicMove) -> Option<Problem> {
         return None;
     }
     let summary = format!("the move of topic {topic} from {source} to {target} fails: {error}");
-    let problem = Problem::new(ProblemKind::MoveFailed, topic, summary);
+    let problem = problem::new(ProblemKind::MoveFailed, topic, summary);
     let remedy = format!(
         "{}. While the move is copying, `raftmq topic move {} --cancel` cancels it",
         problem.remedy,

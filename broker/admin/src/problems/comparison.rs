@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftmq_diagnostics::problem;
 use raftmq_proto::raftmq::{ClusterStatusResponse, NodeStatusResponse, Problem, ProblemKind};
 
 /// The kinds that [`of_broker_groups`] returns.
@@ -42,7 +43,7 @@ pub(super) fn of_broker_groups(cluster: &str, statuses: &[ClusterStatusResponse]
                 "broker group {name} has no backup, but {} has one",
                 protected.broker_group
             );
-            problems.push(Problem::new(ProblemKind::BackupMissing, name, summary));
+            problems.push(problem::new(ProblemKind::BackupMissing, name, summary));
         }
     }
     problems
@@ -60,11 +61,11 @@ fn compare(
     };
     let mut problems = Vec::new();
     if let Some(summary) = describe("the version", &|own| Some(own.version.clone())) {
-        problems.push(Problem::new(ProblemKind::VersionsDiffer, subject, summary));
+        problems.push(problem::new(ProblemKind::VersionsDiffer, subject, summary));
     } else if let Some(summary) =
         describe("feature_level", &|own| Some(own.feature_level.to_string()))
     {
-        problems.push(Problem::new(ProblemKind::VersionsDiffer, subject, summary).with_remedy(
+        problems.push(problem::new(ProblemKind::VersionsDiffer, subject, summary).with_remedy(
             "once you no longer need to roll back, remove feature_level from the configuration of each \
              node, and restart it",
         ));
@@ -75,7 +76,7 @@ fn compare(
     let differences: Vec<_> =
         compared.filter_map(|key| describe(key, &|own| own.settings.get(key).cloned())).collect();
     if !differences.is_empty() {
-        problems.push(Problem::new(ProblemKind::SettingsDiffer, subject, differences.join(". ")));
+        problems.push(problem::new(ProblemKind::SettingsDiffer, subject, differences.join(". ")));
     }
     problems
 }

@@ -24,7 +24,7 @@ use raftmq_core::node::Node;
 use raftmq_core::remote::{Destination, Protobuf};
 use raftmq_core::request::{BrokerRequest, HandlerFuture, Receiver, RequestContext, Resources};
 use raftmq_core::service::RequestRegistry;
-use raftmq_proto::problem::normalize;
+use raftmq_diagnostics::problem::{self, normalize};
 use raftmq_proto::raftmq::{ClusterStatusResponse, MissingBrokerGroup, Problem, ProblemKind};
 use raftmq_raft_store::timer::sleep_aligned;
 use serde::{Deserialize, Serialize};
@@ -43,7 +43,7 @@ pub fn of_cluster<'a>(
     broker_groups: impl IntoIterator<Item = &'a ClusterStatusResponse>,
     missing: &[MissingBrokerGroup],
 ) -> Vec<Problem> {
-    let down = missing.iter().map(|down| Problem::broker_group_down(&down.name, &down.reason));
+    let down = missing.iter().map(|down| problem::broker_group_down(&down.name, &down.reason));
     let reported = broker_groups.into_iter().flat_map(|status| status.problems.iter().cloned());
     normalize(down.chain(reported).collect())
 }

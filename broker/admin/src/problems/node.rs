@@ -6,6 +6,7 @@ use std::time::Duration;
 use raftmq_core::admission::disk::DiskUsage;
 use raftmq_core::config::duration_text;
 use raftmq_core::node::Node;
+use raftmq_diagnostics::problem;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{MissingTopic, Problem, ProblemKind};
 use raftmq_raft_store::timer::sleep_aligned;
@@ -64,7 +65,7 @@ fn find(node: &Node) -> Vec<Problem> {
     if status.disk_wait_ms > DISK_WAIT_MAX_MS {
         let summary =
             format!("a write of {name} has waited for the disk for {} ms", status.disk_wait_ms);
-        found.push(Problem::new(ProblemKind::DiskSlow, &name, summary));
+        found.push(problem::new(ProblemKind::DiskSlow, &name, summary));
     }
     // An expiry of 0 means that the node has no certificate.
     if status.certificate_ends_ms > 0 {
@@ -78,7 +79,7 @@ fn find(node: &Node) -> Vec<Problem> {
     }
     let disk = DiskUsage::from_status(status);
     if disk.is_nearly_full() {
-        found.push(Problem::new(ProblemKind::DiskLow, &name, disk.to_string()));
+        found.push(problem::new(ProblemKind::DiskLow, &name, disk.to_string()));
     }
     found.extend(check_backup(node));
     found.extend(missing_topics_problem(&name, node.missing_topics()));
@@ -88,10 +89,10 @@ fn find(node: &Node) -> Vec<Problem> {
     if let Some(listed) = most_requested(groups) {
         let summary =
             format!("consumers are rejected because their consumer group does not exist: {listed}");
-        found.push(Problem::new(ProblemKind::MissingConsumerGroup, &name, summary));
+        found.push(problem::new(ProblemKind::MissingConsumerGroup, &name, summary));
     }
     let rejected = node.extension::<RejectedClients>().summary();
-    found.extend(rejected.map(|summary| Problem::new(ProblemKind::ClientRejected, &name, summary)));
+    found.extend(rejected.map(|summary| problem::new(ProblemKind::ClientRejected, &name, summary)));
     found
 }
 
@@ -103,7 +104,7 @@ fn limit_problems(name: &str) -> Vec<Problem> {
         let seconds = rejection.duration.as_secs();
         let counted = format!("{} rejections in {seconds} s", rejection.count);
         match rejection.topic {
-            Some(topic) => problems.push(Problem::new(
+            Some(topic) => problems.push(problem::new(
                 ProblemKind::TopicFull,
                 topic,
                 counted + " at the topic's size limit",
@@ -112,7 +113,7 @@ fn limit_problems(name: &str) -> Vec<Problem> {
         }
     }
     if !limits_of_node.is_empty() {
-        problems.push(Problem::new(ProblemKind::LimitReached, name, limits_of_node.join(". ")));
+        problems.push(problem::new(ProblemKind::LimitReached, name, limits_of_node.join(". ")));
     }
     problems
 }
@@ -126,14 +127,14 @@ pub fn certificate_problem(
     now_ms: u64,
 ) -> Option<Problem> {
     match expiry_ms.saturating_sub(now_ms) {
-        0 => Some(Problem::new(
+        0 => Some(problem::new(
             ProblemKind::CertificateExpired,
             subject,
             format!("{certificate} has expired"),
         )),
         left_ms @ ..CERTIFICATE_NOTICE_MS => {
             let summary = format!("{certificate} expires in {}", hours_text(left_ms));
-            Some(Problem::new(ProblemKind::CertificateExpiring, subject, summary))
+            Some(problem::new(ProblemKind::CertificateExpiring, subject, summary))
         }
         _ => None,
     }
@@ -146,7 +147,7 @@ fn check_backup(node: &Node) -> Option<Problem> {
     (age_ms > BACKUP_AGE_MAX_MS).then(|| {
         let summary =
             format!("the newest backup of broker group {name} is {} old", hours_text(age_ms));
-        Problem::new(ProblemKind::BackupOld, name, summary)
+        problem::new(ProblemKind::BackupOld, name, summary)
     })
 }
 
@@ -156,7 +157,7 @@ pub fn missing_topics_problem(server: &str, mut topics: Vec<MissingTopic>) -> Op
     topics.retain(|topic| !names::is_ephemeral(&topic.name));
     let summary = format!("clients request topics that do not exist: {}", most_requested(topics)?);
     // Clients choose the names, so they must not become label values.
-    Some(Problem::new(ProblemKind::MissingTopic, server, summary))
+    Some(problem::new(ProblemKind::MissingTopic, server, summary))
 }
 
 /// Lists the most requested names, or returns `None` if there are none.

@@ -125,7 +125,7 @@ fn lagging_voter_is_a_problem_but_a_learner_or_a_leaving_node_is_not() {
 #[test]
 fn slow_disk_is_critical_only_if_every_quorum_needs_it() {
     let slow = |status: &mut _| {
-        own(status, 1).problems = vec![Problem::new(ProblemKind::DiskSlow, "a-1", "")]
+        own(status, 1).problems = vec![problem::new(ProblemKind::DiskSlow, "a-1", "")]
     };
     assert_eq!(titles(&after(slow)), ["warning disk_slow a-1"]);
     let problems = after(|status| {
@@ -155,7 +155,7 @@ fn node_without_a_membership_keeps_its_own_remedy() {
         status.members.truncate(1);
         status.voter_count = 0;
         let member = &mut status.members[0];
-        let removed = Problem::new(ProblemKind::NodeNotMember, &member.broker_name, "removed");
+        let removed = problem::new(ProblemKind::NodeNotMember, &member.broker_name, "removed");
         member.status.as_mut().unwrap().problems = vec![removed.with_remedy("stop it")];
     });
     assert_eq!(titles(&problems), ["warning node_not_member a-1"]);
@@ -217,7 +217,7 @@ fn broker_groups_are_compared() {
 #[test]
 fn cluster_lists_a_missing_broker_group_once() {
     let mut status = healthy("a");
-    status.problems = vec![Problem::broker_group_down("b", "no name server lists a leader")];
+    status.problems = vec![problem::broker_group_down("b", "no name server lists a leader")];
     let missing = MissingBrokerGroup { name: "b".to_owned(), reason: "timed out".to_owned() };
     assert_eq!(titles(&of_cluster([&status], &[missing])), ["critical broker_group_down b"]);
 }

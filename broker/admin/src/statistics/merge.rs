@@ -6,6 +6,7 @@ use super::listing::is_internal_topic;
 use super::rows::{self, add_rates};
 use crate::service::fan_out::Parts;
 use raftmq_core::request::handle;
+use raftmq_diagnostics::lag;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::{names, raftmq as wire};
 
@@ -18,7 +19,7 @@ pub(super) fn overview(parts: Parts<wire::StatisticsRows>) -> wire::Overview {
         std::mem::take(&mut rows.overviews).into_iter().reduce(add_overview).unwrap_or_default();
     let mut lagging = rows::groups(&rows);
     lagging.retain(|group| group.lag_count > 0 && !names::is_ephemeral(&group.name));
-    lagging.sort_by_key(|group| Reverse((group.is_failing(), group.lag_ms)));
+    lagging.sort_by_key(|group| Reverse((lag::is_failing(group), group.lag_ms)));
     lagging.truncate(LAGGING_MAX);
     // Only a user who sees some of the topics gets their rows instead of their number.
     let visible = rows::topics(rows).into_iter().filter(|topic| !is_internal_topic(&topic.name));

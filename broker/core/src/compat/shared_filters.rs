@@ -10,9 +10,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raftmq_diagnostics::problem::{self, SUBJECTS_MAX};
 use raftmq_filter::{Filter, SHORT_BYTES_MAX};
 use raftmq_proto::ids::GroupTopic;
-use raftmq_proto::problem::SUBJECTS_MAX;
 use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::Command;
@@ -184,7 +184,7 @@ pub fn filter_conflicts(node: &Node) -> Vec<wire::Problem> {
              queue stops at the first message that only another member wants",
             listed.join(", ")
         );
-        Some(wire::Problem::new(wire::ProblemKind::FilterConflict, group, summary))
+        Some(problem::new(wire::ProblemKind::FilterConflict, group, summary))
     };
     let groups = node.clients.groups_with_several_members().into_iter();
     // Clients may report consumer groups that do not exist, which must not become label values.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 
-use raftmq_proto::metric_help;
+use raftmq_diagnostics::metric_help;
 
 /// The output of one scrape. It is rebuilt each time, so the series of a deleted topic, group or
 /// client disappear, whereas the recorder of the `metrics` crate would keep them forever.

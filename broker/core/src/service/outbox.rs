@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use raftmq_diagnostics::problem;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::{Problem, ProblemKind};
+use raftmq_proto::raftmq::ProblemKind;
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_state::catalog::Kind;
 use raftmq_state::command::CHANGES_MAX;
@@ -113,7 +114,7 @@ fn report(node: &Node) {
         let summary = format!(
             "the sends of committed transactions to topic {topic} wait in the outbox: {error}"
         );
-        Problem::new(ProblemKind::OutboxBlocked, topic, summary)
+        problem::new(ProblemKind::OutboxBlocked, topic, summary)
     });
     node.raft.problems.replace(ProblemKind::OutboxBlocked, problems);
 }

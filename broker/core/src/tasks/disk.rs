@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use futures::future::BoxFuture;
+use raftmq_diagnostics::storage;
 use raftmq_proto::raftmq::NodeStatusResponse;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::timer::sleep_aligned;
@@ -154,7 +155,7 @@ fn choose_successor(local: &DiskUsage, followers: &[DiskUsage], needed: usize) -
 pub(super) fn describe_holders(node: &Node) -> String {
     let topics = node.measure_storage(None);
     let parts = topics.iter().take(HOLDERS_MAX).filter_map(|topic| {
-        let reason = topic.holders.first()?.reason();
+        let reason = storage::reason(topic.holders.first()?);
         Some(format!(
             "topic {} keeps {} for {reason}",
             topic.record.name,

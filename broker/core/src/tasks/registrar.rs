@@ -13,12 +13,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
+use raftmq_diagnostics::problem;
 use raftmq_env::net::Channel;
 use raftmq_env::sync::Mutex;
 use raftmq_env::{net, task};
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::raftmq::{
-    DiscoveredNode, GroupRoute, Problem, ProblemKind, RegisterRequest, RegisterResponse,
+    DiscoveredNode, GroupRoute, ProblemKind, RegisterRequest, RegisterResponse,
 };
 use raftmq_raft_store::timer::sleep_aligned;
 use tokio::time::Instant;
@@ -202,7 +203,7 @@ fn report(node: &Node, name_server: &str, failure: Option<String>) {
         None => failures.remove(name_server),
     };
     let kind = ProblemKind::NameServerUnavailable;
-    let problems = failures.iter().map(|(address, failure)| Problem::new(kind, address, failure));
+    let problems = failures.iter().map(|(address, failure)| problem::new(kind, address, failure));
     node.raft.problems.replace(kind, problems);
     let has_route = name_servers.iter().any(|address| !failures.contains_key(address));
     let summary = (!has_route).then(|| {

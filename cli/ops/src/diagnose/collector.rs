@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, ConnectError, probe, remoting};
-use raftmq_proto::lag::Samples;
+use raftmq_diagnostics::lag::Samples;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, DescribeTopicResponse,
     ListGroupsRequest, ListRoutesResponse, ListTopicsRequest, ListUsersRequest, RouteMember,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_client::probe;
+use raftmq_diagnostics::problem;
 use raftmq_proto::listener::find;
 use raftmq_proto::raftmq::{ClusterStatusResponse, Problem, ProblemKind};
 
@@ -50,7 +51,7 @@ pub(super) fn check(topology: &Topology, endpoint_listener: Option<&str>) -> Vec
             let remedy =
                 "add it to `listeners` on that node, and restart it (docs/guides/listeners.md)";
             problems.push(
-                Problem::new(ProblemKind::AddressUnusable, broker, summary).with_remedy(remedy),
+                problem::new(ProblemKind::AddressUnusable, broker, summary).with_remedy(remedy),
             );
         }
     }

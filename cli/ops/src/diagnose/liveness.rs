@@ -2,6 +2,7 @@
 //! Brokers and name servers both remember them, and a user may have access to only one of the two.
 
 use raftmq_client::{ConnectError, RpcError};
+use raftmq_diagnostics::problem;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, GroupRoute, MemberStatus, MissingBrokerGroup, MissingTopic, Problem,
 };
@@ -92,7 +93,7 @@ pub fn diagnose(topology: &Topology, found: Finding) -> Finding {
     evidence.insert(0, format!("in the other broker groups: {} ({})", found.problem, found.fix));
     let endpoint = topology.endpoints.iter().find(|endpoint| endpoint.response.is_ok());
     let fix = endpoint.map_or("raftmq doctor".to_owned(), |found| doctor_command(&found.address));
-    let problem = Problem::broker_group_down(&down.name, &down.reason).summary;
+    let problem = problem::broker_group_down(&down.name, &down.reason).summary;
     Finding { evidence, ..Finding::new(problem, fix) }
 }
 

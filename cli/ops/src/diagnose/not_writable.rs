@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use raftmq_client::{AdminError, RpcError};
+use raftmq_diagnostics::problem;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{ClusterStatusResponse, DescribeTopicResponse, User};
 use raftmq_proto::v2::{Code, MessageType};
@@ -125,7 +126,7 @@ fn check_sender(sender: &Sender, topic: &str) -> Option<Finding> {
 fn find_cause(observations: &Observations, rate: f64) -> Finding {
     let status = "raftmq cluster status";
     if observations.broker_group.leader().is_none() {
-        return Finding::new(observations.broker_group.no_leader_text(), status);
+        return Finding::new(problem::no_leader_text(&observations.broker_group), status);
     }
     let name = &observations.topic;
     let quoted_name = names::shell_quote(&observations.topic);

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_admin::problems::{self, certificate_problem, missing_topics_problem};
 use raftmq_client::ConnectError;
+use raftmq_diagnostics::problem::{self, normalize};
 use raftmq_proto::names;
-use raftmq_proto::problem::normalize;
 use raftmq_proto::raftmq::{Problem, ProblemKind};
 use raftmq_proto::route::broker_group_of;
 use raftmq_transport::is_loopback;
@@ -81,7 +81,7 @@ pub fn problems(observations: &Observations) -> Vec<Problem> {
     let topology = &observations.topology;
     let mut found = problems::of_cluster(&topology.broker_groups, &topology.down_groups());
     if let Some(error) = &observations.status_error {
-        let problem = Problem::new(ProblemKind::NodeNotMember, "cluster", error);
+        let problem = problem::new(ProblemKind::NodeNotMember, "cluster", error);
         found.push(problem.with_remedy(status::NOT_SERVING_HINT));
     }
     for server in &observations.servers {
@@ -138,7 +138,7 @@ fn check_clocks(observations: &Observations) -> Vec<Problem> {
             let off = text::duration_ms(ms);
             let summary =
                 format!("the clock of this machine is {off} off; all nodes agree with each other");
-            Problem::new(ProblemKind::ClockSkew, "this machine", summary)
+            problem::new(ProblemKind::ClockSkew, "this machine", summary)
         };
         return off_ms.filter(|ms| is_skewed(*ms)).map(local_problem).into_iter().collect();
     }
@@ -149,7 +149,7 @@ fn check_clocks(observations: &Observations) -> Vec<Problem> {
             _ => return None,
         };
         let summary = format!("the clock of {name} is {off} this machine's clock");
-        Some(Problem::new(ProblemKind::ClockSkew, name, summary))
+        Some(problem::new(ProblemKind::ClockSkew, name, summary))
     };
     clocks.iter().filter_map(check_node).collect()
 }
@@ -171,7 +171,7 @@ fn check_endpoints(observations: &Observations) -> Vec<Problem> {
         && topology.endpoints.iter().all(|endpoint| endpoint.response.is_err())
     {
         let summary = "no endpoint responds, so clients on this machine cannot find any broker";
-        let problem = Problem::new(ProblemKind::NoRoutes, "this machine", summary);
+        let problem = problem::new(ProblemKind::NoRoutes, "this machine", summary);
         found.push(problem.with_remedy("start a name server, or correct the endpoints"));
     }
     for Endpoint { address, response, .. } in &topology.endpoints {
@@ -182,7 +182,7 @@ fn check_endpoints(observations: &Observations) -> Vec<Problem> {
                     format!("no name server or broker is reachable at {address}: {cause}");
                 let remedy = "start it, or give clients a different endpoint; if it requires TLS, set RAFTMQ_TLS_CA";
                 found.push(with_connection_remedy(
-                    Problem::new(kind, address, summary),
+                    problem::new(kind, address, summary),
                     &cause,
                     remedy,
                 ));
@@ -208,7 +208,7 @@ fn check_endpoints(observations: &Observations) -> Vec<Problem> {
                 } else {
                     "add it to `name_servers` on every broker, and make sure they can reach it"
                 };
-                found.push(Problem::new(kind, address, summary).with_remedy(remedy));
+                found.push(problem::new(kind, address, summary).with_remedy(remedy));
             }
         }
     }
@@ -236,7 +236,7 @@ fn check_shared_name_servers(topology: &Topology) -> Vec<Problem> {
                 "name server {address} serves the clusters {clusters}, and each has a topic {topic}: \
                  clients send to all of them"
             );
-            found.push(Problem::new(ProblemKind::SharedNameServer, address, summary));
+            found.push(problem::new(ProblemKind::SharedNameServer, address, summary));
         }
     }
     found
@@ -262,7 +262,7 @@ fn check_addresses(observations: &Observations) -> Vec<Problem> {
                     format!("{broker} advertises the loopback address {address} to clients");
                 let remedy =
                     format!("set {setting} on that node to an address that clients can reach");
-                found.push(Problem::new(kind, broker, summary).with_remedy(remedy));
+                found.push(problem::new(kind, broker, summary).with_remedy(remedy));
             }
             continue;
         }
@@ -284,7 +284,7 @@ fn check_addresses(observations: &Observations) -> Vec<Problem> {
             let summary =
                 format!("{broker} directs {clients} to {address}, which is unreachable: {cause}");
             found.push(with_connection_remedy(
-                Problem::new(kind, address, summary),
+                problem::new(kind, address, summary),
                 cause,
                 &remedy,
             ));
@@ -299,7 +299,7 @@ fn check_addresses(observations: &Observations) -> Vec<Problem> {
         let summary = format!("the load balancer of {broker}, {address}, is unreachable: {cause}");
         let remedy = "forward that address to the client ports of the ready nodes, or correct the \
                       setting load_balancer on each node";
-        found.push(with_connection_remedy(Problem::new(kind, address, summary), cause, remedy));
+        found.push(with_connection_remedy(problem::new(kind, address, summary), cause, remedy));
     }
     brokers.retain(|address, brokers| {
         brokers.len() > 1 && !is_load_balancer(observations, address, brokers)
@@ -308,7 +308,7 @@ fn check_addresses(observations: &Observations) -> Vec<Problem> {
         let summary =
             format!("{} advertise the same address to clients, {address}", brokers.join(" and "));
         let remedy = format!("set {setting} to a distinct address on each node");
-        found.push(Problem::new(kind, address, summary).with_remedy(remedy));
+        found.push(problem::new(kind, address, summary).with_remedy(remedy));
     }
     found
 }

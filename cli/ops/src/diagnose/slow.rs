@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use raftmq_diagnostics::problem;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{ClusterStatusResponse, NodeStatusResponse};
 
@@ -52,7 +53,8 @@ pub fn diagnose(observations: &Observations) -> Finding {
 
 fn find_cause(observations: &Observations) -> Finding {
     let Some(leader) = observations.broker_group.leader() else {
-        let cause = format!("sends are blocked: {}", observations.broker_group.no_leader_text());
+        let cause =
+            format!("sends are blocked: {}", problem::no_leader_text(&observations.broker_group));
         return Finding::new(cause, "raftmq cluster status");
     };
     let leader_id = leader.node_id;

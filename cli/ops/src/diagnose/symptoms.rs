@@ -1,5 +1,6 @@
 //! Samples the cluster for a symptom, and combines its diagnosis with the broker groups that are down.
 
+use raftmq_diagnostics::problem;
 use raftmq_proto::raftmq::LagDiagnosis;
 
 use super::liveness::{self, Topology};
@@ -38,7 +39,8 @@ impl Collector {
         let topology = Box::pin(self.liveness()).await;
         let mut broker_groups = topology.broker_groups.iter();
         let finding = if let Some(status) = broker_groups.find(|status| status.leader().is_none()) {
-            let problem = format!("messages are not delivered: {}", status.no_leader_text());
+            let problem =
+                format!("messages are not delivered: {}", problem::no_leader_text(status));
             let count = status.statuses().count();
             let evidence = vec![format!("reachable nodes: {count} of {}", status.members.len())];
             Finding { evidence, ..Finding::new(problem, "raftmq cluster status") }

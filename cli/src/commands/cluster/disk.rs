@@ -1,6 +1,7 @@
 //! `raftmq cluster disk`: shows what keeps the log of each broker group from shrinking.
 
 use raftmq_client::Admin;
+use raftmq_diagnostics::storage;
 use raftmq_proto::raftmq::space_holder::Kind;
 use raftmq_proto::raftmq::{BrokerGroupStorage, DescribeStorageRequest, SpaceHolder, TopicStorage};
 use raftmq_proto::rpc;
@@ -76,10 +77,11 @@ fn text(storage: &BrokerGroupStorage) -> String {
 
 fn holders_text(topic: &TopicStorage) -> String {
     match &topic.holders[..] {
-        [only] => only.reason(),
+        [only] => storage::reason(only),
         holders => {
-            let part =
-                |holder: &SpaceHolder| format!("{} ({})", holder.reason(), bytes(holder.bytes));
+            let part = |holder: &SpaceHolder| {
+                format!("{} ({})", storage::reason(holder), bytes(holder.bytes))
+            };
             holders.iter().take(HOLDERS_SHOWN_MAX).map(part).collect::<Vec<_>>().join(", ")
         }
     }

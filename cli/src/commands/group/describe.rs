@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use raftmq_client::Admin;
+use raftmq_diagnostics::lag;
 use raftmq_proto::names::{self, shell_quote};
 use raftmq_proto::raftmq::{
     ConsumerLag, DescribeGroupRequest, DescribeGroupResponse, GroupClient, QueueProgress,
@@ -62,7 +63,7 @@ fn text(description: &DescribeGroupResponse) -> String {
     if description.progress.is_empty() {
         text.push_str("\nthe group has not received any messages yet\n");
     } else {
-        let total = description.total.unwrap_or_default().summary();
+        let total = lag::summary(&description.total.unwrap_or_default());
         text += &format!("  {total}\n\n{}", progress_table(&group.name, &description.progress));
     }
     if !description.clients.is_empty() {

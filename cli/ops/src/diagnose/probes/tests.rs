@@ -90,7 +90,7 @@ fn unreachable_node_is_reported_once() {
         member.unreachable = "connection refused".to_owned();
         observations.advertised[2].error =
             Some(ConnectError::Unreachable("connection refused".to_owned()));
-        let reported = Problem::new(ProblemKind::NodeUnreachable, "broker-a-3", "from the servers");
+        let reported = problem::new(ProblemKind::NodeUnreachable, "broker-a-3", "from the servers");
         observations.topology.broker_groups[0].problems.push(reported);
     });
     assert_eq!(problems, ["from the servers"]);

@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::names::{self, shell_quote};
-use crate::raftmq::{
+use raftmq_proto::names::{self, shell_quote};
+use raftmq_proto::raftmq::{
     ConsumerLag, DescribeGroupResponse, ExpiredMessages, GroupClient, GroupSettings, LagDiagnosis,
     QueueProgress,
 };
+
 use crate::text::{self, counted, plural};
 
 /// The age up to which an unconsumed message is no backlog.
@@ -414,7 +415,7 @@ impl<'a> Case<'a> {
         let Self { described, alive_count, .. } = *self;
         let consumed = counted(format!("{:.0}", self.rates.consumed), "is", "are");
         let mut evidence = vec![
-            self.lag.summary(),
+            super::summary(&self.lag),
             format!("{} per second, {consumed} consumed", self.arrivals()),
             format!(
                 "{alive_count} of {} {} running",
@@ -478,7 +479,7 @@ fn busiest_client(clients: &[GroupClient]) -> Option<(&GroupClient, u64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raftmq::{ConsumerGroup, TopicFilters};
+    use raftmq_proto::raftmq::{ConsumerGroup, TopicFilters};
 
     /// Builds a queue with the given numbers of ready (waiting for delivery), in-flight,
     /// redelivered and deferred messages.
