@@ -13,9 +13,11 @@ import java.util.concurrent.ConcurrentHashMap;
 import org.apache.rocketmq.client.apis.ClientException;
 import org.apache.rocketmq.client.apis.ClientServiceProvider;
 import org.apache.rocketmq.client.apis.consumer.ConsumeResult;
+import org.apache.rocketmq.client.apis.consumer.ConsumeResultSuspend;
 import org.apache.rocketmq.client.apis.consumer.FilterExpression;
 import org.apache.rocketmq.client.apis.consumer.FilterExpressionType;
 import org.apache.rocketmq.client.apis.consumer.LitePushConsumer;
+import org.apache.rocketmq.client.apis.consumer.LiteSimpleConsumer;
 import org.apache.rocketmq.client.apis.consumer.SimpleConsumer;
 import org.apache.rocketmq.client.apis.message.MessageView;
 import org.apache.rocketmq.client.java.message.MessageViewImpl;
@@ -32,7 +34,10 @@ final class Consumers {
     }
 
     static Client start(String id, JsonObject command) throws ClientException {
-        return "simple".equals(Main.text(command, "kind")) ? new Simple(command) : new Push(id, command);
+        return switch (Main.text(command, "kind")) {
+            case "simple", "lite_simple" -> new Simple(command);
+            case null, default -> new Push(id, command);
+        };
     }
 
     static JsonObject describe(MessageView message) {
@@ -73,6 +78,8 @@ final class Consumers {
         private final Handler handler;
         /** The number of deliveries that should still fail, keyed by message body. */
         private final Map<String, Integer> failures = new ConcurrentHashMap<>();
+        /** The time for which the next delivery suspends its lite topic, keyed by message body. */
+        private final Map<String, Duration> suspensions = new ConcurrentHashMap<>();
 
         Push(String id, JsonObject command) throws ClientException {
             this.id = id;
@@ -81,6 +88,10 @@ final class Consumers {
             if (command.has("failures")) {
                 command.getAsJsonObject("failures").entrySet()
                     .forEach(one -> failures.put(one.getKey(), one.getValue().getAsInt()));
+            }
+            if (command.has("suspend_ms")) {
+                command.getAsJsonObject("suspend_ms").asMap()
+                    .forEach((body, ms) -> suspensions.put(body, Duration.ofMillis(ms.getAsLong())));
             }
             if ("lite_push".equals(Main.text(command, "kind"))) {
                 consumer = PROVIDER.newLitePushConsumerBuilder()
@@ -111,7 +122,12 @@ final class Consumers {
             if (isStuck) {
                 new CompletableFuture<Void>().join();
             }
-            int left = failures.merge(event.get("body").getAsString(), -1, Integer::sum);
+            String body = event.get("body").getAsString();
+            Duration suspension = suspensions.remove(body);
+            if (suspension != null) {
+                return ConsumeResultSuspend.of(suspension);
+            }
+            int left = failures.merge(body, -1, Integer::sum);
             return left < 0 ? ConsumeResult.SUCCESS : ConsumeResult.FAILURE;
         }
 
@@ -141,6 +157,16 @@ final class Consumers {
         private final Map<String, MessageViewImpl> received = new ConcurrentHashMap<>();
 
         Simple(JsonObject command) throws ClientException {
+            if ("lite_simple".equals(Main.text(command, "kind"))) {
+                // The two interfaces are unrelated, but the lite consumer's class implements both.
+                consumer = (SimpleConsumer) PROVIDER.newLiteSimpleConsumerBuilder()
+                    .setClientConfiguration(Main.configuration(command))
+                    .setConsumerGroup(Main.text(command, "group"))
+                    .setAwaitDuration(LONG_POLL)
+                    .bindTopic(Main.text(command, "topic"))
+                    .build();
+                return;
+            }
             consumer = PROVIDER.newSimpleConsumerBuilder()
                 .setClientConfiguration(Main.configuration(command))
                 .setConsumerGroup(Main.text(command, "group"))
@@ -151,6 +177,14 @@ final class Consumers {
 
         @Override
         public void carryOut(JsonObject command, JsonObject answer) throws ClientException {
+            if ("subscribe".equals(Main.text(command, "do"))) {
+                ((LiteSimpleConsumer) consumer).subscribeLite(Main.text(command, "lite_topic"));
+                return;
+            }
+            if ("unsubscribe".equals(Main.text(command, "do"))) {
+                ((LiteSimpleConsumer) consumer).unsubscribeLite(Main.text(command, "lite_topic"));
+                return;
+            }
             if ("receive".equals(Main.text(command, "do"))) {
                 JsonArray messages = new JsonArray();
                 int count = command.get("count").getAsInt();
