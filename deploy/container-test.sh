@@ -15,7 +15,7 @@ CLIENTS="java-remoting java-grpc spring-jms"
 
 # java_arguments EXAMPLE CLASS: sets $arguments to those that run a class of an example.
 java_arguments() {
-    arguments=(-XX:TieredStopAtLevel=1 -cp "$examples/$1/target/classes:$examples/$1/target/dependency/*" "example.$2")
+    arguments=("@$examples/$1/jvm.options" -XX:TieredStopAtLevel=1 -cp "$examples/$1/target/classes:$examples/$1/target/dependency/*" "example.$2")
 }
 
 # on_host EXAMPLE CLASS: replaces the shell with a class of an example.

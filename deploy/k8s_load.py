@@ -54,7 +54,7 @@ class Driver:
     def __init__(self, client, drivers):
         os.makedirs(client, exist_ok=True)
         self.process = subprocess.Popen(
-            [DRIVER, "run", client, "5.3.3"], cwd=client, env={**os.environ, "DRIVER_OUT": f"{drivers}/{client}"},
+            [DRIVER, "run", client, "5.5.1"], cwd=client, env={**os.environ, "DRIVER_OUT": f"{drivers}/{client}"},
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=open(f"{client}/stderr", "w"), text=True)
         self.numbers, self.answers, self.received, self.lock = itertools.count(), {}, {}, threading.Lock()
         threading.Thread(target=self.read, daemon=True).start()

@@ -9,7 +9,7 @@
   <name>The libraries of the comparison benchmark; each profile is one class path</name>
 
   <properties>
-    <artemis.version>2.57.0</artemis.version>
+    <artemis.version>2.58.0</artemis.version>
   </properties>
 
   <profiles>
@@ -19,12 +19,12 @@
         <dependency>
           <groupId>org.apache.rocketmq</groupId>
           <artifactId>rocketmq-client</artifactId>
-          <version>5.3.3</version>
+          <version>5.5.1</version>
         </dependency>
         <dependency>
           <groupId>org.apache.rocketmq</groupId>
           <artifactId>rocketmq-client-java</artifactId>
-          <version>5.2.0</version>
+          <version>5.2.2</version>
         </dependency>
         <dependency>
           <groupId>org.hdrhistogram</groupId>
@@ -39,7 +39,7 @@
         <dependency>
           <groupId>org.apache.qpid</groupId>
           <artifactId>qpid-jms-client</artifactId>
-          <version>2.10.0</version>
+          <version>2.11.0</version>
         </dependency>
         <dependency>
           <groupId>org.hdrhistogram</groupId>
@@ -49,7 +49,7 @@
         <dependency>
           <groupId>org.slf4j</groupId>
           <artifactId>slf4j-nop</artifactId>
-          <version>2.0.16</version>
+          <version>2.0.20</version>
         </dependency>
       </dependencies>
     </profile>
@@ -69,7 +69,7 @@
         <dependency>
           <groupId>org.slf4j</groupId>
           <artifactId>slf4j-simple</artifactId>
-          <version>2.0.16</version>
+          <version>2.0.20</version>
         </dependency>
       </dependencies>
     </profile>
@@ -79,7 +79,7 @@
     <plugins>
       <plugin>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
+        <version>3.11.0</version>
       </plugin>
     </plugins>
   </build>

@@ -11,10 +11,14 @@ mkdir -p "${DRIVER_OUT:?set it to the directory to build into}"
 out=$(cd "$DRIVER_OUT" && pwd)
 # Many drivers share two cores, so use a small heap, the serial collector and only the C1 compiler.
 java="-Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1"
+# Without these options, Netty causes warnings in every driver's log.
+java+=" --sun-misc-unsafe-memory-access=allow --enable-native-access=ALL-UNNAMED"
 
 # maven JAR [OPTION...]: builds a jar, unless it is newer than its source.
 maven() {
     if [ ! -e "$1" ] || [ -n "$(find "$here" -type f -newer "$1" | head -n 1)" ]; then
+        # Maven would leave the previous version of an updated library on the class path.
+        rm -rf "${1%/*}/lib"
         MAVEN_OPTS=${MAVEN_OPTS:-$java} nice mvn --batch-mode --quiet -Dstyle.color=never --file "$here/pom.xml" \
             -Ddriver.out="${1%/*}" -Dmaven.test.skip=true "${@:2}" package >&2
     fi
@@ -25,7 +29,7 @@ build-java | build-jms | build-joram)
     maven "$out/raftmq-$client-driver.jar"
     ;;
 build-classic-java)
-    for version in 5.3.3 4.9.8; do
+    for version in 5.5.1 4.9.8; do
         maven "$out/$version/raftmq-classic-java-driver.jar" -Drocketmq.client.version=$version
     done
     ;;

@@ -10,7 +10,7 @@
   <name>Apache RocketMQ servers</name>
 
   <properties>
-    <rocketmq.version>5.5.0</rocketmq.version>
+    <rocketmq.version>5.5.1</rocketmq.version>
     <!-- Overridden by build.sh. -->
     <servers.out>${project.basedir}/target</servers.out>
   </properties>
@@ -33,8 +33,26 @@
     <directory>${servers.out}</directory>
     <plugins>
       <plugin>
+        <artifactId>maven-enforcer-plugin</artifactId>
+        <version>3.8.0</version>
+        <executions>
+          <execution>
+            <goals>
+              <goal>enforce</goal>
+            </goals>
+            <configuration>
+              <rules>
+                <requireMavenVersion>
+                  <version>3.10</version>
+                </requireMavenVersion>
+              </rules>
+            </configuration>
+          </execution>
+        </executions>
+      </plugin>
+      <plugin>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
+        <version>3.11.0</version>
         <executions>
           <execution>
             <phase>package</phase>

@@ -14,12 +14,12 @@
     <dependency>
       <groupId>org.apache.camel</groupId>
       <artifactId>camel-core</artifactId>
-      <version>4.12.0</version>
+      <version>4.17.0</version>
     </dependency>
     <dependency>
       <groupId>org.apache.camel</groupId>
       <artifactId>camel-rocketmq</artifactId>
-      <version>4.12.0</version>
+      <version>4.17.0</version>
     </dependency>
   </dependencies>
 </project>

@@ -12,10 +12,19 @@
 
   <dependencyManagement>
     <dependencies>
+      <!-- The starter fails with Spring Boot 4, and with the Spring Integration of Spring Boot 3.5. Spring Boot 3.2, for which it
+           was built, cannot read the class files of Java 25. -->
+      <dependency>
+        <groupId>org.springframework.integration</groupId>
+        <artifactId>spring-integration-bom</artifactId>
+        <version>6.3.11</version>
+        <type>pom</type>
+        <scope>import</scope>
+      </dependency>
       <dependency>
         <groupId>org.springframework.boot</groupId>
         <artifactId>spring-boot-dependencies</artifactId>
-        <version>3.2.9</version>
+        <version>3.5.16</version>
         <type>pom</type>
         <scope>import</scope>
       </dependency>
