@@ -73,14 +73,8 @@ impl FromStr for MessageId {
     type Err = ParseMessageIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text.len() != 2 * LEN || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return Err(ParseMessageIdError);
-        }
         let mut id = [0; LEN];
-        for (byte, digits) in id.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-            let digits = std::str::from_utf8(digits).map_err(|_| ParseMessageIdError)?;
-            *byte = u8::from_str_radix(digits, 16).map_err(|_| ParseMessageIdError)?;
-        }
+        hex::decode_to_slice(text, &mut id).map_err(|_| ParseMessageIdError)?;
         if id[0] == VERSION { Ok(Self(id)) } else { Err(ParseMessageIdError) }
     }
 }

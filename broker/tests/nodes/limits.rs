@@ -215,7 +215,7 @@ fn gate_peer_responses(config: &mut Config, is_open: watch::Receiver<bool>) {
     let target = SocketAddr::new(listener.local_addr().unwrap().ip(), 28085);
     config.peer_listen = target.to_string();
     let listener = TcpListener::from_std(listener).unwrap();
-    let relay = async move |mut peer: TcpStream, mut is_open: watch::Receiver<bool>| {
+    let relay = move |mut peer: TcpStream, mut is_open: watch::Receiver<bool>| async move {
         let mut node = TcpStream::connect(target).await?;
         peer.set_nodelay(true).and(node.set_nodelay(true))?;
         let ((mut from_peer, mut to_peer), (mut from_node, mut to_node)) =

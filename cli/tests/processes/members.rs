@@ -207,9 +207,7 @@ fn removal_that_would_lose_the_quorum_is_rejected() {
     cluster.ok(&format!("cluster remove-node {other} --execute"));
     let last = cluster.cli(&format!("cluster remove-node {leader} --execute"));
     assert!(last.err().contains("it is the last voter"), "{}", last.err());
-    for node in 0..3 {
-        cluster.nodes[node].kill();
-    }
+    cluster.nodes[..3].iter_mut().for_each(|node| node.kill());
     let leader = leader as usize - 1;
     cluster.run(leader);
     cluster.send(leader);
@@ -255,9 +253,7 @@ fn node_is_drained_only_while_all_others_are_ready() {
     assert_rejected(&cluster, "is unreachable");
 
     // A node that restarts alone still remembers the last leader, but must not report ready.
-    for node in 0..3 {
-        cluster.nodes[node].kill();
-    }
+    cluster.nodes[..3].iter_mut().for_each(|node| node.kill());
     cluster.run(first);
     eventually("the node responds", || cluster.status_of(first));
     eventually("the node reports that it is not ready", || {

@@ -102,10 +102,10 @@ fn group_enables_tls_by_rolling_restart_and_reloads_certificates() {
     cluster.ok("cluster status");
 
     certificates.issue();
-    for node in 0..3 {
-        cluster.nodes[node].signal("HUP");
+    for node in &cluster.nodes[..3] {
+        node.signal("HUP");
         eventually("the new certificate is in use", || {
-            cluster.nodes[node].log().contains("reloaded the certificates").then_some(())
+            node.log().contains("reloaded the certificates").then_some(())
         });
     }
     cluster.nodes[0].stop();

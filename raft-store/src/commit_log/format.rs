@@ -399,7 +399,8 @@ impl Footer {
         if u32_at(tail, 24) != crc32c::crc32c(&bytes[..checksummed]) || last_index == u64::MAX {
             return None;
         }
-        let points = points.chunks_exact(16).map(|point| (u64_at(point, 0), u64_at(point, 8)));
+        let points =
+            points.as_chunks::<16>().0.iter().map(|point| (u64_at(point, 0), u64_at(point, 8)));
         Some(Self { sparse_index: points.collect(), last_index, frames_end: u64_at(tail, 16) })
     }
 }

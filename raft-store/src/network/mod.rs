@@ -8,6 +8,8 @@
 //! (`AddressBook`). `probe` queries a node's status outside of Raft. The broker, not this module,
 //! forwards client requests.
 
+#![expect(clippy::result_large_err, reason = "openraft defines the error type of its requests")]
+
 pub(crate) mod address_book;
 mod appends;
 mod framed;

@@ -530,7 +530,7 @@ mod tests {
         leaders: watch::Sender<Leadership>,
         next: impl Fn(u64) -> Leadership,
     ) {
-        for count in 1.. {
+        for count in 1..u64::MAX {
             let (mut connection, _) = listener.accept().await.unwrap();
             let mut bytes = [0; 16];
             connection.read_exact(&mut bytes).await.unwrap();

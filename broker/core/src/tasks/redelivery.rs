@@ -640,7 +640,7 @@ pub(crate) mod tests {
         };
         tokio::select! {
             biased;
-            () = renew_before_leader_transfers(&node) => unreachable!("the node is still running"),
+            () = crate::tasks::leader_transfer::run(node.clone(), CancellationToken::new()) => unreachable!("the node is still running"),
             () = transfers => (),
         }
         raft.shutdown().await;

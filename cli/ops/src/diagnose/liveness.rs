@@ -4,7 +4,7 @@
 use raftmq_client::{ConnectError, RpcError};
 use raftmq_diagnostics::problem;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, GroupRoute, MemberStatus, MissingBrokerGroup, MissingTopic, Problem,
+    ClusterStatusResponse, GroupRoute, MemberStatus, MissingBrokerGroup, MissingTopic,
 };
 use raftmq_proto::route::broker_group_of;
 

@@ -129,9 +129,7 @@ async fn progress(cluster: &Cluster, brokers: &[String], group: &str) -> Progres
             }
         };
         progress.is_active |= stats.consume_tps > 0.0;
-        for entry in stats.offset_table.chunks_exact(2) {
-            let queue = &entry[0];
-            let position = &entry[1];
+        for [queue, position] in stats.offset_table.as_chunks().0 {
             let queue_key = Queue { broker: queue.broker_name.clone(), id: queue.queue_id };
             let offsets = (position.consumer_offset, position.broker_offset);
             progress.offsets.insert((queue.topic.clone(), queue_key), offsets);
