@@ -98,7 +98,7 @@ impl Client {
     /// Returns the library version if the driver is built against several versions.
     fn version(self) -> Option<&'static str> {
         match self {
-            Self::RemotingJava => Some("5.3.3"),
+            Self::RemotingJava => Some("5.5.1"),
             Self::RemotingJava4 => Some("4.9.8"),
             _ => None,
         }
@@ -149,7 +149,7 @@ impl Client {
     fn is_built(self) -> bool {
         let built = match self {
             Self::Java => "raftmq-java-driver.jar",
-            Self::RemotingJava => "5.3.3/raftmq-classic-java-driver.jar",
+            Self::RemotingJava => "5.5.1/raftmq-classic-java-driver.jar",
             Self::Python => "venv/installed-requirements.txt",
             // The other builds are fast, or detect on their own that they are up to date.
             _ => return false,

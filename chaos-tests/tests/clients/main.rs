@@ -77,7 +77,7 @@ const MEASURED: [&str; 5] = [
 
 /// The scenarios that are skipped for a client, with the reason that
 /// `docs/reference/compatibility.md` shows.
-const UNSUPPORTED: [(Client, &str, &[&str]); 23] = [
+const UNSUPPORTED: [(Client, &str, &[&str]); 21] = [
     (Client::Rust, "no push consumer", &["failed_messages_are_retried_then_dead_lettered"]),
     (Client::Rust, "no push consumer", &["dead_lettering_unblocks_a_message_group"]),
     (Client::Rust, "cannot change it", &["the_invisible_time_can_be_changed"]),
@@ -87,9 +87,7 @@ const UNSUPPORTED: [(Client, &str, &[&str]); 23] = [
     (Client::Python, "needs a load balancer", &["fifo_sends_survive_a_follower_kill"]),
     (Client::Node, "needs a load balancer", &["fifo_sends_survive_a_follower_kill"]),
     (Client::Rust, "needs a load balancer", &["fifo_sends_survive_a_follower_kill"]),
-    (Client::Java, "cannot suspend", &["suspended_lite_topic_does_not_block_others"]),
     (Client::Python, "cannot suspend", &["suspended_lite_topic_does_not_block_others"]),
-    (Client::Java, "push consumer only", &[SIMPLE_LITE]),
     (Client::Go, "push consumer only", &[SIMPLE_LITE]),
     (Client::Node, "push consumer only", &[SIMPLE_LITE]),
     (

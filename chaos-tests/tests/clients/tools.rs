@@ -59,7 +59,9 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
     let message_id = sent["message_id"].as_str().context("no message id")?;
     let key = format!("key{}", SENT - 1);
     let found = ctx.mqadmin(&["queryMsgByKey", "-t", &topic, "-k", &key]).await?;
-    ensure!(found.matches(message_id).count() == 1, "{message_id} is not in {found}");
+    // The row of a message shows its ID in two columns.
+    let rows = found.lines().filter(|line| line.contains(message_id));
+    ensure!(rows.count() == 1, "{message_id} is not in exactly one row of {found}");
     let found = ctx.mqadmin(&["queryMsgByUniqueKey", "-t", &topic, "-i", message_id]).await?;
     ensure!(found.contains(&key), "{found}");
     let offset_id = sent["offset_id"].as_str().context("no offset id")?;
