@@ -3,7 +3,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
@@ -18,12 +18,15 @@ use raftmq_test_cluster::site::ServerPlacement;
 use raftmq_test_cluster::{eventually_blocking, launch};
 use serde_json::Value;
 
+pub const BINARY: &str = env!("CARGO_BIN_EXE_raftmq");
 /// The timeout for `eventually`. A node at a new address can take over a node id only after the old
 /// address has been unreachable for 10 s, and a busy machine is several times slower than usual.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A set of server processes. Each has an address in 127.0.0.0/8 that no other test uses.
 pub struct Cluster {
+    /// The binary that runs the brokers.
+    pub broker_binary: PathBuf,
     pub name_server: String,
     /// Extra command-line arguments for each node.
     pub options: Vec<String>,
@@ -116,6 +119,7 @@ impl Cluster {
         let variables = vec![];
         let node_variables = vec![];
         let mut cluster = Self {
+            broker_binary: BINARY.into(),
             name_server,
             options,
             cli_env: variables,
@@ -206,7 +210,7 @@ impl Cluster {
         if !self.options.iter().any(|option| option.starts_with("--tls")) {
             options.push("--tls=off".to_owned());
         }
-        let mut command = command(&[]);
+        let mut command = command_of(&self.broker_binary, &[]);
         command.envs(self.node_env.clone());
         start_broker(&mut self.nodes, node, command, &self.name_server, &options).unwrap();
     }
@@ -415,7 +419,12 @@ fn request_status(address: String) -> Option<Value> {
 /// Returns a `raftmq` command without the inherited `RAFTMQ_*` variables and the user's profiles,
 /// which may refer to another cluster.
 pub fn command(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raftmq"));
+    command_of(Path::new(BINARY), args)
+}
+
+/// Like [`command`], for another `raftmq` binary.
+pub fn command_of(binary: &Path, args: &[&str]) -> Command {
+    let mut command = Command::new(binary);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RAFTMQ_")) {
         command.env_remove(name);
     }

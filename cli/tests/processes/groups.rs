@@ -24,6 +24,13 @@ pub struct BrokerGroups {
 
 impl BrokerGroups {
     pub fn start() -> Self {
+        let mut broker_groups = Self::stopped();
+        broker_groups.run_a();
+        broker_groups
+    }
+
+    /// Starts only the name server.
+    pub fn stopped() -> Self {
         let mut name_servers = Cluster::new(1);
         name_servers.run_name_server(0);
         let broker_group = |name: &str| {
@@ -33,12 +40,14 @@ impl BrokerGroups {
                 ["--broker-group", name, "--founder=a"].map(str::to_owned).into();
             broker_group
         };
-        let mut a = broker_group("a");
-        let b = broker_group("b");
-        a.run(0);
-        a.wait_for_voters(&[1]);
-        wait_for_membership(&a);
-        Self { name_servers, a, b }
+        Self { a: broker_group("a"), b: broker_group("b"), name_servers }
+    }
+
+    /// Starts group `a` and waits until it has founded the cluster.
+    pub fn run_a(&mut self) {
+        self.a.run(0);
+        self.a.wait_for_voters(&[1]);
+        wait_for_membership(&self.a);
     }
 
     /// Starts group `b` and waits until the name server has its routes.

@@ -65,7 +65,7 @@ pub fn move_topic(cluster: &Cluster, topic: &str, targets: &str) {
 }
 
 /// Waits until the only move of the cluster satisfies `condition`. Panics if the move ends first.
-fn wait_for_move(cluster: &Cluster, condition: impl Fn(&TopicMove) -> bool) -> TopicMove {
+pub fn wait_for_move(cluster: &Cluster, condition: impl Fn(&TopicMove) -> bool) -> TopicMove {
     let runtime = Runtime::new().unwrap();
     let _entered = runtime.enter();
     let admin = Admin::new(vec![cluster.nodes[0].admin()]);
@@ -94,14 +94,14 @@ fn consume(cluster: &Cluster, topic: &str, count: usize) -> Vec<String> {
 }
 
 /// Sends messages of 100 kB to a FIFO topic, and returns their ids.
-fn fill(cluster: &Cluster, topic: &str, count: usize) -> Vec<String> {
+pub fn fill(cluster: &Cluster, topic: &str, count: usize) -> Vec<String> {
     let body = "x".repeat(100_000);
     let sent = message(cluster, &format!("send {topic} {body} --message-group k --count {count}"));
     column(&sent, "message_id")
 }
 
 /// Asserts that the topic `t` has exactly these messages, and delivers them in order.
-fn assert_delivers(cluster: &Cluster, ids: &[String]) {
+pub fn assert_delivers(cluster: &Cluster, ids: &[String]) {
     let received = message(cluster, &format!("receive t -g g --wait 100s --count {}", ids.len()));
     assert_eq!(column(&received, "message_id"), ids);
     assert_eq!(listed_lag(&cluster.ok("group list"), "g"), 0);

@@ -155,7 +155,7 @@ pub fn diverge(data: &Path) {
 }
 
 /// Returns the command that executes the recovery of which `report` is the dry run.
-fn execute_command(recover: &str, report: &Value) -> String {
+pub fn execute_command(recover: &str, report: &Value) -> String {
     format!("{recover} --execute --broker-group-id {}", report["broker_group_id"].as_str().unwrap())
 }
 

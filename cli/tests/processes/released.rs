@@ -1,26 +1,30 @@
 //! Compatibility with released versions. This version must serve the data directory, the tiered
-//! storage and the backup that the binary of each release has written. The exception is version
-//! 0.2.0, whose data it must reject without changing it.
+//! storage and the backup that the binary of each release has written. It must reject the formats of
+//! other versions without changing the data.
 //!
 //! `broker/state/tests/apply/released.rs` covers every command kind and its effect on the state.
+
+mod interrupted;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use raftmq_test_cluster::launch;
+use raftmq_state::Rules;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::amqp_client::{Client, Reader, grouped_message, message};
-use crate::cluster::{Cluster, NodeExt, PORT, client, command, eventually};
+use crate::cluster::{BINARY, Cluster, NodeExt, client, command, command_of, eventually};
 use crate::json::stored_parts;
 use crate::recover::messages;
 
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The archive that every release since 0.3.0 has opened and written to.
+const UPGRADED_ARCHIVE: &str = "0.3.0-to-0.4.0.tar.gz";
 
-/// Returns the directory that holds one archive per released version.
+/// Returns the directory that holds the archives of the released versions.
 fn archive_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
 }
@@ -29,6 +33,19 @@ fn tar(action: &str, archive: &Path, directory: &Path, extra_args: &[&str]) {
     let mut tar = Command::new("tar");
     tar.args([action, "--gzip", "--file"]).arg(archive).arg("--directory").arg(directory);
     assert!(tar.args(extra_args).status().unwrap().success(), "{tar:?}");
+}
+
+/// Archives the `files` of `root`, unless the archive exists.
+fn create_archive(archive: &Path, root: &Path, files: &[&str]) {
+    assert!(!archive.exists(), "{archive:?} is released and must not change");
+    // RocksDB's info log contains details of the local machine, and the ballast file has no data.
+    tar("--create", archive, root, &[&["--exclude=LOG*", "--exclude=spare"], files].concat());
+}
+
+/// Returns the binary that writes new archives: `SERVER_BINARY` if that is set. With the binary of a
+/// release, an archive also proves that builds with the system's RocksDB read the bundled version's files.
+fn archived_binary() -> PathBuf {
+    std::env::var_os("SERVER_BINARY").unwrap_or(BINARY.into()).into()
 }
 
 /// Returns a stopped single-node broker group whose messages never expire, however old they are.
@@ -74,19 +91,22 @@ fn includes(actual: &Value, expected: &Value) -> bool {
     }
 }
 
+fn read_expected(root: &Path) -> Value {
+    serde_json::from_slice(&std::fs::read(root.join("expected.json")).unwrap()).unwrap()
+}
+
 /// Extracts each released archive and one of this version, lets `prepare` change the files, and checks what a node then serves.
 fn check_archives(prepare: impl Fn(&Path)) {
     let files = std::fs::read_dir(archive_dir()).into_iter().flatten();
     let mut archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
-    let current = tempfile::NamedTempFile::new().unwrap();
-    write_archive(current.path());
-    archives.push(current.path().to_owned());
+    let current = tempfile::tempdir().unwrap();
+    archives.push(current.path().join("current.tar.gz"));
+    write_archive(archives.last().unwrap());
     for archive in archives {
         let mut cluster = stopped_node();
         let root = cluster.dir.path().to_owned();
         tar("--extract", &archive, &root, &[]);
-        let expected = std::fs::read(root.join("expected.json")).unwrap();
-        let expected: Value = serde_json::from_slice(&expected).unwrap();
+        let expected = read_expected(&root);
         prepare(&root);
         cluster.run(0);
         cluster.wait_for_voters(&[1]);
@@ -147,12 +167,6 @@ fn released_backup_is_restored() {
     });
 }
 
-/// Extracts the data directory, the tiered storage and the backup that version 0.2.0 wrote.
-fn extract_unsupported_archive(root: &Path) {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/unsupported/0.2.0.tar.gz");
-    tar("--extract", &archive, root, &[]);
-}
-
 /// Returns the contents of all files below `directory`. A subdirectory has no contents.
 fn read_tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut tree = BTreeMap::new();
@@ -170,10 +184,17 @@ fn read_tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn data_directory_of_version_0_2_0_is_rejected_and_left_unchanged() {
+fn data_directory_of_another_format_is_rejected_and_left_unchanged() {
     let mut cluster = stopped_node();
     let root = cluster.dir.path().to_owned();
-    extract_unsupported_archive(&root);
+    tar("--extract", &archive_dir().join("0.3.0.tar.gz"), &root, &[]);
+    // Version 0.2.0 wrote format 3 (`docs/internals/formats.md`).
+    let meta = root.join("data/log/meta");
+    let mut bytes = std::fs::read(&meta).unwrap();
+    bytes[7] = 3;
+    let (content, checksum) = bytes.split_last_chunk_mut().unwrap();
+    *checksum = crc32c::crc32c(content).to_le_bytes();
+    std::fs::write(meta, bytes).unwrap();
     let stored = || ["data", "tier"].map(|directory| read_tree(&root.join(directory)));
     let before = stored();
     cluster.run(0);
@@ -188,30 +209,109 @@ fn data_directory_of_version_0_2_0_is_rejected_and_left_unchanged() {
     assert!(stored() == before, "the rejected data must not change");
 }
 
-#[test]
-fn backup_of_version_0_2_0_is_rejected_and_left_unchanged() {
-    let directory = tempfile::tempdir().unwrap();
-    let root = directory.path();
-    extract_unsupported_archive(root);
-    let before = read_tree(root);
-    let mut restore = command(&["backup", "restore", "backups", "--data-dir=restored"]);
-    let restored = restore.current_dir(root).output().unwrap();
-    assert!(!restored.status.success(), "{restored:?}");
-    let error = String::from_utf8_lossy(&restored.stderr);
-    for part in ["has format 2", "only formats 3 to 4", "use the version that created the backup"] {
-        assert!(error.contains(part), "{part} is not in {error}");
-    }
-    assert!(read_tree(root) == before, "a rejected restore must not change or create files");
+/// Returns the manifests of a backup location, with their paths.
+fn manifests(location: &Path) -> impl Iterator<Item = (PathBuf, Value)> {
+    let files = read_tree(location).into_iter();
+    files
+        .filter(|(path, _)| path.extension().is_some_and(|extension| extension == "json"))
+        .map(|(path, bytes)| (path, serde_json::from_slice(&bytes).unwrap()))
 }
 
-/// The broker is the binary in `SERVER_BINARY` if that is set. With the binary of a release, the
-/// archive also proves that builds with the system's RocksDB can read the bundled version's files.
+#[test]
+fn backup_of_another_format_is_rejected_and_left_unchanged() {
+    let newest = Rules::CURRENT.backup_format;
+    for format in [2, newest + 1] {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        tar("--extract", &archive_dir().join("0.3.0.tar.gz"), root, &[]);
+        for (path, mut manifest) in manifests(&root.join("backups")) {
+            manifest["format"] = format.into();
+            std::fs::write(path, manifest.to_string()).unwrap();
+        }
+        let before = read_tree(root);
+        let mut restore = command(&["backup", "restore", "backups", "--data-dir=restored"]);
+        let restored = restore.current_dir(root).output().unwrap();
+        assert!(!restored.status.success(), "{restored:?}");
+        let error = String::from_utf8_lossy(&restored.stderr);
+        for part in [
+            &format!("has format {format}"),
+            &format!("only formats 3 to {newest}"),
+            "use the version that created the backup",
+        ] {
+            assert!(error.contains(part), "{part} is not in {error}");
+        }
+        assert!(read_tree(root) == before, "a rejected restore must not change or create files");
+    }
+}
+
+#[test]
+fn backup_has_the_format_of_the_previous_release_only_while_its_level_is_pinned() {
+    for rules in [Rules::PREVIOUS, Rules::CURRENT] {
+        let mut cluster = Cluster::new(1);
+        cluster.options = vec![format!("--feature-level={}", rules.level)];
+        cluster.run(0);
+        cluster.wait_for_voters(&[1]);
+        let backups = cluster.dir.path().join("backups");
+        cluster.ok(&format!("backup create {}", backups.display()));
+        let formats: Vec<_> =
+            manifests(&backups).map(|(_, manifest)| manifest["format"].clone()).collect();
+        assert_eq!(formats, [rules.backup_format]);
+    }
+}
+
 #[test]
 #[ignore = "archives the data of this version; see docs/internals/releasing.md"]
 fn write_data_fixture_for_this_release() {
-    std::fs::create_dir_all(archive_dir()).unwrap();
-    let archive = archive_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
-    write_archive(&archive);
+    let version = env!("CARGO_PKG_VERSION");
+    write_archive(&archive_dir().join(format!("{version}.tar.gz")));
+    write_upgraded_archive(&archive_dir().join(format!("0.3.0-to-{version}.tar.gz")));
+}
+
+/// Starts the node with small segments, which it offloads at once.
+fn start_writing(cluster: &mut Cluster) {
+    cluster.broker_binary = archived_binary();
+    let options =
+        ["--segment-size=4KiB", "--local-retention=0", "--retention-check-interval=200ms"];
+    cluster.options.extend(options.map(str::to_owned));
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+}
+
+/// Takes a backup, stops the node, and archives its data with the contents that it must serve.
+fn finish_archive(cluster: &mut Cluster, archive: &Path, recall_handle: &Value) {
+    let root = cluster.dir.path().to_owned();
+    // A backup also makes the node write a snapshot.
+    let arguments = ["backup", "create", "backups", "--admin", &cluster.nodes[0].admin()];
+    let created =
+        command_of(&cluster.broker_binary, &arguments).current_dir(&root).output().unwrap();
+    assert!(created.status.success(), "{created:?}");
+    let expected = json!({ "contents": contents(cluster), "recall_handle": recall_handle });
+    std::fs::write(root.join("expected.json"), format!("{expected:#}")).unwrap();
+    cluster.nodes[0].stop();
+    create_archive(archive, &root, &["data", "tier", "backups", "expected.json"]);
+}
+
+/// Opens [`UPGRADED_ARCHIVE`], continues its log at a higher feature level, and archives the result.
+fn write_upgraded_archive(archive: &Path) {
+    let mut cluster = stopped_node();
+    let root = cluster.dir.path().to_owned();
+    tar("--extract", &archive_dir().join(UPGRADED_ARCHIVE), &root, &[]);
+    start_writing(&mut cluster);
+    let endpoint = cluster.nodes[0].client();
+    eventually("the feature level has risen", || {
+        let status = cluster.group_status(0);
+        (status["feature_level"] == status["members"][0]["status"]["feature_level"]).then_some(())
+    });
+    for line in [
+        "send orders upgraded --tag new --key order-2",
+        &format!("send orders {} --count 12", "9876543210".repeat(80)),
+        "send prices 14 --key apple",
+        "send prices 20 --key pear",
+        "receive orders --group billing --count 3",
+    ] {
+        client(&format!("message {line}"), &endpoint);
+    }
+    finish_archive(&mut cluster, archive, &read_expected(&root)["recall_handle"]);
 }
 
 /// Archives the data of a node of this version.
@@ -219,21 +319,7 @@ fn write_archive(archive: &Path) {
     let mut cluster = stopped_node();
     let root = cluster.dir.path().to_owned();
     std::fs::create_dir(root.join("tier")).unwrap();
-    let binary = std::env::var_os("SERVER_BINARY").unwrap_or(env!("CARGO_BIN_EXE_raftmq").into());
-    let node = &mut cluster.nodes[0];
-    let mut broker = Command::new(binary);
-    broker.args(launch::broker_args(
-        1,
-        &node.site.data_directory,
-        &node.host(),
-        PORT,
-        &[(1, node.peer())],
-        "",
-    ));
-    broker.args(["--segment-size=4KiB", "--local-retention=0", "--retention-check-interval=200ms"]);
-    broker.args(&cluster.options);
-    node.spawn(broker);
-    cluster.wait_for_voters(&[1]);
+    start_writing(&mut cluster);
     for line in [
         "topic create orders --type mixed --queues 2",
         "topic create prices --type compacted --queues 1",
@@ -262,14 +348,6 @@ fn write_archive(archive: &Path) {
     // The message is due in nine years, close to the maximum delay.
     let recall_handle = send("orders reminder --delay 80000h")["recall_handle"].clone();
     client("message receive orders --group billing --count 3", &endpoint);
-    // A backup also makes the node write a snapshot.
-    cluster.ok(&format!("backup create {}", root.join("backups").display()));
+    finish_archive(&mut cluster, archive, &recall_handle);
     drop(claim_holder);
-    let expected = json!({ "contents": contents(&cluster), "recall_handle": recall_handle });
-    std::fs::write(root.join("expected.json"), format!("{expected:#}")).unwrap();
-    cluster.nodes[0].stop();
-
-    // RocksDB's info log contains details of the local machine, and the ballast file has no data.
-    let files = ["--exclude=LOG*", "--exclude=spare", "data", "tier", "backups", "expected.json"];
-    tar("--create", archive, &root, &files);
 }
