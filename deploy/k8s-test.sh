@@ -159,8 +159,6 @@ part_upgrade() {
         load_image "$old_binary" "$tag-old"
         options=(--set-string "broker.env.RAFTMQ_FEATURE_LEVEL=$("$old_binary" broker --help |
             grep -A 3 -e --feature-level | grep -oP 'default: \K[0-9]+')")
-        # The upgrade guide requires that remoting clients stop during an upgrade from this version.
-        [ "$("$old_binary" --version)" != "raftmq 0.3.0" ] || clients="java go"
     else
         ctr_ image tag "$(ctr_ image list --quiet | grep "/raftmq:$tag$")"{,-old} > /dev/null
     fi

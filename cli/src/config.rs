@@ -8,6 +8,7 @@
 mod broker;
 mod listeners;
 mod namesrv;
+pub mod removed;
 mod running;
 pub mod units;
 
@@ -239,6 +240,9 @@ fn read_file<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, Fa
             Some(key) if reason.starts_with("unknown field") => key,
             _ => return invalid(reason),
         };
+        if let Some(message) = removed::message(key) {
+            return invalid(&message).hint("delete that line");
+        }
         invalid(&format!("unknown setting `{key}`")).hint(match variables::suggestion(key, names) {
             Some(known) => format!("did you mean `{known}`?"),
             None => "--print-config lists the settings".to_owned(),

@@ -18,7 +18,7 @@ use raftmq_proto::signature::Credentials;
 use raftmq_transport::{NamedListener, is_loopback};
 pub use raftmq_transport::{Plaintext, Tls};
 
-use raftmq_state::command::FEATURE_LEVEL;
+use raftmq_state::Rules;
 
 /// The default of RocketMQ's `messageDelayLevel`, in seconds.
 const DELAY_LEVELS_DEFAULT_S: [u64; 18] =
@@ -186,10 +186,6 @@ macro_rules! broker_settings {
              all]"
             => plaintext: Option<Plaintext> = None;
 
-        flush("MODE"): Flush,
-            "Deprecated: the broker always flushes a message on a quorum before it acknowledges it, \
-             and treats async as sync";
-
         segment_size("SIZE"): SizeSetting,
             "Size at which a commit log segment is closed, capped at 256MiB and at 1/64 of the disk size"
             => segment_bytes: u64 = 64 << 20;
@@ -301,11 +297,10 @@ macro_rules! broker_settings {
             "Log level, optionally followed by levels per target, such as \
              info,raftmq_raft_store=debug [default: RUST_LOG, or else info]";
 
-        // Debug builds also accept the next level, which tests use to simulate a later release.
         feature_level("LEVEL"): u32,
-            "Highest feature level that this node uses; set it to the level of an older version to \
+            "Highest feature level that this node uses; set it to the level of the previous version to \
              keep a downgrade to that version possible"
-            => feature_level: u32 = FEATURE_LEVEL;
+            => feature_level: u32 = Rules::CURRENT.level;
 
         heartbeat_interval("DURATION"): DurationSetting,
             "Interval between the leader's Raft heartbeats"
@@ -524,8 +519,6 @@ impl Config {
             self.tiered_storage_url.iter().map(|url| ("tiered_storage_url", url.clone()));
         let settings = [
             ("name_servers", name_servers.join(",")),
-            // LEVEL 1: version 0.3.0 reports a difference if this setting is missing.
-            ("flush", "sync".to_owned()),
             ("segment_size", size_text(self.segment_bytes)),
             ("founder", self.founder.clone()),
             (

@@ -67,14 +67,9 @@ use self::parts::{Parts, PartsBuilder};
 use self::records::{
     decode_commit, decode_relocate, decode_send, encode_commit, encode_relocate, encode_send,
 };
+use crate::Rules;
 
 const VERSION: u8 = 6;
-/// The highest command kind of each feature level (format version), starting with level 1. A
-/// release that adds kinds adds a level. The leader refuses to propose a command until the broker
-/// group has reached the command's level (docs/internals/formats.md).
-const LAST_KINDS: [u8; 2] = [53, 53];
-/// The highest feature level that this build supports.
-pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// The name and version of this build, for error messages.
 const THIS_VERSION: &str = concat!("raftmq ", env!("CARGO_PKG_VERSION"));
 /// The size of the header of an entry body.
@@ -550,7 +545,7 @@ impl EncodedCommand {
 
     /// Returns the feature level that introduced this kind of command.
     pub fn feature_level(&self) -> u32 {
-        LAST_KINDS.partition_point(|last| *last < self.kind) as u32 + 1
+        Rules::first_level_with(self.kind)
     }
 }
 
@@ -571,24 +566,24 @@ pub fn effect_changes(effect: &wire::CatalogEffect) -> usize {
     Command::from_effect(effect.clone()).map_or(0, |command| estimate_changes(&command))
 }
 
-/// Builds an entry body of feature level 1 from the leader's timestamp and encoded commands.
+/// Builds an entry body of the current feature level from the leader's timestamp and encoded commands.
 ///
 /// # Panics
 /// Panics if there are more than [`COMMANDS_MAX`] commands.
 pub fn encode_entry(time: Time, commands: &[EncodedCommand]) -> Bytes {
-    encode_entry_parts(time, 1, commands).concat().into()
+    encode_entry_parts(time, Rules::CURRENT, commands).concat().into()
 }
 
 /// Like [`encode_entry`], but returns the body in parts, which share the memory of large records.
-/// Every replica applies the commands with the effects that they have at the feature level `level`.
-pub fn encode_entry_parts(time: Time, level: u32, commands: &[EncodedCommand]) -> Vec<Bytes> {
+/// Every replica applies the commands with `rules`.
+pub fn encode_entry_parts(time: Time, rules: &Rules, commands: &[EncodedCommand]) -> Vec<Bytes> {
     assert!(commands.len() <= COMMANDS_MAX, "too many commands in one entry: {}", commands.len());
     let header_bytes = ENTRY_HEADER_BYTES + commands.len() * COMMAND_HEADER_BYTES;
     let mut parts =
         PartsBuilder::new(header_bytes, commands.iter().flat_map(|command| command.body.iter()));
     let header = &mut parts.buffer;
     header.put_u8(VERSION);
-    header.put_slice(&[(level - 1) as u8, 0, 0]);
+    header.put_slice(&[(rules.level - 1) as u8, 0, 0]);
     header.put_u32_le(commands.len() as u32);
     header.put_u64_le(time.log_ms.get());
     header.put_i64_le(time.offset_ms);
@@ -613,9 +608,20 @@ pub fn entry_time(body: &[u8]) -> Option<Time> {
     })
 }
 
-/// Returns the feature level of an entry body that [`decode_entry`] has accepted.
-pub(crate) fn entry_level(body: &[u8]) -> u32 {
-    u32::from(body[1]) + 1
+/// Returns the rules of the feature level of an entry body.
+///
+/// # Errors
+/// Returns [`DecodeError`] if the body is truncated, or if a later release has written it.
+pub(crate) fn entry_rules(body: &[u8]) -> Result<&'static Rules, DecodeError> {
+    let level = body.get(1).ok_or_else(|| DecodeError("unexpected end of input".to_owned()))?;
+    let level = u32::from(*level) + 1;
+    Rules::of(level).ok_or_else(|| {
+        DecodeError(format!(
+            "unsupported feature level {level} ({THIS_VERSION} supports up to {}); \
+             upgrade to the release that wrote the entry",
+            Rules::CURRENT.level
+        ))
+    })
 }
 
 /// Returns whether an entry body has only the frequent commands that send and consume messages.

@@ -163,7 +163,7 @@ pub fn cleanup(state: &SharedState, store: &StateStore, now: LogTime) -> Option<
             generations.last().is_some_and(is_before(now.saturating_sub(DEDUP_WINDOW_MS)));
         let has_trimmed =
             generations.first().is_some_and(|first| first.start_time() < trimmed_until);
-        // LEVEL 1: A trim does not record its time.
+        // STORED BY 0.3.0: A trim of that version did not record its time.
         let has_trimmed =
             has_trimmed || trimmed_until == LogTime(0) && trimmed_before > LogIndex(0);
         if kind == Kind::MessageId && is_idle && has_trimmed {

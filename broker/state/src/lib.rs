@@ -18,6 +18,7 @@
 //! - The same commands produce the same state on every replica. The only clock is the leader's
 //!   timestamp in each log entry. A few in-memory indexes and caches may differ between replicas,
 //!   but never affect the result of a command.
+//! - A log entry is applied with the [`Rules`] of its own feature level, in every later release too.
 //! - Topic IDs and consumer group IDs are never reused, except for ephemeral ones.
 //!
 //! # Locking
@@ -50,6 +51,7 @@ mod queries;
 mod queue_index;
 pub mod retention;
 mod route_changes;
+mod rules;
 mod shared;
 mod splits;
 mod time;
@@ -96,6 +98,7 @@ pub use self::queries::{
 };
 pub use self::queue_index::{IndexEntry, first_index_entry, index_entries, index_entry};
 pub use self::route_changes::RouteChanges;
+pub use self::rules::Rules;
 pub use self::shared::{LONG_READS, SharedState, StateGuard};
 pub use self::splits::Splits;
 pub use self::time::{ClockHistory, NextDue, TimeScale};
@@ -182,9 +185,8 @@ pub struct State {
     last_lite_id: QueueId,
     /// The log time of the last applied entry, in milliseconds. Never decreases.
     pub log_time: LogTime,
-    /// LEVEL 1: Whether the last applied entry had feature level 1, whose retention rules keep less. It is
-    /// not stored, because applying sets it first.
-    has_level_1_retention: bool,
+    /// The rules of the last applied entry. They are not stored, because applying sets them first.
+    rules: &'static Rules,
     /// Converts between log time and wall time.
     pub clock: Arc<ClockHistory>,
     /// The number of messages sent by producers, as of `log_time`.

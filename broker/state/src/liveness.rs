@@ -211,8 +211,7 @@ impl State {
     fn awaits_subscription(&self, ids: TopicQueue) -> bool {
         let Some(topic) = self.topic_including_deleted(ids.topic) else { return true };
         let is_observer = |group_id| {
-            // LEVEL 1: Every subscription ends the wait.
-            !self.has_level_1_retention
+            !self.rules.counts_observers_as_subscribers
                 && !names::is_ephemeral(&topic.record.name)
                 && self.groups.get(&group_id).is_some_and(|group| names::is_ephemeral(&group.name))
         };

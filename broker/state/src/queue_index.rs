@@ -45,7 +45,8 @@ pub struct IndexEntry {
     pub offset: u32,
     /// The length of the record in bytes.
     pub length: u32,
-    /// The means to read the record without its log entry. Entries of feature level 1 have none.
+    /// The means to read the record without its log entry.
+    /// STORED BY 0.3.0: The entries of that version have none.
     pub hint: Option<RecordHint>,
     /// The memory in bytes that the message needs beyond its record once it is decoded and its body
     /// is decompressed. It is 0 for a typical uncompressed message.

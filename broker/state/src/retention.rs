@@ -46,8 +46,7 @@ impl Rule {
         let has_quarantined = state.quarantined_topics().any(|origin| {
             state.consumer_states.has_consumed(GroupTopic::new(group_id, origin.id()))
         });
-        // LEVEL 1: Only retries inherit a rule, and only `until-consumed`.
-        if state.has_level_1_retention {
+        if !state.rules.inherits_strongest_retention {
             let until_consumed = has_quarantined || consumed.any(|origin| origin.until_consumed());
             return (until_consumed && names::is_retry_topic(name)).then_some(Self::Unconsumed);
         }

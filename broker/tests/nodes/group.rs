@@ -10,7 +10,7 @@ use raftmq_broker::FatalError;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::v2::{Code, MessageType};
-use raftmq_state::command::FEATURE_LEVEL;
+use raftmq_state::Rules;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -209,9 +209,9 @@ async fn feature_level(cluster: &Cluster, index: usize) -> u32 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
-    // Node 2 runs this version, and the others simulate the next version.
-    let old = FEATURE_LEVEL;
-    let new = FEATURE_LEVEL + 1;
+    // Node 2 simulates the previous version.
+    let old = Rules::PREVIOUS.level;
+    let new = Rules::CURRENT.level;
     let mut cluster = Cluster::start_with(3, |config| {
         config.feature_level = if config.node_id == 2 { old } else { new };
     })

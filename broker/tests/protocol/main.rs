@@ -3,7 +3,7 @@
 //!
 //! A fixture has one fact on each line. The line `cbor MESSAGE HEX` is a sample, which this version must
 //! decode without loss. Any other line describes a protobuf definition or the framing, which must not
-//! change. The fixture of a version has only the lines that the earlier ones lack.
+//! change. The fixture of the previous release is complete, and `unreleased.txt` has the lines that it lacks.
 
 mod evolution;
 
@@ -20,27 +20,6 @@ use serde_value::Value;
 const UNRELEASED: &str = "unreleased.txt";
 const PACKAGE: &str = "raftmq.v1.";
 
-/// The protobuf fields that were deleted since a release. `CHANGELOG.md` states why an upgrade does
-/// not need them: they served remoting clients, which are stopped during the upgrade from 0.3.0.
-const DELETED_FIELDS: [&str; 3] = [
-    "FindMessagesRequest.broker_name_index",
-    "ForwardedRequest.awaited_request_id",
-    "GroupRoute.routes_remoting_to_leader",
-];
-/// The prefixes of the deleted statistics messages, which may be unavailable while versions are mixed.
-const DELETED_STATISTICS: [&str; 7] = [
-    "field OverviewPart.",
-    "field TopicConsumer.",
-    "field TopicStats.groups 6 ",
-    "cbor statistics/get_overview/",
-    "cbor statistics/get_topic_stats/",
-    "cbor statistics/page_groups/",
-    "cbor statistics/page_topics/",
-];
-/// The CBOR fields and variants that served remoting clients too. A sample that contains one
-/// is exempt.
-const DELETED_CBOR_NAMES: [&str; 2] = ["broker_index", "RequestAbandoned"];
-
 fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/protocol/fixtures")
 }
@@ -53,22 +32,10 @@ fn released_lines() -> BTreeMap<String, String> {
         let name = file.file_name().to_string_lossy().into_owned();
         if name != UNRELEASED {
             let text = fs::read_to_string(file.path()).expect("the fixture is readable");
-            let kept = text.lines().filter(|line| !is_deleted(line));
-            lines.extend(kept.map(|line| (line.to_owned(), name.clone())));
+            lines.extend(text.lines().map(|line| (line.to_owned(), name.clone())));
         }
     }
     lines
-}
-
-fn is_deleted(line: &str) -> bool {
-    match line.split(' ').collect::<Vec<_>>()[..] {
-        _ if DELETED_STATISTICS.iter().any(|prefix| line.starts_with(prefix)) => true,
-        ["field", name, ..] => DELETED_FIELDS.contains(&name),
-        ["cbor", _, sample] => {
-            DELETED_CBOR_NAMES.iter().any(|name| sample.contains(&hex::encode(name)))
-        }
-        _ => false,
-    }
 }
 
 fn current_lines() -> BTreeSet<String> {

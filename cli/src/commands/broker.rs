@@ -6,7 +6,9 @@ use clap::Args;
 use raftmq_broker::{Broker, FatalError};
 use raftmq_proto::raftmq::setting::Source;
 
-use crate::config::{BrokerSettings, ConfigArgs, EnvArgIds, RuntimeSettings, broker_to_file};
+use crate::config::{
+    BrokerSettings, ConfigArgs, EnvArgIds, RuntimeSettings, broker_to_file, removed,
+};
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
 use crate::{logging, memory, output, recorder, stop, systemd};
@@ -33,6 +35,7 @@ pub struct BrokerArgs {
 
 // The sources of a broker's settings, which `raftmq dev` shares. A doc comment would become help text.
 #[derive(Args)]
+#[command(args = removed::arguments())]
 pub struct SettingArgs {
     #[command(flatten)]
     pub variables: EnvArgIds,
@@ -53,11 +56,6 @@ impl SettingArgs {
                 None => Source::File,
             };
             logging::set_initial_level(level, source).map_err(Failure::usage)?;
-        }
-        if settings.has_async_flush() {
-            tracing::warn!(
-                "flush = async is no longer supported and means sync; remove the setting"
-            );
         }
         Ok(settings)
     }

@@ -4,13 +4,11 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::ValueEnum;
 use raftmq_broker::{Config, Member, Timing, broker_settings, duration_text};
 use raftmq_proto::limits::{SECRET_KEY_BYTES_MAX, STRONG_KEY_BYTES_MIN};
 use raftmq_proto::names;
 use raftmq_proto::signature::Credentials;
-use raftmq_state::command::FEATURE_LEVEL;
-use serde::{Deserialize, Serialize};
+use raftmq_state::Rules;
 
 use super::listeners::REMOTING_PORTS;
 use super::units::{DurationListSetting, DurationSetting, RateSetting, SizeSetting};
@@ -21,16 +19,6 @@ use super::{
 use crate::exit::Failure;
 
 broker_settings!(declare_settings, BrokerSettings);
-
-/// The durability that a message must reach before it is acknowledged.
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum Flush {
-    /// Acknowledge once a quorum has the message on disk
-    Sync,
-    /// Deprecated; the broker treats it as sync
-    Async,
-}
 
 impl BrokerSettings {
     /// Applies the defaults and validates everything that can be checked without starting the node.
@@ -87,11 +75,6 @@ impl BrokerSettings {
         self.log_level.as_deref()
     }
 
-    /// Returns whether the removed flush mode is configured.
-    pub fn has_async_flush(&self) -> bool {
-        self.flush == Some(Flush::Async)
-    }
-
     /// Converts `config` back to settings. Omits `bootstrap_user`, which contains a secret key.
     pub fn from_config(config: &Config) -> Self {
         let (tls, [tls_certificate, tls_key, tls_ca]) = super::tls_settings(&config.tls);
@@ -99,7 +82,6 @@ impl BrokerSettings {
         Self {
             members: Some(config.members.iter().map(member).collect()),
             listeners: Some(config.listeners.iter().map(listeners::to_text).collect()),
-            flush: Some(Flush::Sync),
             tls: Some(tls),
             tls_certificate,
             tls_key,
@@ -242,14 +224,15 @@ fn validate(config: &Config) -> Result<(), Failure> {
              allow_plaintext = \"all\" if the network is protected by other means",
         ));
     }
-    if config.feature_level == 0 {
-        return Err(Failure::usage("feature_level is 0, but the lowest feature level is 1"));
-    }
-    if config.feature_level > FEATURE_LEVEL {
-        let version = env!("CARGO_PKG_VERSION");
-        return Err(Failure::usage(format!(
-            "feature_level is {}, but raftmq {version} supports at most {FEATURE_LEVEL}",
-            config.feature_level
+    if Rules::of(config.feature_level).is_none_or(Rules::is_retired) {
+        let (previous, current) = (Rules::PREVIOUS.level, Rules::CURRENT.level);
+        let text = format!(
+            "feature_level is {}, but raftmq {} runs only at level {previous} or {current}",
+            config.feature_level,
+            env!("CARGO_PKG_VERSION")
+        );
+        return Err(Failure::usage(text).hint(format!(
+            "remove the setting, or set it to {previous} to keep a rollback to the previous version possible"
         )));
     }
     raftmq_broker::check_message_settings(&config.cluster_settings()).map_err(Failure::usage)?;
@@ -371,7 +354,6 @@ mod tests {
             "--node-id=2",
             "--client-advertise=broker-2:8081",
             "--name-servers=n1:1,n2:2",
-            "--flush=async",
             "--tls=off",
             "--heartbeat-interval=10ms",
             "--election-timeout-min=20ms",
@@ -448,12 +430,15 @@ mod tests {
     #[test]
     fn unsupported_feature_levels_are_rejected() {
         let with_level = |level: u32| config(&[&format!("--feature-level={level}")]);
-        let error = with_level(0).unwrap_err();
-        assert!(error.contains("the lowest feature level is 1"), "{error}");
-        let error = with_level(FEATURE_LEVEL + 1).unwrap_err();
-        assert!(error.contains(&format!("supports at most {FEATURE_LEVEL}")), "{error}");
-        assert_eq!(with_level(FEATURE_LEVEL).unwrap().feature_level, FEATURE_LEVEL);
-        assert_eq!(config(&[]).unwrap().feature_level, FEATURE_LEVEL);
+        let (previous, current) = (Rules::PREVIOUS.level, Rules::CURRENT.level);
+        for level in [0, previous - 1, current + 1] {
+            let error = with_level(level).unwrap_err();
+            assert!(error.contains(&format!("only at level {previous} or {current}")), "{error}");
+        }
+        for level in [previous, current] {
+            assert_eq!(with_level(level).unwrap().feature_level, level);
+        }
+        assert_eq!(config(&[]).unwrap().feature_level, current);
     }
 
     #[test]

@@ -88,6 +88,30 @@ fn unknown_config_key_is_a_usage_error() {
 }
 
 #[test]
+fn removed_setting_is_rejected_with_its_replacement_from_every_source() {
+    let mut file = tempfile::NamedTempFile::new().unwrap();
+    writeln!(file, "flush = 'sync'").unwrap();
+    for server in ["broker", "dev"] {
+        let print = |extra: &[&str]| {
+            crate::cluster::command(&[&[server, "--print-config"], extra].concat())
+        };
+        for rejected in [
+            print(&["--flush=async"]).output(),
+            print(&[]).env("RAFTMQ_FLUSH", "sync").output(),
+            print(&["--config", file.path().to_str().unwrap()]).output(),
+        ] {
+            let rejected = rejected.unwrap();
+            let error = rejected.err();
+            assert_eq!(rejected.code(), 2, "{error}");
+            assert!(
+                error.contains("`flush` no longer exists") && error.contains("always flushes"),
+                "{error}"
+            );
+        }
+    }
+}
+
+#[test]
 fn log_verify_rejects_a_directory_that_is_not_a_data_dir() {
     let dir = tempfile::tempdir().unwrap();
     let verified = raftmq(&["log", "verify", "--data-dir", dir.path().to_str().unwrap()]);

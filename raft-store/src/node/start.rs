@@ -279,7 +279,7 @@ fn is_log_on_separate_mount(directory: &Path) -> io::Result<bool> {
 }
 
 /// Discards the state store if it has applied committed entries that the group has since lost.
-// LEVEL 1: only version 0.3.0 writes the marker, with `flush = async`.
+// STORED BY 0.3.0: Only that version wrote the marker, with `flush = async`.
 fn finish_state_reset(directory: &Path, incoming: &Incoming) -> io::Result<()> {
     let marker = directory.join(STATE_RESET_MARKER);
     // A directory with this name is not a marker.

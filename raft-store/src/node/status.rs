@@ -149,7 +149,6 @@ impl Member {
             raft_first_index: self.log.first_unpurged_index(),
             message_first_index: self.log.log_start_index(),
             log_bytes: self.log.disk_bytes(),
-            flush: "sync".to_owned(),
             version: crate::VERSION.to_owned(),
             client_address: self.config.client_address.clone(),
             remoting_port: self.config.remoting_port,

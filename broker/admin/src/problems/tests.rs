@@ -19,7 +19,7 @@ fn healthy(name: &str) -> ClusterStatusResponse {
             version: "0.3.0".to_owned(),
             membership: Membership::Voter.into(),
             has_leader_contact: true,
-            settings: [("flush".to_owned(), "sync".to_owned())].into(),
+            settings: [("allow_plaintext".to_owned(), "none".to_owned())].into(),
             ..Default::default()
         }),
         ..Default::default()
@@ -191,8 +191,8 @@ fn nodes_are_compared() {
         "feature_level differs between the nodes of a: 0 at node 1, node 2; 1 at node 3"
     );
     assert_eq!(
-        summary(|own| own.settings = [("flush".to_owned(), "async".to_owned())].into()),
-        "flush differs between the nodes of a: async at node 3; sync at node 1, node 2"
+        summary(|own| own.settings = [("allow_plaintext".to_owned(), "all".to_owned())].into()),
+        "allow_plaintext differs between the nodes of a: all at node 3; none at node 1, node 2"
     );
     assert_eq!(after(|status| own(status, 3).settings.clear()), []);
 }
@@ -208,7 +208,7 @@ fn broker_groups_are_compared() {
     assert_eq!(comparison::of_broker_groups("c", &statuses), []);
     statuses[0].backup_begun_ms = 1;
     own(&mut statuses[1], 2).version = "0.4.0".to_owned();
-    own(&mut statuses[1], 2).settings.insert("flush".to_owned(), "async".to_owned());
+    own(&mut statuses[1], 2).settings.insert("allow_plaintext".to_owned(), "all".to_owned());
     let expected =
         ["info versions_differ c", "warning settings_differ c", "warning backup_missing b"];
     assert_eq!(titles(&comparison::of_broker_groups("c", &statuses)), expected);

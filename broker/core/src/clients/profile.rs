@@ -32,7 +32,6 @@ pub struct ClientOptions {
     pub is_addressable: bool,
     /// Whether the client's route has one address for the broker group, such as a load balancer's,
     /// so that it is connected to only one node.
-    #[serde(default)]
     pub has_one_address: bool,
 }
 

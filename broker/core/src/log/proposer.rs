@@ -694,7 +694,7 @@ async fn propose(
     }
     metrics::histogram!("raftmq_commands_per_entry").record(commands.len() as f64);
     // Submit before the next batch is formed, so that the log preserves the order.
-    let body = command::encode_entry_parts(time, raft.feature_level(), &commands);
+    let body = command::encode_entry_parts(time, raftmq_state::Rules::of_group(raft), &commands);
     let entry = raft.submit(body).await;
     let completion = async move {
         let outcome = match entry {

@@ -77,7 +77,7 @@ impl Node {
     }
 
     /// Returns the log time up to which the cluster's retention has ended, unless it has no limit.
-    pub(crate) fn age_limit(&self) -> Option<LogTime> {
+    fn age_limit(&self) -> Option<LogTime> {
         let retention_ms = self.settings().retention_ms();
         let cutoff = self.state.clock_history().cutoff(self.recorded_log_time(), retention_ms);
         (retention_ms > 0).then_some(cutoff)

@@ -104,7 +104,6 @@ impl BrokerRequest for QueryClient {
 pub(crate) struct NotifyMembers {
     groups: BTreeSet<String>,
     /// The new copies of those groups whose members a next leader could not learn otherwise.
-    #[serde(default)]
     standby: StandbyMembers,
 }
 

@@ -20,7 +20,7 @@ use raftmq_raft_store::state::manifest;
 use raftmq_raft_store::timer::{sleep_aligned, until_aligned};
 use raftmq_state::command::Command;
 use raftmq_state::key_index::{self, Cleanup};
-use raftmq_state::{self as state, Completion, TrimBudget};
+use raftmq_state::{self as state, Completion, Rules, TrimBudget};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -91,6 +91,10 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
 /// Runs one retention round on the leader. Returns whether more can be deleted as soon as this
 /// round's segments are gone.
 async fn run_round(node: &Node) -> bool {
+    // The cleaner plans with the effects that its commands have at the later levels.
+    if Rules::of_group(&node.raft).is_retired() {
+        return false;
+    }
     // Use the round's start time. Under steady load, using the current time would never finish.
     let now = node.recorded_log_time();
     let has_more = cleaner::run_round(node).await == Some(Round::Paused);
@@ -107,10 +111,6 @@ async fn run_round(node: &Node) -> bool {
 
 /// Deletes the index rows that have become obsolete since their messages were trimmed.
 async fn prune_indexes(node: &Node) {
-    // LEVEL 1: Only the trim of a segment deletes rows.
-    if node.raft.feature_level() < 2 {
-        return;
-    }
     let now = node.log_time();
     let find = move |node: &Node| key_index::cleanup(&node.state, node.raft.store(), now);
     let Some(cleanup) = node.spawn_blocking(find).await.flatten() else { return };
@@ -227,6 +227,31 @@ mod tests {
 
     use super::*;
     use crate::node::test_util::single_node_fixture_with;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn cleaner_waits_at_a_retired_level_but_not_at_the_level_of_the_previous_release() {
+        for (rules, is_trimmed) in [(Rules::OLDEST, false), (Rules::PREVIOUS, true)] {
+            let (node, raft, _directory) = single_node_fixture_with(|config| {
+                config.feature_level = rules.level;
+                config.segment_bytes = 64 << 10;
+                config.retention_bytes = 1;
+            })
+            .await;
+            node.wait_for_leadership().await;
+            let topic =
+                wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
+            node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+            for number in 0..5 {
+                let (message_id, record) = (vec![number].into(), vec![0; 50 << 10].into());
+                let messages = vec![NewMessage { message_id, record, ..Default::default() }];
+                let send = Command::Send(Send { topic_id: TopicId(1), messages });
+                node.proposer.propose(&send).await.unwrap();
+            }
+            run_round(&node).await;
+            assert_eq!(node.state.read().trimmed_before.get() > 0, is_trimmed, "{rules:?}");
+            raft.shutdown().await;
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn continuously_expiring_messages_need_one_trim_per_round() {

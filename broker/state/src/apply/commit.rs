@@ -17,10 +17,11 @@ impl ApplyContext<'_> {
         if !header.sequences.is_empty() {
             return self.store_forwarded(sends, &header.sequences);
         }
-        // LEVEL 1: The name lacks the topics. An attempt at that level also counts for a retry at level 2.
+        // STORED BY 0.3.0: That version identified a commit without its topics. Look up that name too, so
+        // that a commit that is retried across an upgrade is not applied twice.
         let short_name = key_index::message_id_name(COMMITS, &header.id);
         let mut name = short_name.clone();
-        if self.level >= 2 {
+        if self.state.rules.identifies_commits_by_topics {
             let id = [&header.id[..], &[0], &header.topics_hash.to_be_bytes()].concat();
             name = key_index::message_id_name(COMMITS, &id);
         }

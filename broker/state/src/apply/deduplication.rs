@@ -52,7 +52,8 @@ impl ApplyContext<'_> {
 
     /// Like [`Self::find_duplicate`], for a name whose window no number of messages can shorten.
     pub(super) fn find_idempotency_key(&self, name: &[u8]) -> Option<DedupEntry> {
-        // The message ID table has the newest row of a half message, and all keys of level 1.
+        // The message ID table has the newest row of a half message.
+        // STORED BY 0.3.0: It also has all idempotency keys of that version.
         let tables = [&self.state.idempotency_keys, &self.state.message_id_index];
         let rows = tables.into_iter().filter_map(|table| self.find_in_window(table, name));
         rows.max_by_key(|row| row.written_at)
@@ -60,8 +61,7 @@ impl ApplyContext<'_> {
 
     /// Starts the window of a name for [`Self::find_idempotency_key`].
     pub(super) fn record_idempotency_key(&mut self, name: &[u8], sent: &Sent) {
-        // LEVEL 1: The message ID table holds the idempotency keys.
-        if self.level < 2 {
+        if !self.state.rules.has_idempotency_table {
             return self.add_message_id_row(name, sent, None);
         }
         self.state.idempotency_keys.add(self.batch, self.now, name, sent, None);

@@ -81,8 +81,7 @@ impl ApplyContext<'_> {
             return self.index_keys(topic_id, &[key_index::relocated_id_hash(id)], sent);
         }
         self.record_message_id(topic_id, id, sent);
-        // LEVEL 1: The row of the message ID is also the row of the transaction ID.
-        if message.is_transactional && self.level >= 2 {
+        if message.is_transactional && self.state.rules.has_idempotency_table {
             self.record_idempotency_key(&key_index::message_id_name(topic_id, id), sent);
         }
         let is_half = message.is_transactional && sent.offset == NO_OFFSET;

@@ -204,7 +204,11 @@ impl Recover for Applier {
             .iter()
             .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end });
         let accept = Command::AcceptLoss(wire::AcceptLoss { ranges: ranges.collect(), limit: 0 });
-        command::encode_entry(self.state.read().time(), &[command::encode(&accept)])
+        // The recovered broker group may be pinned to the level of the previous release.
+        let time = self.state.read().time();
+        command::encode_entry_parts(time, crate::Rules::PREVIOUS, &[command::encode(&accept)])
+            .concat()
+            .into()
     }
 
     fn losses(&self, store: &StateStore, index: u64) -> Vec<wire::LossRecord> {

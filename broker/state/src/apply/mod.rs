@@ -171,7 +171,9 @@ impl Apply for Applier {
             write(batch);
             return Reply(None);
         }
-        let (mut time, commands) = match command::decode_entry(body) {
+        let decoded = command::decode_entry(body)
+            .and_then(|decoded| Ok((command::entry_rules(body)?, decoded)));
+        let (rules, (mut time, commands)) = match decoded {
             Ok(decoded) => decoded,
             Err(error) => panic!("failed to decode log entry {}: {error}", position.index),
         };
@@ -194,13 +196,12 @@ impl Apply for Applier {
         }
         [state.messages_in, state.messages_out] = state.totals(time);
         state.log_time = state.log_time.max(time);
-        state.has_level_1_retention = command::entry_level(body) < 2;
+        state.rules = rules;
         let revision = state.revision;
         let mut context = ApplyContext {
             term: position.term,
             index: LogIndex(position.index),
             body,
-            level: command::entry_level(body),
             now: state.log_time,
             ordinal: 0,
             state: &mut state,
@@ -311,8 +312,6 @@ struct ApplyContext<'a> {
     index: LogIndex,
     /// The body of the log entry being applied.
     body: &'a [u8],
-    /// The feature level of the log entry, which selects the effects of its commands.
-    level: u32,
     /// The highest log time of this and all earlier log entries.
     now: LogTime,
     /// The position of the current command in the log entry.
@@ -401,9 +400,9 @@ impl ApplyContext<'_> {
     fn finish(mut self) {
         self.write_pending_bytes();
         self.index_writes.write(self.batch);
-        let State { message_id_index, key_index, idempotency_keys, .. } = self.state;
+        let State { message_id_index, key_index, idempotency_keys, rules, .. } = self.state;
         for table in [message_id_index, key_index, idempotency_keys] {
-            table.finish_entry(self.batch, self.now, self.level);
+            table.finish_entry(self.batch, self.now, rules);
         }
         self.batch.put(&keys::TIME_AND_TOTALS, self.state.encode_time_and_totals().as_flattened());
     }
@@ -446,8 +445,9 @@ impl ApplyContext<'_> {
             sent.push(outcome);
         }
         let name = self.state.topics.get(&send.topic_id).map(|topic| topic.record.name.as_str());
-        // LEVEL 1: A message that a consumer sends back counts as produced.
-        if self.level < 2 || name.and_then(raftmq_proto::names::group_of_topic).is_none() {
+        if self.state.rules.counts_send_backs_as_produced
+            || name.and_then(raftmq_proto::names::group_of_topic).is_none()
+        {
             self.state.messages_in.current +=
                 sent.iter().filter(|sent| !sent.is_duplicate).count() as u64;
         }
@@ -479,8 +479,7 @@ impl ApplyContext<'_> {
             return Ok((id_rule != IdRule::MustBeNew).then_some(sent));
         }
         self.add_message_id_row(&name, &sent, None);
-        // LEVEL 1: The row of the message ID is also the row of the transaction ID.
-        if is_half && self.level >= 2 {
+        if is_half && self.state.rules.has_idempotency_table {
             self.record_idempotency_key(&name, &sent);
         }
         if let Some((message_id, send_id)) = reused {
@@ -722,8 +721,7 @@ impl ApplyContext<'_> {
 
     /// Returns the hint with which a record of this log entry can be read on its own.
     fn record_hint(&self, offset: u32, length: u32) -> Option<RecordHint> {
-        // LEVEL 1: Index entries have no hints.
-        if self.level < 2 {
+        if !self.state.rules.has_record_hints {
             return None;
         }
         let record = self.body.get(offset as usize..)?.get(..length as usize)?;

@@ -54,7 +54,7 @@ impl ApplyContext<'_> {
     /// Deletes the rows of the lookup tables that are too old for their purpose. The log is trimmed up to
     /// `stored_before`, or further.
     pub(super) fn prune_lookup_tables(&mut self, stored_before: LogTime) {
-        if self.level >= 2 {
+        if self.state.rules.prunes_by_generation {
             let State { message_id_index, key_index, idempotency_keys, trimmed_until, .. } =
                 self.state;
             *trimmed_until = stored_before.max(*trimmed_until);
@@ -63,7 +63,6 @@ impl ApplyContext<'_> {
                 table.prune(self.store, self.batch, self.now, *trimmed_until);
             }
         } else {
-            // LEVEL 1: A trim deletes whole hours.
             for (kind, window_ms) in [(Kind::MessageId, DEDUP_WINDOW_MS), (Kind::Key, 0)] {
                 self.delete_old_buckets(kind.pages(), stored_before, window_ms);
                 self.delete_old_buckets(kind.generations(), stored_before, window_ms);

@@ -269,8 +269,7 @@ impl ApplyContext<'_> {
             let offset = newest.queue_offset();
             self.replace_index_entry(record.topic_id(), record.queue_id(), offset, Some(entry));
         }
-        // LEVEL 1: A relocated timer is not indexed by its message ID.
-        if self.level >= 2 {
+        if self.state.rules.indexes_relocated_timers {
             let message = wire::Message::decode(relocated.record.clone()).unwrap_or_default();
             let hash = crate::key_index::relocated_id_hash(message.message_id.as_bytes());
             let sent = Sent {

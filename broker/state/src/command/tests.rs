@@ -73,7 +73,7 @@ fn small_but_expensive_commands_are_charged_the_maximum() {
 /// kinds, are still running. Add a new level instead, and list it here.
 #[test]
 fn command_kinds_of_each_feature_level_are_unchanged() {
-    let mut levels = vec![Vec::new(); LAST_KINDS.len()];
+    let mut levels = vec![Vec::new(); Rules::CURRENT.level as usize];
     for kind in 0..=u8::MAX {
         let decoded = decode(kind, Bytes::new(), 0);
         if !decoded.is_err_and(|error| error.0.starts_with("command kind")) {
@@ -81,7 +81,19 @@ fn command_kinds_of_each_feature_level_are_unchanged() {
             levels[level as usize - 1].push(kind);
         }
     }
-    assert_eq!(levels, [(1..=53).collect(), Vec::new()]);
+    assert_eq!(levels, [(1..=53).collect(), Vec::new(), Vec::new()]);
+}
+
+#[test]
+fn entry_selects_the_rules_of_its_level_unless_a_later_release_wrote_it() {
+    let time = Time::unstepped(LogTime(77));
+    for rules in [Rules::OLDEST, Rules::PREVIOUS, Rules::CURRENT] {
+        assert_eq!(entry_rules(&encode_entry_parts(time, rules, &[]).concat()).unwrap(), rules);
+    }
+    let mut later = encode_entry(time, &[]).to_vec();
+    later[1] += 1;
+    let error = entry_rules(&later).unwrap_err().0;
+    assert!(error.contains(&format!("feature level {} (", Rules::CURRENT.level + 1)), "{error}");
 }
 
 #[test]

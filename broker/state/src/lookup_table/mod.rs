@@ -27,6 +27,7 @@ use raftmq_raft_store::state::{Batch, StateStore};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::bloom::BloomFilter;
+use crate::Rules;
 use crate::keys::{self, table};
 use crate::{DEDUP_WINDOW_IDS, DEDUP_WINDOW_MS, Sent};
 
@@ -267,7 +268,7 @@ impl Generation {
             spill_count += 1;
             true
         });
-        // LEVEL 1: Version 0.3.0 stores no hashes.
+        // STORED BY 0.3.0: That version stored no hashes.
         if spill_count < self.spill_count {
             store.scan(&self.page_key(0, 0), &start, |_, page| {
                 rows(page).for_each(|row| filter.insert(self.hash(row.name)));
@@ -343,7 +344,7 @@ impl Resident {
     }
 
     /// Turns each buffer into a page, and stores the description of the generation.
-    fn spill(&mut self, batch: &mut Batch, level: u32) {
+    fn spill(&mut self, batch: &mut Batch, rules: &Rules) {
         let generation = &mut self.generation;
         if generation.kind.deduplicates() {
             let names = self.buffers.iter().flat_map(|buffer| rows(buffer)).map(|row| row.name);
@@ -359,8 +360,7 @@ impl Resident {
             }
         }
         generation.spill_count += 1;
-        // LEVEL 1: The description has no separate time of the last row.
-        if level < 2 {
+        if !rules.prunes_by_generation {
             generation.last_row_at = generation.end_time;
         }
         generation.write(batch);
@@ -519,18 +519,18 @@ impl LookupTable {
 
     /// Writes the rows of the log entry being applied. Call it at the end of every entry, because
     /// spilled rows are not readable until `batch` is written.
-    pub(crate) fn finish_entry(&mut self, batch: &mut Batch, time: LogTime, level: u32) {
+    pub(crate) fn finish_entry(&mut self, batch: &mut Batch, time: LogTime, rules: &Rules) {
         // The generation of a past hour is the last one, or precedes one that this entry opened.
         let past = self.residents.iter_mut().rev().take(2).find(|resident| {
             !resident.buffers.is_empty() && resident.generation.hour < keys::bucket(time)
         });
         if let Some(past) = past {
-            past.spill(batch, level);
+            past.spill(batch, rules);
             past.buffers = Vec::new();
             self.clear_journal(batch);
         }
         if !self.new_rows.is_empty() {
-            self.write_new_rows(batch, time, level);
+            self.write_new_rows(batch, time, rules);
             self.new_rows.clear();
             self.new_rows.shrink_to(4 * JOURNAL_KEY_BYTES);
         }
@@ -539,8 +539,7 @@ impl LookupTable {
         while let Some(oldest) = self.residents.pop_front_if(has_ended) {
             oldest.generation.delete_filter(batch);
         }
-        // LEVEL 1: Only time ends the deduplication window.
-        if self.kind == Kind::MessageId && level >= 2 {
+        if self.kind == Kind::MessageId && rules.limits_deduplicated_ids {
             self.limit_window(batch, DEDUP_WINDOW_IDS);
         }
     }
@@ -591,18 +590,18 @@ impl LookupTable {
 
     /// Appends the new rows to the journal, or spills the buffers if the journal or the generation
     /// is full.
-    fn write_new_rows(&mut self, batch: &mut Batch, time: LogTime, level: u32) {
+    fn write_new_rows(&mut self, batch: &mut Batch, time: LogTime, rules: &Rules) {
         let open = self.residents.back_mut().expect("a generation is open");
         if open.generation.row_count >= open.generation.capacity() {
             open.generation.end_time = time;
-            open.spill(batch, level);
+            open.spill(batch, rules);
             open.store_filter(batch);
             open.buffers = Vec::new();
             let successor = open.generation.successor();
             self.clear_journal(batch);
             self.open(batch, successor);
         } else if self.journal_bytes + self.new_rows.len() > JOURNAL_BYTES_MAX {
-            open.spill(batch, level);
+            open.spill(batch, rules);
             self.clear_journal(batch);
         } else {
             let key = self.kind.journal_key(self.journal_bytes / JOURNAL_KEY_BYTES);
@@ -704,7 +703,7 @@ mod tests {
             let applied = self.store.applied();
             let mut batch = self.store.batch(applied.state_hash);
             change(&mut self.table, &self.store, &mut batch);
-            self.table.finish_entry(&mut batch, self.time, 2);
+            self.table.finish_entry(&mut batch, self.time, Rules::CURRENT);
             self.store.write(batch, LogPosition { term: 1, index: applied.next_index() }).unwrap();
         }
 
@@ -859,7 +858,7 @@ mod tests {
         for number in 0..SHARD_COUNTS[0] * SHARD_ROWS / 16 {
             table.add(&mut batch, LogTime(1), &name(number).repeat(32), &sent_to(0), None);
         }
-        table.finish_entry(&mut batch, LogTime(1), 2);
+        table.finish_entry(&mut batch, LogTime(1), Rules::CURRENT);
         assert_eq!(table.residents.len(), 2);
     }
 

@@ -3,7 +3,8 @@
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::time::LogTime;
 use raftmq_raft_store::commit_log::LogPosition;
-use raftmq_state::command::{Command, Commit, Time, encode, encode_entry};
+use raftmq_state::Rules;
+use raftmq_state::command::{Command, Commit, Time, encode, encode_entry_parts};
 use raftmq_state::{ApplyError, CommandReply, Popped};
 
 use crate::replica::{Replica, commands};
@@ -71,7 +72,10 @@ fn retry_is_recognized_after_the_feature_level_has_risen() {
         commit
     };
     let attempt = || with_topics(commit("c", &inputs, &[(2, "old")]), 7);
-    let at_level_1 = encode_entry(Time::unstepped(LogTime(5)), &[encode(&attempt())]);
+    let at_level_1 =
+        encode_entry_parts(Time::unstepped(LogTime(5)), Rules::OLDEST, &[encode(&attempt())])
+            .concat()
+            .into();
     replica.apply_entry(LogPosition { term: 1, index: replica.next_index() }, at_level_1);
     assert_eq!(setup::apply_one(&mut replica, 6, attempt()), CommandReply::Done);
 

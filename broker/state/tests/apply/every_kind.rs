@@ -23,10 +23,9 @@ const KIND_OFFSET: usize = 32;
 /// A time later than the timestamp of every log entry.
 const FAR_FUTURE_MS: u64 = 9_000_000;
 
-fn entry(time_ms: u64, commands: &[Command]) -> Vec<Bytes> {
-    command::encode_entry_parts(
+fn entry(time_ms: u64, commands: &[Command]) -> Bytes {
+    command::encode_entry(
         command::Time::unstepped(LogTime(time_ms)),
-        command::FEATURE_LEVEL,
         &commands.iter().map(command::encode).collect::<Vec<_>>(),
     )
 }
@@ -34,7 +33,7 @@ fn entry(time_ms: u64, commands: &[Command]) -> Vec<Bytes> {
 /// Returns the command kinds that this version can decode.
 fn known_kinds() -> BTreeSet<u8> {
     let is_known = |kind: &u8| {
-        let mut body = entry(0, &[Command::DeleteUser(wire::DeleteUser::default())]).concat();
+        let mut body = entry(0, &[Command::DeleteUser(wire::DeleteUser::default())]).to_vec();
         body[KIND_OFFSET] = *kind;
         let error = command::decode_entry(&Bytes::from(body)).err();
         error.is_none_or(|error| !error.to_string().contains("is not known to"))
@@ -62,10 +61,10 @@ impl Writer {
     /// Proposes `commands` as one log entry of the current feature level, then advances the clock by 10 ms.
     pub async fn write(&mut self, commands: &[Command]) -> Vec<CommandReply> {
         for single in commands.chunks(1) {
-            self.missing.remove(&entry(0, single).concat()[KIND_OFFSET]);
+            self.missing.remove(&entry(0, single)[KIND_OFFSET]);
             self.written.push((self.time_ms, single[0].clone()));
         }
-        let applied = self.node.submit(entry(self.time_ms, commands)).await.unwrap();
+        let applied = self.node.submit(vec![entry(self.time_ms, commands)]).await.unwrap();
         let reply = applied.await.unwrap();
         self.time_ms += 10;
         *reply.0.unwrap().downcast().unwrap()

@@ -14,8 +14,7 @@ use proptest::test_runner::TestRunner;
 use raftmq_raft_store::commit_log::inspect::inspect;
 use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::{Leadership, RaftConfig, RaftGroup};
-use raftmq_state::command::FEATURE_LEVEL;
-use raftmq_state::{Applier, SharedState};
+use raftmq_state::{Applier, Rules, SharedState};
 
 use crate::determinism;
 use crate::every_kind::Writer;
@@ -23,7 +22,7 @@ use crate::replica::commands as simple;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The archive whose log has entries of every released feature level.
-const UPGRADED_ARCHIVE: &str = "0.3.0.tar.gz";
+const UPGRADED_ARCHIVE: &str = "0.3.0-to-0.4.0.tar.gz";
 
 /// Returns the directory that holds the archives of the released versions.
 fn archive_dir() -> PathBuf {
@@ -58,7 +57,7 @@ pub async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
         tier_cache_bytes: 0,
         zone: None,
         settings: HashMap::new(),
-        feature_level: FEATURE_LEVEL,
+        feature_level: Rules::CURRENT.level,
         on_fatal: Arc::new(|error| panic!("{error}")),
     };
     let state = Arc::new(SharedState::default());
@@ -115,7 +114,7 @@ async fn write_data_fixture_for_this_release() {
     let version = env!("CARGO_PKG_VERSION");
     let new = tempfile::tempdir().unwrap();
     write_new_log(new.path()).await;
-    freeze(new.path(), &format!("{version}-level-2"));
+    freeze(new.path(), version);
     let upgraded = tempfile::tempdir().unwrap();
     tar("--extract", &archive_dir().join(UPGRADED_ARCHIVE), upgraded.path(), &[]);
     continue_log(upgraded.path()).await;

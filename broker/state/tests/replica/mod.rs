@@ -105,7 +105,7 @@ impl Replica {
     pub fn apply_at(&mut self, time: command::Time, commands: &[Command]) -> Vec<CommandReply> {
         let position = LogPosition { term: self.term, index: self.next_index() };
         let encoded: Vec<_> = commands.iter().map(command::encode).collect();
-        let parts = command::encode_entry_parts(time, command::FEATURE_LEVEL, &encoded);
+        let parts = command::encode_entry_parts(time, raftmq_state::Rules::CURRENT, &encoded);
         self.apply_entry(position, parts.concat().into())
     }
 

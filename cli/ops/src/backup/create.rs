@@ -61,8 +61,7 @@ impl Part {
         if transfer.has_diverged || !is_same_group || !log.starts_with(&earlier.log) {
             return Err(interrupted("the node's log does not continue the copied entries"));
         }
-        self.manifest.set_log(log, &end);
-        Ok(())
+        self.manifest.set_log(log, &end)
     }
 }
 
@@ -135,7 +134,7 @@ pub(super) async fn copy(
         snapshot,
         ..Manifest::new()
     };
-    manifest.set_log(log, &end);
+    manifest.set_log(log, &end)?;
     Ok(Part { manifest, node: transfer.node, _guard: guard })
 }
 

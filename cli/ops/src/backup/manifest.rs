@@ -1,17 +1,17 @@
 //! The backup manifest: a checksummed JSON file that lists a backup's snapshot files and log parts.
 
+use std::ops::RangeInclusive;
+
 use raftmq_proto::raftmq::BackupPosition;
 use raftmq_raft_store::commit_log::format::{Frame, FrameKind};
-use raftmq_state::command;
+use raftmq_state::{Rules, command};
 use serde::{Deserialize, Serialize};
 
 use super::store::{BackupStore, Content, md5};
 use crate::{Exit, Failure, text};
 
-/// The manifest format version. Increment it for any change that older versions cannot read.
-const FORMAT: u32 = 4;
-/// LEVEL 1: The format of a backup that version 0.3.0 can restore.
-const LEVEL_1_FORMAT: u32 = 3;
+/// The manifest format versions that this build reads. Each feature level has its own.
+const FORMATS: RangeInclusive<u32> = Rules::OLDEST.backup_format..=Rules::CURRENT.backup_format;
 /// Placeholder for the checksum while it is computed.
 const NO_MD5: &str = "00000000000000000000000000000000";
 
@@ -74,7 +74,7 @@ pub struct LogPart {
 pub struct SnapshotFile {
     pub name: String,
     /// The mtime of an immutable file on the source node, as Unix time in nanoseconds.
-    #[serde(default)]
+    /// STORED BY 0.3.0: The backups of that version lack it.
     pub modified_ns: Option<u64>,
     #[serde(flatten)]
     pub content: Content,
@@ -82,15 +82,31 @@ pub struct SnapshotFile {
 
 impl Manifest {
     pub(super) fn new() -> Self {
-        Self { format: FORMAT, ..Self::default() }
+        Self { format: *FORMATS.end(), ..Self::default() }
     }
 
     /// Sets the log, which ends at the position `end` of the broker group.
-    pub(super) fn set_log(&mut self, log: Vec<LogPart>, end: &BackupPosition) {
+    pub(super) fn set_log(
+        &mut self,
+        log: Vec<LogPart>,
+        end: &BackupPosition,
+    ) -> Result<(), Failure> {
+        let rules = Rules::of(end.feature_level).ok_or_else(|| {
+            let text = format!(
+                "broker group {} reports feature level {}, but raftmq {} supports only levels {} to {}",
+                self.broker_group,
+                end.feature_level,
+                env!("CARGO_PKG_VERSION"),
+                Rules::OLDEST.level,
+                Rules::CURRENT.level
+            );
+            Failure::failed(text).hint("create the backup with the version that the brokers run")
+        })?;
         self.log = log;
         self.catalog_epoch = end.catalog_epoch;
         self.catalog_revision = end.catalog_revision;
-        self.format = if end.feature_level < 2 { LEVEL_1_FORMAT } else { FORMAT };
+        self.format = rules.backup_format;
+        Ok(())
     }
 
     /// Returns the backup's name, for example `broker-a-20261122T101500.123Z`.
@@ -188,11 +204,13 @@ impl Manifest {
         let text = store.manifest(name).await?;
         let Version { format } =
             serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
-        if !(LEVEL_1_FORMAT..=FORMAT).contains(&format) {
+        if !FORMATS.contains(&format) {
             let text = format!(
                 "backup {name} has format {format}, but this build of raftmq {} supports only \
-                 formats {LEVEL_1_FORMAT} to {FORMAT}: use the version that created the backup",
-                env!("CARGO_PKG_VERSION")
+                 formats {} to {}: use the version that created the backup",
+                env!("CARGO_PKG_VERSION"),
+                FORMATS.start(),
+                FORMATS.end()
             );
             return Err(Failure::failed(text).hint(hint()));
         }

@@ -80,7 +80,7 @@ pub struct QueueCopier {
     pub target: RemoteQueue,
     /// The source identifier written into each copy's `COPY_OF` property.
     source_name: String,
-    /// LEVEL 1: The identifier that a mirror of release 0.3.0 wrote for the same queue.
+    /// STORED BY 0.3.0: The identifier that a mirror of that version wrote for the same queue.
     former_source_name: Option<String>,
     /// Whether the messages of AMQP senders are copied in their stored form, which only RaftMQ accepts.
     keeps_extensions: bool,

@@ -24,7 +24,6 @@ pub(crate) struct Location {
     offset: u32,
     length: u32,
     /// The fields of a [`RecordHint`].
-    #[serde(default)]
     hint: Option<(u32, u32)>,
 }
 

@@ -5,7 +5,7 @@ use raftmq_proto::raftmq as wire;
 
 use super::*;
 use crate::node::test_util::{single_node_fixture, single_node_fixture_with};
-use raftmq_state::command::FEATURE_LEVEL;
+use raftmq_state::Rules;
 
 #[tokio::test]
 async fn oversized_command_is_rejected() {
@@ -34,8 +34,8 @@ async fn a_command_is_not_written_before_the_group_has_its_feature_level() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_feature_is_rejected_below_its_level_and_accepted_at_it() {
-    let next = FEATURE_LEVEL + 1;
-    for level in [FEATURE_LEVEL, next] {
+    let next = Rules::CURRENT.level;
+    for level in [Rules::PREVIOUS.level, next] {
         let (node, raft, _directory) =
             single_node_fixture_with(|config| config.feature_level = level).await;
         node.wait_for_leadership().await;

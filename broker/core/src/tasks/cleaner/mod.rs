@@ -170,13 +170,9 @@ impl Cleaner {
         }
         let mut pass_policy = policy.clone();
         let evicted_before = self.evicted_before(node, &policy);
-        if evicted_before > 0 && node.raft.feature_level() >= 2 {
+        if evicted_before > 0 {
             policy.evicted_before = evicted_before.min(last.next_index.max(policy.expired_before));
             pass_policy.evicted_before = evicted_before;
-        } else if evicted_before > 0 {
-            // LEVEL 1: The size limit evicts all messages that were enqueued before the end of the segment.
-            policy.expired_before = policy.expired_before.max(last.next_index);
-            pass_policy.expired_before = u64::MAX;
         }
         let scan = Scan::new(node, entries.clone(), sizes.bytes, policy.clone());
         sizes.live_bytes = scan.clone().copy_bytes(node);
@@ -295,11 +291,9 @@ async fn clean(node: &Node, chosen: Chosen) -> Option<()> {
         relocate_live(node, scan, policy.is_disk_full).await?;
     }
     trim_queues(node, entries.end, &policy).await?;
-    // LEVEL 1: A relocated timer is not indexed again, so the indexes keep their rows for the retention time.
-    let limit = node.age_limit().filter(|_| node.raft.feature_level() < 2);
     let trim = wire::Trim {
         before_log_index: entries.end.get(),
-        stored_before_ms: limit.map_or(closed_at, |limit| limit.min(closed_at)).get(),
+        stored_before_ms: closed_at.get(),
         policy: Some(policy),
     };
     while node.proposer.execute(trim.clone()).await.ok()?.ok()? == Completion::Partial {}

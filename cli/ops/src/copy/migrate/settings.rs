@@ -36,7 +36,11 @@ const COMPARED: [(&str, &str, Remedy); 22] = [
     ("transactionCheckMax", "when a half message expires", Set("transaction_check_max", "")),
     ("aclEnable", "whether clients need credentials", Advice(ACL_ADVICE)),
     ("useTLS", "whether connections are encrypted", Advice("see docs/guides/tls.md")),
-    ("flushDiskType", "the durability of sends", Advice("the broker setting is `flush`")),
+    (
+        "flushDiskType",
+        "the durability of sends",
+        Advice("RaftMQ always flushes a message before it acknowledges it"),
+    ),
     ("brokerClusterName", "the -c option of mqadmin", Advice("the broker setting is `cluster`")),
     (
         "brokerPermission",
