@@ -223,6 +223,20 @@ async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
         .await;
     }
 
+    let position = async |cluster: &Cluster, feature_level_max| {
+        let request = wire::GetBackupPositionRequest { feature_level_max };
+        cluster
+            .admin(0)
+            .await
+            .get_backup_position(request)
+            .await
+            .map(|position| position.into_inner().feature_level)
+    };
+    let unstated = cluster::wait_for_ok("the previous version can back up", async || {
+        position(&cluster, 0).await
+    });
+    assert_eq!(unstated.await, old);
+
     // Node 3 is stopped while node 2 is upgraded, which raises the group's level. Node 3 then
     // returns downgraded, and must be rejected.
     for index in [2, 1] {
@@ -236,6 +250,11 @@ async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
     .await;
     let topic = wire::CreateTopicRequest { name: "t".into(), ..Default::default() };
     cluster.admin(0).await.create_topic(topic).await.unwrap();
+    assert_eq!(position(&cluster, new).await.unwrap(), new);
+    for outdated in [0, old] {
+        let error = position(&cluster, outdated).await.unwrap_err();
+        assert!(error.message().contains(&format!("at most level {old}")), "{error}");
+    }
     cluster.configs[2].feature_level = old;
     cluster.start_node(2).await;
     let node = cluster.nodes[2].take().unwrap();

@@ -1,6 +1,7 @@
 //! Streams snapshot files and the log to `raftmq backup`, and records completed backups.
 
 use raftmq_proto::raftmq as wire;
+use raftmq_state::Rules;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
@@ -44,8 +45,18 @@ pub async fn read_log(
 
 pub(crate) async fn position(
     node: &Node,
-    _: wire::GetBackupPositionRequest,
+    request: wire::GetBackupPositionRequest,
 ) -> Result<wire::BackupPosition, Status> {
+    let feature_level = node.raft.feature_level();
+    // Version 0.4.0 does not state its level.
+    let supported = request.feature_level_max.max(Rules::PREVIOUS.level);
+    if feature_level > supported {
+        return Err(Status::failed_precondition(format!(
+            "broker group {} has feature level {feature_level}, but this command supports at most \
+             level {supported}; create the backup with the version that the brokers run",
+            node.config.broker_group
+        )));
+    }
     let catalog = node.catalog();
     let applied_index = node.raft.applied().next_index().saturating_sub(1);
     let handover_index = node.state.read().handover_index;
@@ -55,7 +66,7 @@ pub(crate) async fn position(
         handover_index,
         catalog_epoch: catalog.version().epoch,
         catalog_revision: catalog.version().revision,
-        feature_level: node.raft.feature_level(),
+        feature_level,
     })
 }
 

@@ -13,6 +13,7 @@ use raftmq_proto::raftmq::{
 use raftmq_proto::rpc;
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::commit_log::format::{Frame, FrameKind};
+use raftmq_state::Rules;
 use tonic::{Status, Streaming};
 
 use super::manifest;
@@ -31,7 +32,8 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the position of the broker group that `admin` selects from its leader.
 pub(super) async fn position(admin: &Admin) -> Result<BackupPosition, Failure> {
-    Ok(admin.call(GetBackupPositionRequest {}, rpc::GET_BACKUP_POSITION).await?)
+    let request = GetBackupPositionRequest { feature_level_max: Rules::CURRENT.level };
+    Ok(admin.call(request, rpc::GET_BACKUP_POSITION).await?)
 }
 
 /// The copy of one broker group, whose manifest is not written yet.
