@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_diagnostics::problem;
 use raftmq_proto::raftmq::{ClusterStatusResponse, NodeStatusResponse, Problem, ProblemKind};
+use raftmq_state::Rules;
 
 /// The kinds that [`of_broker_groups`] returns.
 pub(super) const KINDS: [ProblemKind; 3] =
@@ -27,7 +28,18 @@ pub(super) fn of_nodes(status: &ClusterStatusResponse) -> Vec<Problem> {
     let name = &status.broker_group;
     let nodes: Vec<_> =
         status.statuses().map(|own| (format!("node {}", own.node_id), own)).collect();
-    compare(name, &format!("the nodes of {name}"), &nodes, &[])
+    let mut problems = compare(name, &format!("the nodes of {name}"), &nodes, &[]);
+    if Rules::of(status.feature_level).is_some_and(Rules::is_retired) {
+        let summary = format!(
+            "retention frees no disk space in broker group {name}, because a member still has \
+             feature level {}, which this version does not support in a running cluster",
+            status.feature_level
+        );
+        problems.push(problem::new(ProblemKind::RetentionHeld, name, summary).with_remedy(
+            "restart each remaining node with this version, or remove it with `raftmq cluster remove-node`",
+        ));
+    }
+    problems
 }
 
 /// Compares the leaders and the backups of the broker groups of `cluster`.

@@ -178,6 +178,14 @@ fn majority_in_one_zone_and_empty_leader_zone_are_problems() {
 }
 
 #[test]
+fn retired_feature_level_holds_retention() {
+    let at =
+        |rules: &raftmq_state::Rules| titles(&after(|status| status.feature_level = rules.level));
+    assert_eq!(at(raftmq_state::Rules::OLDEST), ["warning retention_held a"]);
+    assert!(at(raftmq_state::Rules::PREVIOUS).is_empty());
+}
+
+#[test]
 fn nodes_are_compared() {
     let summary = |change: fn(&mut NodeStatusResponse)| {
         after(|status| change(own(status, 3))).remove(0).summary
