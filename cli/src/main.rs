@@ -170,7 +170,9 @@ fn restrict_umask() {
 }
 
 fn main() -> ExitCode {
-    let matches = help::with_sections(Cli::command()).get_matches();
+    let matches = help::with_sections(Cli::command())
+        .try_get_matches()
+        .unwrap_or_else(|error| config::removed::explain_flag(error).exit());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if cli.command.is_server() || matches!(cli.command, Command::Backup(_)) {
         // Data directories and backups contain messages and secret keys.

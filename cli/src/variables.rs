@@ -22,7 +22,11 @@ pub const CLIENT_VARIABLES: [&str; 8] = [
 /// Logs a warning for each unknown variable. `command` builds the definition of the command line.
 pub fn warn_about_unknown(command: impl FnOnce() -> Command) {
     let set = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
-    let set: BTreeSet<_> = set.filter(|name| name.starts_with(PREFIX)).collect();
+    let mut set: BTreeSet<_> = set.filter(|name| name.starts_with(PREFIX)).collect();
+    // A broker rejects these instead of ignoring them.
+    for (variable, _) in crate::config::removed::variables() {
+        set.remove(&variable);
+    }
     // Building the definition takes as long as parsing the command line.
     if set.iter().all(|name| CLIENT_VARIABLES.contains(&&name[PREFIX.len()..])) {
         return;

@@ -35,7 +35,6 @@ pub struct BrokerArgs {
 
 // The sources of a broker's settings, which `raftmq dev` shares. A doc comment would become help text.
 #[derive(Args)]
-#[command(args = removed::arguments())]
 pub struct SettingArgs {
     #[command(flatten)]
     pub variables: EnvArgIds,
@@ -48,6 +47,7 @@ pub struct SettingArgs {
 impl SettingArgs {
     /// Merges the flags, the variables and the file, and applies the log level.
     pub fn load(&self) -> Result<BrokerSettings, Failure> {
+        removed::check_variables()?;
         let settings = self.overrides.clone().with_file(&self.file)?;
         if let Some(level) = settings.log_level() {
             let source = match self.overrides.log_level() {

@@ -128,8 +128,11 @@ async fn show(admin: &Admin, node: Option<u64>, output: OutputArgs) -> Result<()
     })
 }
 
-/// Rejects a misspelled key, before the command asks for the broker group of its nodes.
+/// Rejects a misspelled or removed key, before the command asks for the broker group of its nodes.
 fn check_known(key: &str) -> Result<(), Failure> {
+    if let Some(text) = crate::config::removed::message(key) {
+        return Err(Failure::usage(text));
+    }
     let flags = BrokerSettings::augment_args(clap::Command::new("broker"));
     let known: Vec<&str> = flags.get_arguments().map(|flag| flag.get_id().as_str()).collect();
     match crate::variables::suggestion(key, known.iter().copied()) {

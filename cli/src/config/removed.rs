@@ -1,24 +1,41 @@
-//! The broker settings that the previous version had. A flag, a variable or a key of the file that names
-//! one is rejected with its replacement.
+//! The broker settings that the previous version had. A flag, a variable or a key that names one is
+//! rejected with its replacement.
 
-use clap::Arg;
+use clap::error::{ContextKind, ErrorKind};
+
+use crate::exit::Failure;
 
 /// Each removed setting with its replacement.
 const REMOVED: [(&str, &str); 1] =
     [("flush", "the broker always flushes a message on a quorum before it acknowledges it")];
 
 /// Returns the error message for `key`, if it names a removed setting.
-pub(super) fn message(key: &str) -> Option<String> {
+pub fn message(key: &str) -> Option<String> {
     let (_, replacement) = REMOVED.iter().find(|(removed, _)| *removed == key)?;
     Some(format!("the setting `{key}` no longer exists, because {replacement}"))
 }
 
-/// Returns a hidden flag with a variable for each removed setting, which rejects every value.
-pub fn arguments() -> impl Iterator<Item = Arg> {
-    REMOVED.into_iter().map(|(key, _)| {
-        let (flag, variable) = (key.replace('_', "-"), format!("RAFTMQ_{key}").to_uppercase());
-        let error = format!("{}; remove --{flag} or {variable}", message(key).unwrap_or_default());
-        let reject = move |_: &str| Err::<(), _>(error.clone());
-        Arg::new(key).long(flag).env(variable).hide(true).value_parser(reject)
-    })
+/// Returns the environment variables of the removed settings, each with its key.
+pub fn variables() -> impl Iterator<Item = (String, &'static str)> {
+    REMOVED.into_iter().map(|(key, _)| (format!("RAFTMQ_{key}").to_uppercase(), key))
+}
+
+/// Fails if the environment has the variable of a removed setting.
+pub fn check_variables() -> Result<(), Failure> {
+    let set = variables().find(|(variable, _)| std::env::var_os(variable).is_some());
+    match set.and_then(|(variable, key)| Some((variable, message(key)?))) {
+        Some((variable, text)) => Err(Failure::usage(text).hint(format!("unset {variable}"))),
+        None => Ok(()),
+    }
+}
+
+/// Returns a more precise error if `error` rejects the flag of a removed setting.
+pub fn explain_flag(error: clap::Error) -> clap::Error {
+    let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    match flag.strip_prefix("--").and_then(|name| message(&name.replace('-', "_"))) {
+        Some(text) => {
+            clap::Error::raw(ErrorKind::UnknownArgument, format!("{text}\n  hint: remove {flag}\n"))
+        }
+        None => error,
+    }
 }

@@ -97,6 +97,7 @@ fn removed_setting_is_rejected_with_its_replacement_from_every_source() {
         };
         for rejected in [
             print(&["--flush=async"]).output(),
+            crate::cluster::command(&["config", "set", "flush", "sync"]).output(),
             print(&[]).env("RAFTMQ_FLUSH", "sync").output(),
             print(&["--config", file.path().to_str().unwrap()]).output(),
         ] {
