@@ -448,8 +448,6 @@ pub(super) fn peeked(
     let parts =
         parts.label(|part, name| part.broker_groups = vec![name.to_owned(); part.messages.len()]);
     let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
-        // A broker group that runs an older version reports no attributes.
-        sum.attributes.resize_with(sum.messages.len(), Default::default);
         sum.attributes.extend(part.attributes);
         sum.messages.extend(part.messages);
         sum.broker_groups.extend(part.broker_groups);
