@@ -211,6 +211,7 @@ Clients, with the secret key that the last command prints:
   C++      .withSsl(true).withCredentialsProvider(std::make_shared<StaticCredentialsProvider>(\"shop\", \"KEY\"))
   C#       .SetCredentialsProvider(new StaticSessionCredentialsProvider(\"shop\", \"KEY\"))
 Python and Node.js find the CA with GRPC_DEFAULT_SSL_ROOTS_FILE_PATH=ca.crt, Rust with SSL_CERT_FILE=ca.crt.
+Node.js needs host names instead of IP addresses; see docs/guides/tls.md.
 ",
     )
 }
