@@ -77,7 +77,8 @@ pub fn install(labels: &[(&str, String)]) -> Result<PrometheusHandle, Failure> {
             metrics::counter!("raftmq_dropped_log_lines_total").absolute(dropped);
             // Aggregating takes time for each sample, and counting the open files for each
             // connection, so neither may delay requests.
-            let (upkeep, process) = (upkeep.clone(), process.clone());
+            let upkeep = upkeep.clone();
+            let process = process.clone();
             let sample = move || {
                 upkeep.run_upkeep();
                 process.collect();

@@ -242,7 +242,8 @@ fn gate_peer_responses(config: &mut Config, is_open: watch::Receiver<bool>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_that_exceed_the_budget_of_a_follower_do_not_block_its_other_requests() {
-    let (leader, follower) = (0, 1);
+    let leader = 0;
+    let follower = 1;
     let (gate, is_open) = watch::channel(true);
     let cluster = Cluster::start_with(3, |config| {
         if config.node_id == 1 {

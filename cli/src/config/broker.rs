@@ -225,7 +225,8 @@ fn validate(config: &Config) -> Result<(), Failure> {
         ));
     }
     if Rules::of(config.feature_level).is_none_or(Rules::is_retired) {
-        let (previous, current) = (Rules::PREVIOUS.level, Rules::CURRENT.level);
+        let previous = Rules::PREVIOUS.level;
+        let current = Rules::CURRENT.level;
         let text = format!(
             "feature_level is {}, but raftmq {} runs only at level {previous} or {current}",
             config.feature_level,
@@ -430,7 +431,8 @@ mod tests {
     #[test]
     fn unsupported_feature_levels_are_rejected() {
         let with_level = |level: u32| config(&[&format!("--feature-level={level}")]);
-        let (previous, current) = (Rules::PREVIOUS.level, Rules::CURRENT.level);
+        let previous = Rules::PREVIOUS.level;
+        let current = Rules::CURRENT.level;
         for level in [0, previous - 1, current + 1] {
             let error = with_level(level).unwrap_err();
             assert!(error.contains(&format!("only at level {previous} or {current}")), "{error}");

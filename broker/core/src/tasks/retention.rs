@@ -242,7 +242,8 @@ mod tests {
                 wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
             node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
             for number in 0..5 {
-                let (message_id, record) = (vec![number].into(), vec![0; 50 << 10].into());
+                let message_id = vec![number].into();
+                let record = vec![0; 50 << 10].into();
                 let messages = vec![NewMessage { message_id, record, ..Default::default() }];
                 let send = Command::Send(Send { topic_id: TopicId(1), messages });
                 node.proposer.propose(&send).await.unwrap();
