@@ -61,6 +61,14 @@ groups:
         annotations:
           summary: "Prometheus scrapes only {{ $value }} nodes of broker group {{ $labels.broker_group }}, although all are running."
           runbook_url: docs/runbooks/trends.md#raftmqnodemissing
+      - alert: RaftmqMetricsAnonymous
+        # A second, anonymous job does no harm if another one gets the node's whole page.
+        expr: max by (cluster, broker_group) (min by (cluster, broker_group, node) (raftmq_metrics_anonymous)) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus scrapes broker group {{ $labels.broker_group }} without the metrics token, so the alerts about topics and consumer groups cannot fire."
+          runbook_url: docs/runbooks/trends.md#raftmqmetricsanonymous
       - alert: RaftmqMetricsTruncated
         expr: max by (cluster, broker_group, metric) (raftmq_metrics_truncated) == 1
         for: 15m

@@ -345,6 +345,22 @@ tests:
               summary: "Messages of topic t expired before consumer group g consumed them."
               runbook_url: docs/runbooks/trends.md#raftmqmessagesexpired
       - {eval_time: 25m, alertname: RaftmqMessagesExpired, exp_alerts: []}
+  # Broker group b is scraped both with and without the token.
+  - interval: 1m
+    input_series:
+      - {series: 'raftmq_metrics_anonymous{cluster="c", broker_group="a", node="a-1"}', values: '0x9 1x10'}
+      - {series: 'raftmq_metrics_anonymous{cluster="c", broker_group="a", node="a-2"}', values: '0x20'}
+      - {series: 'raftmq_metrics_anonymous{cluster="c", broker_group="b", node="b-1", job="raftmq"}', values: '0x20'}
+      - {series: 'raftmq_metrics_anonymous{cluster="c", broker_group="b", node="b-1", job="pods"}', values: '1x20'}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: RaftmqMetricsAnonymous, exp_alerts: []}
+      - eval_time: 16m
+        alertname: RaftmqMetricsAnonymous
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, broker_group: a}
+            exp_annotations:
+              summary: "Prometheus scrapes broker group a without the metrics token, so the alerts about topics and consumer groups cannot fire."
+              runbook_url: docs/runbooks/trends.md#raftmqmetricsanonymous
   - interval: 1m
     input_series:
       - {series: 'raftmq_metrics_truncated{cluster="c", broker_group="a", node="a-1", metric="rocketmq_consumer_lag_messages"}', values: '0x20 1x20'}
