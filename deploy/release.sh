@@ -63,7 +63,7 @@ build_tree() {
     gzip -9 --no-name "$tree"/share/man/man1/*
 
     deploy/package/documents.py "$tree/share/doc/raftmq" README*.md CHANGELOG.md SECURITY.md LICENSE docs examples \
-        grafana/{alerts.yml,dashboards} deploy/{chart.sh,compose,helm,kubernetes,restore.yaml,security.env}
+        grafana/{alerts.yml,dashboards} deploy/{chart.sh,compose,helm,kubernetes,load-balancer,restore.yaml,security.env}
     deploy/sbom.py "$out/raftmq-$version-$machine.cdx.json" "$tree/share/doc/raftmq/THIRD-PARTY-LICENSES"
 }
 

@@ -97,6 +97,10 @@ run_job() {
             ! in_part "$index" || FAILOVER_CELLS=${cells[index]} cargo_workspace test --test failover -- --nocapture
         done
         ;;
+    load-balancer) ## the guide's HAProxy and keepalived in network namespaces: remoting sends resume within 3 s of a kill; needs root
+        build_release
+        deploy/tests/load-balancer/run.sh "$SERVER_BINARY"
+        ;;
     client-waits) ## measures how long clients wait when a consumer or a broker joins or is killed
         build_client_drivers
         build_release

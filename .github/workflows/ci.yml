@@ -57,6 +57,8 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - uses: ./.github/actions/toolchains
+      - if: matrix.suite == 'failover' || matrix.suite == 'release'
+        run: sudo apt-get update && sudo apt-get install --yes haproxy keepalived
       # Power cuts and full disks need loop devices, and therefore root.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make extended SUITE="$SUITE" PART="$PART"
         env:
@@ -66,4 +68,6 @@ jobs:
           BACKUP_GB: 1
       - name: Publish the failover matrix
         if: ${{ !cancelled() && matrix.suite == 'failover' }}
-        run: cat target/chaos/failover-*/results.md >> "$GITHUB_STEP_SUMMARY"
+        run: |
+          shopt -s nullglob
+          cat /dev/null target/{chaos/failover-*,load-balancer*}/results.md >> "$GITHUB_STEP_SUMMARY"

@@ -81,6 +81,7 @@ jobs:
           distribution: temurin
           java-version: "25"
       - uses: mamba-org/setup-micromamba@v3
+      - run: sudo apt-get update && sudo apt-get install --yes haproxy
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" deploy/package-test.sh
         env:
           RELEASE: target/artifacts
