@@ -114,8 +114,16 @@ has_unhealthy_broker() {
 }
 
 case_compose() {
-    local configuration node client
-    compose=(docker-compose --progress quiet --project-name "raftmq-test-$$" --file deploy/compose/compose.yaml)
+    local configuration node client haproxy path
+    haproxy=$(command -v haproxy) || fail "the Compose test needs HAProxy; run: apt-get install haproxy"
+    # This machine's HAProxy stands in for the image, which the test must not download.
+    for path in /usr/lib /usr/lib64 "$haproxy"; do
+        [ ! -e "$path" ] || echo "$path:$path:ro"
+    done | jq --raw-input --null-input --arg image "raftmq:$version" --arg haproxy "$haproxy" \
+        '{services: {"load-balancer": {image: $image, volumes: [inputs],
+            entrypoint: [$haproxy, "-W", "-db", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]}}}' > "$work/haproxy.yaml"
+    compose=(docker-compose --progress quiet --project-name "raftmq-test-$$" --file deploy/compose/compose.yaml
+        --file "$work/haproxy.yaml")
     configuration=$("${compose[@]}" config --format json)
     same "image in compose.yaml" "raftmq:$version" "$(jq -r .services.namesrv.image <<< "$configuration")"
     same "published addresses" 127.0.0.1 "$(jq -r '.services[].ports[]?.host_ip' <<< "$configuration" | sort -u)"
@@ -123,7 +131,7 @@ case_compose() {
     AMQP_URL=$(grep --only-matching 'failover:(amqp://127[^`]*' docs/guides/install.md)
     local raftmq=("${compose[@]}" exec --no-TTY network raftmq)
 
-    "${compose[@]}" up --wait --wait-timeout 180 namesrv broker-{1,2,3}
+    "${compose[@]}" up --wait --wait-timeout 180 namesrv load-balancer broker-{1,2,3}
     await "the topic is created" "${raftmq[@]}" topic create demo
     "${raftmq[@]}" topic create greetings --type jms-queue
     "${raftmq[@]}" topic create probe

@@ -1,5 +1,5 @@
-# Three brokers, a name server, Prometheus and Grafana on one machine, for evaluation. There is no
-# authentication, so all ports are published on the loopback interface only.
+# Three brokers behind a load balancer, a name server, Prometheus and Grafana on one machine, for
+# evaluation. There is no authentication, so all ports are published on the loopback interface only.
 # docs/guides/install.md explains how to build the image.
 #
 #   docker compose --file deploy/compose/compose.yaml up --wait
@@ -8,8 +8,7 @@
 #   RocketMQ 4 clients  127.0.0.1:9876        Grafana     http://127.0.0.1:3000
 #   JMS, AMQP 1.0       127.0.0.1:5672        Prometheus  http://127.0.0.1:9090
 #
-# Ports 5672 and 8184 belong to broker-1. To survive its failure, a JMS client lists ports 8181, 8281
-# and 8381 in a failover URI. The other brokers serve the console on ports 8284 and 8384.
+# Port 8184 belongs to broker-1. The other brokers serve the console on ports 8284 and 8384.
 name: raftmq
 
 x-raftmq: &raftmq
@@ -42,6 +41,9 @@ x-broker-environment: &broker-environment
   RAFTMQ_DATA_DIR: /data
   RAFTMQ_MEMBERS: 1=127.0.0.1:8182,2=127.0.0.1:8282,3=127.0.0.1:8382
   RAFTMQ_NAME_SERVERS: 127.0.0.1:8081
+  RAFTMQ_LOAD_BALANCER: 127.0.0.1:10911
+  # Enable access control before you publish a port on another interface.
+  RAFTMQ_ALLOW_ANONYMOUS: "true"
   RAFTMQ_OPEN_CONSOLE: "true"
 
 services:
@@ -58,16 +60,15 @@ services:
     ports:
       - 127.0.0.1:8081:8081 # name server: gRPC clients
       - 127.0.0.1:9876:9876 # remoting clients
+      - 127.0.0.1:10911:10911 # load balancer: remoting and gRPC clients
+      - 127.0.0.1:10909:10909 # VIP channel of remoting clients
+      - 127.0.0.1:5672:5672 # JMS and AMQP clients
       - 127.0.0.1:8181:8181 # broker-1: gRPC clients
       - 127.0.0.1:8183-8184:8183-8184 # admin commands, console
-      - 127.0.0.1:5672:5672 # JMS and AMQP clients, which can also use any gRPC port of a broker
-      - 127.0.0.1:10911:10911 # remoting clients
       - 127.0.0.1:8281:8281 # broker-2: gRPC clients
       - 127.0.0.1:8283-8284:8283-8284 # admin commands, console
-      - 127.0.0.1:10921:10921 # remoting clients
       - 127.0.0.1:8381:8381 # broker-3: gRPC clients
       - 127.0.0.1:8383-8384:8383-8384 # admin commands, console
-      - 127.0.0.1:10931:10931 # remoting clients
 
   namesrv:
     <<: *server
@@ -76,6 +77,14 @@ services:
       RAFTMQ_LISTEN: 0.0.0.0:8081
       RAFTMQ_REMOTING_LISTEN: 0.0.0.0:9876
       RAFTMQ_HTTP_LISTEN: 0.0.0.0:8080
+
+  load-balancer:
+    <<: *server
+    image: haproxy:3.4-alpine
+    pull_policy: missing
+    # The image's own signal waits for the clients to disconnect.
+    stop_signal: SIGTERM
+    volumes: ["./haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro"]
 
   broker-1:
     <<: *broker
@@ -87,8 +96,6 @@ services:
       RAFTMQ_PEER_LISTEN: 127.0.0.1:8182
       RAFTMQ_ADMIN_LISTEN: 0.0.0.0:8183
       RAFTMQ_HTTP_LISTEN: 0.0.0.0:8184
-      RAFTMQ_REMOTING_LISTEN: 0.0.0.0:10911
-      RAFTMQ_AMQP_LISTEN: 0.0.0.0:5672
     volumes: ["broker-1:/data"]
 
   broker-2:
@@ -101,7 +108,6 @@ services:
       RAFTMQ_PEER_LISTEN: 127.0.0.1:8282
       RAFTMQ_ADMIN_LISTEN: 0.0.0.0:8283
       RAFTMQ_HTTP_LISTEN: 0.0.0.0:8284
-      RAFTMQ_REMOTING_LISTEN: 0.0.0.0:10921
     volumes: ["broker-2:/data"]
 
   broker-3:
@@ -114,7 +120,6 @@ services:
       RAFTMQ_PEER_LISTEN: 127.0.0.1:8382
       RAFTMQ_ADMIN_LISTEN: 0.0.0.0:8383
       RAFTMQ_HTTP_LISTEN: 0.0.0.0:8384
-      RAFTMQ_REMOTING_LISTEN: 0.0.0.0:10931
     volumes: ["broker-3:/data"]
 
   prometheus:
