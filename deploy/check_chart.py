@@ -39,6 +39,9 @@ WRONG = [
     ({"external": {"access": "nodePorts", "domain": "a"}, "brokerGroups": {"broker-b": {}}}, "have the same node ports"),
     ({"broker": {"storage": {"size": "10"}}}, SCHEMA),
     ({"namesrv": {"env": {"RAFTMQ_ALLOW_PLAINTEXT": "all"}}}, "use the values under security"),
+    ({"broker": {"env": {"RAFTMQ_ALLOW_ANONYMOUS": "true"}}}, "use the values under security"),
+    ({"broker": {"env": {"RAFTMQ_METRICS_TOKEN": "x"}}}, "use monitoring.existingSecret"),
+    ({"monitoring": {"podMonitor": True}}, "set monitoring.existingSecret"),
     ({"commonLabels": {"app.kubernetes.io/name": "x"}}, "is set by the chart"),
     ({"namesrv": {"podTemplate": {"metadata": {"labels": {COMPONENT: "x"}}}}}, "is set by the chart"),
     ({"broker": {"podTemplate": {"nodeSelector": {}}}}, SCHEMA),
@@ -94,14 +97,14 @@ ALL_OPTIONS = {
     "backup": {"enabled": True, "existingClaim": "backups", "keepLast": 7, "keepWithin": "30d", **extras("backup")},
     "ingress": {"enabled": True, "className": "nginx", "host": "mq.example.com", "tlsSecret": "console"},
     "networkPolicy": {"console": [CONTROLLER]},
-    "monitoring": {"runbookUrl": "https://wiki.example.com/runbooks", "labels": {"release": "prometheus"}},
+    "monitoring": {"runbookUrl": "https://wiki.example.com/runbooks", "labels": {"release": "prometheus"}, "existingSecret": "scrape"},
 }
 
 
 def main():
     what, directory = sys.argv[1], pathlib.Path(sys.argv[2])
     for profile in (HERE / "helm/profiles").iterdir():
-        (directory / profile.name).write_text(render(f"--values={profile}"))
+        (directory / profile.name).write_text(render(f"--values={profile}", "--set=monitoring.existingSecret=scrape"))
 
     for access in ("loadBalancers", "oneLoadBalancer", "nodePorts"):
         rendered = render(f"--set=external.access={access},external.domain=mq.example.com,security.issuer.name=ca")
@@ -137,6 +140,8 @@ def main():
 
     check_security({file.stem: objects(file.read_text()) for file in directory.glob("*.yaml")})
 
+    check_external(objects((directory / "nodePorts.yaml").read_text()))
+    check_metrics_token()
     check_topology()
     check_merges()
     check_dependency(directory)
@@ -288,7 +293,31 @@ def check_topology():
             require(pods(changed)[pod] == pods(base)[pod], f"{values} changes the pods of {pod}")
     require(("Service", "raftmq-broker-5") in base, "shrinking from five nodes would cut off the nodes that still run")
     for template in (HERE / "helm/templates").iterdir():
-        require(not re.search(r"\blookup\b", template.read_text()), f"{template} needs a cluster, which helm template lacks")
+        # Only the generated metrics token may depend on the cluster, and check_metrics_token covers its absence.
+        if template.name != "monitoring.yaml":
+            require(not re.search(r"\blookup\b", template.read_text()), f"{template} needs a cluster, which helm template lacks")
+
+
+def check_external(rendered: dict) -> None:
+    """Checks that remoting clients get one node port that survives a node."""
+    shared = rendered["Service", "raftmq-broker-external"]["spec"]
+    require("publishNotReadyAddresses" not in shared, "the shared node port would select pods that are not ready")
+    require({it["nodePort"] for it in shared["ports"]} == {30011, 30009}, "the shared node port needs its VIP channel")
+    listeners = variables(pods(rendered)["raftmq-broker"])["RAFTMQ_LISTENERS"]
+    require("remoting_advertise_port=30011" in listeners, "the brokers do not advertise the shared node port")
+
+
+def check_metrics_token() -> None:
+    """Checks that Prometheus sends the brokers' token, over verified TLS and to brokers only."""
+    require(all(kind != "Secret" for kind, _ in objects(render())), "each run of helm template would change the token")
+    for option, authority in (("security.existingSecret=own", "own"), ("security.issuer.name=ca", "raftmq-certificate")):
+        rendered = objects(render(f"--set=monitoring.podMonitor=true,monitoring.existingSecret=scrape,{option}"))
+        endpoints = {it["relabelings"][0]["regex"]: it for it in rendered["PodMonitor", "raftmq"]["spec"]["podMetricsEndpoints"]}
+        broker = endpoints["broker"]
+        token = variables(pods(rendered)["raftmq-broker"])["RAFTMQ_METRICS_TOKEN"]["secretKeyRef"]
+        require(token == {**broker["authorization"]["credentials"], "optional": False}, "Prometheus and the brokers have different tokens")
+        require(broker["scheme"] == "https" and broker["tlsConfig"]["ca"]["secret"]["name"] == authority, f"with {option}, the token is exposed")
+        require("authorization" not in endpoints["namesrv"], "name servers would get the token")
 
 
 def check_security(rendered):
@@ -321,6 +350,13 @@ def check_security(rendered):
         admitted = {it[COMPONENT] for it in labels if any(selects(peer["podSelector"], it) for peer in peers)}
         require(admitted == expected, f"the {port} port admits {admitted} instead of {expected}")
     require(CONTROLLER in sources("all-options", "raftmq-broker", "http"), "the ingress controller cannot reach the console")
+
+    for values, found in rendered.items():
+        is_anonymous = "RAFTMQ_ALLOW_ANONYMOUS" in variables(pods(found)["raftmq-broker"])
+        require(is_anonymous == (values == "dev"), f"{values}.yaml has the wrong allow_anonymous")
+    require(sources("dev", "raftmq-broker", "client"), "with dev.yaml, pods of all namespaces have full access")
+    annotations = everything["Ingress", "raftmq-console"]["metadata"]["annotations"]
+    require(annotations["nginx.ingress.kubernetes.io/backend-protocol"] == "HTTPS", "the Ingress would send secret keys in plaintext")
 
     for profile in ("prod", "prod-zones"):
         for name in ("raftmq-broker", "raftmq-namesrv"):

@@ -20,7 +20,7 @@ lab=${K8S_LAB:-}
 target=$(realpath -m "${CARGO_TARGET_DIR:-$here/../target}")
 binary=$(realpath -m "${BINARY:-$target/release/raftmq}")
 # The longest parts start first.
-parts=${PARTS:-helm kubectl upgrade groups mistake kill backup listeners addresses balancer install drill volume drain disks}
+parts=${PARTS:-helm kubectl upgrade groups mistake kill backup listeners addresses balancer install metrics drill volume drain disks}
 domain=mq.example.com
 clients="java go classic-java classic-go"
 servers='app.kubernetes.io/component in (broker, namesrv)'
@@ -71,6 +71,34 @@ TOML
     change --set brokerGroups.broker-b.nodes=3
     same "runs that verify both broker groups" 1 "$(helm test raftmq --timeout 5m --logs | grep -c '^PASS: .*, ')"
     same "pods and their restarts" "$before" "$(processes | grep -v broker-b)"
+}
+
+# The generated token survives an upgrade, and only a scrape with it shows the name of a topic.
+part_metrics() {
+    local token before
+    install
+    raftmq topic create confidential
+    await "a send succeeds" raftmq message send confidential hello
+    token=$(metrics_token)
+    before=$(processes)
+    change --set backup.keepLast=1
+    same "token after an upgrade" "$token" "$(metrics_token)"
+    same "pods and their restarts" "$before" "$(processes)"
+    same "whole pages with the token" 3 "$(scrape --header "Authorization: Bearer $token" | grep -c '^raftmq_metrics_anonymous.* 0$')"
+    scrape --header "Authorization: Bearer $token" | grep confidential > /dev/null
+    same "anonymous pages without the token" 3 "$(scrape | grep -c '^raftmq_metrics_anonymous.* 1$')"
+    same "names without the token" "" "$(scrape | grep confidential)"
+}
+
+metrics_token() { k get secret raftmq-metrics --output jsonpath='{.data.token}' | base64 --decode; }
+
+# scrape CURL_OPTION...: prints the metrics of all brokers, with the TLS settings of the chart's PodMonitor.
+scrape() {
+    local address
+    for address in $(k get pods --selector raftmq/broker-group --output jsonpath='{.items[*].status.podIP}'); do
+        nsenter --target "$(pid admin)" --net curl --silent --show-error --fail --noproxy '*' --cacert security/ca.crt \
+            --resolve "raftmq-broker:8084:$address" "$@" https://raftmq-broker:8084/metrics
+    done
 }
 
 # Follows the guide "Run a failure drill": `raftmq verify` passes while the leader's pod is deleted.

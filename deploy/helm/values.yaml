@@ -93,7 +93,8 @@ security:
   existingSecret: ""
   # Enables TLS between servers, and offers it to clients.
   tls: true
-  # Requires clients and admins to authenticate. To disable it in an existing cluster, also run
+  # Requires clients and admins to authenticate. false sets `allow_anonymous`, so that everyone who can
+  # connect has full access. To disable it in an existing cluster, also run
   # `raftmq config set require_auth false` as a super user after the upgrade.
   users: true
   # The callers that may connect without TLS: `clients`, `none`, or `all` (for migrating a running
@@ -158,7 +159,8 @@ backup:
 
 # Access for clients outside Kubernetes. See "From outside the cluster" in docs/guides/kubernetes.md.
 external:
-  # `none`, `loadBalancers` (one per node), `oneLoadBalancer` (one per broker group) or `nodePorts`.
+  # `none`, `oneLoadBalancer` (one per broker group), `nodePorts` or `loadBalancers` (one per node). The last
+  # gives remoting clients no address that survives a node.
   access: none
   # The DNS domain of the load balancers, such as mq.example.com. For nodePorts, a host name or IPv4
   # address of the machines.
@@ -175,8 +177,8 @@ ingress:
   host: ""
   # The Secret with the certificate for `host`. Empty selects the controller's default certificate.
   tlsSecret: ""
-  # The controller must connect with HTTPS, and keep each browser on one node. Set the annotations with
-  # which your controller does so.
+  # The controller must connect with HTTPS, or brokers reject every sign-in. It must also keep each browser
+  # on one node. The chart sets the annotations for ingress-nginx; add those of another controller.
   annotations: {}
   # For controllers that read such options from the Service.
   serviceAnnotations: {}
@@ -194,6 +196,9 @@ networkPolicy:
 # Resources for the Prometheus operator and for Grafana's dashboard sidecar.
 monitoring:
   podMonitor: false
+  # A Secret whose key `token` is the brokers' `metrics_token`. If it is empty, the chart generates and keeps
+  # <release>-metrics. `helm template` and Argo CD cannot do that, so with them `podMonitor` requires this value.
+  existingSecret: ""
   rules: false
   dashboards: false
   # The URL at which your team can read the directory docs/runbooks. Each alert's runbook_url is this URL,

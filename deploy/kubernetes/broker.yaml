@@ -35,6 +35,7 @@ spec:
         - {port: amqp}
         - {port: remoting}
         - {port: vip}
+      from: [{"podSelector":{}},{"podSelector":{"matchLabels":{"app.kubernetes.io/instance":"raftmq","app.kubernetes.io/name":"raftmq"}}}]
     - ports:
         - {port: http}
     - ports:
@@ -342,6 +343,8 @@ spec:
             # The address for commands that run in this pod. This node is the fallback if no name
             # server is ready.
             - {name: RAFTMQ_ENDPOINT, value: "raftmq-namesrv:8081,127.0.0.1:8081"}
+            # Without access control, only the network policy keeps strangers out.
+            - {name: RAFTMQ_ALLOW_ANONYMOUS, value: "true"}
             - {name: "RAFTMQ_LOG_FORMAT", value: "json"}
           ports:
             - {name: client, containerPort: 8081}

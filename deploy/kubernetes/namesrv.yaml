@@ -25,6 +25,7 @@ spec:
     - ports:
         - {port: client}
         - {port: remoting}
+      from: [{"podSelector":{}},{"podSelector":{"matchLabels":{"app.kubernetes.io/instance":"raftmq","app.kubernetes.io/name":"raftmq"}}}]
     - ports:
         - {port: http}
 ---

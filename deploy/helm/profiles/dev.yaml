@@ -6,3 +6,7 @@ broker:
 security:
   tls: false
   users: false
+networkPolicy:
+  # Clients are anonymous and have full access, so only pods in the same namespace may connect.
+  clients:
+    - podSelector: {}

@@ -6,10 +6,10 @@ broker:
     requests: {cpu: "2", memory: 4Gi}
     limits: {memory: 4Gi}
 security:
-  # Clients must use TLS, because a captured request can be replayed. Probes and scrapes need none.
+  # Clients must use TLS, because a captured request can be replayed. Probes need none.
   allowPlaintext: none
 networkPolicy:
-  # Metrics reveal the name and traffic of each topic. Adjust this to select your Prometheus.
+  # The metrics port also serves the console. Adjust this to select your Prometheus.
   metrics:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
       podSelector: {matchLabels: {app.kubernetes.io/name: prometheus}}

@@ -273,8 +273,10 @@ envFrom:
 {{- range $key, $value := merge (deepCopy (.env | default dict)) (dict "RAFTMQ_LOG_FORMAT" "json") }}
 {{- if regexMatch "^(POD_NAME|POD_NAMESPACE|RAFTMQ_(NODE_ID|BROKER_GROUP|FOUNDER|MEMBERS|NAME_SERVERS|DATA_DIR|ADMIN|ENDPOINT|.*_ADVERTISE.*|.*LISTEN|LISTENERS|TLS_NAMES))$" $key }}
 {{- fail (printf "env must not set %s, because the chart sets it for each node" $key) }}
-{{- else if regexMatch "^RAFTMQ_(TLS_(CERTIFICATE|KEY|CA)|ALLOW_PLAINTEXT|REQUIRE_AUTH|BOOTSTRAP_USER)$" $key }}
+{{- else if regexMatch "^RAFTMQ_(TLS_(CERTIFICATE|KEY|CA)|ALLOW_PLAINTEXT|ALLOW_ANONYMOUS|REQUIRE_AUTH|BOOTSTRAP_USER)$" $key }}
 {{- fail (printf "env must not set %s; use the values under security instead" $key) }}
+{{- else if eq $key "RAFTMQ_METRICS_TOKEN" }}
+{{- fail (printf "env must not set %s; use monitoring.existingSecret instead" $key) }}
 {{- else if kindIs "map" $value }}
 - {name: {{ quote $key }}, valueFrom: {{ toJson $value }}}
 {{- else if kindIs "string" $value }}
@@ -304,6 +306,11 @@ envFrom:
 
 {{- define "raftmq.secret" }}
 {{- .Values.security.existingSecret | default (printf "%s-security" (include "raftmq.fullname" .)) }}
+{{- end }}
+
+{{/* The Secret with the token that Prometheus sends to the brokers. */}}
+{{- define "raftmq.metricsSecret" }}
+{{- .Values.monitoring.existingSecret | default (printf "%s-metrics" (include "raftmq.fullname" .)) }}
 {{- end }}
 
 {{/* The volume with the certificates and the bootstrap user. cert-manager writes to a separate Secret. */}}

@@ -109,6 +109,11 @@ spec:
 {{- include "raftmq.external" (dict "root" $ "name" $pod "labels" $labels "selector" $pod_selector "ports" $ports "digits" $digits) }}
 {{- end }}
 {{- end }}
+{{- /* Remoting clients get one address for a broker group, so all nodes advertise this shared port. */}}
+{{- if eq $external.access "nodePorts" }}
+{{- $digits := printf "%v0" $broker.nodePorts }}
+{{- include "raftmq.external" (dict "root" $ "name" $name "labels" $labels "selector" $selector "ports" (pick $ports "remoting" "vip") "digits" $digits) }}
+{{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -236,8 +241,7 @@ spec:
         {{- $host := eq $external.access "loadBalancers" | ternary "$(POD_NAME)" $name }}
         {{- $advertise := printf "advertise=%s.%s:8081 remoting_advertise_port=10911" $host $external.domain }}
         {{- if eq $external.access "nodePorts" }}
-        {{- $digits := printf "%v$(RAFTMQ_NODE_ID)" $broker.nodePorts }}
-        {{- $advertise = printf "advertise=%s:%s81 remoting_advertise_port=%s11" $external.domain $digits $digits }}
+        {{- $advertise = printf "advertise=%s:%v$(RAFTMQ_NODE_ID)81 remoting_advertise_port=%v011" $external.domain $broker.nodePorts $broker.nodePorts }}
         {{- end }}
         - {name: RAFTMQ_LISTENERS, value: "{{ include "raftmq.listener" $root }} remoting_listen=[::]:11911 {{ $advertise }}"}
         {{- end }}
@@ -266,6 +270,14 @@ spec:
         # The address for commands that run in this pod. This node is the fallback if no name
         # server is ready.
         - {name: RAFTMQ_ENDPOINT, value: "{{ $release }}-namesrv:8081,127.0.0.1:8081"}
+        {{- if $root.Values.security.users }}
+        - name: RAFTMQ_METRICS_TOKEN
+          valueFrom:
+            secretKeyRef: {name: {{ include "raftmq.metricsSecret" $root | quote }}, key: token, optional: {{ not $root.Values.monitoring.existingSecret }}}
+        {{- else }}
+        # Without access control, only the network policy keeps strangers out.
+        - {name: RAFTMQ_ALLOW_ANONYMOUS, value: "true"}
+        {{- end }}
         {{- print (include "raftmq.security" $root) (include "raftmq.env" $broker) | trim | nindent 8 }}
       ports:
         - {name: client, containerPort: 8081}

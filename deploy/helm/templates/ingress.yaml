@@ -32,9 +32,9 @@ kind: Ingress
 metadata:
   name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
-  {{- with $values.annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- /* Brokers reject a secret key that arrives without TLS, and ingress-nginx ignores the Service's appProtocol. */}}
+  {{- $nginx := dict "nginx.ingress.kubernetes.io/backend-protocol" "HTTPS" "nginx.ingress.kubernetes.io/affinity" "cookie" }}
+  annotations: {{- merge (dict) ($values.annotations | default dict) $nginx | toYaml | nindent 4 }}
 spec:
   {{- with $values.className }}
   ingressClassName: {{ quote . }}

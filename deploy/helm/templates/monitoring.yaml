@@ -1,4 +1,23 @@
 {{- $labels := include "raftmq.labels" (dict "root" $) | fromYaml | merge (dict) (.Values.monitoring.labels | default dict) }}
+{{- $secret := include "raftmq.metricsSecret" . }}
+{{- if and .Values.security.users (not .Values.monitoring.existingSecret) }}
+{{- /*
+Brokers read the token when they start, so it must survive an upgrade. `helm template` and Argo CD cannot read the
+cluster, and would generate another one each time. Only a connected Helm gets a result for a list, even an empty one.
+*/}}
+{{- if lookup "v1" "ServiceAccount" .Release.Namespace "" }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $secret }}
+  labels: {{- include "raftmq.labels" (dict "root" $) | nindent 4 }}
+data:
+  token: {{ lookup "v1" "Secret" .Release.Namespace $secret | dig "data" "token" (randAlphaNum 40 | b64enc) | quote }}
+{{- else if .Values.monitoring.podMonitor }}
+{{- fail "monitoring.podMonitor needs a metrics token, which the chart cannot keep without a connection to the cluster, as in helm template and Argo CD; create a Secret with a random value in the key token, and set monitoring.existingSecret to its name" }}
+{{- end }}
+{{- end }}
 {{- if .Values.monitoring.podMonitor }}
 ---
 apiVersion: monitoring.coreos.com/v1
@@ -10,14 +29,29 @@ spec:
   selector:
     matchLabels: {{ include "raftmq.selector" (dict "root" $) }}
   podMetricsEndpoints:
+    {{- range $component := list "broker" "namesrv" }}
     - port: http
+      relabelings:
+        - {action: keep, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component], regex: {{ $component }}}
+      {{- /* The token goes only to a server with a broker's certificate, and never to a name server. */}}
+      {{- if and $.Values.security.users (eq $component "broker") }}
+      {{- $issued := printf "%s-certificate" (include "raftmq.fullname" $) }}
+      scheme: https
+      tlsConfig:
+        serverName: raftmq-broker
+        ca:
+          secret: {name: {{ empty $.Values.security.issuer | ternary (include "raftmq.secret" $) $issued | quote }}, key: ca.crt}
+      authorization:
+        credentials: {name: {{ quote $secret }}, key: token}
+      {{- end }}
       # Alerts and dashboards distinguish clusters by this label, so the default cluster name is
       # replaced with a unique one.
       metricRelabelings:
         - sourceLabels: [cluster]
           regex: DefaultCluster
           targetLabel: cluster
-          replacement: {{ .Release.Namespace }}/{{ include "raftmq.fullname" . }}
+          replacement: {{ $.Release.Namespace }}/{{ include "raftmq.fullname" $ }}
+    {{- end }}
 {{- end }}
 {{- if and (or .Values.monitoring.rules .Values.monitoring.dashboards) (not (.Files.Get "files/alerts.yml")) }}
 {{- fail "the chart's source has no alerts or dashboards; install the packaged chart, or assemble it with deploy/chart.sh" }}
