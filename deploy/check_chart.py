@@ -354,7 +354,8 @@ def check_security(rendered):
     for values, found in rendered.items():
         is_anonymous = "RAFTMQ_ALLOW_ANONYMOUS" in variables(pods(found)["raftmq-broker"])
         require(is_anonymous == (values == "dev"), f"{values}.yaml has the wrong allow_anonymous")
-    require(sources("dev", "raftmq-broker", "client"), "with dev.yaml, pods of all namespaces have full access")
+    for port in ("client", "http"):
+        require(sources("dev", "raftmq-broker", port), f"with dev.yaml, the {port} port is open to all namespaces")
     annotations = everything["Ingress", "raftmq-console"]["metadata"]["annotations"]
     require(annotations["nginx.ingress.kubernetes.io/backend-protocol"] == "HTTPS", "the Ingress would send secret keys in plaintext")
 

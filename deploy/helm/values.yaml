@@ -187,7 +187,7 @@ ingress:
 networkPolicy:
   clients: []
   # Also applies to the console, which shares the metrics port. The production profiles allow only
-  # Prometheus in the namespace `monitoring`.
+  # Prometheus in the namespace `monitoring`, and the development profile also its own namespace.
   metrics: []
   # If `metrics` is not empty, these sources may also connect to the console. List the ingress
   # controller here.

@@ -38,6 +38,7 @@ spec:
       from: [{"podSelector":{}},{"podSelector":{"matchLabels":{"app.kubernetes.io/instance":"raftmq","app.kubernetes.io/name":"raftmq"}}}]
     - ports:
         - {port: http}
+      from: [{"podSelector":{}},{"namespaceSelector":{"matchLabels":{"kubernetes.io/metadata.name":"monitoring"}},"podSelector":{"matchLabels":{"app.kubernetes.io/name":"prometheus"}}}]
     - ports:
         - {port: peer}
       from:

@@ -28,6 +28,7 @@ spec:
       from: [{"podSelector":{}},{"podSelector":{"matchLabels":{"app.kubernetes.io/instance":"raftmq","app.kubernetes.io/name":"raftmq"}}}]
     - ports:
         - {port: http}
+      from: [{"podSelector":{}},{"namespaceSelector":{"matchLabels":{"kubernetes.io/metadata.name":"monitoring"}},"podSelector":{"matchLabels":{"app.kubernetes.io/name":"prometheus"}}}]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
