@@ -86,6 +86,12 @@ pub enum StartError {
          allow_plaintext=all if the network is protected by other means"
     )]
     AuthBypass(String),
+    /// Other hosts would have the described access without authentication.
+    #[error(
+        "access control is off, and {0}; set require_auth = true (`raftmq init-security` generates the \
+         certificates and the first user), or set allow_anonymous = true to accept that"
+    )]
+    AnonymousAccess(String),
 }
 
 /// A running broker node.
@@ -133,7 +139,7 @@ impl Broker {
         )
         .await?;
 
-        if let Err(error) = check_peer_port(&node) {
+        if let Err(error) = check_ports(&node) {
             raft.shutdown().await;
             return Err(error);
         }
@@ -316,13 +322,14 @@ impl Broker {
     }
 }
 
-/// Checks at startup that the peer port does not bypass the authentication that is in effect.
-fn check_peer_port(node: &Node) -> Result<(), StartError> {
+/// Checks at startup that no port is open by accident, or bypasses the authentication that is in effect.
+fn check_ports(node: &Node) -> Result<(), StartError> {
     if exposes_cluster(node) {
         return Err(StartError::OpenPeerPort);
     }
-    if !node.settings().require_auth() {
-        return Ok(());
+    if !node.config.require_auth && !node.catalog_requires_auth() {
+        let risk = node.config.anonymous_access();
+        return risk.map_or(Ok(()), |risk| Err(StartError::AnonymousAccess(risk)));
     }
     node.config.auth_bypass().map_or(Ok(()), |risk| Err(StartError::AuthBypass(risk)))
 }

@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_console::{Console, HttpRoute};
 use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{ProblemKind, RaftRole};
+use raftmq_proto::signature::Token;
 use raftmq_raft_store::Leadership;
 use raftmq_transport::{ConnectionInfo, hold_data_until_sent};
 use tokio::sync::Mutex;
@@ -23,6 +24,41 @@ use tokio::sync::Mutex;
 use raftmq_core::gauges;
 use raftmq_core::gauges::TimerCache;
 use raftmq_core::node::Node;
+
+/// The labels whose values no user chooses, apart from the names of the servers.
+const PUBLIC_LABELS: &[&str] = &[
+    "broker_group",
+    "by",
+    "cause",
+    "cluster",
+    "code",
+    "component",
+    "file",
+    "follower",
+    "kind",
+    "language",
+    "le",
+    "metric",
+    "node",
+    "node_id",
+    "node_type",
+    "operation",
+    "outcome",
+    "port",
+    "processor",
+    "protocol_type",
+    "proxy_mode",
+    "quantile",
+    "reason",
+    "request_code",
+    "response_code",
+    "result",
+    "rpc",
+    "storage_medium",
+    "storage_type",
+    "transport",
+    "version",
+];
 
 #[derive(Clone)]
 struct HttpState {
@@ -80,8 +116,13 @@ async fn render_metrics(
     let node = state.node;
     let caller = request.extensions().get::<ConnectionInfo>();
     let address = caller.map_or_else(String::new, |caller| caller.address.to_string());
+    let shows_names = may_see_names(&node, caller, request.headers())?;
     let render = node.metrics_renderer.get().ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
-    let text = render(node.clone()).await.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
+    let mut text = render(node.clone()).await.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
+    if !shows_names {
+        text = text.split_inclusive('\n').filter(|line| has_only_public_labels(line)).collect();
+    }
+    text += &gauges::anonymity(&node, !shows_names);
     let permit = node.memory.response_permit(&address, &address);
     if !permit.try_reserve(text.len()) {
         return Err(StatusCode::SERVICE_UNAVAILABLE);
@@ -90,6 +131,31 @@ async fn render_metrics(
     // without ever reading it. Charge it to the memory budget until it is sent.
     let page = hold_data_until_sent(text.into(), permit);
     Ok(([(CONTENT_TYPE, "text/plain; charset=utf-8")], page).into_response())
+}
+
+/// Returns whether a caller gets the series that name topics, consumer groups and clients. Fails if it
+/// presents a wrong token.
+fn may_see_names(
+    node: &Node,
+    caller: Option<&ConnectionInfo>,
+    headers: &HeaderMap,
+) -> Result<bool, StatusCode> {
+    if !node.settings().require_auth() || raftmq_console::is_local(caller, headers) {
+        return Ok(true);
+    }
+    let value = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.split_once(' '));
+    match value.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) {
+        None => Ok(false),
+        Some((_, token)) if Some(Token::new(token.trim())) == node.config.metrics_token => Ok(true),
+        Some(_) => Err(StatusCode::UNAUTHORIZED),
+    }
+}
+
+/// Returns whether a line of the metrics page has only [`PUBLIC_LABELS`]. Label values escape their quotes.
+fn has_only_public_labels(line: &str) -> bool {
+    let mut labels =
+        line.match_indices("=\"").filter_map(|(at, _)| line[..at].rsplit(['{', ',']).next());
+    labels.all(|label| PUBLIC_LABELS.contains(&label))
 }
 
 async fn liveness(State(state): State<HttpState>) -> (StatusCode, String) {

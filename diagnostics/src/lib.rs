@@ -1,4 +1,4 @@
-//! What RaftMQ tells its operators. The broker, the console and the command line share these texts.
+//! The texts for operators, which the broker, the console and the command line share.
 //!
 //! - [`problem`]: the severity and the remedy of each kind of problem.
 //! - [`lag`]: why a consumer group is behind.

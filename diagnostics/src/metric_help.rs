@@ -108,6 +108,14 @@ pub const ALL: &[(&str, &str)] = &[
     ("raftmq_moves", "Topics that are moving out of the broker group, or wait for their turn."),
     ("raftmq_memory_bytes", "Memory that a component of the broker uses."),
     (
+        "raftmq_metrics_anonymous",
+        "Whether this page lacks the series with names, because the scraper sent no `metrics_token`.",
+    ),
+    (
+        "raftmq_skipped_messages_total",
+        "Unconsumed messages and retries that an offset reset, a purge or the deletion of a subscription ended.",
+    ),
+    (
         "raftmq_metrics_truncated",
         "Whether the named metric is incomplete because it reached a limit.",
     ),

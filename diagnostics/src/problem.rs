@@ -302,6 +302,22 @@ const DEFINITIONS: &[(ProblemKind, Severity, &str)] = &[
          messages that it fails",
     ),
     (
+        ProblemKind::NoFailoverAddress,
+        Warning,
+        "put a load balancer in front of the nodes and set `load_balancer`, or set `spare_names` if no \
+         application lists or selects queues",
+    ),
+    (
+        ProblemKind::OldBacklog,
+        Warning,
+        "start the consumers, or delete the subscription with `raftmq subscription delete`",
+    ),
+    (
+        ProblemKind::FilterAbsent,
+        Warning,
+        "start a member with that filter, or run `raftmq subscription forget-filters`",
+    ),
+    (
         ProblemKind::AddressUnusable,
         Warning,
         "start the server, or advertise an address that clients can reach",

@@ -16,8 +16,6 @@ pub struct Config {
     /// The named listeners, whose clients receive the addresses of the brokers' listeners of the
     /// same name. Brokers cannot register on them.
     pub listeners: Vec<NamedListener>,
-    /// Whether Java push consumers of the remoting protocol are recognized from their route lookups.
-    pub detect_consumers: bool,
     /// The `host:port` that serves metrics and health probes.
     pub http_listen: String,
     /// The server's certificate and the CA that verifies broker certificates.
@@ -48,7 +46,6 @@ impl Default for Config {
             listen: "127.0.0.1:8081".to_owned(),
             remoting_listen: None,
             listeners: Vec::new(),
-            detect_consumers: true,
             http_listen: "127.0.0.1:8080".to_owned(),
             tls: Tls::SelfSigned,
             plaintext: None,

@@ -42,7 +42,6 @@ const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) async fn serve(
     table: SharedTable,
     mut connections: impl Stream<Item = Connection> + Unpin,
-    detects_consumers: bool,
     stop: CancellationToken,
 ) {
     while let Some(Some(connection)) = stop.run_until_cancelled(connections.next()).await {
@@ -50,8 +49,7 @@ pub(crate) async fn serve(
         let stop = stop.clone();
         tokio::spawn(async move {
             let address = connection.connection_info().address;
-            let serving =
-                serve_connection(&table, connection, RouteRequester::new(detects_consumers));
+            let serving = serve_connection(&table, connection);
             let result = stop.run_until_cancelled(serving).await;
             if let Some(Err(error)) = result {
                 debug!(%error, %address, "remoting connection closed with an error");
@@ -60,11 +58,8 @@ pub(crate) async fn serve(
     }
 }
 
-async fn serve_connection(
-    table: &SharedTable,
-    connection: Connection,
-    mut requester: RouteRequester,
-) -> io::Result<()> {
+async fn serve_connection(table: &SharedTable, connection: Connection) -> io::Result<()> {
+    let mut requester = RouteRequester::default();
     let mut connection = BufReader::new(connection);
     let mut read_timeout = FIRST_REQUEST_TIMEOUT;
     let address = connection.get_ref().connection_info().address;

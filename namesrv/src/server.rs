@@ -149,20 +149,10 @@ impl NameServer {
                 tasks.spawn(serve_clients(listener, services.clone(), stop.clone()));
             }
             let remoting_stream = ReceiverStream::new(connections);
-            tasks.spawn(remoting::serve(
-                table.clone(),
-                remoting_stream,
-                config.detect_consumers,
-                stop.clone(),
-            ));
+            tasks.spawn(remoting::serve(table.clone(), remoting_stream, stop.clone()));
             if let Some(listener) = remoting_listener {
                 let connections = listener.into_remoting_incoming().filter_map(Result::ok);
-                tasks.spawn(remoting::serve(
-                    table.clone(),
-                    connections,
-                    config.detect_consumers,
-                    stop.clone(),
-                ));
+                tasks.spawn(remoting::serve(table.clone(), connections, stop.clone()));
             }
             tasks.spawn(serve_http(http, http::router(metrics), stop.clone()));
             tasks.spawn(expire(table.clone(), stop.clone()));

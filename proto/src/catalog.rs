@@ -249,6 +249,7 @@ impl ClusterSettings {
             amqp_plaintext_passwords: update
                 .amqp_plaintext_passwords
                 .or(self.amqp_plaintext_passwords),
+            expire_unconsumed: update.expire_unconsumed.or(self.expire_unconsumed),
         }
     }
 
@@ -261,6 +262,7 @@ impl ClusterSettings {
     pub fn shortens_retention(&self, previous: &Self) -> bool {
         limit_order(self.retention_ms()) < limit_order(previous.retention_ms())
             || limit_order(self.retention_bytes()) < limit_order(previous.retention_bytes())
+            || self.expire_unconsumed() && !previous.expire_unconsumed()
     }
 
     /// Returns the retention time and size. An absent one counts as unlimited.

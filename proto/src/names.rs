@@ -402,6 +402,14 @@ pub fn is_ephemeral(name: &str) -> bool {
     name.starts_with(EPHEMERAL_PREFIX)
 }
 
+/// Returns whether a framework has named the consumer group as a throwaway reader of `topic`. Spring Cloud Stream
+/// does that for a binding without a group (`RocketMQUtils.anonymousGroup` in Spring Cloud Alibaba).
+pub fn is_throwaway_group(group: &str, topic: &str) -> bool {
+    let namespace = namespace_of_group(group).unwrap_or_default();
+    let read = without_namespace(namespace, group).strip_prefix("anonymous_");
+    read.is_some_and(|read| read == topic || read == without_namespace(namespace, topic))
+}
+
 /// Returns whether the broker has derived a consumer group from a queue, a subscription or a client.
 pub fn is_derived_group(name: &str) -> bool {
     [EPHEMERAL_PREFIX, QUEUE_PREFIX, SUBSCRIPTION_PREFIX]

@@ -52,6 +52,9 @@ settings_accessors!(
 );
 
 impl TopicSettings {
+    /// The `retention_ms` of a topic whose messages never expire.
+    pub const RETENTION_UNLIMITED_MS: u64 = crate::limits::TIME_MS_MAX;
+
     /// Returns these settings with the mutable settings that are present in `update`. Every field
     /// of the result is present.
     pub fn merged(&self, update: &Self) -> Self {
@@ -119,14 +122,21 @@ impl TopicSettings {
     /// Returns the time in milliseconds for which even a consumed message is kept, or `u64::MAX` if there
     /// is no limit. `default_ms` is the cluster's retention, or 0 if that has no limit.
     pub fn effective_retention_ms(&self, default_ms: u64) -> u64 {
-        [self.retention_ms(), default_ms].into_iter().find(|ms| *ms > 0).unwrap_or(u64::MAX)
+        let stated = [self.retention_ms(), default_ms].into_iter().find(|ms| *ms > 0);
+        stated.filter(|ms| *ms < Self::RETENTION_UNLIMITED_MS).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether retention deletes any message earlier with these settings than with
-    /// `previous`, if the cluster's retention is `default_ms`.
-    pub fn shortens_retention(&self, previous: &Self, default_ms: u64) -> bool {
+    /// Returns whether messages outlive their retention time until the subscriptions have consumed them.
+    pub fn keeps_unconsumed(&self, cluster: &wire::ClusterSettings) -> bool {
+        self.until_consumed() || self.retention_ms() == 0 && !cluster.expire_unconsumed()
+    }
+
+    /// Returns whether retention deletes any message earlier with these settings than with `previous`.
+    pub fn shortens_retention(&self, previous: &Self, cluster: &wire::ClusterSettings) -> bool {
+        let default_ms = cluster.retention_ms();
         let retention_ms = self.effective_retention_ms(default_ms);
-        let stops_waiting = previous.until_consumed() && !self.until_consumed();
+        let stops_waiting = previous.until_consumed() && !self.until_consumed()
+            || previous.keeps_unconsumed(cluster) && !self.keeps_unconsumed(cluster);
         retention_ms < previous.effective_retention_ms(default_ms)
             || stops_waiting && retention_ms < u64::MAX
     }

@@ -273,6 +273,24 @@ impl fmt::Debug for Secret {
     }
 }
 
+/// A shared secret that its holder presents as it is. Only its digest is kept, so that neither a log nor the
+/// duration of a comparison reveals it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token([u8; 20]);
+
+impl Token {
+    /// Creates the token with this text.
+    pub fn new(text: &str) -> Self {
+        Self(<Sha1 as sha1::Digest>::digest(text).into())
+    }
+}
+
+impl std::fmt::Debug for Token {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("…")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

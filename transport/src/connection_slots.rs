@@ -346,6 +346,16 @@ impl ConnectionInfo {
         self.is_encrypted
     }
 
+    /// Returns whether the client is on this host.
+    pub fn is_local(&self) -> bool {
+        self.address.ip().to_canonical().is_loopback()
+    }
+
+    /// Returns whether the network cannot read the connection, so that it may carry a secret key.
+    pub fn is_private(&self) -> bool {
+        self.is_tls() || self.is_local()
+    }
+
     /// Returns the name of the listener that accepted the connection, or `None` for the default one.
     pub fn listener(&self) -> Option<&str> {
         self.state.listener.get().map(|listener| listener.name.as_str())

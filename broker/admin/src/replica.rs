@@ -375,16 +375,21 @@ impl Replica {
     /// Finds a delayed message or half message that is not in a queue yet, and returns it with its
     /// topic ID. Its offset is beyond every committed offset, so that it appears as not yet consumed.
     pub async fn find_pending(&self, topic: &str, id: &str) -> Option<(TopicId, QueuedMessage)> {
-        const OFFSET: QueueOffset = QueueOffset(i64::MAX as u64);
         let topic_id = self.node.topic_id(topic).ok()?;
         let id = id.as_bytes().to_vec();
         let read = move |node: &Node| {
             let (timer, entry) =
                 key_index::pending_message(&node.state, node.raft.store(), topic_id, &id)?;
             let message = node.read(&entry).ok()?;
-            Some((topic_id, QueuedMessage::new(node, message, timer.queue_id(), OFFSET, &entry)))
+            let offset = raftmq_state::NO_OFFSET;
+            Some((topic_id, QueuedMessage::new(node, message, timer.queue_id(), offset, &entry)))
         };
         self.node.spawn_blocking(read).await?
+    }
+
+    /// Returns the offset that the next message of a queue will get.
+    pub fn queue_end(&self, topic: &str, queue_id: QueueId) -> Option<QueueOffset> {
+        Some(self.node.state.read().topic(topic)?.queue(queue_id)?.max)
     }
 
     /// Reads the messages at `positions` until they reach `bytes_max`, and skips those that this

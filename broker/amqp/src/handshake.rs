@@ -20,9 +20,8 @@ const SECTIONS_BYTES_MAX: usize = 128 << 10;
 
 pub(crate) fn options(service: &Service, info: &ConnectionInfo) -> Options {
     let settings = service.settings();
-    let is_private = info.is_tls() || info.address.ip().to_canonical().is_loopback();
     Options {
-        offers_plain: is_private || settings.amqp_plaintext_passwords(),
+        offers_plain: info.is_private() || settings.amqp_plaintext_passwords(),
         offers_anonymous: !settings.require_auth(),
         message_bytes_max: settings.message_bytes_max() as usize + SECTIONS_BYTES_MAX,
         idle_timeout: service.config().amqp_idle_timeout,

@@ -374,6 +374,7 @@ pub(crate) async fn maintain(node: &Node) -> Result<()> {
     writer.collect_confirmations();
     let oldest_deletion = node.state.read().catalog.deletions().next().map(|position| position.0);
     let base = settings::next_base(&node.config, &writer.header);
+    let base = raftmq_state::Rules::of_group(&node.raft).storable_settings(base);
     let changed = differing_settings(&base, writer.header.base_settings.get_or_insert_default());
     if changed != wire::ClusterSettings::default() {
         writer.header.base_settings = Some(base);

@@ -102,7 +102,7 @@ const setPaused = (name, paused) => formDialog({
 function resetPreview(response) {
   const total = (count) => number(response.queues.reduce((sum, queue) => sum + count(queue), 0));
   const [skipped, replayed] = [total((it) => it.skipped_count), total((it) => Math.max(0, it.from_offset - it.to_offset))];
-  return [missingFromPreview(response), h('p', {}, t('Messages skipped: {0}. Messages delivered again: {1}.', skipped, replayed)), table({
+  return [missingFromPreview(response), h('p', {}, t('Messages skipped: {0}. Messages delivered again: {1}.', skipped, replayed)), response.discarded_retry_count > 0 && h('p', {}, t('Waiting retries discarded: {0}.', number(response.discarded_retry_count))), table({
     label: t('Offsets'),
     rows: response.queues,
     pageSize: 8,

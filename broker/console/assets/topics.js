@@ -72,6 +72,8 @@ export const createTopic = () => formDialog({
 });
 
 const UNTIL_CONSUMED = 'until-consumed';
+/** The `retention_ms` of a topic whose messages never expire. */
+const RETENTION_UNLIMITED_MS = 253_402_300_799_999;
 const MIB = 1 << 20;
 
 function editTopic(topic) {
@@ -80,7 +82,8 @@ function editTopic(topic) {
   const retentionChange = (retention, unit) => {
     if (!hasRetention) return {};
     if (unit === UNTIL_CONSUMED) return { until_consumed: ifChanged(true, topic.settings.until_consumed) };
-    return { retention_ms: ifChanged(Math.round(retention * unit), topic.settings.until_consumed ? null : topic.settings.retention_ms) };
+    const retentionMs = String(retention).trim() === '' ? 0 : Math.round(retention * unit) || RETENTION_UNLIMITED_MS;
+    return { retention_ms: ifChanged(retentionMs, topic.settings.until_consumed ? null : topic.settings.retention_ms) };
   };
   const changes = ({ rate: limit, size, queues = topic.queue_count, retention, unit, permission, deduplication }) => ({
     deduplication_property: ifChanged(deduplication.trim(), topic.settings.deduplication_property ?? ''),
@@ -94,7 +97,8 @@ function editTopic(topic) {
     const { queue_count, ...settings } = changes(values);
     return { queue_count, settings };
   };
-  const unitMs = topic.settings.retention_ms ? [DAY_MS, HOUR_MS].find((it) => topic.settings.retention_ms % it === 0) ?? MINUTE_MS : HOUR_MS;
+  const isUnlimited = topic.settings.retention_ms === RETENTION_UNLIMITED_MS;
+  const unitMs = topic.settings.retention_ms && !isUnlimited ? [DAY_MS, HOUR_MS].find((it) => topic.settings.retention_ms % it === 0) ?? MINUTE_MS : HOUR_MS;
   const isKeyed = topic.settings.compacted || topic.settings.message_types.join() === 'FIFO';
   const url = path`v1/topics/${topic.name}`;
   formDialog({
@@ -102,7 +106,8 @@ function editTopic(topic) {
     submit: t('Save'),
     fields: {
       retention: {
-        label: t('Retention'), type: 'number', min: 0, step: 'any', value: topic.settings.retention_ms / unitMs || '', optional: true, placeholder: t('Broker default'),
+        label: t('Retention'), type: 'number', min: 0, step: 'any', value: isUnlimited ? '0' : topic.settings.retention_ms / unitMs || '', optional: true, placeholder: t('Broker default'),
+        hint: t('Messages then expire even if they are unconsumed. 0 means unlimited.'),
         half: true, when: ({ unit }) => hasRetention && unit !== UNTIL_CONSUMED,
       },
       unit: {
@@ -134,7 +139,7 @@ function editTopic(topic) {
       const retention = Number.isInteger(Number(values.retention)) ? `${Number(values.retention)}${suffix}` : `${retention_ms}ms`;
       return command('topic update', [topic.name], ...option('--max-send-rate', send_rate_max), ...option('--queues', queue_count),
         ...option('--max-size', size && (size % MIB ? `${size}B` : `${size / MIB}MiB`)), ...option('--retention', until_consumed && UNTIL_CONSUMED),
-        ...(retention_ms === undefined ? [] : ['--retention', retention]), ...option('--permission', PERMISSIONS[permission]?.[1]),
+        ...(retention_ms === undefined ? [] : ['--retention', retention_ms ? retention : 'default']), ...option('--permission', PERMISSIONS[permission]?.[1]),
         ...(property === '' ? ['--deduplicate-by='] : option('--deduplicate-by', property)), execute);
     },
     changes,
@@ -167,7 +172,7 @@ const deleteTopic = (name) => confirmDelete({
 });
 
 function figures([{ topic, queues, block_reason, is_full, unconsumed_bytes, sent_bytes_per_second, received_bytes_per_second }, stats]) {
-  const source = { BROKER: t('Broker default'), TOPIC: t('Set for this topic'), COMPACTED: t('Newest message per key'), UNTIL_CONSUMED: t('Then until consumed'), CONSUMER_GROUP: t('Like its group, unless consumed') }[stats.retention_source];
+  const source = { BROKER: t('Broker default'), TOPIC: t('Set for this topic'), COMPACTED: t('Newest message per key'), UNTIL_CONSUMED: t('Then until consumed'), DEAD_LETTERS: t('Until redriven or purged') }[stats.retention_source];
   const [mostLagging] = stats.groups;
   return [block_reason && notice(block_reason, 'danger'), is_full && notice(t('The topic has reached its size limit, and rejects sends until its consumers catch up.'), 'warning'), tiles([
     { label: t('Messages'), value: number(queues.reduce((sum, queue) => sum + queue.message_count, 0)), hint: t('Currently stored') },

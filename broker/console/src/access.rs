@@ -1,7 +1,8 @@
 //! Authenticates HTTP requests and manages browser sessions.
 //!
 //! With access control, a browser signs in once and then sends a session cookie. Programs use HTTP
-//! basic authentication. Signatures are not accepted, so that a captured one is of no use here.
+//! basic authentication. Both transmit the secret key, so other hosts need TLS. Signatures are not
+//! accepted, so that a captured one is of no use here.
 //!
 //! Without access control, local users have full access. If other hosts can reach the port,
 //! directly or through a proxy, it serves only metadata and statistics: no message contents, no
@@ -52,6 +53,9 @@ const SESSION_PERMISSION: &Operation = operations::CLUSTER_STATUS;
 
 const STATISTICS_ONLY: &str = "access control is disabled, so this port serves only statistics; use \
                             the command line, or set require_auth = true and sign in";
+
+const PLAINTEXT_KEY: &str = "this port accepts no secret key in plaintext from another host; use HTTPS, \
+                             also between a proxy and this port, or set admin_plaintext_passwords = true";
 
 /// The browser sessions of this node.
 #[derive(Default)]
@@ -143,6 +147,12 @@ pub(super) async fn authenticate(
         return Ok(AuthContext { from, request, ..access });
     }
     let credentials = basic_credentials(headers);
+    if credentials.is_some()
+        && !service.config().admin_plaintext_passwords
+        && !is_private(connection, headers)
+    {
+        return Err(Status::permission_denied(PLAINTEXT_KEY));
+    }
     let signed = || SignedRequest::from_credentials(credentials.as_ref()?);
     let access = service.authenticate(request, connection, signed).await;
     access.map_err(|error| admin_api::auth_status(&error))
@@ -185,6 +195,24 @@ fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.keys().map(HeaderName::as_str).any(|name| {
         name.starts_with("x-forwarded-") || ["forwarded", "via", "x-real-ip"].contains(&name)
     })
+}
+
+/// Returns whether the request comes from this host, and not through a proxy on it.
+pub fn is_local(connection: Option<&ConnectionInfo>, headers: &HeaderMap) -> bool {
+    connection.is_none_or(ConnectionInfo::is_local) && !is_forwarded(headers)
+}
+
+/// Returns whether the request has crossed no network in plaintext. A proxy reports the first hop.
+fn is_private(connection: Option<&ConnectionInfo>, headers: &HeaderMap) -> bool {
+    let is_https = |scheme: &str| scheme.trim_matches([' ', '"']).eq_ignore_ascii_case("https");
+    let mut parameters = header_str(headers, header::FORWARDED).unwrap_or("").split([',', ';']);
+    let scheme = header_str(headers, HeaderName::from_static("x-forwarded-proto"))
+        .and_then(|schemes| schemes.split(',').next())
+        .or_else(|| parameters.find_map(|pair| pair.trim().strip_prefix("proto=")));
+    match scheme {
+        Some(scheme) => is_https(scheme) && connection.is_none_or(ConnectionInfo::is_private),
+        None => connection.is_some_and(ConnectionInfo::is_tls) || is_local(connection, headers),
+    }
 }
 
 /// Returns whether a browser sent the request on behalf of a page from another origin.

@@ -44,6 +44,7 @@ use raftmq_transport::{ConnectionInfo, Plaintext, is_loopback};
 use tonic::Status;
 
 use self::access::Sessions;
+pub use self::access::is_local;
 #[cfg(feature = "fuzzing")]
 pub use self::api::fuzz;
 pub use self::routes::HttpRoute;

@@ -4,6 +4,8 @@
 //! fields and defaults of [`Config`]. The `raftmq` binary expands it into flags, environment
 //! variables and keys of the configuration file (`cli/src/config.rs`), and validates the values.
 
+mod exposure;
+
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;
@@ -14,8 +16,8 @@ use std::time::Duration;
 
 use raftmq_proto::limits::{BODY_BYTES_DEFAULT, BODY_BYTES_MAX, DELAY_LEVELS_MAX};
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::signature::Credentials;
-use raftmq_transport::{NamedListener, is_loopback};
+use raftmq_proto::signature::{Credentials, Token};
+use raftmq_transport::NamedListener;
 pub use raftmq_transport::{Plaintext, Tls};
 
 use raftmq_state::Rules;
@@ -114,10 +116,11 @@ macro_rules! broker_settings {
             => remoting_request_timeout: Duration = Duration::from_millis(2_450);
 
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-        detect_consumers("BOOL"): bool,
-            "Recognize Java push consumers of the remoting protocol from their route lookups, so \
-             that they find new broker addresses within seconds instead of 30 s"
-            => detect_consumers: bool = true;
+        spare_names("BOOL"): bool,
+            "Without load_balancer, list each queue again under two broker names at the followers, so \
+             that remoting clients retry a synchronous send there; applications that list or select \
+             queues then get wrong results"
+            => spare_names: bool = false;
 
         amqp_listen("HOST:PORT"): String,
             "Additional listen address for JMS and other AMQP 1.0 clients, usually with port 5672; \
@@ -191,12 +194,19 @@ macro_rules! broker_settings {
             => segment_bytes: u64 = 64 << 20;
 
         retention("DURATION"): DurationSetting,
-            "Retention time of messages, whether consumed or not; 0 means unlimited"
+            "Minimum time for which messages stay; they then go once every subscription has consumed \
+             them; 0 means unlimited"
             => retention: Duration = Duration::from_secs(72 * 3600);
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        expire_unconsumed("BOOL"): bool,
+            "Delete unconsumed messages, retries and dead letters after the retention, and roll back \
+             undecided transactions a week after their last check, as RocketMQ would lose them"
+            => expire_unconsumed: bool = false;
 
         retention_size("SIZE"): SizeSetting,
             "Maximum size of each broker group's commit log, including tiered storage, above which \
-             the oldest messages are deleted; 0 means unlimited"
+             the oldest messages are deleted, consumed or not; 0 means unlimited"
             => retention_bytes: u64 = 0;
 
         retention_check_interval("DURATION"): DurationSetting,
@@ -281,6 +291,24 @@ macro_rules! broker_settings {
             "Require clients and admins to authenticate, and enforce their access policies"
             => require_auth: bool = false;
 
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        allow_anonymous("BOOL"): bool,
+            "Start without require_auth although other hosts can reach a port, and let anyone on them \
+             read and change everything"
+            => allow_anonymous: bool = false;
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        admin_plaintext_passwords("BOOL"): bool,
+            "Accept secret keys from other hosts without TLS on the HTTP port and from mqadmin, which \
+             reveals these keys to the network"
+            => admin_plaintext_passwords: bool = false;
+
+        #[arg(hide_env_values = true)]
+        #[serde(skip_serializing)]
+        metrics_token("TOKEN"): SecretString,
+            "Bearer token with which other hosts read the metrics that name topics, consumer groups \
+             and clients under require_auth; @FILE reads the value from a file";
+
         signature_age_max("DURATION"): DurationSetting,
             "Maximum age of a gRPC signature; it must cover the UTC offset of clients in time zones \
              west of UTC; 0 means unlimited"
@@ -336,6 +364,8 @@ macro_rules! declare_config {
             pub tls: Tls,
             /// The super user to create if the broker group has none.
             pub bootstrap_user: Option<Credentials>,
+            /// The token that lets other hosts read all metrics.
+            pub metrics_token: Option<Token>,
             /// The Raft heartbeat interval and election timeouts.
             pub timing: Timing,
             /// The file descriptor budget of this node. The ports share the descriptors that are
@@ -359,6 +389,7 @@ macro_rules! declare_config {
                     listeners: Vec::new(),
                     tls: Tls::SelfSigned,
                     bootstrap_user: None,
+                    metrics_token: None,
                     timing: Timing::default(),
                     descriptors: 1 << 16,
                     settings: None,
@@ -494,6 +525,7 @@ impl Config {
             auto_create_groups: Some(self.auto_create_groups),
             retention_ms: ms(self.retention),
             retention_bytes: Some(self.retention_bytes),
+            expire_unconsumed: Some(self.expire_unconsumed),
             transaction_timeout_ms: ms(self.transaction_timeout),
             transaction_check_interval_ms: ms(self.transaction_check_interval),
             transaction_check_max: Some(self.transaction_check_max),
@@ -536,48 +568,8 @@ impl Config {
             ("leader_return_delay", duration_text(self.leader_return_delay)),
             ("load_balancer", self.load_balancer.as_deref().unwrap_or("none").to_owned()),
         ];
-        settings.into_iter().chain(tiered_storage_url).collect()
-    }
-
-    /// Returns whether a peer must present a certificate signed by the configured CA.
-    pub fn authenticates_peers(&self) -> bool {
-        let has_ca = matches!(&self.tls, Tls::Files { ca: Some(_), .. });
-        has_ca && self.plaintext != Some(Plaintext::All)
-    }
-
-    /// Returns a warning for each non-loopback port that allows unauthenticated access.
-    pub fn open_port_warnings(&self) -> Vec<String> {
-        let has_peer_auth = self.authenticates_peers();
-        let has_user_auth = self.require_auth;
-        let client_risk =
-            "can send and receive messages, and delete topics and create super users with mqadmin";
-        let peer_risk = "is trusted as a peer node and has full access";
-        let admin_risk = "can run admin commands";
-        let ports = [
-            ("peer_listen", &self.peer_listen, has_peer_auth, peer_risk),
-            ("admin_listen", &self.admin_listen, has_peer_auth || has_user_auth, admin_risk),
-            ("client_listen", &self.client_listen, has_user_auth, client_risk),
-        ];
-        let remoting = self.remoting_listen.iter();
-        let remoting = remoting.map(|port| ("remoting_listen", port, has_user_auth, client_risk));
-        let amqp_risk = "can send and receive messages";
-        let amqp = self.amqp_listen.iter();
-        let amqp = amqp.map(|port| ("amqp_listen", port, has_user_auth, amqp_risk));
-        let named = self.listeners.iter();
-        let named = named.flat_map(|named| named.remoting_listen.iter().chain([&named.listen]));
-        let named = named.map(|port| ("listeners", port, has_user_auth, client_risk));
-        let console = ("http_listen", &self.http_listen, has_user_auth, "has full access");
-        let console = self.open_console.then_some(console);
-        let ports = ports.into_iter().chain(remoting).chain(amqp).chain(named).chain(console);
-        let open = ports.filter(|(_, port, is_protected, _)| !is_protected && !is_loopback(port));
-        open.map(|(key, port, _, risk)| format!("any host that can reach {port} ({key}) {risk}"))
-            .collect()
-    }
-
-    /// Describes the ports that would bypass `require_auth`, unless `allow_plaintext` is set.
-    pub fn auth_bypass(&self) -> Option<String> {
-        let risks = Self { require_auth: true, ..self.clone() }.open_port_warnings();
-        (self.plaintext.is_none() && !risks.is_empty()).then(|| risks.join("; "))
+        let spare_names = self.spare_names.then(|| ("spare_names", true.to_string()));
+        settings.into_iter().chain(tiered_storage_url).chain(spare_names).collect()
     }
 
     /// Returns the broker name of this node in routes: `<group>-<node id>`.
@@ -611,6 +603,7 @@ pub fn cluster_setting_texts(settings: &wire::ClusterSettings) -> Vec<(&'static 
         ("auto_create_topics", flag(settings.auto_create_topics)),
         ("auto_create_groups", flag(settings.auto_create_groups)),
         ("retention", time(settings.retention_ms)),
+        ("expire_unconsumed", flag(settings.expire_unconsumed)),
         ("retention_size", settings.retention_bytes.map(size_text)),
         ("transaction_timeout", time(settings.transaction_timeout_ms)),
         ("transaction_check_interval", time(settings.transaction_check_interval_ms)),
@@ -647,6 +640,7 @@ pub fn select_settings(
         auto_create_topics: select(keep("auto_create_topics"), &settings.auto_create_topics),
         auto_create_groups: select(keep("auto_create_groups"), &settings.auto_create_groups),
         retention_ms: select(keep("retention"), &settings.retention_ms),
+        expire_unconsumed: select(keep("expire_unconsumed"), &settings.expire_unconsumed),
         retention_bytes: select(keep("retention_size"), &settings.retention_bytes),
         transaction_timeout_ms: select(
             keep("transaction_timeout"),

@@ -1,8 +1,5 @@
 //! Handlers for pull consumers: pulls, offsets, send-backs and queue locks.
 //!
-//! Clients identify a message by its physical offset, which in RocketMQ is the commit log offset.
-//! RaftMQ packs the queue position and the low bits of the topic ID into that number instead.
-//!
 //! RocketMQ implements most of these in `PullMessageProcessor`, `ConsumerManageProcessor` and
 //! `AdminBrokerProcessor`.
 
@@ -23,7 +20,7 @@ use crate::codes::{RemotingError, bad_request};
 use crate::connection_table::QueueKey;
 use crate::locks::{LockConnection, LockQueues};
 use crate::message::ClientLocation;
-use crate::physical_offset::PhysicalOffset;
+use crate::physical_offset::{self, PhysicalOffset};
 use crate::readers::ReaderKey;
 use crate::request::ClientRequest;
 use crate::send_back::SendBack;
@@ -390,14 +387,10 @@ pub(super) fn to_record(
     topic_id: TopicId,
     queued: &QueuedMessage,
 ) -> record::Record {
-    let position = PhysicalOffset {
-        is_retry: topic.starts_with(names::RETRY_PREFIX),
-        ..PhysicalOffset::new(topic_id, queued.queue_id, queued.offset)
-    };
     let location = ClientLocation {
         topic,
         queue_id: queued.queue_id.get(),
-        physical_offset: position.encode(),
+        physical_offset: physical_offset::encode(topic_id, queued.queue_id, queued.offset),
         store_host: session.local_address,
         cluster: &session.service.config().cluster,
     };
@@ -414,43 +407,18 @@ fn with_offsets(frame: Frame, next: QueueOffset, min: QueueOffset, max: QueueOff
 /// Handles `CONSUMER_SEND_MSG_BACK` (`ConsumerSendMsgBackRequestHeader`), which schedules a failed
 /// message for a retry.
 pub(super) async fn send_back(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let group = request.field("group").to_owned();
-    let position = decode_physical_offset(request.int_field("offset"))?;
+    let (topic, position) = resolve_physical_offset(request, request.int_field("offset"))?;
     let send_back = SendBack {
-        topic: sent_back_topic(request, &group, position)?,
-        group,
+        topic,
+        group: request.field("group").to_owned(),
         queue_id: position.queue_id,
-        offset: position.offset,
+        offset: position.low_offset,
+        offset_bits: Some(position.offset_bits),
         delay_level: request.int_field("delayLevel").unwrap_or(0) as i32,
         retries_max: request.int_field("maxReconsumeTimes").and_then(|max| u32::try_from(max).ok()),
     };
     request.call(&send_back).await?;
     Ok(request.response(codes::SUCCESS))
-}
-
-/// Returns the topic from which `group` has consumed the message at `position`.
-///
-/// The topic's ID must match the physical offset, because a topic that was deleted and recreated has
-/// different messages at the same queue offsets. If several topics match, `originTopic` selects one.
-/// C++ clients up to 1.2.4 omit that field, so only a topic that the group consumes can match.
-fn sent_back_topic(
-    request: &ClientRequest<'_>,
-    group: &str,
-    position: PhysicalOffset,
-) -> Result<String, RequestError> {
-    let service = request.service();
-    // For a message from the retry topic, clients send the original topic's name.
-    let retry_topic = names::retry_topic(group);
-    let named = if position.is_retry { &retry_topic } else { request.field("originTopic") };
-    let mut topics = position.candidate_topics(service);
-    if !named.is_empty() {
-        topics.retain(|topic| topic == named);
-    } else if topics.len() > 1 {
-        let consumed = request.replica().consumed_topic_names(group)?;
-        topics.retain(|topic| consumed.contains(topic));
-    }
-    let only = <[String; 1]>::try_from(topics);
-    only.map(|[topic]| topic).map_err(|_| RequestError::Unreadable(position.offset))
 }
 
 /// Handles `QUERY_CONSUMER_OFFSET` (`QueryConsumerOffsetRequestHeader`) and returns the group's
@@ -580,28 +548,38 @@ pub(super) async fn view_message(request: &ClientRequest<'_>) -> Result<Frame, R
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
-fn decode_physical_offset(physical_offset: Option<i64>) -> Result<PhysicalOffset, RemotingError> {
-    let position = physical_offset.and_then(PhysicalOffset::decode);
-    position.ok_or_else(|| bad_request("the physical offset is missing or invalid"))
+/// Returns the topic and the position that a physical offset names. As in RocketMQ, the topic that the request
+/// names does not matter, because an application may have changed it in the message object.
+fn resolve_physical_offset(
+    request: &ClientRequest<'_>,
+    physical_offset: Option<i64>,
+) -> Result<(String, physical_offset::Position), RemotingError> {
+    let decoded = physical_offset.and_then(PhysicalOffset::decode);
+    let PhysicalOffset { topic_id, position } =
+        decoded.ok_or_else(|| bad_request("the physical offset is missing or invalid"))?;
+    request.service().topic_name(topic_id).zip(position).ok_or_else(no_message)
 }
 
-/// Reads and encodes the message at a physical offset from this node's log. It tries every topic
-/// whose ID matches the bits in the physical offset, starting with the one that the request names.
+fn no_message() -> RemotingError {
+    bad_request("no message exists at this physical offset")
+}
+
+/// Reads and encodes the message at a physical offset from this node's log.
 pub(super) async fn read_by_physical_offset(
     request: &ClientRequest<'_>,
     physical_offset: Option<i64>,
 ) -> Result<Vec<u8>, RemotingError> {
-    let position = decode_physical_offset(physical_offset)?;
-    let mut topics = position.candidate_topics(request.service());
-    topics.sort_by_key(|topic| topic != request.field("topic"));
-    for topic in topics.into_iter().filter(|topic| request.may_access(topic)) {
-        let position = (position.queue_id, position.offset);
-        let body = encode_at(request, &topic, vec![position]).await?;
-        if !body.is_empty() {
-            return Ok(body);
-        }
+    let (topic, position) = resolve_physical_offset(request, physical_offset)?;
+    if !request.may_access(&topic) {
+        return Err(no_message());
     }
-    Err(bad_request("no message exists at this physical offset"))
+    let physical_offset::Position { queue_id, low_offset, offset_bits } = position;
+    // The newest message with these low bits is the one nearest to the middle of the last period.
+    let end = request.replica().queue_end(&topic, queue_id).unwrap_or_default();
+    let middle = end.saturating_sub(1 << (offset_bits - 1));
+    let offset = physical_offset::nearest_offset(low_offset, offset_bits, middle);
+    let body = encode_at(request, &topic, vec![(queue_id, offset)]).await?;
+    if body.is_empty() { Err(no_message()) } else { Ok(body) }
 }
 
 /// Encodes the messages at the given queue IDs and offsets, up to `FOUND_BYTES_MAX`. Skips those that

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_proto::ids::{QueueId, QueueOffset};
+use raftmq_proto::ids::QueueId;
 use raftmq_proto::limits::{EXPRESSION_BYTES_MAX, LABEL_BYTES_MAX};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::MessageType;
@@ -21,7 +21,6 @@ use serde_json::json;
 use crate::codes::{RemotingError, bad_request};
 use crate::consume::{SQL, parse_filter};
 use crate::message::ClientLocation;
-use crate::physical_offset::PhysicalOffset;
 use crate::request::ClientRequest;
 use crate::session::Session;
 use crate::{admin, codes, message};
@@ -459,7 +458,7 @@ pub(super) async fn notification(
 /// Gives a message that is in no queue a placeholder position, so that it can be encoded.
 fn unqueued(message: Record, stored_at: WallTime) -> QueuedMessage {
     let queue_id = QueueId(0);
-    let offset = QueueOffset(0);
+    let offset = raftmq_state::NO_OFFSET;
     QueuedMessage { message, queue_id, offset, stored_at, is_dead_letter: false }
 }
 
@@ -472,13 +471,12 @@ fn check_transaction(
     number: u32,
 ) -> Frame {
     let topic = message.topic.clone();
-    // The producer echoes the physical offset (RocketMQ's commit log offset) in its answer. RaftMQ
-    // packs a topic ID and a queue position into that number, and needs only the topic ID here.
+    // The producer echoes the physical offset in its answer, which identifies the topic.
     let topic_id = session.service.topic_id(&topic).unwrap_or_default();
     let stored_at = WallTime(message.born_ms.unwrap_or(0));
     let queued = unqueued(message, stored_at);
-    let physical_offset = PhysicalOffset::new(topic_id, QueueId(0), QueueOffset(0)).encode();
     let mut half = crate::consume::to_record(session, &topic, topic_id, &queued);
+    let physical_offset = half.physical_offset;
     let mut body = Vec::new();
     message::mark_pending(&mut half, &queued.message);
     if queued.message.message_id != transaction_id {

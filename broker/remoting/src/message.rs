@@ -7,7 +7,6 @@
 //! Consumers see the property that delayed a message or made it transactional, and keep it when
 //! they send the message again. `names::ALREADY_APPLIED` keeps it from taking effect twice.
 
-use std::fmt::Display;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -98,12 +97,8 @@ pub(super) struct IncomingMessage<'a> {
     pub(super) born_host: &'a str,
     /// This node's address as `host:port`.
     pub(super) store_host: &'a str,
-    /// The message ID to use if the client did not set `UNIQ_KEY`.
-    pub(super) fallback_id: &'a dyn Display,
     /// The send ID that this node has assigned to the message.
     pub(super) send_id: u64,
-    /// This node's ID, or 0 if the producer expects no response.
-    pub(super) responder_node_id: u64,
 }
 
 /// The names and values of a sent message's properties, which borrow from the request. If a name
@@ -163,7 +158,7 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     let is_valid = |time_ms: &u64| (1..=TIME_MS_MAX).contains(time_ms);
     let mut message = wire::Message {
         topic,
-        message_id: take("UNIQ_KEY").map_or_else(|| sent.fallback_id.to_string(), str::to_owned),
+        message_id: take("UNIQ_KEY").map_or_else(|| generated_id(sent.send_id), str::to_owned),
         body: sent.body,
         body_encoding: encoding(sent.system_flag).into(),
         tag: take("TAGS").map(str::to_owned),
@@ -178,7 +173,6 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
         retries: sent.retries,
         flag: sent.flag,
         send_id: sent.send_id,
-        responder_node_id: sent.responder_node_id,
         ..Default::default()
     };
     // The sharding key becomes the message group, which orders messages for gRPC consumers. In the
@@ -208,11 +202,15 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     Record::new(message)
 }
 
+/// Returns the ID of a message without `UNIQ_KEY`. RocketMQ's tools decode such an ID as 32 hexadecimal digits.
+fn generated_id(send_id: u64) -> String {
+    format!("{:016X}{send_id:016X}", clock::system_ms())
+}
+
 /// Sets the send ID of a copy from `raftmq migrate` or `raftmq mirror`. Its content includes its
 /// position in the source cluster, so equal content proves a retry.
 fn identify_copy(copy: &mut wire::Message) {
     copy.send_id = content_hash(copy).max(1);
-    copy.responder_node_id = 0;
 }
 
 /// The body of a `wire::Message`. Decoding it skips the other fields without allocating.
@@ -369,6 +367,10 @@ pub(super) struct ClientLocation<'a> {
     pub(super) cluster: &'a str,
 }
 
+/// The queue offset of a message that is in no queue yet. It is the highest integer that a double holds, so the
+/// tools report the message as unconsumed.
+const PENDING_QUEUE_OFFSET: u64 = (1 << 53) - 1;
+
 /// Converts a queued message to the record that remoting consumers receive. The caller must have
 /// transcoded a gzip body, which they do not support (see [`crate::consume::transcode`]).
 pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -> record::Record {
@@ -379,7 +381,7 @@ pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -
     record::Record {
         queue_id: location.queue_id as i32,
         flag: message.flag,
-        queue_offset: queued.offset.get() as i64,
+        queue_offset: queued.offset.get().min(PENDING_QUEUE_OFFSET) as i64,
         physical_offset: location.physical_offset,
         system_flag: system_flag(encoding) | if is_transactional { COMMITTED } else { 0 },
         born_ms: message.born_ms.unwrap_or(queued.stored_at.get()).min(TIME_MS_MAX) as i64,
@@ -387,7 +389,7 @@ pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -
         stored_ms: queued.stored_at.get() as i64,
         store_host: location.store_host,
         reconsume_times: i32::try_from(retries(message, location.topic)).unwrap_or(i32::MAX),
-        prepared_offset: if is_transactional { queued.offset.get() as i64 } else { 0 },
+        prepared_offset: if is_transactional { location.physical_offset } else { 0 },
         body,
         topic: location.topic.to_owned(),
         properties: encode_properties(queued, location),
@@ -500,9 +502,7 @@ mod tests {
             requesting_user: None,
             born_host: host,
             store_host: host,
-            fallback_id: &"made",
             send_id: 1,
-            responder_node_id: 1,
         }
     }
 

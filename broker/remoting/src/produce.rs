@@ -19,7 +19,7 @@ use raftmq_proto::{ClientKey, names};
 
 use crate::codes::{RemotingError, bad_request};
 use crate::message::REPLY_TO_CLIENT;
-use crate::physical_offset::PhysicalOffset;
+use crate::physical_offset::{self, PhysicalOffset};
 use crate::request::ClientRequest;
 use crate::session::Session;
 use crate::{codes, members, message};
@@ -368,8 +368,8 @@ fn from_client(
     send_id: u64,
     is_dead_letter: bool,
 ) -> Record {
+    session.record_send();
     let born_ms = header.int_field("bornTimestamp", "g");
-    let node_id = session.service.config().node_id;
     let client = &session.peer_address_text;
     let node = &session.local_address_text;
     message::from_client(message::IncomingMessage {
@@ -385,9 +385,7 @@ fn from_client(
         requesting_user,
         born_host: client,
         store_host: node,
-        fallback_id: &format_args!("{client}-{born_ms}-{send_id:x}"),
         send_id,
-        responder_node_id: if header.request.is_one_way() { 0 } else { node_id },
     })
 }
 
@@ -424,11 +422,11 @@ fn send_response(
 ) -> Frame {
     let mut ids = String::new();
     for stored in stored {
-        let position = PhysicalOffset::new(stored.topic_id, stored.queue_id, stored.offset);
+        let number = physical_offset::encode(stored.topic_id, stored.queue_id, stored.offset);
         if !ids.is_empty() {
             ids.push(',');
         }
-        record::push_offset_message_id(&mut ids, session.local_address, position.encode());
+        record::push_offset_message_id(&mut ids, session.local_address, number);
     }
     let first = stored.first();
     // The message may have been stored in a different queue than the client chose.
@@ -493,11 +491,10 @@ pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame
         // The producer does not know the outcome yet, so the transaction stays pending.
         _ => return Ok(request.response(codes::SUCCESS)),
     };
-    // Derive the topic from the physical offset, because clients before 5.0 send no topic.
+    // Clients before 5.0 send no topic.
     let position = request.int_field("commitLogOffset").and_then(PhysicalOffset::decode);
-    let mut topics =
-        position.map_or_else(Vec::new, |position| position.candidate_topics(request.service()));
-    topics.retain(|topic| request.may_access(topic));
+    let by_offset = position.and_then(|position| request.service().topic_name(position.topic_id));
+    let mut topics = Vec::from_iter(by_offset.filter(|topic| request.may_access(topic)));
     let topic = request.field("topic").to_owned();
     if !topic.is_empty() && !topics.contains(&topic) {
         topics.push(topic);

@@ -7,11 +7,12 @@
 
 use std::time::Duration;
 
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
 use serde::{Deserialize, Serialize};
 
+use crate::physical_offset::nearest_offset;
 use raftmq_core::compat::sent_back::sent_back_id;
 use raftmq_core::consume::{count_dead_letter, ensure_internal_topic};
 use raftmq_core::log::Record;
@@ -43,8 +44,11 @@ pub struct SendBack {
     pub topic: String,
     /// The ID of the queue in `topic` that holds the message.
     pub queue_id: QueueId,
-    /// The offset of the message in that queue.
+    /// The offset of the message in that queue, or its low bits.
     pub offset: QueueOffset,
+    /// The number of those bits, unless the offset is complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset_bits: Option<u32>,
     /// The retry delay as a level in `delay_levels`. With 0, the delay grows with the retry
     /// count. A negative level dead-letters the message.
     pub delay_level: i32,
@@ -73,33 +77,31 @@ impl BrokerRequest for SendBack {
     fn handle<'a>(&'a self, node: &'a Node, caller: &'a RequestContext) -> HandlerFuture<'a, ()> {
         Box::pin(async move {
             let topic_id = node.topic_id(&self.topic)?;
-            let (group_id, attempts_max, reset_at) = {
-                let state = node.state.read();
-                let group = state.group(&self.group);
-                let group = group.ok_or_else(|| RequestError::GroupNotFound(self.group.clone()))?;
-                let consumer = state.consumer_states.get(&GroupTopic::new(group.id(), topic_id));
-                let reset_at = consumer.map_or(LogIndex(0), |consumer| consumer.last_reset_index);
-                (group.id(), group.settings().max_attempts(), reset_at)
-            };
-            let entry = node.index_entry(topic_id, self.queue_id, self.offset).await;
-            let is_compacted = |topic: &raftmq_state::Topic| topic.record.settings().compacted();
-            if entry.is_none() && node.state.read().topics.get(&topic_id).is_some_and(is_compacted)
-            {
-                // Compaction replaced the message with a newer one that has the same key.
+            let Original { group_id, attempts_max, reset_at, offset, is_skipped, is_in_queue } =
+                self.locate(node, topic_id)?;
+            let entry = node.index_entry(topic_id, self.queue_id, offset).await;
+            // Compaction has replaced the message, or an operator has discarded it.
+            if is_skipped || is_in_queue && entry.is_none() {
                 return Ok(());
             }
             // If retention has deleted the message, fail. The client then sends its own copy to the
             // retry topic.
-            let entry = entry.ok_or(RequestError::Unreadable(self.offset))?;
+            let entry = entry.ok_or(RequestError::Unreadable(offset))?;
             // The request is tiny, but holds both the message and the copy that it stores.
             let requester = caller.response_permit.requester();
             let _memory = node.memory.reserve_decoded(requester, entry.decoded_bytes())?;
             let read = node.read_one(&entry).await;
-            let message = read.map_err(|_| RequestError::Unreadable(self.offset))?.into_message();
+            let message = read.map_err(|_| RequestError::Unreadable(offset))?.into_message();
             // Ignore the retry count outside retry topics: a dead letter that was redriven (moved back
             // to its topic) still has its old count.
-            let previous_retries =
-                if self.topic.starts_with(names::RETRY_PREFIX) { message.retries } else { 0 };
+            let is_retry = names::is_retry_topic(&self.topic);
+            let previous_retries = if is_retry { message.retries } else { 0 };
+            let position = wire::RetryOrigin {
+                topic_id: topic_id.get(),
+                queue_id: self.queue_id.get(),
+                failed_index: node.applied_index(),
+            };
+            let retry_origin = if is_retry { message.retry_origin } else { Some(position) };
             let retries = previous_retries.saturating_add(1);
             let retries_max = self.retries_max.unwrap_or(attempts_max.saturating_sub(1));
             let delay = (retries <= retries_max)
@@ -118,8 +120,9 @@ impl BrokerRequest for SendBack {
             // that a message that fails again after an offset reset is retried again. `reset_at` is not
             // persisted and differs on a node that has restarted, so a request that is repeated on the
             // next leader may add a second retry. That is less harmful than losing the retry.
-            let message_id = sent_back_id((topic_id, self.queue_id, self.offset), reset_at).into();
-            let record = Record::new(wire::Message { retries, first_stored_ms: 0, ..message });
+            let message_id = sent_back_id((topic_id, self.queue_id, offset), reset_at).into();
+            let record =
+                Record::new(wire::Message { retries, retry_origin, first_stored_ms: 0, ..message });
             let _copy_memory = node.memory.reserve_decoded(requester, record.bytes().len())?;
             let _reservation = node.reserve_disk(&[record.bytes().len()])?;
             let command = Command::Send(command::Send {
@@ -149,7 +152,40 @@ impl BrokerRequest for SendBack {
     }
 }
 
+/// The message of a request, and the state of its consumer group.
+struct Original {
+    group_id: GroupId,
+    attempts_max: u32,
+    reset_at: LogIndex,
+    offset: QueueOffset,
+    /// Whether an operator has moved the group past the message since the consumer pulled it.
+    is_skipped: bool,
+    /// Whether the offset is within its queue, or the topic is compacted.
+    is_in_queue: bool,
+}
+
 impl SendBack {
+    fn locate(&self, node: &Node, topic_id: TopicId) -> Result<Original, RequestError> {
+        let state = node.state.read();
+        let group = state.group(&self.group);
+        let group = group.ok_or_else(|| RequestError::GroupNotFound(self.group.clone()))?;
+        let consumer = state.consumer_states.get(&GroupTopic::new(group.id(), topic_id));
+        let cursor = consumer.and_then(|consumer| consumer.cursor(self.queue_id));
+        let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(self.queue_id));
+        let queue = queue.copied().unwrap_or_default();
+        let near = cursor.map_or(queue.max, |cursor| cursor.commit_offset());
+        let offset = nearest_offset(self.offset, self.offset_bits.unwrap_or(u64::BITS), near);
+        let reset = cursor.and_then(|cursor| cursor.reset);
+        Ok(Original {
+            group_id: group.id(),
+            attempts_max: group.settings().max_attempts(),
+            reset_at: consumer.map_or(LogIndex(0), |consumer| consumer.last_reset_index),
+            offset,
+            is_skipped: reset.is_some_and(|reset| reset.is_pending && offset < reset.offset),
+            is_in_queue: queue.contains(offset) || queue.compacted_count.is_some(),
+        })
+    }
+
     fn delay(&self, levels_ms: &[u64], retries: u32) -> Option<Duration> {
         let level = usize::try_from(self.delay_level).ok()?;
         Some(delay_for_level(
@@ -173,6 +209,7 @@ mod tests {
                 topic: "t".to_owned(),
                 queue_id: QueueId(0),
                 offset: QueueOffset(0),
+                offset_bits: None,
                 delay_level,
                 retries_max: None,
             };

@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use raftmq_admin::problems::{StrandedProducer, StrandedProducers};
 use raftmq_admin::shared_ids::SharedIdFinder;
 use raftmq_core::clients::notification::{ClientQueryResponse, Notification};
 use raftmq_core::clients::traffic::ClientConnection;
@@ -16,8 +17,8 @@ use raftmq_core::service::Service;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ClientKey;
 use raftmq_proto::raftmq::GroupRoute;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::requester::{RouteRequester, TOOL_PAUSE};
+use raftmq_proto::remoting::requester::RouteRequester;
+use raftmq_proto::remoting::{Frame, route};
 use raftmq_transport::ConnectionInfo;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -73,8 +74,6 @@ pub(super) struct Session {
     joined_groups: Mutex<BTreeSet<u64>>,
     /// The time at which a request first waited for a heartbeat.
     first_heartbeat_wait: OnceLock<Instant>,
-    /// The time of the first admin request that examined a consumer group.
-    first_group_query: OnceLock<Instant>,
     pub(super) readers: Readers,
     /// The restart of each consumer group's pulls, by the hash of its name, or `None` once it is complete.
     pub(super) pull_restarts: Mutex<BTreeMap<u64, Option<PullRestart>>>,
@@ -83,6 +82,8 @@ pub(super) struct Session {
     notifications: mpsc::Sender<QueuedNotification>,
     /// The history of the client's route requests, if it uses this node as its name server.
     pub(super) route_requester: Mutex<RouteRequester>,
+    /// Set by the first send.
+    producer: OnceLock<Option<StrandedProducer>>,
     /// Whether the client's requests report the language `JAVA`.
     pub(super) is_java: AtomicBool,
     /// A token that is cancelled when the client disconnects.
@@ -143,7 +144,6 @@ impl Session {
         let peer_address_text = peer_address.to_string();
         let outlet =
             Outlet { address: peer_address_text.clone(), notifications: notifications.clone() };
-        let route_requester = Mutex::new(RouteRequester::new(service.config().detect_consumers));
         let connections = service.extension::<ConnectionTable>();
         service.extension::<SharedIdFinder>().install(local_shared_ids);
         Self {
@@ -163,10 +163,10 @@ impl Session {
             unidentified_producer: Mutex::default(),
             joined_groups: Default::default(),
             first_heartbeat_wait: OnceLock::new(),
-            first_group_query: OnceLock::new(),
             rebalance_due: Mutex::default(),
             notifications,
-            route_requester,
+            route_requester: Mutex::default(),
+            producer: OnceLock::new(),
             is_java: Default::default(),
             disconnected: Default::default(),
         }
@@ -317,11 +317,13 @@ impl Session {
         }
     }
 
-    /// Delays the connection's first admin request about a consumer group by [`TOOL_PAUSE`], so
-    /// that a name server can tell the tool's route lookups from those of a starting consumer.
-    pub(super) async fn pause_tool(&self) {
-        tokio::time::sleep_until(*self.first_group_query.get_or_init(Instant::now) + TOOL_PAUSE)
-            .await;
+    /// Records a send. A producer whose route names only one of several nodes counts as a problem for as long
+    /// as it stays connected.
+    pub(super) fn record_send(&self) {
+        self.producer.get_or_init(|| {
+            let lacks_failover = self.route().is_ok_and(|route| route::lacks_failover(&route));
+            lacks_failover.then(|| self.service.extension::<StrandedProducers>().register())
+        });
     }
 
     /// Makes the client rebalance after `REBALANCE_DELAY`, unless that is already scheduled.

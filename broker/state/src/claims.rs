@@ -11,9 +11,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftmq_proto::ids::GroupTopic;
-use raftmq_proto::raftmq::{Claim, ClaimId};
+use raftmq_proto::ids::{GroupId, GroupTopic};
+use raftmq_proto::raftmq::{Claim, ClaimId, GroupRecord};
 
+use crate::State;
+use crate::command::key_hash;
 use crate::consumer_state::remove_from_index;
 
 /// The lowest ID of an ephemeral topic or consumer group. These IDs wrap around.
@@ -173,5 +175,28 @@ impl Claims {
             }
         }
         Some(claim)
+    }
+}
+
+impl State {
+    /// Returns the lease of the broadcasting client that receives through an ephemeral consumer group.
+    pub fn member_lease(&self, group_id: GroupId) -> Option<&Claim> {
+        if group_id.get() < FIRST_EPHEMERAL_ID {
+            return None;
+        }
+        let lease = self.claims.lease(key_hash(&self.groups.get(&group_id)?.name))?;
+        (!lease.member_of.is_empty()).then_some(lease)
+    }
+
+    /// Returns whether a consumer group belongs to a broadcasting client that has fallen silent.
+    pub fn is_dormant(&self, group_id: GroupId) -> bool {
+        self.member_lease(group_id).is_some_and(|lease| lease.dormant_since_ms > 0)
+    }
+
+    /// Returns the consumer group that owns the dead letters of `group_id`. For a broadcasting client, that is
+    /// the group of which it is a member.
+    pub fn dead_letter_owner(&self, group_id: GroupId) -> GroupId {
+        let shared = self.member_lease(group_id).and_then(|lease| self.group(&lease.member_of));
+        shared.map_or(group_id, GroupRecord::id)
     }
 }

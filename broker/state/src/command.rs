@@ -596,32 +596,51 @@ pub fn encode_entry_parts(time: Time, rules: &Rules, commands: &[EncodedCommand]
     parts.finish().iter().cloned().collect()
 }
 
-/// Returns the leader's timestamp in an entry body, without decoding the commands. Returns `None` if
-/// the header is truncated or has another version.
-pub fn entry_time(body: &[u8]) -> Option<Time> {
-    let header = body.first_chunk::<ENTRY_HEADER_BYTES>()?;
-    let mut time = &header[8..];
-    (header[0] == VERSION).then(|| Time {
-        log_ms: LogTime(time.get_u64_le()),
-        offset_ms: time.get_i64_le(),
-        downtime_ms: time.get_u64_le(),
-    })
+/// The header of an entry body.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Header {
+    /// The rules of the entry's feature level.
+    pub rules: &'static Rules,
+    /// The leader's timestamp.
+    pub time: Time,
+    command_count: usize,
 }
 
-/// Returns the rules of the feature level of an entry body.
-///
-/// # Errors
-/// Returns [`DecodeError`] if the body is truncated, or if a later release has written it.
-pub(crate) fn entry_rules(body: &[u8]) -> Result<&'static Rules, DecodeError> {
-    let level = body.get(1).ok_or_else(|| DecodeError("unexpected end of input".to_owned()))?;
-    let level = u32::from(*level) + 1;
-    Rules::of(level).ok_or_else(|| {
-        DecodeError(format!(
-            "unsupported feature level {level} ({THIS_VERSION} supports up to {}); \
-             upgrade to the release that wrote the entry",
-            Rules::CURRENT.level
-        ))
-    })
+impl Header {
+    /// Decodes the header of an entry body, without its commands.
+    ///
+    /// # Errors
+    /// Returns [`DecodeError`] if the body is truncated, or if another release has written it.
+    pub fn decode(body: &[u8]) -> Result<Self, DecodeError> {
+        let mut rest = body.get(..ENTRY_HEADER_BYTES).ok_or_else(truncated)?;
+        let version = rest.get_u8();
+        if version != VERSION {
+            return Err(DecodeError(format!(
+                "unsupported format version {version} ({THIS_VERSION} supports {VERSION}); \
+                 run the release that wrote the entry"
+            )));
+        }
+        let level = u32::from(rest.get_u8()) + 1;
+        let rules = Rules::of(level).ok_or_else(|| {
+            DecodeError(format!(
+                "unsupported feature level {level} ({THIS_VERSION} supports up to {}); \
+                 upgrade to the release that wrote the entry",
+                Rules::CURRENT.level
+            ))
+        })?;
+        rest.advance(2);
+        let command_count = rest.get_u32_le() as usize;
+        let time = Time {
+            log_ms: LogTime(rest.get_u64_le()),
+            offset_ms: rest.get_i64_le(),
+            downtime_ms: rest.get_u64_le(),
+        };
+        Ok(Self { rules, time, command_count })
+    }
+}
+
+fn truncated() -> DecodeError {
+    DecodeError("unexpected end of input".to_owned())
 }
 
 /// Returns whether an entry body has only the frequent commands that send and consume messages.
@@ -650,14 +669,14 @@ pub(crate) fn has_only_message_commands(body: &[u8]) -> bool {
     true
 }
 
-/// Decodes an entry body into its log time and its commands.
+/// Decodes an entry body into its header and its commands.
 ///
 /// # Errors
 /// Returns [`DecodeError`] if the body is truncated or malformed, or uses a format version or
 /// command kind that this build does not support.
-pub fn decode_entry(body: &Bytes) -> Result<(LogTime, Vec<Command>), DecodeError> {
-    let (time, commands) = decode_entry_filtered(body, |_| true)?;
-    Ok((time, commands.into_iter().map(|(_, command)| command).collect()))
+pub fn decode_entry(body: &Bytes) -> Result<(Header, Vec<Command>), DecodeError> {
+    let (header, commands) = decode_entry_filtered(body, |_| true)?;
+    Ok((header, commands.into_iter().map(|(_, command)| command).collect()))
 }
 
 /// Like [`decode_entry`], but decodes only the commands whose kind satisfies `filter`, and returns
@@ -665,24 +684,10 @@ pub fn decode_entry(body: &Bytes) -> Result<(LogTime, Vec<Command>), DecodeError
 pub fn decode_entry_filtered(
     body: &Bytes,
     filter: impl Fn(u8) -> bool,
-) -> Result<(LogTime, Vec<(u64, Command)>), DecodeError> {
-    let mut rest = body.clone();
-    let truncated = || DecodeError("unexpected end of input".to_owned());
-    if rest.len() < ENTRY_HEADER_BYTES {
-        return Err(truncated());
-    }
-    let version = rest.get_u8();
-    if version != VERSION {
-        let text = format!(
-            "unsupported format version {version} ({THIS_VERSION} supports {VERSION}); \
-             run the release that wrote the entry"
-        );
-        return Err(DecodeError(text));
-    }
-    rest.advance(3);
-    let count = rest.get_u32_le() as usize;
-    let time = LogTime(rest.get_u64_le());
-    rest.advance(16);
+) -> Result<(Header, Vec<(u64, Command)>), DecodeError> {
+    let header = Header::decode(body)?;
+    let count = header.command_count;
+    let mut rest = body.slice(ENTRY_HEADER_BYTES..);
     let mut commands = Vec::with_capacity(count.min(COMMANDS_MAX));
     for ordinal in 0..count {
         if rest.len() < COMMAND_HEADER_BYTES {
@@ -700,7 +705,7 @@ pub fn decode_entry_filtered(
             commands.push((ordinal as u64, decode(kind, body, offset)?));
         }
     }
-    Ok((time, commands))
+    Ok((header, commands))
 }
 
 fn encode_message(message: &impl Message) -> Parts {

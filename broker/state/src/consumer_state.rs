@@ -78,6 +78,8 @@ pub struct ConsumerState {
     pub start: Option<wire::Start>,
     /// The filters that members of the group use, in order of registration.
     pub subscriptions: Vec<wire::FilterExpression>,
+    /// The filters that no member uses any more, oldest first. The messages that only they match become dead letters.
+    pub absent_filters: Vec<wire::FilterExpression>,
     /// The log index of the last change to `subscriptions` that this process has applied.
     pub subscriptions_revision: u64,
     /// The exclusive queue locks held by clients, by queue ID.
@@ -530,6 +532,7 @@ impl ConsumerState {
         self.queues.is_empty()
             && self.lite.is_empty()
             && self.subscriptions.is_empty()
+            && self.absent_filters.is_empty()
             && self.locks.is_empty()
     }
 

@@ -19,7 +19,7 @@
 //! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero or after a reset; log index (8), offset (8) and pending flag (1) of the last reset, if any |
 //! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
 //! | 7 message ID | hour stored (4), generation (4), shard (4), spill (4) | rows; see `lookup_table` |
-//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, lost messages, `CatalogRecord`, `ClockRecord`, last ephemeral ID, trim time |
+//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, lost messages, `CatalogRecord`, `ClockRecord`, last ephemeral ID, trim time, last restore |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
 //! | 11 half message | topic ID (4), transaction ID | `HalfMessageRecord` |
@@ -282,6 +282,8 @@ pub(super) const TIME_AND_TOTALS: [u8; 2] = [table::COUNTERS, 1];
 pub(super) const LAST_LITE_ID: [u8; 2] = [table::COUNTERS, 2];
 /// The key of the log time up to which the log is trimmed.
 pub(super) const TRIMMED_MS: [u8; 2] = [table::COUNTERS, 10];
+/// The key of the last restore or recovery.
+pub(super) const RESTORE: [u8; 2] = [table::COUNTERS, 11];
 /// The key of the last complete backup.
 pub(super) const BACKUP: [u8; 2] = [table::COUNTERS, 3];
 /// The key of the number of lost messages.

@@ -73,7 +73,7 @@ use raftmq_raft_store::state::StateStore;
 use self::acl::AccessControl;
 pub use self::apply::{
     Applier, ApplyError, CommandReply, FiredTimers, PinHint, Popped, RELEASE_BATCH_MAX,
-    RETRY_DELAY_MIN_MS, Sent, TransactionCheck, TrimBudget, TrimCandidate, WakeFn,
+    RETRY_DELAY_MIN_MS, Restore, Sent, TransactionCheck, TrimBudget, TrimCandidate, WakeFn,
     has_expired_messages, prefetch_candidates, trim_candidates,
 };
 use self::catalog::Catalog;
@@ -115,12 +115,10 @@ const DEDUP_WINDOW_IDS: usize = 12_000_000;
 /// duplicate commit or rollback, so it must be equal on all replicas.
 pub const TRANSACTION_OUTCOME_TTL_MS: u64 = 24 * 3_600_000;
 
-/// The time for which a half message is kept after its last check, so that its producer or an
-/// operator can still end the transaction.
+/// The time after its last check at which `expire_unconsumed` rolls a half message back.
 pub const EXPIRED_HALF_MESSAGE_TTL_MS: u64 = 7 * 24 * 3_600_000;
 
-/// The time for which a compacted topic retains a tombstone, so that lagging consumers see the
-/// deletion. It affects the contents of the topic, so it must be equal on all replicas.
+/// The minimum time for which a compacted topic retains a tombstone. It affects the contents of the topic, so it must be equal on all replicas.
 pub const TOMBSTONE_TTL_MS: u64 = 72 * 3_600_000;
 
 /// The time for which a deleted topic can be restored before the leader purges it.
@@ -201,6 +199,8 @@ pub struct State {
     pub next_expiry_s: Option<u64>,
     /// Lower bounds on the due times of the timers.
     pub next_due: NextDue,
+    /// The last restore or recovery, if there was one.
+    pub restore: Option<Restore>,
     /// The most recently recorded complete backup.
     pub backup: wire::RecordBackup,
     /// The sends of committed transactions to other broker groups.
@@ -777,6 +777,7 @@ impl State {
             let record: wire::SubscriptionRecord = decode(value);
             let consumer_state = state.consumer_state(keys::group_topic(key));
             consumer_state.subscriptions = record.subscriptions;
+            consumer_state.absent_filters = record.absent_filters;
             consumer_state.start = record.start;
         });
         scan(store, table::LOCK, |key, value| {
@@ -833,6 +834,7 @@ impl State {
         if let Some(value) = store.get(&keys::BACKUP) {
             self.backup = decode(&value);
         }
+        self.restore = Restore::load(store);
         self.outbox = outbox::Outbox::load(store);
         self.handover_index =
             store.get(&keys::HANDOVER_INDEX).map_or(0, |value| keys::u64_at(&value, 0));

@@ -3,8 +3,8 @@
 //!
 //! - A message with a timer is live: a delayed message, a half message, or the latest message of a key in a
 //!   compacted topic.
-//! - A queued message is live while the cluster's retention or its topic's [`Rule`] keeps it, while a
-//!   consumer holds it, and while a move needs it.
+//! - A queued message is live while the cluster's retention or its topic's [`Rule`] keeps it, while it belongs
+//!   to the [backlog](State::keeps_backlog) of a subscription, while a consumer holds it, and while a move needs it.
 //!
 //! The leader copies the live records of a segment, and the state machine then removes the other messages.
 //! Both evaluate this module, so a concurrent change of a setting or a cursor loses nothing. The outbox is
@@ -17,7 +17,7 @@
 //! - Relocation changes neither the offset, the store time nor the enqueue index of a message.
 
 use std::collections::BTreeSet;
-use std::ops::{AddAssign, Range};
+use std::ops::AddAssign;
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicQueue};
 use raftmq_proto::time::LogTime;
@@ -44,6 +44,13 @@ impl Suffix {
         entry.enqueued_index() >= self.enqueued_since || entry.stored_at >= self.stored_since
     }
 
+    fn union(self, other: Self) -> Self {
+        Self {
+            enqueued_since: self.enqueued_since.min(other.enqueued_since),
+            stored_since: self.stored_since.min(other.stored_since),
+        }
+    }
+
     /// Returns the first offset of the suffix in `queue`, whose messages were all enqueued before `before`.
     fn start(self, queue: Queue, before: LogIndex, first: FirstEntry<'_>) -> QueueOffset {
         if self.enqueued_since == LogIndex(0) {
@@ -66,6 +73,8 @@ pub struct Liveness {
     retained: Suffix,
     /// The messages that are live until they are consumed.
     awaited: Suffix,
+    /// Whether the `awaited` messages also wait for the queue's first subscription.
+    awaits_subscription: bool,
     /// A message is live if it is in flight until this log time or later.
     pub(crate) held_since: LogTime,
 }
@@ -95,10 +104,16 @@ impl Verdict {
 
 impl Liveness {
     /// Every message is live.
-    pub const ALL: Self =
-        Self { retained: Suffix::ALL, awaited: Suffix::ALL, held_since: LogTime(0) };
+    pub const ALL: Self = Self {
+        retained: Suffix::ALL,
+        awaited: Suffix::ALL,
+        awaits_subscription: true,
+        held_since: LogTime(0),
+    };
     /// The unconsumed messages are live.
     pub const UNCONSUMED: Self = Self { retained: Suffix::NONE, ..Self::ALL };
+    /// The messages that an existing subscription has not consumed are live.
+    pub const BACKLOG: Self = Self { awaits_subscription: false, ..Self::UNCONSUMED };
     const NONE: Self = Self { awaited: Suffix::NONE, ..Self::UNCONSUMED };
 
     /// Returns an offset in `queue` before which only a delivery can make a message live. All messages of
@@ -129,7 +144,7 @@ impl State {
         let cluster = self.within_cluster_retention(policy, now);
         let mut retained = if policy.frees_consumed { Suffix::NONE } else { cluster };
         if topic.record.deleted_ms > 0 {
-            let is_kept = self.keeps_for_restore(topic, queue, policy.default_retention_ms);
+            let is_kept = self.keeps_for_restore(topic, queue, policy);
             return if is_kept { Liveness::ALL } else { Liveness { retained, ..Liveness::NONE } };
         }
         if topic.is_incoming(ids.queue) {
@@ -143,13 +158,22 @@ impl State {
         }
         let mut awaited = cluster;
         let since = |age_ms| self.clock.cutoff(now, age_ms);
-        match Rule::of(self, topic, policy.default_retention_ms) {
+        let rule = Rule::of(self, topic, policy);
+        match rule {
             None => (),
             Some(Rule::Unexpired(age_ms)) => retained.stored_since = since(age_ms),
             Some(Rule::Unconsumed) => awaited = Suffix::ALL,
             Some(Rule::UnconsumedAndUnexpired(age_ms)) => awaited.stored_since = since(age_ms),
         }
-        Liveness { retained, awaited, held_since: LogTime(policy.held_since_ms) }
+        let held_since = LogTime(policy.held_since_ms);
+        // The cluster's size limit deletes a backlog that no rule protects.
+        if !self.keeps_backlog(topic, policy) || rule.is_none() && policy.evicted_before > 0 {
+            return Liveness { retained, awaited, awaits_subscription: true, held_since };
+        }
+        if self.awaits_subscription(ids) {
+            retained = retained.union(awaited);
+        }
+        Liveness { retained, held_since, ..Liveness::BACKLOG }
     }
 
     /// Returns the messages that the cluster's retention keeps. A message has the age of the segment that
@@ -170,10 +194,15 @@ impl State {
 
     /// Returns whether a queue of a deleted topic keeps all its messages. Any other queue of such a topic
     /// loses them with their segments, and is trimmed when the topic is restored.
-    fn keeps_for_restore(&self, topic: &Topic, queue: &Queue, default_ms: u64) -> bool {
-        let rule = Rule::of(self, topic, default_ms);
-        matches!(rule, Some(Rule::Unexpired(_) | Rule::Unconsumed))
-            || queue.min < queue.cleaned_end && !topic.is_lite()
+    fn keeps_for_restore(
+        &self,
+        topic: &Topic,
+        queue: &Queue,
+        policy: &wire::RetentionPolicy,
+    ) -> bool {
+        let may_have_backlog = self.keeps_backlog(topic, policy) && !policy.frees_consumed;
+        matches!(Rule::of(self, topic, policy), Some(Rule::Unexpired(_) | Rule::Unconsumed))
+            || (may_have_backlog || queue.min < queue.cleaned_end) && !topic.is_lite()
     }
 
     /// Returns the queues of a deleted topic that the cleaner must pass before it deletes the log up to
@@ -182,14 +211,14 @@ impl State {
         &self,
         topic: &Topic,
         before: LogIndex,
-        default_ms: u64,
+        policy: &wire::RetentionPolicy,
     ) -> Vec<TopicQueue> {
         let count = if topic.record.is_quarantined { usize::MAX } else { topic.queues.len() };
         let queues = topic.queues_from(QueueId(0)).take(count).filter(|(_, queue)| {
             queue.compacted_count.is_none()
                 && queue.first_uncleaned() < queue.max
                 && queue.head.enqueued_index < before
-                && self.keeps_for_restore(topic, queue, default_ms)
+                && self.keeps_for_restore(topic, queue, policy)
         });
         queues.map(|(queue_id, _)| TopicQueue::new(topic.id(), queue_id)).collect()
     }
@@ -205,6 +234,11 @@ impl State {
             .filter(move |(_, cursor)| cursor.is_some() || !crate::is_lite(ids.queue))
     }
 
+    /// Like [`Self::subscribers`], but only those that [hold messages](Self::holds_messages).
+    fn holders(&self, ids: TopicQueue) -> impl Iterator<Item = (GroupTopic, Option<&QueueCursor>)> {
+        self.subscribers(ids).filter(|(pair, _)| self.holds_messages(*pair))
+    }
+
     /// Returns whether the messages of a queue wait for its first subscription. One that ends with its client
     /// only observes them, unless the topic is temporary too. A JMS topic has no such backlog, because its
     /// subscriptions start at the end.
@@ -216,7 +250,7 @@ impl State {
                 && self.groups.get(&group_id).is_some_and(|group| names::is_ephemeral(&group.name))
         };
         topic.record.settings().destination_kind() != wire::DestinationKind::Topic
-            && self.subscribers(ids).all(|(pair, _)| is_observer(pair.group))
+            && self.holders(ids).all(|(pair, _)| is_observer(pair.group))
     }
 
     /// Returns the lowest `position` of the subscriptions that must consume a queue.
@@ -224,20 +258,21 @@ impl State {
         &self,
         ids: TopicQueue,
         queue: Queue,
+        liveness: &Liveness,
         position: fn(&QueueCursor) -> QueueOffset,
     ) -> QueueOffset {
-        if self.awaits_subscription(ids) {
+        if liveness.awaits_subscription && self.awaits_subscription(ids) {
             return queue.min;
         }
-        let positions = self.subscribers(ids).map(|(_, cursor)| cursor.map_or(queue.min, position));
+        let positions = self.holders(ids).map(|(_, cursor)| cursor.map_or(queue.min, position));
         positions.min().unwrap_or(queue.max)
     }
 
-    /// Returns the offsets of a queue from the first one that some subscription has not finished.
-    pub fn unconsumed_offsets(&self, ids: TopicQueue) -> Range<QueueOffset> {
+    /// Returns the first offset of a queue whose message `liveness` counts as unconsumed.
+    pub fn first_unconsumed(&self, ids: TopicQueue, liveness: &Liveness) -> QueueOffset {
         let queue = self.queue(ids.topic, ids.queue).copied().unwrap_or_default();
-        let start = self.lowest_position(ids, queue, QueueCursor::commit_offset);
-        start.clamp(queue.min, queue.max)..queue.max
+        let start = self.lowest_position(ids, queue, liveness, QueueCursor::commit_offset);
+        start.clamp(queue.min, queue.max)
     }
 
     /// Returns the first offset of a queue that a subscription has passed without finishing it.
@@ -255,11 +290,14 @@ impl State {
         liveness: &Liveness,
     ) -> Verdict {
         let is_awaited = liveness.awaited.contains(entry);
-        if liveness.retained.contains(entry) || is_awaited && self.awaits_subscription(ids) {
+        if liveness.retained.contains(entry)
+            || is_awaited && liveness.awaits_subscription && self.awaits_subscription(ids)
+        {
             return Verdict::Live;
         }
         let mut retrying = Vec::new();
         for (pair, cursor) in self.subscribers(ids) {
+            let is_awaited = is_awaited && self.holds_messages(pair);
             if is_awaited && cursor.is_none_or(|cursor| cursor.is_open(offset, entry)) {
                 return Verdict::Live;
             }
@@ -341,19 +379,19 @@ struct Progress {
 }
 
 impl Progress {
-    fn of(state: &State, ids: TopicQueue) -> Option<Self> {
+    fn of(state: &State, ids: TopicQueue, liveness: &Liveness) -> Option<Self> {
         let queue = *state.queue_including_deleted(ids)?;
         let next_offset =
             |cursor: Option<&QueueCursor>| cursor.map_or(queue.min, |cursor| cursor.next_offset);
         let open_count =
             |cursor: Option<&QueueCursor>| cursor.map_or(0, QueueCursor::unconsumed_count);
-        let all = || state.subscribers(ids);
+        let all = || state.holders(ids);
         let lags = all().map(|(pair, cursor)| {
             (queue.count_from(next_offset(cursor)) + open_count(cursor), pair.group)
         });
         Some(Self {
             queue,
-            next_offset: state.lowest_position(ids, queue, |cursor| cursor.next_offset),
+            next_offset: state.lowest_position(ids, queue, liveness, |cursor| cursor.next_offset),
             open: all()
                 .filter(|(_, cursor)| open_count(*cursor) > 0)
                 .map(|(pair, _)| pair)
@@ -379,7 +417,7 @@ pub struct Meter<'a> {
 impl Meter<'_> {
     /// Returns the live messages of a queue. All open deliveries count as live.
     pub fn measure(self, ids: TopicQueue, liveness: &Liveness) -> LiveMessages {
-        let Some(progress) = Progress::of(&self.state.read(), ids) else {
+        let Some(progress) = Progress::of(&self.state.read(), ids, liveness) else {
             return LiveMessages::default();
         };
         let queue = progress.queue;
@@ -389,6 +427,18 @@ impl Meter<'_> {
         size += self.open_size(ids, &progress, from);
         size.bytes = size.bytes.min(queue.stored_bytes());
         LiveMessages { size, slowest: progress.slowest }
+    }
+
+    /// Returns the size of the messages that the log has enqueued from the index `since` on, except in a
+    /// compacted queue.
+    pub fn enqueued_since(self, ids: TopicQueue, since: LogIndex) -> Size {
+        let queue = self.state.read().queue_including_deleted(ids).copied();
+        let Some(queue) = queue.filter(|queue| queue.compacted_count.is_none()) else {
+            return Size::default();
+        };
+        let first = |from, to| crate::first_index_entry(self.store, ids.topic, ids.queue, from, to);
+        let suffix = Suffix { enqueued_since: since, ..Suffix::NONE };
+        self.size_from(ids, queue, suffix.start(queue, LogIndex::MAX, &first))
     }
 
     /// Returns the size of the messages from the offset `from` on.

@@ -12,7 +12,7 @@
 use std::iter;
 use std::ops::Range;
 
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
@@ -50,7 +50,11 @@ pub struct CursorSnapshot {
     pub last_reset_index: LogIndex,
     /// The number of filters that members of the group use.
     pub subscription_count: usize,
-    /// The log index of the last change to the set of those filters.
+    /// Whether the group has absent filters.
+    pub has_absent_filters: bool,
+    /// The consumer group whose redriven dead letters this group receives.
+    pub recipient: GroupId,
+    /// The log index of the last change to the group's filters.
     pub subscriptions_revision: u64,
     /// Whether retries are due that the leader has not loaded yet.
     pub has_retry_backlog: bool,
@@ -164,6 +168,8 @@ impl PopReader<'_> {
             has_retry_backlog: consumer_state.has_due_retry(self.now),
             last_reset_index: consumer_state.last_reset_index,
             subscription_count: consumer_state.subscriptions.len(),
+            has_absent_filters: !consumer_state.absent_filters.is_empty(),
+            recipient: state.dead_letter_owner(self.ids.group),
             subscriptions_revision: consumer_state.subscriptions_revision,
         })
     }
@@ -171,6 +177,11 @@ impl PopReader<'_> {
     /// Returns the filters that members of the group use, in order of registration.
     pub fn subscriptions(self) -> Vec<wire::FilterExpression> {
         self.read(|state| state.subscriptions.clone())
+    }
+
+    /// Returns the filters that no member uses any more.
+    pub fn absent_filters(self) -> Vec<wire::FilterExpression> {
+        self.read(|state| state.absent_filters.clone())
     }
 
     /// Returns the result of `read` on the cursor of a queue, or `None` if the group has not

@@ -20,23 +20,30 @@ pub enum Rule {
 }
 
 impl Rule {
-    /// Returns the rule of a topic, or `None` if only the cluster's retention keeps its messages.
-    /// `default_ms` is the cluster's retention, or 0 if that has no limit.
-    pub fn of(state: &State, topic: &Topic, default_ms: u64) -> Option<Self> {
+    /// Returns the rule of a topic, or `None` if only the cluster's retention and the topic's
+    /// [backlog](State::keeps_backlog) keep its messages.
+    pub fn of(state: &State, topic: &Topic, policy: &wire::RetentionPolicy) -> Option<Self> {
         let settings = topic.record.settings();
+        let default_ms = policy.default_retention_ms;
         if settings.compacted() || topic.is_lite() && !topic.record.is_quarantined {
             None
         } else if topic.record.is_quarantined {
             Some(Self::Unconsumed)
-        } else {
+        } else if !state.rules.keeps_unconsumed {
             let inherited = Self::inherited(state, topic, default_ms);
             inherited.max(Self::of_settings(settings, default_ms))
+        } else if state.keeps_backlog(topic, policy) && topic.is_dead_letter_topic() {
+            Some(Self::Unexpired(u64::MAX))
+        } else if state.keeps_backlog(topic, policy) && names::is_retry_topic(&topic.record.name) {
+            Some(Self::Unconsumed)
+        } else {
+            Self::of_settings(settings, default_ms)
         }
     }
 
-    /// Returns the rule by which a retry or dead-letter topic keeps unconsumed messages as long as any topic
-    /// of its consumer group would. Returns `None` if an operator has set the topic's retention.
-    pub fn inherited(state: &State, topic: &Topic, default_ms: u64) -> Option<Self> {
+    /// STORED BY 0.4.0: Returns the rule by which a retry or dead-letter topic keeps unconsumed messages as long
+    /// as any topic of its consumer group would. Returns `None` if an operator has set the topic's retention.
+    fn inherited(state: &State, topic: &Topic, default_ms: u64) -> Option<Self> {
         let name = &topic.record.name;
         let group_id = state.group(names::group_of_topic(name)?)?.id();
         let mut consumed = (state.consumer_states.ids_for_group(group_id))
@@ -74,6 +81,29 @@ impl Rule {
         } else {
             None
         }
+    }
+}
+
+impl State {
+    /// Returns whether a topic has the default retention, under which a message stays until every subscription
+    /// has consumed it.
+    pub fn keeps_backlog(&self, topic: &Topic, policy: &wire::RetentionPolicy) -> bool {
+        let settings = topic.record.settings();
+        self.rules.keeps_unconsumed
+            && !policy.expires_unconsumed
+            && settings.retention_ms() == 0
+            && !settings.until_consumed()
+    }
+
+    /// Returns whether retention waits for a subscription. It does not for a throwaway consumer group, or for a
+    /// broadcasting client that has fallen silent.
+    pub fn holds_messages(&self, ids: GroupTopic) -> bool {
+        let found = self.groups.get(&ids.group).zip(self.topic_including_deleted(ids.topic));
+        found.is_none_or(|(group, topic)| {
+            !self.rules.keeps_unconsumed
+                || !names::is_throwaway_group(&group.name, &topic.record.name)
+                    && !self.is_dormant(ids.group)
+        })
     }
 }
 

@@ -1,9 +1,10 @@
-//! What differs between the feature levels. This is the only code of the broker that interprets a level.
+//! The differences between the feature levels. This is the only code of the broker that interprets a level.
 //!
 //! Each log entry records the level at which it was proposed, and is applied with the [`Rules`] of that
 //! level, also when a later release replays it. **A released row never changes, and is never deleted.** To
 //! change an effect or a format, add a field that has the old behaviour in all released rows.
 
+use raftmq_proto::raftmq::ClusterSettings;
 use raftmq_raft_store::RaftHandle;
 
 /// The formats and the effects of commands at one feature level.
@@ -36,6 +37,9 @@ pub struct Rules {
     /// Whether retry and dead-letter topics inherit the strongest retention among the topics of their
     /// consumer group. Otherwise only retry topics inherit, and only `until-consumed`.
     pub(crate) inherits_strongest_retention: bool,
+    /// Whether only a person's decision deletes an unconsumed message, a dead letter or an undecided transaction.
+    /// This replaces the inherited retentions, and adds absent filters and dormant leases.
+    pub keeps_unconsumed: bool,
 }
 
 /// STORED BY 0.3.0: Logs and backups keep the entries of this level.
@@ -52,6 +56,7 @@ const LEVEL_1: Rules = Rules {
     counts_send_backs_as_produced: true,
     counts_observers_as_subscribers: true,
     inherits_strongest_retention: false,
+    keeps_unconsumed: false,
 };
 
 /// STORED BY 0.4.0: Logs and backups keep the entries of this level.
@@ -68,10 +73,11 @@ const LEVEL_2: Rules = Rules {
     counts_send_backs_as_produced: false,
     counts_observers_as_subscribers: false,
     inherits_strongest_retention: true,
+    keeps_unconsumed: false,
 };
 
 /// The level of version 0.5.0. It can change until that version is released.
-const LEVEL_3: Rules = Rules { level: 3, backup_format: 5, ..LEVEL_2 };
+const LEVEL_3: Rules = Rules { level: 3, backup_format: 5, keeps_unconsumed: true, ..LEVEL_2 };
 
 /// The rules of all levels, in ascending order.
 const RULES: &[Rules] = &[LEVEL_1, LEVEL_2, LEVEL_3];
@@ -99,6 +105,18 @@ impl Rules {
     /// group has it only until all its members have restarted with a later version.
     pub fn is_retired(&self) -> bool {
         self.level < Self::PREVIOUS.level
+    }
+
+    /// Returns whether a backup command that states `level_max` can label a backup of this level.
+    pub fn is_supported_by(&self, level_max: u32) -> bool {
+        // Version 0.4.0 states no level.
+        self.level <= level_max.max(Self::PREVIOUS.level)
+    }
+
+    /// Removes the settings that a node of this level does not know, and would drop from its copy of the catalog.
+    pub fn storable_settings(&self, mut settings: ClusterSettings) -> ClusterSettings {
+        settings.expire_unconsumed.take_if(|_| !self.keeps_unconsumed);
+        settings
     }
 
     /// Returns the level that introduced a command kind, or the next level if this version lacks the kind.

@@ -108,39 +108,54 @@ impl TopicType {
 /// The retention of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// Messages are kept for this many milliseconds. With 0, the cluster's retention applies.
+    /// The cluster's retention applies.
+    Default,
+    /// Messages expire after this many milliseconds, consumed or not. As for the cluster, 0 means unlimited.
     Time(u64),
-    /// Messages also outlive the cluster's retention until every consumer group has consumed them.
+    /// Messages stay until every consumer group has consumed them, and wait for the first one.
     UntilConsumed,
 }
 
 impl Retention {
+    /// The spelling of [`Self::Default`].
+    pub const DEFAULT: &str = "default";
     /// The spelling of [`Self::UntilConsumed`].
     pub const UNTIL_CONSUMED: &str = "until-consumed";
 
     /// Returns the retention of a topic with these settings.
     pub fn of(settings: &TopicSettings) -> Self {
-        if settings.until_consumed() {
-            Self::UntilConsumed
-        } else {
-            Self::Time(settings.retention_ms())
+        match settings.retention_ms() {
+            _ if settings.until_consumed() => Self::UntilConsumed,
+            0 => Self::Default,
+            TopicSettings::RETENTION_UNLIMITED_MS => Self::Time(0),
+            ms => Self::Time(ms),
         }
     }
 
-    /// Parses a duration, or `until-consumed`.
+    /// Parses a duration, `default` or `until-consumed`.
     pub fn parse(text: &str) -> Result<Self, Failure> {
-        if text == Self::UNTIL_CONSUMED {
-            return Ok(Self::UntilConsumed);
+        match text {
+            Self::DEFAULT => Ok(Self::Default),
+            Self::UNTIL_CONSUMED => Ok(Self::UntilConsumed),
+            _ => parse::duration(text).map(|time| Self::Time(time.as_millis() as u64)).map_err(
+                |error| {
+                    Failure::usage(format!(
+                        "{error}, or use {} or {}",
+                        Self::DEFAULT,
+                        Self::UNTIL_CONSUMED
+                    ))
+                },
+            ),
         }
-        let time = parse::duration(text)
-            .map_err(|error| Failure::usage(format!("{error}, or use {}", Self::UNTIL_CONSUMED)))?;
-        Ok(Self::Time(time.as_millis() as u64))
     }
 
     /// Returns settings in which only this retention is present.
     pub fn settings(self) -> TopicSettings {
+        let lasting = |ms| TopicSettings { retention_ms: Some(ms), ..Default::default() };
         match self {
-            Self::Time(ms) => TopicSettings { retention_ms: Some(ms), ..Default::default() },
+            Self::Default => lasting(0),
+            Self::Time(0) => lasting(TopicSettings::RETENTION_UNLIMITED_MS),
+            Self::Time(ms) => lasting(ms),
             Self::UntilConsumed => {
                 TopicSettings { until_consumed: Some(true), ..Default::default() }
             }

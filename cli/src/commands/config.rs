@@ -47,7 +47,7 @@ pub enum ConfigCommand {
     Set {
         /// Setting to change. Cluster-wide: require_auth, signature_age_max,
         /// amqp_plaintext_passwords, auto_create_topics, auto_create_groups, retention,
-        /// retention_size, transaction_timeout, transaction_check_interval,
+        /// expire_unconsumed, retention_size, transaction_timeout, transaction_check_interval,
         /// transaction_check_max, delay_max, delay_levels or message_size_max.
         /// Per node: log_level or recovery_bytes_per_second
         key: String,

@@ -178,6 +178,7 @@ fn common_config(args: &DevArgs) -> Result<Config, Failure> {
     // No password is checked without `require_auth`, and a mapped port hides that a client is local.
     let is_open = args.listen.is_some() && !config.require_auth;
     config.amqp_plaintext_passwords |= is_open && !stated.contains("amqp_plaintext_passwords");
+    config.allow_anonymous |= is_open && !stated.contains("allow_anonymous");
     config.open_console |= is_open && !stated.contains("open_console");
     config.auto_create_topics |= !stated.contains("auto_create_topics");
     // A stated value replaces the one that an earlier run has stored.
@@ -278,7 +279,6 @@ impl Servers {
             remoting_listen: (args.port == PORT_DEFAULT)
                 .then(|| address(REMOTING_NAME_SERVER_PORT)),
             tls: common.tls.clone(),
-            detect_consumers: common.detect_consumers,
             ..raftmq_namesrv::Config::default()
         };
         let nodes = (1..=args.nodes).map(|node_id| node_config(args, common, node_id)).collect();
@@ -511,8 +511,6 @@ mod tests {
         let stated = node("--listen 0.0.0.0 --auto-create-topics=false --open-console=false", 1);
         assert!(!stated.auto_create_topics && !stated.open_console);
         assert_eq!(node("--retention 1h", 2).retention.as_secs(), 3600);
-        let args = args("--detect-consumers=false");
-        assert!(!Servers::new(&args, &common_config(&args).unwrap()).name_server.detect_consumers);
     }
 
     #[test]

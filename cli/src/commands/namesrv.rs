@@ -33,11 +33,18 @@ pub(crate) async fn run(args: NamesrvArgs) -> Result<(), Failure> {
         return output::print(&namesrv_to_file(&config)?);
     }
     if config.is_open() {
-        tracing::warn!(
-            listen = %config.listen,
-            "the port is not secured: any host that can connect can register as a broker and \
-             receive the messages of any topic; see `raftmq init-security --help`"
+        let risk = format!(
+            "any host that can reach {} (listen) can register as a broker and receive the messages of \
+             any topic",
+            config.listen
         );
+        if config.plaintext.is_none() {
+            return Err(Failure::usage(risk).hint(
+                "set tls_ca (`raftmq init-security` generates the certificates), or set \
+                 allow_plaintext = \"all\" if the network is protected by other means",
+            ));
+        }
+        tracing::warn!(risk, "a port is not secured; see `raftmq init-security --help`");
     }
     let stop = stop::requested()?;
     config.descriptors = raise_limit(1);

@@ -6,7 +6,7 @@ use raftmq_ops::impact;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::raftmq::{
     CreateSubscriptionRequest, DeadLetterMessageRequest, DeleteSubscriptionRequest,
-    ListSubscriptionsRequest, ListSubscriptionsResponse, Start,
+    ForgetFiltersRequest, ListSubscriptionsRequest, ListSubscriptionsResponse, Start,
 };
 use raftmq_proto::rpc;
 
@@ -57,6 +57,14 @@ pub enum SubscriptionCommand {
     ///
     /// Stop its consumers first, because their next receive subscribes again.
     Delete {
+        #[command(flatten)]
+        name: SubscriptionName,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Forget the filters that no member uses any more after confirmation, so that their messages are skipped
+    /// instead of becoming dead letters
+    ForgetFilters {
         #[command(flatten)]
         name: SubscriptionName,
         #[command(flatten)]
@@ -117,6 +125,9 @@ pub(crate) async fn run(
         SubscriptionCommand::Delete { name, confirm } => {
             delete(&name, confirm, &admin, output).await
         }
+        SubscriptionCommand::ForgetFilters { name, confirm } => {
+            forget_filters(&name, confirm, &admin, output).await
+        }
         SubscriptionCommand::DeadLetter(args) => dead_letter(args, &admin, output).await,
     }
 }
@@ -151,6 +162,35 @@ async fn delete(
     let deleted = admin.call(request(true), rpc::DELETE_SUBSCRIPTION).await?;
     output.print_response(&deleted, |_| format!("{} is deleted", name.text()))?;
     Failure::check_complete(&deleted.missing_broker_groups)
+}
+
+async fn forget_filters(
+    name: &SubscriptionName,
+    confirm: ConfirmArgs,
+    admin: &Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let request = |execute| ForgetFiltersRequest {
+        group: name.group.clone(),
+        topic: name.topic.clone(),
+        execute,
+    };
+    // The debug format escapes the control characters that a client may have sent.
+    let describe = |verb: &str, filters: &[String]| match filters {
+        [] => format!("{} has no absent filter", name.text()),
+        _ => format!(
+            "{} {verb} the messages that only these filters match: {filters:?}",
+            name.text()
+        ),
+    };
+    if !confirm.execute {
+        let preview = admin.call(request(false), rpc::FORGET_FILTERS).await?;
+        let text = output::lines([describe("would skip", &preview.filters)]);
+        confirm.confirm_response(output, &preview, text, "Forget the filters?")?;
+    }
+    let forgotten = admin.call(request(true), rpc::FORGET_FILTERS).await?;
+    output.print_response(&forgotten, |forgotten| describe("now skips", &forgotten.filters))?;
+    Failure::check_complete(&forgotten.missing_broker_groups)
 }
 
 async fn dead_letter(

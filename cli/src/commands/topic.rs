@@ -124,8 +124,8 @@ pub struct CreateArgs {
     /// Send rate limit, in messages per second; 0 means no limit
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
     max_send_rate: u32,
-    /// Retention time of the topic's messages, such as 30m or 90d, or until-consumed [default: the
-    /// cluster's retention]
+    /// Time after which messages expire, consumed or not, such as 30m or 90d; 0 means unlimited; or
+    /// until-consumed [default: the cluster's retention, and then until consumed]
     #[arg(long, value_parser = Retention::parse, value_name = "DURATION")]
     retention: Option<Retention>,
     /// Limit on the unconsumed bytes in each broker group, such as 10GiB, beyond which sends are rejected; 0
@@ -155,8 +155,8 @@ pub struct UpdateArgs {
     #[arg(long, visible_alias = "partitions", value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..))]
     queues: Option<u32>,
-    /// Retention time of the topic's messages, such as 30m or 90d, or until-consumed; 0s uses the
-    /// cluster's retention
+    /// Time after which messages expire, consumed or not, such as 30m or 90d; 0 means unlimited; or
+    /// until-consumed; or default for the cluster's retention
     #[arg(long, value_parser = Retention::parse, value_name = "DURATION")]
     retention: Option<Retention>,
     /// Limit on the unconsumed bytes in each broker group, such as 10GiB, beyond which sends are rejected; 0
@@ -369,7 +369,8 @@ fn restriction_text(topic: &Topic) -> String {
 /// retention applies.
 fn retention_text(topic: &Topic) -> String {
     match Retention::of(topic.settings()) {
-        Retention::Time(0) => String::new(),
+        Retention::Default => String::new(),
+        Retention::Time(0) => ", retention unlimited".to_owned(),
         Retention::UntilConsumed => format!(", retention {}", Retention::UNTIL_CONSUMED),
         Retention::Time(retention_ms) => {
             format!(", retention {}", output::duration_ms(retention_ms))

@@ -8,6 +8,7 @@ use raftmq_broker::{Config, Member, Timing, broker_settings, duration_text};
 use raftmq_proto::limits::{SECRET_KEY_BYTES_MAX, STRONG_KEY_BYTES_MIN};
 use raftmq_proto::names;
 use raftmq_proto::signature::Credentials;
+use raftmq_proto::signature::Token;
 use raftmq_state::Rules;
 
 use super::listeners::REMOTING_PORTS;
@@ -60,6 +61,7 @@ impl BrokerSettings {
         let files = [self.tls_certificate, self.tls_key, self.tls_ca];
         config.tls = tls(self.tls, files, self.allow_plaintext)?;
         config.bootstrap_user = self.bootstrap_user.as_ref().map(bootstrap_user).transpose()?;
+        config.metrics_token = self.metrics_token.as_ref().map(metrics_token).transpose()?;
         validate(&config)?;
         Ok(config)
     }
@@ -75,7 +77,7 @@ impl BrokerSettings {
         self.log_level.as_deref()
     }
 
-    /// Converts `config` back to settings. Omits `bootstrap_user`, which contains a secret key.
+    /// Converts `config` back to settings. Omits `bootstrap_user` and `metrics_token`, which are secret.
     pub fn from_config(config: &Config) -> Self {
         let (tls, [tls_certificate, tls_key, tls_ca]) = super::tls_settings(&config.tls);
         let member = |member: &Member| format!("{}={}", member.node_id, member.peer_address);
@@ -107,6 +109,19 @@ fn bootstrap_user(text: &SecretString) -> Result<Credentials, Failure> {
             "the secret key must be {STRONG_KEY_BYTES_MIN} to {SECRET_KEY_BYTES_MAX} bytes long"
         )))
     }
+}
+
+fn metrics_token(text: &SecretString) -> Result<Token, Failure> {
+    let token = text.read()?;
+    if token.len() < STRONG_KEY_BYTES_MIN || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let text = format!(
+            "invalid metrics_token of {} bytes: expected at least {STRONG_KEY_BYTES_MIN} printable \
+             ASCII characters without spaces",
+            token.len()
+        );
+        return Err(Failure::usage(text).hint("generate one with `openssl rand -hex 16`"));
+    }
+    Ok(Token::new(&token))
 }
 
 /// Rejects a wildcard host and port 0 in the setting `key`, which is advertised to clients.

@@ -27,12 +27,6 @@ declare_settings! {
         "Named listeners for clients in other networks or behind a proxy, each of the form \
          `name=NAME listen=HOST:PORT`; see docs/guides/listeners.md";
 
-    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    detect_consumers("BOOL"): bool,
-        "Recognize Java push consumers of the remoting protocol from their route lookups, so \
-         that they find new broker addresses within seconds instead of 30 s"
-        => detect_consumers;
-
     http_listen("HOST:PORT"): String,
         "Listen address for metrics and health probes"
         => http_listen;

@@ -1,4 +1,4 @@
-//! The broker settings that the previous version had. A flag, a variable or a key that names one is
+//! The server settings that the previous version had. A flag, a variable or a key that names one is
 //! rejected with its replacement.
 
 use clap::error::{ContextKind, ErrorKind};
@@ -6,8 +6,14 @@ use clap::error::{ContextKind, ErrorKind};
 use crate::exit::Failure;
 
 /// Each removed setting with its replacement.
-const REMOVED: [(&str, &str); 1] =
-    [("flush", "the broker always flushes a message on a quorum before it acknowledges it")];
+const REMOVED: [(&str, &str); 2] = [
+    ("flush", "the broker always flushes a message on a quorum before it acknowledges it"),
+    (
+        "detect_consumers",
+        "servers no longer guess the kind of a client; for a fast failover of Java push consumers, \
+         set load_balancer on the brokers",
+    ),
+];
 
 /// Returns the error message for `key`, if it names a removed setting.
 pub fn message(key: &str) -> Option<String> {

@@ -2,8 +2,8 @@
 //!
 //! The broker has the broker group's name and the topic's real queue IDs. Its address is the load
 //! balancer's if there is one, and otherwise the leader's. A client refreshes its routes every 30 s,
-//! and retries a send only on another broker name. A broker group without a load balancer therefore
-//! also has two write-only *spare names* at its followers, which forward sends to the leader.
+//! and retries a send only on another broker name. With the setting `spare_names`, a broker group without a
+//! load balancer therefore also has two write-only *spare names* at its followers, which forward sends to the leader.
 //!
 //! A producer's list consists of whole copies of the topic's N queues, so position `p` is always
 //! queue `p % N`, and a node need not know which name a send has addressed.
@@ -62,12 +62,22 @@ pub fn address(route: &GroupRoute) -> String {
     route.leader().or_else(substitute).map_or_else(String::new, RouteMember::remoting_address)
 }
 
-/// Returns whether the broker group has spare names, which it needs if its nodes have different
-/// addresses and no load balancer. The result does not change when a node fails.
-pub fn has_spares(route: &GroupRoute) -> bool {
+/// Returns whether the broker group's nodes have different addresses and no load balancer. The result does
+/// not change when a node fails.
+fn has_several_addresses(route: &GroupRoute) -> bool {
     let mut addresses = route.members.iter().map(RouteMember::remoting_address);
     let first = addresses.next();
     route.load_balancer.is_empty() && addresses.any(|address| Some(address) != first)
+}
+
+/// Returns whether the route has spare names.
+pub fn has_spares(route: &GroupRoute) -> bool {
+    route.uses_spare_names && has_several_addresses(route)
+}
+
+/// Returns whether the route gives a producer only the address of one among several nodes.
+pub fn lacks_failover(route: &GroupRoute) -> bool {
+    !route.uses_spare_names && has_several_addresses(route)
 }
 
 /// Returns the broker group's own name and then its spare names, each with its address.
@@ -306,6 +316,7 @@ mod tests {
             broker_group: name.into(),
             leader_id,
             members: [1, 2, 3].map(member).to_vec(),
+            uses_spare_names: true,
             ..Default::default()
         }
     }
@@ -372,6 +383,18 @@ mod tests {
             assert_eq!(String::from_utf8(text).unwrap(), expected);
             let clusters: Value = serde_json::from_slice(&cluster_info(&[&route], true)).unwrap();
             assert_eq!(clusters["clusterAddrTable"]["c"], json!(["g"]));
+        }
+    }
+
+    #[test]
+    fn default_route_has_one_name_at_the_leader() {
+        let route = GroupRoute { uses_spare_names: false, ..route("g", 2, &[]) };
+        assert!(lacks_failover(&route) && !lacks_failover(&balanced("g")));
+        for format in [RouteFormat::default(), RouteFormat { has_refresh_entries: true, ..GO }] {
+            let data = parsed(&[placement(&route, 4)], format);
+            assert_eq!(producer_list(&data, format), [("g".to_owned(), 4)]);
+            assert_eq!(column(&data["brokerDatas"], "brokerAddrs"), json!([{ "0": "10.0.0.2:1" }]));
+            assert!(data["orderTopicConf"].is_null());
         }
     }
 

@@ -296,7 +296,7 @@ impl RaftGroup {
             start::open(&config).await?;
         let local_node = config.local_node(log.identity());
         // Check before loading the state, which may contain data that this version cannot read.
-        let membership = shared.store.membership()?;
+        let membership = shared.store.level_membership()?;
         feature_level::check(membership.membership(), config.node_id, &local_node)
             .map_err(|error| StartError::TooOld(error.to_string()))?;
         let exit_reason = Arc::new(OnceLock::new());

@@ -37,7 +37,6 @@ use crate::snapshot::{Incoming, SnapshotDirectory};
 use crate::state::group_file;
 use crate::state::manifest::{Change, SegmentRecord, State};
 use crate::state_machine::{Apply, Replica, SharedState};
-use crate::types::StoredMembership;
 use crate::{commit_log, files, snapshot, types};
 
 /// The working subdirectory of the target directory.
@@ -303,7 +302,7 @@ impl Recovery {
             true
         });
         // The node that starts the group becomes its first member.
-        batch.set_membership(&StoredMembership::default());
+        batch.clear_membership(&shared.store.level_membership()?);
         shared.write(batch, last)?;
         if !self.is_dry_run {
             writer.finish(|first| {

@@ -7,7 +7,7 @@ use raftmq_proto::raftmq as wire;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::manifest::Change;
-use super::{MEMBERSHIP_KEY, OpenSegment};
+use super::{FORMER_MEMBERSHIP_KEY, MEMBERSHIP_KEY, OpenSegment};
 use crate::RecordHint;
 use crate::types::{self, StoredMembership};
 
@@ -113,6 +113,13 @@ impl Batch {
     pub(crate) fn set_membership(&mut self, membership: &StoredMembership) {
         let bytes = types::stored_membership_to_wire(membership).encode_to_vec();
         self.add_unhashed(Operation::Put, MEMBERSHIP_KEY, &bytes);
+    }
+
+    /// Removes all members, and remembers `former` for its feature level.
+    pub(crate) fn clear_membership(&mut self, former: &StoredMembership) {
+        let bytes = types::stored_membership_to_wire(former).encode_to_vec();
+        self.add_unhashed(Operation::Put, FORMER_MEMBERSHIP_KEY, &bytes);
+        self.set_membership(&StoredMembership::default());
     }
 
     /// Adds a frame of `bytes` to the open segment, and seals the segment if a time is given.

@@ -40,6 +40,8 @@ use raftmq_env::{KvStore, fs, task};
 
 const APPLIED_KEY: &[u8] = &[0, 0];
 const MEMBERSHIP_KEY: &[u8] = &[0, 1];
+/// The key of the last membership before an offline recovery, which records the feature level of the data.
+const FORMER_MEMBERSHIP_KEY: &[u8] = &[0, 5];
 /// The number and the size of applied entries that start a checkpoint. They limit how much of the
 /// log a restart replays.
 const CHECKPOINT_ENTRIES: u64 = 4096;
@@ -267,6 +269,16 @@ impl StateStore {
     /// Returns the last applied membership.
     pub(crate) fn membership(&self) -> io::Result<StoredMembership> {
         decode_membership(self.get(MEMBERSHIP_KEY))
+    }
+
+    /// Returns the membership that determines the feature level of the data. That is the former one until the
+    /// first node has started after an offline recovery.
+    pub(crate) fn level_membership(&self) -> io::Result<StoredMembership> {
+        let current = self.membership()?;
+        if current.membership().nodes().next().is_some() {
+            return Ok(current);
+        }
+        decode_membership(self.get(FORMER_MEMBERSHIP_KEY))
     }
 
     /// Returns an empty batch whose running hash continues from `state_hash`.

@@ -47,13 +47,12 @@ pub(crate) async fn position(
     node: &Node,
     request: wire::GetBackupPositionRequest,
 ) -> Result<wire::BackupPosition, Status> {
-    let feature_level = node.raft.feature_level();
-    // Version 0.4.0 does not state its level.
-    let supported = request.feature_level_max.max(Rules::PREVIOUS.level);
-    if feature_level > supported {
+    let rules = Rules::of_group(&node.raft);
+    let feature_level = rules.level;
+    if !rules.is_supported_by(request.feature_level_max) {
         return Err(Status::failed_precondition(format!(
-            "broker group {} has feature level {feature_level}, but this command supports at most \
-             level {supported}; create the backup with the version that the brokers run",
+            "broker group {} has feature level {feature_level}, which this command does not support; \
+             create the backup with the version that the brokers run",
             node.config.broker_group
         )));
     }

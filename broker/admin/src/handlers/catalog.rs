@@ -5,6 +5,7 @@ use std::time::Duration;
 use raftmq_core::config::{cluster_setting_text, duration_text};
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq as wire;
+use raftmq_state::Rules;
 use raftmq_state::retention::LimitsChange;
 use tonic::Status;
 
@@ -28,8 +29,25 @@ pub async fn update_settings(
 ) -> Result<wire::UpdateClusterSettingsResponse, Status> {
     let update = request.settings.clone().unwrap_or_default();
     check_ranges(&update)?;
+    let rules = Rules::of_group(&node.raft);
+    if rules.storable_settings(update.clone()) != update {
+        return Err(Status::failed_precondition(format!(
+            "expire_unconsumed needs feature level {}, but broker group {} has level {}; finish the \
+             upgrade first",
+            Rules::CURRENT.level,
+            node.config.broker_group,
+            rules.level
+        )));
+    }
     if update.require_auth() {
         check_ports(node)?;
+    } else if update.require_auth.is_some()
+        && node.catalog_requires_auth()
+        && let Some(risk) = node.config.anonymous_access()
+    {
+        return Err(Status::failed_precondition(format!(
+            "without require_auth, {risk}; first restart all nodes with allow_anonymous = true"
+        )));
     }
     let previous = node.settings();
     if let Some(key) =

@@ -290,7 +290,8 @@ fn commands_at(
         Err(error) => return Err(data_loss(error)),
     };
     let decoded = frames.first().map(|(frame, _)| command::decode_entry(&frame.body));
-    decoded.transpose().map_err(data_loss)
+    let decoded = decoded.transpose().map_err(data_loss)?;
+    Ok(decoded.map(|(header, commands)| (header.time.log_ms, commands)))
 }
 
 /// A scan of the log for the history of one message.
@@ -339,9 +340,11 @@ impl Scan<'_> {
                 if frame.kind != FrameKind::Normal {
                     continue;
                 }
-                let (time, commands) =
+                let (header, commands) =
                     command::decode_entry_filtered(&frame.body, |kind| has_sends || kind != SEND)
                         .map_err(data_loss)?;
+                let time = header.time.log_ms;
+                self.history.dead_letters_unwanted = header.rules.keeps_unconsumed;
                 response.read_until_ms = response.read_until_ms.max(time.get());
                 let log_index = LogIndex(frame.index);
                 for (topic_id, copy) in self.history.replay_entry(log_index, time, &commands) {

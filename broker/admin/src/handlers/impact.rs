@@ -5,6 +5,7 @@
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state as state;
+use raftmq_state::liveness::Liveness;
 use raftmq_state::retention::{self, LimitsChange};
 use raftmq_state::{FIRST_LITE_QUEUE_ID, Queue, QueueCursor, State, Topic};
 use tonic::Status;
@@ -70,10 +71,11 @@ pub(super) fn of_topic_update(
     let topic_id = topic.id();
     let now = node.recorded_log_time();
     let clock = node.state.clock_history();
-    let default_ms = node.settings().retention_ms();
+    let cluster = node.settings();
+    let default_ms = cluster.retention_ms();
     let settings = topic.settings().merged(update.settings());
     let exposure = of_exposure(node, topic.settings(), update);
-    let mut impact = if settings.shortens_retention(topic.settings(), default_ms) {
+    let mut impact = if settings.shortens_retention(topic.settings(), &cluster) {
         let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
         let since = clock.cutoff(now, settings.effective_retention_ms(default_ms));
         let first_kept = |(queue_id, queue)| {
@@ -82,11 +84,12 @@ pub(super) fn of_topic_update(
         let cutoffs: Vec<_> = QueueId::all().zip(queues).map(first_kept).collect();
         of_messages(node, topic_id, &|state, _, queue_id, queue| {
             let unexpired = cutoffs.get(queue_id.index()).copied().unwrap_or(queue.min);
-            if settings.until_consumed() {
-                unexpired.min(state.unconsumed_offsets(TopicQueue::new(topic_id, queue_id)).start)
-            } else {
-                unexpired
-            }
+            let liveness = match (settings.until_consumed(), settings.keeps_unconsumed(&cluster)) {
+                (true, _) => Liveness::UNCONSUMED,
+                (false, true) => Liveness::BACKLOG,
+                (false, false) => return unexpired,
+            };
+            unexpired.min(state.first_unconsumed(TopicQueue::new(topic_id, queue_id), &liveness))
         })
     } else if settings.shortens_lite_expiration(topic.settings()) {
         let cutoff = clock.cutoff(now, settings.lite_expiration_ms());

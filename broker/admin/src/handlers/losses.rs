@@ -61,7 +61,7 @@ pub async fn accept(
             let next_index = range.next_index;
             tracing::warn!(first_index, next_index, "an admin accepted the loss of log entries");
         }
-        let command = wire::AcceptLoss { ranges, limit: REMOVED_MAX };
+        let command = wire::AcceptLoss { ranges, limit: REMOVED_MAX, ends_recovery: false };
         while execute(node, command.clone()).await? == Completion::Partial {}
         node.raft.retry_repairs().await;
     }

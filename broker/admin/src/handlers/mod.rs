@@ -26,6 +26,7 @@ pub(crate) mod moves;
 pub(crate) mod offsets;
 pub(crate) mod purge;
 mod replay;
+mod retries;
 pub(crate) mod scan;
 pub(crate) mod storage;
 pub(crate) mod subscriptions;

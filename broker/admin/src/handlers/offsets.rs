@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::time::WallTime;
+use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
-use super::{group_not_found, lite, propose, run_blocking, topic_not_found};
+use super::{group_not_found, lite, propose, retries, run_blocking, topic_not_found};
 use raftmq_core::clients::notification::{Notification, Recipient};
+use raftmq_core::consume::sent_back::EndedRetries;
 use raftmq_core::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::Command;
@@ -42,7 +43,11 @@ pub async fn reset(
              another consumer group",
         ));
     };
+    if request.execute && request.queue_id.is_none() && matches!(to, To::Position(_)) {
+        retries::end_strays(node, Some(&request.group), &request.topic).await?;
+    }
     let (ids, mut cursors) = current_cursors(node, &request)?;
+    let mut ended = ended_retries(node, &request, &to);
     if let To::SourceGroup(name) = &to {
         read_source_offsets(node, name, (ids, &request.topic), &mut cursors).await?;
     }
@@ -69,7 +74,15 @@ pub async fn reset(
         propose(node, &Command::SetOffsets(reset)).await?;
         // An error means that the node is shutting down.
         let _ = applied.send(());
+        let reset_at =
+            node.state.read().consumer_states.get(&ids).map(|found| found.last_reset_index);
+        ended = ended.zip(reset_at).map(|(ended, before)| EndedRetries { before, ..ended });
+        node.count_skipped(ids, queues.iter().map(|queue| queue.skipped_count).sum());
     }
+    let discarded_retry_count = match &ended {
+        Some(ended) => retries::end(node, ended, executed).await?,
+        None => 0,
+    };
     let replayed_count =
         queues.iter().map(|queue| queue.from_offset.saturating_sub(queue.to_offset)).sum();
     let skipped_count = queues.iter().map(|queue| queue.skipped_count).sum();
@@ -78,8 +91,20 @@ pub async fn reset(
         queues,
         replayed_count,
         skipped_count,
+        discarded_retry_count,
         ..Default::default()
     })
+}
+
+/// Returns the retries of remoting consumers that a reset ends. A reset of the retry topic itself ends the
+/// delayed ones only if it skips all others.
+fn ended_retries(node: &Node, request: &wire::ResetOffsetRequest, to: &To) -> Option<EndedRetries> {
+    let all = EndedRetries::of_topic(node, &request.group, &request.topic);
+    if request.topic != names::retry_topic(&request.group) {
+        return Some(EndedRetries { queue_id: request.queue_id.map(QueueId), ..all });
+    }
+    let skips_all = matches!(to, To::Position(start) if start.kind() == Kind::Latest);
+    skips_all.then_some(EndedRetries { topic: None, ..all })
 }
 
 /// Notifies remoting consumers of the reset of those queues that no member has pulled since.

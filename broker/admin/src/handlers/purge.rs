@@ -5,7 +5,7 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use super::topics::is_catalog_topic;
-use super::{execute, find_topic, impact, run_blocking, topic_not_found};
+use super::{execute, find_topic, impact, retries, run_blocking, topic_not_found};
 use raftmq_core::node::Node;
 use raftmq_state::command::CHANGES_MAX;
 
@@ -16,10 +16,15 @@ pub(crate) async fn purge(
     node: &Node,
     request: wire::PurgeMessagesRequest,
 ) -> Result<wire::PurgeMessagesResponse, Status> {
+    if request.execute {
+        retries::end_strays(node, None, &request.topic).await?;
+    }
     let topic_id = find_purgeable(node, &request.topic)?;
     if !request.execute {
         node.refresh_remote_consumers().await;
-        let impact = run_blocking(node, move |node| Ok(impact::of_purge(node, topic_id))).await?;
+        let mut impact =
+            run_blocking(node, move |node| Ok(impact::of_purge(node, topic_id))).await?;
+        impact.consumers.extend(retries::end_of_topic(node, None, &request.topic, false).await?);
         return Ok(wire::PurgeMessagesResponse { impact: Some(impact), ..Default::default() });
     }
     let mut from = QueueId(0);
@@ -36,6 +41,7 @@ pub(crate) async fn purge(
         }
         tokio::task::yield_now().await;
     }
+    retries::end_of_topic(node, None, &request.topic, true).await?;
     Ok(wire::PurgeMessagesResponse { executed: true, ..Default::default() })
 }
 

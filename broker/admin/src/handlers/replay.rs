@@ -96,6 +96,8 @@ pub struct History {
     events: Vec<wire::HistoryEvent>,
     /// The latest entry timestamp. As in the state machine, it never decreases.
     time: LogTime,
+    /// Whether the entry's rules make a dead letter of a message that no member wants any more.
+    pub(super) dead_letters_unwanted: bool,
     /// The log index of the current entry.
     log_index: LogIndex,
 }

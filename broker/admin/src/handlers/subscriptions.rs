@@ -5,11 +5,12 @@
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
+use raftmq_state::liveness::Liveness;
 use tonic::Status;
 
 use super::groups::check_start;
 use super::{
-    find_topic, group_not_found, impact, lite, propose, read_if_present, run_blocking,
+    find_topic, group_not_found, impact, lite, propose, read_if_present, retries, run_blocking,
     topic_not_found,
 };
 use raftmq_core::consume::{count_dead_letter, known_start};
@@ -113,6 +114,9 @@ pub(crate) async fn delete(
 ) -> Result<wire::DeleteSubscriptionResponse, Status> {
     let wire::DeleteSubscriptionRequest { group, topic, execute } = request;
     check_not_derived(&group)?;
+    if execute {
+        retries::end_strays(node, Some(&group), &topic).await?;
+    }
     let ids = resolve(node, &group, &topic)?;
     if !execute {
         node.refresh_remote_consumers().await;
@@ -131,12 +135,18 @@ pub(crate) async fn delete(
              with `raftmq subscription list`"
         )));
     }
+    // The retries go first, because a repetition of an interrupted request must still find the subscription.
+    let retries = retries::end_of_topic(node, Some(&group), &topic, execute).await?;
+    let mut preview = run_blocking(node, move |node| Ok(preview_deletion(node, ids))).await?;
+    let lost = &mut preview.impact.get_or_insert_default().consumers;
     if !execute {
-        return run_blocking(node, move |node| Ok(preview_deletion(node, ids))).await;
+        lost.extend(retries);
+        return Ok(preview);
     }
     let command = wire::DeleteSubscription { group_id: ids.group.get(), topic_id: ids.topic.get() };
     propose(node, &Command::DeleteSubscription(command)).await?;
     node.forget_subscription(ids);
+    node.count_skipped(ids, lost.iter().map(|consumer| consumer.unconsumed_count).sum());
     Ok(wire::DeleteSubscriptionResponse { executed: true, ..Default::default() })
 }
 
@@ -156,7 +166,8 @@ fn preview_deletion(node: &Node, ids: GroupTopic) -> wire::DeleteSubscriptionRes
             other.cursor(*queue_id).map_or(queue.min, QueueCursor::commit_offset)
         });
         let to = commits.min()?.min(queue.max);
-        let from = state.unconsumed_offsets(TopicQueue::new(ids.topic, *queue_id)).start;
+        let from =
+            state.first_unconsumed(TopicQueue::new(ids.topic, *queue_id), &Liveness::UNCONSUMED);
         (from < to).then_some((*queue_id, queue, from, to))
     });
     let mut preview = wire::DeleteSubscriptionResponse {
@@ -173,6 +184,29 @@ fn preview_deletion(node: &Node, ids: GroupTopic) -> wire::DeleteSubscriptionRes
         preview.freed_bytes += bytes_from(from).saturating_sub(bytes_from(to));
     }
     preview
+}
+
+pub(crate) async fn forget_filters(
+    node: &Node,
+    request: wire::ForgetFiltersRequest,
+) -> Result<wire::ForgetFiltersResponse, Status> {
+    let ids = resolve(node, &request.group, &request.topic)?;
+    let absent =
+        node.state.read().consumer_states.get(&ids).map(|found| found.absent_filters.clone());
+    let mut filters = Vec::new();
+    for filter in absent.unwrap_or_default() {
+        filters.push(filter.expression.clone());
+        if request.execute {
+            let remove = wire::RemoveFilter {
+                group_id: ids.group.get(),
+                topic_id: ids.topic.get(),
+                subscription: Some(filter),
+                makes_absent: false,
+            };
+            propose(node, &Command::RemoveFilter(remove)).await?;
+        }
+    }
+    Ok(wire::ForgetFiltersResponse { filters, executed: request.execute, ..Default::default() })
 }
 
 pub(crate) async fn dead_letter(

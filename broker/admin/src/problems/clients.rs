@@ -15,7 +15,7 @@ use raftmq_proto::raftmq::{self as wire, Problem, ProblemKind};
 use raftmq_proto::time::LogTime;
 use raftmq_raft_store::timer::sleep_aligned;
 
-use super::report;
+use super::{backlogs, report};
 use crate::handlers::moves;
 use crate::shared_ids::{SharedClientId, shared_client_ids};
 
@@ -26,7 +26,9 @@ const PAUSE_FACTOR: u32 = 100;
 /// The time after which a pending transaction is reported.
 const TRANSACTION_AGE_MAX_MS: u64 = 300_000;
 
-const KINDS: [ProblemKind; 5] = [
+const KINDS: [ProblemKind; 7] = [
+    ProblemKind::OldBacklog,
+    ProblemKind::FilterAbsent,
     ProblemKind::FilterConflict,
     ProblemKind::UnorderedConsumer,
     ProblemKind::TransactionPending,
@@ -68,6 +70,8 @@ fn scan(node: &Node) -> (Vec<Problem>, Duration) {
     let configured = groups.iter().filter(|group| !names::is_derived_group(group));
     found.extend(configured.filter_map(|group| check_order(node, group)));
     found.extend(old_transactions(node));
+    found.extend(backlogs::old_backlogs(node));
+    found.extend(backlogs::absent_filters(node));
     (found, started_at.elapsed())
 }
 

@@ -11,13 +11,14 @@ pub(super) const KINDS: [ProblemKind; 3] =
     [ProblemKind::VersionsDiffer, ProblemKind::SettingsDiffer, ProblemKind::BackupMissing];
 
 /// The settings that only determine where a broker group stores its messages, has its leader and is reached.
-const INDIVIDUAL_SETTINGS: [&str; 6] = [
+const INDIVIDUAL_SETTINGS: [&str; 7] = [
     "segment_size",
     "local_retention",
     "local_retention_size",
     "tiered_storage_url",
     "leader_zone",
     "load_balancer",
+    "spare_names",
 ];
 
 /// The status of a node, with the name by which a summary refers to it.

@@ -6,14 +6,16 @@
 //! the problems that only a comparison of the nodes reveals.
 //!
 //! - `broker_group` and `comparison` are pure functions of statuses.
-//! - `node` checks the resources of one node, and `clients` checks consumers, transactions and moves.
+//! - `node` checks the resources of one node, and `clients` and `backlogs` check consumers, transactions and moves.
 
+mod backlogs;
 mod broker_group;
 mod clients;
 mod comparison;
 mod node;
 mod rejected_clients;
 mod status;
+mod stranded_producers;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::node::{certificate_problem, missing_topics_problem};
 pub use self::rejected_clients::RejectedClients;
+pub use self::stranded_producers::{StrandedProducer, StrandedProducers};
 
 /// The interval at which the catalog owner compares the broker groups.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(10);

@@ -12,7 +12,7 @@ use raftmq_proto::raftmq::{MissingTopic, Problem, ProblemKind};
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_transport::rejections;
 
-use super::{RejectedClients, report};
+use super::{RejectedClients, StrandedProducers, report};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which the node reads its configuration file and its certificates.
@@ -28,7 +28,7 @@ const DISK_WAIT_MAX_MS: u64 = 1000;
 const NAMES_MAX: usize = 10;
 
 /// The kinds that [`find`] returns.
-const KINDS: [ProblemKind; 10] = [
+const KINDS: [ProblemKind; 11] = [
     ProblemKind::DiskLow,
     ProblemKind::DiskSlow,
     ProblemKind::CertificateExpiring,
@@ -39,6 +39,7 @@ const KINDS: [ProblemKind; 10] = [
     ProblemKind::MissingTopic,
     ProblemKind::MissingConsumerGroup,
     ProblemKind::ClientRejected,
+    ProblemKind::NoFailoverAddress,
 ];
 
 /// Runs the checks. Never returns.
@@ -91,6 +92,7 @@ fn find(node: &Node) -> Vec<Problem> {
             format!("consumers are rejected because their consumer group does not exist: {listed}");
         found.push(problem::new(ProblemKind::MissingConsumerGroup, &name, summary));
     }
+    found.extend(node.extension::<StrandedProducers>().problem(&node.config.broker_group));
     let rejected = node.extension::<RejectedClients>().summary();
     found.extend(rejected.map(|summary| problem::new(ProblemKind::ClientRejected, &name, summary)));
     found

@@ -35,7 +35,7 @@ unfiltered! {
     // These responses concern only the resources of their request, or the addresses of brokers.
     Topic, ResetOffsetResponse, DeadLettersResponse, ResolveTransactionResponse,
     PeekMessagesResponse, ListClusterResponse, CreateSubscriptionResponse,
-    DeleteSubscriptionResponse, DeadLetterMessageResponse,
+    DeleteSubscriptionResponse, ForgetFiltersResponse, DeadLetterMessageResponse,
     // The handler filters these responses.
     ListTransactionsResponse, ListClientsResponse,
     // These responses need a super user or a permission on the cluster.

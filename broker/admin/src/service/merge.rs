@@ -362,6 +362,7 @@ merge! {
     add |sum, part| {
         sum.queues.extend(part.queues);
         sum.replayed_count += part.replayed_count;
+        sum.discarded_retry_count += part.discarded_retry_count;
         sum.skipped_count += part.skipped_count;
     },
 }
@@ -390,6 +391,12 @@ merge! {
         sum.freed_count += part.freed_count;
         sum.freed_bytes += part.freed_bytes;
     },
+}
+
+merge! {
+    forget_filters(_: ForgetFiltersRequest) -> ForgetFiltersResponse,
+    add |sum, part| sum.filters.extend(part.filters),
+    finish |merged| combine(&mut merged.filters, Clone::clone, |_, _| ()),
 }
 
 merge! {

@@ -278,6 +278,10 @@ admin_methods! {
         needs { topic: &[Sub, Update], group: &[Update] }
         { subscriptions::delete, ConfirmedLeader, about topic_and_group(topic, group),
           previews if |asked| (!asked.execute), across all by delete_subscription }
+    FORGET_FILTERS: forget_filters(ForgetFiltersRequest) -> ForgetFiltersResponse [POST "/v1/groups/{group}/topics/{topic}/forget-filters"]
+        needs { topic: &[Sub, Update], group: &[Update] }
+        { subscriptions::forget_filters, ConfirmedLeader, about topic_and_group(topic, group),
+          previews if |asked| (!asked.execute), across all by forget_filters }
     DEAD_LETTER_MESSAGE: dead_letter_message(DeadLetterMessageRequest) -> DeadLetterMessageResponse [POST "/v1/groups/{group}/topics/{topic}/dead-letter"]
         needs { topic: &[Sub, Update], group: &[Update] }
         { subscriptions::dead_letter, ConfirmedLeader, about topic_and_group(topic, group), reserves MESSAGE_BYTES_MAX,

@@ -34,7 +34,6 @@ use raftmq_core::service::throughput::{GetSendLatency, GetThroughput};
 use raftmq_core::service::{RequestRegistry, Service};
 use raftmq_state as state;
 use raftmq_state::TimeScale;
-use raftmq_state::retention::Rule;
 
 /// The maximum number of timers to scan for one page of delayed messages. Each delayed message has
 /// a timer in the state store, but the scan also passes timers of other kinds and other topics.
@@ -310,20 +309,21 @@ impl PartHandler {
     async fn topic_rows(&self, name: &str) -> Result<Rows, Status> {
         let node = self.node();
         self.catch_up().await?;
-        let broker_ms = node.settings().retention_ms();
-        let (topic, inherited) = {
-            let state = node.state.read();
-            let topic = local_topic(&state, name)?;
-            (topic.record.clone(), Rule::inherited(&state, topic, broker_ms))
-        };
+        let cluster = node.settings();
+        let topic = local_topic(&node.state.read(), name)?.record.clone();
         let topic_id = topic.id();
-        let (retention_ms, source) = match (topic.settings().retention_ms(), inherited) {
-            _ if topic.settings().compacted() => (0, RetentionSource::Compacted),
-            _ if topic.settings().until_consumed() => (broker_ms, RetentionSource::UntilConsumed),
-            (_, Some(Rule::UnconsumedAndUnexpired(ms))) => (ms, RetentionSource::ConsumerGroup),
-            (_, Some(_)) => (broker_ms, RetentionSource::UntilConsumed),
-            (0, None) => (broker_ms, RetentionSource::Broker),
-            (own_ms, None) => (own_ms, RetentionSource::Topic),
+        let settings = topic.settings();
+        let (retention_ms, source) = match settings.retention_ms() {
+            _ if settings.compacted() => (0, RetentionSource::Compacted),
+            wire::TopicSettings::RETENTION_UNLIMITED_MS => (0, RetentionSource::Topic),
+            own_ms @ 1.. => (own_ms, RetentionSource::Topic),
+            0 if !settings.keeps_unconsumed(&cluster) => {
+                (cluster.retention_ms(), RetentionSource::Broker)
+            }
+            0 if !topic.dead_letters_of.is_empty() && !settings.until_consumed() => {
+                (0, RetentionSource::DeadLetters)
+            }
+            0 => (cluster.retention_ms(), RetentionSource::UntilConsumed),
         };
         let (activity, ()) = tokio::join!(Activity::fetch(node), node.refresh_remote_consumers());
         let read = move |node: &Node| topic_consumers(node, topic_id, activity.as_ref());

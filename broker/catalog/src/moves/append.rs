@@ -399,8 +399,11 @@ fn record_bytes(records: &Bytes, message: &wire::MovedMessage) -> Bytes {
     records.slice(start..start + message.record_length as usize)
 }
 
+/// Decodes a record for another broker group, in which the origin of a retry would name another message.
 fn decode(record: &Bytes) -> wire::Message {
-    wire::Message::decode(record.clone()).expect("the record was decoded when it was read")
+    let message =
+        wire::Message::decode(record.clone()).expect("the record was decoded when it was read");
+    wire::Message { retry_origin: None, ..message }
 }
 
 fn decode_with_store_time(record: &Bytes, message: &wire::MovedMessage) -> wire::Message {

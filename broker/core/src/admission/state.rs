@@ -94,7 +94,8 @@ impl Item {
                     (consumer.queues.len() + consumer.lite.cursors.len()) * CURSOR_BYTES
                         + (consumer.locks.len() + consumer.lite.member_count())
                             * CLIENT_RECORD_BYTES
-                        + consumer.subscriptions.len() * FILTER_BYTES
+                        + (consumer.subscriptions.len() + consumer.absent_filters.len())
+                            * FILTER_BYTES
                 };
                 CONSUMER_BYTES + state.consumer_states.get(&ids).map_or(0, contents)
             }
@@ -109,7 +110,9 @@ fn long_filter_bytes(subscription: &wire::FilterExpression) -> usize {
 
 fn all_long_filter_bytes(state: &State, ids: GroupTopic) -> usize {
     let consumer = state.consumer_states.get(&ids);
-    consumer.map_or(0, |consumer| consumer.subscriptions.iter().map(long_filter_bytes).sum())
+    let lists =
+        consumer.into_iter().flat_map(|found| [&found.subscriptions, &found.absent_filters]);
+    lists.flatten().map(long_filter_bytes).sum()
 }
 
 /// The recorded size of an item.

@@ -2,16 +2,18 @@
 //! apply when a request enables them.
 //!
 //! - `reader` decides whether the offsets that a consumer keeps in its memory are still valid.
+//! - `restore` decides the same after a restore, for consumers that have no offset in the broker.
 //! - `start` chooses the offset at which a consumer starts in a queue.
 //! - `shared_filters` protects the messages of members that share queues but not filters.
-//! - `send_retries` distinguishes retries from new messages that reuse a message ID.
+//! - `reused_ids` stores the messages whose message ID an earlier message has.
 //!
 //! No other module of this crate tests a client's protocol or language. A front end states the
 //! behaviour that it needs in the fields of a request or in `ClientOptions`. Request types that only
 //! remoting clients use are in the `raftmq-remoting` crate.
 
 pub(crate) mod reader;
-pub(crate) mod send_retries;
+pub(crate) mod restore;
+pub(crate) mod reused_ids;
 pub mod sent_back;
 pub(crate) mod shared_filters;
 pub(crate) mod start;

@@ -146,6 +146,7 @@ pub(crate) async fn store_filters(
             group_id,
             topic_id,
             subscription,
+            makes_absent: false,
         }));
     }
     // Subscribing would create the missing cursors, whose offsets the members must choose.

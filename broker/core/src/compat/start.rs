@@ -7,7 +7,8 @@
 //! has its first message and that this message was stored less than an hour ago.
 //!
 //! A broadcasting consumer stores its offsets by broker name, so it has none for a queue that has
-//! moved. For a day after the move, it starts at the oldest message instead of skipping its backlog.
+//! moved. If its consumer group is older than the move, it starts at the oldest message instead of skipping
+//! its backlog. It also does so in a queue whose first message is newer than its subscription.
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::time::{LogTime, WallTime};
@@ -24,28 +25,35 @@ use crate::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
 
 /// The age of its first message up to which a queue is young.
 const YOUNG_QUEUE_MS: u64 = 3_600_000;
-/// The time after a move in which a broadcasting consumer starts at the oldest message.
-const RECENT_MOVE_MS: u64 = 24 * 3_600_000;
 
-fn has_moved_recently(origins: &[wire::QueueOrigin], queue_id: QueueId, now: LogTime) -> bool {
-    origins.iter().any(|origin| {
-        origin.first_queue <= queue_id.get()
-            && now.ms_since(LogTime(origin.arrived_ms)) < RECENT_MOVE_MS
-    })
+/// Returns whether a queue has moved here at the log time `since` or later.
+fn has_moved_since(origins: &[wire::QueueOrigin], queue_id: QueueId, since: LogTime) -> bool {
+    origins
+        .iter()
+        .any(|origin| origin.first_queue <= queue_id.get() && origin.arrived_ms >= since.get())
+}
+
+/// Returns the time at which the message at offset 0 was stored, if the queue still has it.
+fn first_stored_at(
+    store: &StateStore,
+    topic_id: TopicId,
+    (queue_id, queue): (QueueId, Queue),
+) -> Option<LogTime> {
+    if queue.min > QueueOffset(0) {
+        return None;
+    }
+    let (_, first) = state::first_index_entry(store, topic_id, queue_id, queue.min, queue.max)?;
+    Some(first.stored_at)
 }
 
 /// Returns the time at which the first message was stored, if the queue is young at `now`.
 fn young_since(
     store: &StateStore,
     topic_id: TopicId,
-    (queue_id, queue): (QueueId, Queue),
+    queue: (QueueId, Queue),
     now: LogTime,
 ) -> Option<LogTime> {
-    if queue.min > QueueOffset(0) {
-        return None;
-    }
-    let (_, first) = state::first_index_entry(store, topic_id, queue_id, queue.min, queue.max)?;
-    (now.ms_since(first.stored_at) < YOUNG_QUEUE_MS).then_some(first.stored_at)
+    first_stored_at(store, topic_id, queue).filter(|since| now.ms_since(*since) < YOUNG_QUEUE_MS)
 }
 
 /// Returns for each of `queues` whether a group without an offset reads it from its oldest message,
@@ -85,9 +93,9 @@ pub(crate) async fn starts_at_first(
 /// The reason why a broadcasting consumer may have to read a queue from its oldest message.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum NewQueue {
-    /// The queue is young. Its first message was stored at this time.
+    /// The queue still has its first message, which was stored at this time.
     Young(WallTime),
-    /// The queue has recently moved here. Its oldest message has this offset.
+    /// The queue has moved here since the consumer group was created. Its oldest message has this offset.
     Moved(QueueOffset),
 }
 
@@ -96,6 +104,8 @@ pub(crate) enum NewQueue {
 pub(crate) struct CheckNewQueue {
     pub(crate) topic: String,
     pub(crate) queue_id: i64,
+    #[serde(default)]
+    pub(crate) group: String,
 }
 
 impl BrokerRequest for CheckNewQueue {
@@ -114,13 +124,16 @@ impl BrokerRequest for CheckNewQueue {
         Box::pin(async move {
             let ResolvedQueue { topic_id, queue_id, queue } =
                 find_queue(node, &self.topic, self.queue_id)?;
-            let now = node.log_time();
+            let created_ms =
+                node.state.read().group(&self.group).map_or(0, |group| group.created_ms);
             let topic = node.state.read().topics.get(&topic_id).map(|topic| topic.record.clone());
-            if topic.is_some_and(|topic| has_moved_recently(&topic.origins, queue_id, now)) {
+            if topic
+                .is_some_and(|topic| has_moved_since(&topic.origins, queue_id, LogTime(created_ms)))
+            {
                 return Ok(Some(NewQueue::Moved(queue.min)));
             }
             let look_up =
-                move |store: &StateStore| young_since(store, topic_id, (queue_id, queue), now);
+                move |store: &StateStore| first_stored_at(store, topic_id, (queue_id, queue));
             let stored_at = node.raft.query_state(look_up).await;
             Ok(stored_at.map(|stored_at| NewQueue::Young(node.to_wall(stored_at))))
         })
@@ -179,13 +192,13 @@ mod tests {
     use crate::node::test_util::single_node_fixture;
 
     #[test]
-    fn only_the_moved_queues_count_as_moved_and_only_for_a_day() {
+    fn only_the_moved_queues_count_as_moved_and_only_for_older_consumer_groups() {
         let origins = [wire::QueueOrigin { first_queue: 2, arrived_ms: 5, ..Default::default() }];
-        for (queue_id, age_ms, expected) in
-            [(1, 0, false), (2, 0, true), (3, RECENT_MOVE_MS - 1, true), (3, RECENT_MOVE_MS, false)]
+        for (queue_id, created_ms, expected) in
+            [(1, 0, false), (2, 0, true), (3, 5, true), (3, 6, false)]
         {
-            let actual = has_moved_recently(&origins, QueueId(queue_id), LogTime(5 + age_ms));
-            assert_eq!(actual, expected, "queue {queue_id} after {age_ms} ms");
+            let actual = has_moved_since(&origins, QueueId(queue_id), LogTime(created_ms));
+            assert_eq!(actual, expected, "queue {queue_id} for a group of {created_ms} ms");
         }
     }
 

@@ -272,6 +272,7 @@ impl BrokerRequest for ClientTermination {
                 node.clients.remove(client_id);
             }
             node.dispatchers.windows.close(client_id, group_id);
+            super::broadcast::leave(node, caller, self.group.as_deref()).await?;
             let command = Command::ReleaseClient(wire::ReleaseClient {
                 client_id: client_id.to_string(),
                 visible_at_ms: node.log_time().get(),
@@ -296,6 +297,7 @@ impl BrokerRequest for ClientTermination {
 
 /// Counts a message that a consumer group has dead-lettered in the metrics.
 pub fn count_dead_letter(node: &Node, ids: GroupTopic) {
+    let ids = GroupTopic::new(node.state.read().dead_letter_owner(ids.group), ids.topic);
     node.counters.add(SeriesKey::consumed(ids), &[("rocketmq_send_to_dlq_messages_total", 1)]);
 }
 

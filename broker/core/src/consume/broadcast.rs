@@ -1,10 +1,11 @@
 //! Broadcasting for consumers that pop. Each client of a broadcasting consumer group receives through an
-//! ephemeral consumer group, which starts and ends with the client.
+//! ephemeral consumer group, which starts with the client and ends when the client leaves.
 
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::key_hash;
 use serde::{Deserialize, Serialize};
 
+use crate::compat::restore;
 use crate::node::Node;
 use crate::request::{
     BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError, Resources, Restriction,
@@ -66,6 +67,24 @@ pub(super) async fn join(
     renew_or_create(node, caller, group, own).await
 }
 
+/// Ends the caller's membership of the broadcasting group `group`, or of all.
+pub(super) async fn leave(
+    node: &Node,
+    caller: &RequestContext,
+    group: Option<&str>,
+) -> Result<(), HandleError> {
+    let lease_ids: Vec<_> = node.state.read().claims.lease_ids().collect();
+    let own = node.state.flat_map_in_steps(&lease_ids, |state, lease_id| {
+        let lease = state.claims.lease(*lease_id)?;
+        let is_left = group.is_none_or(|group| group == lease.member_of);
+        lease.id.filter(|_| is_left && lease.renewed_by == *caller.client_key)
+    });
+    for id in own {
+        node.release_claim(wire::ReleaseClaim { id: Some(id), ..Default::default() }).await?;
+    }
+    Ok(())
+}
+
 /// Renews the caller's consumer group `own`, or creates it with the settings of `group`.
 async fn renew_or_create(
     node: &Node,
@@ -76,9 +95,15 @@ async fn renew_or_create(
     let settings = node.state.read().group(group).map(|group| group.settings().clone());
     let settings = settings.ok_or_else(|| RequestError::GroupNotFound(group.to_owned()))?;
     let lease_id = key_hash(own);
-    if node.renew_lease(lease_id) {
+    let is_dormant = |lease: &wire::Claim| lease.dormant_since_ms > 0;
+    if node.renew_lease(lease_id)
+        && !node.state.read().claims.lease(lease_id).is_some_and(is_dormant)
+    {
         return Ok(());
     }
+    // A client that the restored data lacks may have been running since before the restore.
+    let start = restore::recent(node)
+        .map_or_else(|| node.wall_time(), |restore| node.to_wall(restore.time));
     let command = wire::AcquireClaim {
         claim: Some(wire::Claim {
             id: Some(wire::ClaimId { lease_id, number: 0 }),
@@ -91,7 +116,7 @@ async fn renew_or_create(
             broadcasts: None,
             binding: None,
             paused: None,
-            start: Some(wire::Start::at(node.wall_time().get())),
+            start: Some(wire::Start::at(start.get())),
             ..settings
         }),
         topic_settings: None,

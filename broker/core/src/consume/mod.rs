@@ -23,6 +23,7 @@ mod offsets;
 mod pull;
 mod pull_report;
 mod receive;
+pub mod sent_back;
 mod settle;
 mod start;
 #[cfg(test)]

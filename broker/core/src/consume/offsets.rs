@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::admission::state::{CURSOR_BYTES, Item};
 use crate::clients::ConsumeFrom;
 use crate::compat::reader::{GroupPosition, Reader};
+use crate::compat::restore;
 use crate::compat::start::starts_at_first;
 use crate::dispatch::pulls::BufferedOffsets;
 use crate::node::Node;
@@ -221,6 +222,12 @@ impl BrokerRequest for CommitOffset {
             let position = GroupPosition::new(node, group_id, &found);
             if let Some((reader, offset)) = self.reader.zip(u64::try_from(self.offset).ok())
                 && !position.accepts_commit(node, &reader, QueueOffset(offset))
+            {
+                return Ok(());
+            }
+            if restore::exceeded_end(node, self.reader, &position, (&found, self.offset))
+                .await
+                .is_some()
             {
                 return Ok(());
             }

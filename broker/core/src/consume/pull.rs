@@ -25,10 +25,11 @@ use tokio::time::Instant;
 use super::receive::THROTTLE_PAUSE_MIN;
 use super::{
     QueuedMessage, check_unrestricted, long_poll_timeout, map_read_error, offsets,
-    record_delivery_metrics,
+    record_delivery_metrics, sent_back,
 };
 use crate::admission::memory::ResponsePermit;
 use crate::compat::reader::{Epoch, GroupPosition, Progress, Reader};
+use crate::compat::restore;
 use crate::compat::shared_filters::{
     OtherFilters, awaited_filters, live_subscriptions, store_filters,
 };
@@ -213,16 +214,24 @@ impl BrokerRequest for Pull {
                 };
                 match &first_position {
                     None if self.must_move(node, &position) => {
-                        return move_consumer(node, &position, &found).await;
+                        return move_consumer(node, &position, &found, position.resume_offset())
+                            .await;
                     }
                     None => {
+                        let pulled = (&found, offset);
+                        if let Some(end) =
+                            restore::exceeded_end(node, self.reader, &position, pulled).await
+                        {
+                            return move_consumer(node, &position, &found, end).await;
+                        }
                         Box::pin(self.store_position(node, caller, &position, &found, &live))
                             .await?;
                         first_position = Some(position);
                     }
                     // The topic was recreated or the offsets were reset while this pull was waiting.
                     Some(first) if self.reader.is_some() && position.supersedes(first.epoch) => {
-                        return move_consumer(node, &position, &found).await;
+                        return move_consumer(node, &position, &found, position.resume_offset())
+                            .await;
                     }
                     Some(first) if first.ids.topic != ids.topic => {
                         let Queue { min, max, .. } = found.queue;
@@ -260,6 +269,16 @@ impl BrokerRequest for Pull {
                 let read_count = pulled.as_ref().map_or(0, |(pulled, _)| pulled.messages.len());
                 node.rate_limiter.refund_receive(group_id, rate_max, count, read_count);
                 let (mut pulled, is_blocked) = pulled?;
+                let orphans = sent_back::of_deleted_topics(
+                    node,
+                    (&self.group, &self.topic),
+                    &pulled.messages,
+                );
+                if !orphans.is_empty()
+                    && Box::pin(sent_back::return_to_topics(node, ids, orphans)).await?
+                {
+                    continue;
+                }
                 let throttled = allowed.err().map(|pause| pause.max(THROTTLE_PAUSE_MIN));
                 pulled.pause = throttled.or(is_blocked.then_some(BLOCKED_POLL_INTERVAL));
                 let now = Instant::now();
@@ -298,16 +317,16 @@ pub(crate) fn is_served(state: &State, topic_id: TopicId) -> bool {
     topic.is_some_and(|topic| !topic.is_lite() && !topic.move_role.holds_consumers())
 }
 
-/// Returns the response that moves an outdated consumer to the group's offset.
+/// Returns the response that moves an outdated consumer to `next_offset`.
 async fn move_consumer(
     node: &Node,
     position: &GroupPosition,
     found: &ResolvedQueue,
+    next_offset: QueueOffset,
 ) -> Result<Pulled, HandleError> {
     // A deposed leader could move the consumer to an offset that has been reset since.
     Box::pin(offsets::confirm_leadership(node)).await?;
     node.unnoticed_resets.remove(position.ids, found.queue_id);
-    let next_offset = position.resume_offset();
     Ok(Pulled {
         messages: Vec::new(),
         next_offset,
@@ -439,6 +458,7 @@ impl Pull {
         let commit = self.offset_to_commit(node, caller, &position);
         if self.filter.needs_properties()
             || self.must_move(node, &position)
+            || restore::suspected(node, self.reader, &position, (&found, self.offset)).is_some()
             || position.pending_reset().is_some()
             || commit.is_some() && !position.has_offset()
             || !caller.response_permit.has_capacity()
@@ -450,6 +470,11 @@ impl Pull {
         let read =
             self.read(node, &read_permit, Filtering::default(), &found, self.offset, self.count);
         let (pulled, _) = node.read_promptly(read).await?.ok()?;
+        if !sent_back::of_deleted_topics(node, (&self.group, &self.topic), &pulled.messages)
+            .is_empty()
+        {
+            return None;
+        }
         caller.response_permit.resize(pulled.sizes().sum::<u64>() as usize);
         let advances =
             |offset: &_| (position.resume_offset() + 1..=found.queue.max).contains(offset);

@@ -131,8 +131,13 @@ impl BrokerRequest for ReleaseMoved {
                 return Ok(());
             }
             let owner = self.owner.clone();
-            node.release_claim(wire::ReleaseClaim { id: None, is_abrupt: self.is_abrupt, owner })
-                .await
+            node.release_claim(wire::ReleaseClaim {
+                id: None,
+                is_abrupt: self.is_abrupt,
+                owner,
+                makes_dormant: false,
+            })
+            .await
         })
     }
 }

@@ -6,6 +6,7 @@
 //! results.
 
 use std::collections::{HashMap, HashSet};
+use std::iter::repeat;
 use std::time::Duration;
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
@@ -81,6 +82,8 @@ pub(crate) async fn evaluate_all<E: Send + 'static>(
 pub(crate) struct FilterResults {
     /// The filters of the group's other subscriptions. The results are valid only for this list.
     pub(super) other_filters: Vec<Filter>,
+    /// The group's absent filters, on which the results depend too.
+    pub(super) absent_filters: Vec<Filter>,
     /// The results, by (queue id, offset).
     pub(super) matches: HashMap<(QueueId, QueueOffset), FilterMatch>,
     /// The hash of each evaluated message's correlation ID, if the request's filter selects by that ID.
@@ -103,6 +106,7 @@ pub(crate) struct FilterResults {
 pub(crate) struct PendingFilter {
     pub entries: Vec<((QueueId, QueueOffset), IndexEntry)>,
     pub(crate) other_filters: Vec<Filter>,
+    pub(crate) absent_filters: Vec<Filter>,
 }
 
 impl FilterResults {
@@ -139,13 +143,14 @@ impl FilterResults {
         messages: &[Option<Record>],
         is_out_of_time: impl Fn() -> bool,
     ) {
-        if self.other_filters != pending.other_filters {
-            *self = Self { other_filters: pending.other_filters, ..Self::default() };
+        let PendingFilter { entries, other_filters, absent_filters } = pending;
+        if self.other_filters != other_filters || self.absent_filters != absent_filters {
+            *self = Self { other_filters, absent_filters, ..Self::default() };
         }
         self.round_count += 1;
         // Evaluate at least one filter, so that the receive makes progress.
         let mut has_evaluated = false;
-        for ((position, entry), message) in pending.entries.iter().zip(messages) {
+        for ((position, entry), message) in entries.iter().zip(messages) {
             match message {
                 None => drop(self.unreadable.insert(*position)),
                 Some(record) if own_filter.correlation_id().is_some() => {
@@ -155,9 +160,12 @@ impl FilterResults {
                 Some(_) => (),
             }
             let resumed = self.unfinished.filter(|(at, _)| at == position);
-            let filters = std::iter::once(own_filter).chain(&self.other_filters).enumerate();
+            let filters = std::iter::once((own_filter, FilterMatch::Requester))
+                .chain(self.other_filters.iter().zip(repeat(FilterMatch::OtherMember)))
+                .chain(self.absent_filters.iter().zip(repeat(FilterMatch::AbsentMember)))
+                .enumerate();
             let mut filter_match = FilterMatch::Unmatched;
-            for (index, filter) in filters.skip(resumed.map_or(0, |(_, count)| count)) {
+            for (index, (filter, owner)) in filters.skip(resumed.map_or(0, |(_, count)| count)) {
                 if has_evaluated && is_out_of_time() {
                     // Yield to other requests; the next round resumes here.
                     self.unfinished = Some((*position, index));
@@ -168,8 +176,7 @@ impl FilterResults {
                 // The caller finds it in `unreadable` and postpones its delivery.
                 let is_match = |record| filter.matches_message(record, entry.dead_letter);
                 if message.as_deref().is_none_or(is_match) {
-                    filter_match =
-                        if index == 0 { FilterMatch::Requester } else { FilterMatch::OtherMember };
+                    filter_match = owner;
                     break;
                 }
             }
@@ -185,6 +192,8 @@ pub(super) enum FilterMatch {
     Requester,
     /// Only the filter of another member matches.
     OtherMember,
+    /// Only an absent filter matches. The message is deferred, and then becomes a dead letter.
+    AbsentMember,
     /// No filter matches, so the message counts as consumed.
     Unmatched,
 }
@@ -200,6 +209,7 @@ mod tests {
         let position = (QueueId(0), QueueOffset(1));
         let own_filter = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
         let pending = PendingFilter {
+            absent_filters: Vec::new(),
             entries: vec![(position, IndexEntry::default())],
             other_filters: Vec::new(),
         };
@@ -219,6 +229,7 @@ mod tests {
             assert!(results.matches.is_empty());
             let other_filters = ["b", "c", "d"].map(filter).into();
             let pending = PendingFilter {
+                absent_filters: Vec::new(),
                 entries: vec![((QueueId(0), QueueOffset(1)), IndexEntry::default())],
                 other_filters,
             };

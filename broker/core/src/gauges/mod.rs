@@ -49,6 +49,13 @@ pub fn collect(
     page.into_text()
 }
 
+/// Returns the gauge that tells a scraper whether its page lacks the series with names.
+pub fn anonymity(node: &Node, is_anonymous: bool) -> String {
+    let mut page = MetricsPage::new(&node.config.metric_labels(), &[]);
+    page.add_gauge("raftmq_metrics_anonymous", &[], is_anonymous.into());
+    page.into_text()
+}
+
 fn write_problems(problems: &[wire::Problem], page: &mut MetricsPage) {
     for problem in problems {
         let kind = problem.kind().label();

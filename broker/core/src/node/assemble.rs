@@ -49,6 +49,7 @@ pub async fn assemble(
     let memory = Arc::new(MemoryBudget::new(limits));
     let components = Components {
         configured_settings: Arc::new(config.cluster_settings()),
+        insists_on_auth: config.require_auth || config.anonymous_access().is_some(),
         config,
         raft: raft.handle(),
         leadership: raft.leadership(),
@@ -65,7 +66,6 @@ pub async fn assemble(
         pull_commits: Default::default(),
         unnoticed_resets: Default::default(),
         last_slow_read: Default::default(),
-        inferred_retries: raftmq_env::sync::Mutex::new(lru::LruCache::unbounded()),
         rate_limiter: Default::default(),
         disk_budget: Default::default(),
         memory,

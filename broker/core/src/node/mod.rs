@@ -132,6 +132,9 @@ pub struct Components {
     pub config: Arc<Config>,
     /// The cluster-wide settings in `config`.
     pub(crate) configured_settings: Arc<wire::ClusterSettings>,
+    /// Whether this node requires authentication whatever the catalog says: because it is configured to, or
+    /// because other hosts can reach it and `allow_anonymous` is not set.
+    insists_on_auth: bool,
 
     // Replication, and what the state machine publishes.
     /// The node's Raft replica, which also gives access to the commit log and the state store.
@@ -163,9 +166,6 @@ pub struct Components {
     pub unnoticed_resets: UnnoticedResets,
     /// The last time that this node, as a follower, took too long to read messages for a pull.
     last_slow_read: Mutex<Option<tokio::time::Instant>>,
-    /// The send ID of each retry that this node has inferred as the leader, by the send ID of the
-    /// stored message.
-    pub(crate) inferred_retries: Mutex<lru::LruCache<u64, u64>>,
 
     // Admission.
     pub(crate) rate_limiter: RateLimiter,
@@ -210,7 +210,7 @@ impl Node {
     pub fn settings(&self) -> Arc<wire::ClusterSettings> {
         let stored = self.published_catalog.borrow().settings.clone();
         let mut settings = stored.unwrap_or_else(|| self.configured_settings.clone());
-        if self.config.require_auth && !settings.require_auth() {
+        if self.insists_on_auth && !settings.require_auth() {
             Arc::make_mut(&mut settings).require_auth = Some(true);
         }
         settings
@@ -423,6 +423,7 @@ impl Node {
             leader_peer_address,
             is_leaderless: leader_id == 0,
             load_balancer: self.config.load_balancer.clone().unwrap_or_default(),
+            uses_spare_names: self.config.spare_names,
             log_bytes: self.raft.log().disk_bytes(),
             ..Default::default()
         }

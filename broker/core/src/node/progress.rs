@@ -87,7 +87,7 @@ fn unread_retries(state: &State, group_id: GroupId) -> Option<GroupTopic> {
 
 impl Node {
     /// Returns the subscriptions of a consumer group or of all, to a topic or to all. They include those
-    /// of broadcasting members, and those that have started only in other broker groups.
+    /// of broadcasting members that are not dormant, and those that have started only in other broker groups.
     pub fn subscriptions(&self, group: Option<GroupId>, topic: Option<TopicId>) -> Vec<GroupTopic> {
         let (mut all, group_ids) = match (group, topic) {
             (Some(group_id), _) => {
@@ -110,7 +110,9 @@ impl Node {
         all.extend(
             self.state.flat_map_in_steps(&group_ids, |state, id| unread_retries(state, *id)),
         );
-        all.retain(|ids| topic.is_none_or(|id| id == ids.topic));
+        let mut all = self.state.flat_map_in_steps(&all, |state, ids| {
+            (topic.is_none_or(|id| id == ids.topic) && !state.is_dormant(ids.group)).then_some(*ids)
+        });
         all.sort_unstable();
         all.dedup();
         all
@@ -123,6 +125,9 @@ impl Node {
         let mut progress = Progress { passed, ..Progress::default() };
         for row in queues.iter_mut().chain(&mut lagging_lite) {
             progress.has_remote_backlog |= self.read_ages(ids.topic, row);
+        }
+        if let Some(row) = queues.first_mut() {
+            row.ready_count -= self.discarded_retry_count(ids.topic, row).min(row.ready_count);
         }
         let (group_id, client_id) =
             self.broadcast_member(ids.group).unwrap_or((ids.group, String::new()));
@@ -175,6 +180,23 @@ impl Node {
             is_retry,
         };
         Some(Progress { subscription, lag, queues, ..progress })
+    }
+
+    /// Returns the number of offsets from the cursor in `row` on that have lost their message, if the topic
+    /// holds retries.
+    fn discarded_retry_count(&self, topic_id: TopicId, row: &wire::QueueProgress) -> u64 {
+        let holes_end = self.state.read().topics.get(&topic_id).and_then(|topic| {
+            let queue = topic.queue(row.queue_id())?;
+            names::is_retry_topic(&topic.record.name).then_some(queue.holes_end)
+        });
+        let from = QueueOffset(row.next_offset);
+        let Some(end) = holes_end.filter(|end| from < *end) else { return 0 };
+        let mut count = end - from;
+        state::index_entries(self.raft.store(), topic_id, row.queue_id(), from, end, |_, _| {
+            count -= 1;
+            true
+        });
+        count
     }
 
     /// Reads the cursors of a subscription. It releases the state lock between steps.

@@ -4,11 +4,11 @@
 //! lag, previews and early deletion count the messages from its start position. The information is
 //! node-local. `tasks::remote_consumers` fetches it on demand.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raftmq_env::sync::Mutex;
-use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq::start::Kind as StartKind;
 use raftmq_proto::time::WallTime;
 use raftmq_proto::{names, raftmq as wire};
@@ -24,6 +24,9 @@ pub(crate) struct RemoteConsumers {
     /// The `until-consumed` topics that keep all messages, because another of their broker groups does not
     /// respond and may know further consumer groups.
     pub(crate) held_topics: Mutex<BTreeSet<TopicId>>,
+    /// The topics with the default retention that keep all messages, each for a consumer group that has started
+    /// only in other broker groups. Starting it here would overrule the position that its consumers choose.
+    pub(crate) awaited_groups: Mutex<BTreeMap<TopicId, GroupId>>,
     /// The earliest start of the next refresh. The lock is held during a refresh.
     pub(crate) next_refresh_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }

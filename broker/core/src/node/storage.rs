@@ -10,6 +10,7 @@ use raftmq_proto::ids::{GroupId, QueueId, TopicId, TopicQueue};
 use raftmq_proto::raftmq::space_holder::Kind;
 use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
+use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::manifest;
 use raftmq_state::liveness::{Liveness, Meter, Size};
 use raftmq_state::retention::Rule;
@@ -59,7 +60,9 @@ pub fn live_bytes_max(size_limit: u64) -> u64 {
 impl Node {
     /// Returns the policy under which only the age of messages ends their retention. Blocks on the state store.
     pub(crate) fn retention_policy(&self) -> wire::RetentionPolicy {
-        let held = self.cluster_view.remote_consumers.held_topics.lock().clone();
+        let remote = &self.cluster_view.remote_consumers;
+        let mut held = remote.held_topics.lock().clone();
+        held.extend(remote.awaited_groups.lock().keys());
         let limit = self.age_limit();
         let mut expired_before = 0;
         self.raft.store().manifest().scan(0, |segment| {
@@ -69,11 +72,30 @@ impl Node {
         });
         wire::RetentionPolicy {
             expired_before,
-            default_retention_ms: self.settings().retention_ms(),
             held_since_ms: limit.unwrap_or_default().get(),
             held_topic_ids: held.into_iter().map(TopicId::get).collect(),
+            ..self.retention_settings()
+        }
+    }
+
+    /// Returns the part of the policy that the cluster's settings determine.
+    pub fn retention_settings(&self) -> wire::RetentionPolicy {
+        let settings = self.settings();
+        wire::RetentionPolicy {
+            default_retention_ms: settings.retention_ms(),
+            expires_unconsumed: settings.expire_unconsumed(),
             ..Default::default()
         }
+    }
+
+    /// Returns the space in the log of the messages whose segments are within the cluster's retention. Blocks on
+    /// the state store.
+    pub(crate) fn unexpired_bytes(&self, policy: &wire::RetentionPolicy) -> u64 {
+        let meter = Meter { state: &self.state, store: self.raft.store(), reads_max: READS_MAX };
+        let since = LogIndex(policy.expired_before).max(self.state.read().trimmed_before);
+        let topic_ids = self.state.stored_topic_ids().into_iter();
+        let queues = topic_ids.flat_map(|topic_id| self.stored_queues(topic_id));
+        queues.map(|ids| meter.enqueued_since(ids, since).log_bytes()).sum()
     }
 
     /// Returns the log time up to which the cluster's retention has ended, unless it has no limit.
@@ -132,11 +154,16 @@ impl Node {
         let mut holders = BTreeMap::from([((pending_kind, None), live.bytes)]);
         let meter = Meter { state: &self.state, store: self.raft.store(), reads_max: READS_MAX };
         let now = self.recorded_log_time();
+        let awaited =
+            self.cluster_view.remote_consumers.awaited_groups.lock().get(&topic_id).copied();
         for ids in self.stored_queues(topic_id) {
             let liveness = self.state.read().liveness(ids, policy, now);
             let measured = meter.measure(ids, &liveness);
             live += measured.size;
-            let holder = holder_of(&self.state.read(), ids, policy, &liveness, measured.slowest);
+            let holder = match awaited {
+                Some(group_id) => (Kind::Subscription, Some(group_id)),
+                None => holder_of(&self.state.read(), ids, policy, &liveness, measured.slowest),
+            };
             *holders.entry(holder).or_default() += measured.size.bytes;
         }
         holders.retain(|_, bytes| *bytes > 0);
@@ -197,7 +224,9 @@ fn holder_of(
         Kind::MissingBrokerGroup
     } else if *liveness == Liveness::ALL {
         Kind::Move
-    } else if let Some(Rule::Unexpired(_)) = Rule::of(state, topic, policy.default_retention_ms) {
+    } else if topic.record.settings().retention_ms() > 0
+        && let Some(Rule::Unexpired(_)) = Rule::of(state, topic, policy)
+    {
         Kind::Retention
     } else if let Some(group) = topic.record.name.strip_prefix(names::DEAD_LETTER_PREFIX) {
         return (Kind::DeadLetters, state.group(group).map(wire::GroupRecord::id));

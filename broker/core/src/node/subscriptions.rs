@@ -7,23 +7,17 @@ use std::sync::Arc;
 
 use raftmq_proto::ids::{GroupId, GroupTopic};
 use raftmq_proto::{ClientKey, raftmq as wire};
-use raftmq_state::State;
-use raftmq_state::command::key_hash;
 
 use super::Node;
 use super::remote_consumers::is_newer_topic;
-
-/// Returns the lease of the broadcasting client that receives through the consumer group `own`.
-fn member_lease<'a>(state: &'a State, own: &str) -> Option<&'a wire::Claim> {
-    state.claims.lease(key_hash(own)).filter(|lease| !lease.member_of.is_empty())
-}
+use crate::metrics::SeriesKey;
 
 impl Node {
     /// If `group_id` is the ephemeral consumer group of a broadcasting client, returns the broadcasting
     /// group and the client's ID.
     pub fn broadcast_member(&self, group_id: GroupId) -> Option<(GroupId, String)> {
         let state = self.state.read();
-        let lease = member_lease(&state, &state.groups.get(&group_id)?.name)?;
+        let lease = state.member_lease(group_id)?;
         let client_id = ClientKey::id_of(&lease.renewed_by).to_owned();
         Some((state.group(&lease.member_of)?.id(), client_id))
     }
@@ -54,6 +48,14 @@ impl Node {
             group.settings().start.filter(|start| start.kind() == wire::start::Kind::Latest)?;
         let is_newer = is_newer_topic(group, &state.topics.get(&ids.topic)?.record);
         Some(if is_newer { wire::Start::default() } else { start })
+    }
+
+    /// Counts the unconsumed messages of a subscription that an operator has skipped.
+    pub fn count_skipped(&self, ids: GroupTopic, count: u64) {
+        if count > 0 {
+            self.counters
+                .add(SeriesKey::consumed(ids), &[("raftmq_skipped_messages_total", count)]);
+        }
     }
 
     /// Discards what this node has cached about a subscription that was deleted.

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::message;
 use crate::admission::disk::DiskReservation;
 use crate::clients::traffic::Transfer;
-use crate::compat::send_retries;
+use crate::compat::reused_ids;
 use crate::consume::lite_topics;
 use crate::log::Record;
 use crate::metrics::SeriesKey;
@@ -49,7 +49,7 @@ static NEXT_QUEUE: AtomicU32 = AtomicU32::new(0);
 /// A request to store messages in one topic, in order.
 ///
 /// A message without a send ID is deduplicated by its message ID. One with a send ID is deduplicated
-/// only if it is a retry (see `compat::send_retries`). The messages are stored atomically unless one
+/// only by that ID (see `compat::reused_ids`). The messages are stored atomically unless one
 /// of them reuses a message ID. A topic can also deduplicate them by a property.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SendMessages {
@@ -164,15 +164,10 @@ impl BrokerRequest for SendMessages {
         }
     }
 
-    /// Removes the responder from each message, because a node ID is valid only within its broker
-    /// group. The other group then stores a producer's retry again instead of guessing.
     fn for_other_broker_group(&self, forwarding: &Forwarding) -> Option<Self> {
-        let messages = self.messages.iter().map(|record| {
-            Record::new(wire::Message { responder_node_id: 0, ..wire::Message::clone(record) })
-        });
         Some(Self {
             topic: self.topic.clone(),
-            messages: messages.collect(),
+            messages: self.messages.clone(),
             queue_id: self.queue_id.map(|id| forwarding.new_send_queue_id(id)),
             queue_ids: self.queue_ids.iter().map(|id| forwarding.new_send_queue_id(*id)).collect(),
             options: self.options,
@@ -222,7 +217,7 @@ impl BrokerRequest for SendMessages {
             if !rest.is_empty() {
                 new_ids.resize(sent.len(), String::new());
                 let records = &self.messages[sent.len()..];
-                let storing = send_retries::store_rest(node, topic_id, records, rest, started);
+                let storing = reused_ids::store_rest(node, topic_id, records, rest);
                 for (outcome, new_id) in Box::pin(storing).await? {
                     sent.push(outcome);
                     new_ids.push(new_id);

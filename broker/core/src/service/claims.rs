@@ -225,8 +225,12 @@ impl Service {
                 number: lease.next_number.fetch_add(1, Ordering::Relaxed),
             });
             // The guard also releases a claim whose outcome stays unknown.
-            let release =
-                wire::ReleaseClaim { id: claim.id, is_abrupt: true, owner: claim.owner.clone() };
+            let release = wire::ReleaseClaim {
+                id: claim.id,
+                is_abrupt: true,
+                owner: claim.owner.clone(),
+                makes_dormant: false,
+            };
             let mut guard = ClaimGuard { lease, release: Some(release), is_in_doubt: true };
             let request = ClaimRequest::Acquire(Box::new(Protobuf(command)));
             let outcome = execute_in(&self.node, broker_group, context, &request).await;

@@ -121,12 +121,9 @@ impl Service {
         topic_name(&self.node.state.read(), receipt.topic_id())
     }
 
-    /// Returns the names of the topics whose IDs are `first` plus a multiple of `step`, which must
-    /// not be 0.
-    pub fn topic_names_from(&self, first: TopicId, step: usize) -> Vec<String> {
-        let state = self.node.state.read();
-        let ids = (first.get()..state.next_topic_id().get()).step_by(step);
-        ids.filter_map(|id| topic_name(&state, TopicId(id))).collect()
+    /// Returns the name of the topic with this ID, even if it has moved away.
+    pub fn topic_name(&self, topic_id: TopicId) -> Option<String> {
+        topic_name(&self.node.state.read(), topic_id)
     }
 
     /// Returns a topic's send rate limit in messages per second, which is 0 if it has none. Returns

@@ -323,7 +323,11 @@ impl Service {
         pull: &Pull,
         start: Option<ConsumeFrom>,
     ) -> Result<Option<QueueOffset>, RequestError> {
-        let check = CheckNewQueue { topic: pull.topic.clone(), queue_id: pull.queue_id };
+        let check = CheckNewQueue {
+            topic: pull.topic.clone(),
+            queue_id: pull.queue_id,
+            group: pull.group.clone(),
+        };
         let (oldest, first) = match (self.call(context, &check).await?, start) {
             (Some(NewQueue::Moved(oldest)), Some(_)) => return Ok(Some(oldest)),
             // A subscription of any age shows that the client is a broadcasting consumer.

@@ -46,11 +46,11 @@ impl Backoff {
 /// Returns leadership to `leader_zone` until `stop` is cancelled. It ends at once if there is no
 /// such zone, or if this node is in it.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
+    super::until_cancelled(stop, async move {
         if let Some(zone) = &node.config.leader_zone
             && node.config.zone.as_ref() != Some(zone)
         {
-            stop.run_until_cancelled(return_leadership(&node, zone)).await;
+            return_leadership(&node, zone).await;
         }
     })
 }

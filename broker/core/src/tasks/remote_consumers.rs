@@ -100,13 +100,14 @@ impl Node {
 pub(super) async fn adopt(node: &Node) -> Result<(), ProposeError> {
     if node.leading_term().is_none() || node.other_members().is_empty() {
         hold(node, &[]);
+        node.cluster_view.remote_consumers.awaited_groups.lock().clear();
         return Ok(());
     }
-    let retention_ms = node.settings().retention_ms();
+    let policy = node.retention_settings();
     let needs_space = node.disk_budget.shortfall_bytes() > 0;
     let size_limit = node.settings().retention_bytes();
     let frees_consumed = needs_space || size_limit > 0 && node.raft.log().disk_bytes() > size_limit;
-    let shared = node.spawn_blocking(move |node| shared_topics(node, retention_ms)).await;
+    let shared = node.spawn_blocking(|node| shared_topics(node, &node.retention_settings())).await;
     let mut shared = shared.ok_or(ProposeError::NotLeader)?;
     if frees_consumed || !shared.is_empty() {
         // The lock prevents an earlier refresh from overwriting the result.
@@ -119,12 +120,17 @@ pub(super) async fn adopt(node: &Node) -> Result<(), ProposeError> {
     }
     hold(node, if needs_space { &[] } else { &shared });
     for ids in node.unstarted_ids(|_| true) {
-        let Some(command) = start_command(node, ids, retention_ms, frees_consumed) else {
+        let Some(command) = start_command(node, ids, &policy, frees_consumed) else {
             continue;
         };
         // The applier rejects the command if a deletion or a move has intervened.
         let _rejected = node.proposer.propose_encoded(command).await?;
     }
+    let awaited = node.state.flat_map_in_steps(&node.unstarted_ids(|_| true), |state, ids| {
+        let is_kept = state.keeps_backlog(state.topics.get(&ids.topic)?, &policy);
+        (is_kept && state.holds_messages(*ids)).then_some((ids.topic, ids.group))
+    });
+    *node.cluster_view.remote_consumers.awaited_groups.lock() = awaited.into_iter().collect();
     Ok(())
 }
 
@@ -149,20 +155,21 @@ struct SharedTopic {
 }
 
 /// Returns the topics that have several broker groups and keep their unconsumed messages.
-fn shared_topics(node: &Node, retention_ms: u64) -> Vec<SharedTopic> {
+fn shared_topics(node: &Node, policy: &wire::RetentionPolicy) -> Vec<SharedTopic> {
     let topic_ids = node.state.filter_map_topics(|topic| Some(topic.id()));
     node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
         let topic = state.topics.get(topic_id)?;
         let placement = &state.catalog.get(Kind::Topic, &topic.record.name)?.placement;
-        (placement.len() > 1 && keeps_unconsumed(state, topic, retention_ms)).then(|| SharedTopic {
+        let keeps = keeps_unconsumed(state, topic, policy) || state.keeps_backlog(topic, policy);
+        (placement.len() > 1 && keeps).then(|| SharedTopic {
             record: topic.record.clone(),
             broker_groups: state.catalog.header.names(placement),
         })
     })
 }
 
-fn keeps_unconsumed(state: &State, topic: &Topic, retention_ms: u64) -> bool {
-    let rule = Rule::of(state, topic, retention_ms);
+fn keeps_unconsumed(state: &State, topic: &Topic, policy: &wire::RetentionPolicy) -> bool {
+    let rule = Rule::of(state, topic, policy);
     matches!(rule, Some(Rule::Unconsumed | Rule::UnconsumedAndUnexpired(_)))
 }
 
@@ -171,13 +178,13 @@ fn keeps_unconsumed(state: &State, topic: &Topic, retention_ms: u64) -> bool {
 fn start_command(
     node: &Node,
     ids: GroupTopic,
-    retention_ms: u64,
+    policy: &wire::RetentionPolicy,
     frees_consumed: bool,
 ) -> Option<EncodedCommand> {
     let state = node.state.read();
     let group = state.groups.get(&ids.group)?;
     let topic = state.topics.get(&ids.topic)?;
-    let keeps_unconsumed = keeps_unconsumed(&state, topic, retention_ms);
+    let keeps_unconsumed = keeps_unconsumed(&state, topic, policy);
     if !keeps_unconsumed && !frees_consumed {
         return None;
     }

@@ -92,7 +92,8 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
 /// round's segments are gone.
 async fn run_round(node: &Node) -> bool {
     // The cleaner plans with the effects that its commands have at the later levels.
-    if Rules::of_group(&node.raft).is_retired() {
+    let rules = Rules::of_group(&node.raft);
+    if rules.is_retired() || awaits_upgrade(node, rules) {
         return false;
     }
     // Use the round's start time. Under steady load, using the current time would never finish.
@@ -107,6 +108,15 @@ async fn run_round(node: &Node) -> bool {
     }
     prune_indexes(node).await;
     has_more
+}
+
+/// Returns whether the broker group is about to reach a level that keeps more messages, and has the space to wait.
+fn awaits_upgrade(node: &Node, rules: &Rules) -> bool {
+    let next = Rules::of(node.config.feature_level).unwrap_or(rules);
+    next.keeps_unconsumed
+        && !rules.keeps_unconsumed
+        && node.settings().retention_bytes() == 0
+        && node.disk_budget.shortfall_bytes() == 0
 }
 
 /// Deletes the index rows that have become obsolete since their messages were trimmed.

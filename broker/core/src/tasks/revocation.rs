@@ -44,9 +44,7 @@ type ReplacedKeys = HashMap<u64, (LogTime, Instant)>;
 
 /// Runs a pass after each change to users and each change of the leader, until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        stop.run_until_cancelled(follow_changes(&node)).await;
-    })
+    super::until_cancelled(stop, async move { follow_changes(&node).await })
 }
 
 async fn follow_changes(node: &Node) {

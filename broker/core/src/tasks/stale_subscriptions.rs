@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_env::time::Instant;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_state::command::Command;
 use tokio_util::sync::CancellationToken;
@@ -45,7 +45,7 @@ async fn sweep(node: &Node) {
 }
 
 /// Drops stale dispatcher state. Returns the subscriptions that no consumer has used recently; they
-/// must be removed, so that their messages are not deferred forever.
+/// must be removed, so that their messages are not deferred forever, but become dead letters.
 fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::RemoveFilter> {
     let subscribed =
         node.state.flat_map_in_steps(&node.state.consumer_state_ids(), |state, ids| {
@@ -63,9 +63,14 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::RemoveFilter> {
             continue;
         }
         dispatcher.prune(&node.state, ids);
-        let settings =
-            node.state.read().groups.get(&ids.group).map(|group| group.settings().clone());
-        let has_fallback = settings.is_some_and(|settings| !settings.fallback_filter().is_empty());
+        let Some(group) = node.state.read().groups.get(&ids.group).cloned() else { continue };
+        let has_fallback = !group.settings().fallback_filter().is_empty();
+        // The only client of an ephemeral group has changed its filter on purpose, and the filters of members
+        // that pull follow their heartbeats.
+        let makes_absent = !has_fallback
+            && !node.settings().expire_unconsumed()
+            && !names::is_ephemeral(&group.name)
+            && !node.clients.uses_client_rebalance(&group.name);
         // With a fallback filter, removing a filter skips no message, so it need not wait for a dead member.
         let ttl = if has_fallback { LANE_TTL } else { SUBSCRIPTION_TTL };
         let may_return = |client_id: &str| !has_fallback || node.clients.is_alive(client_id);
@@ -74,6 +79,7 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::RemoveFilter> {
             group_id: ids.group.get(),
             topic_id: ids.topic.get(),
             subscription: Some(subscription),
+            makes_absent,
         }));
     }
     unused

@@ -40,12 +40,7 @@ const RELOCATE_DIVISOR: u64 = 4;
 
 /// Runs tiering rounds until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        tokio::select! {
-            () = stop.cancelled() => (),
-            () = run_rounds(&node) => (),
-        }
-    })
+    super::until_cancelled(stop, async move { run_rounds(&node).await })
 }
 
 async fn run_rounds(node: &Node) {

@@ -37,10 +37,9 @@ const DUE_CHECKS_MAX: usize = 65_536;
 
 /// Fires timers until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
+    super::until_cancelled(stop, async move {
         let (checks, due_checks) = mpsc::channel(DUE_CHECKS_MAX);
         tokio::select! {
-            () = stop.cancelled() => (),
             () = fire_when_due(&node, &checks) => (),
             () = Box::pin(super::clock::run(&node)) => (),
             () = Box::pin(transaction_checks::run(&node, due_checks)) => (),
@@ -96,6 +95,7 @@ async fn fire(node: &Node, until: LogTime, count: u32) -> Result<FiredTimers, Ha
             0 => u32::MAX,
             check_max => check_max,
         },
+        expires_unconsumed: settings.expire_unconsumed(),
     };
     Ok(node.proposer.execute(command).await??)
 }
@@ -113,7 +113,7 @@ fn handle_fired(node: &Node, fired: FiredTimers, checks: &mpsc::Sender<Transacti
     for half in &fired.expired {
         transaction::count_expired(node, half.topic_id);
         let (topic, transaction_id) = describe(half);
-        let next = "end it within 7 days with `raftmq transaction commit` or `rollback`";
+        let next = "end it with `raftmq transaction commit` or `rollback`";
         tracing::warn!(topic, transaction_id, checks = half.checks, next, "half message expired");
     }
     for (topic, transaction_id) in fired.rolled_back.iter().map(describe) {

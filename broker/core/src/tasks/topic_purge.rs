@@ -5,11 +5,14 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::time::LogTime;
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_state::DELETED_TOPIC_TTL_MS;
+use raftmq_state::catalog::Kind;
 use raftmq_state::command::Command;
 use tokio_util::sync::CancellationToken;
 
 use super::{SWEEP_INTERVAL, until_cancelled};
+use crate::consume::sent_back::{self, EndedRetries};
 use crate::node::Node;
+use crate::request::HandleError;
 
 /// Purges topics periodically while this node is the leader, until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
@@ -37,6 +40,9 @@ async fn purge_topics(node: &Node, now: LogTime) {
             topic.map(|topic| topic.record.clone())
         };
         let Some(topic) = expired else { return };
+        if discard_retries(node, &topic).await.is_err() {
+            return;
+        }
         let purge = Command::PurgeTopic(wire::PurgeTopic { topic_id: topic.id().get() });
         if node.proposer.propose(&purge).await.is_err() {
             // The next sweep retries.
@@ -47,6 +53,20 @@ async fn purge_topics(node: &Node, now: LogTime) {
             "purged a deleted topic after its grace period"
         );
     }
+}
+
+/// Discards the retries of a deleted topic, unless they may belong to a later topic of the same name.
+async fn discard_retries(node: &Node, topic: &wire::TopicRecord) -> Result<(), HandleError> {
+    let is_defined = node
+        .state
+        .read()
+        .catalog
+        .get(Kind::Topic, &topic.name)
+        .is_some_and(|entry| entry.topic().is_some());
+    for group in sent_back::groups_with_retries(node).iter().filter(|_| !is_defined) {
+        EndedRetries::of_topic(node, group, &topic.name).discard(node).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

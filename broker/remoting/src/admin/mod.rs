@@ -19,7 +19,6 @@ mod users;
 use std::time::Duration;
 
 use raftmq_proto::ids::QueueId;
-use raftmq_proto::names;
 use raftmq_proto::remoting::{Frame, route};
 use raftmq_proto::route::BROKER_GROUP_HEADER;
 use serde_json::{Value, json};
@@ -37,9 +36,6 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// Dispatches an admin request. An unknown code is rejected with `REQUEST_CODE_NOT_SUPPORTED`.
 pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    if request.service().config().detect_consumers && follows_retry_lookup(request) {
-        request.session.pause_tool().await;
-    }
     if reads_state(request.code) {
         catch_up(request).await?;
     }
@@ -91,16 +87,6 @@ pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, Remot
         }
     };
     Ok(request.response(codes::SUCCESS).with_body(body))
-}
-
-/// Returns whether the tools find the broker for a request in the route of a retry topic.
-fn follows_retry_lookup(request: &Frame) -> bool {
-    matches!(
-        request.code,
-        codes::GET_CONSUME_STATS
-            | codes::GET_CONSUMER_CONNECTION_LIST
-            | codes::GET_CONSUMER_RUNNING_INFO
-    ) || request.field("topic").starts_with(names::RETRY_PREFIX)
 }
 
 /// Returns whether a request may depend on the replicated state. The other requests are served

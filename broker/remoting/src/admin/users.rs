@@ -99,8 +99,21 @@ struct PolicyEntryInfo {
 
 /// Parses a user from the request body. The error omits the parser's message, which could quote the
 /// secret key.
-fn parse(request: &Frame) -> Result<UserInfo, RemotingError> {
-    crate::parse_json(&request.body).map_err(|_| bad_request("the body is not a valid user"))
+fn parse(request: &ClientRequest<'_>) -> Result<UserInfo, RemotingError> {
+    let user: UserInfo = crate::parse_json(&request.body)
+        .map_err(|_| bad_request("the body is not a valid user"))?;
+    let service = request.service();
+    let connection = request.session.connection_info.as_ref();
+    if user.password.as_ref().is_some_and(|key| !key.is_empty())
+        && service.settings().require_auth()
+        && !service.config().admin_plaintext_passwords
+        && connection.is_some_and(|connection| !connection.is_private())
+    {
+        let text = "the broker accepts no secret key in plaintext from another host; run mqadmin with \
+                    -Dtls.enable=true and another key, or set admin_plaintext_passwords = true";
+        return Err(RemotingError::new(crate::codes::NO_PERMISSION, text.to_owned()));
+    }
+    Ok(user)
 }
 
 /// Handles `AUTH_CREATE_USER`. The tools send it to each of the broker group's broker names, so the

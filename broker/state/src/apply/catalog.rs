@@ -14,7 +14,12 @@ impl ApplyContext<'_> {
         if command.replaces.unwrap_or_default() != self.state.catalog.header.version() {
             return Err(ApplyError::CatalogChanged);
         }
-        let record = command.record.unwrap_or_default();
+        let mut record = command.record.unwrap_or_default();
+        if let Some(header) = &mut record.header {
+            for layer in [&mut header.base_settings, &mut header.pinned_settings] {
+                *layer = layer.take().map(|settings| self.state.rules.storable_settings(settings));
+            }
+        }
         self.batch.put(&keys::CATALOG_RECORD, &record.encode_to_vec());
         self.state.catalog.set_record(record);
         let mut final_settings = Vec::new();

@@ -11,12 +11,18 @@ use crate::keys::{self, assignment_key, claim_key};
 
 impl ApplyContext<'_> {
     pub(super) fn acquire_claim(&mut self, command: wire::AcquireClaim) -> ApplyResult {
-        let claim = command.claim.unwrap_or_default();
+        let mut claim = command.claim.unwrap_or_default();
+        if !self.state.rules.keeps_unconsumed {
+            claim.dormant_since_ms = 0;
+        }
         let id = claim.id.unwrap_or_default();
         if id.number != 0 && self.state.claims.lease(id.lease_id).is_none() {
             return Err(ApplyError::LeaseExpired);
         }
         if self.state.claims.get(id).is_some() {
+            if claim.dormant_since_ms == 0 {
+                self.set_dormant_since(id, 0);
+            }
             return Ok(CommandReply::Done);
         }
         if let Some(other) = self.state.claims.conflict(&claim) {
@@ -40,6 +46,15 @@ impl ApplyContext<'_> {
         self.batch.put(&claim_key(id), &claim.encode_to_vec());
         self.state.claims.insert(claim);
         Ok(CommandReply::Done)
+    }
+
+    fn set_dormant_since(&mut self, id: wire::ClaimId, dormant_since_ms: u64) {
+        let stored = self.state.claims.get(id);
+        if let Some(stored) = stored.filter(|stored| stored.dormant_since_ms != dormant_since_ms) {
+            let claim = wire::Claim { dormant_since_ms, ..stored.clone() };
+            self.batch.put(&claim_key(id), &claim.encode_to_vec());
+            self.state.claims.insert(claim);
+        }
     }
 
     /// Starts the consumer group of a queue or subscription, which must get every later message.
@@ -71,6 +86,10 @@ impl ApplyContext<'_> {
     pub(super) fn release_claim(&mut self, command: &wire::ReleaseClaim) -> ApplyResult {
         let Some(id) = command.id else { return self.release_moved(command) };
         if self.state.claims.get(id).is_none() {
+            return Ok(CommandReply::Done);
+        }
+        if command.makes_dormant && self.state.rules.keeps_unconsumed {
+            self.set_dormant_since(id, self.now.get().max(1));
             return Ok(CommandReply::Done);
         }
         let delivery_count = self.return_deliveries(command);

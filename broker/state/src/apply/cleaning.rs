@@ -107,8 +107,7 @@ impl ApplyContext<'_> {
             }
         }
         for topic in self.state.deleted_topics.values() {
-            let default_ms = sweep.policy.default_retention_ms;
-            queues.extend(self.state.restorable_queues(topic, sweep.before, default_ms));
+            queues.extend(self.state.restorable_queues(topic, sweep.before, sweep.policy));
         }
         queues
     }
@@ -185,7 +184,7 @@ impl ApplyContext<'_> {
         // The consumers of a deleted topic are hidden, so a cut could not move their cursors.
         let Some(&queue) = self.state.queue(ids.topic, ids.queue) else { return true };
         let first = |from, to| self.first_index_entry(ids.topic, ids.queue, from, to);
-        let first_unconsumed = self.state.unconsumed_offsets(ids).start;
+        let first_unconsumed = self.state.first_unconsumed(ids, liveness);
         let old = Queue { max: end.clamp(queue.min, queue.max), ..queue };
         let first_kept = liveness.first_kept(old, enqueued_before, first_unconsumed, &first);
         let all = &self.state.consumer_states;
@@ -260,7 +259,7 @@ impl ApplyContext<'_> {
     }
 
     /// Removes a message, and counts it for each subscription that has not consumed it.
-    fn drop_message(&mut self, ids: TopicQueue, offset: QueueOffset) {
+    pub(super) fn drop_message(&mut self, ids: TopicQueue, offset: QueueOffset) {
         let unconsumed = self.state.subscribers(ids).filter(|(pair, cursor)| {
             cursor.is_some_and(|cursor| cursor.next_offset <= offset)
                 || self.delivery(*pair, ids.queue, offset).is_some()

@@ -2,7 +2,7 @@
 //!
 //! Each live message has a timer, like a delayed message, because retention copies every record
 //! that has a timer to the tail of the log before it deletes the segment. The timer of a tombstone
-//! fires after a grace period and removes the key. All other timers never fire.
+//! fires after a grace period, and removes the key once every subscription has consumed it. All other timers never fire.
 //!
 //! A message that is replaced while in flight stays in flight until it is acknowledged or its
 //! invisible time ends. Ending its deliveries on replacement would take time proportional to the
@@ -10,12 +10,13 @@
 //!
 //! The send handler rejects messages without a key before they reach the state machine.
 
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::time::LogTime;
 
 use super::{ApplyContext, IndexEntry, keys};
 use crate::TOMBSTONE_TTL_MS;
+use crate::liveness::Liveness;
 
 impl ApplyContext<'_> {
     /// Appends a message and removes the previous message with the same key. Returns the queue ID
@@ -65,11 +66,23 @@ impl ApplyContext<'_> {
         );
     }
 
-    /// Handles the timer of a tombstone. Sets it again if an unconfirmed downtime has made it fire early.
-    pub(super) fn expire_tombstone(&mut self, record: &wire::TimerRecord, entry: &IndexEntry) {
+    /// Handles the timer of a tombstone. Sets it again if an unconfirmed downtime has made it fire early, or if
+    /// a subscription may still need the tombstone.
+    pub(super) fn expire_tombstone(
+        &mut self,
+        command: &wire::FireTimers,
+        record: &wire::TimerRecord,
+        entry: &IndexEntry,
+    ) {
         let Some(newest) = record.newest else { return };
-        let has_topic = self.state.topic_including_deleted(record.topic_id()).is_some();
-        match self.state.clock.kept_until(entry.stored_at, self.now, TOMBSTONE_TTL_MS) {
+        let ids = TopicQueue::new(record.topic_id(), record.queue_id());
+        let has_topic = self.state.topic_including_deleted(ids.topic).is_some();
+        // The subscriptions of a deleted topic are hidden until it is restored.
+        let is_awaited = self.keeps_unconsumed(command)
+            && (self.state.deleted_topics.contains_key(&ids.topic)
+                || self.is_live(ids, newest.queue_offset(), entry, &Liveness::BACKLOG));
+        let kept_until = self.state.clock.kept_until(entry.stored_at, self.now, TOMBSTONE_TTL_MS);
+        match kept_until.or(is_awaited.then(|| self.now + TOMBSTONE_TTL_MS)) {
             Some(until) if has_topic => {
                 self.set_compacted_timer(newest.key_hash, until.get(), entry, record)
             }

@@ -1,7 +1,7 @@
 //! Commands that move a message to the dead-letter topic, redrive it to its original topic, or
 //! discard it.
 
-use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, keys};
@@ -13,7 +13,7 @@ impl ApplyContext<'_> {
         let ids = receipt.ids();
         let queue_id = receipt.queue_id();
         let offset = receipt.offset();
-        let group = self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?.clone();
+        self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
         let should_dead_letter = if command.exhausted {
             // The message may have been redelivered since the leader proposed this command.
             let delivery = self.delivery_for(&receipt);
@@ -26,19 +26,38 @@ impl ApplyContext<'_> {
         }
         let entry = self.index_entry(ids.topic, queue_id, offset);
         self.consume(&receipt);
-        let Some(entry) = entry else { return Ok(CommandReply::Done) };
-        // A dead-letter topic would outlive an ephemeral consumer group.
-        if names::is_ephemeral(&group.name) {
-            return Ok(CommandReply::Done);
+        if let Some(entry) = entry {
+            self.add_dead_letter(ids.group, entry);
         }
-        let name = names::dead_letter_topic(&group.name);
+        Ok(CommandReply::Done)
+    }
+
+    /// Makes a dead letter of a message that no member of its consumer group wants any more.
+    pub(super) fn abandon(&mut self, ids: GroupTopic, queue_id: QueueId, offset: QueueOffset) {
+        self.remove_delivery(ids, queue_id, offset);
+        if self.state.rules.keeps_unconsumed
+            && let Some(entry) = self.index_entry(ids.topic, queue_id, offset)
+            && entry.is_for(self.state.dead_letter_owner(ids.group))
+        {
+            self.add_dead_letter(ids.group, entry);
+        }
+    }
+
+    fn add_dead_letter(&mut self, mut group_id: GroupId, entry: IndexEntry) {
+        if self.state.rules.keeps_unconsumed {
+            group_id = self.state.dead_letter_owner(group_id);
+        }
+        // A dead-letter topic would outlive an ephemeral consumer group.
+        let group = self.state.groups.get(&group_id).map(|group| group.name.clone());
+        let Some(group) = group.filter(|group| !names::is_ephemeral(group)) else { return };
+        let name = names::dead_letter_topic(&group);
         let topic_id = match self.state.topic_ids.get(&name) {
             Some(id) => *id,
             None => {
                 let record = wire::TopicRecord {
                     name,
                     queue_count: 1,
-                    dead_letters_of: group.name,
+                    dead_letters_of: group,
                     settings: Some(wire::TopicSettings {
                         message_types: vec![1],
                         ..Default::default()
@@ -50,7 +69,6 @@ impl ApplyContext<'_> {
         };
         let entry = IndexEntry { dead_letter: true, recipient: None, ..self.requeued(entry) };
         self.append_index_entry(topic_id, QueueId(0), entry);
-        Ok(CommandReply::Done)
     }
 
     pub(super) fn redrive(&mut self, command: &wire::Redrive) -> ApplyResult {
@@ -59,7 +77,11 @@ impl ApplyContext<'_> {
         self.state.groups.get(&group_id).ok_or(ApplyError::GroupNotFound)?;
         let mut count = 0;
         for redriven in &command.messages {
-            let target = self.state.topics.get(&redriven.to_topic_id());
+            // A deleted topic takes the retries of its messages, in case it is restored.
+            let target = self.state.topic_including_deleted(redriven.to_topic_id());
+            let target = target.filter(|target| {
+                self.state.rules.keeps_unconsumed || target.record.deleted_ms == 0
+            });
             let is_lite = crate::is_lite(redriven.to_queue_id());
             let is_unavailable = |target: &Topic| {
                 // If the topic moved to another broker group after the leader checked it, no

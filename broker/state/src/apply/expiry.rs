@@ -78,7 +78,7 @@ impl ApplyContext<'_> {
             if confirmed_at > now || role != MoveRole::None || self.is_in_flight(ids, offset) {
                 self.schedule_expiry(ids, offset, confirmed_at.max(now + RETRY_MS));
             } else if self.is_live(ids, offset, &entry, &Liveness::UNCONSUMED) {
-                self.remove_message(ids.topic, ids.queue, offset);
+                self.drop_message(ids, offset);
                 count += 1;
             }
         }

@@ -6,11 +6,14 @@ use raftmq_proto::{names, raftmq as wire};
 
 use super::deleted::CONSUMER_STATE_TABLES;
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
+use crate::ConsumerState;
 
 /// The maximum number of distinct filters per consumer group and topic. The limit bounds the cost
 /// of dispatch: a message is skipped as consumed only if it matches none of the filters, so it may
 /// have to be evaluated against all of them.
 const SUBSCRIPTIONS_MAX: usize = 64;
+/// The maximum number of absent filters per consumer group and topic. A further one replaces the oldest.
+const ABSENT_FILTERS_MAX: usize = 16;
 
 impl ApplyContext<'_> {
     pub(super) fn create_group(&mut self, command: wire::CreateGroup) -> ApplyResult {
@@ -126,10 +129,15 @@ impl ApplyContext<'_> {
         self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
         self.init_cursors(ids, command.from_first);
         let Some(subscription) = command.subscription else { return Ok(CommandReply::Done) };
-        let subscriptions = &mut self.state.consumer_state(ids).subscriptions;
+        let ConsumerState { subscriptions, absent_filters, .. } = self.state.consumer_state(ids);
         if !subscriptions.contains(&subscription) {
             if subscriptions.len() >= SUBSCRIPTIONS_MAX {
                 return Err(ApplyError::TooManyFilters(subscriptions.len()));
+            }
+            absent_filters.retain(|absent| *absent != subscription);
+            // After a stop of the whole group, the other members get the usual time to return.
+            if subscriptions.is_empty() {
+                subscriptions.append(absent_filters);
             }
             subscriptions.push(subscription);
             self.put_subscriptions(ids);
@@ -142,16 +150,33 @@ impl ApplyContext<'_> {
         let removed = command.subscription.unwrap_or_default();
         if let Some(consumer_state) = self.state.consumer_states.get_mut(&ids) {
             consumer_state.subscriptions.retain(|subscription| *subscription != removed);
+            consumer_state.absent_filters.retain(|absent| *absent != removed);
+            if command.makes_absent {
+                self.add_absent_filter(ids, removed);
+            }
             self.put_subscriptions(ids);
         }
         Ok(CommandReply::Done)
     }
 
+    /// Records a filter that no member uses. The caller must persist the subscriptions.
+    pub(super) fn add_absent_filter(&mut self, ids: GroupTopic, filter: wire::FilterExpression) {
+        let is_supported = self.state.rules.keeps_unconsumed;
+        let ConsumerState { subscriptions, absent_filters, .. } = self.state.consumer_state(ids);
+        if is_supported && !subscriptions.contains(&filter) && !absent_filters.contains(&filter) {
+            absent_filters.push(filter);
+            absent_filters.drain(..absent_filters.len().saturating_sub(ABSENT_FILTERS_MAX));
+        }
+    }
+
     pub(super) fn put_subscriptions(&mut self, ids: GroupTopic) {
         let consumer_state = self.state.consumer_state(ids);
         consumer_state.subscriptions_revision = self.index.get();
-        let subscriptions = consumer_state.subscriptions.clone();
-        let record = wire::SubscriptionRecord { subscriptions, start: consumer_state.start };
+        let record = wire::SubscriptionRecord {
+            subscriptions: consumer_state.subscriptions.clone(),
+            start: consumer_state.start,
+            absent_filters: consumer_state.absent_filters.clone(),
+        };
         let key = keys::key(table::SUBSCRIPTIONS, ids);
         self.batch.put(&key, &record.encode_to_vec());
     }

@@ -219,6 +219,12 @@ impl ApplyContext<'_> {
                         wire::AddFilter { group_id, topic_id, subscription, from_first: true };
                     let _over_limit = self.subscribe(subscribe);
                 }
+                if self.state.rules.keeps_unconsumed && !record.absent_filters.is_empty() {
+                    for filter in record.absent_filters {
+                        self.add_absent_filter(ids, filter);
+                    }
+                    self.put_subscriptions(ids);
+                }
                 if let Some(consumer_state) = self.state.consumer_states.get_mut(&ids)
                     && consumer_state.start.is_none()
                     && record.start.is_some()

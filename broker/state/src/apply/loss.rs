@@ -104,6 +104,9 @@ impl ApplyContext<'_> {
         for entries in ranges {
             self.batch.mark_entries_lost(entries.start.get()..entries.end.get());
         }
+        if command.ends_recovery {
+            self.end_recovery();
+        }
         CommandReply::Done
     }
 
@@ -203,7 +206,11 @@ impl Recover for Applier {
         let ranges = entries
             .iter()
             .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end });
-        let accept = Command::AcceptLoss(wire::AcceptLoss { ranges: ranges.collect(), limit: 0 });
+        let accept = Command::AcceptLoss(wire::AcceptLoss {
+            ranges: ranges.collect(),
+            limit: 0,
+            ends_recovery: true,
+        });
         // The recovered broker group may be pinned to the level of the previous release.
         let time = self.state.read().time();
         command::encode_entry_parts(time, crate::Rules::PREVIOUS, &[command::encode(&accept)])

@@ -36,6 +36,7 @@ mod offsets;
 mod outbox;
 mod pop;
 mod preconditions;
+mod recovery;
 mod relocation;
 mod reply;
 mod retention;
@@ -64,6 +65,7 @@ use tokio::sync::watch;
 
 pub use self::deliveries::RELEASE_BATCH_MAX;
 use self::index::IndexWrites;
+pub use self::recovery::Restore;
 pub use self::reply::{ApplyError, CommandReply, FiredTimers, Popped, Sent, TransactionCheck};
 pub use self::retention::{
     PinHint, TrimBudget, TrimCandidate, has_expired_messages, prefetch_candidates, trim_candidates,
@@ -171,12 +173,11 @@ impl Apply for Applier {
             write(batch);
             return Reply(None);
         }
-        let decoded = command::decode_entry(body)
-            .and_then(|decoded| Ok((command::entry_rules(body)?, decoded)));
-        let (rules, (mut time, commands)) = match decoded {
+        let (header, commands) = match command::decode_entry(body) {
             Ok(decoded) => decoded,
             Err(error) => panic!("failed to decode log entry {}: {error}", position.index),
         };
+        let command::Time { log_ms: mut time, offset_ms, downtime_ms } = header.time;
         for command in &commands {
             if let Command::Trim(command) = command {
                 retention::prefetch_trim(&self.state, store, command, time);
@@ -187,7 +188,6 @@ impl Apply for Applier {
         }
         let mut state = self.state.write();
         let previous_time = state.log_time;
-        let command::Time { offset_ms, downtime_ms, .. } = self.entry_time(body);
         if offset_ms != state.clock.offset_ms() || downtime_ms != state.clock.downtime_ms() {
             // Earlier entries may have the same log time, and must keep their wall time.
             time = time.max(state.log_time + 1);
@@ -196,7 +196,7 @@ impl Apply for Applier {
         }
         [state.messages_in, state.messages_out] = state.totals(time);
         state.log_time = state.log_time.max(time);
-        state.rules = rules;
+        state.rules = header.rules;
         let revision = state.revision;
         let mut context = ApplyContext {
             term: position.term,
@@ -270,7 +270,7 @@ impl Apply for Applier {
     }
 
     fn entry_time(&self, body: &Bytes) -> command::Time {
-        command::entry_time(body).unwrap_or_default()
+        command::Header::decode(body).map(|header| header.time).unwrap_or_default()
     }
 
     fn applied_time(&self) -> command::Time {
@@ -439,6 +439,7 @@ impl ApplyContext<'_> {
     /// message.
     fn send(&mut self, send: command::Send) -> ApplyResult {
         self.check_send(&send)?;
+        self.resume_after_restore();
         let mut sent = Vec::with_capacity(send.messages.len());
         for message in send.messages {
             let Some(outcome) = self.send_once(send.topic_id, message)? else { break };

@@ -23,11 +23,7 @@ impl ApplyContext<'_> {
                 continue;
             }
             if command.is_reset {
-                let reset = CursorReset { index: self.index, offset, is_pending: true };
-                self.state.consumer_state(ids).cursor_or_insert(queue_id).reset = Some(reset);
-                // Consumers may have read beyond the cursor, so this is a reset even if the cursor
-                // does not move backwards.
-                self.record_reset(ids, queue_id);
+                self.begin_reset(ids, queue_id, offset);
             }
             self.move_cursor(ids, queue_id, offset);
         }
@@ -87,6 +83,15 @@ impl ApplyContext<'_> {
         } else {
             self.wake_after_split(ids.topic, (queue_id, previous_offset));
         }
+    }
+
+    /// Makes running remoting consumers move to `offset`. The caller must persist the cursor.
+    pub(super) fn begin_reset(&mut self, ids: GroupTopic, queue_id: QueueId, offset: QueueOffset) {
+        let reset = CursorReset { index: self.index, offset, is_pending: true };
+        self.state.consumer_state(ids).cursor_or_insert(queue_id).reset = Some(reset);
+        // Consumers may have read beyond the cursor, so this is a reset even if the cursor
+        // does not move backwards.
+        self.record_reset(ids, queue_id);
     }
 
     /// Records that the current entry resets the cursor. The caller must persist the cursor.

@@ -33,7 +33,7 @@ impl ApplyContext<'_> {
             for offset in part.dropped.iter().copied().map(QueueOffset) {
                 let delivery = self.delivery(ids, part.queue_id(), offset);
                 if delivery.is_some_and(|delivery| delivery.is_visible(self.now)) {
-                    self.remove_delivery(ids, part.queue_id(), offset);
+                    self.abandon(ids, part.queue_id(), offset);
                 }
             }
             self.pop_existing(context, part, &mut popped);

@@ -143,7 +143,7 @@ impl ApplyContext<'_> {
             let entry = IndexEntry::decode(&record.entry);
             self.remove_timer(timer, &entry);
             if record.newest.is_some() {
-                self.expire_tombstone(&record, &entry);
+                self.expire_tombstone(command, &record, &entry);
             } else if record.check {
                 self.check_transaction(command, &record, entry, &mut fired);
             } else if self.enqueue_delayed(&record, entry) {
@@ -151,6 +151,11 @@ impl ApplyContext<'_> {
             }
         }
         CommandReply::Fired(fired)
+    }
+
+    /// Returns whether the timers of `command` leave unconsumed tombstones and undecided transactions in place.
+    pub(super) fn keeps_unconsumed(&self, command: &wire::FireTimers) -> bool {
+        self.state.rules.keeps_unconsumed && !command.expires_unconsumed
     }
 
     /// Returns the next timers on `scale` in firing order: at least `count` if that many are due by

@@ -1,7 +1,8 @@
 //! Transactional messages. A half message stays invisible until its producer commits or rolls back.
 //! If the producer does neither, the broker sends it transaction checks. Only checks that a producer
 //! could have answered count towards the limit, so a transaction waits while its producers are away or
-//! busy. At the limit, the half message *expires*: it gets no further checks, but is kept for a week.
+//! busy. At the limit, the half message *expires*: it gets no further checks, and waits for a decision.
+//! With `expire_unconsumed`, it is rolled back after a week.
 //!
 //! A transaction ends exactly once. Its outcome is retained for a day, so that a late or duplicate
 //! request receives the actual outcome.
@@ -185,11 +186,10 @@ impl ApplyContext<'_> {
         };
         // An unconfirmed downtime can make the timer of an expired half message fire early.
         let kept_until = if half.is_expired {
-            self.state.clock.kept_until(
-                LogTime(half.expired_ms),
-                self.now,
-                EXPIRED_HALF_MESSAGE_TTL_MS,
-            )
+            self.state
+                .clock
+                .kept_until(LogTime(half.expired_ms), self.now, EXPIRED_HALF_MESSAGE_TTL_MS)
+                .or(self.keeps_unconsumed(command).then(|| self.now + EXPIRED_HALF_MESSAGE_TTL_MS))
         } else {
             None
         };

@@ -42,11 +42,8 @@ fn decoded_send_offsets_point_to_the_records() {
     let ack = Command::Ack(wire::Ack { receipt: None, filtered: false, expired: false });
     let entry =
         encode_entry(Time::unstepped(LogTime(77)), &[encode(&ack), encode(&Command::Send(send))]);
-    let (time_ms, commands) = decode_entry(&entry).unwrap();
-    assert_eq!(
-        (time_ms, entry_time(&entry).map(Time::wall_time)),
-        (LogTime(77), Some(WallTime(77)))
-    );
+    let (Header { time, .. }, commands) = decode_entry(&entry).unwrap();
+    assert_eq!((time.log_ms, time.wall_time()), (LogTime(77), WallTime(77)));
     assert_eq!(commands[0], ack);
     let Command::Send(send) = &commands[1] else { panic!("expected a send command") };
     for (message, record) in send.messages.iter().zip([&b"one"[..], b"two!"]) {
@@ -88,11 +85,12 @@ fn command_kinds_of_each_feature_level_are_unchanged() {
 fn entry_selects_the_rules_of_its_level_unless_a_later_release_wrote_it() {
     let time = Time::unstepped(LogTime(77));
     for rules in [Rules::OLDEST, Rules::PREVIOUS, Rules::CURRENT] {
-        assert_eq!(entry_rules(&encode_entry_parts(time, rules, &[]).concat()).unwrap(), rules);
+        let header = Header::decode(&encode_entry_parts(time, rules, &[]).concat()).unwrap();
+        assert_eq!(header.rules, rules);
     }
     let mut later = encode_entry(time, &[]).to_vec();
     later[1] += 1;
-    let error = entry_rules(&later).unwrap_err().0;
+    let error = Header::decode(&later).unwrap_err().0;
     assert!(error.contains(&format!("feature level {} (", Rules::CURRENT.level + 1)), "{error}");
 }
 

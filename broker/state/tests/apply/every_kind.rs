@@ -256,7 +256,12 @@ impl Writer {
             Command::Send(command::Send { topic_id: TopicId(topic_id), messages }),
             subscribe("kept"),
             subscribe("gone"),
-            Command::RemoveFilter(wire::RemoveFilter { group_id, topic_id, subscription }),
+            Command::RemoveFilter(wire::RemoveFilter {
+                group_id,
+                topic_id,
+                subscription,
+                makes_absent: false,
+            }),
             Command::LockQueues(lock),
             Command::CommitOffsets(wire::CommitOffsets {
                 is_start: false,

@@ -82,8 +82,12 @@ fn subscriptions_are_deduplicated_and_persisted() {
     }
     replica.reload();
     assert_eq!(subscriptions(&replica), ["red", "blue"]);
-    let unsubscribe =
-        wire::RemoveFilter { group_id: 1, topic_id: 1, subscription: subscription("red") };
+    let unsubscribe = wire::RemoveFilter {
+        group_id: 1,
+        topic_id: 1,
+        subscription: subscription("red"),
+        makes_absent: false,
+    };
     setup::apply_one(&mut replica, 3, Command::RemoveFilter(unsubscribe));
     replica.reload();
     assert_eq!(subscriptions(&replica), ["blue"]);

@@ -258,7 +258,7 @@ fn moved_deliveries_of_an_ended_claim_return_after_the_import() {
     let mut target = new_replica();
     apply(&mut target, [move_steps::plan("new", INBOUND)]);
     apply(&mut target, steps);
-    let release = wire::ReleaseClaim { id: None, is_abrupt: false, owner };
+    let release = wire::ReleaseClaim { id: None, is_abrupt: false, owner, makes_dormant: false };
     apply(&mut target, [Command::ReleaseClaim(release)]);
 
     let state = target.state.read();

@@ -189,6 +189,7 @@ pub fn fire_timers(until_ms: u64) -> Command {
         count: 1000,
         check_interval_ms: 100,
         check_max: 2,
+        expires_unconsumed: false,
     })
 }
 
@@ -332,6 +333,7 @@ pub fn release_claim(claim: &wire::Claim, is_abrupt: bool) -> Command {
         id: claim.id,
         is_abrupt,
         owner: claim.owner.clone(),
+        makes_dormant: false,
     })
 }
 

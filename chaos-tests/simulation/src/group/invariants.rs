@@ -97,7 +97,7 @@ impl Model {
     /// Records an entry that is applied for the first time.
     fn add(&mut self, index: u64, entry: Committed, body: &Bytes) {
         self.committed.insert(index, entry);
-        self.check_time(command::entry_time(body).unwrap_or_default());
+        self.check_time(entry_time(body));
         let mut ids = Vec::new();
         for command in
             command::decode_entry(body).map_or_else(|_| Vec::new(), |(_, commands)| commands)
@@ -213,9 +213,13 @@ fn moved_ids(
     messages.filter_map(id).collect()
 }
 
+fn entry_time(body: &[u8]) -> command::Time {
+    command::Header::decode(body).map(|header| header.time).unwrap_or_default()
+}
+
 impl Committed {
     fn new(position: LogPosition, body: &Bytes, state: u64) -> Self {
-        let time_ms = command::entry_time(body).unwrap_or_default().log_ms.get();
+        let time_ms = entry_time(body).log_ms.get();
         Self { term: position.term, body: xxh3_64(body), state, time_ms }
     }
 }

@@ -266,7 +266,7 @@ pub fn written_ms(frame: &Frame) -> Option<u64> {
     if frame.kind != FrameKind::Normal {
         return None;
     }
-    command::entry_time(&frame.body).map(|time| time.wall_time().get())
+    command::Header::decode(&frame.body).ok().map(|header| header.time.wall_time().get())
 }
 
 #[cfg(test)]

@@ -319,7 +319,7 @@ impl Default for TopicDefinition {
             types: Text(TopicType::NORMAL.into()),
             queues: Some(QUEUES_DEFAULT),
             broker_groups: Vec::new(),
-            retention: Some(Text(Retention::Time(0))),
+            retention: Some(Text(Retention::Default)),
             max_size: Text::default(),
             max_send_rate: 0,
             permission: Text(TopicPermission::ReadWrite),

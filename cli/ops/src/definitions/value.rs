@@ -66,6 +66,7 @@ impl Spelling for Retention {
 
     fn format(&self) -> String {
         match self {
+            Self::Default => Self::DEFAULT.to_owned(),
             Self::Time(ms) => Millis(*ms).format(),
             Self::UntilConsumed => Self::UNTIL_CONSUMED.to_owned(),
         }

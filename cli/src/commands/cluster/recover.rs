@@ -262,9 +262,9 @@ impl From<&Survivor> for NodeView {
             last_index: survivor.last.index,
             last_term: survivor.last.term,
             gap_entries: gaps.map(entry_count).sum(),
-            last_written: command::entry_time(&survivor.last_commands)
-                .map(|time| time.wall_time().get())
-                .map_or_else(String::new, output::time_ms),
+            last_written: command::Header::decode(&survivor.last_commands)
+                .map(|header| output::time_ms(header.time.wall_time().get()))
+                .unwrap_or_default(),
             damages: corruptions.map(corruption_text).collect(),
         }
     }

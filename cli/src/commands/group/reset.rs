@@ -96,8 +96,12 @@ fn text(args: &ResetArgs, reset: &ResetOffsetResponse) -> String {
         .column(">TO", |queue| queue.to_offset)
         .column("MESSAGES", |queue| effect_text(queue))
         .column(">IN FLIGHT, DISCARDED", |queue| queue.inflight_count);
+    let retries = match reset.discarded_retry_count {
+        0 => String::new(),
+        count => format!("; waiting retries discarded: {count}"),
+    };
     let table = format!(
-        "{}total: {} replayed and {} skipped, in {} of {}",
+        "{}total: {} replayed and {} skipped, in {} of {}{retries}",
         table.text_or(""),
         output::plural(reset.replayed_count, "message"),
         reset.skipped_count,
@@ -157,6 +161,7 @@ mod tests {
             skipped_count: 5,
             missing_broker_groups: Vec::new(),
             queues: vec![queue(9, 4), queue(4, 9), ResetQueue { inflight_count: 0, ..queue(4, 4) }],
+            discarded_retry_count: 0,
         };
         let dry = text(&args, &reset);
         for part in ["5 replayed", "5 skipped", "in 2 of 3 queues", "would be reset"] {

@@ -160,7 +160,9 @@ impl History {
             self.push_event(key, Kind::HeldBack, 0);
         } else if !is_finished {
             state.close(Status::Uncertain);
-            self.push_end(key, Kind::Filtered, |_| ());
+            let is_dead_letter = self.dead_letters_unwanted && part.dropped.contains(&offset);
+            let kind = if is_dead_letter { Kind::DeadLettered } else { Kind::Filtered };
+            self.push_end(key, kind, |_| ());
         }
     }
 

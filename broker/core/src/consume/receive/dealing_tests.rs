@@ -189,7 +189,8 @@ async fn message_group_stays_with_its_claim_until_that_ends() {
     assert_eq!(offsets(&take(&node, &claim_of("b")).await), [3]);
     assert!(take(&node, &claim_of("b")).await.is_empty());
     let id = Some(wire::ClaimId { lease_id: 1, number: 1 });
-    let release = wire::ReleaseClaim { id, owner: "a".to_owned(), is_abrupt: false };
+    let release =
+        wire::ReleaseClaim { id, owner: "a".to_owned(), is_abrupt: false, makes_dormant: false };
     propose(&node, Command::ReleaseClaim(release)).await;
     assert_eq!(offsets(&take(&node, &claim_of("b")).await), [2, 4]);
     raft.shutdown().await;
@@ -204,7 +205,8 @@ async fn selectors_do_not_examine_a_message_again() {
     assert!(take(&node, &selecting("first", "JMSCorrelationID = 'x'")).await.is_empty());
     assert_eq!(offsets(&take(&node, &selecting("later", "'300' = JMSCorrelationID")).await), [300]);
     let id = Some(wire::ClaimId { lease_id: 1, number: 3 });
-    let release = wire::ReleaseClaim { id, owner: "later".to_owned(), is_abrupt: true };
+    let release =
+        wire::ReleaseClaim { id, owner: "later".to_owned(), is_abrupt: true, makes_dormant: false };
     propose(&node, Command::ReleaseClaim(release)).await;
     for (owner, text) in [("other", "device = 'd'"), ("gone", "JMSCorrelationID = 'y'")] {
         assert!(take(&node, &selecting(owner, text)).await.is_empty());
@@ -267,7 +269,12 @@ async fn fallback_member_gets_the_messages_that_no_live_member_wants() {
     let subscription = Some(canary.subscription());
     propose(
         &node,
-        Command::RemoveFilter(wire::RemoveFilter { group_id: 1, topic_id: 1, subscription }),
+        Command::RemoveFilter(wire::RemoveFilter {
+            group_id: 1,
+            topic_id: 1,
+            subscription,
+            makes_absent: false,
+        }),
     )
     .await;
     assert_eq!(offsets(&take(&node, &stable_member).await), [3]);

@@ -172,7 +172,9 @@ impl PopAttempt<'_> {
         filter_results: &FilterResults,
     ) -> Result<Option<Record>, RequestError> {
         let receive = self.receive;
-        if !entry.is_for(self.target.ids.group) {
+        if !entry.recipient.is_none_or(|recipient| {
+            recipient == self.node.state.read().dead_letter_owner(self.target.ids.group)
+        }) {
             return Ok(None);
         }
         let message = message.map_err(|error| map_read_error(&error, grant.offset))?;

@@ -254,7 +254,8 @@ impl PopAttempt<'_> {
         };
         let read = self.node.read_all(pending_filter.entries.iter().map(|(_, entry)| entry)).await;
         let messages: Vec<_> = read.into_iter().map(Result::ok).collect();
-        let filters = pending_filter.other_filters.iter().chain([&self.receive.filter]);
+        let filters = pending_filter.other_filters.iter().chain(&pending_filter.absent_filters);
+        let filters = filters.chain([&self.receive.filter]);
         let is_quick = is_quick(filters, messages.iter().flatten());
         let permits =
             dispatchers.acquire_filter_permits(self.dispatcher, dispatcher_permit, is_quick).await;

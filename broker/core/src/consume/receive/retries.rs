@@ -102,7 +102,9 @@ impl PopAttempt<'_> {
                 let delivery = cursor.inflight.get(offset)?;
                 // The visible time of a released message is 0.
                 let waits_since = delivery.inflight()?.delivered_at.max(*visible_at);
-                let is_overdue = now.ms_since(waits_since) >= FILTER_WAIT_MS;
+                // A client that filters by tag itself would acknowledge the message without processing it.
+                let is_overdue = now.ms_since(waits_since) >= FILTER_WAIT_MS
+                    && !self.receive.client_filters_tags;
                 let status = DeliveryStatus::from_delivery(delivery, now, max_attempts);
                 (status == DeliveryStatus::Redeliverable)
                     .then_some(Candidate { offset: *offset, is_overdue })

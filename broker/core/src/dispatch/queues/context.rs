@@ -15,12 +15,14 @@ pub(super) struct SelectContext<'a> {
     pub(super) cursors: &'a CursorSnapshot,
     pub(super) request: &'a SelectQuery<'a>,
     pub(super) other_filters: &'a [Filter],
+    pub(super) absent_filters: &'a [Filter],
 }
 
 impl SelectContext<'_> {
     /// Returns whether the consumer group may keep messages that the request's filter does not match.
     pub(super) fn keeps_others(&self) -> bool {
         !self.other_filters.is_empty()
+            || !self.absent_filters.is_empty()
             || self.cursors.keeps_unmatched && *self.request.filter != Filter::All
     }
 
@@ -83,7 +85,7 @@ impl SelectContext<'_> {
         position: (QueueId, QueueOffset),
         entry: &IndexEntry,
     ) -> Option<FilterMatch> {
-        if !entry.is_for(self.request.ids.group) {
+        if !entry.is_for(self.cursors.recipient) {
             return Some(FilterMatch::Unmatched);
         }
         let own_filter = self.request.filter;
@@ -99,11 +101,17 @@ impl SelectContext<'_> {
                 return Some(FilterMatch::OtherMember);
             }
             if !other_filters.iter().any(Filter::needs_properties) {
-                return Some(self.unmatched());
+                if self.absent_filters.iter().any(matches_tag) {
+                    return Some(FilterMatch::AbsentMember);
+                }
+                if !self.absent_filters.iter().any(Filter::needs_properties) {
+                    return Some(self.unmatched());
+                }
             }
         }
         let results = self.request.filter_results;
-        let is_current = results.other_filters == other_filters;
+        let is_current =
+            results.other_filters == other_filters && results.absent_filters == self.absent_filters;
         let cached = if is_current { results.matches.get(&position) } else { None };
         if cached.is_none() && !selection.is_filter_batch_full(self.request) {
             selection.pending_filter_bytes += u64::from(entry.length);
@@ -114,7 +122,7 @@ impl SelectContext<'_> {
 
     /// Like [`Self::recipient`], for an expired or deferred message. A requester with a tag
     /// filter leaves such a message to the members with SQL92 filters without evaluating them,
-    /// because no cursor waits for the result. Those members drop the message if no filter matches.
+    /// because no cursor waits for the result. Those members dead-letter the message if no member wants it.
     pub(super) fn match_passed(
         &self,
         selection: &mut Selection,
@@ -126,7 +134,10 @@ impl SelectContext<'_> {
         if is_ruled_out && self.other_filters.iter().any(Filter::needs_properties) {
             return Some(FilterMatch::OtherMember);
         }
-        self.recipient(selection, candidate, entry)
+        match self.recipient(selection, candidate, entry)? {
+            FilterMatch::AbsentMember => Some(FilterMatch::Unmatched),
+            filter_match => Some(filter_match),
+        }
     }
 
     /// Returns whether all earlier messages of the candidate's message group are consumed or

@@ -79,6 +79,8 @@ struct SubscriptionFilters {
     entries: Vec<SubscriptionFilter>,
     /// The log index of the subscription change that this cache reflects.
     changed_at: Option<u64>,
+    /// The absent filters, with the log index of the change that they reflect.
+    absent: Option<(u64, Vec<Filter>)>,
 }
 
 impl SubscriptionFilters {
@@ -134,9 +136,15 @@ impl QueueSelector {
         let Some(mut cursors) = state.cursors() else { return SelectOutcome::Empty };
         let has_hidden = self.exclude_hidden(&mut cursors);
         let other_filters = self.other_filters(state, &cursors, request.filter);
+        let absent_filters = self.absent_filters(state, &cursors);
         reservations.sync_cursors(&cursors);
-        let view =
-            SelectContext { state, cursors: &cursors, request, other_filters: &other_filters };
+        let view = SelectContext {
+            state,
+            cursors: &cursors,
+            request,
+            other_filters: &other_filters,
+            absent_filters: &absent_filters,
+        };
         let mut selection = reservations.select(&view);
         if let Some(share) = selection.share(request, reservations.new_count(&cursors))
             && !selection.has_misses()
@@ -151,7 +159,8 @@ impl QueueSelector {
         if selection.needs_filter_results(request) {
             // The caller must evaluate SQL92 filters on these messages and select again. Leave the
             // scan positions unchanged, so that the next selection starts with the same messages.
-            let pending = PendingFilter { entries: selection.pending_filter, other_filters };
+            let pending =
+                PendingFilter { entries: selection.pending_filter, other_filters, absent_filters };
             return SelectOutcome::NeedsFilterResults(slot, pending);
         }
         reservations.advance(&selection, request);
@@ -256,6 +265,19 @@ impl QueueSelector {
         filters.update(cursors.subscriptions_revision, || state.subscriptions());
         let filters = filters.entries.iter().filter_map(|entry| entry.filter.as_ref());
         filters.filter(|filter| *filter != own_filter).cloned().collect()
+    }
+
+    /// Returns the group's absent filters. They do not matter if other members get the unmatched messages.
+    fn absent_filters(&self, state: PopReader<'_>, cursors: &CursorSnapshot) -> Vec<Filter> {
+        if !cursors.has_absent_filters || cursors.keeps_unmatched {
+            return Vec::new();
+        }
+        let revision = cursors.subscriptions_revision;
+        let cached = &mut self.filters.lock().absent;
+        cached.take_if(|(changed_at, _)| *changed_at != revision);
+        let parse =
+            || state.absent_filters().iter().filter_map(Filter::from_subscription).collect();
+        cached.get_or_insert_with(|| (revision, parse())).1.clone()
     }
 
     /// Loads the group's subscriptions into the filter cache, which tracks their last use. Unused
@@ -713,7 +735,8 @@ pub(crate) mod tests {
             assert_eq!(idle().is_empty(), paused, "the filters of a paused group must not expire");
         }
         let subscription = Some(condition.subscription());
-        let unsubscribe = wire::RemoveFilter { group_id: 1, topic_id: 1, subscription };
+        let unsubscribe =
+            wire::RemoveFilter { group_id: 1, topic_id: 1, subscription, makes_absent: false };
         node.proposer.propose(&Command::RemoveFilter(unsubscribe)).await.unwrap();
         assert!(idle().is_empty(), "a removed subscription must not expire again");
         selector.prune(&node.state, GroupTopic::new(GroupId(1), TopicId(1)));
@@ -737,7 +760,12 @@ pub(crate) mod tests {
         for command in [
             subscribe(&own),
             subscribe(&condition),
-            Command::RemoveFilter(wire::RemoveFilter { group_id: 1, topic_id: 1, subscription }),
+            Command::RemoveFilter(wire::RemoveFilter {
+                group_id: 1,
+                topic_id: 1,
+                subscription,
+                makes_absent: false,
+            }),
             Command::Send(Send { topic_id: TopicId(1), messages: vec![message] }),
         ] {
             node.proposer.propose(&command).await.unwrap();

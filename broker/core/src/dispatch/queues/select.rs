@@ -454,7 +454,7 @@ impl Reservations {
             Some(FilterMatch::Requester) => self.take_passed(view, candidate, entry, selection),
             // The message was delivered with a filter that no longer exists.
             Some(FilterMatch::Unmatched) => selection.queue(queue_id).dropped.push(offset.get()),
-            Some(FilterMatch::OtherMember) | None => (),
+            Some(FilterMatch::OtherMember | FilterMatch::AbsentMember) | None => (),
         }
         filter_match == Some(FilterMatch::OtherMember)
     }

@@ -90,6 +90,8 @@ struct Cleaner {
     measured: Option<(wire::RetentionPolicy, LiveBytes)>,
     /// The log index before which the size limit evicts messages, once that is known.
     evicted_before: Option<u64>,
+    /// Whether the round may copy old backlogs, once that is known.
+    repays_backlog: Option<bool>,
 }
 
 /// The bounds on the size of all live records. A dead letter may share its record with other messages.
@@ -117,7 +119,7 @@ impl LiveBytes {
 struct Chosen {
     entries: Range<LogIndex>,
     sizes: Segment,
-    /// The log time at which the segment was closed.
+    /// The log time at which the segment was closed, or 0 if that is unknown.
     closed_at: LogTime,
     policy: wire::RetentionPolicy,
     scan: Scan,
@@ -151,7 +153,15 @@ impl Cleaner {
         if must_free_disks(node) {
             log.shortfall_bytes = shortfall_bytes(node, log.local_bytes);
         }
-        Self { log, start, segments, by_age, measured: None, evicted_before: None }
+        Self {
+            log,
+            start,
+            segments,
+            by_age,
+            measured: None,
+            evicted_before: None,
+            repays_backlog: None,
+        }
     }
 
     /// Returns the oldest segment, if the plan is to clean it.
@@ -182,13 +192,10 @@ impl Cleaner {
             Decision::Wait => false,
         };
         held_index.set(if is_chosen { 0.0 } else { entries.start.get() as f64 });
-        is_chosen.then_some(Chosen {
-            entries,
-            sizes,
-            closed_at: LogTime(last.time_ms),
-            policy,
-            scan,
-        })
+        // A restore gives all its segments the same time. That time bounds only the rows of the last one.
+        let is_restored = self.segments.front().is_some_and(|next| next.time_ms == last.time_ms);
+        let closed_at = LogTime(if is_restored { 0 } else { last.time_ms });
+        is_chosen.then_some(Chosen { entries, sizes, closed_at, policy, scan })
     }
 
     /// Removes the oldest segment from the list. Deleting a segment in tiered storage frees no disk, so for
@@ -253,6 +260,10 @@ impl Cleaner {
             *live = LiveBytes { min: scanned, max: scanned };
         }
         is_enough(live.max)
+            && *self.repays_backlog.get_or_insert_with(|| {
+                let unexpired_bytes = node.unexpired_bytes(&self.by_age);
+                self.log.repays_copies(live.max.saturating_sub(unexpired_bytes))
+            })
     }
 }
 
@@ -405,7 +416,7 @@ fn batch_length(records: &[LiveRecord]) -> usize {
 async fn trim_queues(node: &Node, before: LogIndex, policy: &wire::RetentionPolicy) -> Option<()> {
     let owned = policy.clone();
     let find = move |node: &Node| {
-        let mut queues = scan::uncleaned_queues(node, before, owned.default_retention_ms);
+        let mut queues = scan::uncleaned_queues(node, before, &owned);
         queues.retain(|ids| !scan::starts_with_live(node, *ids, before, &owned));
         queues
     };

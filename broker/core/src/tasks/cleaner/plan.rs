@@ -101,6 +101,14 @@ impl Log {
         garbage_bytes >= wanted_bytes.max(self.freed_bytes(oldest))
     }
 
+    /// Returns whether copying the live messages that have outlived the cluster's retention, which take
+    /// `backlog_bytes`, is as cheap as cleaning a cheap segment. A disk that is over half full cannot wait for that.
+    pub(super) fn repays_copies(&self, backlog_bytes: u64) -> bool {
+        self.needs_space()
+            || self.local_bytes > self.room_bytes
+            || backlog_bytes <= self.aged_bytes / CHEAP_DIVISOR
+    }
+
     fn freed_bytes(&self, oldest: Segment) -> u64 {
         if self.is_low_on_space() { oldest.local_bytes } else { oldest.bytes }
     }
@@ -221,6 +229,15 @@ mod tests {
                     room_bytes,
                 },
             )
+    }
+
+    #[test]
+    fn backlog_is_copied_for_three_times_its_size_or_for_lack_of_space() {
+        let roomy = Log { local_bytes: 50, room_bytes: 100, aged_bytes: 39, ..Default::default() };
+        assert!(!roomy.repays_copies(10));
+        assert!(Log { aged_bytes: 40, ..roomy }.repays_copies(10));
+        assert!(Log { room_bytes: 49, ..roomy }.repays_copies(10));
+        assert!(Log { size_limit: 1, total_bytes: 50, ..roomy }.repays_copies(10));
     }
 
     proptest! {

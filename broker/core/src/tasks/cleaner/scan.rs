@@ -51,12 +51,12 @@ pub(super) fn copy_bytes(records: &[LiveRecord]) -> u64 {
 pub(super) fn uncleaned_queues(
     node: &Node,
     before: LogIndex,
-    retention_ms: u64,
+    policy: &wire::RetentionPolicy,
 ) -> Vec<TopicQueue> {
     let deleted: Vec<_> = node.state.read().deleted_topics.keys().copied().collect();
     let mut queues = node.state.flat_map_in_steps(&deleted, |state, topic_id| {
         let topic = state.deleted_topics.get(topic_id);
-        topic.map_or_else(Vec::new, |topic| state.restorable_queues(topic, before, retention_ms))
+        topic.map_or_else(Vec::new, |topic| state.restorable_queues(topic, before, policy))
     });
     let mut last = Default::default();
     loop {
@@ -105,7 +105,7 @@ impl Scan {
         bytes: u64,
         policy: wire::RetentionPolicy,
     ) -> Self {
-        let queues = uncleaned_queues(node, entries.end, policy.default_retention_ms);
+        let queues = uncleaned_queues(node, entries.end, &policy);
         let start = |ids| first_candidate(node, ids, &entries, &policy);
         let queues = queues.into_iter().filter_map(start).collect();
         let step_count = bytes.div_ceil(STEP_BYTES).max(1);
@@ -200,11 +200,8 @@ fn first_candidate(
     let now = node.recorded_log_time();
     let (liveness, first_unconsumed, first_open) = {
         let state = node.state.read();
-        (
-            state.liveness(ids, policy, now),
-            state.unconsumed_offsets(ids).start,
-            state.first_open(ids),
-        )
+        let liveness = state.liveness(ids, policy, now);
+        (liveness, state.first_unconsumed(ids, &liveness), state.first_open(ids))
     };
     let queue = queue(node, ids)?;
     let uncleaned = Queue { min: queue.first_uncleaned(), ..queue };

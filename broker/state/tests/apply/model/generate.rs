@@ -383,6 +383,7 @@ fn fire(_: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
         count: if rng.chance(50) { 1 + rng.below(4) as u32 } else { 1000 },
         check_interval_ms: 10 + rng.below(20),
         check_max: 2,
+        expires_unconsumed: false,
     }))
 }
 
@@ -442,7 +443,12 @@ fn subscribe(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command>
 fn unsubscribe(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
     let (group_id, topic_id) = ids(applied, rng)?;
     let subscription = subscription(rng);
-    Some(Command::RemoveFilter(wire::RemoveFilter { group_id, topic_id, subscription }))
+    Some(Command::RemoveFilter(wire::RemoveFilter {
+        group_id,
+        topic_id,
+        subscription,
+        makes_absent: false,
+    }))
 }
 
 fn reset(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
