@@ -45,7 +45,7 @@ build-python | build-amqp-python | build-classic-python)
         cp "$here/requirements.txt" "$out/venv/installed-requirements.txt"
     fi
     ;;
-build-node)
+build-node | build-classic-node)
     mkdir -p "$out/app"
     # Leave unchanged files alone, because a concurrent test may be starting the driver.
     for name in src package.json package-lock.json .npmrc; do
@@ -91,7 +91,7 @@ run-go | run-classic-go | run-amqp-go)
 run-python)
     HOME=$PWD PYTHONPYCACHEPREFIX=$out/pycache exec "$out/venv/bin/python" "$here/driver"
     ;;
-run-node)
+run-node | run-classic-node)
     HOME=$PWD exec node "$out/app/src/main.js"
     ;;
 run-rust)
