@@ -19,7 +19,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from launcher import broker_arguments, eventually, kill, stderr_without_audit, wait_until_ready
+from launcher import broker_arguments, eventually, has_setting, kill, stderr_without_audit, wait_until_ready
 
 PORT = int(os.environ.get("BENCH_PORT", "9081"))
 MIB = 1 << 20
@@ -161,6 +161,8 @@ def timers(node):
 def expire(node):
     """Lets retention delete all messages, and reports the sizes until five minutes after the deduplication window."""
     print(f"  before: {node.sizes()}")
+    if has_setting(node.binary, "expire_unconsumed"):
+        node.run("config", "set", "expire_unconsumed", "true", "--execute")
     node.run("config", "set", "retention", "10s", "--execute")
     while (idle_s := time.monotonic() - node.last_send) < DEDUPLICATION_WINDOW_S + 300:
         time.sleep(60)

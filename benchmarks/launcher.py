@@ -50,6 +50,11 @@ def broker_arguments(node_id, data_dir, ports, peer_ports):
     return ["broker", f"--node-id={node_id}", f"--members={members}", f"--data-dir={data_dir}", *listeners]
 
 
+def has_setting(binary, name):
+    """Returns whether the brokers of a binary know a setting, which those of an older release may not."""
+    return f"--{name.replace('_', '-')}" in subprocess.check_output([binary, "broker", "--help"], text=True)
+
+
 @functools.cache
 def stderr_without_audit():
     """Returns a pipe to standard error that drops the audit log, which brokers write at every log level."""
