@@ -77,6 +77,8 @@ services:
       RAFTMQ_LISTEN: 0.0.0.0:8081
       RAFTMQ_REMOTING_LISTEN: 0.0.0.0:9876
       RAFTMQ_HTTP_LISTEN: 0.0.0.0:8080
+      # Brokers register without a certificate.
+      RAFTMQ_ALLOW_PLAINTEXT: all
 
   load-balancer:
     <<: *server

@@ -165,6 +165,9 @@ spec:
           # Optional extra settings for all servers. See docs/reference/chart.md.
           envFrom:
             - configMapRef: {name: raftmq-security, optional: true}
+          # Without a CA, a name server starts only if it may accept plaintext from brokers. A plain variable
+          # would also apply when the optional ConfigMap supplies a CA, and would then disable its checks.
+          command: [sh, -c, '[ -n "$RAFTMQ_TLS_CA" ] || export RAFTMQ_ALLOW_PLAINTEXT=all; exec raftmq "$@"', sh]
           args: [namesrv]
           env:
             - {name: RAFTMQ_LISTEN, value: "[::]:8081"}

@@ -126,6 +126,11 @@ spec:
   containers:
     - name: namesrv
       {{- include "raftmq.container" $root | nindent 6 }}
+      {{- if not $root.Values.security.tls }}
+      # Without a CA, a name server starts only if it may accept plaintext from brokers. A plain variable
+      # would also apply when the optional ConfigMap supplies a CA, and would then disable its checks.
+      command: [sh, -c, '[ -n "$RAFTMQ_TLS_CA" ] || export RAFTMQ_ALLOW_PLAINTEXT=all; exec raftmq "$@"', sh]
+      {{- end }}
       args: [namesrv]
       env:
         - {name: RAFTMQ_LISTEN, value: "[::]:8081"}
