@@ -67,7 +67,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Prometheus scrapes broker group {{ $labels.broker_group }} without the metrics token, so the alerts about problems, topics and consumer groups cannot fire."
+          summary: "Prometheus scrapes broker group {{ $labels.broker_group }} without the metrics token, so problems have no subject, and the alerts about topics and consumer groups cannot fire."
           runbook_url: docs/runbooks/trends.md#raftmqmetricsanonymous
       - alert: RaftmqMetricsTruncated
         expr: max by (cluster, broker_group, metric) (raftmq_metrics_truncated) == 1

@@ -359,7 +359,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, broker_group: a}
             exp_annotations:
-              summary: "Prometheus scrapes broker group a without the metrics token, so the alerts about problems, topics and consumer groups cannot fire."
+              summary: "Prometheus scrapes broker group a without the metrics token, so problems have no subject, and the alerts about topics and consumer groups cannot fire."
               runbook_url: docs/runbooks/trends.md#raftmqmetricsanonymous
   - interval: 1m
     input_series:

@@ -5,6 +5,7 @@
 //!   restart must not stop another node.
 //! - `/startupz` fails until the node has joined its broker group.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Router;
@@ -120,7 +121,7 @@ async fn render_metrics(
     let render = node.metrics_renderer.get().ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
     let mut text = render(node.clone()).await.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
     if !shows_names {
-        text = text.split_inclusive('\n').filter(|line| has_only_public_labels(line)).collect();
+        text = without_names(&text);
     }
     text += &gauges::anonymity(&node, !shows_names);
     let permit = node.memory.response_permit(&address, &address);
@@ -149,6 +150,21 @@ fn may_see_names(
         Some((_, token)) if Some(Token::new(token.trim())) == node.config.metrics_token => Ok(true),
         Some(_) => Err(StatusCode::UNAUTHORIZED),
     }
+}
+
+/// Removes the series that may name something from a metrics page. A problem only loses its subject, so that its
+/// alert still fires.
+fn without_names(page: &str) -> String {
+    let mut public = String::new();
+    let mut problems = BTreeSet::new();
+    for line in page.split_inclusive('\n') {
+        match line.split_once(",subject=\"").filter(|_| line.starts_with("raftmq_problem{")) {
+            Some((series, _)) if problems.insert(series) => public.extend([series, "} 1\n"]),
+            None if has_only_public_labels(line) => public += line,
+            _ => (),
+        }
+    }
+    public
 }
 
 /// Returns whether a line of the metrics page has only [`PUBLIC_LABELS`]. Label values escape their quotes.

@@ -339,7 +339,7 @@ async fn balance(listener: TcpListener, backends: Vec<String>) -> std::io::Resul
 }
 
 /// Starts a cluster, and waits until its routes list every node as reachable. The brokers advertise
-/// `load_balancer` only with [`Addresses::Balanced`].
+/// `load_balancer` with [`Addresses::Balanced`], and otherwise spare names.
 async fn start_cluster(
     directory: &Path,
     addresses: Addresses,
@@ -354,8 +354,8 @@ async fn start_cluster(
         ServerPlacement { localhost_port, ..ServerPlacement::loopback(directory, name) }
     };
     let option = format!("--load-balancer={load_balancer}");
-    let option = (addresses == Addresses::Balanced).then_some(option.as_str());
-    let cluster = Cluster::start_at(directory, size, option.as_slice(), site_for).await?;
+    let option = if addresses == Addresses::Balanced { &option } else { "--spare-names" };
+    let cluster = Cluster::start_at(directory, size, &[option], site_for).await?;
     eventually("all brokers in the routes", START_TIMEOUT, async || {
         let routes = cluster.routes().await?;
         let members = routes.iter().flatten().flat_map(|route| &route.members);
@@ -473,7 +473,9 @@ async fn evaluate(
     // The retry of a remoting send that has timed out on a healthy node is stored again.
     let timeouts: u64 =
         affected.iter().map(|send| (send.end_ns - send.begin_ns) / SLOW_SEND_NS).sum();
-    let repeats_max = if flow.client.is_remoting() { timeouts as usize } else { 0 };
+    // So is the retry of a remoting send that the failure has interrupted.
+    let interrupted = affected.iter().filter(|send| send.begin_ns < failed_ns).count().max(1);
+    let repeats_max = if flow.client.is_remoting() { timeouts as usize + interrupted } else { 0 };
     let copies = stored.iter().filter(|message| stored_twice.contains(&message.value)).count();
     let repeats = copies - stored_twice.len();
     if cell.failure != Failure::Frozen && repeats > repeats_max {

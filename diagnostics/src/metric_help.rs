@@ -113,7 +113,7 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     (
         "raftmq_skipped_messages_total",
-        "Unconsumed messages and retries that an offset reset, a purge or the deletion of a subscription ended.",
+        "Unconsumed messages and retries that an offset reset or the deletion of a subscription ended.",
     ),
     (
         "raftmq_metrics_truncated",

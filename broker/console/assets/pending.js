@@ -30,7 +30,7 @@ function transactionTable({ transactions: rows, total_count: total }) {
     { title: t('Transaction ID'), class: 'mono id', cell: (it) => messageLink(it.topic, it.transaction_id) },
     { title: t('Open for'), numeric: true, cell: (it) => duration(it.pending_ms), sort: (it) => it.pending_ms },
     { title: t('Checks'), class: 'wide-only', numeric: true, cell: (it) => it.checks, sort: (it) => it.checks },
-    { ...timeColumn(t('Next check'), 'next_check_ms'), cell: (it) => [it.is_expired && `${t('Expired; kept until')} `, time(it.next_check_ms, { zone: false })] },
+    { ...timeColumn(t('Next check'), 'next_check_ms'), cell: (it) => (it.is_expired && !it.next_check_ms ? t('None; waits for a decision') : [it.is_expired && `${t('Expired; kept until')} `, time(it.next_check_ms, { zone: false })]) },
     { title: t('Producer'), class: 'wide-only mono', cell: (it) => it.born_host, sort: (it) => it.born_host },
   ];
   return [

@@ -117,6 +117,7 @@ export default {
   'Equivalent command': '等效命令',
   'Error': '错误',
   'Every broker group has a leader, and all replicas are available.': '每个 Broker 组都有 Leader，所有副本均可用。',
+  'None; waits for a decision': '无；等待人工决定',
   'Expired; kept until': '已过期；保留至',
   'Expires at': '过期时间',
   'Exponential, from {0} to {1}': '指数增长，从 {0} 到 {1}',

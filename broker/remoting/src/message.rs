@@ -389,7 +389,11 @@ pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -
         stored_ms: queued.stored_at.get() as i64,
         store_host: location.store_host,
         reconsume_times: i32::try_from(retries(message, location.topic)).unwrap_or(i32::MAX),
-        prepared_offset: if is_transactional { location.physical_offset } else { 0 },
+        prepared_offset: if is_transactional && queued.offset.get() < PENDING_QUEUE_OFFSET {
+            location.physical_offset
+        } else {
+            0
+        },
         body,
         topic: location.topic.to_owned(),
         properties: encode_properties(queued, location),

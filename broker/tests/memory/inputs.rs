@@ -90,7 +90,7 @@ pub fn rows(file: &str) -> Vec<Row> {
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let topics = if line.contains("$topic") { &TOPICS[..] } else { &[""] };
         for (id, topic) in (1_u64..).zip(topics) {
-            let line = line.replace("$topic", topic).replace("$offset", &(id << 52).to_string());
+            let line = line.replace("$topic", topic).replace("$offset", &(id << 44).to_string());
             let mut columns = line.split('|').map(|column| column.trim().to_owned());
             let [name, expected, fields, body] =
                 [(); 4].map(|()| columns.next().unwrap_or_default());

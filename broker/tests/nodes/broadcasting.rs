@@ -112,3 +112,42 @@ async fn a_member_starts_with_its_client_and_reports_its_lag_under_the_group() {
     assert_eq!(described.total.unwrap().lag_count, 1);
     assert!(described.progress.iter().all(|queue| queue.client_id == "member"), "{described:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_silent_member_keeps_its_position_until_it_leaves() {
+    let cluster = Cluster::start(1).await;
+    cluster.create_topic_and_group("t", "all").await;
+    let mut admin = cluster.admin(0).await;
+    let mut update = wire::UpdateGroupRequest { name: "all".into(), settings: None };
+    update.settings_mut().broadcasts = Some(true);
+    admin.update_group(update).await.unwrap();
+    let mut consumer = Consumer { id: "member", client: cluster.client(0).await };
+    assert!(consumer.consume().await.is_empty());
+    send(&mut cluster.client(0).await, vec![message("t", "in a pause", "body")]).await;
+    let mut lag = async || {
+        let request = wire::DescribeGroupRequest { name: "all".into(), local: false };
+        admin
+            .describe_group(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .total
+            .unwrap_or_default()
+            .lag_count
+    };
+    assert_eq!(lag().await, 1);
+    wait_for("the member is dormant", async || lag().await == 0).await;
+    assert_eq!(consumer.consume().await, ["in a pause"]);
+
+    let heartbeat = consumer.request(v2::HeartbeatRequest {
+        group: Some(resource("all")),
+        client_type: v2::ClientType::SimpleConsumer.into(),
+    });
+    consumer.client.heartbeat(heartbeat).await.unwrap();
+    let leave =
+        consumer.request(v2::NotifyClientTerminationRequest { group: Some(resource("all")) });
+    let left = consumer.client.notify_client_termination(leave).await.unwrap().into_inner();
+    assert_eq!(code(&left.status), v2::Code::Ok);
+    send(&mut cluster.client(0).await, vec![message("t", "after the end", "body")]).await;
+    assert_eq!(lag().await, 0);
+}

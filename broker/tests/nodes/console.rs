@@ -283,6 +283,7 @@ async fn without_auth_only_local_callers_can_write_or_read_messages() {
 
     let open = Cluster::start_with(1, |config| {
         config.http_listen = "0.0.0.0:0".to_owned();
+        config.allow_anonymous = true;
     });
     let open = open.await;
     assert_eq!(status(&open, "GET /v1/cluster", "").await, 200);
@@ -405,4 +406,23 @@ async fn printable_name_works_in_urls_and_metrics() {
         lines.any(|line| line.starts_with("rocketmq_messages_out_total{") && line.contains(labels))
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_secret_key_that_has_crossed_the_network_in_plaintext_is_rejected() {
+    let keys = Credentials { access_key: "admin".into(), secret_key: "a secret key".into() };
+    let cluster = Cluster::start_with(1, |config| {
+        config.require_auth = true;
+        config.bootstrap_user = Some(keys.clone());
+    });
+    let cluster = cluster.await;
+    let basic = format!("Authorization: Basic {}\r\n", STANDARD.encode("admin:a secret key"));
+    let status = async |proxy: &str| {
+        http(&cluster, 0, "GET /v1/users", &format!("{basic}{proxy}"), "").await.0
+    };
+    wait_for("the first user is created", async || status("").await == 200).await;
+    let forwarded = "X-Forwarded-For: 192.0.2.7\r\n";
+    assert_eq!(status(forwarded).await, 403);
+    assert_eq!(status(&format!("{forwarded}X-Forwarded-Proto: http\r\n")).await, 403);
+    assert_eq!(status(&format!("{forwarded}X-Forwarded-Proto: https\r\n")).await, 200);
 }

@@ -271,7 +271,7 @@ async fn a_transaction_can_be_retried_with_the_same_message_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resent_batch_is_stored_once_only_after_its_node_has_failed() {
+async fn a_resent_batch_is_stored_although_the_node_of_its_first_send_has_failed() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;
     cluster.wait_for_convergence().await;
@@ -289,15 +289,13 @@ async fn a_resent_batch_is_stored_once_only_after_its_node_has_failed() {
     assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
     broken.close().await;
     cluster.stop_node(failing).await;
-    for expected in [&["a", "b"][..], &["a", "b", "a", "b"]] {
-        let sent = client.invoke(codes::SEND_MESSAGE, &fields, encode_batch(&batch)).await;
-        assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
-        assert_eq!(Client::connect(&cluster, leader).await.bodies("t").await, expected);
-    }
+    let sent = client.invoke(codes::SEND_MESSAGE, &fields, encode_batch(&batch)).await;
+    assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
+    assert_eq!(Client::connect(&cluster, leader).await.bodies("t").await, ["a", "b", "a", "b"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_restart_only_the_latest_send_of_a_message_object_can_be_retried() {
+async fn a_message_object_that_is_sent_again_after_a_restart_is_stored() {
     let (mut cluster, mut client) = start().await;
     for (id, body) in [("one", "on"), ("one", "off"), ("two", "retried")] {
         assert_eq!(client.send("t", &[("UNIQ_KEY", id)], body).await.code, codes::SUCCESS);
@@ -309,7 +307,7 @@ async fn after_a_restart_only_the_latest_send_of_a_message_object_can_be_retried
     for (id, body) in [("two", "retried"), ("one", "on")] {
         assert_eq!(client.send("t", &[("UNIQ_KEY", id)], body).await.code, codes::SUCCESS);
     }
-    assert_eq!(client.bodies("t").await, ["on", "off", "retried", "on"]);
+    assert_eq!(client.bodies("t").await, ["on", "off", "retried", "retried", "on"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -355,7 +353,7 @@ async fn sends_wait_in_order_at_a_rate_limit_without_blocking_other_topics() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pipelined_sends_each_keep_their_queue_and_response() {
     const EMPTY: i32 = 7;
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start_with(3, |config| config.spare_names = true).await;
     cluster.create_topic_and_group("t", "g").await;
     let follower = (cluster.leader().await + 1) % 3;
     let mut client = Client(TcpStream::connect(cluster.address(follower)).await.unwrap());

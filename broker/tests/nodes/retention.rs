@@ -382,11 +382,11 @@ async fn assert_pending_messages_outlive_their_segment(disruption: Disruption) {
     assert!(more.is_empty(), "{more:?}");
 }
 
-/// Regression test: a group that received a message and never returned kept the log from ever being
-/// trimmed.
+/// With `expire_unconsumed`, a group that received a message and never returned does not hold the log.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_abandoned_delivery_pins_the_log_for_one_more_retention_period() {
     let cluster = Cluster::start_with(1, |config| {
+        config.expire_unconsumed = true;
         config.segment_bytes = 64 << 10;
         config.retention = Duration::from_secs(3);
         config.retention_interval = Duration::from_millis(200);

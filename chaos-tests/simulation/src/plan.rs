@@ -4,10 +4,11 @@
 //! and skews some parameters, because a fixed mix would hide bugs that appear only when a fault is
 //! absent or rare.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
-use raftmq_broker::Timing;
+use raftmq_broker::{Config, Timing};
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -56,6 +57,8 @@ pub enum Fault {
     Clock,
     /// A node is down for a long time.
     LongOutage,
+    /// All nodes are down for one to three weeks.
+    StopForWeeks,
     /// A bit flips on the disk of a stopped node.
     BitFlip,
     /// A node restarts with an empty disk.
@@ -202,6 +205,8 @@ pub enum Feature {
     SmallDisks,
     /// A consumer sends messages back. Only the plan `send-backs` enables this.
     SendBacks,
+    /// A second consumer group is absent during the faults. Only the plan `absent-consumers` enables this.
+    AbsentConsumers,
 }
 
 impl Feature {
@@ -455,7 +460,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
     },
     DirectedPlan {
         name: "send-backs",
-        property: "retries and dead letters outlast the cluster's retention if their topic does",
+        property: "retries and dead letters outlast the cluster's retention and its size limit",
         group_counts: &[1],
         bugs: &["copies-lose-retention"],
         apply: |plan| {
@@ -467,6 +472,26 @@ pub const DIRECTED: &[DirectedPlan] = &[
             ]);
             plan.features.extend([Feature::KeptTopics, Feature::SendBacks]);
             plan.enable_trimming();
+        },
+    },
+    DirectedPlan {
+        name: "absent-consumers",
+        property: "with default settings, a message is consumed, dead-lettered or stored after weeks",
+        group_counts: &[1, 1, 2],
+        bugs: &["backlog-expires", "dead-letters-expire"],
+        apply: |plan| {
+            use Fault::*;
+            plan.features.extend([Feature::AbsentConsumers, Feature::SpreadTopics]);
+            // Bursts leave the garbage that makes the cleaner copy the backlog.
+            plan.restrict_faults(&[StopForWeeks, StopForWeeks, Burst, Burst, Kill, Partition]);
+            // A single node does not count its downtime.
+            plan.group_sizes.fill(3);
+            plan.segment_bytes = 16 << 10;
+            plan.retention = Config::single(PathBuf::new()).retention;
+            plan.retention_bytes = 0;
+            plan.fault_phase = Duration::from_secs(90);
+            plan.between_faults_ms = (2000, 6000);
+            plan.producers = 2;
         },
     },
     DirectedPlan {
@@ -786,6 +811,11 @@ impl Plan {
 
     pub fn has_several_groups(&self) -> bool {
         self.group_sizes.len() > 1
+    }
+
+    /// Returns whether no size limit deletes the messages that a subscription has not consumed.
+    pub fn keeps_backlogs(&self) -> bool {
+        self.retention_bytes == 0 || self.has(Feature::Tiering)
     }
 
     /// Returns whether a recovery or a restore may go back in time. It would undo committed

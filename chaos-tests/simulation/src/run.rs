@@ -20,7 +20,7 @@ use crate::group::votes;
 use crate::load::consumer::{self, Consumer};
 use crate::load::topics::{self, BACKLOG, GROUP, MAIN, SPREAD};
 use crate::load::transactions::Transactions;
-use crate::load::{latency, producer, pulls, send_backs};
+use crate::load::{absent, latency, producer, pulls, send_backs};
 use crate::operator::recovery::Operator;
 use crate::operator::{catalog, definitions, moves};
 use crate::plan::{Feature, Plan};
@@ -133,7 +133,7 @@ async fn simulate(seed: u64, plan: Plan) -> Report {
         timed_out: false,
         trace_hash: format!("{hash:016x}"),
         events,
-        simulated_ms: time::elapsed().as_millis() as u64,
+        simulated_ms: (time::elapsed() - time::skipped()).as_millis() as u64,
         node_count: sum(|group| group.size),
         faults: coverage
             .iter()
@@ -178,6 +178,9 @@ async fn run_scenario(cluster: &Arc<Cluster>, medians_us: &mut BTreeMap<String, 
     };
     let send_backs =
         if plan.has(Feature::SendBacks) { Some(send_backs::start(cluster).await) } else { None };
+    if plan.has(Feature::AbsentConsumers) {
+        absent::start(cluster).await;
+    }
     let producers = start_clients(cluster);
     let operators: Vec<_> = cluster
         .groups
@@ -199,6 +202,9 @@ async fn run_scenario(cluster: &Arc<Cluster>, medians_us: &mut BTreeMap<String, 
         tokio::spawn(Consumer::new(cluster, BACKLOG, GROUP, plan.fifo, false).run());
     }
     join_all(operators.iter().map(Operator::check_group_works)).await;
+    if plan.has(Feature::AbsentConsumers) {
+        tokio::spawn(absent::consume(cluster.clone()));
+    }
 
     *cluster.stage.lock() = Stage::Draining;
     if let Some(transactions) = transactions
@@ -213,6 +219,9 @@ async fn run_scenario(cluster: &Arc<Cluster>, medians_us: &mut BTreeMap<String, 
     catalog::wait_for_convergence(cluster).await;
     definitions::read_all(cluster);
     verdict::check(cluster).await;
+    if plan.has(Feature::AbsentConsumers) {
+        absent::check_dead_letters(cluster).await;
+    }
     if let Some(task) = send_backs {
         send_backs::check(cluster, task.await.expect("a panic ends the run")).await;
     }

@@ -17,6 +17,7 @@ use crate::group::nodes::BrokerGroup;
 use crate::history::{Events, History, Retention};
 use crate::load::client::value_of;
 use crate::load::send_backs;
+use crate::load::topics::SUBSCRIBED;
 use crate::plan::{Fault, Plan};
 use crate::wait::eventually;
 
@@ -209,7 +210,8 @@ fn record_deletions(
             })
         };
         let is_trimmed = is_before(|trimmed| trimmed.consumed_before);
-        let is_expired = is_before(|trimmed| trimmed.unconsumed_before);
+        let is_awaited = cluster.plan.keeps_backlogs() && SUBSCRIBED.contains(&&*sent.topic.label);
+        let is_expired = !is_awaited && is_before(|trimmed| trimmed.unconsumed_before);
         let is_replaced = || {
             !held.contains_key(id)
                 && newest.get(&sent.key).is_some_and(|newest| *newest > sent.offset)

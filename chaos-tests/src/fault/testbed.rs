@@ -172,6 +172,15 @@ impl Testbed {
                     site.environment.extend(shim.environment());
                 }
             }
+            if site.namespace_pid.is_some() {
+                // The servers listen on an address that is not loopback.
+                let (name, value) = if host.starts_with("namesrv") {
+                    ("RAFTMQ_ALLOW_PLAINTEXT", "all")
+                } else {
+                    ("RAFTMQ_ALLOW_ANONYMOUS", "true")
+                };
+                site.environment.push((name.to_owned(), value.to_owned()));
+            }
             site
         };
         let mut cluster = Cluster::start_at(directory, size, broker_options, site_for).await?;

@@ -12,6 +12,7 @@ use raftmq_chaos_tests::driver::{Driver, sorted_bodies};
 use raftmq_proto::raftmq::{CreateTopicRequest, TopicSettings};
 use raftmq_proto::v2::MessageType;
 use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
+use raftmq_test_cluster::site::ServerPlacement;
 use raftmq_test_cluster::{eventually, report_measurement};
 use serde_json::json;
 
@@ -39,11 +40,13 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time allowed for the routes to reflect the state of the leader's followers.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts a dedicated cluster and driver (client wrapper process) for one scenario.
+/// Starts a dedicated cluster with spare names, and a driver (client wrapper process) for one scenario.
 async fn start(ctx: &TestContext<'_>) -> anyhow::Result<(Cluster, Driver)> {
     let directory = ctx.directory.join(ctx.name("cluster"));
     std::fs::create_dir_all(&directory)?;
-    let cluster = Cluster::start(&directory, ClusterSize::default()).await?;
+    let site_for = |name: &str| ServerPlacement::loopback(&directory, name);
+    let options = ["--spare-names"];
+    let cluster = Cluster::start_at(&directory, ClusterSize::default(), &options, site_for).await?;
     let driver = start_driver(ctx.client, &cluster, &directory.join("client"))?;
     Ok((cluster, driver))
 }
@@ -72,7 +75,8 @@ pub async fn sends_and_consumers_survive_leader_kills(ctx: &TestContext<'_>) -> 
     start_producer(&driver, &topic).await?;
     let mut sent = BTreeSet::new();
     let mut longest = Duration::ZERO;
-    let mut repeats_max = 0;
+    // The retry of the remoting send that a kill interrupts is stored again.
+    let mut repeats_max = if ctx.client.is_remoting() { KILLS } else { 0 };
     let sent_count = Cell::new(0);
     let sending = async {
         for number in 0.. {

@@ -52,6 +52,12 @@ pub fn trials() -> Vec<Trial> {
         })
         // The package has a library only for this architecture.
         .with_ignored_flag(!cfg!(target_arch = "x86_64")),
+        Trial::test("classic-node_retries_exactly_the_failed_messages", || {
+            let result = run("classic-node", Setup::ThreeNodes, "classic-node", None);
+            result.map_err(|error| format!("{error:#}").into())
+        })
+        // The program counts deliveries, which a move may repeat.
+        .with_ignored_flag(moves::is_enabled()),
         trial("joram", Setup::ThreeNodes, "joram", None).with_ignored_flag(true),
         trial("drill", Setup::Failover, "jms", Some("Drill.")).with_ignored_flag(true),
     ]

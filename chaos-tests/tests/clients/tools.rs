@@ -36,8 +36,7 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
     let producer = ctx.name("producer");
     let consumer = ctx.name("consumer");
     let cluster = ctx.mqadmin(&["clusterList"]).await?;
-    let names = ["broker-a ", "broker-a.spare-1", "broker-a.spare-2"];
-    ensure!(names.iter().all(|name| cluster.contains(name)), "{cluster}");
+    ensure!(cluster.contains("broker-a ") && !cluster.contains("spare"), "{cluster}");
     // The first round creates the topic and the group, and the second updates them.
     for (queues, retries) in [("1", "3"), ("2", "5")] {
         let queue_args = ["-r", queues, "-w", queues];

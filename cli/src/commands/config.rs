@@ -203,9 +203,15 @@ async fn set_cluster_wide(
         let text = if key == "retention_size" {
             format!("the oldest messages would be deleted wherever a commit log exceeds {value}")
         } else {
+            let age = raftmq_broker::cluster_setting_text(&next, "retention").unwrap_or_default();
+            let which = if next.expire_unconsumed() {
+                "all messages and dead letters"
+            } else {
+                "the consumed messages, and those of topics without a subscription,"
+            };
             format!(
-                "all messages that are older than {value} would be deleted, except in topics with \
-                 a longer retention; until-consumed topics would keep only the unconsumed ones"
+                "{which} that are older than {age} would be deleted, except in topics with a longer \
+                 retention; until-consumed topics would keep only the unconsumed ones"
             )
         };
         confirm.confirm_response(output, &preview, text, "Shorten the retention?")?;

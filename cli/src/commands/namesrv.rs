@@ -1,8 +1,10 @@
 //! `raftmq namesrv`: runs a name server.
 
 use clap::Args;
+use raftmq_namesrv::config::Plaintext;
 use raftmq_namesrv::{NameServer, StartError};
 
+use crate::config::removed;
 use crate::config::{ConfigArgs, NamesrvSettings, namesrv_to_file};
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
@@ -28,6 +30,7 @@ pub struct NamesrvArgs {
 }
 
 pub(crate) async fn run(args: NamesrvArgs) -> Result<(), Failure> {
+    removed::check_variables()?;
     let mut config = args.settings.with_file(&args.source)?.into_config()?;
     if args.source.print_config {
         return output::print(&namesrv_to_file(&config)?);
@@ -38,7 +41,7 @@ pub(crate) async fn run(args: NamesrvArgs) -> Result<(), Failure> {
              any topic",
             config.listen
         );
-        if config.plaintext.is_none() {
+        if config.plaintext != Some(Plaintext::All) {
             return Err(Failure::usage(risk).hint(
                 "set tls_ca (`raftmq init-security` generates the certificates), or set \
                  allow_plaintext = \"all\" if the network is protected by other means",

@@ -97,7 +97,11 @@ fn text(list: &ListTransactionsResponse) -> String {
         .column(">CHECKS", |transaction| transaction.checks)
         .column("NEXT CHECK", |transaction| {
             let time = output::time_ms(transaction.next_check_ms);
-            if transaction.is_expired { format!("expired; kept until {time}") } else { time }
+            match (transaction.is_expired, transaction.next_check_ms) {
+                (true, 0) => "none; waits for a decision".to_owned(),
+                (true, _) => format!("expired; kept until {time}"),
+                (false, _) => time,
+            }
         })
         .column("FROM", |transaction| &transaction.born_host);
     let shown = list.transactions.len() as u64;

@@ -383,7 +383,7 @@ fn large_group_is_restored_completely() {
     assert_eq!(newest(&restored), newest(&cluster));
 }
 
-fn default_backup_dir(cluster: &Cluster) -> String {
+pub fn default_backup_dir(cluster: &Cluster) -> String {
     cluster.dir.path().join("backups").to_str().unwrap().to_owned()
 }
 
@@ -415,7 +415,7 @@ fn paths(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Restores a backup into a new single-node group and starts it.
-fn restore(from: &Cluster, backup: &str) -> Cluster {
+pub fn restore(from: &Cluster, backup: &str) -> Cluster {
     let mut restored = Cluster::new(1);
     let data = restored.nodes[0].site.data_directory.to_str().unwrap().to_owned();
     from.ok(&format!("backup restore {backup} --data-dir {data}"));

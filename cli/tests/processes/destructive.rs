@@ -119,14 +119,14 @@ fn nothing_is_lost_without_a_confirmation() {
         cluster.ok("topic update orders --retention 2h")["topic"]["settings"]["retention_ms"],
         7_200_000
     );
-    for retention in ["7d", "until-consumed"] {
+    for retention in ["7d", "0s", "until-consumed"] {
         cluster.ok(&format!("topic update orders --retention {retention}"));
-        // The cluster's retention is shorter than both.
+        // The cluster's retention is shorter than these.
         assert_eq!(
-            cluster.cli("topic update orders --retention 0s").preview()["impact"]["message_count"],
+            cluster.cli("topic update orders --retention default").preview()["impact"]["message_count"],
             0
         );
-        cluster.ok("topic update orders --retention 0s --execute");
+        cluster.ok("topic update orders --retention default --execute");
     }
 
     let deleted = http(&cluster, "DELETE /v1/topics/orders?execute=true", "").1;

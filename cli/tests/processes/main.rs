@@ -16,6 +16,7 @@ mod client_rates;
 mod clocks;
 mod cluster;
 mod conventions;
+mod defaults;
 mod definitions;
 mod destinations;
 mod destructive;

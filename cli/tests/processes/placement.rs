@@ -88,24 +88,30 @@ fn broadcasting_consumer_starts_a_moved_queue_at_its_oldest_message() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &start();
     a.ok("topic create t --queues 1 --broker-groups a");
     client("message send t backlog --count 3", &a.nodes[0].client());
+    a.ok("group create older");
+    a.ok("group create clustering");
     move_topic(a, "t", "b");
+    a.ok("group create newer");
 
-    for (model, expected) in [("BROADCASTING", "0"), ("CLUSTERING", "3")] {
-        a.ok(&format!("group create {model}"));
+    for (group, model, expected) in [
+        ("older", "BROADCASTING", "0"),
+        ("newer", "BROADCASTING", "3"),
+        ("clustering", "CLUSTERING", "3"),
+    ] {
         let connection = TcpStream::connect(b.nodes[0].client()).unwrap();
-        let member = json!({ "groupName": model, "messageModel": model });
-        let body = json!({ "clientID": model, "consumerDataSet": [member] }).to_string();
+        let member = json!({ "groupName": group, "messageModel": model });
+        let body = json!({ "clientID": group, "consumerDataSet": [member] }).to_string();
         let heartbeat = Frame::request(codes::HEART_BEAT).with_body(body);
         assert_eq!(remoting_request(&connection, &heartbeat).code, codes::SUCCESS);
         let request = |code| Frame::request(code).with("topic", "t").with("queueId", 0);
         let end = remoting_request(&connection, &request(codes::GET_MAX_OFFSET));
         assert_eq!(end.field("offset"), "3");
         let pull = request(codes::PULL_MESSAGE)
-            .with("consumerGroup", model)
+            .with("consumerGroup", group)
             .with("queueOffset", 3)
             .with("sysFlag", 4)
             .with("subscription", "*");
         let pulled = remoting_request(&connection, &pull);
-        assert_eq!(pulled.field("nextBeginOffset"), expected, "{model}: {}", pulled.remark);
+        assert_eq!(pulled.field("nextBeginOffset"), expected, "{group}: {}", pulled.remark);
     }
 }

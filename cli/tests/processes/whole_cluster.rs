@@ -235,7 +235,7 @@ fn console_data_covers_all_broker_groups_and_their_outage() {
     assert_eq!(column(&stats["groups"], "lag_count"), json!([3]));
     assert_eq!(
         json!([stats["retention_ms"], stats["retention_source"]]),
-        json!([72 * 3_600_000, "BROKER"])
+        json!([72 * 3_600_000, "UNTIL_CONSUMED"])
     );
     eventually("the lag history adds up both broker groups", || {
         (get(a, "groups/g/lag")["samples"].as_array()?.last()?["lag_count"] == 3).then_some(())

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use tokio::time::Instant;
 
-pub use super::clock::elapsed;
+pub use super::clock::{elapsed, skip, skipped};
 use super::process::Process;
 
 /// The wall-clock time at the start of a run, as Unix time in seconds. A new hour starts 25 s later,

@@ -51,9 +51,10 @@ pub(crate) async fn position(
     let feature_level = rules.level;
     if !rules.is_supported_by(request.feature_level_max) {
         return Err(Status::failed_precondition(format!(
-            "broker group {} has feature level {feature_level}, which this command does not support; \
+            "broker group {} has feature level {feature_level}, but this command supports at most level {}; \
              create the backup with the version that the brokers run",
-            node.config.broker_group
+            node.config.broker_group,
+            request.feature_level_max.max(Rules::PREVIOUS.level)
         )));
     }
     let catalog = node.catalog();

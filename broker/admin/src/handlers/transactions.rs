@@ -6,6 +6,7 @@ use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::resolve_transaction_request::Resolution;
 use raftmq_proto::time::LogTime;
+use raftmq_state::Rules;
 use tonic::Status;
 
 use super::{find_topic, propose_error_status, run_blocking, validate_limit};
@@ -114,7 +115,14 @@ fn transaction(
         pending_ms: node.age_ms(LogTime(*stored_ms), now),
         checks: half.checks,
         is_expired: half.is_expired,
-        next_check_ms: half.timer.map_or(0, |timer| node.due_to_wall(timer.due_ms).get()),
+        next_check_ms: half
+            .timer
+            .filter(|_| {
+                !half.is_expired
+                    || node.settings().expire_unconsumed()
+                    || !Rules::of_group(&node.raft).keeps_unconsumed
+            })
+            .map_or(0, |timer| node.due_to_wall(timer.due_ms).get()),
         born_host: born_host(node, half).unwrap_or_default(),
         ..Default::default()
     }

@@ -19,7 +19,7 @@ const COMPACTED_KEY_TABLE: u8 = 22;
 
 /// Returns a replica that has compacted topic 1 with one queue, and consumer group 1 as created by
 /// `group`.
-fn compacted_replica(group: Command) -> Replica {
+pub fn compacted_replica(group: Command) -> Replica {
     let topic = wire::CreateTopic {
         name: "t".to_owned(),
         queue_count: 1,

@@ -170,7 +170,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
             }),
             1 => (0..60u64, 1..4u64, 0..3u32).prop_map(|(first_index, count, limit)| {
                 let ranges = vec![wire::IndexRange { first_index, next_index: first_index + count }];
-                Command::AcceptLoss(wire::AcceptLoss { ranges, limit, ends_recovery: false })
+                Command::AcceptLoss(wire::AcceptLoss { ranges, limit, ends_recovery: count == 1 })
             }),
         ]
 }

@@ -1,4 +1,4 @@
-//! Topics that keep their messages beyond the cluster's retention.
+//! Topics that keep their messages beyond the cluster's retention, also with the setting `expire_unconsumed`.
 
 use prost::Message as _;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
@@ -35,6 +35,7 @@ fn policy(time_ms: u64, expired_before: u64) -> wire::RetentionPolicy {
         expired_before,
         held_since_ms: time_ms,
         default_retention_ms: DEFAULT_MS,
+        expires_unconsumed: true,
         ..Default::default()
     }
 }

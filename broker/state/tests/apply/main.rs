@@ -12,6 +12,7 @@
 #![allow(missing_docs)]
 
 mod arbitrary;
+mod backlog;
 mod catalog;
 mod claims;
 mod commits;

@@ -182,14 +182,14 @@ pub fn release_client(client_id: &str, visible_at_ms: u64) -> Command {
 }
 
 /// Fires the timers that are due by `until_ms`. A half message is checked every 100 ms, and
-/// expires after two counted checks.
+/// expires after two counted checks. The setting `expire_unconsumed` is on.
 pub fn fire_timers(until_ms: u64) -> Command {
     Command::FireTimers(wire::FireTimers {
         until_ms,
         count: 1000,
         check_interval_ms: 100,
         check_max: 2,
-        expires_unconsumed: false,
+        expires_unconsumed: true,
     })
 }
 
@@ -230,6 +230,7 @@ pub fn discard(topic_id: u32, offsets: &[u64]) -> Command {
     Command::Discard(wire::Discard { topic_id, messages })
 }
 
+/// Trims the log with the setting `expire_unconsumed`.
 pub fn trim(before_log_index: u64) -> Command {
     Command::Trim(trim_held_since(before_log_index, 0))
 }
@@ -239,6 +240,7 @@ pub fn trim_held_since(before_log_index: u64, held_since_ms: u64) -> wire::Trim 
     let policy = wire::RetentionPolicy {
         expired_before: before_log_index,
         held_since_ms,
+        expires_unconsumed: true,
         ..Default::default()
     };
     wire::Trim { before_log_index, stored_before_ms: 0, policy: Some(policy) }

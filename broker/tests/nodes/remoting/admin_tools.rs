@@ -126,9 +126,11 @@ async fn tools_count_every_message_once_with_and_without_a_load_balancer() {
     const SENT: u64 = 7;
     for has_load_balancer in [false, true] {
         let load_balancer = has_load_balancer.then(|| "127.0.0.1:1".to_owned());
-        let cluster =
-            Cluster::start_with(3, move |config| config.load_balancer = load_balancer.clone())
-                .await;
+        let cluster = Cluster::start_with(3, move |config| {
+            config.load_balancer = load_balancer.clone();
+            config.spare_names = !has_load_balancer;
+        })
+        .await;
         cluster.create_topic_and_group("t", "g").await;
         let leader = cluster.leader().await;
         let follower = (leader + 1) % 3;
@@ -170,7 +172,7 @@ async fn tools_count_every_message_once_with_and_without_a_load_balancer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn copied_entry_of_a_spare_name_changes_nothing() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start_with(3, |config| config.spare_names = true).await;
     cluster.create_topic_and_group("t", "g").await;
     let (route, nodes) = Client::new(&cluster).await.wait_for_route(&cluster, "t", None).await;
     for (data, node) in route["queueDatas"].as_array().unwrap().iter().zip(nodes) {

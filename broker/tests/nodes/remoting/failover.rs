@@ -121,7 +121,7 @@ async fn a_lagging_follower_reports_offset_zero_for_a_new_topic() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_drop_a_dead_follower_and_include_it_again_after_a_restart() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_with(3, |config| config.spare_names = true).await;
     cluster.create_topic_and_group("t", "g").await;
     let leader = cluster.leader().await;
     let dead = (leader + 1) % 3;
@@ -136,7 +136,7 @@ async fn routes_drop_a_dead_follower_and_include_it_again_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_queue_topic_accepts_sends_at_a_spare_name_when_the_leader_is_dead() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_with(3, |config| config.spare_names = true).await;
     cluster.create_topic_and_group("t", "g").await;
     let one = wire::CreateTopicRequest { name: "one".into(), queue_count: 1, ..Default::default() };
     cluster.admin(cluster.leader().await).await.create_topic(one).await.unwrap();
@@ -173,7 +173,7 @@ async fn a_single_queue_topic_accepts_sends_at_a_spare_name_when_the_leader_is_d
 /// Each notification makes the consumer rebalance, which refreshes its route only by chance.
 #[tokio::test(flavor = "multi_thread")]
 async fn consumers_are_notified_repeatedly_when_an_address_changes() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_with(3, |config| config.spare_names = true).await;
     cluster.create_topic_and_group("t", "g").await;
     let leader = cluster.leader().await;
     let mut member = Client(TcpStream::connect(cluster.address(leader)).await.unwrap());
@@ -186,5 +186,38 @@ async fn consumers_are_notified_repeatedly_when_an_address_changes() {
     cluster.stop_node((leader + 1) % 3).await;
     for _ in 0..3 {
         member.wait_for_frame(codes::NOTIFY_CONSUMER_IDS_CHANGED).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_default_route_has_one_name_and_its_producers_are_a_problem() {
+    for load_balancer in [None, Some("127.0.0.1:1".to_owned())] {
+        let cluster =
+            Cluster::start_with(3, |config| config.load_balancer.clone_from(&load_balancer)).await;
+        cluster.create_topic_and_group("t", "g").await;
+        let leader = cluster.leader().await;
+        let mut client = Client::connect(&cluster, leader).await;
+        let fields = [("topic", "t".into())];
+        let route = client.invoke_with_retry(codes::GET_ROUTEINFO_BY_TOPIC, &fields, "").await;
+        let route: serde_json::Value = serde_json::from_slice(&route.body).unwrap();
+        let counts = ["brokerDatas", "queueDatas"].map(|key| route[key].as_array().unwrap().len());
+        assert_eq!(counts, [1, 1], "{route}");
+        assert_eq!(route["brokerDatas"][0]["brokerAddrs"].as_object().unwrap().len(), 1, "{route}");
+        assert_eq!(
+            route["queueDatas"][0]["readQueueNums"],
+            route["queueDatas"][0]["writeQueueNums"]
+        );
+
+        client.invoke_with_retry(codes::SEND_MESSAGE, &fields, "x").await;
+        let has_problem = async || {
+            let status =
+                cluster.admin(leader).await.cluster_status(wire::ClusterStatusRequest {}).await;
+            let problems = status.unwrap().into_inner().problems;
+            problems.iter().any(|problem| problem.kind() == wire::ProblemKind::NoFailoverAddress)
+        };
+        let is_expected = async || has_problem().await == load_balancer.is_none();
+        crate::cluster::wait_for("the status reflects the producer", is_expected).await;
+        client.close().await;
+        crate::cluster::wait_for("the problem ends", async || !has_problem().await).await;
     }
 }

@@ -217,3 +217,66 @@ async fn a_group_that_changes_back_to_pulling_resumes_at_its_unacknowledged_mess
     assert_eq!(client.pull("t", 1, FLAG_SUBSCRIPTION).await.1.len(), 1);
     assert_eq!(client.commit(2).await, "2");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_send_back_needs_only_the_physical_offset() {
+    let (_cluster, mut client) = start(1).await;
+    for topic in ["t", "u"] {
+        client.send(topic, &[], topic).await;
+    }
+    let (_, records) = client.pull("u", 0, FLAG_SUBSCRIPTION).await;
+    assert!(records[0].physical_offset < 1 << 53);
+    // The request names the topic `t`, as it does if the application has changed the message.
+    assert_eq!(client.send_back(&records[0]).await, codes::SUCCESS);
+    assert_eq!(client.wait_for_retry(0).await.body, "u");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_a_purge_and_an_unsubscription_end_the_retries_of_their_topic() {
+    for operation in ["reset", "purge", "unsubscribe"] {
+        let (cluster, mut client) = start(1).await;
+        client.send("t", &[], "queued").await;
+        client.send("t", &[], "delayed").await;
+        let (_, records) = client.pull("t", 0, FLAG_SUBSCRIPTION).await;
+        client.commit(2).await;
+        assert_eq!(client.send_back(&records[0]).await, codes::SUCCESS);
+        client.wait_for_retry(0).await;
+        assert_eq!(client.send_back(&records[1]).await, codes::SUCCESS);
+
+        let mut admin = cluster.admin(0).await;
+        let group = "g".to_owned();
+        let topic = "t".to_owned();
+        if operation == "reset" {
+            let latest = wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 };
+            let to = Some(wire::reset_offset_request::To::Position(latest));
+            let reset =
+                wire::ResetOffsetRequest { group, topic, to, execute: true, ..Default::default() };
+            let response = admin.reset_offset(reset).await.unwrap().into_inner();
+            assert_eq!(response.discarded_retry_count, 2);
+        } else if operation == "purge" {
+            let purge = wire::PurgeMessagesRequest { topic, execute: true };
+            admin.purge_messages(purge).await.unwrap();
+        } else {
+            let delete = wire::DeleteSubscriptionRequest { group, topic, execute: true };
+            admin.delete_subscription(delete).await.unwrap();
+        }
+
+        // This retry is due after the delayed one.
+        client.send("u", &[], "other").await;
+        let (_, records) = client.pull("u", 0, FLAG_SUBSCRIPTION).await;
+        assert_eq!(client.send_back(&records[0]).await, codes::SUCCESS);
+        let retries = cluster::wait_for_ok("a retry is left", async || {
+            let mut offset = 0;
+            loop {
+                let (response, records) = client.pull("%RETRY%g", offset, FLAG_SUBSCRIPTION).await;
+                let next = response.int_field("nextBeginOffset").unwrap_or(0);
+                if !records.is_empty() || next <= offset {
+                    break if records.is_empty() { Err(response) } else { Ok(records) };
+                }
+                offset = next;
+            }
+        });
+        let bodies: Vec<_> = retries.await.into_iter().map(|record| record.body).collect();
+        assert_eq!(bodies, ["other"], "{operation}");
+    }
+}

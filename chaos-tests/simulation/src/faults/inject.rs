@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use raftmq_env::disk::Faults;
 use raftmq_env::net::LinkQuality;
-use raftmq_env::{draw, net, trace};
+use raftmq_env::{draw, net, time, trace};
 use tokio::time::Instant;
 
 use super::replicas::{
@@ -13,6 +14,7 @@ use super::replicas::{
     run_duplicate, slow_links_to, wait_for_corrupt_pair, wait_for_repair,
 };
 use super::{between_groups, gray};
+use crate::cluster::Cluster;
 use crate::group::nodes::{
     BrokerGroup, Crash, config, each_link, heal_links, transfer, wait_for_healthy, wait_for_rejoin,
 };
@@ -27,6 +29,8 @@ use crate::random::random_duration;
 const INSTALL_ROUNDS: u32 = 4;
 /// The time within which every node must start to purge its Raft log.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time after which no client still repeats a request to stopped nodes.
+const RETRIES_END: Duration = Duration::from_secs(15);
 
 /// Clears the faults of the nodes' disks, processes and links.
 pub fn heal(group: &BrokerGroup) {
@@ -159,6 +163,7 @@ pub async fn inject(operator: &Operator, fault: Fault) {
             let crash = Crash { downtime: random_duration(5_000, 15_000), ..Crash::default() };
             group.kill(node_id, crash, "long outage");
         }
+        Fault::StopForWeeks => stop_for_weeks(cluster).await,
         Fault::BitFlip => {
             lose_disk(group, node_id, Loss::NewestEntry, wait_for_rejoin(group)).await
         }
@@ -403,6 +408,21 @@ fn kill_all(group: &BrokerGroup, power_lost: bool, downtime_max_ms: u64) {
         };
         group.kill(node_id, crash, "killed with its broker group");
     }
+}
+
+async fn stop_for_weeks(cluster: &Cluster) {
+    let are_healthy =
+        || join_all(cluster.groups.iter().map(|group| wait_for_healthy(group, TRIM_TIMEOUT)));
+    // A node that is already down would restart too early.
+    are_healthy().await;
+    let crash = Crash { downtime: RETRIES_END + Duration::from_secs(1), ..Crash::default() };
+    for group in &cluster.groups {
+        group.ids().for_each(|node_id| group.kill(node_id, crash, "stopped for weeks"));
+    }
+    tokio::time::sleep(RETRIES_END).await;
+    time::skip(Duration::from_hours(draw().between(7 * 24, 21 * 24)));
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    are_healthy().await;
 }
 
 async fn stall_disk(group: &BrokerGroup, node_id: u64) {

@@ -158,9 +158,9 @@ impl Model {
     /// Checks that a wrong clock has not moved the time of an entry. The other checks rely on it.
     fn check_time(&self, time: command::Time) {
         let true_ms = raftmq_env::time::true_wall_ms();
-        let is_wrong = |time_ms| {
-            !(true_ms - TIME_BEHIND_MAX_MS..true_ms + TIME_AHEAD_MAX_MS).contains(&time_ms)
-        };
+        // An entry may be committed after a stop of weeks.
+        let min_ms = true_ms - TIME_BEHIND_MAX_MS - raftmq_env::time::skipped().as_millis() as u64;
+        let is_wrong = |time_ms| !(min_ms..true_ms + TIME_AHEAD_MAX_MS).contains(&time_ms);
         // A single node cannot tell a wrong clock from a downtime.
         if is_wrong(time.log_ms.get() - time.downtime_ms)
             || is_wrong(time.wall_time().get()) && !self.is_wall_time_wrong
@@ -251,9 +251,8 @@ const DIVERGENCE_KEY: &[u8] = &[200];
 impl Checks {
     /// Creates the checks for a group that runs `plan` on `disks`.
     pub fn new(disks: Vec<Disk>, size: u64, plan: &Plan) -> Arc<Self> {
-        let deletes_by_size = plan.retention_bytes > 0 && !plan.has(Feature::Tiering);
         let retention_ms = match plan.retention.as_millis() as u64 {
-            _ if deletes_by_size => 0,
+            _ if !plan.keeps_backlogs() => 0,
             0 => u64::MAX,
             // Two clocks differ by at most 4 s.
             ms if plan.faults.contains(&Fault::Clock) => ms - 4000,

@@ -1,5 +1,6 @@
 //! The clients. Each request that concerns a message is an operation in the history.
 
+pub mod absent;
 pub mod backlog;
 mod claims;
 pub mod client;

@@ -1,4 +1,4 @@
-//! Sends messages back as a remoting consumer does, and checks that their copies keep their topic's retention.
+//! Sends messages back as a remoting consumer does, and checks that their copies stay.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,15 +7,14 @@ use std::time::Duration;
 use raftmq_broker::simulation::SendBack;
 use raftmq_env::{draw, trace};
 use raftmq_proto::ids::{QueueId, QueueOffset};
-use raftmq_proto::{names, raftmq as wire};
+use raftmq_proto::names;
 use tokio::task::JoinHandle;
 use tonic::Status;
 
 use super::claims::context;
 use super::client::back_off;
 use super::topics::{self, ARCHIVE};
-use crate::cluster::{self, Cluster, Stage, admin};
-use crate::wait::retry;
+use crate::cluster::{self, Cluster, Stage};
 
 /// The consumer group, which never consumes its retries and dead letters.
 pub const GROUP: &str = "mailer";
@@ -23,18 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Subscribes to [`ARCHIVE`], and starts the task that sends its messages back.
 pub async fn start(cluster: &Arc<Cluster>) -> JoinHandle<u64> {
-    let broker_group = &cluster.groups[0];
     topics::create_group(cluster, GROUP, false).await;
-    let subscribe = wire::CreateSubscriptionRequest {
-        group: GROUP.to_owned(),
-        topic: ARCHIVE.to_owned(),
-        start: None,
-    };
-    retry("subscribe", async || {
-        admin!(broker_group, create_subscription, subscribe.clone())?;
-        Ok(())
-    })
-    .await;
+    topics::subscribe(cluster, GROUP, ARCHIVE).await;
     tokio::spawn(run(cluster.clone()))
 }
 

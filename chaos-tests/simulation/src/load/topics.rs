@@ -16,6 +16,8 @@ use crate::wait::{retry, wait_until_resolved};
 pub const MAIN: &str = "orders";
 /// A spread topic with consumers.
 pub const SPREAD: &str = "events";
+/// The topics to which [`GROUP`] subscribes before the first send, if the plan keeps backlogs.
+pub const SUBSCRIBED: [&str; 2] = [MAIN, SPREAD];
 pub const COMPACTED: &str = "prices";
 /// The parent of the lite topics.
 pub const LITE: &str = "sessions";
@@ -65,6 +67,26 @@ pub async fn create_all(cluster: &Cluster) {
     for index in 0..cluster.groups.len() {
         create(cluster, &local(index), &[Lite], Retention::Cluster, &[index]).await;
     }
+    for topic in SUBSCRIBED {
+        if plan.keeps_backlogs() && cluster.history.lock().topics.contains_key(topic) {
+            subscribe(cluster, GROUP, topic).await;
+        }
+    }
+}
+
+/// Subscribes a consumer group to a topic, and retries until every broker group of the topic knows that.
+pub async fn subscribe(cluster: &Cluster, group: &str, topic: &str) {
+    let request = wire::CreateSubscriptionRequest {
+        group: group.to_owned(),
+        topic: topic.to_owned(),
+        start: None,
+    };
+    retry("subscribe", async || {
+        let response = admin!(cluster.any_group(), create_subscription, request.clone())?;
+        anyhow::ensure!(response.missing_broker_groups.is_empty(), "a broker group is missing");
+        Ok(())
+    })
+    .await;
 }
 
 /// Creates a topic in the broker groups of `placement`, and retries until that succeeds.

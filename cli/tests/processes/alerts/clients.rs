@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use raftmq_proto::remoting::{Frame, codes, properties};
 use serde_json::json;
 
-use super::{Prometheus, during, restart};
+use super::{Prometheus, during, restart, try_client};
 use crate::binary::remoting_request;
 use crate::cluster::Cluster;
 
@@ -59,4 +59,47 @@ fn consumers_conflict_and_a_producer_abandons_a_transaction() {
     prometheus.expect(cluster, &["warning transaction_pending orders"]);
     cluster.ok("transaction rollback orders open");
     prometheus.expect(cluster, &[]);
+}
+
+#[test]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
+fn remoting_producer_knows_only_the_leader() {
+    let cluster = &mut Cluster::start(3);
+    cluster.send(0);
+    let prometheus = Prometheus::start(&[cluster]);
+    let producer = TcpStream::connect(cluster.nodes[cluster.leader()].client()).unwrap();
+    let send = Frame::request(codes::SEND_MESSAGE).with("topic", "t").with_body("x");
+    remoting_request(&producer, &send);
+    prometheus.expect(cluster, &["warning no_failover_address broker-a"]);
+    drop(producer);
+    prometheus.expect(cluster, &[]);
+}
+
+#[test]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
+fn consumer_group_stalls_and_loses_a_member() {
+    let cluster = &mut Cluster::start(1);
+    cluster.ok("topic create t");
+    cluster.ok("group create g");
+    cluster.ok("subscription create g --topic t");
+    cluster.send(0);
+    let prometheus = Prometheus::start(&[cluster]);
+    cluster.ok("config set retention 1s --execute");
+    prometheus.expect(cluster, &["warning old_backlog g"]);
+    cluster.ok("config set retention 72h --execute");
+    prometheus.expect(cluster, &[]);
+
+    let endpoint = cluster.nodes[0].client();
+    let receive = |tag| {
+        try_client(&format!("message receive t --group g --filter {tag} --wait 1s"), &endpoint)
+    };
+    receive("gone");
+    during(
+        || receive("stays"),
+        || {
+            prometheus.expect(cluster, &["warning filter_absent g"]);
+            cluster.ok("subscription forget-filters g --topic t");
+            prometheus.expect(cluster, &[]);
+        },
+    );
 }

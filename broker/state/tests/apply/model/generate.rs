@@ -383,7 +383,7 @@ fn fire(_: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
         count: if rng.chance(50) { 1 + rng.below(4) as u32 } else { 1000 },
         check_interval_ms: 10 + rng.below(20),
         check_max: 2,
-        expires_unconsumed: false,
+        expires_unconsumed: true,
     }))
 }
 

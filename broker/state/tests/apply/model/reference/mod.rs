@@ -534,6 +534,7 @@ impl Model {
         let owner = if is_expiring { &command.client_id } else { &command.renew_client_id };
         let mut popped = Vec::new();
         for part in &command.queues {
+            self.abandon(ids, part);
             let Queue { messages, min, holes_end, .. } =
                 &self.topics[&ids.1].queues[part.queue_id as usize];
             let consumer = self.consumer_states.get_mut(&ids).unwrap();
@@ -555,25 +556,6 @@ impl Model {
                     progress.inflight.insert(offset, inflight);
                 };
             let in_this_pop = |_: u64, inflight: &Inflight| inflight.delivery == delivery;
-            for offset in &part.dropped {
-                let Some(inflight) = progress.inflight.get(offset) else { continue };
-                let is_droppable = inflight.attempt == 0 || inflight.visible_at_ms <= now;
-                // A deferred message cannot be dropped while an earlier message of its message
-                // group is also deferred.
-                let is_deferred_in_group = |other: &Inflight| {
-                    other.attempt == 0
-                        && other.message_group != 0
-                        && other.message_group == inflight.message_group
-                };
-                let is_blocked = is_deferred_in_group(inflight)
-                    && progress
-                        .inflight
-                        .range(..*offset)
-                        .any(|(_, other)| is_deferred_in_group(other));
-                if is_droppable && !is_blocked {
-                    progress.inflight.remove(offset);
-                }
-            }
             for offset in &part.reread {
                 let Some(inflight) = progress.inflight.get(offset).cloned() else { continue };
                 let is_same_attempt =
@@ -644,6 +626,34 @@ impl Model {
             self.receipts.push(make_receipt(receipt));
         }
         Ok(ModelReply::Popped(popped))
+    }
+
+    /// Makes dead letters of the messages that a pop drops.
+    fn abandon(&mut self, ids: ConsumerKey, part: &wire::QueuePop) {
+        let now = self.time_ms;
+        for offset in &part.dropped {
+            let progress = &mut self.consumer_state(ids).queues[part.queue_id as usize];
+            let Some(inflight) = progress.inflight.get(offset) else { continue };
+            let is_droppable = inflight.attempt == 0 || inflight.visible_at_ms <= now;
+            // A deferred message cannot be dropped while an earlier message of its message
+            // group is also deferred.
+            let is_deferred_in_group = |other: &Inflight| {
+                other.attempt == 0
+                    && other.message_group != 0
+                    && other.message_group == inflight.message_group
+            };
+            let is_blocked = is_deferred_in_group(inflight)
+                && progress.inflight.range(..*offset).any(|(_, other)| is_deferred_in_group(other));
+            if is_droppable && !is_blocked {
+                progress.inflight.remove(offset);
+                let queue = &self.topics[&ids.1].queues[part.queue_id as usize];
+                let is_own =
+                    |message: &&Message| message.recipient.is_none_or(|group_id| group_id == ids.0);
+                if let Some(message) = queue.messages.get(offset).filter(is_own).cloned() {
+                    self.add_dead_letter(self.groups[&ids.0].name.clone(), message);
+                }
+            }
+        }
     }
 
     fn inflight_mut(&mut self, receipt: &wire::Receipt) -> Option<&mut Inflight> {
@@ -865,6 +875,11 @@ impl Model {
         let queues = &self.topics[&receipt.topic_id].queues;
         let message = queues[receipt.queue_id as usize].messages[&receipt.offset].clone();
         self.remove_inflight(receipt);
+        self.add_dead_letter(group, message);
+        Ok(ModelReply::Done)
+    }
+
+    fn add_dead_letter(&mut self, group: String, message: Message) {
         let name = format!("%DLQ%{group}");
         let topic = self.topics.values().find(|topic| topic.record.name == name);
         let topic_id = match topic {
@@ -884,7 +899,6 @@ impl Model {
             }
         };
         self.enqueue(topic_id, 0, Message { dead_letter: true, recipient: None, ..message });
-        Ok(ModelReply::Done)
     }
 
     fn remove_message(&mut self, topic_id: u32, queue_id: u32, offset: u64) -> Option<Message> {
