@@ -509,6 +509,7 @@ pub fn config(group: &BrokerGroup, process: &Process, node_id: u64) -> Config {
         founder: FOUNDER.to_owned(),
         name_servers: name_servers.iter().map(|host| address(*host, 9876)).collect(),
         auto_create_topics: true,
+        allow_anonymous: true,
         node_id,
         members,
         client_listen: address(host, 8081),

@@ -37,6 +37,7 @@ async fn run(cluster: Arc<Cluster>) -> u64 {
             topic: ARCHIVE.to_owned(),
             queue_id: QueueId(0),
             offset: QueueOffset(count),
+            offset_bits: None,
             delay_level: if draw().one_in(3) { -1 } else { 1 },
             retries_max: None,
         };

@@ -83,7 +83,10 @@ pub async fn subscribe(cluster: &Cluster, group: &str, topic: &str) {
     };
     retry("subscribe", async || {
         let response = admin!(cluster.any_group(), create_subscription, request.clone())?;
-        anyhow::ensure!(response.missing_broker_groups.is_empty(), "a broker group is missing");
+        anyhow::ensure!(
+            response.get_ref().missing_broker_groups.is_empty(),
+            "a broker group is missing"
+        );
         Ok(())
     })
     .await;
