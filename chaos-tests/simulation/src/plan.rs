@@ -841,6 +841,10 @@ impl Plan {
             self.faults.retain(|fault| *fault != Fault::LostEntry);
             self.faults.extend([Fault::Kill, Fault::LongPause]);
         }
+        if self.has(Feature::Transactions) && self.has(Feature::Moves) && !self.keeps_backlogs() {
+            // The inputs never expire, and a broker group that they fill accepts no move.
+            self.retention_bytes = 0;
+        }
     }
 
     /// Returns whether `feature` is enabled.

@@ -4,12 +4,16 @@
 //! number of times. An equal ID and equal content therefore do not prove a retry. Only an equal send ID
 //! does: a node has repeated the request on a new leader, or `raftmq migrate` or `raftmq mirror` has
 //! repeated a copy. Any other message is stored, as in RocketMQ (`docs/decisions/0008-message-id-window.md`).
+//!
+//! A gRPC client creates an ID for each send, from its MAC address, process ID and a counter. Two containers can
+//! therefore create the same ID, so a message with other content is stored too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::time::LogTime;
 use raftmq_raft_store::state::StateStore;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::log::Record;
 use crate::node::Node;
@@ -27,8 +31,10 @@ type Outcome = (Sent, String);
 enum Verdict {
     /// The message ID is unknown, or the state has changed and the message must be examined again.
     Propose,
-    /// The message is new, but its ID is not.
-    Reused,
+    /// The message is new, but its ID is not. The number identifies its send.
+    Reused(u64),
+    /// Nothing suggests another message with the ID, so the state machine decides.
+    Unique,
     /// The request has already stored the message.
     Duplicate(Sent),
 }
@@ -57,7 +63,8 @@ pub(crate) async fn store_rest(
                     outcomes.insert(index, (sent, String::new()));
                     continue;
                 }
-                Verdict::Reused => message.id_rule = IdRule::Reused(record.send_id),
+                Verdict::Reused(send_id) => message.id_rule = IdRule::Reused(send_id),
+                Verdict::Unique => message.id_rule = IdRule::Unique,
                 Verdict::Propose => (),
             }
             if let IdRule::Reused(send_id) = message.id_rule {
@@ -95,14 +102,33 @@ async fn examine(node: &Node, topic_id: TopicId, records: &[&Record]) -> Vec<Ver
         verdicts.push(match found {
             // The first record's ID has no row if it belongs to a long-pending transaction.
             None if is_first_use && index > 0 => Verdict::Propose,
+            Some((_, Some(entry))) if record.send_id == 0 => compare(node, &entry, record).await,
+            _ if record.send_id == 0 => Verdict::Unique,
             Some((row, Some(entry))) if has_send_id(node, &entry, record.send_id).await => {
                 Verdict::Duplicate(row.to_duplicate())
             }
             // The state machine deduplicates a repeated request by its replacement ID.
-            _ => Verdict::Reused,
+            _ => Verdict::Reused(record.send_id),
         });
     }
     verdicts
+}
+
+/// Returns the verdict for a message without a send ID, whose message ID belongs to `entry`.
+async fn compare(node: &Node, entry: &IndexEntry, record: &Record) -> Verdict {
+    let hash = content_hash(record);
+    match node.read_one(entry).await {
+        Ok(stored) if stored.message_id == record.message_id && content_hash(&stored) != hash => {
+            Verdict::Reused(hash)
+        }
+        _ => Verdict::Unique,
+    }
+}
+
+fn content_hash(record: &Record) -> u64 {
+    let properties: BTreeMap<_, _> = record.properties.iter().collect();
+    let labels = format!("{:?}", (&record.tag, &record.keys, &record.message_group, properties));
+    xxh3_64_with_seed(&record.body, command::key_hash(&labels))
 }
 
 async fn has_send_id(node: &Node, entry: &IndexEntry, send_id: u64) -> bool {
@@ -171,6 +197,16 @@ mod tests {
         for (send_id, offset) in [(1, 0), (1, 0), (2, 1), (2, 1), (3, 2), (1, 0)] {
             let offsets = send(&node, 0, vec![message("one", "tick", send_id)]).await;
             assert_eq!(offsets, [offset], "send {send_id}");
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn message_without_a_send_id_is_a_duplicate_only_if_its_content_is_equal() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        create_topic(&node).await;
+        for (body, offset) in [("a", 0), ("a", 0), ("b", 1), ("b", 1), ("c", 2), ("a", 0)] {
+            assert_eq!(send(&node, 0, vec![message("one", body, 0)]).await, [offset], "{body}");
         }
         raft.shutdown().await;
     }

@@ -6,6 +6,9 @@
 //! applications rely on that. RaftMQ does so while the queue is *young*, which means that it still
 //! has its first message and that this message was stored less than an hour ago.
 //!
+//! A group that already consumes the topic in another broker group may have been stopped while this one got its
+//! queues. It starts at the first message if that is newer than the group.
+//!
 //! A broadcasting consumer stores its offsets by broker name, so it has none for a queue that has
 //! moved. If its consumer group is older than the move, it starts at the oldest message instead of skipping
 //! its backlog. It also does so in a queue whose first message is newer than its subscription.
@@ -16,6 +19,7 @@ use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::StateStore;
 use raftmq_state as state;
 use raftmq_state::Queue;
+use raftmq_state::catalog::Kind;
 use serde::{Deserialize, Serialize};
 
 use crate::clients::ConsumeFrom;
@@ -46,14 +50,10 @@ fn first_stored_at(
     Some(first.stored_at)
 }
 
-/// Returns the time at which the first message was stored, if the queue is young at `now`.
-fn young_since(
-    store: &StateStore,
-    topic_id: TopicId,
-    queue: (QueueId, Queue),
-    now: LogTime,
-) -> Option<LogTime> {
-    first_stored_at(store, topic_id, queue).filter(|since| now.ms_since(*since) < YOUNG_QUEUE_MS)
+/// Returns whether a queue whose first message has the time `first` is young at `now`, or is newer than a group
+/// that has started elsewhere.
+fn is_new(first: LogTime, now: LogTime, started_group_created_at: Option<LogTime>) -> bool {
+    now.ms_since(first) < YOUNG_QUEUE_MS || started_group_created_at.is_some_and(|at| at <= first)
 }
 
 /// Returns for each of `queues` whether a group without an offset reads it from its oldest message,
@@ -64,7 +64,7 @@ pub(crate) async fn starts_at_first(
     start: Option<ConsumeFrom>,
     queues: Vec<(QueueId, Queue)>,
 ) -> Vec<bool> {
-    let (is_all_new, is_newer_topic, now) = {
+    let (is_all_new, is_newer_topic, is_spread, group_created_at, now) = {
         let state = node.state.read();
         let found = state.topics.get(&ids.topic).zip(state.groups.get(&ids.group));
         let Some((topic, group)) = found else { return vec![false; queues.len()] };
@@ -73,17 +73,25 @@ pub(crate) async fn starts_at_first(
             return vec![true; queues.len()];
         }
         let is_all_new = state.has_consumed_deleted(ids.group, name);
-        (is_all_new, topic.record.created_ms >= group.created_ms, node.log_time())
+        let is_spread =
+            state.catalog.get(Kind::Topic, name).is_some_and(|entry| entry.placement.len() > 1);
+        let is_newer_topic = topic.record.created_ms >= group.created_ms;
+        (is_all_new, is_newer_topic, is_spread, LogTime(group.created_ms), node.log_time())
     };
     // An explicit start time takes precedence, unlike in RocketMQ.
     if start == Some(ConsumeFrom::Timestamp) {
         return vec![false; queues.len()];
     }
+    if is_spread {
+        node.refresh_remote_consumers().await;
+    }
+    let has_started_elsewhere = is_spread && !node.unstarted_ids(|other| *other == ids).is_empty();
+    let is_new = move |first| is_new(first, now, has_started_elsewhere.then_some(group_created_at));
     let look_up = move |store: &StateStore| -> Vec<bool> {
         let is_young_or_unused = |(queue_id, queue): (QueueId, Queue)| {
             // A message could arrive in an empty queue before the client has asked for its end.
             is_newer_topic && queue.max == QueueOffset(0)
-                || young_since(store, ids.topic, (queue_id, queue), now).is_some()
+                || first_stored_at(store, ids.topic, (queue_id, queue)).is_some_and(is_new)
         };
         queues.into_iter().map(|queue| is_all_new || is_young_or_unused(queue)).collect()
     };
@@ -203,17 +211,20 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn queue_is_young_for_an_hour_unless_it_was_trimmed() {
+    async fn untrimmed_queue_is_new_for_an_hour_or_for_an_older_group() {
         let (node, raft, _directory) = single_node_fixture().await;
         let message =
             |id: u64| NewMessage { message_id: id.to_string().into(), ..Default::default() };
         fill(&node, false, (0..2).map(message).collect()).await;
         let ResolvedQueue { topic_id, queue_id, queue } = find_queue(&node, "t", 0).unwrap();
-        let since = |queue, now| young_since(node.raft.store(), topic_id, (queue_id, queue), now);
-        let stored_at = since(queue, node.log_time()).unwrap();
-        assert_eq!(since(queue, stored_at + (YOUNG_QUEUE_MS - 1)), Some(stored_at));
-        assert_eq!(since(queue, stored_at + YOUNG_QUEUE_MS), None);
-        assert_eq!(since(Queue { min: QueueOffset(1), ..queue }, stored_at), None);
+        let first = |queue| first_stored_at(node.raft.store(), topic_id, (queue_id, queue));
+        assert_eq!(first(Queue { min: QueueOffset(1), ..queue }), None);
+        let first = first(queue).unwrap();
+        assert!(is_new(first, first + (YOUNG_QUEUE_MS - 1), None));
+        let later = first + YOUNG_QUEUE_MS;
+        assert!(!is_new(first, later, None));
+        assert!(!is_new(first, later, Some(first + 1)));
+        assert!(is_new(first, later, Some(first)));
         raft.shutdown().await;
     }
 }

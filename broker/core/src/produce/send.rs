@@ -210,8 +210,14 @@ impl BrokerRequest for SendMessages {
         Box::pin(async move {
             let started = Instant::now();
             let sizes = self.sizes();
-            let (command::Send { topic_id, messages }, _permits) =
+            let (command::Send { topic_id, mut messages }, _permits) =
                 self.admit(node, caller, &sizes).await?;
+            // The producer of a half message ends its transaction under the message's own ID.
+            for message in &mut messages {
+                if !matches!(message.visibility, Visibility::OnCommit(_)) {
+                    message.id_rule = IdRule::MustBeNew;
+                }
+            }
             let (mut sent, rest) = store(node, topic_id, messages).await?;
             let mut new_ids = Vec::new();
             if !rest.is_empty() {

@@ -125,11 +125,11 @@ async fn delete_and_restore(
 /// unordered one in a broker group that lags.
 async fn add_fifo_group(cluster: &Arc<Cluster>, via: &BrokerGroup, name: &str) {
     const COVERAGE: &str = "action NewConsumerGroup";
-    // A late group misses the consumed messages that an until-consumed topic or the retention size has
+    // A late group misses the consumed messages that retention has
     // deleted, and a single broker group can lose the group.
     let plan = &cluster.plan;
     let gets_all_messages =
-        plan.has_several_groups() && !plan.has(Feature::KeptTopics) && plan.retention_bytes == 0;
+        plan.has_several_groups() && plan.retention.is_zero() && plan.retention_bytes == 0;
     if topics::try_create_group(cluster, via, name, true).await.is_ok()
         && gets_all_messages
         && cluster.count(COVERAGE) == 0
