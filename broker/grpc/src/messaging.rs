@@ -662,6 +662,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 offset: request.offset,
                 has_joined: false,
                 reader: None,
+                may_predate_restore: true,
             };
             self.service.call(&caller, &commit).await?;
             Ok(v2::UpdateOffsetResponse { status: Some(codes::ok()) })

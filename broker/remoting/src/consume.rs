@@ -508,6 +508,7 @@ pub(super) async fn commit(request: &ClientRequest<'_>) -> Result<Frame, Remotin
         offset: request.int_field("commitOffset").unwrap_or(-1),
         has_joined,
         reader: is_consumer.then_some(reader),
+        may_predate_restore: false,
     };
     request.service().commit_offset(request.caller, &commit).await?;
     Ok(request.response(codes::SUCCESS))

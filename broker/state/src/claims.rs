@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftmq_proto::ids::{GroupId, GroupTopic};
+use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use raftmq_proto::raftmq::{Claim, ClaimId, GroupRecord};
 
 use crate::State;
@@ -191,6 +191,11 @@ impl State {
     /// Returns whether a consumer group belongs to a broadcasting client that has fallen silent.
     pub fn is_dormant(&self, group_id: GroupId) -> bool {
         self.member_lease(group_id).is_some_and(|lease| lease.dormant_since_ms > 0)
+    }
+
+    /// Returns the subscriptions of the dormant broadcasting clients to a topic.
+    pub fn dormant_subscriptions(&self, topic_id: TopicId) -> impl Iterator<Item = GroupTopic> {
+        self.consumer_states.ids_for_topic(topic_id).filter(|ids| self.is_dormant(ids.group))
     }
 
     /// Returns the consumer group that owns the dead letters of `group_id`. For a broadcasting client, that is

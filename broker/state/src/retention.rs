@@ -95,14 +95,12 @@ impl State {
             && !settings.until_consumed()
     }
 
-    /// Returns whether retention waits for a subscription. It does not for a throwaway consumer group, or for a
-    /// broadcasting client that has fallen silent.
+    /// Returns whether retention waits for a subscription. It does not for a throwaway consumer group.
     pub fn holds_messages(&self, ids: GroupTopic) -> bool {
         let found = self.groups.get(&ids.group).zip(self.topic_including_deleted(ids.topic));
         found.is_none_or(|(group, topic)| {
             !self.rules.keeps_unconsumed
                 || !names::is_throwaway_group(&group.name, &topic.record.name)
-                    && !self.is_dormant(ids.group)
         })
     }
 }

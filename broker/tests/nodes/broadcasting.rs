@@ -115,14 +115,20 @@ async fn a_member_starts_with_its_client_and_reports_its_lag_under_the_group() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_member_keeps_its_position_until_it_leaves() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_with(1, |config| {
+        config.segment_bytes = 1;
+        config.retention = Duration::from_secs(1);
+        config.retention_interval = Duration::from_millis(200);
+    })
+    .await;
     cluster.create_topic_and_group("t", "all").await;
     let mut admin = cluster.admin(0).await;
     let mut update = wire::UpdateGroupRequest { name: "all".into(), settings: None };
     update.settings_mut().broadcasts = Some(true);
     admin.update_group(update).await.unwrap();
     let mut consumer = Consumer { id: "member", client: cluster.client(0).await };
-    assert!(consumer.consume().await.is_empty());
+    let mut crashed = Consumer { id: "crashed", client: cluster.client(0).await };
+    assert!(consumer.consume().await.is_empty() && crashed.consume().await.is_empty());
     send(&mut cluster.client(0).await, vec![message("t", "in a pause", "body")]).await;
     let mut lag = async || {
         let request = wire::DescribeGroupRequest { name: "all".into(), local: false };
@@ -135,9 +141,28 @@ async fn a_silent_member_keeps_its_position_until_it_leaves() {
             .unwrap_or_default()
             .lag_count
     };
-    assert_eq!(lag().await, 1);
-    wait_for("the member is dormant", async || lag().await == 0).await;
+    assert_eq!(lag().await, 2);
+    wait_for("the members are dormant", async || lag().await == 0).await;
     assert_eq!(consumer.consume().await, ["in a pause"]);
+
+    // The message stays for the other member, until an operator gives it up.
+    let mut operator = cluster.admin(0).await;
+    wait_for("the status has the remedy", async || {
+        let status = operator.cluster_status(wire::ClusterStatusRequest {}).await.unwrap();
+        let mut remedies = status.get_ref().problems.iter().map(|problem| &problem.remedy);
+        remedies.any(|text| text.contains("subscription delete all --topic t"))
+    })
+    .await;
+    let delete = |execute| wire::DeleteSubscriptionRequest {
+        group: "all".into(),
+        topic: "t".into(),
+        execute,
+    };
+    let preview = operator.delete_subscription(delete(false)).await.unwrap().into_inner();
+    assert_eq!(preview.impact.unwrap().consumers[0].unconsumed_count, 1);
+    operator.delete_subscription(delete(true)).await.unwrap();
+    let error = operator.delete_subscription(delete(true)).await.unwrap_err();
+    assert!(error.message().contains("no dormant client"), "{error}");
 
     let heartbeat = consumer.request(v2::HeartbeatRequest {
         group: Some(resource("all")),

@@ -112,7 +112,7 @@ fn bootstrap_user(text: &SecretString) -> Result<Credentials, Failure> {
 }
 
 fn metrics_token(text: &SecretString) -> Result<Token, Failure> {
-    let token = text.read()?;
+    let token = text.read()?.trim_start_matches('\u{feff}').to_owned();
     if token.len() < STRONG_KEY_BYTES_MIN || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let text = format!(
             "invalid metrics_token of {} bytes: expected at least {STRONG_KEY_BYTES_MIN} printable \

@@ -2,13 +2,16 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
+use raftmq_client::{Connection, Identity};
 use raftmq_proto::remoting::record::Record;
 use raftmq_proto::remoting::{Frame, codes};
+use raftmq_proto::v2;
 
 use crate::backup::{default_backup_dir, restore};
 use crate::binary::remoting_request;
-use crate::cluster::{Cluster, NodeExt, client, command, eventually};
+use crate::cluster::{Cluster, NodeExt, TEST_TIMEOUT, client, command, eventually};
 
 /// Returns the error of a server that must refuse to start.
 fn refusal(args: &[&str]) -> String {
@@ -100,8 +103,11 @@ fn consumer_whose_offset_is_beyond_the_restored_end_skips_nothing() {
     cluster.ok("topic create t --queues 1");
     cluster.ok("group create with-offsets");
     cluster.ok("group create without-offsets");
+    cluster.ok("group create over-grpc");
     send(&cluster, "before");
-    client("message receive t --group with-offsets --count 1", &cluster.nodes[0].client());
+    for group in ["with-offsets", "over-grpc"] {
+        client(&format!("message receive t --group {group} --count 1"), &cluster.nodes[0].client());
+    }
     let backup_dir = default_backup_dir(&cluster);
     cluster.ok(&format!("backup create {backup_dir}"));
 
@@ -115,6 +121,29 @@ fn consumer_whose_offset_is_beyond_the_restored_end_skips_nothing() {
     for (group, offset) in [("with-offsets", 3), ("without-offsets", 3), ("without-offsets", 9)] {
         assert_eq!(pull_from(&restored, group, offset), bodies, "{group} at {offset}");
     }
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let endpoint = restored.nodes[0].client();
+        let connection = Connection::new(&endpoint, Identity::generate(), TEST_TIMEOUT).unwrap();
+        let resource = |name: &str| Some(v2::Resource { name: name.into(), ..Default::default() });
+        let queue = Some(v2::MessageQueue { topic: resource("t"), ..Default::default() });
+        let commit = v2::UpdateOffsetRequest {
+            group: resource("over-grpc"),
+            message_queue: queue.clone(),
+            offset: 3,
+        };
+        connection.update_offset(commit).await.unwrap();
+        for (offset, expected) in [(3, (0, Some(1))), (1, (3, Some(4))), (3, (1, Some(4)))] {
+            let pull = v2::PullMessageRequest {
+                group: resource("over-grpc"),
+                message_queue: queue.clone(),
+                offset,
+                batch_size: 32,
+                ..Default::default()
+            };
+            let (messages, next_offset) = connection.pull(pull, Duration::ZERO).await.unwrap();
+            assert_eq!((messages.len(), next_offset), expected, "at {offset}");
+        }
+    });
 }
 
 #[test]

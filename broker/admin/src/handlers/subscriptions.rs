@@ -125,9 +125,7 @@ pub(crate) async fn delete(
     if !has_started
         && node.state.read().group(&group).is_some_and(|found| found.settings().broadcasts())
     {
-        return Err(Status::failed_precondition(format!(
-            "consumer group {group} broadcasts, so each subscription ends with its member; stop that client"
-        )));
+        return delete_dormant(node, ids, (&group, &topic), execute).await;
     }
     if !has_started && node.unstarted_ids(|other| *other == ids).is_empty() {
         return Err(Status::not_found(format!(
@@ -147,6 +145,47 @@ pub(crate) async fn delete(
     propose(node, &Command::DeleteSubscription(command)).await?;
     node.forget_subscription(ids);
     node.count_skipped(ids, lost.iter().map(|consumer| consumer.unconsumed_count).sum());
+    Ok(wire::DeleteSubscriptionResponse { executed: true, ..Default::default() })
+}
+
+/// Ends the subscriptions of the dormant clients of a broadcasting group.
+async fn delete_dormant(
+    node: &Node,
+    ids: GroupTopic,
+    (group, topic): (&str, &str),
+    execute: bool,
+) -> Result<wire::DeleteSubscriptionResponse, Status> {
+    let dormant: Vec<_> = {
+        let state = node.state.read();
+        let all = state.dormant_subscriptions(ids.topic);
+        all.filter(|member| state.dead_letter_owner(member.group) == ids.group).collect()
+    };
+    if dormant.is_empty() {
+        return Err(Status::not_found(format!(
+            "consumer group {group} broadcasts, and has no dormant client of topic {topic}; the \
+             subscription of a running client ends when that client shuts down"
+        )));
+    }
+    let members = dormant.clone();
+    let count = move |node: &Node| {
+        let lags = members.iter().filter_map(|member| node.progress(*member));
+        Ok(lags.map(|progress| progress.subscription.lag_count).sum())
+    };
+    let unconsumed_count = run_blocking(node, count).await?;
+    if !execute {
+        let group = group.to_owned();
+        let topic = topic.to_owned();
+        let lost = wire::ConsumerImpact { group, topic, unconsumed_count, ..Default::default() };
+        let impact = Some(wire::Impact { consumers: vec![lost], ..Default::default() });
+        return Ok(wire::DeleteSubscriptionResponse { impact, ..Default::default() });
+    }
+    for member in dormant {
+        let command =
+            wire::DeleteSubscription { group_id: member.group.get(), topic_id: member.topic.get() };
+        propose(node, &Command::DeleteSubscription(command)).await?;
+        node.forget_subscription(member);
+    }
+    node.count_skipped(ids, unconsumed_count);
     Ok(wire::DeleteSubscriptionResponse { executed: true, ..Default::default() })
 }
 

@@ -42,13 +42,21 @@ pub(super) fn old_backlogs(node: &Node) -> Vec<Problem> {
     });
     let mut by_group = BTreeMap::<String, Vec<Backlog>>::new();
     for (topic_id, dead_letters) in kept {
-        let subscriptions = node.subscriptions(None, Some(topic_id)).into_iter();
+        let mut subscriptions = node.subscriptions(None, Some(topic_id));
+        subscriptions.extend(node.state.read().dormant_subscriptions(topic_id));
         let backlogs = match dead_letters {
             Some(topic) => Vec::from_iter(of_dead_letters(node, &topic)),
-            None => subscriptions.filter_map(|ids| of_subscription(node, ids)).collect(),
+            None => {
+                subscriptions.into_iter().filter_map(|ids| of_subscription(node, ids)).collect()
+            }
         };
         for backlog in backlogs.into_iter().filter(|backlog| backlog.age_ms > retention_ms) {
-            by_group.entry(backlog.group.clone()).or_default().push(backlog);
+            let known = by_group.entry(backlog.group.clone()).or_default();
+            // One command releases all dormant clients of a topic.
+            match known.last_mut().filter(|last| last.command == backlog.command) {
+                Some(last) => last.age_ms = last.age_ms.max(backlog.age_ms),
+                None => known.push(backlog),
+            }
         }
     }
     let mut groups = by_group.into_iter();
@@ -69,14 +77,16 @@ fn of_subscription(node: &Node, ids: GroupTopic) -> Option<Backlog> {
     }
     let found = node.progress(ids)?.subscription;
     let arguments = format!("{} --topic {}", shell_quote(&found.group), shell_quote(&found.topic));
-    let command = if !found.client_id.is_empty() {
+    let is_dormant = node.state.read().is_dormant(ids.group);
+    let command = if !found.client_id.is_empty() && !is_dormant {
         format!("raftmq client disconnect {}", shell_quote(&found.client_id))
     } else if found.is_retry || names::is_derived_group(&found.group) {
         format!("raftmq group reset-offset {arguments} --to latest")
     } else {
         format!("raftmq subscription delete {arguments}")
     };
-    let content = format!("unconsumed messages of topic {}", found.topic);
+    let readers = if is_dormant { " that dormant clients have missed" } else { "" };
+    let content = format!("unconsumed messages of topic {}{readers}", found.topic);
     Some(Backlog { group: found.group, content, age_ms: found.lag_ms, command })
 }
 

@@ -147,6 +147,11 @@ impl ClientRegistry {
         if filters.len() < 2 { Vec::new() } else { filters }
     }
 
+    /// Returns the distinct filters of the live members that share the queues of `topic`.
+    pub(crate) fn clustering_filters(&self, group: &str, topic: &str) -> Vec<TopicFilter> {
+        self.index.lock().clustering_filters(group, topic)
+    }
+
     /// Returns the topics to which the rebalancing members of `group` subscribe.
     pub(crate) fn subscribed_topics(&self, group: &str) -> BTreeSet<String> {
         let mut topics = BTreeSet::new();

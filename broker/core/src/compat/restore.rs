@@ -22,6 +22,17 @@ pub(crate) fn recent(node: &Node) -> Option<Restore> {
     restore.resumed_at.is_none_or(is_recent).then_some(restore)
 }
 
+/// Returns whether no consumer of the group has pulled from its restored offset yet.
+pub(crate) fn is_pending(node: &Node, position: &GroupPosition) -> bool {
+    let is_restore = |index| node.state.read().restore.is_some_and(|last| last.index == index);
+    position.pending_reset().is_some_and(is_restore)
+}
+
+/// Returns whether a consumer without a [`Reader`] would skip messages at `offset`, because it has missed a restore.
+pub(crate) fn is_unnoticed(node: &Node, position: &GroupPosition, offset: i64) -> bool {
+    offset > position.resume_offset().get() as i64 && is_pending(node, position)
+}
+
 /// Returns the restore that `offset` may predate.
 pub(crate) fn suspected(
     node: &Node,

@@ -2,10 +2,10 @@
 //!
 //! A group has one offset per queue, so a message that the queue's current owner skips is lost for
 //! the other members. A pull therefore stops before a message that only another live member wants.
-//! The queue continues when it moves to such a member, or when that member leaves.
+//! The queue continues when it moves to such a member, or when that member leaves (`absent_filters`).
 //!
-//! After all nodes have restarted, the members are unknown until their next heartbeat. To cover
-//! that time, the leader stores differing filters as the group's subscriptions.
+//! The leader stores differing filters as the group's subscriptions. That also covers the time after a
+//! restart of all nodes, in which the members are unknown until their next heartbeat.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::Command;
 use raftmq_transport::Requester;
 
+use super::absent_filters;
 use crate::clients::{FILTERS_MAX, TopicFilter};
 use crate::node::Node;
 use crate::request::HandleError;
@@ -70,28 +71,35 @@ pub(crate) fn awaited_filters(
 #[derive(Default)]
 pub(crate) struct OtherFilters {
     subscriptions: Vec<wire::FilterExpression>,
+    /// The number of `subscriptions` that belong to running members.
+    running_count: usize,
+    /// The filters of the running members, followed by the absent filters.
     parsed: Vec<Filter>,
+    absent_count: usize,
 }
 
 impl OtherFilters {
-    /// Replaces the filters with those of the `live` and `awaited` members, other than `own`.
+    /// Replaces the filters with those of the `live` and `awaited` members and the `remembered` ones, other
+    /// than `own`.
     pub(crate) async fn update(
         &mut self,
         node: &Node,
         requester: Requester,
         own: &Filter,
-        live: Vec<wire::FilterExpression>,
-        awaited: Vec<wire::FilterExpression>,
+        [live, awaited, remembered]: [Vec<wire::FilterExpression>; 3],
     ) {
         // If there are too many filters to evaluate, assume that every message is wanted.
         let mut subscriptions =
             if live.len() > FILTERS_MAX { vec![Filter::All.subscription()] } else { live };
         subscriptions.extend(awaited);
-        if subscriptions == self.subscriptions {
+        let running_count = subscriptions.len();
+        subscriptions.extend(remembered);
+        if subscriptions == self.subscriptions && running_count == self.running_count {
             return;
         }
         let mut parsed = Vec::new();
-        for subscription in &subscriptions {
+        let mut absent_count = 0;
+        for (position, subscription) in subscriptions.iter().enumerate() {
             let filter_type = subscription.filter_type();
             let expression = &subscription.expression;
             // A member whose filter is invalid receives nothing.
@@ -99,18 +107,20 @@ impl OtherFilters {
             let is_new = |filter: &Filter| filter != own && !parsed.contains(filter);
             if let Some(filter) = filter.filter(is_new) {
                 parsed.push(filter);
+                absent_count += usize::from(position >= running_count);
             }
         }
-        *self = Self { subscriptions, parsed };
+        *self = Self { subscriptions, running_count, parsed, absent_count };
     }
 
-    pub(crate) fn as_slice(&self) -> &[Filter] {
-        &self.parsed
+    /// Returns all filters, and the number of absent ones at their end.
+    pub(crate) fn as_slice(&self) -> (&[Filter], usize) {
+        (&self.parsed, self.absent_count)
     }
 }
 
-/// Makes the group's stored subscriptions equal to the differing filters of its live members.
-/// `known` is the caller's list of these filters, which may be incomplete after an election.
+/// Makes the group's stored subscriptions equal to the filters of its live members, if these differ or a
+/// member has left. `known` lists the differing filters, and may be incomplete after an election.
 pub(crate) async fn store_filters(
     node: &Node,
     client_key: &str,
@@ -118,11 +128,16 @@ pub(crate) async fn store_filters(
     (group, topic): (&str, &str),
     known: &[wire::FilterExpression],
 ) -> Result<(), HandleError> {
-    let (stored, has_all_cursors) = {
+    let (stored, absent, keeps_absent, has_all_cursors) = {
         let state = node.state.read();
         let Some(consumer) = state.consumer_states.get(&ids) else { return Ok(()) };
         let queue_count = state.topics.get(&ids.topic).map(|topic| topic.queues.len());
-        (consumer.subscriptions.clone(), queue_count == Some(consumer.queues.len()))
+        (
+            consumer.subscriptions.clone(),
+            consumer.absent_filters.clone(),
+            absent_filters::are_kept(node, consumer),
+            queue_count == Some(consumer.queues.len()),
+        )
     };
     if stored.len() == known.len() && known.iter().all(|filter| stored.contains(filter)) {
         return Ok(());
@@ -133,31 +148,39 @@ pub(crate) async fn store_filters(
     {
         return Ok(());
     }
-    let mut live = live_subscriptions(node, group, topic);
+    let live = node.clients.clustering_filters(group, topic);
+    let mut live: Vec<_> = live.into_iter().map(to_subscription).collect();
     // Long filters count against a memory limit that only receive requests check.
     live.retain(|subscription| subscription.expression.len() <= SHORT_BYTES_MAX);
     live.truncate(FILTERS_MAX);
+    let used: Vec<_> = live.iter().map(Filter::from_subscription).collect();
+    let is_absent = |subscription: &wire::FilterExpression| {
+        keeps_absent && !used.contains(&Filter::from_subscription(subscription))
+    };
+    if live.len() < 2 && !stored.iter().chain(&absent).any(is_absent) {
+        live.clear();
+    }
     let group_id = ids.group.get();
     let topic_id = ids.topic.get();
     let mut commands = Vec::new();
-    for removed in stored.iter().filter(|subscription| !live.contains(subscription)) {
-        let subscription = Some(removed.clone());
+    // Subscribing would create the missing cursors, whose offsets the members must choose.
+    for added in live.iter().filter(|live| has_all_cursors && !stored.contains(live)) {
+        // The pull succeeds without the stored filters.
+        if node.memory.state.reserve_filter(&node.state.read(), client_key, ids, added).is_err() {
+            break;
+        }
+        let subscription = Some(added.clone());
+        let subscribe = wire::AddFilter { group_id, topic_id, subscription, from_first: true };
+        commands.push(Command::AddFilter(subscribe));
+    }
+    let returned = absent.iter().filter(|subscription| !is_absent(subscription));
+    for removed in stored.iter().chain(returned).filter(|removed| !live.contains(removed)) {
         commands.push(Command::RemoveFilter(wire::RemoveFilter {
             group_id,
             topic_id,
-            subscription,
-            makes_absent: false,
+            subscription: Some(removed.clone()),
+            makes_absent: is_absent(removed),
         }));
-    }
-    // Subscribing would create the missing cursors, whose offsets the members must choose.
-    for added in live.into_iter().filter(|live| has_all_cursors && !stored.contains(live)) {
-        // The stored filters matter only after a restart, so the pull succeeds without them.
-        if node.memory.state.reserve_filter(&node.state.read(), client_key, ids, &added).is_err() {
-            break;
-        }
-        let subscription = Some(added);
-        let subscribe = wire::AddFilter { group_id, topic_id, subscription, from_first: true };
-        commands.push(Command::AddFilter(subscribe));
     }
     for command in &commands {
         node.proposer.propose(command).await?;

@@ -188,6 +188,9 @@ pub struct CommitOffset {
     /// The state of the remoting consumer that commits, or `None` for admin tools and gRPC clients.
     /// A consumer's commit is ignored if it predates an offset reset or the topic's recreation.
     pub reader: Option<Reader>,
+    /// Whether the caller is a consumer without a reader, whose commit is ignored if it predates a restore.
+    #[serde(default)]
+    pub may_predate_restore: bool,
 }
 
 impl BrokerRequest for CommitOffset {
@@ -225,9 +228,10 @@ impl BrokerRequest for CommitOffset {
             {
                 return Ok(());
             }
-            if restore::exceeded_end(node, self.reader, &position, (&found, self.offset))
-                .await
-                .is_some()
+            if self.may_predate_restore && restore::is_unnoticed(node, &position, self.offset)
+                || restore::exceeded_end(node, self.reader, &position, (&found, self.offset))
+                    .await
+                    .is_some()
             {
                 return Ok(());
             }

@@ -9,6 +9,7 @@
 //!
 //! This module reads. `service::pull` decides where a pull is read, and where it waits.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,10 +30,10 @@ use super::{
 };
 use crate::admission::memory::ResponsePermit;
 use crate::compat::reader::{Epoch, GroupPosition, Progress, Reader};
-use crate::compat::restore;
 use crate::compat::shared_filters::{
     OtherFilters, awaited_filters, live_subscriptions, store_filters,
 };
+use crate::compat::{absent_filters, restore};
 use crate::dispatch::{Dispatcher, evaluate_all, is_quick};
 use crate::log::Record;
 use crate::node::Node;
@@ -75,7 +76,7 @@ pub struct Pull {
     /// The group's commit offset in this queue, if the consumer piggybacks one on the pull.
     pub commit: Option<QueueOffset>,
     /// The state of a remoting consumer, or `None` for admin tools and gRPC clients, which are
-    /// responsible for their own offsets.
+    /// responsible for their own offsets, except after a restore.
     pub reader: Option<Reader>,
     /// The log index that the forwarding node has applied, or 0. The leader may apply an entry after a
     /// follower, and must not respond from an older state than the one that has woken or served the consumer.
@@ -241,10 +242,12 @@ impl BrokerRequest for Pull {
                 }
                 if may_skip {
                     let awaited = awaited_filters(node, &self.group, &self.topic);
+                    let remembered = absent_filters::remembered(node, &self.group, &self.topic);
                     let requester = caller.response_permit.requester();
-                    other_filters.update(node, requester, &self.filter, live, awaited).await;
+                    let filters = [live, awaited, remembered];
+                    other_filters.update(node, requester, &self.filter, filters).await;
                 }
-                let others = other_filters.as_slice();
+                let (others, absent_count) = other_filters.as_slice();
                 let rate_max = {
                     let state = node.state.read();
                     check_unrestricted(&state, ids)?;
@@ -262,13 +265,18 @@ impl BrokerRequest for Pull {
                 let has_condition =
                     others.iter().chain([&self.filter]).any(Filter::needs_properties);
                 let dispatcher = has_condition.then(|| node.dispatchers.get_or_create(term, ids));
-                let filtering = Filtering { others, dispatcher: dispatcher.as_deref() };
+                let filtering =
+                    Filtering { others, absent_count, dispatcher: dispatcher.as_deref() };
                 let pulled = self
                     .read(node, &caller.response_permit, filtering, &found, offset, count)
                     .await;
                 let read_count = pulled.as_ref().map_or(0, |(pulled, _)| pulled.messages.len());
                 node.rate_limiter.refund_receive(group_id, rate_max, count, read_count);
-                let (mut pulled, is_blocked) = pulled?;
+                let (mut pulled, Skipped { is_blocked, abandoned }) = pulled?;
+                if !abandoned.is_empty() {
+                    let queue = (self.group.as_str(), ids, found.queue_id);
+                    Box::pin(absent_filters::dead_letter(node, queue, abandoned)).await?;
+                }
                 let orphans = sent_back::of_deleted_topics(
                     node,
                     (&self.group, &self.topic),
@@ -342,10 +350,21 @@ async fn move_consumer(
 /// The inputs that a read needs to filter messages, besides the pull's own filter.
 #[derive(Clone, Copy, Default)]
 struct Filtering<'a> {
-    /// The filters of other members. The read stops before a message that only they match.
+    /// The filters of other members. The read stops before a message that only a running one wants.
     others: &'a [Filter],
+    /// The number of absent filters at the end of `others`.
+    absent_count: usize,
     /// The dispatcher whose concurrency permit the evaluation of a SQL92 filter waits for.
     dispatcher: Option<&'a Dispatcher>,
+}
+
+/// The messages that a read does not return, although another member wants them.
+#[derive(Debug, Default)]
+struct Skipped {
+    /// Whether the read has stopped before the message of a running member.
+    is_blocked: bool,
+    /// The messages that only absent filters match.
+    abandoned: Vec<(QueueOffset, IndexEntry, Record)>,
 }
 
 impl Filtering<'_> {
@@ -367,32 +386,42 @@ impl Filtering<'_> {
         evaluate_all(filter, messages, permits).await
     }
 
-    /// Returns the position in `evaluated` at which the read must stop, if any, and whether another
-    /// member wants the message there. Otherwise the evaluation has run out of time.
-    async fn find_stop(
+    /// Examines the messages that the pull's filter has rejected. Truncates `evaluated` at the first one that a
+    /// running member wants, or for which the evaluation has run out of time.
+    async fn check_skipped(
         self,
         node: &Node,
         entries: &[(QueueOffset, IndexEntry)],
-        evaluated: &[(bool, Result<Record, ReadError>)],
-    ) -> Option<(usize, bool)> {
-        let mut stop = None;
-        for filter in self.others {
-            let end = stop.map_or(evaluated.len(), |(position, _)| position);
+        evaluated: &mut Vec<(bool, Result<Record, ReadError>)>,
+    ) -> Skipped {
+        let mut is_blocked = false;
+        let mut abandoned = BTreeMap::new();
+        for (number, filter) in self.others.iter().enumerate() {
             let mut positions = Vec::new();
             let mut skipped = Vec::new();
-            for (position, result) in evaluated[..end].iter().enumerate() {
+            for (position, result) in evaluated.iter().enumerate() {
                 if let (false, Ok(record)) = result {
                     positions.push(position);
                     skipped.push((entries[position].1.dead_letter, Ok::<_, ()>(record.clone())));
                 }
             }
             let results = self.evaluate(node, filter, skipped).await;
-            let wanted = results.iter().position(|(is_match, _)| *is_match);
+            let is_running = number < self.others.len() - self.absent_count;
+            let wanted = results.iter().position(|(is_match, _)| *is_match && is_running);
             if let Some(position) = positions.get(wanted.unwrap_or(results.len())) {
-                stop = Some((*position, wanted.is_some()));
+                evaluated.truncate(*position);
+                is_blocked = wanted.is_some();
+            }
+            for (position, result) in positions.into_iter().zip(results) {
+                if let (true, Ok(record)) = result {
+                    abandoned.insert(position, record);
+                }
             }
         }
-        stop
+        let passed = abandoned.into_iter().filter(|(position, _)| *position < evaluated.len());
+        let abandoned =
+            passed.map(|(position, record)| (entries[position].0, entries[position].1, record));
+        Skipped { is_blocked, abandoned: abandoned.collect() }
     }
 }
 
@@ -504,8 +533,10 @@ impl Pull {
     }
 
     fn must_move(&self, node: &Node, position: &GroupPosition) -> bool {
-        let reader = self.reader.as_ref();
-        reader.is_some_and(|reader| position.must_move(node, reader, self.offset, self.commit))
+        match &self.reader {
+            Some(reader) => position.must_move(node, reader, self.offset, self.commit),
+            None => restore::is_unnoticed(node, position, self.offset),
+        }
     }
 
     fn start_offset(&self) -> QueueOffset {
@@ -533,15 +564,17 @@ impl Pull {
         live: &[wire::FilterExpression],
     ) -> Result<(), HandleError> {
         let ids = position.ids;
+        if let Some(reset_index) = position.pending_reset()
+            && (self.reader.is_some() || restore::is_pending(node, position))
+        {
+            node.unnoticed_resets.remove(ids, found.queue_id);
+            // Offset 0 leaves the cursor where it is.
+            let queues = vec![wire::QueueOffset::new(found.queue_id, QueueOffset(0))];
+            node.proposer
+                .propose(&offsets::advance_command(ids, queues, Some(reset_index)))
+                .await?;
+        }
         if self.reader.is_some() {
-            if let Some(reset_index) = position.pending_reset() {
-                node.unnoticed_resets.remove(ids, found.queue_id);
-                // Offset 0 leaves the cursor where it is.
-                let queues = vec![wire::QueueOffset::new(found.queue_id, QueueOffset(0))];
-                node.proposer
-                    .propose(&offsets::advance_command(ids, queues, Some(reset_index)))
-                    .await?;
-            }
             store_filters(node, &caller.client_key, ids, (&self.group, &self.topic), live).await?;
         }
         if let Some(offset) = self.offset_to_commit(node, caller, position) {
@@ -635,8 +668,7 @@ impl Pull {
     }
 
     /// Reads and filters at most `count` messages. If the evaluation of a SQL92 filter runs out of
-    /// time, the remaining messages are left for the next read. Also returns whether the read has
-    /// stopped before a message that only another member wants.
+    /// time, the remaining messages are left for the next read.
     async fn read(
         &self,
         node: &Node,
@@ -645,7 +677,7 @@ impl Pull {
         found: &ResolvedQueue,
         offset: i64,
         count: usize,
-    ) -> Result<(Pulled, bool), RequestError> {
+    ) -> Result<(Pulled, Skipped), RequestError> {
         let ResolvedQueue { topic_id, queue_id, queue } = *found;
         let from = offsets::check_offset(offset, queue)?;
         let (Batch { entries, mut next_offset, .. }, read) =
@@ -657,13 +689,10 @@ impl Pull {
         }
         let read = entries.iter().map(|(_, entry)| entry.dead_letter).zip(read).collect();
         let mut evaluated = filtering.evaluate(node, &self.filter, read).await;
-        let stop = match filtering.others {
-            [] => None,
-            _ => Box::pin(filtering.find_stop(node, &entries, &evaluated)).await,
+        let mut skipped = match filtering.others {
+            [] => Skipped::default(),
+            _ => Box::pin(filtering.check_skipped(node, &entries, &mut evaluated)).await,
         };
-        if let Some((position, _)) = stop {
-            evaluated.truncate(position);
-        }
         if let Some((offset, _)) = entries.get(evaluated.len()) {
             next_offset = *offset;
         }
@@ -695,7 +724,8 @@ impl Pull {
             is_moved: false,
             pause: None,
         };
-        Ok((pulled, stop.is_some_and(|(_, is_wanted)| is_wanted)))
+        skipped.abandoned.retain(|(offset, ..)| *offset < next_offset);
+        Ok((pulled, skipped))
     }
 }
 

@@ -8,6 +8,7 @@ use raftmq_raft_store::LogIndex;
 use serde::{Deserialize, Serialize};
 
 use super::count_deliveries;
+use crate::compat::absent_filters;
 use crate::compat::shared_filters::{awaited_filters, live_subscriptions, store_filters};
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, HandlerFuture, RequestContext, Resources};
@@ -83,7 +84,7 @@ impl PulledTopic {
     }
 }
 
-/// Checks whether all members of a consumer group have the same filter, so that a pull may skip the messages
+/// Checks whether all members of a consumer group, absent ones too, have the same filter, so that a pull may skip the messages
 /// that it has read before this request. Only the leader knows all members.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CheckFilters {
@@ -108,7 +109,8 @@ impl BrokerRequest for CheckFilters {
             node.wait_for_client_lists().await?;
             let Self { topic, group } = self;
             Ok(live_subscriptions(node, group, topic).is_empty()
-                && awaited_filters(node, group, topic).is_empty())
+                && awaited_filters(node, group, topic).is_empty()
+                && absent_filters::remembered(node, group, topic).is_empty())
         })
     }
 }

@@ -152,6 +152,7 @@ async fn user_at_its_share_of_the_state_adds_nothing_and_stops_nobody_else() {
         offset: 1,
         has_joined: false,
         reader: None,
+        may_predate_restore: false,
     };
     let locked = GroupTopic::new(node.group_id("g31").unwrap(), node.topic_id("t").unwrap());
     let names = (0..10).map(|number| format!("sent{number}")).collect();

@@ -230,8 +230,12 @@ fn holder_of(
         Kind::Retention
     } else if let Some(group) = topic.record.name.strip_prefix(names::DEAD_LETTER_PREFIX) {
         return (Kind::DeadLetters, state.group(group).map(wire::GroupRecord::id));
-    } else if slowest.is_some() {
-        return (Kind::Subscription, slowest);
+    } else if let Some(group_id) = slowest {
+        return (Kind::Subscription, Some(state.dead_letter_owner(group_id)));
+    } else if let Some(group) =
+        names::group_of_topic(&topic.record.name).and_then(|name| state.group(name))
+    {
+        return (Kind::Subscription, Some(group.id()));
     } else {
         Kind::NoSubscription
     };

@@ -280,3 +280,40 @@ async fn a_reset_a_purge_and_an_unsubscription_end_the_retries_of_their_topic() 
         assert_eq!(bodies, ["other"], "{operation}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_messages_of_a_departed_members_tag_become_dead_letters() {
+    let (cluster, _) = start(3).await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let mut paid = Client::connect(&cluster, follower).await;
+    let mut refunded = Client::connect(&cluster, follower).await;
+    paid.heartbeat("a", "paid", 1).await;
+    refunded.heartbeat("b", "refunded", 1).await;
+    paid.wait_for_members(&["a", "b"]).await;
+    let subscribe =
+        wire::CreateSubscriptionRequest { group: "g".into(), topic: "t".into(), start: None };
+    cluster.admin(0).await.create_subscription(subscribe).await.unwrap();
+    // The leader stores the members' filters when it serves a pull.
+    let mut at_leader = Client::connect(&cluster, cluster.leader().await).await;
+    at_leader.heartbeat("a", "paid", 1).await;
+    at_leader.pull("t", 0, 0).await;
+    refunded.close().await;
+    paid.wait_for_members(&["a"]).await;
+
+    for tag in ["refunded", "unwanted", "paid", "refunded"] {
+        paid.send("t", &[("TAGS", tag)], tag).await;
+    }
+    cluster.wait_for_convergence().await;
+    // The second pull repeats the first.
+    for _ in 0..2 {
+        let (response, records) = paid.pull("t", 0, 0).await;
+        assert_eq!((records.len(), response.field("nextBeginOffset")), (1, "4"), "{response:?}");
+    }
+    assert_eq!(at_leader.bodies("%DLQ%g").await, ["refunded", "refunded"]);
+    cluster::wait_for("the absent filter is a problem", async || {
+        let status = cluster.admin(0).await.cluster_status(wire::ClusterStatusRequest {}).await;
+        let problems = status.unwrap().into_inner().problems;
+        problems.iter().any(|problem| problem.kind() == wire::ProblemKind::FilterAbsent)
+    })
+    .await;
+}

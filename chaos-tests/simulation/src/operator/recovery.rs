@@ -26,6 +26,7 @@ use crate::group::nodes::{
     BrokerGroup, Crash, NAME_SERVERS, REJOIN_TIMEOUT, heal_links, transfer, wait_for_healthy,
     wait_for_rejoin,
 };
+use crate::load::producer;
 use crate::log_file;
 use crate::plan::Feature;
 use crate::wait::{eventually, retry, wait_until_resolved};
@@ -526,6 +527,10 @@ impl Operator {
                 .map(|id| group.node(id).map(|(_, broker)| broker.raft().log().log_start_index()))
         };
         let shrinks = group.plan.has(Feature::Tiering) || group.plan.has(Feature::ShortRetention);
+        if group.plan.has(Feature::ShortRetention) && group.plan.has(Feature::KeptTopics) {
+            // The cleaner copies old messages only if that frees several times their size.
+            producer::burst(self.cluster.clone(), group.index).await;
+        }
         if shrinks
             && !eventually(SHRINK_TIMEOUT, || log_starts().all(|first| first >= Some(sealed))).await
         {
