@@ -17,7 +17,6 @@ use crate::group::nodes::{BrokerGroup, NAME_SERVERS};
 use crate::history::{Retention, Topic};
 use crate::load::consumer::Consumer;
 use crate::load::{producer, topics};
-use crate::plan::Feature;
 use crate::random::pick;
 
 /// Makes several random changes, each through one of the broker groups in `via`.
