@@ -471,7 +471,7 @@ fn check_transaction(
     number: u32,
 ) -> Frame {
     let topic = message.topic.clone();
-    // The producer echoes the physical offset in its answer, which identifies the topic.
+    // The producer echoes the physical offset in its response, which identifies the topic.
     let topic_id = session.service.topic_id(&topic).unwrap_or_default();
     let stored_at = WallTime(message.born_ms.unwrap_or(0));
     let queued = unqueued(message, stored_at);

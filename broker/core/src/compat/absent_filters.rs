@@ -15,7 +15,7 @@ use crate::request::HandleError;
 use crate::request::queue::find_consumer;
 
 /// Returns whether the broker remembers the filters of the members that leave a subscription. A single stored
-/// filter is that of a consumer that pops, because members that pull store theirs only if they differ.
+/// filter belongs to a consumer that pops, because the filters of members that pull are stored only if they differ.
 pub(super) fn are_kept(node: &Node, consumer: &ConsumerState) -> bool {
     (consumer.subscriptions.len() > 1 || !consumer.absent_filters.is_empty())
         && Rules::of_group(&node.raft).keeps_unconsumed

@@ -2,8 +2,9 @@
 //!
 //! A remoting consumer queries its offset in a queue once. From then on it pulls and commits the
 //! offsets that it has computed itself. These offsets belong to an [`Epoch`] of the queue, which
-//! ends when the topic is recreated, an operator resets the group's offset, or the broker group is restored. A consumer of an
-//! earlier epoch is moved to the group's offset by its next pull, and its commits are ignored.
+//! ends when the topic is recreated, an operator resets the group's offset, or the broker group is
+//! restored. A consumer of an earlier epoch is moved to the group's offset by its next pull, and its
+//! commits are ignored.
 //!
 //! The current epoch is replicated state. The consumer's epoch is part of its [`Reader`], which the
 //! node that holds its connection sends along with each pull and commit, so a leader change loses

@@ -1,7 +1,7 @@
 //! Finds the consumers whose own offsets may come from the log that a restore or a recovery has abandoned.
 //!
 //! The restore resets the offsets that the broker stores. A broadcasting consumer has none there, and its requests
-//! do not tell which log its offset belongs to. In doubt, it gets the messages since the restore once more.
+//! do not show which log its offset belongs to. In doubt, it gets the messages since the restore once more.
 
 use raftmq_proto::ids::QueueOffset;
 use raftmq_raft_store::state::StateStore;

@@ -34,52 +34,53 @@ pub struct EndedRetries {
     pub before: LogIndex,
 }
 
-/// The place of a retry.
+/// The position of a retry.
 #[derive(Clone, Copy)]
-enum Place {
+enum Position {
     Delayed(wire::Timer),
     Queued(QueueOffset),
 }
 
-/// Some retries, and the place at which the next page starts.
+/// Some retries, and the position at which the next page starts.
 #[derive(Default)]
 struct Page {
-    retries: Vec<(Place, IndexEntry)>,
+    retries: Vec<(Position, IndexEntry)>,
     bytes: usize,
-    next: Option<Place>,
+    next: Option<Position>,
 }
 
 impl Page {
     /// Adds a retry and returns `true`, unless the page is full.
-    fn add(&mut self, place: Place, entry: IndexEntry) -> bool {
+    fn add(&mut self, position: Position, entry: IndexEntry) -> bool {
         if self.retries.len() >= CHANGES_MAX / 2 || self.bytes >= PAGE_BYTES_MAX {
-            self.next = Some(place);
+            self.next = Some(position);
             return false;
         }
         self.bytes += entry.decoded_bytes();
-        self.retries.push((place, entry));
+        self.retries.push((position, entry));
         true
     }
 
     /// Reads the delayed retries in the order of their due times, and then the queued ones, so that one that becomes
     /// due in between is still found. The scan of the timers of all topics ends after `delayed_max` retries.
-    fn read(store: &StateStore, topic_id: TopicId, from: Place, delayed_max: u64) -> Self {
+    fn read(store: &StateStore, topic_id: TopicId, from: Position, delayed_max: u64) -> Self {
         let mut page = Self::default();
         match from {
-            Place::Delayed(first) => {
+            Position::Delayed(first) => {
                 state::timers_starting_at(store, &first, |timer, record, entry| {
                     (page.retries.len() as u64) < delayed_max
-                        && (record.topic_id() != topic_id || page.add(Place::Delayed(timer), entry))
+                        && (record.topic_id() != topic_id
+                            || page.add(Position::Delayed(timer), entry))
                 })
             }
-            Place::Queued(first) => {
+            Position::Queued(first) => {
                 state::index_entries(
                     store,
                     topic_id,
                     QUEUE,
                     first,
                     QueueOffset::MAX,
-                    |offset, entry| page.add(Place::Queued(offset), entry),
+                    |offset, entry| page.add(Position::Queued(offset), entry),
                 );
             }
         }
@@ -128,25 +129,25 @@ impl EndedRetries {
                 let ended = page.retries.iter().zip(records).filter(|((_, entry), record)| {
                     record.as_ref().is_ok_and(|record| self.contains(entry, record))
                 });
-                let places: Vec<_> = ended.map(|((place, _), _)| *place).collect();
+                let positions: Vec<_> = ended.map(|((position, _), _)| *position).collect();
                 count += if removes {
-                    remove(node, topic_id, places).await?
+                    remove(node, topic_id, positions).await?
                 } else {
-                    places.len() as u64
+                    positions.len() as u64
                 };
             }
         }
         Ok(count)
     }
 
-    /// Returns the retry topic, the number of its delayed messages, and the places at which a sweep starts.
-    fn starts(&self, state: &State) -> Option<(TopicId, u64, Vec<Place>)> {
+    /// Returns the retry topic, the number of its delayed messages, and the positions at which a sweep starts.
+    fn starts(&self, state: &State) -> Option<(TopicId, u64, Vec<Position>)> {
         let topic = state.topic(&names::retry_topic(&self.group))?;
         let ids = GroupTopic::new(state.group(&self.group)?.id(), topic.id());
         let first = topic.queue(QUEUE)?.min;
         let first = state.cursor(ids, QUEUE).map_or(first, |cursor| cursor.commit_offset());
-        let delayed = TimeScale::ALL.map(|scale| Place::Delayed(state.next_due.get(scale)));
-        let starts = delayed.into_iter().chain([Place::Queued(first)]).collect();
+        let delayed = TimeScale::ALL.map(|scale| Position::Delayed(state.next_due.get(scale)));
+        let starts = delayed.into_iter().chain([Position::Queued(first)]).collect();
         Some((topic.id(), topic.pending_count, starts))
     }
 
@@ -161,17 +162,21 @@ impl EndedRetries {
     }
 }
 
-/// Removes retries, and returns the number that were still in their places.
-async fn remove(node: &Node, topic_id: TopicId, places: Vec<Place>) -> Result<u64, HandleError> {
+/// Removes retries, and returns the number that were still in their positions.
+async fn remove(
+    node: &Node,
+    topic_id: TopicId,
+    positions: Vec<Position>,
+) -> Result<u64, HandleError> {
     let topic_id = topic_id.get();
     let mut recalls = Vec::new();
     let mut messages = Vec::new();
-    for place in places {
-        match place {
-            Place::Delayed(timer) => {
+    for position in positions {
+        match position {
+            Position::Delayed(timer) => {
                 recalls.push(Command::Recall(wire::Recall { topic_id, timer: Some(timer) }));
             }
-            Place::Queued(offset) => messages.push(wire::QueueOffset::new(QUEUE, offset)),
+            Position::Queued(offset) => messages.push(wire::QueueOffset::new(QUEUE, offset)),
         }
     }
     let replies = try_join_all(recalls.iter().map(|recall| node.proposer.propose(recall))).await?;

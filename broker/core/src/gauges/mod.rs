@@ -49,7 +49,7 @@ pub fn collect(
     page.into_text()
 }
 
-/// Returns the gauge that tells a scraper whether its page lacks the series with names.
+/// Returns the gauge that reports whether a page lacks the series with names.
 pub fn anonymity(node: &Node, is_anonymous: bool) -> String {
     let mut page = MetricsPage::new(&node.config.metric_labels(), &[]);
     page.add_gauge("raftmq_metrics_anonymous", &[], is_anonymous.into());

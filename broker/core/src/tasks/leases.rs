@@ -1,5 +1,5 @@
 //! Releases the claims of the leases that are no longer renewed. The lease of a broadcasting client only becomes
-//! dormant, because silence does not tell a pause from a crash.
+//! dormant, because the broker cannot distinguish a pause from a crash.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -2,7 +2,8 @@
 //!
 //! Each live message has a timer, like a delayed message, because retention copies every record
 //! that has a timer to the tail of the log before it deletes the segment. The timer of a tombstone
-//! fires after a grace period, and removes the key once every subscription has consumed it. All other timers never fire.
+//! fires after a grace period, and removes the key once every subscription has consumed it. All
+//! other timers never fire.
 //!
 //! A message that is replaced while in flight stays in flight until it is acknowledged or its
 //! invisible time ends. Ending its deliveries on replacement would take time proportional to the
