@@ -90,7 +90,13 @@ fn apply_each(replica: &mut Replica, count: u32, command: impl Fn(u32) -> Comman
 
 fn subscribe(group_id: u32, topic_id: u32) -> Command {
     let subscription = Some(wire::FilterExpression::default());
-    Command::AddFilter(wire::AddFilter { group_id, topic_id, subscription, from_first: false })
+    Command::AddFilter(wire::AddFilter {
+        group_id,
+        topic_id,
+        subscription,
+        from_first: false,
+        keeps_cursors: false,
+    })
 }
 
 fn delete_topic(name: &str) -> Command {

@@ -183,6 +183,18 @@ impl Filter {
         xxh3_64_with_seed(text.as_bytes(), filter_type as u64).max(1)
     }
 
+    /// Returns whether this filter is known to match every message that `other` matches.
+    pub fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::All, _) => true,
+            (Self::Tags(own), Self::Tags(other)) => other
+                .tags
+                .iter()
+                .all(|(_, begin, end)| own.contains(&other.text[*begin as usize..*end as usize])),
+            _ => self == other,
+        }
+    }
+
     /// Returns whether a message with this tag hash can match. There are no false negatives.
     pub fn may_match(&self, tag_hash: u64) -> bool {
         match self {
@@ -259,6 +271,15 @@ mod tests {
 
     fn message(tag: Option<&str>) -> wire::Message {
         wire::Message { tag: tag.map(str::to_owned), ..Default::default() }
+    }
+
+    #[test]
+    fn filter_covers_the_subsets_of_its_tags() {
+        let tags = |text| Filter::parse(FilterType::Tag, text).unwrap();
+        for (wide, narrow) in [("*", "a"), ("a || b", "b"), ("c||b||a", "a||c")] {
+            assert!(tags(wide).covers(&tags(narrow)) && !tags(narrow).covers(&tags(wide)));
+        }
+        assert!(!tags("a").covers(&Filter::parse(FilterType::Sql, "k = 1").unwrap()));
     }
 
     #[test]

@@ -146,7 +146,8 @@ async fn delete(
     if !confirm.execute {
         let preview = admin.call(request(false), rpc::DELETE_SUBSCRIPTION).await?;
         let loss = format!(
-            "{} would lose its offsets and retries; a running consumer would subscribe again",
+            "{} would lose its offsets and retries; a running consumer would subscribe again. In a \
+             broadcasting group, this affects only the dormant clients",
             name.text()
         );
         let freed = format!(

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use raftmq_client::{Connection, Identity};
+use raftmq_client::wire::{Connection, Identity, resource};
 use raftmq_proto::remoting::record::Record;
 use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::v2;
@@ -124,17 +124,16 @@ fn consumer_whose_offset_is_beyond_the_restored_end_skips_nothing() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let endpoint = restored.nodes[0].client();
         let connection = Connection::new(&endpoint, Identity::generate(), TEST_TIMEOUT).unwrap();
-        let resource = |name: &str| Some(v2::Resource { name: name.into(), ..Default::default() });
-        let queue = Some(v2::MessageQueue { topic: resource("t"), ..Default::default() });
+        let queue = Some(v2::MessageQueue { topic: Some(resource("t")), ..Default::default() });
         let commit = v2::UpdateOffsetRequest {
-            group: resource("over-grpc"),
+            group: Some(resource("over-grpc")),
             message_queue: queue.clone(),
             offset: 3,
         };
         connection.update_offset(commit).await.unwrap();
         for (offset, expected) in [(3, (0, Some(1))), (1, (3, Some(4))), (3, (1, Some(4)))] {
             let pull = v2::PullMessageRequest {
-                group: resource("over-grpc"),
+                group: Some(resource("over-grpc")),
                 message_queue: queue.clone(),
                 offset,
                 batch_size: 32,

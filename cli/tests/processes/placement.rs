@@ -1,8 +1,12 @@
 //! Tests of the rules for spreading a topic, and of the start positions after a move.
 
 use std::net::TcpStream;
+use std::time::Duration;
 
+use raftmq_client::wire::resource;
 use raftmq_proto::remoting::{Frame, codes};
+use raftmq_proto::v2;
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use serde_json::{Value, json};
 
 use crate::binary::remoting_request;
@@ -114,4 +118,46 @@ fn broadcasting_consumer_starts_a_moved_queue_at_its_oldest_message() {
         let pulled = remoting_request(&connection, &pull);
         assert_eq!(pulled.field("nextBeginOffset"), expected, "{group}: {}", pulled.remark);
     }
+}
+
+#[test]
+fn broadcasting_client_that_leaves_one_broker_group_leaves_all() {
+    fn from_member<T>(message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        request.metadata_mut().insert("x-mq-client-id", "member".parse().unwrap());
+        request
+    }
+    let BrokerGroups { a, b, name_servers: _name_servers } = &start();
+    a.ok("topic create t --broker-groups a,b");
+    a.ok("group create all --mode broadcasting");
+    let has_member = || a.ok("group describe all")["progress"].to_string().contains("member");
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let connect = async |cluster: &Cluster| {
+            let address = format!("http://{}", cluster.nodes[0].client());
+            MessagingServiceClient::new(
+                tonic::transport::Endpoint::new(address).unwrap().connect().await.unwrap(),
+            )
+        };
+        let mut first = connect(a).await;
+        let client_type = v2::ClientType::SimpleConsumer.into();
+        let heartbeat = v2::HeartbeatRequest { group: Some(resource("all")), client_type };
+        first.heartbeat(from_member(heartbeat)).await.unwrap();
+        let receive = v2::ReceiveMessageRequest {
+            group: Some(resource("all")),
+            message_queue: Some(v2::MessageQueue {
+                topic: Some(resource("t")),
+                ..Default::default()
+            }),
+            batch_size: 1,
+            invisible_duration: Duration::from_secs(30).try_into().ok(),
+            long_polling_timeout: Duration::ZERO.try_into().ok(),
+            ..Default::default()
+        };
+        let mut parts = connect(b).await.receive_message(from_member(receive)).await.unwrap();
+        while parts.get_mut().message().await.unwrap().is_some() {}
+        assert!(has_member());
+        let leave = v2::NotifyClientTerminationRequest::default();
+        first.notify_client_termination(from_member(leave)).await.unwrap();
+    });
+    assert!(!has_member());
 }

@@ -15,6 +15,7 @@ use raftmq_filter::{Filter, SHORT_BYTES_MAX};
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
+use raftmq_state::Rules;
 use raftmq_state::command::Command;
 use raftmq_transport::Requester;
 
@@ -153,9 +154,10 @@ pub(crate) async fn store_filters(
     // Long filters count against a memory limit that only receive requests check.
     live.retain(|subscription| subscription.expression.len() <= SHORT_BYTES_MAX);
     live.truncate(FILTERS_MAX);
-    let used: Vec<_> = live.iter().map(Filter::from_subscription).collect();
+    let used: Vec<_> = live.iter().filter_map(Filter::from_subscription).collect();
     let is_absent = |subscription: &wire::FilterExpression| {
-        keeps_absent && !used.contains(&Filter::from_subscription(subscription))
+        let filter = Filter::from_subscription(subscription);
+        keeps_absent && filter.is_some_and(|filter| !used.iter().any(|live| live.covers(&filter)))
     };
     if live.len() < 2 && !stored.iter().chain(&absent).any(is_absent) {
         live.clear();
@@ -163,14 +165,17 @@ pub(crate) async fn store_filters(
     let group_id = ids.group.get();
     let topic_id = ids.topic.get();
     let mut commands = Vec::new();
-    // Subscribing would create the missing cursors, whose offsets the members must choose.
-    for added in live.iter().filter(|live| has_all_cursors && !stored.contains(live)) {
+    // The members must choose the offsets of the missing cursors.
+    let keeps_cursors = Rules::of_group(&node.raft).keeps_unconsumed;
+    let may_add = has_all_cursors || keeps_cursors;
+    for added in live.iter().filter(|live| may_add && !stored.contains(live)) {
         // The pull succeeds without the stored filters.
         if node.memory.state.reserve_filter(&node.state.read(), client_key, ids, added).is_err() {
             break;
         }
         let subscription = Some(added.clone());
-        let subscribe = wire::AddFilter { group_id, topic_id, subscription, from_first: true };
+        let subscribe =
+            wire::AddFilter { group_id, topic_id, subscription, from_first: true, keeps_cursors };
         commands.push(Command::AddFilter(subscribe));
     }
     let returned = absent.iter().filter(|subscription| !is_absent(subscription));

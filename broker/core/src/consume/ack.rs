@@ -272,7 +272,7 @@ impl BrokerRequest for ClientTermination {
                 node.clients.remove(client_id);
             }
             node.dispatchers.windows.close(client_id, group_id);
-            super::broadcast::leave(node, caller, self.group.as_deref()).await?;
+            Box::pin(super::broadcast::leave(node, caller, self.group.as_deref())).await?;
             let command = Command::ReleaseClient(wire::ReleaseClient {
                 client_id: client_id.to_string(),
                 visible_at_ms: node.log_time().get(),

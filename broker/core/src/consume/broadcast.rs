@@ -1,15 +1,23 @@
 //! Broadcasting for consumers that pop. Each client of a broadcasting consumer group receives through an
 //! ephemeral consumer group, which starts with the client and ends when the client leaves.
 
+use std::time::Duration;
+
+use futures::future::join_all;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::key_hash;
 use serde::{Deserialize, Serialize};
 
 use crate::compat::restore;
 use crate::node::Node;
+use crate::node::broker_groups::OtherBrokerGroup;
+use crate::remote::Destination;
 use crate::request::{
     BrokerRequest, HandleError, HandlerFuture, RequestContext, RequestError, Resources, Restriction,
 };
+
+/// The maximum time for which a leaving client waits for another broker group.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the name of the caller's ephemeral consumer group, if `group` broadcasts.
 pub(super) fn own_group(caller: &RequestContext, group: &wire::GroupRecord) -> Option<String> {
@@ -67,22 +75,60 @@ pub(super) async fn join(
     renew_or_create(node, caller, group, own).await
 }
 
-/// Ends the caller's membership of the broadcasting group `group`, or of all.
+/// A request that ends a client's membership of a broadcasting group, or of all. The response is whether it had one.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LeaveBroadcast {
+    client_key: String,
+    group: Option<String>,
+}
+
+impl BrokerRequest for LeaveBroadcast {
+    const NAME: &'static str = "leave-broadcast";
+    type Response = bool;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    fn handle<'a>(&'a self, node: &'a Node, _: &'a RequestContext) -> HandlerFuture<'a, bool> {
+        Box::pin(async move {
+            let lease_ids: Vec<_> = node.state.read().claims.lease_ids().collect();
+            let own = node.state.flat_map_in_steps(&lease_ids, |state, lease_id| {
+                let lease = state.claims.lease(*lease_id)?;
+                let is_left = self.group.as_ref().is_none_or(|group| *group == lease.member_of);
+                lease.id.filter(|_| is_left && lease.renewed_by == self.client_key)
+            });
+            for id in &own {
+                let release = wire::ReleaseClaim { id: Some(*id), ..Default::default() };
+                node.release_claim(release).await?;
+            }
+            Ok(!own.is_empty())
+        })
+    }
+}
+
+/// Ends the caller's membership of the broadcasting group `group`, or of all, in every broker group. A client
+/// may notify only one. In a broker group that does not respond, the client becomes dormant.
 pub(super) async fn leave(
     node: &Node,
     caller: &RequestContext,
     group: Option<&str>,
 ) -> Result<(), HandleError> {
-    let lease_ids: Vec<_> = node.state.read().claims.lease_ids().collect();
-    let own = node.state.flat_map_in_steps(&lease_ids, |state, lease_id| {
-        let lease = state.claims.lease(*lease_id)?;
-        let is_left = group.is_none_or(|group| group == lease.member_of);
-        lease.id.filter(|_| is_left && lease.renewed_by == *caller.client_key)
-    });
-    for id in own {
-        node.release_claim(wire::ReleaseClaim { id: Some(id), ..Default::default() }).await?;
+    let client_key = caller.client_key.to_string();
+    let request = LeaveBroadcast { client_key, group: group.map(str::to_owned) };
+    if request.handle(node, caller).await? {
+        let others = node.other_broker_groups().await;
+        join_all(others.iter().map(|other| notify(node, other, &request))).await;
     }
     Ok(())
+}
+
+async fn notify(node: &Node, other: &OtherBrokerGroup, request: &LeaveBroadcast) -> Option<bool> {
+    let call = async {
+        node.connect_to(other).await.ok()?;
+        node.call_peer(Destination::leader_of(&other.route), request, LEAVE_TIMEOUT).await.ok()
+    };
+    tokio::time::timeout(LEAVE_TIMEOUT, call).await.ok()?
 }
 
 /// Renews the caller's consumer group `own`, or creates it with the settings of `group`.

@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 pub use self::ack::{
     Ack, ChangeInvisible, ClientTermination, ForwardToDeadLetter, count_dead_letter,
 };
-pub(crate) use self::broadcast::JoinBroadcast;
+pub(crate) use self::broadcast::{JoinBroadcast, LeaveBroadcast};
 pub use self::browse::{Browse, Browsed};
 pub use self::internal_topic::ensure_internal_topic;
 pub use self::lite_topics::SubscribeLite;

@@ -476,8 +476,13 @@ mod tests {
             settings: Some(wire::GroupSettings { fifo: Some(fifo), ..Default::default() }),
         };
         let subscription = Some(Filter::All.subscription());
-        let subscribe =
-            wire::AddFilter { group_id: 1, topic_id: 1, subscription, from_first: true };
+        let subscribe = wire::AddFilter {
+            group_id: 1,
+            topic_id: 1,
+            subscription,
+            from_first: true,
+            keeps_cursors: false,
+        };
         for command in [
             Command::CreateTopic(topic),
             Command::CreateGroup(group),

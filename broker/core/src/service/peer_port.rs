@@ -38,6 +38,7 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<consume::ReleaseMoved>();
     registry.register::<consume::Browse>();
     registry.register::<consume::JoinBroadcast>();
+    registry.register::<consume::LeaveBroadcast>();
     registry.register::<consume::GetStart>();
     registry.register::<consume::Interrupt>();
     registry.register::<crate::commit::Commit>();

@@ -193,6 +193,7 @@ fn start_command(
         topic_id: ids.topic.get(),
         subscription: None,
         from_first: keeps_unconsumed || is_newer_topic(group, &topic.record),
+        keeps_cursors: false,
     });
     Some(command::encode(&subscribe).with_changes(topic.queues.len()))
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_env::time::Instant;
+use raftmq_filter::Filter;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_state::command::Command;
@@ -75,11 +76,20 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::RemoveFilter> {
         let ttl = if has_fallback { LANE_TTL } else { SUBSCRIPTION_TTL };
         let may_return = |client_id: &str| !has_fallback || node.clients.is_alive(client_id);
         let unseen = dispatcher.queues.idle_subscriptions(ttl, &may_return, &node.state, ids);
+        if unseen.is_empty() {
+            continue;
+        }
+        let stored =
+            node.state.read().consumer_states.get(&ids).map(|found| found.subscriptions.clone());
+        let used = stored.iter().flatten().filter(|stored| !unseen.contains(stored));
+        let used: Vec<_> = used.filter_map(Filter::from_subscription).collect();
+        let is_covered = |filter: Filter| used.iter().any(|used| used.covers(&filter));
         unused.extend(unseen.into_iter().map(|subscription| wire::RemoveFilter {
             group_id: ids.group.get(),
             topic_id: ids.topic.get(),
+            makes_absent: makes_absent
+                && !Filter::from_subscription(&subscription).is_some_and(is_covered),
             subscription: Some(subscription),
-            makes_absent,
         }));
     }
     unused
@@ -101,8 +111,13 @@ mod tests {
             let subscription =
                 wire::FilterExpression { expression: tag.repeat(1000), ..Default::default() };
             let subscription = Some(subscription);
-            let subscribe =
-                wire::AddFilter { group_id: 1, topic_id: 1, subscription, from_first: false };
+            let subscribe = wire::AddFilter {
+                group_id: 1,
+                topic_id: 1,
+                subscription,
+                from_first: false,
+                keeps_cursors: false,
+            };
             node.proposer.propose(&Command::AddFilter(subscribe)).await.unwrap();
         }
         assert!(sweep_dispatchers(&node, term).is_empty());

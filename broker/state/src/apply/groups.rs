@@ -127,7 +127,9 @@ impl ApplyContext<'_> {
         let ids = command.ids();
         self.state.topics.get(&ids.topic).ok_or(ApplyError::TopicNotFound)?;
         self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
-        self.init_cursors(ids, command.from_first);
+        if !(command.keeps_cursors && self.state.rules.keeps_unconsumed) {
+            self.init_cursors(ids, command.from_first);
+        }
         let Some(subscription) = command.subscription else { return Ok(CommandReply::Done) };
         let ConsumerState { subscriptions, absent_filters, .. } = self.state.consumer_state(ids);
         if !subscriptions.contains(&subscription) {

@@ -215,8 +215,13 @@ impl ApplyContext<'_> {
             }
             Some(Value::Subscriptions(record)) => {
                 for subscription in record.subscriptions.into_iter().map(Some) {
-                    let subscribe =
-                        wire::AddFilter { group_id, topic_id, subscription, from_first: true };
+                    let subscribe = wire::AddFilter {
+                        group_id,
+                        topic_id,
+                        subscription,
+                        from_first: true,
+                        keeps_cursors: false,
+                    };
                     let _over_limit = self.subscribe(subscribe);
                 }
                 if self.state.rules.keeps_unconsumed && !record.absent_filters.is_empty() {

@@ -238,7 +238,13 @@ impl Writer {
         let subscribe = |tag: &str| {
             let subscription = Some(filter(tag));
             let from_first = true;
-            Command::AddFilter(wire::AddFilter { group_id, topic_id, subscription, from_first })
+            Command::AddFilter(wire::AddFilter {
+                group_id,
+                topic_id,
+                subscription,
+                from_first,
+                keeps_cursors: false,
+            })
         };
         let subscription = Some(filter("gone"));
         let queue_offsets = |offset: u64| vec![wire::QueueOffset { queue_id: 1, offset }];

@@ -16,7 +16,13 @@ fn subscription(tag: &str) -> Option<wire::FilterExpression> {
 fn subscribe(tag: &str) -> Command {
     let subscription = subscription(tag);
     let from_first = false;
-    Command::AddFilter(wire::AddFilter { group_id: 1, topic_id: 1, subscription, from_first })
+    Command::AddFilter(wire::AddFilter {
+        group_id: 1,
+        topic_id: 1,
+        subscription,
+        from_first,
+        keeps_cursors: false,
+    })
 }
 
 fn subscriptions(replica: &Replica) -> Vec<String> {

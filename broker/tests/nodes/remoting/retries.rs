@@ -290,9 +290,8 @@ async fn the_messages_of_a_departed_members_tag_become_dead_letters() {
     paid.heartbeat("a", "paid", 1).await;
     refunded.heartbeat("b", "refunded", 1).await;
     paid.wait_for_members(&["a", "b"]).await;
-    let subscribe =
-        wire::CreateSubscriptionRequest { group: "g".into(), topic: "t".into(), start: None };
-    cluster.admin(0).await.create_subscription(subscribe).await.unwrap();
+    // Like a lite pull consumer, the group has an offset in only one queue.
+    paid.commit(0).await;
     // The leader stores the members' filters when it serves a pull.
     let mut at_leader = Client::connect(&cluster, cluster.leader().await).await;
     at_leader.heartbeat("a", "paid", 1).await;

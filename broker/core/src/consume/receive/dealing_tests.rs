@@ -27,8 +27,13 @@ async fn create(node: &Node, settings: wire::GroupSettings, filters: &[&Filter])
     propose(node, Command::CreateGroup(group)).await;
     for filter in filters {
         let subscription = Some(filter.subscription());
-        let subscribe =
-            wire::AddFilter { group_id: 1, topic_id: 1, subscription, from_first: true };
+        let subscribe = wire::AddFilter {
+            group_id: 1,
+            topic_id: 1,
+            subscription,
+            from_first: true,
+            keeps_cursors: false,
+        };
         propose(node, Command::AddFilter(subscribe)).await;
     }
 }

@@ -475,6 +475,7 @@ async fn subscribe(
         topic_id: ids.topic.get(),
         subscription: Some(subscription.clone()),
         from_first: is_newer_topic,
+        keeps_cursors: false,
     });
     // The first subscription writes a cursor for each queue.
     let queue_count =

@@ -423,7 +423,13 @@ pub(crate) mod tests {
         let group_id = 1;
         let topic_id = 1;
         let from_first = false;
-        Command::AddFilter(wire::AddFilter { group_id, topic_id, subscription, from_first })
+        Command::AddFilter(wire::AddFilter {
+            group_id,
+            topic_id,
+            subscription,
+            from_first,
+            keeps_cursors: false,
+        })
     }
 
     /// Returns the part of a pop that delivers these new messages of a queue.

@@ -437,7 +437,13 @@ fn subscribe(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command>
     let (group_id, topic_id) = ids(applied, rng)?;
     let subscription = subscription(rng);
     let from_first = rng.below(2) == 0;
-    Some(Command::AddFilter(wire::AddFilter { group_id, topic_id, subscription, from_first }))
+    Some(Command::AddFilter(wire::AddFilter {
+        group_id,
+        topic_id,
+        subscription,
+        from_first,
+        keeps_cursors: false,
+    }))
 }
 
 fn unsubscribe(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
