@@ -99,7 +99,9 @@ fn consumer_whose_offset_is_beyond_the_restored_end_skips_nothing() {
     let send = |cluster: &Cluster, body: &str| {
         client(&format!("message send t {body}"), &cluster.nodes[0].client())
     };
-    let cluster = Cluster::start(1);
+    let mut cluster = Cluster::new(1);
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t --queues 1");
     cluster.ok("group create with-offsets");
     cluster.ok("group create without-offsets");
@@ -169,6 +171,7 @@ fn backlog_outlasts_the_retention_until_the_remedy_runs() {
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t --queues 1");
     cluster.ok("topic create unsubscribed --queues 1");
+    cluster.ok("topic create filler");
     cluster.ok("group create stalled");
     cluster.ok("subscription create stalled --topic t");
     cluster.send(0);

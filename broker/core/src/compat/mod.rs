@@ -5,7 +5,7 @@
 //! - `restore` decides the same after a restore, for consumers that have no offset in the broker.
 //! - `start` chooses the offset at which a consumer starts in a queue.
 //! - `shared_filters` protects the messages of members that share queues but not filters.
-//! - `absent_filters` makes dead letters of the messages of such a member after it has left.
+//! - `absent_filters` remembers the filter of such a member after it has left.
 //! - `reused_ids` stores the messages whose message ID an earlier message has.
 //!
 //! No other module of this crate tests a client's protocol or language. A front end states the

@@ -14,6 +14,7 @@
 //!
 //! The `dispatch` module decides which messages a receive request gets.
 
+mod abandoned;
 pub(crate) mod ack;
 mod broadcast;
 mod browse;

@@ -275,7 +275,7 @@ impl BrokerRequest for Pull {
                 let (mut pulled, Skipped { is_blocked, abandoned }) = pulled?;
                 if !abandoned.is_empty() {
                     let queue = (self.group.as_str(), ids, found.queue_id);
-                    Box::pin(absent_filters::dead_letter(node, queue, abandoned)).await?;
+                    Box::pin(super::abandoned::dead_letter(node, queue, abandoned)).await?;
                 }
                 let orphans = sent_back::of_deleted_topics(
                     node,

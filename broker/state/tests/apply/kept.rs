@@ -295,6 +295,8 @@ fn retry_topic_keeps_what_its_group_has_sent_back() {
         20,
         &[commands::topic("%RETRY%g", 1), Command::Send(send), commands::commit_offset(3)],
     );
-    assert_eq!(trim_all(&mut replica, 500), 3);
-    assert_eq!(setup::bounds(&replica, 2), (0, 1));
+    let end = replica.next_index();
+    let default = wire::RetentionPolicy { expires_unconsumed: false, ..policy(500, end) };
+    trim_with(&mut replica, 500, end, default);
+    assert_eq!([1, 2].map(|topic_id| setup::bounds(&replica, topic_id)), [(3, 3), (0, 1)]);
 }
