@@ -79,7 +79,6 @@ fn remoting_producer_knows_only_the_leader() {
 #[ignore = "needs Prometheus: make extended JOB=alerts"]
 fn consumer_group_stalls_and_loses_a_member() {
     let cluster = &mut Cluster::start(1);
-    cluster.ok("topic create t");
     cluster.ok("group create g");
     cluster.ok("subscription create g --topic t");
     cluster.send(0);
