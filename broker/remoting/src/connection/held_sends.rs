@@ -18,7 +18,8 @@ use raftmq_proto::remoting::Frame;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::{PendingResponse, RequestPermits, SENDS_MAX};
+use super::read::{RequestPermits, SENDS_MAX};
+use super::write::PendingResponse;
 use crate::held::HeldSend;
 use crate::ordering::Ticket;
 use crate::produce;

@@ -7,7 +7,8 @@ use raftmq_core::admission::memory::RequestPermit;
 use raftmq_proto::remoting::Frame;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::{PendingResponse, RequestPermits};
+use super::read::RequestPermits;
+use super::write::PendingResponse;
 use crate::codes::{self, RemotingError};
 use crate::consume::{self, Attempt, LongPoll, Wait};
 use crate::request::ClientRequest;

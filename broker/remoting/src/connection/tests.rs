@@ -4,13 +4,23 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::remoting::properties;
 use raftmq_proto::remoting::record::{BatchMessage, Record, encode_batch};
 
+use super::read::*;
+use super::write::*;
 use super::*;
+use crate::ordering::Ticket;
+use crate::permissions::operation_of;
+use crate::{codes, members};
 use raftmq_core::admission::memory::MemoryBudget;
 use raftmq_core::clients::notification::Notification;
 use raftmq_core::clients::{TestClient, test_profile};
 use raftmq_core::node::Node;
 use raftmq_core::node::test_util::{single_node_fixture, single_node_fixture_with};
+use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::read_frame;
+use raftmq_transport::TRANSFER_TIMEOUT;
+use std::pin::pin;
+use tokio::io::BufReader;
+use tokio::sync::Semaphore;
 
 /// A request timeout that is not reached even on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(25);
