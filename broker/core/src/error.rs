@@ -547,15 +547,6 @@ impl RequestError {
         Self::GroupName(error.to_string())
     }
 
-    /// Adapts the error of a repeated send whose earlier attempt may have been stored. The error for a limit
-    /// would tell the client that it was not.
-    pub(crate) fn after_unknown_outcome(self) -> Self {
-        match self {
-            Self::OverLimit(_) => Self::Unavailable(self.to_string()),
-            other => other,
-        }
-    }
-
     /// Returns whether a node with stale state could return this error for a valid request.
     pub(crate) fn depends_on_state(&self) -> bool {
         matches!(

@@ -22,7 +22,7 @@ use raftmq_proto::limits::KEYS_MAX;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Service;
+use super::{Service, rejection};
 use crate::log::Record;
 use crate::peers::request_stream::STREAMED_BYTES_MAX;
 use crate::produce::{SendMessages, SendOptions, Stored};
@@ -209,11 +209,11 @@ impl Service {
         };
         let stored = match merged {
             Ok(Some(result)) => vec![result?],
-            Ok(None) => self.call_checked(context, send).await?,
-            Err(Cancelled) => self
-                .call_checked(context, send)
-                .await
-                .map_err(RequestError::after_unknown_outcome)?,
+            Ok(None) | Err(Cancelled) => {
+                let is_retry = merged.is_err();
+                let result = self.call_checked(context, send).await;
+                result.map_err(|error| rejection(error, send, is_retry))?
+            }
         };
         self.record_transfer(context, send.transfer(&stored));
         Ok(stored)

@@ -288,6 +288,17 @@ async fn execute_with_retry<C: BrokerRequest>(
     Box::pin(retry_on_leader(node, context, request)).await.map(registry::downcast::<C>)
 }
 
+/// Returns the error to report for a rejected attempt. The limit that rejects the retry of a send would tell
+/// the client that nothing was stored, although an earlier attempt may have been.
+fn rejection(error: RequestError, request: &dyn AnyRequest, is_retry: bool) -> RequestError {
+    match error {
+        RequestError::OverLimit(_) if is_retry && request.payload_bytes() > 0 => {
+            RequestError::Unavailable(error.to_string())
+        }
+        other => other,
+    }
+}
+
 /// Authorizes a request again if its user has changed, because the leader would reject it otherwise.
 fn reauthorize(
     node: &Node,
@@ -312,17 +323,13 @@ async fn retry_on_leader(
     let mut failed_leaders = Vec::new();
     let mut backoff = BACKOFF_MIN;
     let mut context = Cow::Borrowed(context);
-    let mut may_be_stored = false;
+    let mut is_retry = false;
     loop {
         reauthorize(node, &mut context, request)?;
         let context = &*context;
         let leader = leadership.borrow_and_update().clone();
-        let rejection = if may_be_stored {
-            RequestError::after_unknown_outcome
-        } else {
-            std::convert::identity
-        };
-        may_be_stored |= leader != Leadership::None && request.payload_bytes() > 0;
+        let rejection = move |error| rejection(error, request, is_retry);
+        is_retry |= leader != Leadership::None;
         match &leader {
             // A leader that has lost its quorum never completes the request, so apply the same
             // timeout as when there is no leader.

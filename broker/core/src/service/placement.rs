@@ -8,7 +8,8 @@ use tokio::sync::watch;
 
 use super::registry::{AnyRequest, AnyResponse};
 use super::{
-    BACKOFF_MAX, BACKOFF_MIN, DEADLINE_MARGIN, Service, forward, reauthorize, retry_on_leader,
+    BACKOFF_MAX, BACKOFF_MIN, DEADLINE_MARGIN, Service, forward, reauthorize, rejection,
+    retry_on_leader,
 };
 use crate::commit::{Commit, Outcome};
 use crate::node::Node;
@@ -32,6 +33,7 @@ pub(super) fn execute_in<'a>(
         let mut context = Cow::Borrowed(context);
         let mut backoff = BACKOFF_MIN;
         let was_member = is_member(node, broker_group);
+        let mut is_retry = false;
         loop {
             reauthorize(node, &mut context, request)?;
             match forward::forward_to_broker_group(
@@ -43,9 +45,12 @@ pub(super) fn execute_in<'a>(
             .await
             {
                 Ok(response) => return Ok(response),
-                Err(HandleError::Rejected(error)) => return Err(error),
+                Err(HandleError::Rejected(error)) => {
+                    return Err(rejection(error, request, is_retry));
+                }
                 Err(HandleError::RetryOnLeader(_)) => tokio::time::sleep(backoff).await,
             }
+            is_retry = true;
             if was_member && !is_member(node, broker_group) {
                 let text = "the broker group was removed or replaced during the request; retry";
                 return Err(RequestError::Unavailable(text.to_owned()));

@@ -3,19 +3,22 @@
 use futures::future::join_all;
 use futures::{FutureExt, poll};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::RaftGroup;
 
 use super::*;
 use crate::consume::block_replica_thread;
-use crate::node::Node;
 use crate::node::test_util::single_node_fixture;
 
-async fn create_topics(node: &Node) {
+/// Starts a node with the topics `t` and `u`, which have four queues.
+async fn fixture() -> (Service, RaftGroup, tempfile::TempDir) {
+    let (node, raft, directory) = single_node_fixture().await;
     node.wait_for_leadership().await;
     for name in ["t", "u"] {
         let create =
             wire::CreateTopic { name: name.to_owned(), queue_count: 4, ..Default::default() };
         node.proposer.execute(create).await.unwrap().unwrap();
     }
+    (Service::new(node), raft, directory)
 }
 
 async fn send(
@@ -60,10 +63,8 @@ async fn queue_all(future: &mut (impl Future + Unpin)) {
 
 #[tokio::test]
 async fn light_clients_share_a_command_and_a_busy_client_has_its_own() {
-    let (node, raft, _directory) = single_node_fixture().await;
-    create_topics(&node).await;
-    let service = Service::new(node.clone());
-    let blocked = block_replica_thread(&node).await;
+    let (service, raft, _directory) = fixture().await;
+    let blocked = block_replica_thread(&service.node).await;
     let clients = [(1, "t"), (2, "t"), (3, "t"), (4, "t"), (1, "t"), (1, "t"), (5, "u")];
     let sends = (0..)
         .zip(clients)
@@ -71,7 +72,7 @@ async fn light_clients_share_a_command_and_a_busy_client_has_its_own() {
     let mut sends = join_all(sends);
     queue_all(&mut sends).await;
     // The first send is alone. Then come clients 2 to 4, the further sends of client 1, and the other topic.
-    assert_eq!(node.proposer.waiting_count(), 4);
+    assert_eq!(service.node.proposer.waiting_count(), 4);
     drop(blocked);
     assert_eq!(sends.await, [(0, 0), (1, 0), (2, 0), (3, 0), (0, 1), (1, 1), (2, 0)].map(Some));
     let merger = std::mem::take(&mut *service.merger.lock());
@@ -81,9 +82,7 @@ async fn light_clients_share_a_command_and_a_busy_client_has_its_own() {
 
 #[tokio::test]
 async fn rejected_message_does_not_fail_its_batch() {
-    let (node, raft, _directory) = single_node_fixture().await;
-    create_topics(&node).await;
-    let service = Service::new(node.clone());
+    let (service, raft, _directory) = fixture().await;
     // The leader rejects an empty body.
     let bodies = ["x", "x", "", "x"];
     let sends =
@@ -95,10 +94,8 @@ async fn rejected_message_does_not_fail_its_batch() {
 #[tokio::test]
 async fn queued_send_whose_client_has_gone_is_not_stored_and_the_others_are() {
     for gone in 0..4 {
-        let (node, raft, _directory) = single_node_fixture().await;
-        create_topics(&node).await;
-        let service = Service::new(node.clone());
-        let blocked = block_replica_thread(&node).await;
+        let (service, raft, _directory) = fixture().await;
+        let blocked = block_replica_thread(&service.node).await;
         let mut sends: Vec<_> =
             (0..4).map(|number| send(&service, number as u8, "t", number, "x").boxed()).collect();
         queue_all(&mut join_all(&mut sends)).await;
@@ -107,7 +104,8 @@ async fn queued_send_whose_client_has_gone_is_not_stored_and_the_others_are() {
         queue_all(&mut sends).await;
         drop(blocked);
         assert!(sends.await.iter().all(Option::is_some));
-        let ends: Vec<_> = node
+        let ends: Vec<_> = service
+            .node
             .state
             .read()
             .topic("t")
@@ -123,10 +121,8 @@ async fn queued_send_whose_client_has_gone_is_not_stored_and_the_others_are() {
 
 #[tokio::test]
 async fn send_of_a_cancelled_batch_is_not_reported_as_rejected() {
-    let (node, raft, _directory) = single_node_fixture().await;
-    create_topics(&node).await;
-    let service = Service::new(node.clone());
-    let blocked = block_replica_thread(&node).await;
+    let (service, raft, _directory) = fixture().await;
+    let blocked = block_replica_thread(&service.node).await;
     let mut sends: Vec<_> =
         (0..4).map(|number| try_send(&service, number as u8, "t", number, "x").boxed()).collect();
     queue_all(&mut join_all(&mut sends)).await;
