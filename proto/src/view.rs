@@ -288,9 +288,16 @@ impl<'a> Value<'a> {
         if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err(InvalidRecord) }
     }
 
+    /// A record has many short strings, for which `is_ascii` is several times as fast as `from_utf8`.
     #[inline]
+    #[expect(unsafe_code, reason = "the safe `as_ascii` is not stable")]
     fn text(self) -> Result<&'a str, InvalidRecord> {
-        str::from_utf8(self.bytes()?).map_err(|_| InvalidRecord)
+        let bytes = self.bytes()?;
+        if bytes.is_ascii() {
+            // SAFETY: ASCII is valid UTF-8.
+            return Ok(unsafe { str::from_utf8_unchecked(bytes) });
+        }
+        str::from_utf8(bytes).map_err(|_| InvalidRecord)
     }
 }
 
