@@ -18,7 +18,7 @@ use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::StateStore;
 use raftmq_state as state;
 use raftmq_state::acl::AccessControl;
-use raftmq_state::{Queue, QueueCursor, Topic, key_index};
+use raftmq_state::{Queue, QueueCursor, Topic};
 use tonic::Status;
 
 use crate::handlers::{run_blocking, topic_to_wire};
@@ -372,19 +372,18 @@ impl Replica {
         Some((topic.id, topic.queues.first().copied()?))
     }
 
-    /// Finds a delayed message or half message that is not in a queue yet, and returns it with its
-    /// topic ID. Its offset is beyond every committed offset, so that it appears as not yet consumed.
-    pub async fn find_pending(&self, topic: &str, id: &str) -> Option<(TopicId, QueuedMessage)> {
-        let topic_id = self.node.topic_id(topic).ok()?;
-        let id = id.as_bytes().to_vec();
-        let read = move |node: &Node| {
-            let (timer, entry) =
-                key_index::pending_message(&node.state, node.raft.store(), topic_id, &id)?;
-            let message = node.read(&entry).ok()?;
-            let offset = raftmq_state::NO_OFFSET;
-            Some((topic_id, QueuedMessage::new(node, message, timer.queue_id(), offset, &entry)))
-        };
-        self.node.spawn_blocking(read).await?
+    /// Finds messages by key or ID until they reach `bytes_max`. A delayed message or half message that is not
+    /// in a queue yet has [`raftmq_state::NO_OFFSET`].
+    ///
+    /// # Errors
+    /// Fails if the request is invalid, or if a message cannot be read.
+    pub async fn find(
+        &self,
+        request: wire::FindMessagesRequest,
+        bytes_max: usize,
+        permit: &Arc<ResponsePermit>,
+    ) -> Result<Vec<QueuedMessage>, Status> {
+        crate::handlers::find::find_stored(&self.node, request, permit, bytes_max).await
     }
 
     /// Returns the offset that the next message of a queue will get.
@@ -392,33 +391,17 @@ impl Replica {
         Some(self.node.state.read().topic(topic)?.queue(queue_id)?.max)
     }
 
-    /// Reads the messages at `positions` until they reach `bytes_max`, and skips those that this
-    /// node cannot read. Returns them with their size in bytes, which replaces the charge of `permit`.
+    /// Reads the message at an offset, if this node can. Its size replaces the charge of `permit`.
     pub async fn read_at(
         &self,
-        topic_id: TopicId,
-        positions: Vec<(QueueId, QueueOffset)>,
-        bytes_max: usize,
-        permit: &Arc<ResponsePermit>,
-    ) -> (Vec<QueuedMessage>, usize) {
+        topic: &str,
+        (queue_id, offset): (QueueId, QueueOffset),
+        permit: &ResponsePermit,
+    ) -> Option<QueuedMessage> {
         let node = &self.node;
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        for (queue_id, offset) in positions {
-            let Some(entry) = node.index_entry(topic_id, queue_id, offset).await else { continue };
-            entries.push((queue_id, offset, entry));
-            bytes += entry.decoded_bytes();
-            if bytes >= bytes_max {
-                break;
-            }
-        }
+        let entry = node.index_entry(node.topic_id(topic).ok()?, queue_id, offset).await?;
         permit.resize(0);
-        permit.reserve(bytes).await;
-        let read = node.read_all(entries.iter().map(|(.., entry)| entry)).await;
-        let messages =
-            entries.iter().zip(read).filter_map(|((queue_id, offset, entry), record)| {
-                Some(QueuedMessage::new(node, record.ok()?, *queue_id, *offset, entry))
-            });
-        (messages.collect(), bytes)
+        permit.reserve(entry.decoded_bytes()).await;
+        Some(QueuedMessage::new(node, node.read_one(&entry).await.ok()?, queue_id, offset, &entry))
     }
 }

@@ -57,8 +57,6 @@ pub(super) const LONG_POLL_MAX: Duration = Duration::from_secs(20);
 const LONG_POLL_GRACE: Duration = Duration::from_secs(3);
 /// The maximum number of messages in one response.
 const MESSAGES_MAX: usize = 256;
-/// The decoded size in bytes at which no more messages are added to the response to a query.
-const FOUND_BYTES_MAX: usize = 8 << 20;
 /// The approximate number of bytes by which a message is larger in a response than in the log.
 const RECORD_OVERHEAD_BYTES: usize = 128;
 
@@ -371,6 +369,9 @@ fn encode_all(
     for queued in messages {
         let mut record = to_record(request.session, topic, topic_id, queued);
         record.fields.store_host = store_host;
+        if queued.offset == raftmq_state::NO_OFFSET {
+            record.mark_pending();
+        }
         if wants_stored_form && queued.message.view().extension.is_some() {
             record.fields.system_flag = record::STORED_FORM;
             record.fields.body = queued.message.bytes();
@@ -579,21 +580,21 @@ pub(super) async fn read_by_physical_offset(
     let end = request.replica().queue_end(&topic, queue_id).unwrap_or_default();
     let middle = end.saturating_sub(1 << (offset_bits - 1));
     let offset = physical_offset::nearest_offset(low_offset, offset_bits, middle);
-    let body = encode_at(request, &topic, vec![(queue_id, offset)]).await?;
+    let permit = &request.caller.response_permit;
+    let message = request.replica().read_at(&topic, (queue_id, offset), permit).await;
+    let body = encode_found(request, &topic, Vec::from_iter(message)).await?;
     if body.is_empty() { Err(no_message()) } else { Ok(body) }
 }
 
-/// Encodes the messages at the given queue IDs and offsets, up to `FOUND_BYTES_MAX`. Skips those that
-/// this node cannot read.
-pub(super) async fn encode_at(
+/// Encodes the messages that a query has found.
+pub(super) async fn encode_found(
     request: &ClientRequest<'_>,
     topic: &str,
-    positions: Vec<(QueueId, QueueOffset)>,
+    messages: Vec<QueuedMessage>,
 ) -> Result<Vec<u8>, RequestError> {
-    let permit = &request.caller.response_permit;
     let Ok(topic_id) = request.service().topic_id(topic) else { return Ok(Vec::new()) };
-    let (messages, bytes) =
-        request.replica().read_at(topic_id, positions, FOUND_BYTES_MAX, permit).await;
+    let bytes = messages.iter().map(|queued| queued.message.bytes().len()).sum();
+    request.caller.response_permit.resize(bytes);
     let messages = transcode(request, messages, |queued| &mut queued.message).await?;
     let _copy = request.service().working_permit(bytes);
     // The tools report a message as consumed only if its store host is the address of its broker.

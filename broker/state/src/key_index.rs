@@ -19,7 +19,7 @@ use crate::keys::put_varint;
 pub use crate::lookup_table::row::DedupEntry;
 use crate::lookup_table::row::decode_dedup_entry;
 use crate::lookup_table::{Generation, Kind, LookupTable, Shard};
-use crate::{DEDUP_WINDOW_MS, IndexEntry, SharedState, command, decode, keys, table};
+use crate::{DEDUP_WINDOW_MS, SharedState, command, decode, keys, table};
 
 /// The name of a row in the message ID index or the key index.
 pub(crate) type Name = SmallVec<u8, 64>;
@@ -259,22 +259,6 @@ pub fn half_message(
     transaction_id: &[u8],
 ) -> Option<wire::HalfMessageRecord> {
     store.get(&keys::half_message_key(topic_id, transaction_id)).map(|value| decode(&value))
-}
-
-/// Returns the timer record and index entry of a message that is not enqueued yet, because it is
-/// delayed or its transaction is pending. The caller must not hold the state lock.
-pub fn pending_message(
-    state: &SharedState,
-    store: &StateStore,
-    topic_id: TopicId,
-    message_id: &[u8],
-) -> Option<(wire::TimerRecord, IndexEntry)> {
-    let newest = by_message_id(state, store, topic_id, message_id).next()?;
-    if newest.position.is_some() {
-        return None;
-    }
-    let timer = newest.timer.or_else(|| half_message(store, topic_id, message_id)?.timer)?;
-    crate::timer(store, &timer)
 }
 
 /// Returns the outcome of a transaction, if it is still retained.

@@ -48,6 +48,35 @@ pub async fn find(
     request: wire::FindMessagesRequest,
     permit: Arc<ResponsePermit>,
 ) -> Result<wire::FindMessagesResponse, Status> {
+    let topic = request.topic.clone();
+    let (mut found, is_truncated, scan) = search(node, request, &permit, Output::Described).await?;
+    found.iter_mut().for_each(|found| found.convert_times(node));
+    let records = found.iter().flat_map(|found| &found.message).map(|queued| &queued.message);
+    let conversion = Conversion::new(api_types::CODECS, records);
+    let convert = move || found.into_iter().map(|found| found.into_wire(&topic)).collect();
+    let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;
+    Ok(wire::FindMessagesResponse { messages, is_truncated, scan, ..Default::default() })
+}
+
+/// Like [`find`], for a protocol that returns only the messages, until they reach `bytes_max`. A message that
+/// is not in a queue yet has [`state::NO_OFFSET`].
+pub(crate) async fn find_stored(
+    node: &Node,
+    request: wire::FindMessagesRequest,
+    permit: &Arc<ResponsePermit>,
+    bytes_max: usize,
+) -> Result<Vec<QueuedMessage>, Status> {
+    let (found, ..) = search(node, request, permit, Output::Stored { bytes_max }).await?;
+    Ok(found.into_iter().filter_map(|found| found.message).collect())
+}
+
+/// Returns the matches, whether the search has stopped at a limit, and the progress of a scan.
+async fn search(
+    node: &Node,
+    request: wire::FindMessagesRequest,
+    permit: &Arc<ResponsePermit>,
+    output: Output,
+) -> Result<(Vec<Found>, bool, Option<wire::ScanProgress>), Status> {
     let queue_id = request.queue_id.map(QueueId);
     let (record, is_dead_letter_topic, queues, now) = {
         let state = node.state.read();
@@ -90,7 +119,7 @@ pub async fn find(
         let topic = &*record;
         let queues = &queues[..];
         let bytes = Cell::new(0);
-        let search = Search { node, topic, queues, count, queue_id, omit_bodies, bytes };
+        let search = Search { node, topic, queues, count, queue_id, omit_bodies, output, bytes };
         match &query {
             Query::MessageId(id) => Ok((search.by_id(id)?, false, None)),
             Query::Key(key) => {
@@ -102,14 +131,16 @@ pub async fn find(
             }
         }
     };
-    let (mut found, is_truncated, scan) = run_blocking(node, search).await?;
-    found.iter_mut().for_each(|found| found.convert_times(node));
-    let records = found.iter().flat_map(|found| &found.message).map(|queued| &queued.message);
-    let conversion = Conversion::new(api_types::CODECS, records);
-    let topic = request.topic;
-    let convert = move || found.into_iter().map(|found| found.into_wire(&topic)).collect();
-    let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;
-    Ok(wire::FindMessagesResponse { messages, is_truncated, scan, ..Default::default() })
+    run_blocking(node, search).await
+}
+
+/// What a search returns for each message.
+#[derive(Clone, Copy, PartialEq)]
+enum Output {
+    /// The message, its copies and its state in each consumer group.
+    Described,
+    /// Only the message. The search ends when the messages reach `bytes_max`.
+    Stored { bytes_max: usize },
 }
 
 enum Query {
@@ -158,11 +189,17 @@ struct Search<'a> {
     count: usize,
     queue_id: Option<QueueId>,
     omit_bodies: bool,
+    output: Output,
     /// The total decoded size of the messages read so far.
     bytes: Cell<usize>,
 }
 
 impl Search<'_> {
+    fn is_complete(&self, found: &[Found]) -> bool {
+        found.len() >= self.count
+            || matches!(self.output, Output::Stored { bytes_max } if self.bytes.get() >= bytes_max)
+    }
+
     fn includes_queue(&self, queue_id: QueueId) -> bool {
         let selected = |(selected, _): &(QueueId, Queue)| *selected == queue_id;
         (self.queues.is_empty() || self.queues.iter().any(selected))
@@ -208,7 +245,7 @@ impl Search<'_> {
                 None => self.describe_unqueued(id, &dedup_entry)?,
             };
             found.push(message);
-            if found.len() >= self.count {
+            if self.is_complete(&found) {
                 break;
             }
         }
@@ -228,12 +265,12 @@ impl Search<'_> {
         let mut message = None;
         if let Some(timer) = &dedup_entry.timer {
             match state::timer(store, timer) {
-                Some((_, entry)) => {
+                Some((record, entry)) => {
                     found.set_message_state(MessageState::Delayed);
                     found.since_ms = entry.stored_at.get();
                     found.next_ms = timer.due_ms;
                     found.recall_handle = handle::encode_recall(self.topic.id(), timer);
-                    message = self.read_pending(&entry)?;
+                    message = self.read_pending(record.queue_id(), &entry)?;
                 }
                 None if key_index::is_recalled(store, timer) => {
                     found.set_message_state(MessageState::Recalled);
@@ -247,8 +284,8 @@ impl Search<'_> {
             found.next_ms = half.timer.map_or(0, |timer| timer.due_ms);
             let timer = half.timer.and_then(|timer| state::timer(store, &timer));
             // The timer is missing if the transaction has just ended.
-            if let Some((_, entry)) = timer {
-                message = self.read_pending(&entry)?;
+            if let Some((record, entry)) = timer {
+                message = self.read_pending(record.queue_id(), &entry)?;
             }
         } else {
             let ended = key_index::transaction_outcome(store, self.topic.id(), message_id);
@@ -320,7 +357,7 @@ impl Search<'_> {
             };
             // The key hash may collide with another key, and a row may outlive its message or timer.
             found.extend(message.filter(|message| has_key(message, key)));
-            if found.len() >= self.count {
+            if self.is_complete(&found) {
                 return Ok((found, false));
             }
         }
@@ -372,25 +409,33 @@ impl Search<'_> {
 
     fn describe(&self, message: QueuedMessage, entry: &IndexEntry) -> Found {
         let QueuedMessage { queue_id, offset, .. } = message;
-        let own = QueuePosition { topic_id: self.topic.id(), queue_id, offset, entry: *entry };
-        let mut copies = requeued(self.node, entry.log_index, entry.offset);
-        copies.retain(|copy| !copy.is_same_position(&own));
-        let details = wire::FoundMessage {
+        let mut details = wire::FoundMessage {
             message_state: MessageState::InQueue.into(),
             queue_id: Some(queue_id.get()),
             offset: Some(offset.get()),
             since_ms: entry.stored_at.get(),
-            groups: group_states(self.node, &own).into_iter().map(|(_, state)| state).collect(),
-            copies: copies.iter().map(|copy| self.position(copy)).collect(),
             ..Default::default()
         };
+        if self.output == Output::Described {
+            let own = QueuePosition { topic_id: self.topic.id(), queue_id, offset, entry: *entry };
+            let mut copies = requeued(self.node, entry.log_index, entry.offset);
+            copies.retain(|copy| !copy.is_same_position(&own));
+            details.copies = copies.iter().map(|copy| self.position(copy)).collect();
+            details
+                .groups
+                .extend(group_states(self.node, &own).into_iter().map(|(_, state)| state));
+        }
         Found { details, message: Some(message) }
     }
 
     /// Reads a delayed or half message, unless it was deleted or lost.
-    fn read_pending(&self, entry: &IndexEntry) -> Result<Option<QueuedMessage>, Status> {
+    fn read_pending(
+        &self,
+        queue_id: QueueId,
+        entry: &IndexEntry,
+    ) -> Result<Option<QueuedMessage>, Status> {
         let unqueued =
-            |message| QueuedMessage::new(self.node, message, QueueId(0), QueueOffset(0), entry);
+            |message| QueuedMessage::new(self.node, message, queue_id, state::NO_OFFSET, entry);
         Ok(self.read(entry)?.map(unqueued))
     }
 

@@ -1,20 +1,19 @@
 //! Handlers that find messages by key or ID (`QueryMessageProcessor` in RocketMQ) and report the
 //! age of a queue.
 
-use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::remoting::Frame;
-use tonic::{Code, Request};
+use tonic::Code;
 
-use super::{RemotingError, admin_service, is_spare};
+use super::{RemotingError, is_spare};
 use crate::request::ClientRequest;
 use crate::{codes, consume};
 use raftmq_raft_store::clock;
 
 const MESSAGES_MAX: i64 = 100;
-/// The size of a response at which no more delayed messages are added.
-const PENDING_BYTES_MAX: usize = 2 << 20;
+/// The decoded size in bytes at which no more messages are added to a response.
+const FOUND_BYTES_MAX: usize = 8 << 20;
 
 /// Handles `QUERY_MESSAGE` (`QueryMessageRequestHeader`).
 pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
@@ -37,45 +36,24 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
         topic: topic.to_owned(),
         by,
         count,
-        omit_bodies: true,
         since_ms: *times.start(),
         until_ms: Some(*times.end()),
         ..Default::default()
     };
-    let found = match admin_service(request).find_messages(Request::new(find)).await {
-        Err(status) if status.code() == Code::NotFound => wire::FindMessagesResponse::default(),
-        found => found?.into_inner(),
+    let replica = request.replica();
+    let permit = &request.caller.response_permit;
+    let mut found = match replica.find(find, FOUND_BYTES_MAX, permit).await {
+        Err(status) if status.code() == Code::NotFound => Vec::new(),
+        found => found?,
     };
-    let found = found.messages.iter().filter(|message| times.contains(&message.since_ms));
-    let unqueued = found.clone().filter(|found| found.queue_id.is_none() && !is_id);
-    let mut pending_ids: Vec<_> = unqueued
-        .filter_map(|found| Some(&found.message.as_ref()?.system_properties.as_ref()?.message_id))
-        .collect();
-    let mut positions: Vec<_> = found
-        .filter_map(|message| message.queue_id.map(QueueId).zip(message.offset.map(QueueOffset)))
-        .collect();
-    if is_id && positions.is_empty() {
-        positions.extend(request.replica().find_retry(topic, &key).await);
+    found.retain(|message| times.contains(&message.stored_at.get()));
+    if is_id
+        && found.is_empty()
+        && let Some(position) = replica.find_retry(topic, &key).await
+    {
+        found.extend(replica.read_at(topic, position, permit).await);
     }
-    let mut body = Vec::new();
-    if !positions.is_empty() {
-        body = consume::encode_at(request, topic, positions).await?;
-    } else if is_id {
-        pending_ids.push(&key);
-    }
-    for id in pending_ids {
-        if body.len() >= PENDING_BYTES_MAX {
-            break;
-        }
-        let Some((topic_id, queued)) = request.replica().find_pending(topic, id).await else {
-            continue;
-        };
-        for queued in consume::transcode(request, vec![queued], |one| &mut one.message).await? {
-            let mut record = consume::to_record(request.session, topic, topic_id, &queued);
-            record.mark_pending();
-            record.write(&mut body, &[]);
-        }
-    }
+    let body = consume::encode_found(request, topic, found).await?;
     if body.is_empty() {
         let text = format!("no message with key or ID {key} was found in topic {topic}");
         return Err(RemotingError::new(codes::QUERY_NOT_FOUND, text));
