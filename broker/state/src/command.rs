@@ -1,7 +1,7 @@
 //! State machine commands and their encoding in the body of a log entry.
 //!
 //! One entry holds a batch of commands that were proposed at about the same time. All integers are
-//! little-endian. `docs/internals/formats.md` also documents these layouts.
+//! little-endian. `broker/state/FORMAT.md` also documents these layouts.
 //!
 //! An entry body is a 32-byte header followed by the commands:
 //!

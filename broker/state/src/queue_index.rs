@@ -2,7 +2,7 @@
 //!
 //! One key of the state store holds a *block*: the index entries of up to [`BLOCK_OFFSETS`]
 //! consecutive offsets. A block has exactly the messages that exist, so it is rewritten when one is
-//! removed and deleted when none is left. `docs/internals/formats.md` specifies the encoding.
+//! removed and deleted when none is left. `broker/state/FORMAT.md` specifies the encoding.
 
 use std::iter;
 use std::ops::Range;

@@ -1,5 +1,5 @@
 //! Reads and corrupts the log segments on a simulated disk, bypassing the broker's log reader. See
-//! `docs/internals/formats.md` for the layout.
+//! `raft-store/FORMAT.md` for the layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

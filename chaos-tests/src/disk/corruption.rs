@@ -40,7 +40,7 @@ pub fn newest_segment(data: &Path) -> anyhow::Result<PathBuf> {
 pub fn frames_end(segment: &Path) -> anyhow::Result<u64> {
     let bytes = std::fs::read(segment)?;
     let mut end = SEGMENT_HEADER_BYTES as usize;
-    // `docs/internals/formats.md` has the layout of the frame header.
+    // `raft-store/FORMAT.md` has the layout of the frame header.
     while let Some(header) = bytes.get(end..end + FRAME_HEADER_BYTES)
         && header[4..6] == *b"RM"
     {
@@ -80,7 +80,7 @@ pub fn truncate_tail(data: &Path, random: &mut impl RngExt) -> anyhow::Result<St
 }
 
 /// Reads the flushed length of the active `segment` from the flush checkpoint
-/// (`docs/internals/formats.md`). Fails if the segment contains no flushed frame.
+/// (`raft-store/FORMAT.md`). Fails if the segment contains no flushed frame.
 fn flushed_bytes(data: &Path, segment: &Path) -> anyhow::Result<u64> {
     let mut offset = [0_u8; 8];
     File::open(data.join("log/synced"))?.read_exact_at(&mut offset, 8)?;

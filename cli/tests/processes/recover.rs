@@ -124,7 +124,7 @@ fn find_entry(data: &Path, text: &str) -> InspectedEntry {
 /// Replaces the commands of the first log entry that holds `text` with bytes at which the state machine
 /// panics. The entry keeps a valid checksum. Returns its log index.
 fn poison(data: &Path, text: &str) -> u64 {
-    /// The size of the header of an entry (`docs/internals/formats.md`).
+    /// The size of the header of an entry (`raft-store/FORMAT.md`).
     const HEADER_BYTES: usize = 32;
     let entry = find_entry(data, text);
     let mut body = entry.body.to_vec();

@@ -188,7 +188,7 @@ fn data_directory_of_another_format_is_rejected_and_left_unchanged() {
     let mut cluster = stopped_node();
     let root = cluster.dir.path().to_owned();
     tar("--extract", &archive_dir().join("0.3.0.tar.gz"), &root, &[]);
-    // Version 0.2.0 wrote format 3 (`docs/internals/formats.md`).
+    // Version 0.2.0 wrote format 3 (`raft-store/FORMAT.md`).
     let meta = root.join("data/log/meta");
     let mut bytes = std::fs::read(&meta).unwrap();
     bytes[7] = 3;

@@ -1,6 +1,6 @@
 //! On-disk format of a segment file: a header, one frame per log entry, and a footer.
 //!
-//! All integers are little-endian. `docs/internals/formats.md` also describes the layouts.
+//! All integers are little-endian. `raft-store/FORMAT.md` also describes the layouts.
 //!
 //! A *repair* rewrites a missing or corrupt segment with entries from peers or tiered storage. An
 //! *offline recovery* builds a new broker group from a backup or the data of a stopped group. The

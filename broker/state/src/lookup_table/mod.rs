@@ -13,7 +13,7 @@
 //!   and their keys are not part of the state hash.
 //!
 //! The hash has a seed that clients do not know, so they cannot direct their names to one shard.
-//! `docs/internals/formats.md` specifies the encoding.
+//! `broker/state/FORMAT.md` specifies the encoding.
 
 mod bloom;
 pub(crate) mod row;

@@ -25,7 +25,7 @@ use crate::model::rng::SeededRng;
 use crate::replica::{Replica, commands};
 use crate::{determinism, move_steps, released};
 
-/// The bytes before the body of an entry's first command (see `docs/internals/formats.md`).
+/// The bytes before the body of an entry's first command (see `broker/state/FORMAT.md`).
 const BODY_OFFSET: usize = 40;
 const NAMES: [&str; 12] = [
     "",

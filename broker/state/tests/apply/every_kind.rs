@@ -18,7 +18,7 @@ use raftmq_state::{CommandReply, IndexEntry, SharedState, command};
 use crate::replica::commands as simple;
 use crate::{move_steps, setup};
 
-/// The byte offset of the first command's kind in a log entry (see `docs/internals/formats.md`).
+/// The byte offset of the first command's kind in a log entry (see `broker/state/FORMAT.md`).
 const KIND_OFFSET: usize = 32;
 /// A time later than the timestamp of every log entry.
 const FAR_FUTURE_MS: u64 = 9_000_000;
