@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Maintains a copy of the source with injected bugs in target/planted (docs/internals/planted-bugs.md).
+# Maintains a copy of the source with injected bugs in target/planted (chaos-tests/planted-bugs.md).
 #
 #   planted-bugs.sh chaos [BUG...]   each bug must fail its drill
 #   planted-bugs.sh simulation       the simulation must find each bug that it can trigger

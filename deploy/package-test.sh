@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# package-test.sh: tests the artifacts of `make release`. docs/internals/releasing.md describes the parts.
+# package-test.sh: tests the artifacts of `make release`. deploy/README.md describes the parts.
 # It needs root, micromamba and a Docker engine.
 #
 #   RELEASE=       the directory with the artifacts (default: target/release-VERSION)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # `make release`: builds raftmq for x86-64 and arm64, and writes the archives, the Debian packages, the OCI
 # images, the SBOMs, the chart and their checksums to target/release-VERSION.
-# docs/internals/releasing.md describes the release procedure.
+# deploy/README.md describes the release procedure.
 #
 #   MACHINES=           the architectures (default: "x86_64 aarch64")
 #   BINARY=             package this binary instead of building one; MACHINES defaults to this machine

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # lint.sh [format]: `make lint` checks the files that are not Rust, and `make fmt` formats them.
-# Both skip the files in scripts/older-files.txt; see docs/internals/testing.md#linters.
+# Both skip the files in scripts/older-files.txt; see CONTRIBUTING.md#linters.
 
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"

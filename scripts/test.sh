@@ -10,7 +10,7 @@ FAST_PROCESS_TESTS=(binary:: client:: conventions:: released::)
 check_format() {
     cargo fmt --all --check
     git apply --check chaos-tests/planted-bugs.patch \
-        || fail "chaos-tests/planted-bugs.patch no longer applies; see docs/internals/planted-bugs.md"
+        || fail "chaos-tests/planted-bugs.patch no longer applies; see chaos-tests/planted-bugs.md"
     git apply --check chaos-tests/next-version.patch \
         || fail "chaos-tests/next-version.patch no longer applies; \`make extended JOB=upgrade\` shows how to update it"
 }

@@ -1,6 +1,6 @@
 name: Release
 
-# A tag publishes the archives, the packages, the image and the chart (docs/internals/releasing.md).
+# A tag publishes the archives, the packages, the image and the chart (deploy/README.md).
 # A manual run only builds and tests them. The repository variable REGISTRY is the host name of GitHub's container registry.
 on:
   push:
@@ -25,7 +25,7 @@ jobs:
         env:
           REGISTRY: ${{ vars.REGISTRY }}
         run: |
-          : "${REGISTRY:?set the repository variable REGISTRY; see docs/internals/releasing.md}"
+          : "${REGISTRY:?set the repository variable REGISTRY; see deploy/README.md}"
           echo "image=$REGISTRY/${GITHUB_REPOSITORY,,}" >> "$GITHUB_OUTPUT"
       - name: Check the tag, the changelog and the data fixture
         if: github.ref_type == 'tag'

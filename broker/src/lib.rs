@@ -13,7 +13,7 @@
 //! | `raftmq-state` | applies commands deterministically on every replica |
 //! | `raftmq-raft-store` | replicates and stores the log |
 //!
-//! All tasks run on the Tokio runtime that starts the broker. `docs/internals/message-path.md`
+//! All tasks run on the Tokio runtime that starts the broker. `broker/README.md`
 //! follows one message through the code.
 
 mod amqp;

@@ -3,7 +3,7 @@
 //!
 //! This would expose a checker that never fails. It requires a `raftmq` binary built with the
 //! injected bugs (`chaos-tests/planted-bugs.sh chaos`). The table in
-//! `docs/internals/planted-bugs.md` lists the drill and the checkers that should detect each bug.
+//! `chaos-tests/planted-bugs.md` lists the drill and the checkers that should detect each bug.
 //! Failures of other checkers do not count, because they can occur on a busy machine without the
 //! bug.
 
@@ -20,7 +20,7 @@ use crate::{Shard, probe};
 /// The environment variable that selects the injected bug in a server process.
 const INJECTED_BUG_ENV: &str = "RAFTMQ_PLANTED_BUG";
 
-const BUG_TABLE: &str = include_str!("../../docs/internals/planted-bugs.md");
+const BUG_TABLE: &str = include_str!("../planted-bugs.md");
 
 /// An injected bug, parsed from a row of the table.
 struct Bug {

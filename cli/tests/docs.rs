@@ -55,7 +55,7 @@ fn every_test_target_named_in_the_documentation_exists() {
 
 #[test]
 fn every_function_and_test_named_in_the_message_path_exists() {
-    let page = root().join("docs/internals/message-path.md");
+    let page = root().join("broker/README.md");
     let named: BTreeSet<(String, String)> = code_spans(&page)
         .iter()
         .filter_map(|quoted| quoted.split_once("::"))
@@ -72,9 +72,7 @@ fn every_function_and_test_named_in_the_message_path_exists() {
 
 #[test]
 fn the_last_column_of_the_message_path_names_tests() {
-    assert_last_column_names_tests(
-        &fs::read_to_string(root().join("docs/internals/message-path.md")).unwrap(),
-    );
+    assert_last_column_names_tests(&fs::read_to_string(root().join("broker/README.md")).unwrap());
 }
 
 #[test]

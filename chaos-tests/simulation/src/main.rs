@@ -94,7 +94,7 @@ enum Command {
         #[arg(long)]
         seeds: String,
     },
-    /// Find the first seed that detects each injected bug (docs/internals/planted-bugs.md) that the
+    /// Find the first seed that detects each injected bug (chaos-tests/planted-bugs.md) that the
     /// simulation can reach.
     Selftest {
         /// Test only this bug.

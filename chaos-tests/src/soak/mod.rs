@@ -2,7 +2,7 @@
 //! topic moves and node failures, under steady load from Java clients of all three protocols.
 //!
 //! The run repeats one cycle of [`Step`]s. A slow machine completes fewer cycles. A fault must
-//! explain each failed send and each pause. `docs/internals/reliability.md` lists the checks.
+//! explain each failed send and each pause. `chaos-tests/README.md` lists the checks.
 
 mod disruptions;
 mod hosts;

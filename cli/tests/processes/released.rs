@@ -260,7 +260,7 @@ fn backup_has_the_format_of_the_previous_release_only_while_its_level_is_pinned(
 }
 
 #[test]
-#[ignore = "archives the data of this version; see docs/internals/releasing.md"]
+#[ignore = "archives the data of this version; see deploy/README.md"]
 fn write_data_fixture_for_this_release() {
     let version = env!("CARGO_PKG_VERSION");
     write_archive(&archive_dir().join(format!("{version}.tar.gz")));

@@ -109,7 +109,7 @@ async fn data_of_this_version_opens_and_replays_to_same_state_hash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "archives the data of this version; see docs/internals/releasing.md"]
+#[ignore = "archives the data of this version; see deploy/README.md"]
 async fn write_data_fixture_for_this_release() {
     let version = env!("CARGO_PKG_VERSION");
     let new = tempfile::tempdir().unwrap();

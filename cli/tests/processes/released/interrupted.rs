@@ -26,7 +26,7 @@ fn broker_groups_in(root: &Path) -> BrokerGroups {
 }
 
 #[test]
-#[ignore = "archives the data of this version; see docs/internals/releasing.md"]
+#[ignore = "archives the data of this version; see deploy/README.md"]
 fn write_data_fixture_of_an_interrupted_move() {
     let root = tempfile::tempdir().unwrap();
     let mut broker_groups = broker_groups_in(root.path());
