@@ -1,5 +1,5 @@
 //! The moves in which this broker group is the source or the target
-//! (`docs/decisions/0033-topic-moves.md`), and the reads with which a source exports a topic.
+//! (`docs/internals/design.md#moves`), and the reads with which a source exports a topic.
 //!
 //! # Invariants
 //!

@@ -1,5 +1,6 @@
 //! The *outbox*: the sends of committed transactions to topics in other broker groups
-//! (`docs/decisions/0039-outbox.md`), and the sequence numbers by which a target deduplicates them.
+//! (`docs/internals/design.md#outbox`), and the sequence numbers by which a target deduplicates
+//! them.
 //!
 //! The records are in the state store, so they hold up no segment of the log. A record's sequence
 //! number is the position of its commit in the log.

@@ -7,7 +7,7 @@
 //!
 //! A producer's list consists of whole copies of the topic's N queues, so position `p` is always
 //! queue `p % N`, and a node need not know which name a send has addressed.
-//! `docs/decisions/0017` gives the rationale.
+//! `docs/internals/design.md#routes-of-remoting-clients` gives the rationale.
 
 use std::collections::BTreeMap;
 

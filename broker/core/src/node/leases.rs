@@ -1,4 +1,4 @@
-//! The leader's view of which leases are alive (`docs/decisions/0034-claims.md`).
+//! The leader's view of which leases are alive (`docs/internals/design.md#claims`).
 //!
 //! Renewals are not replicated. The leader counts the ticks of its own timer since each renewal, so neither
 //! an election nor a pause of the leader counts against a lease.

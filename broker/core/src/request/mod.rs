@@ -83,7 +83,8 @@ pub enum Receiver {
 /// The future of [`BrokerRequest::handle`].
 ///
 /// It is boxed, so that a handler is compiled only in its own crate. `async_trait` would box it too, but its lifetime
-/// bounds keep the compiler from reusing the proof that a [`Node`] is `Sync` (`docs/decisions/0027`).
+/// bounds keep the compiler from reusing the proof that a [`Node`] is `Sync`
+/// (`docs/internals/design.md#requests-between-nodes`).
 pub type HandlerFuture<'a, T> = futures::future::BoxFuture<'a, Result<T, HandleError>>;
 
 /// A request that a node executes for a client or for another node.
