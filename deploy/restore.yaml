@@ -1,4 +1,4 @@
-# Restores the newest backup of a broker group into a new volume for its node 1. docs/guides/kubernetes-recover.md has the
+# Restores the newest backup of a broker group into a new volume for its node 1. docs/guides/kubernetes.md has the
 # whole procedure. Adjust the values that have a comment.
 apiVersion: v1
 kind: PersistentVolumeClaim

@@ -62,7 +62,7 @@ broker:
   # A change restarts the brokers. Put cluster-wide settings, such as the retention, into `definitions`.
   env: {}
   # A pod template that is merged over the generated one, for placement, sidecars, volumes, pull secrets
-  # and so on. The container is called `broker`. See "Pod templates" in docs/reference/chart.md.
+  # and so on. The container is called `broker`. See "Pod templates" in docs/guides/kubernetes.md.
   podTemplate: {}
   # The first two digits of the node ports if external.access is nodePorts: 30, 31 or 32. Each
   # broker group needs a different value.

@@ -307,7 +307,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          # Optional extra settings for all servers. See docs/reference/chart.md.
+          # Optional extra settings for all servers. See docs/guides/kubernetes.md.
           envFrom:
             - configMapRef: {name: raftmq-security, optional: true}
             # Object store credentials, such as AWS_ACCESS_KEY_ID.

@@ -162,7 +162,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          # Optional extra settings for all servers. See docs/reference/chart.md.
+          # Optional extra settings for all servers. See docs/guides/kubernetes.md.
           envFrom:
             - configMapRef: {name: raftmq-security, optional: true}
           # Without a CA, a name server starts only if it may accept plaintext from brokers. A plain variable

@@ -257,7 +257,7 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
-# Optional extra settings for all servers. See docs/reference/chart.md.
+# Optional extra settings for all servers. See docs/guides/kubernetes.md.
 envFrom:
   - configMapRef: {name: {{ include "raftmq.fullname" . }}-security, optional: true}
 {{- end }}
