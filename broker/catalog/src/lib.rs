@@ -8,7 +8,7 @@
 //! A change has three steps, on the leader of any broker group: [`sync`] makes the local copy
 //! current, [`change`] asks the owner, and [`publish`] waits for the rest of the cluster.
 //!
-//! `docs/reference/catalog.md` numbers the seven rules to which the comments refer. Each module uses
+//! `docs/guides/catalog.md` numbers the seven rules to which the comments refer. Each module uses
 //! only the modules that follow it:
 //!
 //! | modules | responsibility |

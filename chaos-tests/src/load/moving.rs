@@ -164,7 +164,7 @@ async fn run_client(
     join(send, receive).await;
     let mut events = driver.events(CONSUMER);
     if client.is_remoting() {
-        // A pull consumer may repeat messages around a route change (docs/reference/moves.md).
+        // A pull consumer may repeat messages around a route change (docs/guides/scaling.md).
         let mut seen = HashSet::new();
         events.retain(|event| seen.insert(event["body"].to_string()));
     }
