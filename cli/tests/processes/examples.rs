@@ -74,8 +74,7 @@ const ADDED_OPTIONS: &[(&str, &str)] = &[
 ];
 
 /// The pages whose commands are executed.
-const RUNBOOKS: [&str; 3] =
-    ["docs/guides/runbooks.md", "docs/runbooks/problems.md", "docs/runbooks/trends.md"];
+const RUNBOOKS: [&str; 2] = ["docs/runbooks/problems.md", "docs/runbooks/trends.md"];
 
 /// The resources that examples use without creating them.
 const DEFINITIONS: &str = "
