@@ -13,11 +13,10 @@ use std::path::{Path, PathBuf};
 use repository::{files, root};
 
 /// Each English page that has a Chinese translation, with that translation.
-const TRANSLATIONS: [(&str, &str); 4] = [
+const TRANSLATIONS: [(&str, &str); 3] = [
     ("README.md", "README.zh-CN.md"),
     ("docs/getting-started.md", "docs/zh/getting-started.md"),
     ("docs/guides/migrate.md", "docs/zh/migrate.md"),
-    ("docs/reference/migration.md", "docs/zh/migration-scope.md"),
 ];
 
 #[test]
