@@ -296,8 +296,8 @@ impl Broker {
         let _ = leadership.wait_for(|current| *current != Leadership::None).await;
     }
 
-    /// Waits for a fatal error that stops the node, and returns it. The caller must then exit the
-    /// process.
+    /// Waits for an error that stops the node, and returns it. The caller must then exit the process or,
+    /// after [`FatalError::Restart`], stop the node and start it again.
     pub async fn failed(&self) -> FatalError {
         self.node.raft.failed().await
     }

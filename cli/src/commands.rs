@@ -28,6 +28,7 @@ pub mod namesrv;
 pub mod policy;
 pub mod profile;
 mod recovery;
+pub mod site;
 pub mod subscription;
 pub mod topic;
 pub mod transaction;

@@ -22,7 +22,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
         ],
     ),
     ("Security", &["user", "policy", "init-security"]),
-    ("Cluster", &["cluster", "catalog", "config", "export", "apply"]),
+    ("Cluster", &["cluster", "catalog", "site", "config", "export", "apply"]),
     ("Backup and migration", &["backup", "migrate", "mirror"]),
     ("Diagnostics", &["doctor", "verify", "bench", "debug", "log"]),
     ("Setup", &["profile", "completions", "man", "version"]),

@@ -128,6 +128,9 @@ enum Command {
     /// Move the ownership of the cluster's definitions, and admit broker groups that have data.
     #[command(after_help = commands::catalog::AFTER_HELP)]
     Catalog(AdminCommand<commands::catalog::CatalogCommand>),
+    /// Show the standby site, switch to it, or promote it after a disaster.
+    #[command(after_help = commands::site::AFTER_HELP)]
+    Site(AdminCommand<commands::site::SiteCommand>),
     /// Show the settings of running brokers, and change some of them at run time.
     #[command(after_help = commands::config::AFTER_HELP)]
     Config(AdminCommand<commands::config::ConfigCommand>),
@@ -230,6 +233,7 @@ async fn dispatch(command: Command) -> Result<(), Failure> {
         Command::InitSecurity(args) => commands::init_security::run(args),
         Command::Cluster(args) => args.run(commands::cluster::run).await,
         Command::Catalog(args) => args.run(commands::catalog::run).await,
+        Command::Site(args) => args.run(commands::site::run).await,
         Command::Config(args) => args.run(commands::config::run).await,
         Command::Backup(args) => Box::pin(commands::backup::run(*args)).await,
         Command::Doctor(args) => Box::pin(commands::doctor::run(args)).await,

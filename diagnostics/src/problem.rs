@@ -343,6 +343,22 @@ const DEFINITIONS: &[(ProblemKind, Severity, &str)] = &[
          address is in the server's log",
     ),
     (
+        ProblemKind::StandbyDown,
+        Warning,
+        "start its nodes, or repair the network between the sites; it then catches up by itself",
+    ),
+    (
+        ProblemKind::StandbyBehind,
+        Warning,
+        "check the bandwidth between the sites, the disks of the standby, and \
+         recovery_bytes_per_second",
+    ),
+    (
+        ProblemKind::SiteReplaced,
+        Warning,
+        "save its unshipped messages and make it the standby with `raftmq site rejoin`",
+    ),
+    (
         ProblemKind::MissingConsumerGroup,
         Info,
         "create the consumer group with `raftmq group create`, or correct the name in the \

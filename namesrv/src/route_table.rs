@@ -8,6 +8,7 @@
 //!
 //! - A group name belongs to the group that registered it first, identified by its group id, for as
 //!   long as any of its nodes keeps reporting.
+//! - A promoted standby takes the names of its predecessor and of that one's cluster at once.
 //! - The registration with the highest Raft term wins, and within a term the one with the highest
 //!   revision (the version of the group's topics). Each term has only one leader.
 //! - A copy of a group's data that runs at other addresses gets no routes while the original group
@@ -34,7 +35,7 @@ use std::time::{Duration, Instant};
 
 use raftmq_proto::limits::TERM_STEP_MAX;
 use raftmq_proto::listener::MissingListener;
-use raftmq_proto::raftmq::{BrokerGroup, GroupRoute, ListClusterRequest, ListedRoute, RouteTopic};
+use raftmq_proto::raftmq::{BrokerGroup, GroupRoute, ListClusterRequest, ListedRoute, RouteTopic, Succession};
 use raftmq_proto::remoting::route::Placement;
 use raftmq_proto::v2::Resource;
 use raftmq_proto::{names, route};
@@ -173,8 +174,10 @@ struct Owner {
     original_cluster_id: u64,
     /// A human-readable description of the group's last leader.
     leader: String,
-    /// The client addresses of the group's members.
+    /// The client addresses of the group's members, including those in standby sites.
     addresses: Vec<String>,
+    /// The promotion that has created the group.
+    succession: Option<Succession>,
     last_seen: Instant,
     /// The time of the group's first registration.
     first_seen: Instant,
@@ -187,6 +190,11 @@ struct Owner {
 }
 
 impl Owner {
+    /// Returns whether the group of `route` has replaced this one in a promotion.
+    fn precedes(&self, route: &GroupRoute) -> bool {
+        route.succession.as_ref().is_some_and(|own| own.predecessor_id == self.group_id)
+    }
+
     /// Returns whether a member of `route` has the address of one of this group's members.
     fn shares_address(&self, route: &GroupRoute) -> bool {
         route.members.iter().any(|member| self.addresses.contains(&member.client_address))
@@ -279,6 +287,9 @@ pub enum RegisterError {
         /// The leader of the registered group.
         leader: String,
     },
+    /// A standby of the group was promoted.
+    #[error("site {0} has taken over from this broker group")]
+    Replaced(String),
     /// A newer catalog does not list the group.
     #[error(
         "the cluster has forgotten or replaced this broker group; add it with `raftmq catalog admit`"
@@ -353,9 +364,14 @@ impl RouteTable {
         let expires = now + ttl.clamp(TTL_MIN, TTL_MAX);
         let mut accepted = Accepted::Changed;
         let mut has_topics = route.base_revision.is_none();
+        if let Some(successor) = self.successor_of(route) {
+            return Err(RegisterError::Replaced(successor.site.clone()));
+        }
         self.check_membership(route, now)?;
         let mut displaced = self.check_cluster(route, now)?;
         displaced.extend(self.former_members(route));
+        let replaced = self.owners.get(&route.broker_group).filter(|owner| owner.precedes(route));
+        displaced.extend(replaced.map(|_| route.broker_group.clone()));
         let takes_name = displaced.contains(&route.broker_group);
         if !takes_name {
             self.check_ownership(route, now)?;
@@ -426,6 +442,12 @@ impl RouteTable {
         base.count() - replaced + topics.len()
     }
 
+    /// Returns the promotion that has replaced the group of `route`, if its successor has registered.
+    pub fn successor_of(&self, route: &GroupRoute) -> Option<&Succession> {
+        let succession = self.owners.get(&route.broker_group)?.succession.as_ref()?;
+        (succession.predecessor_id == route.broker_group_id).then_some(succession)
+    }
+
     /// Extends a leaderless group's ownership of its name, if the reporting member has the owner's
     /// group id.
     pub fn keep_name(&mut self, route: &GroupRoute, now: Instant) {
@@ -476,13 +498,15 @@ impl RouteTable {
         }
         let previous = self.owners.remove(&route.broker_group);
         let previous = previous.filter(|previous| previous.group_id == route.broker_group_id);
+        let addresses = route.members.iter().map(|member| &member.client_address);
         let owner = Owner {
             group_id: route.broker_group_id,
             cluster: route.cluster.clone(),
             cluster_id: route.catalog().cluster_id,
             original_cluster_id: route.original_cluster_id,
             leader: describe_leader(route),
-            addresses: route.members.iter().map(|member| member.client_address.clone()).collect(),
+            addresses: addresses.chain(&route.standby_addresses).cloned().collect(),
+            succession: route.succession.clone(),
             last_seen: now,
             first_seen: previous.as_ref().map_or(now, |previous| previous.first_seen),
             is_draining: route.is_draining,

@@ -295,6 +295,7 @@ impl GroupRoute {
             leader_id: self.leader_id,
             topic_count: 0,
             log_bytes: self.log_bytes,
+            has_standby: !self.standby_addresses.is_empty(),
         }
     }
 }

@@ -36,7 +36,7 @@ pub mod names;
 mod permission;
 mod problem;
 pub mod remoting;
-mod roles;
+pub mod roles;
 pub mod route;
 pub mod rpc;
 mod settings;

@@ -3,7 +3,18 @@
 use std::fmt;
 
 use crate::raftmq::node_status_response::Membership;
-use crate::raftmq::{NodeStatusResponse, RaftRole};
+use crate::raftmq::{ClusterStatusResponse, MemberNode, NodeStatusResponse, RaftRole, Succession};
+
+/// The site of a node that has no `site` setting.
+pub const DEFAULT_SITE: &str = "main";
+
+impl MemberNode {
+    /// Returns the name of the node's site.
+    pub fn site(&self) -> &str {
+        // STORED BY 0.4.0: A membership of that version has no sites.
+        if self.site.is_empty() { DEFAULT_SITE } else { &self.site }
+    }
+}
 
 impl NodeStatusResponse {
     /// Returns the node's `leader_zone` setting, if it has one.
@@ -44,5 +55,17 @@ impl fmt::Display for Membership {
             Self::Voter => "voter",
             Self::Learner => "learner",
         })
+    }
+}
+
+impl ClusterStatusResponse {
+    /// Returns the status of the responding node.
+    pub fn responder(&self) -> Option<&NodeStatusResponse> {
+        self.statuses().find(|own| own.node_id == self.responding_node_id)
+    }
+
+    /// Returns the promotion that has replaced this broker group, if the responding node knows of one.
+    pub fn successor(&self) -> Option<&Succession> {
+        self.responder()?.successor.as_ref()
     }
 }

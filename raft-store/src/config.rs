@@ -19,6 +19,10 @@ pub struct RaftConfig {
     pub node_id: NodeId,
     /// The availability zone of this node, which its status reports.
     pub zone: Option<String>,
+    /// The site of this node. It votes only while that site is active.
+    pub site: String,
+    /// The feature level from which the group accepts a standby node, which an older version would promote.
+    pub standby_feature_level: u32,
     /// The data directory.
     pub directory: PathBuf,
     /// The node ids and peer addresses (`host:port`) of the initial members, including this node.
@@ -68,6 +72,7 @@ impl RaftConfig {
             epoch: identity.epoch,
             feature_level: self.feature_level,
             version: crate::VERSION.to_owned(),
+            site: self.site.clone(),
             ..Node::default()
         }
     }

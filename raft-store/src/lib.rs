@@ -68,6 +68,7 @@ pub mod offline;
 mod outages;
 mod problems;
 mod segments;
+mod sites;
 pub mod snapshot;
 pub mod state;
 pub mod state_machine;

@@ -101,6 +101,7 @@ pub(crate) fn is_same_endpoint(left: &Node, right: &Node) -> bool {
 pub(crate) fn is_up_to_date(recorded: &Node, current: &Node) -> bool {
     is_same_endpoint(recorded, current)
         && recorded.feature_level == current.feature_level
+        && recorded.site() == current.site()
         && recorded.epoch >= current.epoch
 }
 

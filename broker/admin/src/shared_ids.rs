@@ -83,7 +83,7 @@ pub fn register_requests(registry: &mut RequestRegistry) {
 /// and ID. `group` restricts the result to one consumer group.
 pub(crate) async fn shared_client_ids(node: &Node, group: Option<&str>) -> Vec<SharedClientId> {
     let request = &ListSharedIds { group: group.map(str::to_owned) };
-    let mut members = node.raft.members();
+    let mut members = node.raft.serving_members();
     members.retain(|member| !member.unreachable);
     let reports = members.into_iter().map(|member| async move {
         if member.node_id == node.config.node_id {

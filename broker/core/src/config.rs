@@ -69,6 +69,10 @@ macro_rules! broker_settings {
             "IDs and peer addresses of the nodes of this broker group, including this node \
              [default: this node alone]";
 
+        site("NAME"): String,
+            "Site of this node; the nodes of one site vote, and those of any other are a standby"
+            => site: String = raftmq_proto::roles::DEFAULT_SITE.to_owned();
+
         zone("NAME"): String,
             "Availability zone of this node"
             => zone: Option<String> = None;

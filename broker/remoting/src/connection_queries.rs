@@ -144,7 +144,7 @@ async fn query_connections(
 }
 
 fn reachable_member(node: &Node, node_id: u64) -> Option<MemberInfo> {
-    let mut members = node.raft.members().into_iter();
+    let mut members = node.raft.serving_members().into_iter();
     members.find(|member| member.node_id == node_id && !member.unreachable)
 }
 
@@ -188,7 +188,7 @@ pub(super) async fn is_consumer_active(
     queues: Vec<QueueKey>,
 ) -> Option<bool> {
     let query = ConnectionQuery::IsActive { client_id: client_id.to_owned(), queues };
-    let members = node.raft.members();
+    let members = node.raft.serving_members();
     let reports =
         members.iter().map(|member| query_connections(node, member, &query, QUERY_TIMEOUT));
     let mut is_complete = true;

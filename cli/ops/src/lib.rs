@@ -8,6 +8,7 @@
 //! - [`copy`] implements `raftmq migrate` and `raftmq mirror`.
 //! - [`definitions`] implements `raftmq export` and `raftmq apply`.
 //! - [`diagnose`] implements `raftmq doctor`.
+//! - [`site`] implements `raftmq site`.
 //!
 //! The other modules have the queries, values and formats that these share with other commands.
 
@@ -18,10 +19,12 @@ pub mod diagnose;
 mod failure;
 pub mod impact;
 pub mod membership;
+pub mod message_file;
 pub mod moves;
 pub mod parse;
 mod response;
 pub mod settings;
+pub mod site;
 pub mod status;
 pub mod text;
 pub mod topic;

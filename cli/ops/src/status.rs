@@ -47,8 +47,7 @@ async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, AdminError>
 /// Broker groups that share a name by mistake are kept apart by their ids.
 pub fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
     let rank = |status: &ClusterStatusResponse| {
-        let own = status.statuses().find(|own| own.node_id == status.responding_node_id);
-        let ready = own.filter(|own| own.not_ready.is_empty());
+        let ready = status.responder().filter(|own| own.not_ready.is_empty());
         let reached = status.members.iter().filter(|member| member.unreachable.is_empty()).count();
         (ready.map(|own| own.is_leader()), reached)
     };
@@ -150,6 +149,7 @@ pub fn check_available(
     missing: &[MissingBrokerGroup],
 ) -> Result<(), Failure> {
     let leaderless = broker_groups.iter().filter(|status| status.leader().is_none());
+    let leaderless = leaderless.filter(|status| status.successor().is_none());
     let leaderless: Vec<_> = leaderless.map(problem::no_leader_text).collect();
     let name = if let [only] = missing { &only.name } else { "NAME" };
     let complete =

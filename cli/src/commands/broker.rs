@@ -78,27 +78,30 @@ pub(crate) async fn run(args: BrokerArgs) -> Result<(), Failure> {
     // A killed process logs no shutdown, so only this line shows where a restart begins.
     tracing::info!(version = env!("CARGO_PKG_VERSION"), broker = %name, "starting the broker");
     let metrics = recorder::install(&config.metric_labels())?;
-    let starting = Broker::start(config, metrics);
-    let broker = tokio::select! {
-        started = starting => started
-            .map_err(|error| Failure::failed(format!("failed to start {name}: {error}")))?,
-        // Startup can block while the node waits for a peer to supply data that its disk has lost.
-        () = &mut stop => return Ok(()),
-    };
-    systemd::notify_listening();
-    tokio::select! {
-        () = stop => {
-            broker.shutdown().await;
-            Ok(())
+    loop {
+        let starting = Broker::start(config.clone(), metrics.clone());
+        let broker = tokio::select! {
+            started = starting => started
+                .map_err(|error| Failure::failed(format!("failed to start {name}: {error}")))?,
+            // Startup can block while the node waits for a peer to supply data that its disk has lost.
+            () = &mut stop => return Ok(()),
+        };
+        systemd::notify_listening();
+        tokio::select! {
+            () = &mut stop => {
+                broker.shutdown().await;
+                return Ok(());
+            }
+            error = broker.failed() => match error {
+                FatalError::Restart => broker.stop().await,
+                FatalError::Rejected(reason) => {
+                    broker.stop().await;
+                    return Err(Failure::usage(reason));
+                }
+                FatalError::Failed(reason) => {
+                    raftmq_broker::fatal_exit(&format!("{name} failed: {reason}"))
+                }
+            },
         }
-        error = broker.failed() => match error {
-            FatalError::Rejected(reason) => {
-                broker.stop().await;
-                Err(Failure::usage(reason))
-            }
-            FatalError::Failed(reason) => {
-                raftmq_broker::fatal_exit(&format!("{name} failed: {reason}"))
-            }
-        },
     }
 }

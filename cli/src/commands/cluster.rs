@@ -15,7 +15,7 @@ use raftmq_client::{Admin, AdminError};
 use raftmq_ops::ResponseJson;
 use raftmq_ops::membership::transfer_to_remaining;
 use raftmq_proto::raftmq::{
-    AcceptClockJumpRequest, AcceptClockJumpResponse, ClusterStatusRequest, ClusterStatusResponse,
+    AcceptClockJumpRequest, AcceptClockJumpResponse, ClusterStatusRequest, ClusterStatusResponse, MemberStatus,
     ReadmitNodeRequest, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderCommand,
     TransferLeaderResult, TriggerSnapshotRequest, TriggerSnapshotResponse,
 };
@@ -411,7 +411,8 @@ async fn has_left(
 ) -> bool {
     if let Ok(status) = response {
         let is_listed = status.members.iter().any(|member| member.node_id == node_id);
-        return !is_listed || !is_voter(status, node_id);
+        let is_standby = |member: &MemberStatus| member.node_id == node_id && member.is_standby;
+        return !is_listed || !is_voter(status, node_id) && !status.members.iter().any(is_standby);
     }
     // A removed node can no longer authenticate a request, but discovery needs no credentials.
     admin.nodes().await.unwrap_or_default().iter().any(|node| {
@@ -426,13 +427,14 @@ fn is_voter(broker_group: &ClusterStatusResponse, node_id: u64) -> bool {
     node_status.is_none_or(|status| status.is_voter())
 }
 
-/// Returns the reasons why a node cannot stop safely: one for each other member that is unreachable
-/// or not ready. A node that is not a voter can always stop.
+/// Returns the reasons why a node cannot stop safely: one for each other member of its site that is
+/// unreachable or not ready. A node that is not a voter can always stop.
 fn stop_blockers(broker_group: &ClusterStatusResponse, node_id: u64) -> Vec<String> {
     if !is_voter(broker_group, node_id) {
         return Vec::new();
     }
-    let others = broker_group.members.iter().filter(|member| member.node_id != node_id);
+    let members = broker_group.members.iter();
+    let others = members.filter(|member| member.node_id != node_id && !member.is_standby);
     let blockers = others.filter_map(|member| match &member.status {
         None => Some(format!("node {} is unreachable", member.node_id)),
         Some(status) if status.not_ready.is_empty() => None,
@@ -443,7 +445,7 @@ fn stop_blockers(broker_group: &ClusterStatusResponse, node_id: u64) -> Vec<Stri
     blockers.collect()
 }
 
-/// Waits until a node is a ready voter. Fails if it is not a reachable member for
+/// Waits until a node is a ready voter or standby. Fails if it is not a reachable member for
 /// `UNAVAILABLE_TIMEOUT`.
 async fn wait_for_voter(admin: &Admin, output: OutputArgs, node_id: u64) -> Result<(), Failure> {
     let mut progress = Progress::new(output, 1);
@@ -459,7 +461,7 @@ async fn wait_for_voter(admin: &Admin, output: OutputArgs, node_id: u64) -> Resu
             && !member.peer_address.is_empty()
             && let Some(status) = &member.status
         {
-            if status.is_voter() && status.not_ready.is_empty() {
+            if (status.is_voter() || member.is_standby) && status.not_ready.is_empty() {
                 return Ok(());
             }
             seen_at = Instant::now();

@@ -186,6 +186,7 @@ fn validate(config: &Config) -> Result<(), Failure> {
         ("cluster", &config.cluster),
         ("broker_group", &config.broker_group),
         ("founder", &config.founder),
+        ("site", &config.site),
     ] {
         if name.trim().is_empty() {
             return Err(Failure::usage(format!("{key} is empty; set it to a name")));

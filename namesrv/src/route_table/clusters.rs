@@ -17,7 +17,7 @@ impl RouteTable {
     }
 
     /// Rejects a group while another cluster id holds its cluster name, which it does until [`NAME_TTL`]
-    /// after its last heartbeat. Returns the groups of other cluster ids, which the registration displaces.
+    /// after its last heartbeat, or until a standby replaces one of its groups. Returns the groups of other cluster ids, which the registration displaces.
     pub(super) fn check_cluster(
         &self,
         route: &GroupRoute,
@@ -33,7 +33,7 @@ impl RouteTable {
         let holder = rivals
             .clone()
             .find(|(name, owner)| now < owner.last_seen + NAME_TTL || self.is_live(name, now));
-        match holder {
+        match holder.filter(|_| !rivals.clone().any(|(_, owner)| owner.precedes(route))) {
             Some((_, holder)) => Err(RegisterError::OtherCluster {
                 cluster: holder.cluster.clone(),
                 cluster_id,

@@ -40,6 +40,8 @@ impl RouteTable {
                 is_live || !owner.is_draining && now < owner.last_seen + UNREACHABLE_GROUP_TTL
             });
             let is_listed = match owner {
+                // An interrupted promotion must find its nodes again.
+                _ if node.is_promoted && !is_unavailable => true,
                 _ if node.is_detached
                     && self.live(now).any(|entry| {
                         entry.route.cluster == node.cluster

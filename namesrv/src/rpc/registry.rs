@@ -82,9 +82,10 @@ impl NameServer for Registry {
         let term = route.term;
         let leader_id = route.leader_id;
         let ttl = Duration::from_millis(ttl_ms);
+        let successor = self.table.read(|table, _| table.successor_of(&route).cloned());
         if route.is_leaderless {
             self.table.write(|table, now| table.keep_name(&route, now));
-            return Ok(Response::new(RegisterResponse::default()));
+            return Ok(Response::new(RegisterResponse { successor, ..Default::default() }));
         }
         let mut registration = Registration::from(route);
         let result =
@@ -101,7 +102,7 @@ impl NameServer for Registry {
             Err(error) => debug!(group, term, leader_id, %error, "registration rejected"),
         }
         let rejection = result.err().map_or_else(String::new, |error| error.to_string());
-        Ok(Response::new(RegisterResponse { rejection, needs_topics, is_duplicate }))
+        Ok(Response::new(RegisterResponse { rejection, needs_topics, is_duplicate, successor }))
     }
 
     async fn announce_node(

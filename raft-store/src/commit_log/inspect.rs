@@ -83,11 +83,14 @@ pub(crate) fn newest_header(directory: &Path) -> io::Result<Option<SegmentHeader
     Ok(None)
 }
 
-/// Returns the newest header with the meta file's group id, to check who owns each segment.
-fn expected_header(directory: &Path) -> io::Result<Option<SegmentHeader>> {
-    let group_id =
-        identity(directory).map_err(to_io_error)?.map_or(0, |identity| identity.group_id);
-    Ok(newest_header(directory)?.map(|newest| SegmentHeader { group_id, ..newest }))
+/// Returns a function from the first index of a segment to the header that shows who should own it: the
+/// newest header with the meta file's group id.
+fn expected_header(directory: &Path) -> io::Result<impl Fn(u64) -> Option<SegmentHeader>> {
+    let identity = identity(directory).map_err(to_io_error)?.unwrap_or_default();
+    let newest = newest_header(directory)?;
+    Ok(move |first_index| {
+        Some(SegmentHeader { group_id: identity.segment_group_id(first_index), ..newest? })
+    })
 }
 
 /// Lists the segment files in `directory`, oldest first, except for another node's or group's.
@@ -95,7 +98,7 @@ pub(crate) fn own_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let expected = expected_header(directory)?;
     let mut files = Vec::new();
     for (first_index, path) in segment::files(directory)? {
-        if check_header(&path, expected)?.is_none() {
+        if check_header(&path, expected(first_index))?.is_none() {
             files.push((first_index, path));
         }
     }
@@ -116,7 +119,7 @@ pub fn inspect(
     let expected = expected_header(directory)?;
     let checkpoint = FlushCheckpoint::load(directory).ok().flatten().unwrap_or_default();
     for (number, (first_index, path)) in paths.iter().enumerate() {
-        corruptions.extend(check_header(path, expected)?);
+        corruptions.extend(check_header(path, expected(*first_index))?);
         let mut next_index = *first_index;
         let mut offset = SEGMENT_HEADER_BYTES;
         let mut gaps = Vec::new();

@@ -20,6 +20,7 @@
 //! | 56 | 8 | broker group id; 0: not known yet |
 //! | 64 | 8 | first index of the newest segment |
 //! | 72 | 8 | epoch of the volume |
+//! | 80 | 8 | index before which segments may have another broker group id |
 //! | 100 | 4 | CRC32C of bytes 0..100 |
 //!
 //! Every format version starts with the magic and version and ends with the checksum, so that any
@@ -72,7 +73,7 @@ impl Meta {
     }
 
     fn encode(self) -> [u8; BYTES] {
-        let Identity { volume_id, group_id, is_member, has_peers, epoch } = self.identity;
+        let Identity { volume_id, group_id, is_member, has_peers, epoch, inherited_before } = self.identity;
         let vote = self.vote.unwrap_or_default();
         let purged = self.purged.unwrap_or_default();
         let has_segments = self.newest_segment.is_some();
@@ -87,6 +88,7 @@ impl Meta {
         bytes[7] = VERSION;
         bytes[8] = flags.iter().enumerate().map(|(bit, is_set)| u8::from(*is_set) << bit).sum();
         super::format::put_u64s(&mut bytes[16..], numbers.as_flattened());
+        super::format::put_u64s(&mut bytes[80..], &[inherited_before]);
         let checksum = crc32c::crc32c(&bytes[..CHECKSUM_AT]);
         bytes[CHECKSUM_AT..].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -108,6 +110,7 @@ impl Meta {
                 is_member: flags & 8 != 0,
                 has_peers: flags & 32 != 0,
                 epoch: number(72),
+                inherited_before: number(80),
             },
             newest_segment: (flags & 16 != 0).then(|| number(64)),
         }
@@ -164,6 +167,7 @@ mod tests {
             identity: Identity {
                 volume_id: 11,
                 group_id: 12,
+                inherited_before: 19,
                 is_member: true,
                 has_peers: true,
                 epoch: 13,

@@ -88,9 +88,16 @@ pub struct Identity {
     /// A counter incremented after each restart and hourly. The Raft membership records it, so a
     /// lower value exposes a stale copy of the volume.
     pub epoch: u64,
+    /// The segments that start before this index may have been written in a predecessor of the group.
+    pub inherited_before: u64,
 }
 
 impl Identity {
+    /// Returns the group id in the header of the segment that starts at `first_index`, or 0 if it is unknown.
+    fn segment_group_id(&self, first_index: u64) -> u64 {
+        if first_index < self.inherited_before { 0 } else { self.group_id }
+    }
+
     /// Returns the volume id as recorded in the membership.
     pub(crate) fn volume(&self) -> String {
         format!("{:016x}", self.volume_id)

@@ -239,7 +239,7 @@ impl Shared {
         let path = self.config.directory.join(segment::file_name(range.start));
         match Segment::open(path.clone(), users) {
             Ok((segment, has_footer)) => {
-                let group_id = self.view.read().meta.identity.group_id;
+                let group_id = self.view.read().meta.identity.segment_group_id(range.start);
                 if let Ok(header) = recovery::read_header(&segment.file)?
                     && !header.has_same_owner(&self.config.header(range.start, group_id))
                 {

@@ -67,7 +67,8 @@ pub(super) fn recover(config: &LogConfig) -> Result<(View, bool), OpenError> {
             fs::remove_file(&path)?;
             continue;
         }
-        check_header(&file, &path, config.header(first_index, meta.identity.group_id))?;
+        let group_id = meta.identity.segment_group_id(first_index);
+        check_header(&file, &path, config.header(first_index, group_id))?;
         let (segment, loss) = open_active(directory, path, file, &checkpoint)?;
         lost = lost.or(loss);
         active = Some(segment);

@@ -81,6 +81,7 @@ pub(crate) fn node_from_status(status: &wire::NodeStatusResponse) -> Node {
         volume_id: status.volume_id.clone(),
         feature_level: status.feature_level,
         version: status.version.clone(),
+        site: status.site.clone(),
         ..Node::default()
     }
 }

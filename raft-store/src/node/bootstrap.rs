@@ -15,7 +15,7 @@
 //!
 //! Two groups cannot form: a node belongs to one group, and a group needs a quorum of the initial
 //! members. A node that is added later lists a member, so it waits while that member is down. The
-//! members need not list the new node.
+//! members need not list the new node. The initial members in other sites than the creator's join later.
 //!
 //! Errors of writes to the log are ignored here, because a failed write terminates the process.
 
@@ -32,7 +32,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 
 use super::membership::{CAUGHT_UP_LAG_MAX, JoinError, TAKEOVER_DELAY};
-use super::{Leadership, Member, Metrics};
+use super::{Leadership, Member, Metrics, succession};
 use crate::commit_log::{Identity, LogPosition};
 use crate::group_id::new_group_id;
 use crate::network::probe::{fetch_statuses, is_empty_node, node_from_status};
@@ -63,6 +63,9 @@ const JOIN_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// Joins the group, then keeps this node's membership record up to date until shutdown.
 pub(super) async fn maintain_membership(member: Arc<Member>) {
+    if member.successor().is_some() {
+        return;
+    }
     // A sole voter may be a copy from before its group grew, so it asks its peers before it leads.
     if member.is_member() && !member.log.identity().has_peers {
         join_or_create(&member).await;
@@ -121,13 +124,21 @@ async fn fetch_peer_statuses(member: &Member) -> BTreeMap<String, wire::NodeStat
     let recorded = recorded.iter().map(|(node_id, node)| (node_id, &node.peer_address));
     let configured = config.members.iter().map(|(node_id, address)| (node_id, address));
     let others = configured.chain(recorded).filter(|(node_id, _)| **node_id != config.node_id);
-    fetch_statuses(&others.map(|(_, address)| address.clone()).collect()).await
+    let successor = member.awaited_successor().map(|successor| &successor.peer_address);
+    let addresses = others.map(|(_, address)| address).chain(successor);
+    fetch_statuses(&addresses.cloned().collect()).await
 }
 
 /// Makes one attempt to join or create a group. Returns the leader that the peers report.
 async fn join_or_create(member: &Member) -> Leadership {
     let statuses = fetch_peer_statuses(member).await;
-    let own_group = member.bound_group_id();
+    let mut own_group = member.bound_group_id();
+    if own_group != 0 && member.obey_successor_in(statuses.values()).await {
+        return std::future::pending().await;
+    }
+    if let Some(successor) = member.awaited_successor().filter(|_| own_group == 0) {
+        own_group = successor.broker_group_id;
+    }
     let is_contact = |status: &wire::NodeStatusResponse| {
         status.is_member && (own_group == 0 || own_group == status.broker_group_id)
     };
@@ -159,7 +170,10 @@ async fn join_or_create(member: &Member) -> Leadership {
         member.joining.store(false, Ordering::Release);
         return leadership;
     }
-    if !member.is_member() {
+    if let Some(successor) = member.awaited_successor().filter(|_| !member.is_member()) {
+        let text = format!("waiting for a node of site {}, which has taken over", successor.site);
+        member.problems.set(ProblemKind::NodeNotMember, text);
+    } else if !member.is_member() {
         create_if_all_are_empty(member, &statuses).await;
     }
     Leadership::None
@@ -199,6 +213,7 @@ async fn create_if_all_are_empty(
                     reachable";
         member.problems.set(ProblemKind::NodeNotMember, text.to_owned());
     } else if nodes.keys().next() == Some(&config.node_id) {
+        nodes.retain(|_, node| node.site() == config.site);
         create_group(member, nodes).await;
     }
 }
@@ -299,6 +314,7 @@ fn join_request(member: &Member) -> wire::JoinRequest {
         feature_level: own.feature_level,
         version: own.version,
         epoch: own.epoch,
+        site: own.site,
     }
 }
 
@@ -395,7 +411,9 @@ impl Member {
         let lag = committed.unwrap_or(0).saturating_sub(applied);
         let progress = &self.segments.peers.progress;
         let fetch_total_bytes = progress.total_bytes.load(Ordering::Relaxed);
-        if let Some(full) = self.disk_full_message() {
+        if let Some(successor) = self.successor() {
+            format!("site {} has taken over from this node's broker group", successor.site)
+        } else if let Some(full) = self.disk_full_message() {
             full
         } else if self.is_quarantined() {
             "this node is rebuilding its state".to_owned()
@@ -403,7 +421,7 @@ impl Member {
             let fetched_mib = progress.bytes.load(Ordering::Relaxed) >> 20;
             let total_mib = fetch_total_bytes >> 20;
             format!("this node is fetching missing data: {fetched_mib} of about {total_mib} MiB")
-        } else if !is_voter || !self.is_member() {
+        } else if !is_voter && !self.is_standby() || !self.is_member() {
             "this node is not a voter of its broker group".to_owned()
         } else if metrics.state == ServerState::Leader && !has_quorum {
             "this node is the leader, but a quorum has not responded recently".to_owned()
@@ -442,6 +460,10 @@ impl Member {
             let broker_group_id = format!("{group_id:016x}");
             tracing::info!(node_id, broker_group_id, "node joined the broker group");
             self.problems.clear(ProblemKind::NodeNotMember);
+            if self.awaited_successor().is_some() {
+                // After a failure, the next start deletes the record.
+                let _ = succession::finish(&self.config.directory);
+            }
             self.update_election_timer();
         }
     }

@@ -110,6 +110,7 @@ pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
 async fn current(member: &Member, published: &Leadership) -> Leadership {
     let metrics = member.server_metrics();
     member.address_book.update_membership(metrics.membership_config.membership());
+    member.update_site_roles(metrics.membership_config.membership());
     member.record_other_voters().await;
     if !member.is_admitted() {
         // Use the leader that peers report, so that this node can still forward client requests.

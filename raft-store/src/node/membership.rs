@@ -1,6 +1,7 @@
 //! The leader's side of membership changes (Raft thesis §4). The joining side is in `bootstrap`.
 //!
-//! A new node requests to join, is added as a learner, and is promoted once it has caught up. An
+//! A new node requests to join, is added as a learner, and is promoted once it has caught up, unless
+//! it is in a standby site (`crate::sites`). A site switch replaces all voters in one change. An
 //! operator's intent to remove a node (`leaving`) is part of the logged membership. The leader works
 //! towards it step by step, so a change survives a leader change. The membership also keeps the ids
 //! of removed nodes, so that they cannot join again, even with an empty disk.
@@ -32,7 +33,7 @@ use crate::network::probe::{
 use crate::node::recovery::startup_log_server::volume_from_error;
 use crate::timer::sleep_aligned;
 use crate::types::{Membership, Node, NodeId};
-use crate::{feature_level, types};
+use crate::{feature_level, sites, types};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum lag, in log entries, at which a node counts as caught up.
@@ -179,6 +180,15 @@ impl Member {
         let node = updated_node(request, &Node::default());
         feature_level::check(membership, node_id, &node)
             .map_err(|error| JoinError(Reason::Fatal, error.to_string()))?;
+        let needed_level = self.config.standby_feature_level;
+        if sites::is_standby(membership, node.site()) && self.feature_level() < needed_level {
+            let text = format!(
+                "a standby site needs feature level {needed_level}, but the broker group has level {}; \
+                 complete its upgrade",
+                self.feature_level()
+            );
+            return Err(JoinError(Reason::RetryLater, text));
+        }
         let status = fetch_verified_status(&node).await.map_err(|error| {
             let text = format!(
                 "the leader cannot reach node {node_id}: {error}; check its address in `members`"
@@ -269,6 +279,8 @@ impl Member {
         let updated = updated_node(request, known);
         feature_level::check(stored.membership(), node_id, &updated)
             .map_err(|error| JoinError(Reason::Fatal, error.to_string()))?;
+        sites::check(stored.membership(), node_id, &updated)
+            .map_err(|error| JoinError(Reason::Fatal, error.to_string()))?;
         let mut based_on = *stored.log_id();
         // A voter with a new volume is demoted before that volume is recorded. It is not removed,
         // so that it remains a member if this leader fails between the two changes.
@@ -317,6 +329,7 @@ fn updated_node(request: &wire::JoinRequest, known: &Node) -> Node {
         volume_id: request.volume_id.clone(),
         feature_level: request.feature_level,
         version: request.version.clone(),
+        site: request.site.clone(),
         // A volume's epoch is a counter that grows while its node runs. The highest value is kept,
         // so that a node started from an older copy of the volume can detect that it is stale.
         epoch: known_epoch.max(request.epoch),
@@ -409,6 +422,34 @@ impl Member {
         })
     }
 
+    /// Makes the nodes of `site` that have caught up the only voters, or only checks that if `execute` is
+    /// not set. This leader then hands over to one of them in the background.
+    pub fn switch_site<'a>(
+        &'a self,
+        site: &'a str,
+        execute: bool,
+    ) -> BoxFuture<'a, Result<wire::SwitchSiteResponse, ChangeError>> {
+        Box::pin(async move {
+            let (_guard, metrics) = self.begin_change().await?;
+            let membership = metrics.membership_config.membership();
+            if membership.get_joint_config().len() > 1 {
+                return Err(ChangeError::Busy);
+            }
+            if !sites::is_standby(membership, site) {
+                let voter_ids = membership.voter_ids().collect();
+                return Ok(wire::SwitchSiteResponse { voter_ids, was_active: true });
+            }
+            check_idle(&metrics, self.config.node_id)?;
+            let voters = switch_voters(self, &metrics, site).await?;
+            if execute {
+                let change = ChangeMembers::ReplaceAllVoters(voters.iter().copied().collect());
+                self.change(*metrics.membership_config.log_id(), change).await?;
+                tracing::info!(site, "switched to another site");
+            }
+            Ok(wire::SwitchSiteResponse { voter_ids: voters, was_active: false })
+        })
+    }
+
     /// Waits for any concurrent change, then checks that this node is the leader.
     async fn begin_change(&self) -> Result<(MutexGuard<'_, ()>, Metrics), ChangeError> {
         let guard = tokio::time::timeout(CHANGE_LOCK_TIMEOUT, self.membership_lock.lock()).await;
@@ -468,7 +509,8 @@ fn lag(metrics: &Metrics, node_id: NodeId) -> u64 {
 fn check_idle(metrics: &Metrics, except: NodeId) -> Result<(), ChangeError> {
     let membership = metrics.membership_config.membership();
     for (&node_id, node) in membership.nodes().filter(|(node_id, _)| **node_id != except) {
-        if node.leaving || membership.non_write_voter_ids().any(|id| id == node_id) {
+        let is_learner = membership.non_write_voter_ids().any(|id| id == node_id);
+        if node.leaving || is_learner && !sites::is_standby(membership, node.site()) {
             return Err(ChangeError::Rejected(format!(
                 "node {node_id} is being {}; wait until that finishes (see `raftmq cluster \
                  status`), or remove that node",
@@ -526,11 +568,7 @@ pub(super) async fn reconcile(member: Arc<Member>) {
             }
             Some(Step::TransferLeadership) => {
                 if let Err(error) = member.transfer_leader(None).await {
-                    tracing::warn!(
-                        %error,
-                        "failed to transfer leadership before leaving the \
-                        broker group"
-                    );
+                    tracing::warn!(%error, "failed to transfer leadership to a remaining voter");
                 }
             }
             None => (),
@@ -586,10 +624,38 @@ async fn check_quorum_without(
     )))
 }
 
+/// Returns the nodes of `site` that have caught up. Fails unless they are a majority of its nodes.
+async fn switch_voters(
+    member: &Member,
+    metrics: &Metrics,
+    site: &str,
+) -> Result<Vec<NodeId>, ChangeError> {
+    let nodes = metrics.membership_config.nodes().filter(|(_, node)| node.site() == site);
+    let checks = nodes.map(async |(id, _)| (*id, check_serving(member, metrics, *id).await));
+    let checked = futures::future::join_all(checks.collect::<Vec<_>>()).await;
+    let serving = checked.iter().filter(|(_, check)| check.is_ok());
+    let serving: Vec<_> = serving.map(|(node_id, _)| *node_id).collect();
+    if 2 * serving.len() > checked.len() {
+        return Ok(serving);
+    }
+    let group = &member.config.group;
+    let missing = checked.iter().filter_map(|(_, check)| check.as_ref().err());
+    let missing: Vec<_> = missing.map(ToString::to_string).collect();
+    Err(ChangeError::Rejected(if checked.is_empty() {
+        format!("broker group {group} has no node in site {site}; see `raftmq site status`")
+    } else {
+        format!(
+            "broker group {group} needs a majority of site {site} within {CAUGHT_UP_LAG_MAX} entries \
+             of its leader, but {}; wait until `raftmq site status` shows no lag",
+            missing.join(", ")
+        )
+    }))
+}
+
 enum Step {
     /// A membership change, with a description for logging.
     Change(&'static str, Change),
-    /// This node is leaving, so another leader must remove it.
+    /// This node is leaving, so that another leader must remove it, or its site has become a standby.
     TransferLeadership,
 }
 
@@ -608,6 +674,9 @@ async fn next_step(
     let set =
         |node_id: NodeId, node: Node| ChangeMembers::SetNodes(BTreeMap::from([(node_id, node)]));
     let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
+    if !voters.contains(&own_id) {
+        return Some(Step::TransferLeadership);
+    }
     for (&node_id, node) in membership.nodes() {
         let only = BTreeSet::from([node_id]);
         match (voters.contains(&node_id), node.leaving) {
@@ -632,6 +701,7 @@ async fn next_step(
             }
             (false, false)
                 if has_caught_up(node_id)
+                    && !sites::is_standby(membership, node.site())
                     && check_serving(member, metrics, node_id).await.is_ok() =>
             {
                 let change = ChangeMembers::AddVoterIds(only);
@@ -643,11 +713,13 @@ async fn next_step(
     let recorded = membership.get_node(&own_id)?;
     let moved = member.local_node();
     // A leader below the group's feature level is about to exit and must not lower that level.
-    let is_compatible = feature_level::check(membership, own_id, &moved).is_ok();
+    let is_compatible = feature_level::check(membership, own_id, &moved).is_ok()
+        && sites::check(membership, own_id, &moved).is_ok();
     (is_compatible && !types::is_up_to_date(recorded, &moved)).then(|| {
         let moved = Node {
             leaving: recorded.leaving,
             removed_node_ids: recorded.removed_node_ids.clone(),
+            succession: recorded.succession.clone(),
             ..moved
         };
         Step::Change("updating the leader's membership record", set(own_id, moved))

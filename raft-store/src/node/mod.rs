@@ -29,8 +29,10 @@ mod read;
 mod reclaim;
 mod recovery;
 mod server;
+mod standby;
 pub(crate) mod start;
 mod status;
+mod succession;
 mod tiering;
 mod timekeeping;
 
@@ -50,6 +52,7 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::{Raft, ReadPolicy, ServerState, SnapshotPolicy};
 use raftmq_env::sync::Mutex;
 use raftmq_proto::raftmq::peer_server::PeerServer;
+use raftmq_proto::raftmq::{ProblemKind, SuccessionStep};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::service::Routes;
 
@@ -76,7 +79,7 @@ use crate::snapshot::{Incoming, SnapshotDirectory};
 use crate::state::{Applied, StateStore};
 use crate::state_machine::{Apply, Replica, SharedState, StateMachine};
 use crate::types::{NodeId, TypeConfig, Vote};
-use crate::{feature_level, files, segments};
+use crate::{feature_level, files, segments, sites};
 use raftmq_env::task::DedicatedRuntime;
 
 /// The maximum concurrent requests per gRPC connection from a peer.
@@ -149,6 +152,9 @@ pub enum StartError {
     /// The group's feature level (format version) is higher than this node's.
     #[error("{0}")]
     TooOld(String),
+    /// The node is configured for another site than its group records.
+    #[error("{0}")]
+    OtherSite(String),
     /// Raft rejected its configuration or its stored state.
     #[error("failed to start raft: {0}")]
     Raft(String),
@@ -183,7 +189,7 @@ pub struct Member {
     /// On the leader, each follower's match index and the time of its last change.
     followers: Mutex<BTreeMap<NodeId, (u64, raftmq_env::time::Instant)>>,
     /// The commit index when this learner began to catch up. Entries up to it are rate-limited.
-    backlog_end: OnceLock<u64>,
+    backlog_end: Mutex<Option<u64>>,
     /// Limits those entries to the leader's rate, or to this node's until the first heartbeat.
     backlog_throttle: Throttle,
     /// Whether this node's state is corrupt or has diverged, and is being rebuilt.
@@ -237,6 +243,11 @@ pub struct Member {
     is_shutting_down: AtomicBool,
     /// The term of the last call of [`Member::pin_leader`], or 0.
     pinned_term: AtomicU64,
+    standby: standby::Standby,
+    /// The part that this node has had in a promotion since its start.
+    step: SuccessionStep,
+    /// Whether the node has recorded its next step. The lock is held from before Raft stops for that.
+    is_restarting: tokio::sync::Mutex<bool>,
 }
 
 type Metrics = openraft::RaftMetrics<TypeConfig>;
@@ -292,13 +303,15 @@ impl RaftGroup {
     }
 
     async fn open(config: RaftConfig, machine: Box<dyn Apply>) -> Result<Self, StartError> {
-        let start::Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes } =
+        let start::Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes, step } =
             start::open(&config).await?;
         let local_node = config.local_node(log.identity());
         // Check before loading the state, which may contain data that this version cannot read.
         let membership = shared.store.level_membership()?;
         feature_level::check(membership.membership(), config.node_id, &local_node)
             .map_err(|error| StartError::TooOld(error.to_string()))?;
+        sites::check(membership.membership(), config.node_id, &local_node)
+            .map_err(|error| StartError::OtherSite(error.to_string()))?;
         let exit_reason = Arc::new(OnceLock::new());
         let mut state_machine = StateMachine::new(shared.clone(), machine, snapshots.clone());
         state_machine.local_node = Some((config.node_id, local_node, exit_reason.clone()));
@@ -359,7 +372,7 @@ impl RaftGroup {
             unsealed_bytes: AtomicU64::new(0),
             tiered_end: AtomicU64::new(0),
             followers: Mutex::default(),
-            backlog_end: OnceLock::new(),
+            backlog_end: Mutex::default(),
             backlog_throttle: Throttle::new(Arc::new(AtomicU64::new(rate))),
             is_quarantined: AtomicBool::new(false),
             matching_peers: Mutex::default(),
@@ -388,12 +401,21 @@ impl RaftGroup {
             stopping: Mutex::default(),
             is_shutting_down: AtomicBool::new(false),
             pinned_term: AtomicU64::new(0),
+            standby: Default::default(),
+            step,
+            is_restarting: Default::default(),
         });
+        member.update_site_roles(membership.membership());
+        if let Some(successor) = member.successor() {
+            let text = format!("site {} has taken over, so this node serves no client", successor.site);
+            member.problems.set(ProblemKind::SiteReplaced, text);
+        }
         let leadership = leadership::watch(member.clone());
         peer.spawn(bootstrap::maintain_membership(member.clone()).boxed());
         peer.spawn(unverified_tail::verify_tail(member.clone()).boxed());
         peer.spawn(membership::reconcile(member.clone()).boxed());
         peer.spawn(monitor::log_outages(member.clone()));
+        peer.spawn(standby::watch(member.clone()).boxed());
         maintenance.spawn(segments.clone().scan_after_replay().boxed());
         maintenance.spawn(segments::repair_forever(segments.clone()).boxed());
         maintenance.spawn(segments::scrub_forever(segments, member.config.scrub_interval).boxed());
@@ -511,7 +533,7 @@ impl Member {
     /// Returns whether the group relies on the data on this node's volume. Until it does, the node
     /// may lack any data, for example after a disk loss.
     pub fn is_member(&self) -> bool {
-        self.log.identity().is_member
+        self.log.identity().is_member && self.successor().is_none()
     }
 
     /// Returns whether this node may store the group's entries.
@@ -681,6 +703,9 @@ impl Member {
     pub async fn failed(&self) -> FatalError {
         let mut changes = self.role_changes.clone();
         while changes.changed().await.is_ok() {}
+        if *self.is_restarting.lock().await {
+            return FatalError::Restart;
+        }
         if let Some(reason) = self.exit_reason.get() {
             return FatalError::Rejected(reason.clone());
         }
@@ -720,9 +745,12 @@ async fn signal_role_changes(
     }
 }
 
-/// The reason why a node no longer takes part in its group. The process must exit.
+/// The reason why a node no longer takes part in its group. The node must stop.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FatalError {
+    /// A promotion has replaced the group. The node must start again, which may be in the same process.
+    #[error("a promotion has replaced the broker group, so the node restarts")]
+    Restart,
     /// The group rejected the node: another process uses its node id, or its version is too old.
     #[error("{0}")]
     Rejected(String),

@@ -17,7 +17,7 @@ use crate::files::list_directory;
 use crate::network::probe::fetch_status;
 use crate::state::manifest::State;
 use crate::types::TypeConfig;
-use crate::{ballast, state, types};
+use crate::{ballast, sites, state, types};
 
 /// The maximum wait for the snapshot that must cover entries before they are purged.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -274,12 +274,15 @@ impl Member {
         Ok(cleanup.await.unwrap_or(Ok(()))?)
     }
 
-    /// Records which followers have advanced. The leader calls this periodically.
+    /// Records which followers have advanced. The leader calls this periodically. A standby node does not
+    /// count, because it must not delay retention.
     pub(super) fn track_followers(&self, metrics: &Metrics) {
         let mut followers = self.followers.lock();
-        followers.retain(|node_id, _| match_index(metrics, *node_id).is_some());
+        let standby = sites::standby_nodes(metrics.membership_config.membership());
+        let position = |id: &_| match_index(metrics, *id).filter(|_| !standby.contains_key(id));
+        followers.retain(|node_id, _| position(node_id).is_some());
         for (node_id, _) in metrics.membership_config.nodes() {
-            if let Some(index) = match_index(metrics, *node_id)
+            if let Some(index) = position(node_id)
                 && followers.get(node_id).is_none_or(|(previous, _)| *previous != index)
             {
                 followers.insert(*node_id, (index, Instant::now()));
@@ -317,8 +320,8 @@ impl Member {
         }
         let bytes = entries.iter().map(|entry| types::entry_to_frame(entry).1.len() as u64).sum();
         // Throttle only the initial backlog, or a learner might never catch up with producers.
-        if !self.is_member()
-            && last.log_id.index <= *self.backlog_end.get_or_init(|| committed.index)
+        if (!self.is_member() || self.is_standby())
+            && last.log_id.index <= *self.backlog_end.lock().get_or_insert(committed.index)
         {
             self.backlog_throttle.acquire(bytes).await;
         }

@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{StartError, install};
+use raftmq_proto::raftmq::SuccessionStep;
+
+use super::{StartError, install, succession};
 use crate::commit_log::{
     CommitLog, Identity, LogConfig, LogPosition, OpenError, VoteRecord, format, inspect,
 };
@@ -61,6 +63,7 @@ pub(super) struct Opened {
     pub(super) segments: Arc<Segments>,
     /// The size at which this node, as leader, seals (ends) a segment.
     pub(super) segment_bytes: u64,
+    pub(super) step: SuccessionStep,
 }
 
 /// Opens the data directory, retrying while the disk is full.
@@ -95,6 +98,7 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     if !offline::finish_recovery(directory)? {
         return Err(StartError::Restoring(directory.clone()));
     }
+    let step = succession::begin_start(directory)?;
     remove_stray_files(directory);
     files::remove_if_exists(&directory.join(rebuild::REBUILD_DIR))?;
     let incoming = Incoming::new(directory.join("incoming"));
@@ -118,6 +122,7 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     }
     let snapshots = SnapshotDirectory::open(directory.join("snapshots"))?;
     finish_install(&log, &incoming, &snapshots).await?;
+    let step = Box::pin(succession::complete_start(config, &log, &snapshots, step)).await?;
     let state_dir = directory.join("state");
     let mut all_state_dirs = group_file::live_state_dirs(&state_dir);
     all_state_dirs.extend(snapshots.newest().map(|snapshot| snapshot.state_directory()));
@@ -166,7 +171,7 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     initialize_recovered_group(config, &log, &shared).await?;
     ballast::ensure(directory);
     let segment_bytes = effective_segment_bytes(config.segment_bytes, disk_bytes);
-    Ok(Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes })
+    Ok(Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes, step })
 }
 
 /// Returns the names of a cluster and a broker group as a phrase for messages.

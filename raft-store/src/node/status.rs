@@ -8,8 +8,8 @@ use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{self as wire, Problem, ProblemKind};
 
 use super::Member;
-use crate::feature_level;
 use crate::types::NodeId;
+use crate::{feature_level, sites};
 
 /// A member of the group, for routes and status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,6 +32,10 @@ pub struct MemberInfo {
     pub draining: bool,
     /// Whether the member is being removed.
     pub leaving: bool,
+    /// The member's site.
+    pub site: String,
+    /// Whether that site has no voter, so that the member stays a learner.
+    pub is_standby: bool,
 }
 
 impl Member {
@@ -61,8 +65,17 @@ impl Member {
                 unreachable: is_unreachable(*node_id),
                 draining: draining == Some(*node_id) && draining != metrics.current_leader,
                 leaving: node.leaving,
+                site: node.site().to_owned(),
+                is_standby: sites::is_standby(membership, node.site()),
             })
             .collect()
+    }
+
+    /// Returns those of [`Self::members`] that may have clients.
+    pub fn serving_members(&self) -> Vec<MemberInfo> {
+        let mut members = self.members();
+        members.retain(|member| self.serves_clients(member.node_id));
+        members
     }
 
     /// Returns a future that completes once the result of [`Self::members`] on the leader may have
@@ -190,6 +203,10 @@ impl Member {
             pinned_term: self.pinned_term.load(Ordering::Relaxed),
             has_leader_contact: self.has_leader_contact(),
             same_state_as: self.matching_peers.lock().clone(),
+            site: self.config.site.clone(),
+            succession: self.succession(),
+            successor: self.successor().cloned(),
+            standby_sites: self.standby_sites(),
         }
     }
 }

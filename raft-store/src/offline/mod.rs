@@ -44,7 +44,7 @@ const WORK_DIRECTORY: &str = "recovery";
 /// The commit marker in [`WORK_DIRECTORY`]. It names the directory that receives the replaced data.
 const COMPLETE: &str = "COMPLETE";
 /// The parts of the target directory that a recovery replaces.
-const REPLACED: [&str; 5] = ["log", "state", "snapshots", "incoming", "start-over"];
+pub(crate) const REPLACED: [&str; 5] = ["log", "state", "snapshots", "incoming", "start-over"];
 
 /// The state machine operations that offline recovery needs in addition to [`Apply`].
 pub trait Recover: Apply {

@@ -129,7 +129,7 @@ pub(crate) async fn remove_node(
     Ok(wire::RemoveNodeResponse { remaining_node_ids, executed: execute })
 }
 
-fn membership_error_status(error: ChangeError) -> Status {
+pub(super) fn membership_error_status(error: ChangeError) -> Status {
     let text = error.to_string();
     match error {
         ChangeError::NotLeader | ChangeError::Busy | ChangeError::Raft(_) => {

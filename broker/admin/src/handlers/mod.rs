@@ -28,6 +28,7 @@ pub(crate) mod purge;
 mod replay;
 mod retries;
 pub(crate) mod scan;
+pub(crate) mod sites;
 pub(crate) mod storage;
 pub(crate) mod subscriptions;
 pub(crate) mod topics;

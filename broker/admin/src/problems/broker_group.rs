@@ -23,6 +23,10 @@ pub(crate) fn of_broker_group(
     is_drained: bool,
 ) -> Vec<Problem> {
     let mut problems: Vec<_> = status.statuses().flat_map(|own| own.problems.clone()).collect();
+    if status.successor().is_some() {
+        problems.retain(|problem| problem.kind() == ProblemKind::SiteReplaced);
+        return normalize(problems);
+    }
     if !status.has_formed() {
         let kind = ProblemKind::NodeNotMember;
         // The problem that a node reports itself comes first, because it has the precise remedy.
@@ -59,6 +63,15 @@ fn check_leader(status: &ClusterStatusResponse) -> Option<Problem> {
     let problem = || {
         problem::new(ProblemKind::NoLeader, &status.broker_group, problem::no_leader_text(status))
     };
+    if let Some(standby) = status.members.iter().find(|member| member.is_standby)
+        && !status.has_quorum()
+    {
+        return Some(problem().with_remedy(format!(
+            "start the unreachable nodes, or repair the network between the nodes; if their site is \
+             lost, run `raftmq site promote {}`",
+            shell_quote(&standby.site)
+        )));
+    }
     if !status.has_quorum() {
         return Some(problem().with_remedy(
             "start the unreachable nodes, or repair the network between the nodes; if a majority is \
@@ -165,7 +178,7 @@ fn check_leader_zone(status: &ClusterStatusResponse) -> Option<Problem> {
     let zone = status.leader()?.leader_zone()?;
     let is_elsewhere =
         |member: &MemberStatus| member.status.as_ref().is_some_and(|own| own.zone != zone);
-    if !status.members.iter().all(is_elsewhere) {
+    if !status.members.iter().filter(|member| !member.is_standby).all(is_elsewhere) {
         return None;
     }
     let summary = format!("leader_zone of {name} is {zone}, but none of its nodes is in that zone");

@@ -21,6 +21,9 @@ const INDIVIDUAL_SETTINGS: [&str; 7] = [
     "spare_names",
 ];
 
+/// The settings that each site of a broker group chooses for itself.
+const SITE_SETTINGS: [&str; 4] = ["leader_zone", "load_balancer", "name_servers", "tiered_storage_url"];
+
 /// The status of a node, with the name by which a summary refers to it.
 type Named<'a> = (String, &'a NodeStatusResponse);
 
@@ -29,7 +32,17 @@ pub(super) fn of_nodes(status: &ClusterStatusResponse) -> Vec<Problem> {
     let name = &status.broker_group;
     let nodes: Vec<_> =
         status.statuses().map(|own| (format!("node {}", own.node_id), own)).collect();
-    let mut problems = compare(name, &format!("the nodes of {name}"), &nodes, &[]);
+    let scope = format!("the nodes of {name}");
+    let mut by_site = BTreeMap::<_, Vec<_>>::new();
+    for member in &status.members {
+        let own = nodes.iter().find(|(_, own)| own.node_id == member.node_id);
+        by_site.entry(&member.site).or_default().extend(own.cloned());
+    }
+    let within_sites = by_site.values().flat_map(|nodes| compare(name, &scope, nodes, &[]));
+    let mut problems: Vec<_> = within_sites.collect();
+    if by_site.len() > 1 {
+        problems.extend(compare(name, &scope, &nodes, &SITE_SETTINGS));
+    }
     if Rules::of(status.feature_level).is_some_and(Rules::is_retired) {
         let summary = format!(
             "retention frees no disk space in broker group {name}, because a member still has \

@@ -18,12 +18,17 @@ const UNREACHABLE_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Collects the status of all members of the broker group concurrently, and lists their problems.
 pub(super) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
     let mut members = node.raft.members();
+    if node.raft.successor().is_some() {
+        // The nodes of the other sites have left this broker group.
+        members.retain(|member| member.site == node.config.site);
+    }
     let voter_count = members.iter().filter(|member| member.voter).count() as u32;
     let absent_nodes = absent_nodes(node, members.iter().map(|member| member.node_id).collect());
     let local_id = node.config.node_id;
     if !members.iter().any(|member| member.node_id == local_id) {
         // Include this node anyway: its status explains why it is not a member.
-        members.push(MemberInfo { node_id: local_id, ..MemberInfo::default() });
+        let site = node.config.site.clone();
+        members.push(MemberInfo { node_id: local_id, site, ..MemberInfo::default() });
     }
     let requests = members.into_iter().map(async |member| {
         let timeout = if member.unreachable { UNREACHABLE_STATUS_TIMEOUT } else { STATUS_TIMEOUT };
@@ -47,11 +52,14 @@ pub(super) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
             leaving: member.leaving,
             disk_reserve_bytes: disk::reserve_bytes(disk_bytes),
             load: None,
+            site: member.site,
+            is_standby: member.is_standby,
         }
     });
     let (mut members, absent_nodes) =
         futures::future::join(futures::future::join_all(requests), absent_nodes).await;
     fill_replication_lag(&mut members);
+    let applied_ms = node.state.read().time().wall_time().get();
     let mut status = wire::ClusterStatusResponse {
         cluster: node.config.cluster.clone(),
         broker_group: node.config.broker_group.clone(),
@@ -61,6 +69,7 @@ pub(super) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
         feature_level: node.raft.feature_level(),
         responding_node_id: local_id,
         catalog: Some(raftmq_catalog::status(node)),
+        applied_ms,
         backup_begun_ms: node.backup_begun_at().unwrap_or_default().get(),
         absent_nodes,
         ..Default::default()

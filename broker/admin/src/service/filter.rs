@@ -45,6 +45,7 @@ unfiltered! {
     TransferLeaderResult, ReadmitNodeResponse, RemoveNodeResponse, TriggerSnapshotResponse,
     AcceptClockJumpResponse, ListLossesResponse, AcceptLossResponse, User, DeleteUserResponse,
     ListUsersResponse, BackupPosition, RecordBackupResponse, DisconnectClientResponse,
+    SwitchSiteResponse, Succession, ListUnshippedResponse,
 }
 
 impl<A: Filter> Filter for Option<A> {

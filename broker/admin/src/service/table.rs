@@ -376,6 +376,18 @@ admin_methods! {
     REMOVE_NODE: remove_node(RemoveNodeRequest) -> RemoveNodeResponse [DELETE "/v1/cluster/nodes/{node_id}"]
         needs { cluster: &[Update] }
         { cluster::remove_node, Leader, previews if |asked| (!asked.execute) }
+    SWITCH_SITE: switch_site(SwitchSiteRequest) -> SwitchSiteResponse [POST "/v1/cluster/site"]
+        needs { cluster: &[Update] }
+        { sites::switch, Leader, previews if |asked| (!asked.execute) }
+    PROMOTE_STANDBY: promote_standby(PromoteStandbyRequest) -> Succession
+        needs { needs_super_user: true, needs_operator_certificate: true, is_allowed_while_detached: true, works_without_leader: true }
+        { sites::promote, Here }
+    LIST_UNSHIPPED: list_unshipped(ListUnshippedRequest) -> ListUnshippedResponse
+        needs { needs_super_user: true, needs_operator_certificate: true, is_allowed_while_detached: true, works_without_leader: true }
+        { sites::unshipped, Here, reserves MESSAGE_BYTES_MAX }
+    REJOIN_SUCCESSOR: rejoin_successor(RejoinSuccessorRequest) -> Succession
+        needs { needs_super_user: true, needs_operator_certificate: true, is_allowed_while_detached: true, works_without_leader: true }
+        { sites::rejoin, Here }
     TRIGGER_SNAPSHOT: trigger_snapshot(TriggerSnapshotRequest) -> TriggerSnapshotResponse [POST "/v1/cluster/snapshot"]
         needs { cluster: &[Update] }
         { cluster::snapshot, Here }

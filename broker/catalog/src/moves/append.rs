@@ -10,6 +10,7 @@ use prost::Message as _;
 use prost::bytes::Bytes;
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
+use raftmq_core::service::standby;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::{CHANGES_MAX, Command};
@@ -359,6 +360,8 @@ impl Transfer<'_> {
                 member,
                 peer::call(node, member.broker_group_id, &request, timeout).await,
             )?;
+            let shipped = standby::wait_until_shipped(node, member.broker_group_id).await;
+            shipped.map_err(|error| Status::unavailable(error.to_string()))?;
         }
         if !removals.is_empty() {
             let handover =

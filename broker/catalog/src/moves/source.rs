@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
+use raftmq_core::service::standby;
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{self as wire, MovePhase};
@@ -114,6 +115,8 @@ async fn transfer(node: &Node, name: &str, planned: wire::PlannedMove) -> Result
     node.wait_for_registration(peer::TIMEOUT).await;
     node.clients.mark_changed(node.consumer_groups(name));
     Box::pin(append::finish_move(node, &attempt.topic, planned)).await?;
+    let shipped = standby::wait_until_shipped(node, attempt.target.broker_group_id).await;
+    shipped.map_err(|error| Status::unavailable(error.to_string()))?;
     // The next phase deletes the queues here. A target that has lost its copy rejects this empty step.
     let position = attempt.import.position.clone();
     attempt.call(wire::ImportTopic { position, ..Default::default() }).await?;

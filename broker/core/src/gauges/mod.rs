@@ -119,6 +119,17 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
         let follower = node.config.node_name(*follower);
         page.add_gauge("raftmq_raft_follower_lag", &[("follower", &follower)], lag);
     }
+    page.add_gauge("raftmq_is_standby", &[], node.raft.is_standby().into());
+    for standby in &status.standby_sites {
+        let labels = [("site", standby.site.as_str())];
+        page.add_gauge("raftmq_standby_up", &labels, (!standby.is_down).into());
+        if let Some(entries) = standby.lag_entries {
+            page.add_gauge("raftmq_standby_lag_entries", &labels, entries);
+        }
+        if let Some(lag_ms) = standby.lag_ms {
+            page.add_sample(("raftmq_standby_lag_seconds", "gauge"), "", &labels, lag_ms as f64 / 1e3);
+        }
+    }
 }
 
 fn write_broker_groups(node: &Node, page: &mut MetricsPage) {

@@ -125,6 +125,8 @@ fn raft_config(config: &Config, limits: &MemoryLimits, on_fatal: FatalHandler) -
         group: config.broker_group.clone(),
         node_id: config.node_id,
         zone: config.zone.clone(),
+        site: config.site.clone(),
+        standby_feature_level: raftmq_state::Rules::CURRENT.level,
         directory: config.data_dir.clone(),
         members,
         peer_listen: config.peer_listen.clone(),

@@ -76,6 +76,10 @@ impl Node {
     /// Rejects a client's request unless this broker group is a member of a cluster.
     pub(crate) fn check_membership(&self) -> Result<(), RequestError> {
         let name = || shell_quote(&self.config.broker_group);
+        if let Some(successor) = self.raft.successor() {
+            let text = format!("site {} has taken over from this node", successor.site);
+            return Err(RequestError::Unavailable(text));
+        }
         Err(RequestError::Unavailable(match self.catalog_state() {
             wire::CatalogState::Member => return Ok(()),
             wire::CatalogState::New => format!(
@@ -88,6 +92,19 @@ impl Node {
                 name()
             ),
         }))
+    }
+
+    /// Rejects a client's request to a node of a standby site.
+    pub(crate) fn check_site(&self) -> Result<(), RequestError> {
+        let config = &self.config;
+        if !self.raft.is_standby() || self.raft.serves_clients(config.node_id) {
+            return Ok(());
+        }
+        Err(RequestError::Unavailable(format!(
+            "node {} is in the standby site {}; connect through the name servers",
+            config.broker_name(),
+            config.site
+        )))
     }
 
     /// Lets the leader of `term` delete expired messages. It first tries to fetch the catalog, which may

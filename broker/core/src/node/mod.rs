@@ -395,8 +395,11 @@ impl Node {
             .iter()
             .filter(|member| member.voter && !member.unreachable && !member.draining)
             .count();
-        // Non-voters are still catching up or are leaving the group.
-        let voters = members.into_iter().filter(|member| member.voter);
+        let standby = members.iter().filter(|member| member.is_standby);
+        let standby_addresses = standby.map(|member| member.client_address.clone()).collect();
+        // Non-voters are still catching up, are leaving the group, or are a standby. One of them leads
+        // only at the end of a site switch.
+        let voters = members.into_iter().filter(|member| member.voter || member.node_id == leader_id);
         let members = voters.map(|member| RouteMember {
             node_id: member.node_id,
             broker_name: self.config.node_name(member.node_id),
@@ -425,6 +428,8 @@ impl Node {
             load_balancer: self.config.load_balancer.clone().unwrap_or_default(),
             uses_spare_names: self.config.spare_names,
             log_bytes: self.raft.log().disk_bytes(),
+            standby_addresses,
+            succession: self.raft.succession(),
             ..Default::default()
         }
     }
@@ -455,6 +460,7 @@ impl Node {
                 && !self.raft.is_quarantined(),
             has_leader: *self.leadership.borrow() != Leadership::None,
             is_unavailable: false,
+            is_promoted: self.raft.succession().is_some(),
         }
     }
 
@@ -637,7 +643,7 @@ impl Node {
             return Ok(());
         }
         let peer_ids = |with_unreachable: bool| {
-            let mut peers = self.raft.members();
+            let mut peers = self.raft.serving_members();
             peers.retain(|peer| {
                 peer.node_id != self.config.node_id && (with_unreachable || !peer.unreachable)
             });

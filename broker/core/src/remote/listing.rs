@@ -123,7 +123,7 @@ impl Node {
     {
         Box::pin(async move {
             let request = &request;
-            let responses = self.raft.members().into_iter().map(|member| async move {
+            let responses = self.raft.serving_members().into_iter().map(|member| async move {
                 let timeout = if member.unreachable { UNREACHABLE_TIMEOUT } else { MEMBER_TIMEOUT };
                 let response = if member.node_id == self.config.node_id {
                     let context = RequestContext::internal(self, timeout);

@@ -303,7 +303,7 @@ impl Node {
 
     /// Returns the other nodes of the broker group, reachable nodes first.
     fn peer_members(&self) -> Vec<MemberInfo> {
-        peers_by_reachability(self.config.node_id, self.raft.members())
+        peers_by_reachability(self.config.node_id, self.raft.serving_members())
     }
 }
 

@@ -29,6 +29,8 @@ pub struct Operation {
     pub creates_first_user: bool,
     /// Whether an operator needs the request to recover a detached broker group.
     pub is_allowed_while_detached: bool,
+    /// Whether the request is meant for a node without a leader, which cannot confirm its copy of the user.
+    pub works_without_leader: bool,
     /// Whether the front end has derived the name of the consumer group, which therefore needs no policy.
     pub has_derived_group: bool,
 }
@@ -48,6 +50,7 @@ impl Operation {
             needs_operator_certificate: false,
             creates_first_user: false,
             is_allowed_while_detached: false,
+            works_without_leader: false,
             has_derived_group: false,
         }
     }

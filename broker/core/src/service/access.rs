@@ -187,7 +187,7 @@ impl Node {
     /// revision in `access`. The caller must authorize the request afterwards.
     ///
     /// If no leader responds or sends heartbeats, requests that read only metadata pass, so that
-    /// operators can diagnose the outage.
+    /// operators can diagnose the outage. So do those that replace a lost site.
     ///
     /// # Errors
     /// Returns [`RequestError::Unavailable`] if this node does not catch up with a leader in time.
@@ -200,8 +200,9 @@ impl Node {
             RequestError::Unavailable(text)
         };
         // A leader that is only slow, which a client can cause, must not count as an outage.
-        let is_diagnosis =
-            || access.request.operation.reads_metadata_only() && !self.raft.receives_heartbeats();
+        let operation = access.request.operation;
+        let may_pass = operation.reads_metadata_only() || operation.works_without_leader;
+        let is_diagnosis = || may_pass && !self.raft.receives_heartbeats();
         let started = Instant::now();
         let timeout = if is_diagnosis() { DIAGNOSIS_TIMEOUT } else { CONFIRM_TIMEOUT };
         match Box::pin(read_index::request(self, started + timeout)).await {
@@ -354,7 +355,7 @@ impl Node {
     fn is_detached_for(&self, request: RequestName) -> bool {
         // Remoting requests share the operations of the admin API, but no recovery uses them.
         let helps = request.operation.is_allowed_while_detached && request.code.is_none();
-        self.catalog_state() == wire::CatalogState::Detached && !helps
+        !helps && (self.catalog_state() == wire::CatalogState::Detached || self.raft.successor().is_some())
     }
 
     fn check_permission(

@@ -36,6 +36,7 @@ mod read_index;
 mod registry;
 mod routing;
 mod spread;
+pub mod standby;
 pub mod throughput;
 
 use std::borrow::Cow;
@@ -206,6 +207,7 @@ impl Service {
 
     /// Authorizes and validates a request.
     fn check(&self, access: &AuthContext, request: &dyn AnyRequest) -> Result<(), RequestError> {
+        self.node.check_site()?;
         let permissions = request.permissions(access.request.operation);
         self.node.authorize_all(access, &permissions)?;
         permissions.iter().try_for_each(|(_, resources)| self.validate_names(*resources))?;

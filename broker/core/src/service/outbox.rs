@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::FutureExt;
+use futures::future::{BoxFuture, OptionFuture};
 use raftmq_diagnostics::problem;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::raftmq as wire;
@@ -19,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{BrokerGroupId, Placement, routing};
+use super::standby;
 use crate::node::Node;
 use crate::outbox::{Deliver, LastSplit, Wakeups};
 use crate::remote::Protobuf;
@@ -78,6 +80,7 @@ async fn supervise(node: &Node) {
                     node: node.clone(),
                     stream: stream.clone(),
                     forwarded: 0,
+                    shipped: 0,
                     confirmations: VecDeque::new(),
                 };
                 (wake, AbortOnDropHandle::new(raftmq_env::task::spawn(forwarder.run(wakes))))
@@ -124,6 +127,8 @@ struct Forwarder {
     stream: wire::OutboxStream,
     /// The last sequence number that this leader has forwarded. A new leader starts again.
     forwarded: u64,
+    /// The last sequence number that the target's standby has, too.
+    shipped: u64,
     /// The forwarded batches that are still in the outbox, oldest first.
     confirmations: VecDeque<Confirmation>,
 }
@@ -137,12 +142,21 @@ struct Confirmation {
 
 impl Forwarder {
     async fn run(mut self, mut wakes: watch::Receiver<()>) {
+        let mut shipment = None;
         loop {
+            self.track_shipment(&mut shipment);
             self.remove_forwarded().await;
             let batch = self.next_batch();
             if batch.is_empty() || !self.node.is_in_cluster() {
-                if wakes.changed().await.is_err() {
-                    return;
+                tokio::select! {
+                    biased;
+                    woken = wakes.changed() => if woken.is_err() {
+                        return;
+                    },
+                    Some(outcome) = OptionFuture::from(shipment.as_mut()) => {
+                        self.shipped = outcome.unwrap_or(self.shipped);
+                        shipment = None;
+                    }
                 }
             } else if let Err(error) = self.forward(batch).await {
                 self.report_failure(error.to_string());
@@ -151,6 +165,31 @@ impl Forwarder {
                 self.report_success();
             }
         }
+    }
+
+    /// Advances `shipped`. The wait for a standby runs in the task `shipment`, so that forwarding continues.
+    fn track_shipment(&mut self, shipment: &mut Option<AbortOnDropHandle<u64>>) {
+        if let Some(outcome) = shipment.as_mut().and_then(FutureExt::now_or_never) {
+            self.shipped = outcome.unwrap_or(self.shipped);
+            *shipment = None;
+        }
+        let forwarded = self.forwarded;
+        if shipment.is_some() || self.shipped == forwarded {
+            return;
+        }
+        let Some(target) = self.target().filter(|id| standby::may_lag(&self.node, *id)) else {
+            self.shipped = forwarded;
+            return;
+        };
+        let node = self.node.clone();
+        let shipped = self.shipped;
+        *shipment = Some(AbortOnDropHandle::new(raftmq_env::task::spawn(async move {
+            if standby::wait_until_shipped(&node, target.0).await.is_ok() {
+                return forwarded;
+            }
+            sleep(RETRY_INTERVAL).await;
+            shipped
+        })));
     }
 
     fn next_batch(&self) -> Vec<Entry> {
@@ -221,11 +260,14 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Removes the forwarded records whose delay has passed, or that hold up commits or a drain.
+    /// Removes the shipped records whose delay has passed, or that hold up commits or a drain.
     async fn remove_forwarded(&mut self) {
+        let shipped = self.shipped;
+        let is_shipped = |batch: &&Confirmation| batch.sequence <= shipped;
         while self
             .confirmations
             .front()
+            .filter(is_shipped)
             .is_some_and(|first| first.removable_at <= Instant::now() || self.needs_room())
         {
             let needs_room = self.needs_room();
@@ -234,7 +276,7 @@ impl Forwarder {
             let mut command =
                 wire::Handover { stream: Some(self.stream.clone()), ..Default::default() };
             let mut count = 0;
-            while let Some(first) = self.confirmations.front().filter(|first| {
+            while let Some(first) = self.confirmations.front().filter(is_shipped).filter(|first| {
                 count < CHANGES_MAX && (needs_room || first.removable_at <= horizon)
             }) {
                 command.sequence = first.sequence;

@@ -44,6 +44,7 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<consume::Interrupt>();
     registry.register::<crate::commit::Commit>();
     registry.register::<crate::outbox::Deliver>();
+    registry.register::<super::standby::AwaitStandby>();
     registry.register::<super::claims::ClaimRequest>();
     registry.register::<consume::ChangeInvisible>();
     registry.register::<consume::ForwardToDeadLetter>();

@@ -25,7 +25,7 @@ use raftmq_raft_store::timer::sleep_aligned;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 
 use crate::node::Node;
 use crate::node::name_servers::{Attempt, NAME_SERVER_TIMEOUT};
@@ -51,7 +51,7 @@ enum RegistrationError {
     Request(Box<Status>),
     /// The name server rejected the route.
     #[error("{}", .0.rejection)]
-    Rejected(RegisterResponse),
+    Rejected(Box<RegisterResponse>),
 }
 
 /// The responses of one name server in this node's current term as the leader.
@@ -241,7 +241,7 @@ async fn reserve_name(node: &Node, name_server: &str) {
         && let Some(mut client) = node.peers.name_server_client(name_server)
     {
         // The caller retries after `HEARTBEAT_INTERVAL`.
-        let _failed = send_route(&mut client, route).await;
+        let _failed = send_route(node, &mut client, route).await;
     }
 }
 
@@ -264,29 +264,33 @@ async fn register(
             GroupRoute { base_revision: Some(route.revision), ..route }
         });
     let mut revision = route.revision;
-    let mut response = send_route(&mut client, with_previous_result(route)).await?;
+    let mut response = send_route(node, &mut client, with_previous_result(route)).await?;
     if response.needs_topics {
         let route = node.route().await.ok_or(RegistrationError::ShuttingDown)?;
         revision = route.revision;
-        response = send_route(&mut client, with_previous_result(route)).await?;
+        response = send_route(node, &mut client, with_previous_result(route)).await?;
     }
     session.rejected_cluster_id = (!response.rejection.is_empty()).then_some(cluster_id);
     if !response.rejection.is_empty() {
-        return Err(RegistrationError::Rejected(response));
+        return Err(RegistrationError::Rejected(Box::new(response)));
     }
     session.revision = Some(revision);
     Ok(())
 }
 
 async fn send_route(
+    node: &Node,
     client: &mut NameServerClient<Channel>,
     route: GroupRoute,
 ) -> Result<RegisterResponse, RegistrationError> {
     let request = RegisterRequest { route: Some(route), ttl_ms: TTL.as_millis() as u64 };
     let response = client.register(request_with_timeout(NAME_SERVER_TIMEOUT, request)).await;
-    response
-        .map(Response::into_inner)
-        .map_err(|status| RegistrationError::Request(Box::new(status)))
+    let response = response.map_err(|status| RegistrationError::Request(Box::new(status)))?;
+    let response = response.into_inner();
+    if let Some(successor) = response.successor.clone() {
+        Box::pin(node.raft.obey_successor(successor)).await;
+    }
+    Ok(response)
 }
 
 /// Describes a failed request. Adds a hint to errors that may indicate a wrong port, such as the

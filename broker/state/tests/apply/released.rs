@@ -56,6 +56,8 @@ pub async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
         tiered_storage_url: None,
         tier_cache_bytes: 0,
         zone: None,
+        site: String::new(),
+        standby_feature_level: 0,
         settings: HashMap::new(),
         feature_level: Rules::CURRENT.level,
         on_fatal: Arc::new(|error| panic!("{error}")),

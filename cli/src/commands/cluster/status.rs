@@ -85,6 +85,7 @@ fn broker_group_text(
 ) -> String {
     let ClusterStatusResponse { cluster, broker_group: name, members, .. } = status;
     let leader = match status.leader_id {
+        _ if let Some(successor) = status.successor() => format!("replaced by site {}", successor.site),
         0 => "no leader".to_owned(),
         node_id => format!("node {node_id} leads"),
     };
@@ -123,6 +124,9 @@ fn catalog_text(copy: &CatalogStatus, newest_revision: u64) -> String {
 
 fn member_table(members: &[MemberStatus]) -> String {
     let mut table = Table::new(members).column(">NODE", |member| member.node_id);
+    if members.iter().any(|member| member.is_standby) {
+        table = table.column("SITE", |member| &member.site);
+    }
     if members.iter().filter_map(|member| member.status.as_ref()).any(|own| !own.zone.is_empty()) {
         table = table.column("ZONE", |member| reported(member, |own| own.zone.clone()));
     }
@@ -149,7 +153,8 @@ fn membership_text(member: &MemberStatus, own: &NodeStatusResponse) -> String {
     let membership = own.membership();
     // A removed node may still be marked as leaving.
     let is_leaving = member.leaving && membership != Membership::None;
-    if is_leaving { format!("{membership}, leaving") } else { membership.to_string() }
+    let role = if member.is_standby { "standby".to_owned() } else { membership.to_string() };
+    if is_leaving { format!("{role}, leaving") } else { role }
 }
 
 /// Formats the free disk space, for example `1.2 GiB (12%)`.

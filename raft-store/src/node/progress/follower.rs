@@ -324,7 +324,7 @@ pub(in crate::node) async fn ping_leader(member: Arc<Member>) {
             || follower.unreachable_term.lock().is_some()
             || member.is_demoted()
             // If the leader has lost a follower, this ping shows which of the two is at fault.
-            || member.members().iter().any(|peer| peer.unreachable);
+            || member.members().iter().any(|peer| peer.voter && peer.unreachable);
         let is_unreachable = match leader {
             Some(leader) if is_due && member.receives_heartbeats() => {
                 pinged_at = Instant::now();

@@ -144,6 +144,8 @@ mod tests {
             tiered_storage_url: None,
             tier_cache_bytes: 0,
             zone: None,
+            site: String::new(),
+            standby_feature_level: 0,
             settings: Default::default(),
             feature_level: 1,
             on_fatal: Arc::new(|error| panic!("{error}")),

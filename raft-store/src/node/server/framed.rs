@@ -130,6 +130,10 @@ impl PeerService {
         mut stream: FramedStream,
         target: &str,
     ) -> io::Result<Infallible> {
+        if self.member.is_standby() {
+            // What a standby has missed since its last connection is a new backlog.
+            *self.member.backlog_end.lock() = None;
+        }
         let mut leader = None;
         let error = loop {
             if let Err(error) = self.append_until_mismatch(&mut stream, target, &mut leader).await {
