@@ -23,7 +23,6 @@ pub mod log;
 pub mod manual;
 pub mod message;
 pub mod migrate;
-pub mod mirror;
 pub mod namesrv;
 pub mod policy;
 pub mod profile;

@@ -23,7 +23,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ),
     ("Security", &["user", "policy", "init-security"]),
     ("Cluster", &["cluster", "catalog", "site", "config", "export", "apply"]),
-    ("Backup and migration", &["backup", "migrate", "mirror"]),
+    ("Backup and migration", &["backup", "migrate"]),
     ("Diagnostics", &["doctor", "verify", "bench", "debug", "log"]),
     ("Setup", &["profile", "completions", "man", "version"]),
 ];

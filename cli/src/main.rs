@@ -140,7 +140,6 @@ enum Command {
     Debug(commands::debug::DebugArgs),
     Log(commands::log::LogArgs),
     Migrate(commands::migrate::MigrateArgs),
-    Mirror(commands::mirror::MirrorArgs),
     Bench(bench::BenchArgs),
     Completions(commands::manual::CompletionsArgs),
     Man(commands::manual::ManArgs),
@@ -175,7 +174,7 @@ fn restrict_umask() {
 fn main() -> ExitCode {
     let matches = help::with_sections(Cli::command())
         .try_get_matches()
-        .unwrap_or_else(|error| config::removed::explain_flag(error).exit());
+        .unwrap_or_else(|error| config::removed::explain(error).exit());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if cli.command.is_server() || matches!(cli.command, Command::Backup(_)) {
         // Data directories and backups contain messages and secret keys.
@@ -241,7 +240,6 @@ async fn dispatch(command: Command) -> Result<(), Failure> {
         Command::Debug(args) => Box::pin(commands::debug::run(args)).await,
         Command::Log(args) => commands::log::run(args),
         Command::Migrate(args) => Box::pin(commands::migrate::run(args)).await,
-        Command::Mirror(args) => Box::pin(commands::mirror::run(args)).await,
         Command::Bench(args) => Box::pin(bench::run(args)).await,
         Command::Export(args) => Box::pin(commands::definitions::export(args)).await,
         Command::Apply(args) => Box::pin(commands::definitions::apply(args)).await,

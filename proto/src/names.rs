@@ -52,14 +52,10 @@ pub const REPLY_TOPIC_SUFFIX: &str = "_REPLY_TOPIC";
 
 /// The consumer group that the RocketMQ admin tools use.
 pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
-/// The name prefix of the consumer groups in which `raftmq mirror` stores its progress.
-pub const MIRROR_GROUP_PREFIX: &str = "RAFTMQ_MIRROR_";
 
-/// The property in which `raftmq migrate` and `raftmq mirror` record the origin of a copied
-/// message.
+/// The property in which `raftmq migrate` records the origin of a copied message.
 ///
-/// The origin is `broker:queue:offset` of the original message. `raftmq mirror` prepends an id of
-/// the original topic and `/`, because two clusters may use the same broker name. If the original
+/// The origin is `broker:queue:offset` of the original message. If the original
 /// was itself a copy, its origins follow, separated by spaces.
 pub const COPY_OF: &str = "RAFTMQ_COPY_OF";
 

@@ -100,15 +100,7 @@ impl Replica {
         &self.node.config.broker_group
     }
 
-    /// Returns the ID of this node's broker group, which `raftmq cluster recover` changes.
-    pub fn broker_group_id(&self) -> u64 {
-        self.node.raft.broker_group_id()
-    }
 
-    /// Returns the ID of the cluster, which a restore preserves, or 0 if this node has not joined one.
-    pub fn cluster_id(&self) -> u64 {
-        self.node.catalog().original_cluster_id
-    }
 
     /// Returns whether this node's TLS settings allow requests to other broker groups.
     pub fn trusts_broker_groups(&self) -> bool {

@@ -209,7 +209,7 @@ fn generated_id(send_id: u64) -> String {
     format!("{:016X}{send_id:016X}", clock::system_ms())
 }
 
-/// Sets the send ID of a copy from `raftmq migrate` or `raftmq mirror`. Its content includes its
+/// Sets the send ID of a copy from `raftmq migrate`. Its content includes its
 /// position in the source cluster, so equal content proves a retry.
 fn identify_copy(copy: &mut wire::Message) {
     copy.send_id = content_hash(copy).max(1);

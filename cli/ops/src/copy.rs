@@ -1,5 +1,4 @@
-//! Copies topics, consumer groups, messages and offsets between two clusters, for `raftmq migrate`
-//! and `raftmq mirror`.
+//! Copies topics, consumer groups, messages and offsets between two clusters, for `raftmq migrate`.
 //!
 //! Both clusters are accessed through the remoting protocol. Each source queue is copied in order
 //! into one target queue. Every copied message records its source queue and offset in a property,
@@ -8,7 +7,7 @@
 //! - `queue` has the loop that copies a queue, and `offset_sync` translates consumer offsets.
 //! - `metadata` copies topics and consumer groups, and `retries` moves the retry messages of a
 //!   group that has switched clusters.
-//! - `migrate` copies in one direction, and `mirror` in both.
+//! - `migrate` runs the whole copy.
 //!
 //! One task per queue copies messages and retries after errors. The caller's task periodically
 //! discovers topics and copies consumer offsets.
@@ -17,7 +16,6 @@
 mod fake;
 mod metadata;
 pub mod migrate;
-pub mod mirror;
 mod offset_sync;
 mod queue;
 mod retries;

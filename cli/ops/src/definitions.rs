@@ -62,10 +62,7 @@ async fn read_topics_and_groups(
     }
     let missing = listed.missing_broker_groups;
     let listed = admin.call(ListGroupsRequest::default(), rpc::LIST_GROUPS).await?;
-    // A copy of a mirror's group would keep every message of an until-consumed topic.
-    let is_of_tool =
-        |name: &str| name == names::TOOLS_GROUP || name.starts_with(names::MIRROR_GROUP_PREFIX);
-    for group in listed.groups.into_iter().filter(|group| !is_of_tool(&group.name)) {
+    for group in listed.groups.into_iter().filter(|group| group.name != names::TOOLS_GROUP) {
         if let Some(bound) = BoundGroup::of_listed(&group) {
             definitions.bound_groups.insert(group.name, bound);
         } else if !names::is_derived_group(&group.name) {

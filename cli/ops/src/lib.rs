@@ -5,7 +5,7 @@
 //! logged with `tracing`.
 //!
 //! - [`backup`] implements `raftmq backup` and the recovery of a broker group.
-//! - [`copy`] implements `raftmq migrate` and `raftmq mirror`.
+//! - [`copy`] implements `raftmq migrate`.
 //! - [`definitions`] implements `raftmq export` and `raftmq apply`.
 //! - [`diagnose`] implements `raftmq doctor`.
 //! - [`site`] implements `raftmq site`.

@@ -9,7 +9,7 @@ use raftmq_ops::status;
 use raftmq_proto::raftmq::{MissingBrokerGroup, ProblemKind};
 use serde_json::json;
 
-use super::cluster::check_selection;
+use super::cluster::status::check_selection;
 use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::{self, OutputArgs, Table};

@@ -1,4 +1,4 @@
-//! The server settings that the previous version had. A flag, a variable or a key that names one is
+//! The server settings and the commands that the previous version had. Whatever names one is
 //! rejected with its replacement.
 
 use clap::error::{ContextKind, ErrorKind};
@@ -14,6 +14,12 @@ const REMOVED: [(&str, &str); 2] = [
          set load_balancer on the brokers",
     ),
 ];
+
+const MIRROR_REMOVED: &str = "\
+the command `mirror` no longer exists, because a standby site receives the whole log
+  hint: add a standby as docs/guides/standby.md describes, and delete the consumer groups \
+RAFTMQ_MIRROR_*, which would keep every message; `raftmq migrate` copies to another cluster
+";
 
 /// Returns the error message for `key`, if it names a removed setting.
 pub fn message(key: &str) -> Option<String> {
@@ -35,8 +41,11 @@ pub fn check_variables() -> Result<(), Failure> {
     }
 }
 
-/// Returns a more precise error if `error` rejects the flag of a removed setting.
-pub fn explain_flag(error: clap::Error) -> clap::Error {
+/// Returns a more precise error if `error` rejects a removed command, or the flag of a removed setting.
+pub fn explain(error: clap::Error) -> clap::Error {
+    if error.get(ContextKind::InvalidSubcommand).is_some_and(|name| name.to_string() == "mirror") {
+        return clap::Error::raw(ErrorKind::InvalidSubcommand, MIRROR_REMOVED);
+    }
     let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     match flag.strip_prefix("--").and_then(|name| message(&name.replace('-', "_"))) {
         Some(text) => {

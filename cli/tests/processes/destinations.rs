@@ -151,26 +151,6 @@ async fn assert_is_copy(source: &Cluster, target: &Cluster) {
     assert_eq!(copy, original);
 }
 
-#[tokio::test]
-async fn mirror_copies_destinations_with_their_subscriptions_and_typed_messages() {
-    let [mut east, mut west] = [BrokerGroups::start(), BrokerGroups::start()];
-    west.run_b();
-    fill(&east.a).await;
-    let [one, other] = [&east, &west].map(|site| site.name_servers.nodes[0].client());
-    let mirror = east.name_servers.add(0);
-    let mirror = &mut east.name_servers.nodes[mirror];
-    mirror.spawn(command(&["mirror", &one, &other, "--interval=100ms"]));
-    assert_is_copy(&east.a, &west.a).await;
-
-    // A subscription that an application has ended does not return from the standby cluster.
-    let ledger = subscription_group("ledger", "");
-    east.a.ok(&format!("group delete {ledger} --execute"));
-    eventually("the mirror reports it", || {
-        mirror.log().contains("changed or deleted").then_some(())
-    });
-    assert_eq!([lag(&east.a, &ledger), lag(&west.a, &ledger)], [None, Some(1)]);
-    assert_eq!(lag(&east.a, &format!("%QUEUE%{QUEUE}")), Some(3), "nothing is copied back");
-}
 
 #[tokio::test]
 async fn migration_copies_destinations_with_their_subscriptions_and_typed_messages() {

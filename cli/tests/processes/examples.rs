@@ -45,11 +45,14 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq migrate --acl *", Exits(0, "converted 1 user")),
     ("raftmq migrate *", Runs("orders")),
     ("raftmq verify --duration 5m *", Skipped("it takes minutes; chaos-tests runs --report")),
-    ("raftmq mirror *", Runs("orders")),
     ("raftmq cluster drain-broker-group NAME --forget", Exits(1, "broker-a is running")),
     // The cluster is healthy. `catalog.rs` tests these commands after failures.
     ("raftmq catalog promote broker-b", Exits(3, "has no broker group broker-b")),
     ("raftmq catalog admit broker-c", Exits(1, "no broker group broker-c is waiting")),
+    // The cluster has no standby. `sites.rs` tests these commands with one.
+    ("raftmq site switch west", Exits(1, "has no node in site west")),
+    ("raftmq site promote west", Exits(3, "is in site west")),
+    ("raftmq site rejoin *", Exits(3, "has been replaced")),
     // Without a terminal, a destructive command stops after its preview.
     ("raftmq topic update orders --queues 32 --retention 12h", Exits(6, "--execute")),
     ("raftmq config set retention 24h", Exits(6, "--execute")),
@@ -70,7 +73,6 @@ const ADDED_OPTIONS: &[(&str, &str)] = &[
     // A drain would wait 35 s for clients to refresh their routes.
     ("raftmq cluster drain-node", "--wait-for-clients 0s"),
     ("raftmq cluster drain-broker-group broker-c", "--no-wait --execute"),
-    ("raftmq mirror", "--interval 200ms"),
 ];
 
 /// The pages whose commands are executed.
@@ -320,7 +322,7 @@ impl Fixture {
                 drop(self.setup(&self.substitute("raftmq backup create LOCATION")))
             }
             ["backup", "restore", ..] => drop(fs::remove_dir_all(self.dir.join("restored"))),
-            ["migrate" | "mirror", ..] if self.dev_clusters.is_empty() => self.start_two_clusters(),
+            ["migrate", ..] if self.dev_clusters.is_empty() => self.start_two_clusters(),
             ["migrate", .., "--once"] => {
                 // A migration needs a target without messages of its own.
                 let target = &self.values["rocketmq:9876"];

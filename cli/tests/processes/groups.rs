@@ -148,89 +148,7 @@ fn metadata_propagates_to_every_broker_group() {
     assert!(!topics(&broker_groups.a).contains("u"));
 }
 
-#[test]
-fn mirror_keeps_its_pairs_when_broker_groups_are_added() {
-    let mut east = BrokerGroups::start();
-    let mut west = BrokerGroups::start();
-    let endpoints = [&east, &west].map(|site| site.name_servers.nodes[0].client());
-    let mirror = east.name_servers.add(0);
-    let run_mirror = |host: &mut Cluster| {
-        let args = ["mirror", &endpoints[0], &endpoints[1], "t", "--interval=100ms"];
-        host.nodes[mirror].spawn(command(&args));
-    };
-    let send = |body: &str, broker_group: &Cluster| {
-        eventually("the broker group accepts the message", || {
-            let endpoint = broker_group.nodes[0].client();
-            let args = ["message", "send", "t", body, "--endpoint", &endpoint];
-            command(&args).output().unwrap().status.success().then_some(())
-        });
-    };
-    // Waits for the last of `bodies`, and checks that the broker group has nothing else.
-    let expect = |broker_group: &Cluster, bodies: &[&str]| {
-        let name = &broker_group.options[1];
-        let stored = eventually(&format!("{name} has {bodies:?}"), || {
-            let peek =
-                broker_group.cli(&format!("message peek t --count 32 --broker-group {name}"));
-            let stored = peeked_bodies(&serde_json::from_slice(&peek.stdout).ok()?);
-            stored.iter().any(|body| body == bodies[bodies.len() - 1]).then_some(stored)
-        });
-        assert_eq!(stored, bodies, "in broker group {name}");
-    };
-    east.a.ok("topic create t --queues 1");
-    send("old-1", &east.a);
-    run_mirror(&mut east.name_servers);
-    expect(&west.a, &["old-1"]);
 
-    // The new broker group sorts before `a` in one cluster, and after it in the other.
-    east.b.options[1] = "0".to_owned();
-    east.b.run(0);
-    wait_for_membership(&east.b);
-    move_topic(&east.a, "t", "0,a");
-    eventually("the mirror reports the missing partner", || {
-        east.name_servers.nodes[mirror]
-            .log()
-            .contains("(found 0, a in one, and a in the other)")
-            .then_some(())
-    });
-    west.run_b();
-    move_topic(&west.a, "t", "a,b");
-    send("new-1", &east.b);
-    expect(&west.b, &["new-1"]);
-
-    east.name_servers.nodes[mirror].kill();
-    run_mirror(&mut east.name_servers);
-    send("old-2", &east.a);
-    send("new-2", &east.b);
-    expect(&west.a, &["old-1", "old-2"]);
-    expect(&west.b, &["new-1", "new-2"]);
-    send("old-3", &west.a);
-    send("new-3", &west.b);
-    expect(&east.a, &["old-1", "old-2", "old-3"]);
-    expect(&east.b, &["new-1", "new-2", "new-3"]);
-    let groups = field_values(&west.a.ok("group list")["groups"], "name");
-    assert_eq!(groups.iter().filter(|name| name.starts_with("RAFTMQ_MIRROR_")).count(), 2);
-}
-
-#[test]
-fn mirror_creates_no_topic_while_a_broker_group_is_missing() {
-    let mut east = BrokerGroups::start();
-    let mut west = BrokerGroups::start();
-    east.run_b();
-    east.a.ok("topic create t --queues 2 --broker-groups a,b");
-    let [one, other] = [&east, &west].map(|site| site.name_servers.nodes[0].client());
-    let mirror = east.name_servers.add(0);
-    let mirror = &mut east.name_servers.nodes[mirror];
-    mirror.spawn(command(&["mirror", &one, &other, "--interval=100ms"]));
-    eventually("the mirror reports the missing broker group", || {
-        mirror.log().contains("(found a, b in one, and a in the other)").then_some(())
-    });
-    assert!(!topics(&west.a).contains("t"));
-    west.run_b();
-    for broker_group in [&west.a, &west.b] {
-        eventually("the topic is created", || topics(broker_group).contains("t").then_some(()));
-    }
-    assert_eq!(west.a.ok("topic describe t")["topic"]["total_queue_count"], 4);
-}
 
 #[test]
 fn every_broker_assigns_all_broker_groups_to_a_push_consumer() {
@@ -454,35 +372,11 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     });
     let mut second = send_to_both("second");
 
-    // `raftmq mirror` copies the topic from both groups to another cluster. Group `a` crashes while
-    // the mirror runs.
-    let mut site = BrokerGroups::start();
-    site.run_b();
-    let mirror = site.name_servers.add(0);
-    let other = site.name_servers.nodes[0].client();
-    site.name_servers.nodes[mirror].spawn(command(&[
-        "mirror",
-        &name_server,
-        &other,
-        "orders",
-        "--interval=200ms",
-    ]));
-    let is_mirrored = |sent: &BTreeSet<String>| {
-        let peeked =
-            serde_json::from_slice(&site.a.cli("message peek orders --count 100").stdout).ok()?;
-        (peeked_bodies(&peeked).into_iter().collect::<BTreeSet<_>>() == *sent).then_some(())
-    };
-    // The mirror exits if a broker fails during its startup. It already copies messages then, so
-    // wait for its first report before killing a broker.
-    let has_reported = || site.name_servers.nodes[mirror].log().contains("copied").then_some(());
-    eventually("the mirror has started", has_reported);
-    eventually("the mirror has copied the first messages", || is_mirrored(&second));
+    // Group `b` accepts sends while group `a` is down.
     broker_groups.a.nodes[0].kill();
     second.insert(send("orders", "alone", &brokers[1]));
     broker_groups.a.run(0);
     second.extend(send_to_both("third"));
-    eventually("the mirror has copied the rest", || is_mirrored(&second));
-    drop(site);
 
     // A drain continues after a crash of the draining group.
     eventually("the drain has started", || {

@@ -52,7 +52,7 @@ pub const SEND_MESSAGE_V2: i32 = 310;
 /// Sends a batch of messages (`RequestCode.SEND_BATCH_MESSAGE`).
 pub const SEND_BATCH_MESSAGE: i32 = 320;
 /// Sends a batch whose bodies are in the [stored form](super::record::STORED_FORM). Only RaftMQ has this
-/// request, with which `raftmq mirror` and `raftmq migrate` copy the messages of AMQP senders.
+/// request, with which `raftmq migrate` copies the messages of AMQP senders.
 pub const SEND_STORED_MESSAGES: i32 = 30_320;
 /// Sends the reply in request-reply messaging (`RequestCode.SEND_REPLY_MESSAGE`).
 pub const SEND_REPLY_MESSAGE: i32 = 324;

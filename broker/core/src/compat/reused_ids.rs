@@ -2,7 +2,7 @@
 //!
 //! A remoting client keeps the message ID in the message object, which the application may send any
 //! number of times. An equal ID and equal content therefore do not prove a retry. Only an equal send ID
-//! does: a node has repeated the request on a new leader, or `raftmq migrate` or `raftmq mirror` has
+//! does: a node has repeated the request on a new leader, or `raftmq migrate` has
 //! repeated a copy. Any other message is stored, as in RocketMQ
 //! (`docs/internals/design.md#deduplication`).
 //!

@@ -30,7 +30,7 @@ pub fn deletes_key(message: &wire::Message) -> bool {
 
 /// Returns the value of the property by which `topic` deduplicates the message, unless it is empty.
 ///
-/// A copy from `raftmq migrate` or `raftmq mirror` has none. Copying a backlog brings messages into one
+/// A copy from `raftmq migrate` has none. Copying a backlog brings messages into one
 /// deduplication window that were sent far apart.
 pub(super) fn deduplication_value<'a>(
     topic: &wire::TopicSettings,

@@ -377,7 +377,7 @@ async fn choose_queues(
         let order = key.or(record.message_group.as_ref()).or(record.lite_topic.as_ref());
         let message_group_hash = command::message_group_hash(order.map(String::as_str));
         let lite_id = record.lite_topic.as_ref().and_then(|name| lite_ids.get(name));
-        // A message that `raftmq migrate` or `raftmq mirror` copied from another cluster must stay
+        // A message that `raftmq migrate` copied from another cluster must stay
         // in its queue, because consumer offsets are copied per queue.
         let is_copy =
             !topic.settings().compacted() && record.properties.contains_key(names::COPY_OF);

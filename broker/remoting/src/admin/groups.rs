@@ -57,7 +57,7 @@ struct SubscriptionGroupConfig {
     subscription_data_set: Option<Value>,
 }
 
-/// The binding of a JMS queue or durable subscription, for `raftmq mirror` and `raftmq migrate`.
+/// The binding of a JMS queue or durable subscription, for `raftmq migrate`.
 #[derive(Serialize, Deserialize)]
 struct BindingJson(#[serde(with = "BindingFields")] wire::Binding);
 

@@ -73,7 +73,7 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     {
         return Err(order_error(&name));
     }
-    // `raftmq migrate` and `raftmq mirror` name the broker groups that they copy to, and the kind of
+    // `raftmq migrate` names the broker groups that it copies to, and the kind of
     // a JMS destination.
     let destination_kind = DestinationKind::from_str_name(request.field("destinationKind"));
     let broker_groups = request.field("brokerGroups").split_terminator(',');
@@ -322,26 +322,10 @@ pub(super) fn system_topics(request: &ClientRequest<'_>) -> String {
 }
 
 /// Handles `GET_TOPIC_CONFIG` and returns a `TopicConfig`, with additional `raftmq.*` attributes
-/// for `raftmq mirror`.
+/// for `raftmq migrate`.
 pub(super) fn config(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let replica = request.replica();
-    let broker_group_id = replica.broker_group_id();
-    let topic = replica.topic(request.field("topic"))?;
+    let topic = request.replica().topic(request.field("topic"))?;
     let mut config = json!(TopicConfig::new(&topic.record, topic.queues.len()));
-    // `raftmq mirror` marks copied messages with this ID. A topic that is recreated under the same
-    // name gets a different ID.
-    config["attributes"]["raftmq.id"] = json!(format!("{broker_group_id:016x}.{}", topic.id));
-    // `raftmq.site` identifies this broker group, and `raftmq mirror` names its consumer group
-    // after it. It is derived from the group's name and the cluster ID, because `cluster recover`
-    // changes the broker group ID. Without name servers there is no cluster ID, so the broker group
-    // ID is used.
-    let node_config = request.service().config();
-    let cluster_id =
-        if node_config.name_servers.is_empty() { broker_group_id } else { replica.cluster_id() };
-    if cluster_id != 0 {
-        let site = xxh3_64_with_seed(node_config.broker_group.as_bytes(), cluster_id);
-        config["attributes"]["raftmq.site"] = json!(format!("{site:016x}"));
-    }
     if let count @ 1.. = topic.record.message_group_queue_count {
         config["attributes"]["raftmq.messageGroupQueueCount"] = count.to_string().into();
     }

@@ -29,14 +29,14 @@ pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage
         return message.queue_id;
     }
     let queue_id = Splits::new(topic).queue(message.message_group_hash);
-    // A mirror copies a topic from another cluster queue by queue to preserve its offsets, so the
+    // A migration copies a topic from another cluster queue by queue to preserve its offsets, so the
     // messages that it sends are not reassigned.
-    let is_mirrored = || {
+    let is_copy = || {
         let record = wire::Message::decode(message.record.clone());
         !topic.settings().compacted()
             && record.is_ok_and(|decoded| decoded.properties.contains_key(COPY_OF))
     };
-    if queue_id == message.queue_id || is_mirrored() { message.queue_id } else { queue_id }
+    if queue_id == message.queue_id || is_copy() { message.queue_id } else { queue_id }
 }
 
 impl ApplyContext<'_> {

@@ -1,4 +1,4 @@
-//! A fake remoting server for the unit tests of `migrate` and `mirror`.
+//! A fake remoting server for the unit tests of `migrate`.
 
 use raftmq_client::remoting::Cluster;
 use raftmq_proto::remoting::{Frame, codes, read_frame};

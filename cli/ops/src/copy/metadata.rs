@@ -28,8 +28,7 @@ const MESSAGE_GROUP_QUEUE_COUNT: &str = "raftmq.messageGroupQueueCount";
 const DESTINATION_KIND: &str = "raftmq.destinationKind";
 /// The field of a consumer group that describes its JMS queue or durable subscription.
 pub const BINDING_FIELD: &str = "raftmqBinding";
-const SYSTEM_GROUP_PREFIXES: [&str; 9] = [
-    names::MIRROR_GROUP_PREFIX,
+const SYSTEM_GROUP_PREFIXES: [&str; 8] = [
     "TOOLS_CONSUMER",
     "FILTERSRV_CONSUMER",
     "__MONITOR_CONSUMER",
@@ -53,14 +52,6 @@ const COPIED_GROUP_FIELDS: [&str; 8] = [
     "retryMaxTimes",
 ];
 
-/// The state in which a consumer group that is paused at the source is created in the target.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum PausedGroups {
-    StayPaused,
-    /// A mirror does not copy later changes, so a copied pause would outlast the original and block
-    /// a switchover.
-    AreResumed,
-}
 
 /// The settings of consumer groups, by group name.
 pub type GroupSettings = serde_json::Map<String, Value>;
@@ -77,11 +68,6 @@ struct Groups {
     subscription_group_table: GroupSettings,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct AllTopicSettings {
-    topic_config_table: HashMap<String, TopicSettings>,
-}
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -162,177 +148,14 @@ pub(crate) async fn copy_topic(
     Ok(sources.into_iter().zip(targets.into_iter().cycle()).collect())
 }
 
-/// Returns a topic's queues according to its brokers, or no queues if it does not exist. Routes are
-/// not used, because name servers learn of changes slightly later. Fails for compacted topics and
-/// topics of type lite, which cannot be mirrored.
-pub(crate) async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, RemotingError> {
-    let mut queues = Vec::new();
-    for broker in cluster.brokers().await? {
-        let settings = settings_at(cluster, topic, &broker).await?.unwrap_or_default();
-        if settings.attributes.contains_key("cleanup.policy") {
-            let text = format!("topic {topic} is compacted and cannot be mirrored");
-            return Err(RemotingError::Permanent(text));
-        }
-        if settings.attributes.get("message.type").is_some_and(|name| name == "LITE") {
-            let text = format!("topic {topic} is of type lite and cannot be mirrored");
-            return Err(RemotingError::Permanent(text));
-        }
-        queues.extend((0..settings.read_queue_nums).map(|id| Queue { broker: broker.clone(), id }));
-    }
-    Ok(queues)
-}
 
-/// Returns, for each broker group, the number of queues that message groups are mapped to. Empty if
-/// the topic type has no message groups.
-pub(crate) async fn message_group_queue_counts(
-    cluster: &Cluster,
-    topic: &str,
-    queues: &[Queue],
-) -> Result<Vec<u32>, RemotingError> {
-    let mut counts = Vec::new();
-    for broker in queues.iter().map(|queue| queue.broker.as_str()).collect::<BTreeSet<_>>() {
-        let settings = settings_at(cluster, topic, broker).await?.unwrap_or_default();
-        let attribute = |name: &str| settings.attributes.get(name).map(String::as_str);
-        if matches!(attribute("message.type"), Some("FIFO" | "MIXED")) {
-            let first = attribute(MESSAGE_GROUP_QUEUE_COUNT).and_then(|text| text.parse().ok());
-            counts.push(first.unwrap_or(settings.read_queue_nums));
-        }
-    }
-    counts.sort_unstable();
-    Ok(counts)
-}
 
-/// Returns the queues of all topics, by topic name, with one request per broker. Unlike [`queues`],
-/// it accepts topics of every type.
-pub(crate) async fn queues_of_all(
-    cluster: &Cluster,
-) -> Result<HashMap<String, Vec<Queue>>, RemotingError> {
-    let mut all = HashMap::<String, Vec<Queue>>::new();
-    for broker in cluster.brokers().await? {
-        let request = Frame::request(codes::GET_ALL_TOPIC_CONFIG);
-        let response = cluster.call_broker(&broker, request).await?;
-        let topics = cluster.json::<AllTopicSettings>(&response.body)?.topic_config_table;
-        for (topic, settings) in topics {
-            let queues =
-                (0..settings.read_queue_nums).map(|id| Queue { broker: broker.clone(), id });
-            all.entry(topic).or_default().extend(queues);
-        }
-    }
-    Ok(all)
-}
 
-/// Creates `topic` in `to` with the type and the queue count that it has in `from`, and returns the
-/// new queues.
-pub(crate) async fn create_mirror_topic(
-    from: &Cluster,
-    to: &Cluster,
-    topic: &str,
-    sources: &[Queue],
-) -> Result<Vec<Queue>, RemotingError> {
-    let settings = settings_at(from, topic, &sources[0].broker).await?.unwrap_or_default();
-    let mut targets = to.brokers().await?;
-    // The queues are spread evenly over `targets`, and can never be removed again.
-    if !settings.has_one_broker_group() {
-        if !is_dead_letter_topic(topic) {
-            targets = mirror_brokers(topic, sources, &targets)?;
-        }
-        let sources = sources.iter().map(|queue| &*queue.broker);
-        let brokers = [sources.collect(), targets.iter().map(String::as_str).collect()];
-        check_broker_group_counts(topic, brokers)?;
-    }
-    create_topic(to, &targets, topic, &settings, sources.len()).await?;
-    let queues = queues(to, topic).await?;
-    if queues.len() >= sources.len() { Ok(queues) } else { Err(not_visible_yet(topic)) }
-}
 
-/// Fails unless `topic`, which has the given queues in two clusters, is the same kind of JMS
-/// destination in both, or is one in neither.
-pub(crate) async fn check_same_kind(
-    sides: [(&Cluster, &[Queue]); 2],
-    topic: &str,
-) -> Result<(), RemotingError> {
-    let mut kinds = Vec::new();
-    for (cluster, queues) in sides {
-        let settings = settings_at(cluster, topic, &queues[0].broker).await?.unwrap_or_default();
-        let kind = settings.attributes.get(DESTINATION_KIND);
-        kinds.push(kind.and_then(|name| DestinationKind::from_str_name(name)).unwrap_or_default());
-    }
-    if kinds[0] == kinds[1] {
-        return Ok(());
-    }
-    Err(RemotingError::Permanent(format!(
-        "{topic} is a {} in one cluster and a {} in the other: delete it in the cluster that \
-         applications do not use",
-        kinds[0].noun(),
-        kinds[1].noun()
-    )))
-}
 
-/// Selects the `brokers` of as many broker groups as the sorted `sources` are in. The selection
-/// depends on the topic's name, so that topics spread over the cluster.
-fn mirror_brokers(
-    topic: &str,
-    sources: &[Queue],
-    brokers: &[String],
-) -> Result<Vec<String>, RemotingError> {
-    let parts = sources.chunk_by(|one, next| one.broker == next.broker);
-    let counts: Vec<_> = parts.map(<[Queue]>::len).collect();
-    if counts.iter().any(|count| *count != counts[0]) {
-        return Err(RemotingError::Permanent(format!(
-            "topic {topic} cannot be mirrored, because its broker groups have different queue \
-             counts ({counts:?}): merge them into one broker group with `raftmq topic move`"
-        )));
-    }
-    let first = topic.bytes().map(usize::from).sum::<usize>() % brokers.len().max(1);
-    let selected: Vec<_> = brokers.iter().cycle().skip(first).take(counts.len()).collect();
-    Ok(brokers.iter().filter(|broker| selected.contains(broker)).cloned().collect())
-}
 
-/// Fails unless `topic` is stored by the same number of distinct broker groups in two clusters.
-pub fn check_broker_group_counts(
-    topic: &str,
-    brokers: [Vec<&str>; 2],
-) -> Result<(), RemotingError> {
-    let [one, other] = brokers.map(BTreeSet::from_iter);
-    if one.len() == other.len() {
-        return Ok(());
-    }
-    let [one, other] = [one, other].map(|groups| Vec::from_iter(groups).join(", "));
-    Err(RemotingError::Permanent(format!(
-        "topic {topic} needs the same number of broker groups in both clusters (found {one} in \
-         one, and {other} in the other): start or add the missing ones, or change the placement \
-         with `raftmq topic move`; see docs/guides/mirror.md"
-    )))
-}
 
-/// The identity of a topic in one RaftMQ broker group.
-pub struct TopicIds {
-    /// The topic's id. It changes when the topic is recreated or the broker group is recovered or
-    /// restored, because offsets may then be reused.
-    pub topic: String,
-    /// The broker group's identity, derived from the cluster's id and the broker group's name.
-    /// Unlike `topic`, it does not change when the broker group is recovered.
-    pub site: String,
-}
 
-/// Returns the identity of the topic in the broker group that stores `remote`.
-pub(crate) async fn topic_ids(remote: &RemoteQueue) -> Result<TopicIds, RemotingError> {
-    let RemoteQueue { cluster, topic, queue: Queue { broker, .. } } = remote;
-    let settings = settings_at(cluster, topic, broker).await?.ok_or_else(|| {
-        RemotingError::NotFound(format!("topic {topic} no longer exists on broker {broker}"))
-    })?;
-    let attribute = |name: &str| settings.attributes.get(name).cloned();
-    let text = match (attribute("raftmq.id"), attribute("raftmq.site")) {
-        (Some(topic), Some(site)) => return Ok(TopicIds { topic, site }),
-        (Some(_), None) => {
-            format!("broker {broker} has not joined its cluster yet: check its `name_servers`")
-        }
-        (None, _) => {
-            format!("broker {broker} is not a RaftMQ broker: use `raftmq migrate` instead")
-        }
-    };
-    Err(RemotingError::Permanent(text))
-}
 
 /// Returns a topic's settings on one broker, or `None` if the broker does not have the topic.
 async fn settings_at(
@@ -444,11 +267,10 @@ pub(crate) async fn create_tools_group(cluster: &Cluster) -> Result<(), Remoting
 pub(crate) async fn copy_groups(
     from: &Cluster,
     to: &Cluster,
-    paused: PausedGroups,
 ) -> Result<(), RemotingError> {
     let mut groups = application_groups(from).await?;
     for settings in groups.values_mut() {
-        *settings = copied_settings(settings, paused);
+        *settings = copied_settings(settings);
     }
     let mut known = Vec::new();
     for broker in to.brokers().await? {
@@ -469,18 +291,14 @@ pub(crate) async fn copy_groups(
 pub(crate) async fn copy_bound_group(
     to: &Cluster,
     settings: &Value,
-    paused: PausedGroups,
 ) -> Result<bool, RemotingError> {
     let name = settings["groupName"].as_str().unwrap_or_default();
-    warn_if_rejected(name, create_group(to, &copied_settings(settings, paused)).await)
+    warn_if_rejected(name, create_group(to, &copied_settings(settings)).await)
 }
 
-fn copied_settings(settings: &Value, paused: PausedGroups) -> Value {
+fn copied_settings(settings: &Value) -> Value {
     let mut copied = settings.as_object().cloned().unwrap_or_default();
     copied.retain(|field, _| COPIED_GROUP_FIELDS.contains(&field.as_str()));
-    if paused == PausedGroups::AreResumed {
-        copied.remove("consumeEnable");
-    }
     copied.into()
 }
 
@@ -591,7 +409,7 @@ mod tests {
             recorder.lock().push((broker.to_owned(), settings));
             request.response(codes::SUCCESS)
         });
-        copy_groups(&from.await, &to.await, PausedGroups::StayPaused).await.unwrap();
+        copy_groups(&from.await, &to.await).await.unwrap();
         assert_eq!(*created.lock(), [("b".to_owned(), changed)]);
     }
 
@@ -601,10 +419,6 @@ mod tests {
             let groups = json!({ "subscriptionGroupTable": groups });
             request.response(codes::SUCCESS).with_body(groups.to_string())
         };
-        for (paused, expected) in [
-            (PausedGroups::StayPaused, json!({ "groupName": "g", "consumeEnable": false })),
-            (PausedGroups::AreResumed, json!({ "groupName": "g" })),
-        ] {
             let from = cluster(move |request| {
                 let group =
                     json!({ "groupName": "g", "consumeEnable": false, "retryQueueNums": 2 });
@@ -618,17 +432,8 @@ mod tests {
                 }
                 list(request, json!({}))
             });
-            copy_groups(&from.await, &to.await, paused).await.unwrap();
-            assert_eq!(*created.lock(), expected);
-        }
+            copy_groups(&from.await, &to.await).await.unwrap();
+            assert_eq!(*created.lock(), json!({ "groupName": "g", "consumeEnable": false }));
     }
 
-    #[test]
-    fn mirrored_topic_gets_as_many_broker_groups_as_its_source() {
-        let brokers = ["x", "y", "z"].map(str::to_owned);
-        let sources = ["a", "b", "b"].map(|name| Queue { broker: name.to_owned(), id: 0 });
-        let selected = mirror_brokers("t", &sources[..2], &brokers).unwrap();
-        assert_eq!(selected, ["x", "z"]);
-        assert!(mirror_brokers("t", &sources, &brokers).is_err());
-    }
 }

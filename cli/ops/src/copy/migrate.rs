@@ -109,7 +109,7 @@ impl Migration {
         let mut new = prepare_all(from, to, names, self.accepts_jms).await;
         // Create groups after topics. In RaftMQ, a group that is older than a topic can start at
         // the beginning of that topic instead of at its configured start position.
-        metadata::copy_groups(from, to, metadata::PausedGroups::StayPaused).await?;
+        metadata::copy_groups(from, to).await?;
         // A dead-letter topic can exist only after its group exists.
         new.extend(prepare_all(from, to, dead_letters, self.accepts_jms).await);
         for queue in new.iter().flat_map(|topic| &topic.queues).flatten() {
@@ -184,7 +184,7 @@ async fn copy_bound_groups(
     let mut copied = metadata::GroupSettings::new();
     for (name, settings) in metadata::bound_groups(from, &topics).await? {
         if existing.contains_key(&name)
-            || metadata::copy_bound_group(to, &settings, metadata::PausedGroups::StayPaused).await?
+            || metadata::copy_bound_group(to, &settings).await?
         {
             copied.insert(name, settings);
         }

@@ -1,7 +1,7 @@
 //! Copies the messages of one queue, in order, into a queue of another cluster.
 //!
 //! Each copy records its source queue and offset in the `COPY_OF` property. These markers are used
-//! to resume after a restart, to translate consumer offsets, and to avoid copying a copy back.
+//! to resume after a restart, and to translate consumer offsets.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -14,12 +14,9 @@ use raftmq_proto::names::{ALREADY_APPLIED, COPY_BORN_MS, COPY_OF, TOOLS_GROUP};
 use raftmq_proto::remoting::record::{BatchMessage, Record};
 use raftmq_proto::remoting::{Frame, codes, properties, record};
 
-/// The number of messages requested per pull, except by mirrors. RocketMQ returns no more by
-/// default.
+/// The number of messages requested per pull. RocketMQ returns no more by default.
 pub const PULL_MAX: i64 = 32;
 const PULL_WAIT: Duration = Duration::from_secs(10);
-/// RaftMQ's limit on messages per pull. Mirrors use it because one of the clusters may be far away.
-const MIRROR_PULL_MAX: u32 = 256;
 /// The maximum size of a batch send, in bytes. Brokers accept up to 4 MiB.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The bits of a message's system flag that indicate compression and its algorithm.
@@ -42,14 +39,12 @@ const STRIPPED_PROPERTIES: [&str; 13] = [
     "MAX_OFFSET",
 ];
 
-/// The way in which a pull waits for messages and reports its progress.
+/// The way in which a pull waits for messages.
 #[derive(Clone, Copy)]
-pub enum PullMode<'a> {
+pub enum PullMode {
     /// Returns at once, even if there are no messages.
     Immediate,
     LongPoll,
-    /// Long-polls, and commits the offset at which the pull starts for the named consumer group.
-    Commit(&'a str),
 }
 
 /// The progress of a copy, which [`QueueCopier::copy`] reads and advances.
@@ -59,16 +54,6 @@ pub trait Cursor {
 
     /// Returns the source offset of the next message to copy.
     fn position(&self) -> i64;
-
-    /// Returns, for each record, its target offset if the target already has it. All other records
-    /// are sent. Implementations may first remove records from `batch`.
-    fn find_existing(&mut self, batch: &mut Batch) -> Result<Vec<Option<i64>>, RemotingError> {
-        Ok(vec![None; batch.records.len()])
-    }
-
-    /// Records the target offsets of consecutive records, which were either just sent or already
-    /// in the target.
-    fn record_offsets(&mut self, _records: &[Record], _offsets: &[i64], _were_sent: bool) {}
 
     /// Moves past `batch`, whose records are now all in the target.
     async fn advance(&mut self, batch: &Batch) -> Result<ControlFlow<Self::Output>, RemotingError>;
@@ -80,8 +65,6 @@ pub struct QueueCopier {
     pub target: RemoteQueue,
     /// The source identifier written into each copy's `COPY_OF` property.
     source_name: String,
-    /// STORED BY 0.3.0: The identifier that a mirror of that version wrote for the same queue.
-    former_source_name: Option<String>,
     /// Whether the messages of AMQP senders are copied in their stored form, which only RaftMQ accepts.
     keeps_extensions: bool,
 }
@@ -89,7 +72,7 @@ pub struct QueueCopier {
 impl QueueCopier {
     pub fn new(source: RemoteQueue, target: RemoteQueue) -> Self {
         let source_name = format!("{}:{}", source.queue.broker, source.queue.id);
-        Self { source, target, source_name, former_source_name: None, keeps_extensions: false }
+        Self { source, target, source_name, keeps_extensions: false }
     }
 
     /// Sets whether copies keep the fields that RocketMQ lacks, such as the types of properties.
@@ -97,34 +80,16 @@ impl QueueCopier {
         Self { keeps_extensions, ..self }
     }
 
-    /// Adds the topic id to the source identifier, because other clusters may have a broker with
-    /// the same name.
-    pub fn with_id(mut self, topic_id: &str) -> Self {
-        self.source_name = format!("{topic_id}/{}", self.source_name);
-        let remoting::Queue { broker, id } = &self.source.queue;
-        self.former_source_name = Some(format!("{topic_id}/{broker}.{}:{}", id % 3, id / 3));
-        self
-    }
 
     /// Copies messages until `cursor` ends the copy or a request fails.
     pub(crate) async fn copy<C: Cursor>(
         &self,
-        mode: PullMode<'_>,
+        mode: PullMode,
         mut cursor: C,
     ) -> Result<C::Output, RemotingError> {
         loop {
-            let mut batch =
-                pull(&self.source, cursor.position(), mode, self.keeps_extensions).await?;
-            let existing = cursor.find_existing(&mut batch)?;
-            let mut rest = &batch.records[..];
-            for run in existing.chunk_by(|one, next| one.is_some() == next.is_some()) {
-                let (records, later) = rest.split_at(run.len());
-                rest = later;
-                match run.iter().copied().collect::<Option<Vec<_>>>() {
-                    Some(offsets) => cursor.record_offsets(records, &offsets, false),
-                    None => cursor.record_offsets(records, &self.send(records).await?, true),
-                }
-            }
+            let batch = pull(&self.source, cursor.position(), mode, self.keeps_extensions).await?;
+            self.send(&batch.records).await?;
             if let ControlFlow::Break(output) = cursor.advance(&batch).await? {
                 return Ok(output);
             }
@@ -137,9 +102,7 @@ impl QueueCopier {
         let mut originals = properties.get(COPY_OF)?.split(' ');
         originals.find_map(|marker| {
             let (name, offset) = marker.rsplit_once(':')?;
-            let is_source =
-                name == self.source_name || self.former_source_name.as_deref() == Some(name);
-            offset.parse().ok().filter(|_| is_source)
+            offset.parse().ok().filter(|_| name == self.source_name)
         })
     }
 
@@ -213,8 +176,7 @@ impl QueueCopier {
         let mut text = properties::encode(kept);
         let origin = format!("{}:{}{earlier}", self.source_name, record.queue_offset);
         let origin = properties::encode([(COPY_OF, origin.as_str())]);
-        // Add the markers only if they fit. A mirror remembers a copy without `COPY_OF` in memory,
-        // so a restart right after this message copies it twice.
+        // Add the markers only if they fit. A restart right after a message without them copies it twice.
         for added in [origin, properties::encode([(COPY_BORN_MS, born_ms.as_str())])] {
             if text.len() + added.len() <= PROPERTY_BYTES_MAX {
                 text += &added;
@@ -288,7 +250,7 @@ pub fn has_stored_form(record: &Record) -> bool {
 async fn pull(
     remote: &RemoteQueue,
     offset: i64,
-    mode: PullMode<'_>,
+    mode: PullMode,
     wants_stored_form: bool,
 ) -> Result<Batch, RemotingError> {
     let count_max = PULL_MAX as u32;
@@ -299,13 +261,9 @@ async fn pull(
         wants_stored_form,
         ..Default::default()
     };
-    let waiting = PullRequest { wait: PULL_WAIT, ..immediate };
     let request = match mode {
         PullMode::Immediate => immediate,
-        PullMode::LongPoll => waiting,
-        PullMode::Commit(group) => {
-            PullRequest { group, count_max: MIRROR_PULL_MAX, commits: true, ..waiting }
-        }
+        PullMode::LongPoll => PullRequest { wait: PULL_WAIT, ..immediate },
     };
     remote.pull(request).await
 }
@@ -351,15 +309,5 @@ mod tests {
         let large = Record { system_flag: 0, body, ..corrupt.clone() };
         let records = [corrupt.clone(), large];
         assert_eq!(copy.send(&records).await.unwrap(), [7, 7]);
-
-        // A mirror resumes after the copies that release 0.3.0 has made.
-        let queue = RemoteQueue::new(&cluster, "t", Queue { broker: "b".to_owned(), id: 7 });
-        let mirror = QueueCopier::new(queue.clone(), queue).with_id("id");
-        for (marker, origin) in
-            [("id/b:7:5", Some(5)), ("id/b.1:2:5", Some(5)), ("id/b.2:1:5", None)]
-        {
-            let properties = properties::encode([(COPY_OF, marker)]);
-            assert_eq!(mirror.origin(&Record { properties, ..corrupt.clone() }), origin);
-        }
     }
 }

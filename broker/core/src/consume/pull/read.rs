@@ -4,7 +4,7 @@ use std::iter;
 
 use raftmq_filter::Filter;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueOffset, TopicQueue};
-use raftmq_proto::names::{MIRROR_GROUP_PREFIX, TOOLS_GROUP};
+use raftmq_proto::names::TOOLS_GROUP;
 use raftmq_state::IndexEntry;
 
 use super::{Pull, Pulled};
@@ -50,7 +50,7 @@ impl Pull {
         let ResolvedQueue { topic_id, queue_id, queue } = *found;
         let from = offsets::check_offset(self.offset, queue)?;
         // Tools also read the messages that were redriven to other groups, so that a copy loses none.
-        let is_tool = self.group == TOOLS_GROUP || self.group.starts_with(MIRROR_GROUP_PREFIX);
+        let is_tool = self.group == TOOLS_GROUP;
         let ids = GroupTopic::new(group_id, topic_id);
         let mut scan = Scan::new(node, ids, permit, &self.filter, rivals.filters).collecting(count);
         let mut messages = Vec::new();
