@@ -63,7 +63,7 @@ macro_rules! admin {
 }
 pub(crate) use admin;
 
-/// Runs a request on a random running node of a broker group.
+/// Runs a request on a random node of a broker group that serves clients.
 pub async fn call<T, F>(
     group: &BrokerGroup,
     timeout: Duration,
@@ -74,7 +74,7 @@ where
     T: Send + 'static,
 {
     let (process, broker) =
-        pick(group.nodes()).ok_or_else(|| Status::unavailable("no node is running"))?;
+        pick(group.serving_nodes()).ok_or_else(|| Status::unavailable("no node is running"))?;
     tokio::select! {
         biased;
         response = process.run(Box::pin(request(broker))) => response,

@@ -149,6 +149,12 @@ impl History {
         self.complete(operation, phase);
     }
 
+    /// Records that the cluster continues from an earlier state.
+    pub fn record_rollback(&mut self) {
+        self.rollbacks += 1;
+        self.events.observe(Action::Rollback);
+    }
+
     /// Returns the names of the topics that the operator may delete.
     pub fn temporary_topics(&self) -> Vec<String> {
         self.topics

@@ -10,7 +10,7 @@
 //! run       the stages of a run
 //! verdict   the final read, and the checkers of `raftmq-history`
 //! faults    the faults, and their schedule
-//! operator  moves, catalog changes, backups and recoveries
+//! operator  moves, catalog changes, backups, recoveries and sites
 //! load      the clients, which write the history
 //! cluster   the broker groups and name servers
 //! group     the nodes of one broker group, and the invariants of its log

@@ -126,6 +126,10 @@ pub enum Fault {
     TestCopy,
     /// The catalog's owner is cut off, and the operator promotes another broker group.
     IsolatedOwner,
+    /// The link between the sites of a broker group is slow or broken.
+    SiteLink,
+    /// The active site is lost. The operator promotes the standby, and makes the lost site rejoin.
+    LoseSite,
 }
 
 /// A long, partial failure. Unless it says otherwise, it affects only the leader.
@@ -258,8 +262,14 @@ impl Fault {
                 LongOutage,
                 HungObjectStore,
                 Burst,
+                SiteLink,
             ]
             .contains(&self)
+    }
+
+    /// Returns whether the fault waits until every node has its role, which a site switch changes.
+    pub fn needs_healthy_group(self) -> bool {
+        matches!(self, Self::BitFlip | Self::EmptyDisk)
     }
 
     /// Returns whether the fault may need a promotion, which discards concurrent catalog changes.
@@ -299,6 +309,8 @@ pub struct Plan {
     pub tier_after: Duration,
     /// The number of nodes of each broker group. At least one broker group is replicated.
     pub group_sizes: Vec<u64>,
+    /// The number of further nodes in a second site, up to the size of each broker group.
+    pub standby_size: u64,
     /// The duration of the part of the run in which faults are injected.
     pub fault_phase: Duration,
     /// The enabled faults. A fault that is listed more than once is chosen more often.
@@ -754,6 +766,40 @@ pub const DIRECTED: &[DirectedPlan] = &[
         },
     },
     DirectedPlan {
+        name: "sites",
+        property: "a site switch loses nothing, and a promotion only what the lost site still has",
+        group_counts: &[1, 2, 2],
+        bugs: &[
+            "move-ignores-standby",
+            "fence-not-shipped",
+            "standby-becomes-voter",
+            "preview-shows-now",
+            "successor-ignored",
+            "unshipped-entry-skipped",
+        ],
+        apply: |plan| {
+            use Feature::*;
+            let mut rng = ChaCha8Rng::seed_from_u64(plan.seed.rotate_left(32));
+            let optional = [Tiering, Compaction, LiteTopics, SpreadTopics, Transactions];
+            plan.features.extend(optional.into_iter().filter(|_| rng.random_bool(0.4)));
+            plan.features.push(Moves);
+            plan.group_sizes.iter_mut().for_each(|size| *size = 3.min(*size));
+            plan.standby_size = if rng.random_bool(0.5) { 1 } else { 3 };
+            // A sole voter cannot lose its disk, and the preview's time is compared with the true one.
+            let has_sole_voter = plan.standby_size == 1;
+            plan.faults.retain(|fault| {
+                *fault != Fault::Clock && !(has_sole_voter && fault.needs_healthy_group())
+            });
+            let basic_count = plan.faults.len().div_ceil(3).max(1);
+            plan.faults.extend([Fault::Kill, Fault::SiteLink]);
+            plan.faults.extend([Fault::SiteLink, Fault::LoseSite].repeat(basic_count));
+            plan.segment_bytes = plan.segment_bytes.min(16 << 10);
+            // The lost site must still have its unshipped messages.
+            plan.retention_bytes = if plan.has(Tiering) { 8 * plan.segment_bytes } else { 0 };
+            plan.producers = 2;
+        },
+    },
+    DirectedPlan {
         name: "zones",
         property: "leadership returns to a healthy node of the preferred zone, and does not flap",
         group_counts: &[1],
@@ -961,6 +1007,7 @@ impl Plan {
             retention: Duration::ZERO,
             tier_after: Duration::ZERO,
             group_sizes: vec![node_count],
+            standby_size: 0,
             fault_phase: chaos,
             faults,
             between_faults_ms: (between / 10, between),

@@ -37,6 +37,7 @@ mod recover;
 mod released;
 mod routing;
 mod security;
+mod sites;
 mod topology;
 mod wait;
 mod whole_cluster;

@@ -101,6 +101,9 @@ pub(super) async fn complete_start(
             }
             if is_leader {
                 append_first_entries(config, log, succession, step.commands).await?;
+            } else if let Some(vote) = log.vote() {
+                // The new group may elect another leader in the same term.
+                log.store_vote(VoteRecord { committed: false, ..vote }).await?;
             }
         }
         // The node has joined, or an operator has replaced its data.

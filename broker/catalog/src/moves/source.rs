@@ -320,9 +320,16 @@ impl<'a> Attempt<'a> {
         let mut reader = QueueReader::new(self.topic.clone(), ends);
         if self.phase().is_none() {
             self.catch_up(&mut reader).await?;
+            // Sends wait while the fence is shipped, so the standby must be close.
+            while !standby::ships_soon(self.node, self.node.applied_index()).await {
+                self.catch_up(&mut reader).await?;
+            }
             self.call_with_size(Default::default()).await?;
             self.enter(MovePhase::Fenced).await?;
         }
+        // A promoted standby without the fence would serve the queues beside the target.
+        let fence_index = self.node.applied_index();
+        while !standby::ships_soon(self.node, fence_index).await {}
         let sequences = self.node.state.read().outbox.received_by(self.topic.id());
         let open = wire::ImportTopic {
             sequences,

@@ -39,16 +39,22 @@ impl BrokerRequest for AwaitStandby {
         Box::pin(async move {
             node.raft.confirm_leadership().await.map_err(|_| ProposeError::NotLeader)?;
             let index = self.index.unwrap_or_else(|| node.applied_index());
-            let deadline = Instant::now() + WAIT_MAX;
-            while !node.raft.is_shipped(index) {
-                if Instant::now() >= deadline {
-                    return Ok(Some(index));
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-            Ok(None)
+            Ok((!ships_soon(node, index).await).then_some(index))
         })
     }
+}
+
+/// Waits for up to a second until each standby site of this leader has the entry at `index`, or is reported
+/// as down. Returns whether that has happened.
+pub async fn ships_soon(node: &Node, index: u64) -> bool {
+    let deadline = Instant::now() + WAIT_MAX;
+    while !node.raft.is_shipped(index) {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    true
 }
 
 /// Returns whether `target` is another broker group that may have a standby. A standby that has just

@@ -14,7 +14,7 @@ use super::replicas::{
     run_duplicate, slow_links_to, wait_for_corrupt_pair, wait_for_repair,
 };
 use super::{between_groups, gray};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, set_cut, set_quality};
 use crate::group::nodes::{
     BrokerGroup, Crash, config, each_link, heal_links, transfer, wait_for_healthy, wait_for_rejoin,
 };
@@ -163,6 +163,18 @@ pub async fn inject(operator: &Operator, fault: Fault) {
             let crash = Crash { downtime: random_duration(5_000, 15_000), ..Crash::default() };
             group.kill(node_id, crash, "long outage");
         }
+        Fault::SiteLink => {
+            let [active, standby] = group.site_hosts();
+            let slow = LinkQuality { delay_us: (15_000, 300_000), lost_permille: 30, kib_us: 20_000 };
+            if draw().one_in(2) {
+                set_cut(&active, &standby, true);
+            } else {
+                set_quality(&active, &standby, slow);
+            }
+            tokio::time::sleep(random_duration(500, 15_000)).await;
+            heal_links(group);
+        }
+        Fault::LoseSite => unreachable!("the schedule loses the site of all broker groups at once"),
         Fault::StopForWeeks => stop_for_weeks(cluster).await,
         Fault::BitFlip => {
             lose_disk(group, node_id, Loss::NewestEntry, wait_for_rejoin(group)).await

@@ -1,4 +1,4 @@
-//! Injects random faults one after another. Each may hit a move, a drain or catalog changes.
+//! Injects random faults one after another. Each may hit a move, a drain, a site switch or catalog changes.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::load::backlog;
 use crate::operator::moves::Move;
 use crate::operator::recovery::Operator;
-use crate::operator::{catalog, definitions};
+use crate::operator::{catalog, definitions, sites};
 use crate::plan::{Fault, Feature};
 use crate::random::{pick, random_duration};
 
@@ -36,7 +36,12 @@ async fn run_episode(cluster: &Arc<Cluster>, operators: &[Operator], fault: Faul
     if plan.has(Feature::SmallDisks) {
         return backlog::fill_and_drain(cluster, hit(operators, fault, &[])).await;
     }
-    if plan.has(Feature::Moves) && !waits_for_moves && draw().one_in(2) {
+    if fault == Fault::LoseSite {
+        cluster.record_coverage("fault LoseSite");
+        sites::lose_active_site(cluster).await;
+    } else if plan.standby_size > 0 && !fault.needs_healthy_group() && draw().one_in(3) {
+        return sites::switch(cluster, hit(operators, fault, &[])).await;
+    } else if plan.has(Feature::Moves) && !waits_for_moves && draw().one_in(2) {
         let planned = Move::choose(cluster).await;
         let parties = [planned.source.index, planned.target.index];
         let disruption = hit(operators, fault, &parties);

@@ -110,6 +110,13 @@ impl Model {
                         }),
                     );
                 }
+                Command::Commit(commit) => {
+                    let sent = commit.sends.iter().flat_map(|send| &send.messages);
+                    let outbox = commit.header.outbox.iter().flat_map(|record| &record.messages);
+                    let records = sent.map(|message| &message.record).chain(outbox);
+                    let messages = records.filter_map(|own| wire::Message::decode(&own[..]).ok());
+                    ids.extend(messages.map(|message| message.message_id));
+                }
                 Command::ImportTopic(import) => {
                     ids.extend(moved_ids(&import.queues, &import.pending, &import.records))
                 }
@@ -250,7 +257,7 @@ const DIVERGENCE_KEY: &[u8] = &[200];
 
 impl Checks {
     /// Creates the checks for a group that runs `plan` on `disks`.
-    pub fn new(disks: Vec<Disk>, size: u64, plan: &Plan) -> Arc<Self> {
+    pub fn new(disks: Vec<Disk>, plan: &Plan) -> Arc<Self> {
         let retention_ms = match plan.retention.as_millis() as u64 {
             _ if !plan.keeps_backlogs() => 0,
             0 => u64::MAX,
@@ -258,10 +265,8 @@ impl Checks {
             ms if plan.faults.contains(&Fault::Clock) => ms - 4000,
             ms => ms,
         };
-        let quorum = size as usize / 2 + 1;
         let model = Model {
             disks,
-            quorum,
             retention_ms,
             has_small_disks: plan.has(Feature::SmallDisks),
             ..Model::default()
@@ -286,11 +291,26 @@ impl Checks {
         Box::new(CheckedRecovery { checks: self.clone(), machine, has_skipped: false })
     }
 
-    /// Resets the leaders and the quorum after a recovery has created a new group from the old log.
+    /// Resets the leaders and the quorum after a recovery or a promotion has created a new group from the old log.
     pub fn begin_group(&self) {
         let mut model = self.model.lock();
         model.leaders.clear();
         model.quorum = 1;
+    }
+
+    /// Removes the entries after `index`. Returns the id and the time of each message that only they contain.
+    pub fn cut_after(&self, index: u64) -> Vec<(String, u64)> {
+        let mut model = self.model.lock();
+        let later = model.stored.iter().filter(|(_, stored_at)| **stored_at > index);
+        let cut = later.map(|(id, at)| (id.clone(), model.committed[at].time_ms)).collect();
+        model.truncate(index + 1);
+        cut
+    }
+
+    /// Returns the time of the first committed entry that contains the message.
+    pub fn stored_ms(&self, message_id: &str) -> Option<u64> {
+        let model = self.model.lock();
+        model.stored.get(message_id).map(|index| model.committed[index].time_ms)
     }
 
     /// Returns the ids of the messages whose records are in `entries`, by index.

@@ -11,6 +11,7 @@ use raftmq_broker::{Config, Member, StartError, Tls};
 use raftmq_env::disk::FAILED_FLUSH;
 use raftmq_env::net::LinkQuality;
 use raftmq_env::{Disk, Process, draw, net, trace};
+use raftmq_raft_store::FatalError;
 use raftmq_raft_store::commit_log::VoteRecord;
 
 use super::invariants::Checks;
@@ -38,6 +39,14 @@ const CAUGHT_UP_ENTRIES: u64 = 256;
 /// The number of nodes that can replace a member in one run.
 const SPARE_NODES: u64 = 3;
 
+/// The time after which all client requests to stopped nodes have timed out.
+pub const CLIENT_TIMEOUTS_END: Duration = Duration::from_secs(6);
+
+/// The site that is active at first, and its standby.
+const SITES: [&str; 2] = ["main", "west"];
+/// The one-way latency between the sites, in microseconds.
+const SITE_DELAY_US: (u64, u64) = (15_000, 16_000);
+
 /// The hosts of the name servers.
 pub const NAME_SERVERS: [u64; 2] = [91, 92];
 const FOUNDER: &str = "broker-0";
@@ -47,8 +56,12 @@ pub struct BrokerGroup {
     /// The position in the cluster, from which the hosts are derived.
     pub index: usize,
     pub name: String,
-    /// The number of voters.
+    /// The number of nodes in the first site, which are the voters at first.
     pub size: u64,
+    /// The number of nodes in the second site, whose IDs follow.
+    standby_size: u64,
+    /// The site of the voters, or `None` during a switch.
+    active_site: Mutex<Option<&'static str>>,
     /// Whether nodes register with the name servers, from their next start.
     pub has_name_servers: AtomicBool,
     /// Whether clients can reach the nodes.
@@ -77,6 +90,17 @@ struct Slot {
     is_voter: bool,
     /// The error of the host's clock, with which each of its processes starts.
     clock_error_ms: i64,
+    fate: Fate,
+}
+
+/// What the loss of a site has done to a node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    Member,
+    /// The node stays down.
+    Lost,
+    /// The node runs with the log of a replaced broker group, which the checks no longer model.
+    Replaced,
 }
 
 /// The parameters of a node's next crash.
@@ -101,7 +125,9 @@ impl BrokerGroup {
     /// Creates the nodes without starting them.
     pub fn new(index: usize, name: String, size: u64, plan: Plan, storage: Process) -> Arc<Self> {
         let capacity = plan.has(Feature::SmallDisks).then_some(SMALL_DISK_BYTES);
-        let disks: Vec<Disk> = (0..size + SPARE_NODES).map(|_| Disk::new(capacity)).collect();
+        let standby_size = plan.standby_size.min(size);
+        let node_count = size + standby_size;
+        let disks: Vec<Disk> = (0..node_count + SPARE_NODES).map(|_| Disk::new(capacity)).collect();
         let nodes = disks.iter().map(|disk| {
             disk.set_faults(|faults| faults.flush_us = plan.flush_us);
             Mutex::new(Slot {
@@ -112,16 +138,19 @@ impl BrokerGroup {
                 is_impaired: false,
                 is_voter: false,
                 clock_error_ms: 0,
+                fate: Fate::Member,
             })
         });
         let nodes = nodes.collect();
-        let checks = Checks::new(disks, size, &plan);
-        let members = Mutex::new((1..=size).collect());
+        let checks = Checks::new(disks, &plan);
+        let members = Mutex::new((1..=node_count).collect());
 
-        Arc::new(Self {
+        let group = Arc::new(Self {
             index,
             name,
             size,
+            standby_size,
+            active_site: Mutex::new(Some(SITES[0])),
             has_name_servers: AtomicBool::new(plan.has_several_groups()),
             is_reachable: AtomicBool::new(true),
             plan,
@@ -130,12 +159,58 @@ impl BrokerGroup {
             nodes,
             members,
             is_stopped: AtomicBool::new(false),
-        })
+        });
+        group.checks.set_quorum(group.quorum_min());
+        group
     }
 
     /// Returns the ids of the nodes that should run.
     pub fn ids(&self) -> std::vec::IntoIter<u64> {
-        self.members.lock().clone().into_iter()
+        let mut ids = self.members.lock().clone();
+        ids.retain(|node_id| self.slot(*node_id).fate == Fate::Member);
+        ids.into_iter()
+    }
+
+    /// Returns the quorum of the smaller site.
+    pub fn quorum_min(&self) -> usize {
+        (if self.standby_size == 0 { self.size } else { self.standby_size }) as usize / 2 + 1
+    }
+
+    pub fn site(&self, node_id: u64) -> &'static str {
+        SITES[usize::from(self.standby_size > 0 && node_id > self.size)]
+    }
+
+    fn is_active(&self, node_id: u64) -> bool {
+        *self.active_site.lock() == Some(self.site(node_id))
+    }
+
+    /// Returns the ids of the nodes that should be voters.
+    pub fn active_ids(&self) -> Vec<u64> {
+        self.ids().filter(|node_id| self.is_active(*node_id)).collect()
+    }
+
+    /// Returns the hosts of the active site, and those of the standby.
+    pub fn site_hosts(&self) -> [Vec<u64>; 2] {
+        let in_site = |is_active| self.ids().filter(move |id| self.is_active(*id) == is_active);
+        [true, false].map(|is_active| in_site(is_active).map(|id| self.host(id)).collect())
+    }
+
+    /// Records that the voters are about to change, and returns the standby site.
+    pub fn begin_switch(&self) -> &'static str {
+        self.ids().for_each(|node_id| self.slot(node_id).is_voter = false);
+        SITES[usize::from(self.active_site.lock().take() == Some(SITES[0]))]
+    }
+
+    pub fn end_switch(&self, site: &'static str) {
+        *self.active_site.lock() = Some(site);
+    }
+
+    pub fn set_fate(&self, node_id: u64, fate: Fate) {
+        self.slot(node_id).fate = fate;
+    }
+
+    fn is_replaced(&self, node_id: u64) -> bool {
+        self.slot(node_id).fate == Fate::Replaced
     }
 
     /// Starts all nodes, and keeps them running.
@@ -162,8 +237,14 @@ impl BrokerGroup {
 
     /// Returns the id of a random node.
     pub fn any_id(&self) -> u64 {
-        let members = self.members.lock();
-        members[draw().between(0, members.len() as u64 - 1) as usize]
+        let ids: Vec<_> = self.ids().collect();
+        ids[draw().between(0, ids.len() as u64 - 1) as usize]
+    }
+
+    /// Returns the nodes that are up and have clients, which a standby has only after a switch.
+    pub fn serving_nodes(&self) -> Vec<(Process, Arc<SimulatedBroker>)> {
+        let serving = |id| self.node(id).filter(|(_, broker)| broker.raft().serves_clients(id));
+        self.ids().filter_map(serving).collect()
     }
 
     /// Starts a node with a new id and an empty disk, if there is a spare one.
@@ -188,8 +269,7 @@ impl BrokerGroup {
         for node_id in self.ids() {
             self.kill(node_id, Crash { power_lost, ..Crash::default() }, "whole group stopped");
         }
-        // Wait until all client requests have timed out.
-        tokio::time::sleep(Duration::from_secs(6)).await;
+        tokio::time::sleep(CLIENT_TIMEOUTS_END).await;
         let result = work.await;
         self.is_stopped.store(false, Ordering::Relaxed);
         result
@@ -259,8 +339,8 @@ impl BrokerGroup {
         }
     }
 
-    /// Marks each node that is up, caught up and a voter, and returns whether all nodes are.
-    /// Returns `false` if there is no leader.
+    /// Marks each node that is up, caught up and a voter, and returns whether all nodes are. Those of
+    /// a standby must be learners instead. Returns `false` if there is no leader.
     pub fn refresh_voters(&self) -> bool {
         let Some((_, leader)) = self.leader_node() else {
             return false;
@@ -270,13 +350,14 @@ impl BrokerGroup {
         let mut all = true;
         for node_id in self.ids() {
             // A node that is still catching up reports an outdated membership.
-            let is_voter = members.iter().any(|member| member.node_id == node_id && member.voter)
+            let is_active = self.is_active(node_id);
+            let has_role = members.iter().any(|own| own.node_id == node_id && own.voter == is_active)
                 && self.node(node_id).is_some_and(|(_, broker)| {
                     let status = broker.raft().status();
                     status.is_member && status.applied_index + CAUGHT_UP_ENTRIES >= applied
                 });
-            self.slot(node_id).is_voter |= is_voter;
-            all &= is_voter;
+            self.slot(node_id).is_voter |= has_role && is_active;
+            all &= has_role;
         }
         all
     }
@@ -287,7 +368,8 @@ impl BrokerGroup {
             let slot = self.slot(*node_id);
             slot.broker.is_some() && slot.is_voter && !slot.is_impaired
         });
-        healthy.count() as u64 > self.size / 2
+        let size = if self.is_active(1) { self.size } else { self.standby_size };
+        healthy.count() as u64 > size / 2
     }
 
     /// Sets the parameters of a node's next crash, whenever it happens.
@@ -304,7 +386,7 @@ impl BrokerGroup {
         }
     }
 
-    /// Returns whether every node is up, is a voter, and has the same applied index, state hash and
+    /// Returns whether every node is up, has its role, and has the same applied index, state hash and
     /// last log index.
     pub fn has_converged(&self) -> bool {
         let mut first = None;
@@ -312,7 +394,7 @@ impl BrokerGroup {
             let Some((_, broker)) = self.node(node_id) else { return false };
             let status = broker.raft().status();
             let progress = (status.applied_index, status.state_hash, status.last_log_index);
-            status.is_voter() && *first.get_or_insert(progress) == progress
+            status.is_voter() == self.is_active(node_id) && *first.get_or_insert(progress) == progress
         })
     }
 
@@ -321,7 +403,7 @@ impl BrokerGroup {
         let disk = self.disk(node_id);
         let mut pre_crash: Option<PreCrashState> = None;
         for incarnation in 0.. {
-            while self.is_stopped.load(Ordering::Relaxed) {
+            while self.is_stopped.load(Ordering::Relaxed) || self.slot(node_id).fate == Fate::Lost {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             if !self.members.lock().contains(&node_id) {
@@ -399,13 +481,19 @@ impl BrokerGroup {
         if let Some(pre_crash) = pre_crash {
             pre_crash.check(node_id, &broker);
         }
-        self.checks.check_status(process, &broker.raft().status());
         let broker = Arc::new(broker);
         self.slot(node_id).broker = Some(broker.clone());
-        tokio::spawn(process.run(monitor(self.clone(), process.clone(), broker.clone())));
+        if !self.is_replaced(node_id) {
+            self.checks.check_status(process, &broker.raft().status());
+            tokio::spawn(process.run(monitor(self.clone(), process.clone(), broker.clone())));
+        }
         let exiting = process.clone();
         tokio::spawn(process.run(async move {
-            let reason = broker.raft().failed().await.to_string();
+            let error = broker.raft().failed().await;
+            let reason = error.to_string();
+            if error == FatalError::Restart {
+                return exiting.kill(&reason);
+            }
             // The peers may delete an entry between the node's start and its attempt to apply its own
             // corrupt copy. The next start then fetches a snapshot.
             let needs_snapshot = loss == Loss::OldEntry && reason.contains("have expired");
@@ -488,7 +576,9 @@ async fn start(
     });
     let checks = group.checks.clone();
     let watched = process.clone();
-    SimulatedBroker::start(config, on_fatal, move |machine| checks.watch(&watched, machine)).await
+    let is_replaced = group.is_replaced(node_id);
+    let watch = move |machine| if is_replaced { machine } else { checks.watch(&watched, machine) };
+    SimulatedBroker::start(config, on_fatal, watch).await
 }
 
 /// Returns the configuration of a process that claims `node_id`. Its addresses use
@@ -498,8 +588,7 @@ pub fn config(group: &BrokerGroup, process: &Process, node_id: u64) -> Config {
     let host = process.node_id();
     let address = |host: u64, port: u16| format!("{}:{port}", net::host_name(host));
     let host_of = |member: u64| if member == node_id { host } else { group.host(member) };
-    let members = group
-        .ids()
+    let members = (group.members.lock().iter().copied())
         .map(|member| Member { node_id: member, peer_address: address(host_of(member), 8082) })
         .collect();
     let name_servers: &[u64] =
@@ -516,6 +605,7 @@ pub fn config(group: &BrokerGroup, process: &Process, node_id: u64) -> Config {
         client_advertise: address(host, 8081),
         peer_listen: address(host, 8082),
         zone: Some(format!("zone-{node_id}")),
+        site: group.site(node_id).to_owned(),
         leader_zone: plan.has(Feature::Zones).then(|| format!("zone-{PREFERRED_NODE}")),
         leader_return_delay: RETURN_DELAY,
         // The files are never read. The setting makes the nodes count as authenticated.
@@ -554,8 +644,9 @@ async fn monitor(group: Arc<BrokerGroup>, process: Process, broker: Arc<Simulate
 
 /// Restores every link to the plan's normal latency and removes all partitions.
 pub fn heal_links(group: &BrokerGroup) {
+    let site = |host| group.site(host - group.host(0));
     each_link(group, |from, to| {
-        let delay_us = group.plan.delay_us;
+        let delay_us = if site(from) == site(to) { group.plan.delay_us } else { SITE_DELAY_US };
         net::set_quality(from, to, LinkQuality { delay_us, ..LinkQuality::default() });
         net::set_cut(from, to, false);
     });

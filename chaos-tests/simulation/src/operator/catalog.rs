@@ -23,7 +23,7 @@ pub async fn wait_for_convergence(cluster: &Cluster) {
 /// Describes a broker group that is detached or has quarantined a topic, although no operator has
 /// restored, recovered or replaced one.
 pub fn false_alarm(cluster: &Cluster) -> Option<String> {
-    let disasters = [Fault::Recover, Fault::Restore, Fault::IsolatedOwner];
+    let disasters = [Fault::Recover, Fault::Restore, Fault::IsolatedOwner, Fault::LoseSite];
     let had_disaster =
         || disasters.iter().any(|fault| cluster.count(&format!("fault {fault:?}")) > 0);
     cluster.groups.iter().find_map(|group| {
@@ -159,9 +159,13 @@ pub async fn replace_owner(cluster: &Cluster, lost: &BrokerGroup) {
     cluster.record_coverage("action Promote");
 }
 
-/// Admits a broker group, until it has the same catalog as another one, which lists its current ID.
+/// Admits a broker group through another one.
 pub async fn admit(cluster: &Cluster, group: &BrokerGroup) {
-    let via = cluster.groups_except(group)[0];
+    admit_via(cluster.groups_except(group)[0], group).await;
+}
+
+/// Admits a broker group, until it has the same catalog as `via`, which lists its current ID.
+pub async fn admit_via(via: &BrokerGroup, group: &BrokerGroup) {
     let is_member = || {
         let (_, own) = group.leader_node()?;
         let version = via.leader_node()?.1.state().read().catalog.header.version();

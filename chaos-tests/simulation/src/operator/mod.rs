@@ -4,3 +4,4 @@ pub mod catalog;
 pub mod definitions;
 pub mod moves;
 pub mod recovery;
+pub mod sites;

@@ -53,6 +53,17 @@ impl<'a> Move<'a> {
         }
     }
 
+    /// Requests the move, without waiting for it.
+    pub async fn start(&self) {
+        self.request(wire::MoveTopicRequest {
+            source: self.source.name.clone(),
+            targets: vec![self.target.name.clone()],
+            bytes_per_second: Some(self.choose_rate()),
+            ..Default::default()
+        })
+        .await;
+    }
+
     /// Runs the move, which is sometimes cancelled, and lets `fault` hit it. Waits until it has ended.
     pub async fn run(&self, fault: impl Future<Output = ()>) {
         let cluster = self.cluster;
@@ -60,13 +71,7 @@ impl<'a> Move<'a> {
         let promotions = cluster.count("action Promote");
         let cancels = draw().one_in(5);
         let requests = async {
-            self.request(wire::MoveTopicRequest {
-                source: self.source.name.clone(),
-                targets: vec![self.target.name.clone()],
-                bytes_per_second: Some(self.choose_rate()),
-                ..Default::default()
-            })
-            .await;
+            self.start().await;
             if cancels {
                 sleep(random_duration(0, 600)).await;
                 self.request(wire::MoveTopicRequest { cancel: true, ..Default::default() }).await;

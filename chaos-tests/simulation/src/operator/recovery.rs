@@ -13,7 +13,6 @@ use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_env::{Process, draw, time, trace};
-use raftmq_history::Action;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::objects::ObjectStore;
@@ -321,8 +320,7 @@ impl Operator {
                 history.forget_topic(&name);
             }
         }
-        history.rollbacks += 1;
-        history.events.observe(Action::Rollback);
+        history.record_rollback();
     }
 
     /// Stops the group and recovers a new group from some of its disks and the object store.
@@ -502,7 +500,7 @@ impl Operator {
         }
     }
 
-    /// Checks, after the last fault, that each node can lead, that a backup succeeds, and, with
+    /// Checks, after the last fault, that each voter can lead, that a backup succeeds, and, with
     /// tiered storage or short retention, that the log shrinks.
     pub async fn check_group_works(&self) {
         let group = &self.group;
@@ -510,7 +508,7 @@ impl Operator {
         let sealed = group
             .leader_node()
             .map_or(0, |(_, broker)| broker.raft().applied().open_segment.first_index);
-        for node_id in group.ids() {
+        for node_id in group.active_ids() {
             retry("transfer leadership", async || {
                 transfer(group, group.leader().context("no leader")?, Some(node_id)).await;
                 let is_leader =

@@ -1,5 +1,7 @@
 //! Runs `raftmq verify` against clusters that work, that are down, and that have an injected bug.
 
+mod sites;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -32,16 +34,16 @@ impl Fixture {
 
     /// Starts `raftmq verify`, and waits until it shows progress.
     async fn verify(&self, options: &str) -> Result<Process> {
+        self.verify_as("report", options).await
+    }
+
+    /// Like [`Self::verify`], with the name of the report and of the logs.
+    async fn verify_as(&self, name: &str, options: &str) -> Result<Process> {
         let mut command = paths::command()?;
-        command.args([
-            "verify",
-            "--output=json",
-            "--report=report",
-            "--endpoint",
-            &self.cluster.endpoint(),
-        ]);
+        let endpoints = self.cluster.endpoints().join(",");
+        command.args(["verify", "--output=json", "--report", name, "--endpoint", &endpoints]);
         command.args(options.split(' ')).current_dir(&self.directory);
-        let process = Process::start("verify", &self.directory, command)?;
+        let process = Process::start(name, &self.directory, command)?;
         eventually("progress", TIMEOUT, async || {
             let log = process.log_tail();
             ensure!(log.contains("deliveries"), "{log}");
