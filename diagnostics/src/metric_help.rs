@@ -158,7 +158,10 @@ pub const ALL: &[(&str, &str)] = &[
     ("raftmq_is_standby", "Whether this node is in a standby site."),
     ("raftmq_standby_up", "Whether a node of the standby site follows this leader."),
     ("raftmq_standby_lag_entries", "Committed log entries that the standby site lacks."),
-    ("raftmq_standby_lag_seconds", "Age of the oldest committed log entry that the standby site lacks."),
+    (
+        "raftmq_standby_lag_seconds",
+        "Age of the oldest committed log entry that the standby site lacks.",
+    ),
     ("raftmq_recalled_total", "Delayed messages recalled before their due time."),
     ("raftmq_deduplicated_messages_total", "Messages that were sent again and deduplicated."),
     (

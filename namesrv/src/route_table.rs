@@ -35,7 +35,9 @@ use std::time::{Duration, Instant};
 
 use raftmq_proto::limits::TERM_STEP_MAX;
 use raftmq_proto::listener::MissingListener;
-use raftmq_proto::raftmq::{BrokerGroup, GroupRoute, ListClusterRequest, ListedRoute, RouteTopic, Succession};
+use raftmq_proto::raftmq::{
+    BrokerGroup, GroupRoute, ListClusterRequest, ListedRoute, RouteTopic, Succession,
+};
 use raftmq_proto::remoting::route::Placement;
 use raftmq_proto::v2::Resource;
 use raftmq_proto::{names, route};

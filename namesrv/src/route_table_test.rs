@@ -726,7 +726,8 @@ fn promoted_standby_takes_the_name_at_once_and_keeps_it() {
     let stranger = GroupRoute { broker_group_id: 12, ..group("a", 3, 2, 1) };
     assert!(table.register(stranger.clone(), TTL, now).is_err());
     let site = "west".to_owned();
-    let succession = Succession { broker_group_id: 12, predecessor_id: 10, site, ..Default::default() };
+    let succession =
+        Succession { broker_group_id: 12, predecessor_id: 10, site, ..Default::default() };
     table.register(GroupRoute { succession: Some(succession), ..stranger }, TTL, now).unwrap();
     assert_eq!(first_broker(&table, now).as_deref(), Some("a-2"));
     assert_eq!(table.register(old, TTL, now), Err(RegisterError::Replaced("west".to_owned())));

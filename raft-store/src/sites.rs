@@ -46,7 +46,11 @@ pub(crate) struct SiteError {
 }
 
 /// Rejects a new site for a member, if that could turn a standby node into a voter or the reverse.
-pub(crate) fn check(membership: &Membership, node_id: NodeId, node: &Node) -> Result<(), SiteError> {
+pub(crate) fn check(
+    membership: &Membership,
+    node_id: NodeId,
+    node: &Node,
+) -> Result<(), SiteError> {
     match membership.get_node(&node_id) {
         Some(known) if known.site() != node.site() && !standby_nodes(membership).is_empty() => {
             let [recorded, configured] = [known, node].map(|node| node.site().to_owned());

@@ -100,8 +100,6 @@ impl Replica {
         &self.node.config.broker_group
     }
 
-
-
     /// Returns whether this node's TLS settings allow requests to other broker groups.
     pub fn trusts_broker_groups(&self) -> bool {
         self.node.trusts_broker_groups()

@@ -52,7 +52,10 @@ impl Fixture {
         eventually("the status of the standby", TIMEOUT, async || {
             let status = self.json("site status")?;
             let rows = status["sites"].as_array().into_iter().flatten();
-            ensure!(rows.filter(|row| row["role"] == "standby" && condition(row)).count() == 2, "{status}");
+            ensure!(
+                rows.filter(|row| row["role"] == "standby" && condition(row)).count() == 2,
+                "{status}"
+            );
             Ok(())
         })
         .await

@@ -63,7 +63,10 @@ impl SavedMessage {
         let message_type = short_name(message.message_type().as_str_name(), "MESSAGE_TYPE_");
         let extension = message.extension.unwrap_or_default();
         let type_name = |number| {
-            short_name(PropertyType::try_from(number).unwrap_or_default().as_str_name(), "PROPERTY_TYPE_")
+            short_name(
+                PropertyType::try_from(number).unwrap_or_default().as_str_name(),
+                "PROPERTY_TYPE_",
+            )
         };
         let types = extension.property_types.into_iter();
         Ok(Self {

@@ -69,7 +69,8 @@ pub fn statuses(broker_groups: &[ClusterStatusResponse]) -> Vec<SiteStatus> {
         }
         sites.extend(by_site.into_iter().map(|(site, members)| {
             let mut reported = status.leader().into_iter().flat_map(|own| &own.standby_sites);
-            let standby = reported.find(|standby| standby.site == *site).cloned().unwrap_or_default();
+            let standby =
+                reported.find(|standby| standby.site == *site).cloned().unwrap_or_default();
             SiteStatus {
                 site: site.clone(),
                 broker_group: status.broker_group.clone(),
@@ -108,7 +109,8 @@ struct Responder {
 
 impl Responder {
     async fn query(admin: Admin) -> Result<Self, Failure> {
-        let status = timeout(STATUS_TIMEOUT, admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS));
+        let status =
+            timeout(STATUS_TIMEOUT, admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS));
         let silent = || Failure::new(Exit::Unavailable, "a node did not report its status");
         let status = status.await.map_err(|_| silent())??;
         let own = status.responder().ok_or_else(silent)?.clone();
@@ -123,7 +125,8 @@ impl Responder {
     /// Returns the names of the other nodes of this node's site that are not among `running`.
     fn absent_peers(&self, running: &[Self]) -> Vec<String> {
         let peers = self.status.members.iter().filter(|member| member.site == self.own.site);
-        let absent = peers.filter(|peer| running.iter().all(|node| node.own.node_id != peer.node_id));
+        let absent =
+            peers.filter(|peer| running.iter().all(|node| node.own.node_id != peer.node_id));
         absent.map(|peer| peer.broker_name.clone()).collect()
     }
 }

@@ -15,8 +15,8 @@ use raftmq_client::{Admin, AdminError};
 use raftmq_ops::ResponseJson;
 use raftmq_ops::membership::transfer_to_remaining;
 use raftmq_proto::raftmq::{
-    AcceptClockJumpRequest, AcceptClockJumpResponse, ClusterStatusRequest, ClusterStatusResponse, MemberStatus,
-    ReadmitNodeRequest, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderCommand,
+    AcceptClockJumpRequest, AcceptClockJumpResponse, ClusterStatusRequest, ClusterStatusResponse,
+    MemberStatus, ReadmitNodeRequest, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderCommand,
     TransferLeaderResult, TriggerSnapshotRequest, TriggerSnapshotResponse,
 };
 use raftmq_proto::rpc;

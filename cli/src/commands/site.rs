@@ -54,7 +54,11 @@ pub enum SiteCommand {
     },
 }
 
-pub(crate) async fn run(command: SiteCommand, admin: Admin, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(
+    command: SiteCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
     match command {
         SiteCommand::Status => show_status(&admin, output).await,
         SiteCommand::Switch { site } => {
@@ -82,7 +86,8 @@ pub(crate) async fn run(command: SiteCommand, admin: Admin, output: OutputArgs) 
             let mut saved = String::new();
             if let Some(path) = &save {
                 plan.save(path).await?;
-                saved = format!("saved {} in {}; ", output::plural(count, "message"), path.display());
+                saved =
+                    format!("saved {} in {}; ", output::plural(count, "message"), path.display());
             }
             plan.execute().await?;
             output.print(&plan, |_| format!("{saved}site {site} is a standby, and copies the log"))
@@ -127,7 +132,12 @@ fn status_table(sites: &[SiteStatus]) -> String {
         .to_string()
 }
 
-async fn promote(admin: &Admin, site: &str, confirm: ConfirmArgs, output: OutputArgs) -> Result<(), Failure> {
+async fn promote(
+    admin: &Admin,
+    site: &str,
+    confirm: ConfirmArgs,
+    output: OutputArgs,
+) -> Result<(), Failure> {
     if admin.broker_group().is_some() {
         let text = "a promotion covers every broker group that has no leader";
         return Err(Failure::usage(text).hint("remove --broker-group"));
@@ -142,7 +152,8 @@ async fn promote(admin: &Admin, site: &str, confirm: ConfirmArgs, output: Output
         )
     })?;
     let reason = format!("it has no leader, and no running node in site {site}");
-    let missing = plan.missing.into_iter().map(|name| MissingBrokerGroup { name, reason: reason.clone() });
+    let missing =
+        plan.missing.into_iter().map(|name| MissingBrokerGroup { name, reason: reason.clone() });
     Failure::check_complete(&missing.collect::<Vec<_>>())
 }
 
@@ -160,7 +171,8 @@ fn promotion_text(plan: &promote::Plan) -> String {
         text += "Messages that were acknowledged later may be missing. They stay in the old site, \
                  for `raftmq site rejoin`.\n";
     }
-    let absent: Vec<_> = plan.promoted.iter().flat_map(|group| group.absent_nodes.clone()).collect();
+    let absent: Vec<_> =
+        plan.promoted.iter().flat_map(|group| group.absent_nodes.clone()).collect();
     text + &listed("These nodes do not respond, and may have a longer log", &absent)
         + &listed("These broker groups keep their leader", &plan.running)
         + &listed("These broker groups stay unavailable", &plan.missing)
@@ -175,7 +187,10 @@ fn rejoin_text(plan: &rejoin::Plan) -> String {
         .column("LAST", |(_, topic)| output::time_ms(topic.last_ms));
     table.text_or("The active site has all messages of these nodes.\n")
         + &listed("These nodes delete their data, and copy the active site's", &plan.nodes)
-        + &listed("These nodes do not respond, and keep their messages for a later run", &plan.absent_nodes)
+        + &listed(
+            "These nodes do not respond, and keep their messages for a later run",
+            &plan.absent_nodes,
+        )
 }
 
 /// Returns a line with `names`, or nothing if there are none.

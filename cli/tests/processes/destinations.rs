@@ -151,7 +151,6 @@ async fn assert_is_copy(source: &Cluster, target: &Cluster) {
     assert_eq!(copy, original);
 }
 
-
 #[tokio::test]
 async fn migration_copies_destinations_with_their_subscriptions_and_typed_messages() {
     let [old, new] = [BrokerGroups::start(), BrokerGroups::start()];

@@ -148,8 +148,6 @@ fn metadata_propagates_to_every_broker_group() {
     assert!(!topics(&broker_groups.a).contains("u"));
 }
 
-
-
 #[test]
 fn every_broker_assigns_all_broker_groups_to_a_push_consumer() {
     use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;

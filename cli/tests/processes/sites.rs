@@ -29,7 +29,8 @@ fn add_standby(cluster: &mut Cluster) {
 fn wait_for_site(cluster: &Cluster, site: &str, condition: impl Fn(&Value) -> bool) {
     eventually(&format!("site {site} has the expected status"), || {
         let status: Value = serde_json::from_slice(&cluster.cli("site status").stdout).ok()?;
-        let mut rows = status["sites"].as_array()?.iter().filter(|row| row["site"] == site).peekable();
+        let mut rows =
+            status["sites"].as_array()?.iter().filter(|row| row["site"] == site).peekable();
         (rows.peek().is_some() && rows.all(&condition)).then_some(())
     });
 }
@@ -52,17 +53,22 @@ fn standby_that_was_down_is_a_problem_and_catches_up() {
     wait_until_shipped(&cluster, "west");
     assert_eq!(cluster.voters(), [1]);
     let standby = cluster.nodes[1].client();
-    let rejected = command(&["message", "send", "t", "x", "--endpoint", &standby]).output().unwrap();
+    let rejected =
+        command(&["message", "send", "t", "x", "--endpoint", &standby]).output().unwrap();
     assert!(rejected.err().contains("is in the standby site west"), "{}", rejected.err());
     let promoted = cluster.cli("site promote west --execute");
     assert!(promoted.err().contains("raftmq site switch west"), "{}", promoted.err());
 
     cluster.nodes[1].kill();
     cluster.send(0);
-    wait_for_site(&cluster, "west", |row| row["is_down"] == true && row["lag_ms"].as_u64() > Some(5000));
+    wait_for_site(&cluster, "west", |row| {
+        row["is_down"] == true && row["lag_ms"].as_u64() > Some(5000)
+    });
     cluster.wait_for_problem(0, "no node of standby site west");
     let metrics = cluster.nodes[0].http_get("/metrics");
-    assert!(metrics.lines().any(|line| line.starts_with("raftmq_standby_up{") && line.ends_with(" 0")));
+    assert!(
+        metrics.lines().any(|line| line.starts_with("raftmq_standby_up{") && line.ends_with(" 0"))
+    );
     let switched = cluster.cli("site switch west");
     assert!(switched.err().contains("needs a majority of site west"), "{}", switched.err());
 
@@ -95,7 +101,10 @@ fn standby_with_tls_serves_the_tiered_messages_of_the_lost_site() {
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
-    client(&format!("message send t {} --count 50", "x".repeat(50_000)), &cluster.nodes[0].client());
+    client(
+        &format!("message send t {} --count 50", "x".repeat(50_000)),
+        &cluster.nodes[0].client(),
+    );
     wait_for_tiering(&cluster);
     let sent = messages(&cluster, "t");
     add_standby(&mut cluster);
@@ -131,7 +140,8 @@ async fn create_state(a: &Cluster) -> String {
         client(&format!("message send {line}"), &endpoint[0]);
     }
     // The first job is dead, the second awaits a retry, and the others are finished.
-    let consumer = DirectConsumer::start(&endpoint, "jobs", "workers", ClientType::SimpleConsumer).unwrap();
+    let consumer =
+        DirectConsumer::start(&endpoint, "jobs", "workers", ClientType::SimpleConsumer).unwrap();
     let invisible = Duration::from_secs(3600);
     for number in 0..5 {
         let job = wait_for("a job", async || {
@@ -202,7 +212,8 @@ async fn promoted_standby_has_all_state_and_the_lost_site_keeps_the_rest() {
         cluster.wait_for_problem(0, "site west has taken over");
     }
     let stale = b.nodes[0].client();
-    let sent = command(&["message", "send", "orders", "stale", "--endpoint", &stale]).output().unwrap();
+    let sent =
+        command(&["message", "send", "orders", "stale", "--endpoint", &stale]).output().unwrap();
     assert!(sent.err().contains("site west has taken over"), "{}", sent.err());
     let refused = run("site rejoin main --execute");
     assert!(refused.err().contains("--save FILE"), "{}", refused.err());

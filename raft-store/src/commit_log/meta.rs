@@ -73,7 +73,8 @@ impl Meta {
     }
 
     fn encode(self) -> [u8; BYTES] {
-        let Identity { volume_id, group_id, is_member, has_peers, epoch, inherited_before } = self.identity;
+        let Identity { volume_id, group_id, is_member, has_peers, epoch, inherited_before } =
+            self.identity;
         let vote = self.vote.unwrap_or_default();
         let purged = self.purged.unwrap_or_default();
         let has_segments = self.newest_segment.is_some();

@@ -407,7 +407,8 @@ impl RaftGroup {
         });
         member.update_site_roles(membership.membership());
         if let Some(successor) = member.successor() {
-            let text = format!("site {} has taken over, so this node serves no client", successor.site);
+            let text =
+                format!("site {} has taken over, so this node serves no client", successor.site);
             member.problems.set(ProblemKind::SiteReplaced, text);
         }
         let leadership = leadership::watch(member.clone());

@@ -77,7 +77,8 @@ impl Member {
     pub(super) fn standby_sites(&self) -> Vec<StandbyStatus> {
         let metrics = self.server_metrics();
         let (term, sites) = &*self.standby.sites.lock();
-        let is_current = metrics.state == ServerState::Leader && *term == metrics.vote.leader_id.term;
+        let is_current =
+            metrics.state == ServerState::Leader && *term == metrics.vote.leader_id.term;
         if is_current { sites.clone() } else { Vec::new() }
     }
 
@@ -89,9 +90,9 @@ impl Member {
             site.is_down || !site.is_fetching && site.shipped_index >= Some(index)
         };
         let metrics = self.server_metrics();
-        sites::standby_nodes(metrics.membership_config.membership()).values().all(|node| {
-            reported.iter().any(|site| site.site == node.site() && has_entry(site))
-        })
+        sites::standby_nodes(metrics.membership_config.membership())
+            .values()
+            .all(|node| reported.iter().any(|site| site.site == node.site() && has_entry(site)))
     }
 
     fn publish_standby_sites(&self, term: u64, sites: Vec<StandbyStatus>) {

@@ -78,7 +78,8 @@ pub(super) async fn complete_start(
 ) -> io::Result<SuccessionStep> {
     let succession = step.succession.clone().unwrap_or_default();
     let identity = log.identity();
-    let is_involved = [succession.predecessor_id, succession.broker_group_id].contains(&identity.group_id);
+    let is_involved =
+        [succession.predecessor_id, succession.broker_group_id].contains(&identity.group_id);
     match step.kind() {
         Kind::Unspecified | Kind::Discard => return Ok(step),
         Kind::Stop if identity.group_id == succession.predecessor_id => return Ok(step),
@@ -126,7 +127,8 @@ async fn append_first_entries(
     let term = log.vote().map_or(0, |vote| vote.term).max(fork.term) + 1;
     log.store_vote(VoteRecord { term, node_id, committed: false }).await?;
     let node = Node { succession: Some(succession), ..config.local_node(log.identity()) };
-    let membership = Membership::new(vec![BTreeSet::from([node_id])], BTreeMap::from([(node_id, node)]));
+    let membership =
+        Membership::new(vec![BTreeSet::from([node_id])], BTreeMap::from([(node_id, node)]));
     let payloads = [
         EntryPayload::Normal(Body::Proposal { parts: vec![commands], seals: false }),
         EntryPayload::Membership(membership.map_err(io::Error::other)?),
@@ -168,11 +170,15 @@ impl Member {
         let obstacle = if group_id != self.broker_group_id() || !self.is_member() {
             Some("is not a member of that broker group")
         } else if !sites::may_succeed(metrics.membership_config.membership(), &config.site) {
-            Some("is in the active site; after the loss of a quorum there, run `raftmq cluster recover`")
+            Some(
+                "is in the active site; after the loss of a quorum there, run `raftmq cluster recover`",
+            )
         } else if self.has_leader_contact() {
             Some("still has a leader; run `raftmq site switch`, which loses nothing")
         } else if self.is_installing() || self.segments.is_fetching() || self.is_quarantined() {
-            Some("has not copied all data; stop it, and run `raftmq cluster recover` on what it has")
+            Some(
+                "has not copied all data; stop it, and run `raftmq cluster recover` on what it has",
+            )
         } else {
             None
         };
@@ -208,7 +214,8 @@ impl Member {
                 self.config.node_id, self.config.group
             )));
         }
-        self.restart_with(|| SuccessionStep { kind: Kind::Discard.into(), ..self.step.clone() }).await
+        self.restart_with(|| SuccessionStep { kind: Kind::Discard.into(), ..self.step.clone() })
+            .await
     }
 
     /// Calls [`Self::obey_successor`] if one of `statuses` names the successor of this group, and returns
@@ -217,7 +224,8 @@ impl Member {
         &self,
         statuses: impl Iterator<Item = &NodeStatusResponse>,
     ) -> bool {
-        let mut known = statuses.flat_map(|status| status.succession.iter().chain(&status.successor));
+        let mut known =
+            statuses.flat_map(|status| status.succession.iter().chain(&status.successor));
         let found = known.find(|known| known.predecessor_id == self.broker_group_id()).cloned();
         let Some(successor) = found else { return false };
         self.obey_successor(successor).await;
@@ -259,7 +267,8 @@ impl Member {
         }
         self.stop().await;
         let step = step();
-        store(&self.config.directory, &step).map_err(|error| ChangeError::Raft(error.to_string()))?;
+        store(&self.config.directory, &step)
+            .map_err(|error| ChangeError::Raft(error.to_string()))?;
         *is_restarting = true;
         let kind = step.kind().as_str_name();
         let succession = step.succession.unwrap_or_default();

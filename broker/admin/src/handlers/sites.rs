@@ -78,7 +78,8 @@ fn read_unshipped(
         let corrupt = |error: &dyn std::fmt::Display| {
             Status::data_loss(format!("failed to decode log entry {}: {error}", frame.index))
         };
-        let (header, commands) = command::decode_entry(&frame.body).map_err(|error| corrupt(&error))?;
+        let (header, commands) =
+            command::decode_entry(&frame.body).map_err(|error| corrupt(&error))?;
         for record in commands.iter().flat_map(|command| new_records(node, command)) {
             let message = Some(wire::Message::decode(record).map_err(|error| corrupt(&error))?);
             let stored_ms = header.time.wall_time().get();
@@ -95,12 +96,13 @@ fn new_records(node: &Node, command: &Command) -> Vec<Bytes> {
         let kept = send.messages.iter().filter(|sent| !is_rolled_back(node, send.topic_id, sent));
         records.extend(kept.map(|sent| sent.record.clone()));
     }
-    let mut add_moved = |all: &Bytes, queues: &[wire::MovedQueue], pending: &[wire::MovedMessage]| {
-        for moved in queues.iter().flat_map(|queue| &queue.messages).chain(pending) {
-            let start = moved.record_start as usize;
-            records.push(all.slice(start..start + moved.record_length as usize));
-        }
-    };
+    let mut add_moved =
+        |all: &Bytes, queues: &[wire::MovedQueue], pending: &[wire::MovedMessage]| {
+            for moved in queues.iter().flat_map(|queue| &queue.messages).chain(pending) {
+                let start = moved.record_start as usize;
+                records.push(all.slice(start..start + moved.record_length as usize));
+            }
+        };
     match command {
         // The source has deleted these messages if the standby was down.
         Command::ImportTopic(step) => add_moved(&step.records, &step.queues, &step.pending),

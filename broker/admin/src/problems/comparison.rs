@@ -22,7 +22,8 @@ const INDIVIDUAL_SETTINGS: [&str; 7] = [
 ];
 
 /// The settings that each site of a broker group chooses for itself.
-const SITE_SETTINGS: [&str; 4] = ["leader_zone", "load_balancer", "name_servers", "tiered_storage_url"];
+const SITE_SETTINGS: [&str; 4] =
+    ["leader_zone", "load_balancer", "name_servers", "tiered_storage_url"];
 
 /// The status of a node, with the name by which a summary refers to it.
 type Named<'a> = (String, &'a NodeStatusResponse);

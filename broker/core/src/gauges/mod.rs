@@ -127,7 +127,12 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
             page.add_gauge("raftmq_standby_lag_entries", &labels, entries);
         }
         if let Some(lag_ms) = standby.lag_ms {
-            page.add_sample(("raftmq_standby_lag_seconds", "gauge"), "", &labels, lag_ms as f64 / 1e3);
+            page.add_sample(
+                ("raftmq_standby_lag_seconds", "gauge"),
+                "",
+                &labels,
+                lag_ms as f64 / 1e3,
+            );
         }
     }
 }

@@ -399,7 +399,8 @@ impl Node {
         let standby_addresses = standby.map(|member| member.client_address.clone()).collect();
         // Non-voters are still catching up, are leaving the group, or are a standby. One of them leads
         // only at the end of a site switch.
-        let voters = members.into_iter().filter(|member| member.voter || member.node_id == leader_id);
+        let voters =
+            members.into_iter().filter(|member| member.voter || member.node_id == leader_id);
         let members = voters.map(|member| RouteMember {
             node_id: member.node_id,
             broker_name: self.config.node_name(member.node_id),

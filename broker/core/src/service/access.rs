@@ -355,7 +355,9 @@ impl Node {
     fn is_detached_for(&self, request: RequestName) -> bool {
         // Remoting requests share the operations of the admin API, but no recovery uses them.
         let helps = request.operation.is_allowed_while_detached && request.code.is_none();
-        !helps && (self.catalog_state() == wire::CatalogState::Detached || self.raft.successor().is_some())
+        !helps
+            && (self.catalog_state() == wire::CatalogState::Detached
+                || self.raft.successor().is_some())
     }
 
     fn check_permission(

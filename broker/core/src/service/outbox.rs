@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{BrokerGroupId, Placement, routing};
 use super::standby;
+use super::{BrokerGroupId, Placement, routing};
 use crate::node::Node;
 use crate::outbox::{Deliver, LastSplit, Wakeups};
 use crate::remote::Protobuf;

@@ -35,7 +35,11 @@ impl BrokerRequest for AwaitStandby {
         Resources::default()
     }
 
-    fn handle<'a>(&'a self, node: &'a Node, _: &'a RequestContext) -> HandlerFuture<'a, Option<u64>> {
+    fn handle<'a>(
+        &'a self,
+        node: &'a Node,
+        _: &'a RequestContext,
+    ) -> HandlerFuture<'a, Option<u64>> {
         Box::pin(async move {
             node.raft.confirm_leadership().await.map_err(|_| ProposeError::NotLeader)?;
             let index = self.index.unwrap_or_else(|| node.applied_index());

@@ -165,7 +165,8 @@ pub async fn inject(operator: &Operator, fault: Fault) {
         }
         Fault::SiteLink => {
             let [active, standby] = group.site_hosts();
-            let slow = LinkQuality { delay_us: (15_000, 300_000), lost_permille: 30, kib_us: 20_000 };
+            let slow =
+                LinkQuality { delay_us: (15_000, 300_000), lost_permille: 30, kib_us: 20_000 };
             if draw().one_in(2) {
                 set_cut(&active, &standby, true);
             } else {

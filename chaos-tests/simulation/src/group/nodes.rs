@@ -351,11 +351,12 @@ impl BrokerGroup {
         for node_id in self.ids() {
             // A node that is still catching up reports an outdated membership.
             let is_active = self.is_active(node_id);
-            let has_role = members.iter().any(|own| own.node_id == node_id && own.voter == is_active)
-                && self.node(node_id).is_some_and(|(_, broker)| {
-                    let status = broker.raft().status();
-                    status.is_member && status.applied_index + CAUGHT_UP_ENTRIES >= applied
-                });
+            let has_role =
+                members.iter().any(|own| own.node_id == node_id && own.voter == is_active)
+                    && self.node(node_id).is_some_and(|(_, broker)| {
+                        let status = broker.raft().status();
+                        status.is_member && status.applied_index + CAUGHT_UP_ENTRIES >= applied
+                    });
             self.slot(node_id).is_voter |= has_role && is_active;
             all &= has_role;
         }
@@ -394,7 +395,8 @@ impl BrokerGroup {
             let Some((_, broker)) = self.node(node_id) else { return false };
             let status = broker.raft().status();
             let progress = (status.applied_index, status.state_hash, status.last_log_index);
-            status.is_voter() == self.is_active(node_id) && *first.get_or_insert(progress) == progress
+            status.is_voter() == self.is_active(node_id)
+                && *first.get_or_insert(progress) == progress
         })
     }
 

@@ -170,10 +170,13 @@ fn record_rollback(cluster: &Cluster, previews: &[Preview<'_>]) -> BTreeSet<Stri
     let mut unshipped = BTreeSet::new();
     for ((id, stored_ms), complete_until_ms) in cut {
         // A move or an outbox has copied a message that its first broker group had shipped.
-        let was_shipped = cluster.groups.iter().any(|group| {
-            group.checks.stored_ms(&id).is_some_and(|first_ms| first_ms <= stored_ms)
-        });
-        let Some(message) = history.messages.get_mut(&id).filter(|_| !was_shipped) else { continue };
+        let was_shipped = cluster
+            .groups
+            .iter()
+            .any(|group| group.checks.stored_ms(&id).is_some_and(|first_ms| first_ms <= stored_ms));
+        let Some(message) = history.messages.get_mut(&id).filter(|_| !was_shipped) else {
+            continue;
+        };
         message.is_lost = true;
         let Some(acknowledged_ms) = acknowledged_ms.get(&id) else { continue };
         if stored_ms.max(*acknowledged_ms) < complete_until_ms {

@@ -52,7 +52,6 @@ const COPIED_GROUP_FIELDS: [&str; 8] = [
     "retryMaxTimes",
 ];
 
-
 /// The settings of consumer groups, by group name.
 pub type GroupSettings = serde_json::Map<String, Value>;
 
@@ -67,7 +66,6 @@ struct Topics {
 struct Groups {
     subscription_group_table: GroupSettings,
 }
-
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -147,15 +145,6 @@ pub(crate) async fn copy_topic(
     }
     Ok(sources.into_iter().zip(targets.into_iter().cycle()).collect())
 }
-
-
-
-
-
-
-
-
-
 
 /// Returns a topic's settings on one broker, or `None` if the broker does not have the topic.
 async fn settings_at(
@@ -264,10 +253,7 @@ pub(crate) async fn create_tools_group(cluster: &Cluster) -> Result<(), Remoting
 /// Creates each consumer group on the target brokers that lack it. Every broker is checked, because
 /// an interrupted copy may have created the group on only some of them. If the target rejects a
 /// group, the other groups are still copied.
-pub(crate) async fn copy_groups(
-    from: &Cluster,
-    to: &Cluster,
-) -> Result<(), RemotingError> {
+pub(crate) async fn copy_groups(from: &Cluster, to: &Cluster) -> Result<(), RemotingError> {
     let mut groups = application_groups(from).await?;
     for settings in groups.values_mut() {
         *settings = copied_settings(settings);
@@ -419,21 +405,19 @@ mod tests {
             let groups = json!({ "subscriptionGroupTable": groups });
             request.response(codes::SUCCESS).with_body(groups.to_string())
         };
-            let from = cluster(move |request| {
-                let group =
-                    json!({ "groupName": "g", "consumeEnable": false, "retryQueueNums": 2 });
-                list(request, json!({ "g": group }))
-            });
-            let created = Arc::new(Mutex::new(Value::Null));
-            let recorder = created.clone();
-            let to = cluster(move |request| {
-                if request.code == codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP {
-                    *recorder.lock() = serde_json::from_slice(&request.body).unwrap();
-                }
-                list(request, json!({}))
-            });
-            copy_groups(&from.await, &to.await).await.unwrap();
-            assert_eq!(*created.lock(), json!({ "groupName": "g", "consumeEnable": false }));
+        let from = cluster(move |request| {
+            let group = json!({ "groupName": "g", "consumeEnable": false, "retryQueueNums": 2 });
+            list(request, json!({ "g": group }))
+        });
+        let created = Arc::new(Mutex::new(Value::Null));
+        let recorder = created.clone();
+        let to = cluster(move |request| {
+            if request.code == codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP {
+                *recorder.lock() = serde_json::from_slice(&request.body).unwrap();
+            }
+            list(request, json!({}))
+        });
+        copy_groups(&from.await, &to.await).await.unwrap();
+        assert_eq!(*created.lock(), json!({ "groupName": "g", "consumeEnable": false }));
     }
-
 }

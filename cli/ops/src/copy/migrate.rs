@@ -183,9 +183,7 @@ async fn copy_bound_groups(
     let existing = metadata::bound_groups(to, &topics).await?;
     let mut copied = metadata::GroupSettings::new();
     for (name, settings) in metadata::bound_groups(from, &topics).await? {
-        if existing.contains_key(&name)
-            || metadata::copy_bound_group(to, &settings).await?
-        {
+        if existing.contains_key(&name) || metadata::copy_bound_group(to, &settings).await? {
             copied.insert(name, settings);
         }
     }

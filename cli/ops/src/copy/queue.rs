@@ -80,7 +80,6 @@ impl QueueCopier {
         Self { keeps_extensions, ..self }
     }
 
-
     /// Copies messages until `cursor` ends the copy or a request fails.
     pub(crate) async fn copy<C: Cursor>(
         &self,

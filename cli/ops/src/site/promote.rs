@@ -3,9 +3,7 @@
 use futures::future::{join_all, try_join_all};
 use raftmq_client::Admin;
 use raftmq_proto::names::shell_quote;
-use raftmq_proto::raftmq::{
-    AdmitBrokerGroupRequest, PromoteCatalogRequest, PromoteStandbyRequest,
-};
+use raftmq_proto::raftmq::{AdmitBrokerGroupRequest, PromoteCatalogRequest, PromoteStandbyRequest};
 use raftmq_proto::rpc;
 use serde::Serialize;
 
@@ -97,7 +95,9 @@ pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
     }
     if !has_site {
         let text = format!("no running member of a broker group is in site {site}");
-        return Err(Failure::new(Exit::NotFound, text).hint("list the sites with `raftmq site status`"));
+        return Err(
+            Failure::new(Exit::NotFound, text).hint("list the sites with `raftmq site status`")
+        );
     }
     Ok(plan)
 }
@@ -109,7 +109,10 @@ impl Plan {
     /// Fails if a node rejects its promotion, or if the cluster does not form in time.
     pub async fn execute(&self) -> Result<(), Failure> {
         let promotions = self.standbys.iter().map(|(admin, broker_group_id)| {
-            admin.call(PromoteStandbyRequest { broker_group_id: *broker_group_id }, rpc::PROMOTE_STANDBY)
+            admin.call(
+                PromoteStandbyRequest { broker_group_id: *broker_group_id },
+                rpc::PROMOTE_STANDBY,
+            )
         });
         join_all(promotions).await.into_iter().collect::<Result<Vec<_>, _>>()?;
         persist(async || {
@@ -122,7 +125,8 @@ impl Plan {
     /// Takes the next step towards one cluster. Returns `true` if none was left.
     async fn advance(&self) -> Result<bool, Failure> {
         let admins = self.standbys.iter().map(|(admin, _)| admin).chain(&self.others);
-        let nodes = try_join_all(admins.map(|admin| Responder::query(admin.ignoring_missing()))).await?;
+        let nodes =
+            try_join_all(admins.map(|admin| Responder::query(admin.ignoring_missing()))).await?;
         let is_replaced = |id| self.standbys.iter().any(|(_, replaced)| *replaced == id);
         let mut copies = Vec::new();
         for Responder { admin, status, .. } in &nodes {
@@ -135,7 +139,9 @@ impl Plan {
         }
         let owner = copies.iter().find(|(_, name, copy)| copy.is_member && copy.owner == *name);
         let Some((owner, ..)) = owner else {
-            let newest = copies.into_iter().max_by_key(|(.., copy)| (copy.is_member, copy.epoch, copy.revision));
+            let newest = copies
+                .into_iter()
+                .max_by_key(|(.., copy)| (copy.is_member, copy.epoch, copy.revision));
             let (admin, name, _) = newest.expect("a plan has a broker group");
             admin.call(PromoteCatalogRequest { name, execute: true }, rpc::PROMOTE_CATALOG).await?;
             return Ok(false);

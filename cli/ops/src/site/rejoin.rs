@@ -51,7 +51,9 @@ pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
             continue;
         }
         let is_replaced = |node: &&Responder| node.own.site == site && node.own.successor.is_some();
-        plan.absent_nodes.extend(nodes.iter().find(is_replaced).into_iter().flat_map(|node| node.absent_peers(&nodes)));
+        plan.absent_nodes.extend(
+            nodes.iter().find(is_replaced).into_iter().flat_map(|node| node.absent_peers(&nodes)),
+        );
         let mut by_id = BTreeMap::<_, Vec<_>>::new();
         for node in nodes.into_iter().filter(|node| is_replaced(&node)) {
             plan.nodes.push(format!("{name}-{}", node.own.node_id));
@@ -115,14 +117,17 @@ impl Plan {
         let file = File::options().write(true).create_new(true).mode(0o600).open(path);
         let mut file = BufWriter::new(file.map_err(failure)?);
         self.visit(|UnshippedMessage { message, stored_ms }| {
-            let saved = SavedMessage::new(message.unwrap_or_default(), stored_ms).map_err(failure)?;
+            let saved =
+                SavedMessage::new(message.unwrap_or_default(), stored_ms).map_err(failure)?;
             serde_json::to_writer(&mut file, &saved).map_err(|error| failure(error.into()))?;
             file.write_all(b"\n").map_err(failure)
         })
         .await?;
         let sync = || {
             file.into_inner()?.sync_all()?;
-            std::path::absolute(path)?.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+            std::path::absolute(path)?
+                .parent()
+                .map_or(Ok(()), |folder| File::open(folder)?.sync_all())
         };
         sync().map_err(failure)
     }
@@ -146,10 +151,15 @@ impl Plan {
                     return Ok(());
                 }
                 let (id, name) = (own.node_id, own.broker_group);
-                Err(Failure::new(Exit::Unavailable, format!("node {id} of {name} has no leader yet")))
+                Err(Failure::new(
+                    Exit::Unavailable,
+                    format!("node {id} of {name} has no leader yet"),
+                ))
             })
             .await
-            .map_err(|failure| failure.hint("the node keeps trying; `raftmq cluster status` shows why"))?;
+            .map_err(|failure| {
+                failure.hint("the node keeps trying; `raftmq cluster status` shows why")
+            })?;
         }
         Ok(())
     }

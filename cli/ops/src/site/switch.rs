@@ -34,7 +34,8 @@ pub async fn run(admin: &Admin, site: &str) -> Result<Vec<Switched>, Failure> {
     }
     status::check_available(&overview.broker_groups, &overview.missing)?;
     let current = overview.broker_groups.iter().filter(|status| status.successor().is_none());
-    let admins: Vec<_> = current.map(|status| admin.for_broker_group(&status.broker_group)).collect();
+    let admins: Vec<_> =
+        current.map(|status| admin.for_broker_group(&status.broker_group)).collect();
     let request = |execute| SwitchSiteRequest { site: site.to_owned(), execute };
     let checks = admins.iter().map(|admin| admin.call(request(false), rpc::SWITCH_SITE));
     let checked = try_join_all(checks).await?;
@@ -42,7 +43,8 @@ pub async fn run(admin: &Admin, site: &str) -> Result<Vec<Switched>, Failure> {
         persist(async || {
             let voter_ids = admin.call(request(true), rpc::SWITCH_SITE).await?.voter_ids;
             let status = admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await?;
-            let leader = status.leader().filter(|own| own.site == site && is_active_in(&status, site));
+            let leader =
+                status.leader().filter(|own| own.site == site && is_active_in(&status, site));
             let broker_group = status.broker_group.clone();
             let Some(leader) = leader else {
                 let text = format!("broker group {broker_group} has no leader in site {site}");

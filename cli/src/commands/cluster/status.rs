@@ -85,7 +85,9 @@ fn broker_group_text(
 ) -> String {
     let ClusterStatusResponse { cluster, broker_group: name, members, .. } = status;
     let leader = match status.leader_id {
-        _ if let Some(successor) = status.successor() => format!("replaced by site {}", successor.site),
+        _ if let Some(successor) = status.successor() => {
+            format!("replaced by site {}", successor.site)
+        }
         0 => "no leader".to_owned(),
         node_id => format!("node {node_id} leads"),
     };

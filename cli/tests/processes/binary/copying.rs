@@ -74,7 +74,6 @@ fn migration_reports_custom_delay_levels() {
     assert_eq!(report.matches(" differs").count(), 1, "{report}");
 }
 
-
 #[test]
 fn migration_needs_the_name_servers_of_two_clusters() {
     let dir = tempfile::tempdir().unwrap();
