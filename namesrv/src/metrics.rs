@@ -48,7 +48,7 @@ pub(crate) fn registration(result: &Result<Accepted, RegisterError>) {
             "rejected_stale_term"
         }
         Err(RegisterError::OlderRevision { .. }) => "rejected_stale_revision",
-        Err(RegisterError::NameTaken { .. } | RegisterError::DuplicateGroup { .. }) => {
+        Err(RegisterError::NameTaken { .. } | RegisterError::DuplicateGroup { .. } | RegisterError::Replaced(_)) => {
             "rejected_name_taken"
         }
         Err(RegisterError::OtherCluster { .. } | RegisterError::NotMember) => {

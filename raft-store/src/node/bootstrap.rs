@@ -133,7 +133,8 @@ async fn fetch_peer_statuses(member: &Member) -> BTreeMap<String, wire::NodeStat
 async fn join_or_create(member: &Member) -> Leadership {
     let statuses = fetch_peer_statuses(member).await;
     let mut own_group = member.bound_group_id();
-    if own_group != 0 && member.obey_successor_in(statuses.values()).await {
+    if let Some(successor) = member.find_successor(statuses.values()).filter(|_| own_group != 0) {
+        member.obey_successor(successor).await;
         return std::future::pending().await;
     }
     if let Some(successor) = member.awaited_successor().filter(|_| own_group == 0) {

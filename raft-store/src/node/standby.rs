@@ -133,10 +133,10 @@ pub(super) async fn watch(member: Arc<Member>) {
             }
             continue;
         }
-        let polls = nodes.keys().map(|node_id| request_status(&member, *node_id));
+        let polls: Vec<_> = nodes.keys().map(|node_id| request_status(&member, *node_id)).collect();
         let mut statuses: Vec<_> = join_all(polls).await.into_iter().flatten().collect();
-        if member.obey_successor_in(statuses.iter()).await {
-            return;
+        if let Some(successor) = member.find_successor(statuses.iter()) {
+            return member.obey_successor(successor).await;
         }
         statuses.retain(|status| {
             let is_member = |node: &&Node| node.volume_id == status.volume_id;
@@ -144,29 +144,40 @@ pub(super) async fn watch(member: Arc<Member>) {
         });
         let metrics = member.metrics();
         let mut sites = Vec::new();
-        for name in nodes.values().map(|node| node.site()).collect::<BTreeSet<_>>() {
-            let following = || statuses.iter().filter(|status| status.site == name);
-            let is_following = following().next().is_some();
-            let last = followed_at.entry(name.to_owned()).or_insert_with(Instant::now);
-            if is_following {
-                *last = Instant::now();
-            }
-            let is_fetching = |id| following().any(|own| own.node_id == id && own.is_fetching);
-            let complete =
-                nodes.iter().filter(|(id, node)| node.site() == name && !is_fetching(**id));
-            let shipped_index = complete.filter_map(|(id, _)| match_index(&metrics, *id)).max();
-            let site = StandbyStatus {
-                site: name.to_owned(),
-                is_down: last.elapsed() >= DOWN_TIMEOUT,
-                is_fetching: is_following && following().all(|own| own.is_fetching),
-                shipped_index,
-                ..Default::default()
-            };
+        for site in progress(&metrics, &statuses, &mut followed_at) {
             sites.push(with_lag(&member, &metrics, site).await);
         }
         member.publish_standby_sites(metrics.current_term, sites);
         sleep_aligned(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the progress of each standby site, given the statuses of the nodes that follow this leader.
+fn progress(
+    metrics: &Metrics,
+    statuses: &[wire::NodeStatusResponse],
+    followed_at: &mut BTreeMap<String, Instant>,
+) -> Vec<StandbyStatus> {
+    let nodes = sites::standby_nodes(metrics.membership_config.membership());
+    let names: BTreeSet<_> = nodes.values().map(|node| node.site()).collect();
+    let site = |name: &str| {
+        let following = || statuses.iter().filter(|status| status.site == name);
+        let is_following = following().next().is_some();
+        let last = followed_at.entry(name.to_owned()).or_insert_with(Instant::now);
+        if is_following {
+            *last = Instant::now();
+        }
+        let is_fetching = |id| following().any(|own| own.node_id == id && own.is_fetching);
+        let complete = nodes.iter().filter(|(id, node)| node.site() == name && !is_fetching(**id));
+        StandbyStatus {
+            site: name.to_owned(),
+            is_down: last.elapsed() >= DOWN_TIMEOUT,
+            is_fetching: is_following && following().all(|own| own.is_fetching),
+            shipped_index: complete.filter_map(|(id, _)| match_index(metrics, *id)).max(),
+            ..Default::default()
+        }
+    };
+    names.into_iter().map(site).collect()
 }
 
 async fn request_status(member: &Member, node_id: NodeId) -> Option<wire::NodeStatusResponse> {

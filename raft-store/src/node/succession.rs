@@ -218,18 +218,13 @@ impl Member {
             .await
     }
 
-    /// Calls [`Self::obey_successor`] if one of `statuses` names the successor of this group, and returns
-    /// whether it has.
-    pub(super) async fn obey_successor_in(
+    /// Returns the successor of this group, if one of `statuses` names it.
+    pub(super) fn find_successor<'a>(
         &self,
-        statuses: impl Iterator<Item = &NodeStatusResponse>,
-    ) -> bool {
-        let mut known =
-            statuses.flat_map(|status| status.succession.iter().chain(&status.successor));
-        let found = known.find(|known| known.predecessor_id == self.broker_group_id()).cloned();
-        let Some(successor) = found else { return false };
-        self.obey_successor(successor).await;
-        true
+        statuses: impl Iterator<Item = &'a NodeStatusResponse>,
+    ) -> Option<Succession> {
+        let mut known = statuses.flat_map(|status| status.succession.iter().chain(&status.successor));
+        known.find(|known| known.predecessor_id == self.broker_group_id()).cloned()
     }
 
     /// Leaves this group, which `successor` has replaced, with the restart that [`Self::failed`] requests.
