@@ -24,6 +24,13 @@ DEV = HERE / "helm/profiles/dev.yaml"
 # The part of the schema validation error that all Helm versions have in common.
 SCHEMA = "the specifications of the schema"
 COMPONENT = "app.kubernetes.io/component"
+SITES = {
+    "sites": {
+        "main": {"domain": "main.example.com", "firstNodeId": 1},
+        "west": {"domain": "west.example.com", "firstNodeId": 11, "nodes": 1, "loadBalancers": {"example.com/internal": "true"}},
+    },
+    "networkPolicy": {"sites": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]},
+}
 WRONG = [
     ({"broker": {"nodes": 2}}, SCHEMA),
     ({"broker": {"node": 3}}, SCHEMA),
@@ -52,6 +59,17 @@ WRONG = [
     ({"ingress": {"enabled": True}}, "requires ingress.host"),
     ({"ingress": {"enabled": True, "host": "a"}, "security": {"users": False}}, "requires security.users"),
     ({"ingress": {"enabled": True, "host": "a"}, "networkPolicy": {"metrics": [{}]}}, "would block the ingress"),
+    ({"broker": {"env": {"RAFTMQ_SITE": "west"}}}, "env must not set RAFTMQ_SITE"),
+    ({**SITES, "site": "east"}, "set site to one of main, west"),
+    ({**SITES, "sites": {"main": {"domain": "a"}}}, SCHEMA),
+    ({**SITES, "sites": {"main": {"domain": "a", "firstNodeId": 4}}}, SCHEMA),
+    ({**SITES, "sites": {**SITES["sites"], "east": {"domain": "a", "firstNodeId": 11}}}, "have the same firstNodeId 11"),
+    ({**SITES, "sites": {**SITES["sites"], "east": {"domain": "main.example.com", "firstNodeId": 21}}}, "have the same domain"),
+    ({**SITES, "networkPolicy": {}}, "would block the other sites"),
+    ({**SITES, "brokerGroups": {"broker-b": {"retire": True}}}, "retire does not work with sites"),
+    ({**SITES, "site": "west", "security": {"tls": False, "users": False}}, "expose the peer and admin ports"),
+    ({**SITES, "site": "west", "security": {"allowPlaintext": "all"}}, "expose the peer and admin ports"),
+    ({**SITES, "site": "west", "external": {"access": "nodePorts", "domain": "a"}}, "needs another external.access"),
 ]
 ENV = {"RUST_LOG": "debug", "KEY": {"secretKeyRef": {"name": "keys", "key": "key"}}}
 POD_FIELDS = {
@@ -145,6 +163,7 @@ def main():
     check_topology()
     check_merges()
     check_dependency(directory)
+    check_sites(directory)
 
     in_zones = objects((directory / "prod-zones.yaml").read_text())["StatefulSet", "raftmq-broker"]
     if in_zones["spec"]["template"]["spec"]["topologySpreadConstraints"][0].get("minDomains") != 3:
@@ -296,6 +315,52 @@ def check_topology():
         # Only the generated metrics token may depend on the cluster, and check_metrics_token covers its absence.
         if template.name != "monitoring.yaml":
             require(not re.search(r"\blookup\b", template.read_text()), f"{template} needs a cluster, which helm template lacks")
+
+
+def check_sites(directory: pathlib.Path) -> None:
+    """Checks that the releases of two sites reach each other at every address that they list or advertise."""
+    shared = {**SITES, "brokerGroups": {"broker-b": {"nodes": 5}}, "security": {"issuer": {"name": "ca"}}}
+    releases = {}
+    for site in SITES["sites"]:
+        rendered = render(f"--set=site={site}", "--values=-", input=json.dumps(shared))
+        (directory / f"site-{site}.yaml").write_text(rendered)
+        releases[site] = objects(rendered)
+
+    def check_reachable(address: str) -> None:
+        host, port = address.split(":")
+        name, site, _ = host.split(".", 2)
+        service = releases[site]["Service", name]["spec"]
+        require((service.get("type") == "LoadBalancer") == (site == "west"), f"{host} ignores loadBalancers")
+        (target,) = (it["targetPort"] for it in service["ports"] if it["port"] == int(port))
+        is_name_server = "namesrv" in name
+        rules = releases[site]["NetworkPolicy", "raftmq-namesrv" if is_name_server else "raftmq-broker"]["spec"]["ingress"]
+        is_admitted = any({"port": target} in it["ports"] and it.get("from") == SITES["networkPolicy"]["sites"] for it in rules)
+        require(is_admitted, f"the network policy blocks {address}")
+        certificate = releases[site]["Certificate", "raftmq-namesrv-certificate" if is_name_server else "raftmq-certificate"]
+        require((host if is_name_server else f"*.{site}.example.com") in certificate["spec"]["dnsNames"], f"no certificate has {host}")
+
+    for name, ids in (("raftmq-broker", [1, 2, 3, 11]), ("raftmq-broker-b", [1, 2, 3, 4, 5, 11])):
+        (members,) = {it["ConfigMap", f"{name}-members"]["data"]["members"] for it in releases.values()}
+        peers = dict(member.split("=") for member in members.split(","))
+        require(list(map(int, peers)) == ids, f"{name} has the members {members}")
+        started = []
+        for site, rendered in releases.items():
+            spec, env = rendered["StatefulSet", name]["spec"], variables(pods(rendered)[name])
+            require(env["RAFTMQ_SITE"] == site, f"{name} ignores site")
+            remote = [it for it in env["RAFTMQ_NAME_SERVERS"].split(",") if "." in it]
+            require(len(remote) == 2 and site not in "".join(remote), f"{name} lacks the name servers of the other site")
+            for node in range(spec["ordinals"]["start"], spec["ordinals"]["start"] + spec["replicas"]):
+                started.append(node)
+                advertised = [env[f"RAFTMQ_{key}"] for key in ("CLIENT_ADVERTISE", "ADMIN_ADVERTISE", "LOAD_BALANCER")]
+                for address in [peers[str(node)], f"raftmq-namesrv.{site}.example.com:9876", *remote, *advertised]:
+                    check_reachable(address.replace("$(POD_NAME)", f"{name}-{node}"))
+        require(started == ids, f"{name} starts the nodes {started}")
+    require("type" not in releases["west"]["Service", "raftmq-broker-12"]["spec"], "a Service without a pod has a load balancer")
+
+    require(all(kind != "Job" for it in releases.values() for kind, _ in it), "a site without definitions has a Job")
+    defining = render("--values=-", input=json.dumps({**SITES, "definitions": {"file": "[topics.a]"}}))
+    require("raftmq apply --file /etc/raftmq/definitions.toml" in defining, "a site ignores its definitions")
+    require("[broker_groups" not in defining, "the topology would remove the nodes of the other site")
 
 
 def check_external(rendered: dict) -> None:

@@ -31,6 +31,17 @@ brokerGroups:
 # before you add or remove a broker group in a way that changes the default.
 founder: ""
 
+# The site of this release. Empty selects `main`.
+site: ""
+# The sites of a cluster with a standby, by name. Each has one release, with the same name and the same `sites`.
+# See "Standby site" in docs/guides/kubernetes.md.
+#   west:
+#     domain: west.example.com   All sites reach a Service of this site at SERVICE.DOMAIN.
+#     firstNodeId: 11            1 for the site that starts as the active one, and otherwise 11, 21 or 31.
+#     nodes: 1                   Optional. It replaces the `nodes` of each broker group in this site.
+#     loadBalancers: {}          Optional. It gives these Services load balancers, with these annotations.
+sites: {}
+
 broker:
   # 1, 3, 5 or 7. One change may remove only a minority, so a broker group never returns to one node.
   nodes: 3
@@ -192,6 +203,9 @@ networkPolicy:
   # If `metrics` is not empty, these sources may also connect to the console. List the ingress
   # controller here.
   console: []
+  # The sources from which the pods of all `sites` connect, to every port except that of the metrics.
+  # A release with `sites` must list at least one.
+  sites: []
 
 # Resources for the Prometheus operator and for Grafana's dashboard sidecar.
 monitoring:

@@ -6,10 +6,16 @@
 {{- if and (ne .Values.external.access "none") (not .Values.external.domain) }}
 {{- fail "external.access requires external.domain, which brokers advertise to external clients" }}
 {{- end }}
+{{- if .Values.sites }}
+{{- include "raftmq.checkSites" . }}
+{{- end }}
 {{- $taken := dict }}
 {{- $has_staying := false }}
 {{- range $group, $broker := include "raftmq.brokerGroups" . | fromJson }}
 {{- $has_staying = or $has_staying (not $broker.retire) }}
+{{- if and $broker.retire $.Values.sites }}
+{{- fail "retire does not work with sites; run `raftmq cluster drain-broker-group`, and then disable the broker group" }}
+{{- end }}
 {{- $ports := toString $broker.nodePorts }}
 {{- if and (eq $.Values.external.access "nodePorts") (hasKey $taken $ports) }}
 {{- fail (printf "%s and %s have the same node ports: set brokerGroups.%s.nodePorts to 30, 31 or 32" (get $taken $ports) $group $group) }}
@@ -24,6 +30,52 @@
 {{- end }}
 {{- if not $has_staying }}
 {{- fail "brokerGroups must contain at least one broker group that does not retire" }}
+{{- end }}
+{{- end }}
+
+{{- define "raftmq.checkSites" }}
+{{- $own := include "raftmq.site" . | fromJson }}
+{{- if not $own }}
+{{- fail (printf "sites has no entry for this release; set site to one of %s" (keys .Values.sites | sortAlpha | join ", ")) }}
+{{- end }}
+{{- $taken := dict }}
+{{- range $name, $site := .Values.sites }}
+{{- range $key := list "domain" "firstNodeId" }}
+{{- $value := printf "%s %v" $key (get $site $key) }}
+{{- if hasKey $taken $value }}
+{{- fail (printf "the sites %s and %s have the same %s" (get $taken $value) $name $value) }}
+{{- end }}
+{{- $_ := set $taken $value $name }}
+{{- end }}
+{{- end }}
+{{- if not .Values.networkPolicy.sites }}
+{{- fail "the network policy would block the other sites; list their addresses in networkPolicy.sites" }}
+{{- end }}
+{{- if and (hasKey $own "loadBalancers") (or (not .Values.security.tls) (eq .Values.security.allowPlaintext "all")) }}
+{{- fail "the loadBalancers of a site expose the peer and admin ports, so they require security.tls, and an allowPlaintext other than all" }}
+{{- end }}
+{{- if and (eq .Values.external.access "nodePorts") (gt (int $own.firstNodeId) 1) }}
+{{- fail "a node port has only one digit for the node id, so this site needs another external.access" }}
+{{- end }}
+{{- end }}
+
+{{/* The entry of this release in `sites` as JSON. It is empty if there is none. */}}
+{{- define "raftmq.site" }}
+{{- get (.Values.sites | default dict) (.Values.site | default "main") | default dict | toJson }}
+{{- end }}
+
+{{/* The annotations, if any, and the start of the spec of the Service `name`, to which other sites connect. */}}
+{{- define "raftmq.siteService" }}
+{{- $site := include "raftmq.site" .root | fromJson }}
+{{- if and (hasKey $site "loadBalancers") (not .isSpare) }}
+{{- $dns := dict "external-dns.alpha.kubernetes.io/hostname" (printf "%s.%s" .name $site.domain) }}
+  annotations: {{ merge (dict) $site.loadBalancers $dns | toJson }}
+spec:
+  type: LoadBalancer
+  # Preserves the source address, which the network policy checks.
+  externalTrafficPolicy: Local
+{{- else }}
+spec:
 {{- end }}
 {{- end }}
 
@@ -97,8 +149,9 @@ the lists in `$ids`, replaces other values, and removes a key whose value is nul
 {{- end }}
 
 {{/*
-The values of each broker group as JSON, including the defaults from `broker` and the `name` of its
-objects. The objects of broker-a have a shorter name, because most clusters have no other broker
+The values of each broker group as JSON, including the defaults from `broker`, the `name` of its objects,
+its `firstNodeId` in this site, and its `members` in all sites.
+The objects of broker-a have a shorter name, because most clusters have no other broker
 group. It omits the broker groups that are disabled or null. Null cannot remove broker-a from a running
 release, because Helm then restores it from values.yaml.
 */}}
@@ -109,6 +162,16 @@ release, because Helm then restores it from values.yaml.
 {{- $name := printf "%s-%s" (include "raftmq.fullname" $) (eq $group "broker-a" | ternary "broker" $group) }}
 {{- $broker := mergeOverwrite (deepCopy $.Values.broker) (omit $own "podTemplate") (dict "name" $name) }}
 {{- $_ := set $broker "groupPodTemplate" $own.podTemplate }}
+{{- $members := list }}
+{{- range $site := $.Values.sites | default (dict "main" (dict "firstNodeId" 1)) }}
+{{- range until (int ($site.nodes | default $broker.nodes)) }}
+{{- $node := add $site.firstNodeId . }}
+{{- $host := list (printf "%s-%d" $name $node) $site.domain | compact | join "." }}
+{{- $members = append $members (printf "%d=%s:8082" $node $host) }}
+{{- end }}
+{{- end }}
+{{- $site := include "raftmq.site" $ | fromJson }}
+{{- $broker = mergeOverwrite $broker (dict "members" $members "firstNodeId" 1) (pick $site "firstNodeId" "nodes") }}
 {{- if $broker.enabled }}
 {{- $_ := set $all $group $broker }}
 {{- end }}
@@ -271,7 +334,7 @@ envFrom:
 {{/* The entries for the variables in `env`. Logs are JSON unless `env` selects another format. */}}
 {{- define "raftmq.env" }}
 {{- range $key, $value := merge (deepCopy (.env | default dict)) (dict "RAFTMQ_LOG_FORMAT" "json") }}
-{{- if regexMatch "^(POD_NAME|POD_NAMESPACE|RAFTMQ_(NODE_ID|BROKER_GROUP|FOUNDER|MEMBERS|NAME_SERVERS|DATA_DIR|ADMIN|ENDPOINT|.*_ADVERTISE.*|.*LISTEN|LISTENERS|TLS_NAMES))$" $key }}
+{{- if regexMatch "^(POD_NAME|POD_NAMESPACE|RAFTMQ_(NODE_ID|SITE|BROKER_GROUP|FOUNDER|MEMBERS|NAME_SERVERS|DATA_DIR|ADMIN|ENDPOINT|.*_ADVERTISE.*|.*LISTEN|LISTENERS|TLS_NAMES))$" $key }}
 {{- fail (printf "env must not set %s, because the chart sets it for each node" $key) }}
 {{- else if regexMatch "^RAFTMQ_(TLS_(CERTIFICATE|KEY|CA)|ALLOW_PLAINTEXT|ALLOW_ANONYMOUS|REQUIRE_AUTH|BOOTSTRAP_USER)$" $key }}
 {{- fail (printf "env must not set %s; use the values under security instead" $key) }}

@@ -22,13 +22,19 @@ data:
   job: |
     {{ $job }}
   topology.toml: |
+    {{- /* A topology has the nodes 1 to N, so applying it would remove those of the other site. */}}
+    {{- if not .Values.sites }}
     {{- range $group, $broker := include "raftmq.brokerGroups" . | fromJson }}
     [broker_groups.{{ $group }}]
     nodes = {{ $broker.nodes }}
     retire = {{ $broker.retire | default false }}
     {{- end }}
+    {{- end }}
 
-{{- $script := list "raftmq apply --file /etc/raftmq/topology/topology.toml --execute" }}
+{{- $script := list }}
+{{- if not .Values.sites }}
+{{- $script = list "raftmq apply --file /etc/raftmq/topology/topology.toml --execute" }}
+{{- end }}
 {{- $volumes := list (include "raftmq.topologyVolume" . | fromYaml) }}
 {{- $mounts := list (include "raftmq.topologyMount" . | fromYaml) }}
 {{- $config_map := $values.existingConfigMap | default (printf "%s-definitions" (include "raftmq.fullname" .)) }}
@@ -58,6 +64,7 @@ metadata:
   labels: {{- $labels | nindent 4 }}
 data: {{- dict "definitions.toml" . | toYaml | nindent 2 }}
 {{- end }}
+{{- if $script }}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -83,3 +90,4 @@ spec:
     {{- /* `raftmq apply` can be interrupted at any time. */}}
     {{- $pod := dict "command" $command "values" $values "volumes" $volumes "mounts" $mounts "restartPolicy" "OnFailure" "graceSeconds" 1 }}
     {{- include "raftmq.commandPod" (merge $pod $scope) | nindent 4 }}
+{{- end }}

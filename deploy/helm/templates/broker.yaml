@@ -29,10 +29,8 @@ automountServiceAccountToken: false
 {{- $scope := dict "root" $ "component" "broker" "brokerGroup" $group }}
 {{- $labels := include "raftmq.labels" $scope }}
 {{- $selector := include "raftmq.selector" $scope }}
-{{- $members := list }}
-{{- range $node := untilStep 1 (int (add1 $broker.nodes)) 1 }}
-{{- $members = append $members (printf "%d=%s-%d:8082" $node $name $node) }}
-{{- end }}
+{{- $first := int $broker.firstNodeId }}
+{{- $end := int (add $first $broker.nodes) }}
 ---
 # A node reads this list when it starts. It is not part of the pod template, so that a different
 # number of nodes restarts no pod.
@@ -42,7 +40,7 @@ metadata:
   name: {{ $name }}-members
   labels: {{- $labels | nindent 4 }}
 data:
-  members: {{ join "," $members | quote }}
+  members: {{ join "," $broker.members | quote }}
 ---
 apiVersion: v1
 kind: Service
@@ -64,21 +62,21 @@ kind: Service
 metadata:
   name: {{ $name }}-clients
   labels: {{- $labels | nindent 4 }}
-spec:
+{{- include "raftmq.siteService" (dict "root" $ "name" (print $name "-clients")) }}
   selector: {{ $selector }}
   ports:
     - {name: client, port: 8081, targetPort: client}
     # Remoting clients that use the "VIP channel" connect to the advertised port minus 2.
     - {name: vip, port: 8079, targetPort: vip}
 {{- /* After the broker group has shrunk, two more nodes need their addresses until they have stopped. */}}
-{{- range $node := untilStep 1 (int (add1 (min 7 (add $broker.nodes 2)))) 1 }}
+{{- range $node := untilStep $first (int (add $first (min 7 (add $broker.nodes 2)))) 1 }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-{{ $node }}
   labels: {{- $labels | nindent 4 }}
-spec:
+{{- include "raftmq.siteService" (dict "root" $ "name" (print $name "-" $node) "isSpare" (ge $node $end)) }}
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
   # they are ready.
   publishNotReadyAddresses: true
@@ -102,7 +100,7 @@ spec:
 {{- if eq $external.access "oneLoadBalancer" }}
 {{- include "raftmq.external" (dict "root" $ "name" $name "labels" $labels "selector" $selector "ports" $ports) }}
 {{- else if ne $external.access "none" }}
-{{- range $node := untilStep 1 (int (add1 $broker.nodes)) 1 }}
+{{- range $node := untilStep $first $end 1 }}
 {{- $pod := printf "%s-%d" $name $node }}
 {{- $pod_selector := printf "{statefulset.kubernetes.io/pod-name: %s}" $pod }}
 {{- $digits := printf "%v%d" $broker.nodePorts $node }}
@@ -167,6 +165,10 @@ spec:
             matchLabels: {{ include "raftmq.selector" (dict "root" $) }}
             matchExpressions:
               - {key: app.kubernetes.io/component, operator: In, values: [broker, apply, backup, test]}
+    {{- if $.Values.sites }}
+    - ports: [{port: client}, {port: amqp}, {port: remoting}, {port: vip}, {port: peer}, {port: admin}]
+      from: {{ toJson $.Values.networkPolicy.sites }}
+    {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -177,7 +179,7 @@ spec:
   serviceName: {{ $name }}
   replicas: {{ $broker.nodes }}
   # Node ids start at 1, so the pod's ordinal can be used as the node id.
-  ordinals: {start: 1}
+  ordinals: {start: {{ $first }}}
   # A broker group bootstraps only when all of its initial members are running.
   podManagementPolicy: Parallel
   selector:
@@ -208,6 +210,12 @@ spec:
 {{- $name_servers := list }}
 {{- range until (int $root.Values.namesrv.replicas) }}
 {{- $name_servers = append $name_servers (printf "%s-namesrv-%d:8081" $release .) }}
+{{- end }}
+{{- $domain := (include "raftmq.site" $root | fromJson).domain | default "$(POD_NAMESPACE).svc" }}
+{{- range $site := omit ($root.Values.sites | default dict) ($root.Values.site | default "main") }}
+{{- range until (int $root.Values.namesrv.replicas) }}
+{{- $name_servers = append $name_servers (printf "%s-namesrv-%d.%s:8081" $release . $site.domain) }}
+{{- end }}
 {{- end -}}
 metadata:
   {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "8084" }}
@@ -233,9 +241,9 @@ spec:
           valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
         # The name includes the namespace, so that clients in other namespaces can resolve it.
         # It omits the cluster domain, which differs between clusters.
-        - {name: RAFTMQ_CLIENT_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8081"}
+        - {name: RAFTMQ_CLIENT_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:8081"}
         {{- if not (hasKey ($broker.env | default dict) "RAFTMQ_LOAD_BALANCER") }}
-        - {name: RAFTMQ_LOAD_BALANCER, value: "{{ $name }}-clients.$(POD_NAMESPACE).svc:8081"}
+        - {name: RAFTMQ_LOAD_BALANCER, value: "{{ $name }}-clients.{{ $domain }}:8081"}
         {{- end }}
         {{- if ne $external.access "none" }}
         {{- $host := eq $external.access "loadBalancers" | ternary "$(POD_NAME)" $name }}
@@ -246,9 +254,12 @@ spec:
         - {name: RAFTMQ_LISTENERS, value: "{{ include "raftmq.listener" $root }} remoting_listen=[::]:11911 {{ $advertise }}"}
         {{- end }}
         # The admin port is never exposed outside the cluster.
-        - {name: RAFTMQ_ADMIN_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8083"}
+        - {name: RAFTMQ_ADMIN_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:8083"}
         - {name: RAFTMQ_BROKER_GROUP, value: {{ $group }}}
         - {name: RAFTMQ_FOUNDER, value: {{ include "raftmq.founder" $root }}}
+        {{- with $root.Values.site }}
+        - {name: RAFTMQ_SITE, value: {{ quote . }}}
+        {{- end }}
         {{- if not (get ($broker.env | default dict) "RAFTMQ_ZONE") }}
         # Kubernetes 1.35 and later copy this label from the machine to the pod.
         - name: RAFTMQ_ZONE

@@ -12,6 +12,12 @@
 {{- range $services }}
 {{- $namesrv_names = concat $namesrv_names (list . (printf "%s.%s.svc" . $namespace)) }}
 {{- end }}
+{{- with $site_domain := (include "raftmq.site" . | fromJson).domain }}
+{{- $broker_names = append $broker_names (printf "*.%s" $site_domain) }}
+{{- range $service := $services }}
+{{- $namesrv_names = append $namesrv_names (printf "%s.%s" $service $site_domain) }}
+{{- end }}
+{{- end }}
 {{- if and $domain (not $is_address) }}
 {{- $broker_names = concat $broker_names (list $domain (printf "*.%s" $domain)) }}
 {{- $namesrv_names = concat $namesrv_names (list $domain (printf "%s.%s" $namesrv $domain)) }}

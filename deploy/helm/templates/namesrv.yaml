@@ -26,7 +26,7 @@ kind: Service
 metadata:
   name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
-spec:
+{{- include "raftmq.siteService" (dict "root" $ "name" $name) }}
   selector: {{ $selector }}
   ports:
     - {name: client, port: 8081, targetPort: client}
@@ -73,6 +73,10 @@ spec:
       {{- with .Values.networkPolicy.metrics }}
       from: {{ toJson . }}
       {{- end }}
+    {{- if .Values.sites }}
+    - ports: [{port: client}, {port: remoting}]
+      from: {{ toJson .Values.networkPolicy.sites }}
+    {{- end }}
 {{- $tls_names := list $name "localhost" }}
 {{- with $external.domain }}
 {{- $tls_names = concat $tls_names (list (printf "%s.%s" $name .) .) }}
@@ -85,7 +89,7 @@ kind: Service
 metadata:
   name: {{ $name }}-{{ $number }}
   labels: {{- $labels | nindent 4 }}
-spec:
+{{- include "raftmq.siteService" (dict "root" $ "name" (print $name "-" $number)) }}
   # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: {{ $name }}-{{ $number }}}
