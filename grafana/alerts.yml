@@ -8,6 +8,7 @@ groups:
     rules:
       # Every node exports the problems of its broker group, but a node that is cut off blames its peers.
       # Like the CLI, this rule uses the view of a ready leader, or else of the ready nodes, or else of all.
+      # A replaced node is never ready, and no other node reports its problem.
       - record: raftmq:problem
         expr: |
           max by (cluster, kind, severity, subject) (
@@ -17,6 +18,7 @@ groups:
               raftmq_raft_is_leader == 0
               and on (cluster, broker_group) (raftmq_raft_is_leader == 1 and on (cluster, node) raftmq_ready == 1)
             )
+            or raftmq_problem{kind="site_replaced"}
           )
       - alert: RaftmqCriticalProblem
         expr: raftmq:problem{severity="critical"}
@@ -52,8 +54,11 @@ groups:
           summary: "{{ with $labels.broker_group }}No node of broker group {{ . }} is scraped any more.{{ else }}No broker is scraped at all.{{ end }}"
           runbook_url: docs/runbooks/trends.md#raftmqbrokergroupmissing
       - alert: RaftmqNodeMissing
+        # A standby node is no voter, and its site may have a Prometheus server that scrapes no voter.
         expr: |
-          count by (cluster, broker_group) (max by (cluster, broker_group, node) (raftmq_raft_term))
+          count by (cluster, broker_group) (
+            max by (cluster, broker_group, node) (raftmq_raft_term) unless on (cluster, node) raftmq_is_standby == 1
+          )
             < max by (cluster, broker_group) (raftmq_raft_voters and on (cluster, node) raftmq_ready == 1)
           unless on (cluster, broker_group) raftmq_problem{kind="node_unreachable"}
         for: 5m

@@ -49,6 +49,64 @@ tests:
             exp_annotations:
               summary: "Cluster c has the problem node_unreachable at a-3. Run raftmq cluster status for its remedy."
               runbook_url: docs/runbooks/problems.md#node_unreachable
+  # The standby of one broker group is down, and that of another is behind. The node that is cut off blames its leader.
+  - interval: 1m
+    input_series:
+      - {series: 'raftmq_problem{cluster="c", broker_group="a", node="a-1", kind="standby_down", severity="warning", subject="a@west"}', values: '_x5 1x10'}
+      - {series: 'raftmq_problem{cluster="c", broker_group="b", node="b-1", kind="standby_behind", severity="warning", subject="b@west"}', values: '_x5 1x10'}
+      - {series: 'raftmq_problem{cluster="c", broker_group="a", node="a-11", kind="no_leader", severity="critical", subject="a"}', values: '1x15'}
+      - {series: 'raftmq_ready{cluster="c", broker_group="a", node="a-1"}', values: '1x15'}
+      - {series: 'raftmq_ready{cluster="c", broker_group="a", node="a-11"}', values: '0x15'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: RaftmqProblem, exp_alerts: []}
+      - {eval_time: 8m, alertname: RaftmqCriticalProblem, exp_alerts: []}
+      - eval_time: 8m
+        alertname: RaftmqProblem
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, kind: standby_down, subject: a@west}
+            exp_annotations:
+              summary: "Cluster c has the problem standby_down at a@west. Run raftmq cluster status for its remedy."
+              runbook_url: docs/runbooks/problems.md#standby_down
+          - exp_labels: {severity: warning, cluster: c, kind: standby_behind, subject: b@west}
+            exp_annotations:
+              summary: "Cluster c has the problem standby_behind at b@west. Run raftmq cluster status for its remedy."
+              runbook_url: docs/runbooks/problems.md#standby_behind
+  # A replaced node raises its alert, although the site that has taken over is ready.
+  - interval: 1m
+    input_series:
+      - {series: 'raftmq_problem{cluster="c", broker_group="a", node="a-1", kind="site_replaced", severity="warning", subject="a-1"}', values: '1x10'}
+      - {series: 'raftmq_ready{cluster="c", broker_group="a", node="a-1"}', values: '0x10'}
+      - {series: 'raftmq_ready{cluster="c", broker_group="a", node="a-11"}', values: '1x10'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RaftmqProblem
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, kind: site_replaced, subject: a-1}
+            exp_annotations:
+              summary: "Cluster c has the problem site_replaced at a-1. Run raftmq cluster status for its remedy."
+              runbook_url: docs/runbooks/problems.md#site_replaced
+  # A standby node does not hide a missing voter in broker group a. Of broker group b, only the standby is scraped.
+  - interval: 1m
+    input_series:
+      - {series: 'raftmq_raft_term{cluster="c", broker_group="a", node="a-1"}', values: '1x10'}
+      - {series: 'raftmq_raft_term{cluster="c", broker_group="a", node="a-2"}', values: '1x10'}
+      - {series: 'raftmq_raft_term{cluster="c", broker_group="a", node="a-11"}', values: '1x10'}
+      - {series: 'raftmq_is_standby{cluster="c", broker_group="a", node="a-1"}', values: '0x10'}
+      - {series: 'raftmq_raft_term{cluster="c", broker_group="b", node="b-11"}', values: '1x10'}
+      - {series: 'raftmq_is_standby{cluster="c", broker_group="a", node="a-11"}', values: '1x10'}
+      - {series: 'raftmq_raft_voters{cluster="c", broker_group="a", node="a-11"}', values: '3x10'}
+      - {series: 'raftmq_ready{cluster="c", broker_group="a", node="a-11"}', values: '1x10'}
+      - {series: 'raftmq_is_standby{cluster="c", broker_group="b", node="b-11"}', values: '1x10'}
+      - {series: 'raftmq_raft_voters{cluster="c", broker_group="b", node="b-11"}', values: '3x10'}
+      - {series: 'raftmq_ready{cluster="c", broker_group="b", node="b-11"}', values: '1x10'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: RaftmqNodeMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, broker_group: a}
+            exp_annotations:
+              summary: "Prometheus scrapes only 2 nodes of broker group a, although all are running."
+              runbook_url: docs/runbooks/trends.md#raftmqnodemissing
   - interval: 1m
     input_series:
       - {series: 'raftmq_problem{cluster="c", broker_group="a", node="a-1", kind="versions_differ", severity="info", subject="a"}', values: '1x70'}
@@ -299,7 +357,7 @@ tests:
       - {series: 'rocketmq_consumer_lag_messages{cluster="large", broker_group="b", node="b-1", consumer_group="g", topic="t"}', values: '7x40'}
       - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="large", broker_group="b", node="b-1", consumer_group="g", topic="t"}', values: '900000x40'}
       - {series: 'raftmq_metrics_truncated{cluster="large", broker_group="b", node="b-1", metric="rocketmq_consumer_connections"}', values: '1x40'}
-      # This consumer group consumes in another cluster, and a mirror copies its offsets.
+      # The consumers of this group connect only briefly, and keep up.
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", broker_group="a", node="a-1", consumer_group="h", topic="t"}', values: '7x40'}
       - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", broker_group="a", node="a-1", consumer_group="h", topic="t"}', values: '5000x40'}
     alert_rule_test:

@@ -28,6 +28,8 @@ RARE = {
     "raftmq_inflight_limit_reached_total": "a consumer that never acknowledges",
     "raftmq_problem": "a problem",
     "raftmq_requests_rejected_total": "exceeding the concurrency limit or the send rate limit",
+    "raftmq_standby_lag_entries": "a standby site",
+    "raftmq_standby_lag_seconds": "a standby site",
     "raftmq_state_lock_seconds": "a state lock that is held for 1 ms",
     "raftmq_tier_failures_total": "an object store that fails",
     "raftmq_transactions_expired_total": "a transaction that stays unresolved for minutes",
