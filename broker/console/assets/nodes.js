@@ -1,10 +1,10 @@
-// The Nodes page: the members of each broker group, and changes of leadership and membership.
+// The Nodes page: the sites and members of each broker group, and changes of leadership and membership.
 
 import { get, inBrokerGroup, path, send } from './api.js';
 import { commandIn } from './command.js';
 import { confirmDelete, drawer, formDialog } from './dialog.js';
 import { h, href } from './dom.js';
-import { ago, bytes, ifKnown, NONE, number, rate, time } from './format.js';
+import { ago, bytes, duration, ifKnown, NONE, number, rate, time } from './format.js';
 import { brokerGroupStatus, nodesUp, problemList, problemPage, ROLES } from './health.js';
 import { t } from './i18n.js';
 import { movesSection } from './moves.js';
@@ -49,12 +49,17 @@ function removeNode(brokerGroup, { node_id, broker_name }) {
 
 function nodeStatus(member) {
   if (!member.status) return member.is_up ? status(t('Up'), 'ok') : status(t('Down'), 'danger');
+  if (member.status.successor) return status(t('Replaced'), 'warning');
   if (member.status.membership === 'NONE') return status(t('Not a member'));
   if (member.leaving) return status(t('Leaving'), 'warning');
   return member.status.not_ready ? status(t('Not ready'), 'warning') : status(t('Up'), 'ok');
 }
 
-const roleBadge = ({ role }) => (ROLES[role] ? badge(ROLES[role], role === 'LEADER' && 'accent') : NONE);
+function roleBadge({ role, is_standby }) {
+  if (is_standby) return badge(t('Standby'));
+  return ROLES[role] ? badge(ROLES[role], role === 'LEADER' && 'accent') : NONE;
+}
+
 const diskUsed = ({ status: it }) => (it ? it.disk_total_bytes - it.disk_free_bytes : 0);
 const ifUp = (render) => (member) => (member.status ? render(member.status, member) : NONE);
 
@@ -111,7 +116,7 @@ function catalogBadges(name, cluster) {
 }
 
 function leaderZone({ members }) {
-  const zone = members.map((it) => it.status?.settings.leader_zone).find((it) => it && it !== 'none');
+  const zone = members.map((it) => !it.is_standby && it.status?.settings.leader_zone).find((it) => it && it !== 'none');
   return zone && badge(t('Leader zone: {0}', zone));
 }
 
@@ -143,6 +148,7 @@ function brokerGroupCard(summary, { cluster = { other_broker_groups: [] }, probl
       { title: t('Node'), cell: (it) => h('span', { class: 'link' }, it.broker_name), sort: (it) => it.node_id },
       { title: t('Status'), cell: nodeStatus },
       { title: t('Role'), cell: roleBadge },
+      members.some((it) => it.is_standby) && { title: t('Site'), class: 'wide-only', cell: (it) => it.site || NONE },
       members.some((it) => it.status?.zone) && { title: t('Zone'), class: 'wide-only', cell: (it) => it.status?.zone || NONE },
       problems.some((it) => it.kind === 'VERSIONS_DIFFER') && { title: t('Version'), class: 'wide-only', cell: (it) => it.version || NONE },
       ...LOAD_COLUMNS,
@@ -150,12 +156,43 @@ function brokerGroupCard(summary, { cluster = { other_broker_groups: [] }, probl
       { title: t('Disk used'), numeric: true, class: 'wide-only', cell: disk, sort: diskUsed },
       { class: 'actions', cell: actions },
     ],
-  }), problemList(problems.filter((problem) => problemPage(problem) === '#/nodes' && [name, ...members.map((it) => it.broker_name)].includes(problem.subject))));
+  }), problemList(problems.filter((problem) => problemPage(problem) === '#/nodes' && [name, ...members.flatMap((it) => [it.broker_name, `${name}@${it.site}`])].includes(problem.subject))));
+}
+
+/** Returns a row for each site of a broker group. Only its leader knows the progress of a standby. */
+function sitesOf({ broker_group, members, leader_id }) {
+  const standbys = members.find((it) => it.node_id === leader_id)?.status?.standby_sites;
+  return [...Map.groupBy(members, (it) => it.site)].map(([site, nodes]) => ({ broker_group, site, nodes, ...standbys?.find((it) => it.site === site) }));
+}
+
+function siteRole({ nodes, is_down, is_fetching }) {
+  if (!nodes[0].is_standby) return badge(t('Active site'), 'accent');
+  if (is_down) return status(t('Standby, down'), 'warning');
+  return is_fetching ? status(t('Standby, copying'), 'warning') : badge(t('Standby'));
+}
+
+/** Shows the sites of the overview, if one of them is a standby. */
+export function sitesCard({ cluster }) {
+  const rows = (cluster ? [cluster, ...cluster.other_broker_groups] : []).flatMap(sitesOf);
+  const lag = (field, format) => (it) => (it.nodes[0].is_standby && it[field] === undefined ? t('Unknown') : ifKnown(it[field], format));
+  return rows.some((it) => it.nodes[0].is_standby) && card({ title: t('Sites'), flush: true }, table({
+    label: t('Sites'),
+    rows,
+    sort: { column: 0 },
+    columns: [
+      { title: t('Site'), cell: (it) => it.site, sort: (it) => `${it.site} ${it.broker_group}` },
+      { title: t('Broker group'), cell: (it) => it.broker_group },
+      { title: t('Role'), cell: siteRole },
+      { title: t('Nodes'), class: 'wide-only', cell: ({ nodes }) => t('{0} of {1} up', nodes.filter((it) => it.status).length, nodes.length) },
+      { title: t('Time behind'), numeric: true, cell: lag('lag_ms', duration) },
+      { title: t('Entries behind'), numeric: true, class: 'wide-only', cell: lag('lag_entries', number) },
+    ],
+  }));
 }
 
 export const nodesPage = () => [
   pageHeader({ title: t('Nodes'), description: t('The nodes of a broker group replicate one log. The broker group is available while a majority of them is up.') }),
   movesSection(),
-  live(() => get('v1/overview'), (overview) => overview.broker_groups.map((it) => brokerGroupCard(it, overview))).element,
+  live(() => get('v1/overview'), (overview) => [sitesCard(overview), overview.broker_groups.map((it) => brokerGroupCard(it, overview))]).element,
   storageSection(),
 ];

@@ -8,6 +8,7 @@ import { brokerGroupStatus, lagTone, nodesUp, problemList, ROLES } from './healt
 import { t } from './i18n.js';
 import { icon } from './icons.js';
 import { movesSection } from './moves.js';
+import { sitesCard } from './nodes.js';
 import { table } from './table.js';
 import { createTopic } from './topics.js';
 import { action, card, codeBlock, durationValue, livePage, pageHeader, rateValue, tiles, toneIcon } from './ui.js';
@@ -78,8 +79,10 @@ const diskForecast = ({ disk_full_after_ms: afterMs, disk_full_broker_group: bro
 
 function topology(overview) {
   const { name_servers: nameServers, broker_groups: brokerGroups } = overview;
+  const members = (overview.cluster ? [overview.cluster, ...overview.cluster.other_broker_groups] : []).flatMap((it) => it.members);
   const node = (brokerGroup) => ({ name, is_up, role }) => {
     if (brokerGroup.state === 'UNKNOWN') return server('#/nodes', name, t('Unknown'), 'unknown');
+    if (is_up && members.some((it) => it.is_standby && it.broker_name === name)) return server('#/nodes', name, t('Standby'));
     return is_up ? server('#/nodes', name, ROLES[role] ?? t('Up'), role === 'LEADER' && 'leader') : server('#/nodes', name, t('Down'), 'down');
   };
   const nameServer = ({ address, unreachable }) => server('#/name-servers', address, unreachable ? t('Down') : t('Up'), unreachable && 'down');
@@ -108,7 +111,7 @@ const firstSteps = ({ topic_count }) => topic_count === 0 && card(
   codeBlock(`curl --data 'hello' ${location.origin}/v1/topics/demo/messages`));
 
 export const overviewPage = (_, query) => livePage(() => get('v1/overview'), () => pageHeader({ title: t('Overview') }), (slot) => (session.sees_cluster ? [
-  slot((overview) => [health(overview), firstSteps(overview), figures(overview), topology(overview)]),
+  slot((overview) => [health(overview), firstSteps(overview), figures(overview), topology(overview), sitesCard(overview)]),
   movesSection(),
   h('div', { class: 'split' }, throughputCard((range) => get('v1/traffic', range), query), slot(highestLag)),
 ] : [slot(ownOverview), movesSection()]), REFRESH_MS);

@@ -27,7 +27,7 @@ const change = (node, { key, value, description }) => formDialog({
 
 /** The sections of the page. A setting belongs to the first one whose pattern matches its key. */
 const SECTIONS = [
-  [t('Identity'), /^(cluster|broker_group|node_id|members)$/],
+  [t('Identity'), /^(cluster|broker_group|node_id|members|site)$/],
   [t('Network'), /listen|advertise|name_servers/],
   [t('Security'), /^tls|plaintext|auth$|signature|bootstrap/],
   [t('Storage'), /data_dir|flush|segment|retention|scrub|tiered/],

@@ -1,4 +1,4 @@
-// The Chinese texts of the pages for clients, name servers, topic moves, disk usage and node settings.
+// The Chinese texts of the pages for clients, name servers, sites, topic moves, disk usage and node settings.
 
 export default {
   'Source address': '来源地址',
@@ -55,6 +55,15 @@ export default {
   'Restart it. It needs no data, and brokers register again within seconds.': '重启即可，无需恢复数据。Broker 会在几秒内重新注册。',
   'This node has no name servers': '本节点未配置 NameServer',
   'Clients connect to the brokers directly. To add a second broker group, run name servers and list them in the setting name_servers.': '客户端直接连接 Broker。如需添加第二个 Broker 组，请运行 NameServer，并将其写入配置项 name_servers。',
+
+  'Sites': '站点',
+  'Site': '站点',
+  'Active site': '主站点',
+  'Standby': '备用',
+  'Standby, down': '备用，不可用',
+  'Standby, copying': '备用，复制中',
+  'Replaced': '已被接管',
+  'Time behind': '落后时间',
 
   'Topic moves': '主题迁移',
   'No topic is moving.': '没有正在迁移的主题。',
@@ -178,6 +187,9 @@ export default {
   'Unordered consumer': '未按顺序消费',
   'Missing topic': '主题不存在',
   'Missing consumer group': '消费者组不存在',
+  'Standby down': '备用站点不可用',
+  'Standby behind': '备用站点落后',
+  'Site replaced': '站点已被接管',
   'Remedy:': '处理方法：',
   'Runbook': '处理手册',
 };
