@@ -48,9 +48,11 @@ pub(crate) fn registration(result: &Result<Accepted, RegisterError>) {
             "rejected_stale_term"
         }
         Err(RegisterError::OlderRevision { .. }) => "rejected_stale_revision",
-        Err(RegisterError::NameTaken { .. } | RegisterError::DuplicateGroup { .. } | RegisterError::Replaced(_)) => {
-            "rejected_name_taken"
-        }
+        Err(
+            RegisterError::NameTaken { .. }
+            | RegisterError::DuplicateGroup { .. }
+            | RegisterError::Replaced(_),
+        ) => "rejected_name_taken",
         Err(RegisterError::OtherCluster { .. } | RegisterError::NotMember) => {
             "rejected_other_cluster"
         }

@@ -362,7 +362,8 @@ async fn drain_node(
         // Ask the leader for permission, because two concurrent drains would each see the other
         // nodes as ready. If the drained node is the leader, the request also transfers leadership.
         let may_stop = blockers.is_empty() && was_voter;
-        if (may_stop || leader_id == Some(node_id)) && broker_group.members.len() > 1 {
+        let is_alone = broker_group.members.iter().filter(|own| !own.is_standby).count() == 1;
+        if (may_stop || leader_id == Some(node_id)) && !is_alone {
             let request =
                 TransferLeaderCommand { to_node_id: 0, from_node_id: node_id, is_stopping: true };
             let permission = admin.call(request, rpc::TRANSFER_LEADER).await;
@@ -376,7 +377,7 @@ async fn drain_node(
             let remaining = wait_for_clients.saturating_sub(since.elapsed());
             // Two cases need no wait for clients: a non-voter (`!may_stop` here) is not in the
             // routes, and the clients of a single-node group have nowhere to move.
-            if remaining.is_zero() || !may_stop || broker_group.members.len() == 1 {
+            if remaining.is_zero() || !may_stop || is_alone {
                 return Ok(TransferLeaderResult { leader_id: broker_group.leader_id });
             }
             progress

@@ -29,9 +29,10 @@ const DAY_S: i64 = 86_400;
 const VIEW_TIMEOUT: Duration = TEST_TIMEOUT.saturating_add(Duration::from_secs(120));
 
 /// The kinds of problem that no test here causes, each with the reason.
-const UNTESTED_KINDS: [(&str, &str); 3] = [
+const UNTESTED_KINDS: [(&str, &str); 4] = [
     ("address_unusable", "only `raftmq doctor` shows it, because it needs a probe from a client"),
     ("shared_name_server", "only `raftmq doctor` shows it, because it concerns two clusters"),
+    ("standby_behind", "it needs a link that is slow for 30 s, but does not break"),
     ("versions_differ", "it needs two versions, which only the `upgrade` job has"),
 ];
 
@@ -217,6 +218,24 @@ fn stopped_and_misconfigured_nodes() {
     prometheus.expect(cluster, &["warning node_not_member broker-a-3"]);
     cluster.ok("cluster readmit-node 3");
     prometheus.expect(cluster, &[]);
+}
+
+#[test]
+#[ignore = "needs Prometheus: make extended JOB=alerts"]
+fn stopped_standby_and_replaced_site() {
+    let cluster = &mut Cluster::start(1);
+    crate::sites::add_standby(cluster);
+    let prometheus = Prometheus::start(&[cluster]);
+    prometheus.expect(cluster, &[]);
+    cluster.nodes[1].kill();
+    let down = ["warning node_unreachable broker-a-2", "warning standby_down broker-a@west"];
+    prometheus.expect(cluster, &down);
+    cluster.run(1);
+    prometheus.expect(cluster, &[]);
+    cluster.nodes[0].kill();
+    cluster.ok("site promote west --execute");
+    cluster.run(0);
+    prometheus.expect(cluster, &["warning site_replaced broker-a-1"]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::amqp_client::{Client, Reader, grouped_message, message};
-use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually};
+use crate::cluster::{Cluster, OutputExt, client, command, eventually};
 use crate::definitions::{apply, assert_prints, credentials, export, run};
 use crate::groups::BrokerGroups;
 

@@ -16,7 +16,7 @@ use crate::security::Certificates;
 use crate::wait::wait_for;
 
 /// Starts a further node in the site `west`, and waits until it is ready.
-fn add_standby(cluster: &mut Cluster) {
+pub fn add_standby(cluster: &mut Cluster) {
     let node = cluster.add(cluster.nodes.len() as u64 + 1);
     cluster.nodes[node].site.environment.push(("RAFTMQ_SITE".to_owned(), "west".to_owned()));
     cluster.run(node);

@@ -223,7 +223,8 @@ impl Member {
         &self,
         statuses: impl Iterator<Item = &'a NodeStatusResponse>,
     ) -> Option<Succession> {
-        let mut known = statuses.flat_map(|status| status.succession.iter().chain(&status.successor));
+        let mut known =
+            statuses.flat_map(|status| status.succession.iter().chain(&status.successor));
         known.find(|known| known.predecessor_id == self.broker_group_id()).cloned()
     }
 

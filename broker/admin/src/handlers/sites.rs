@@ -8,7 +8,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use raftmq_raft_store::commit_log::format::FrameKind;
 use raftmq_state::command::{self, Command};
-use raftmq_state::key_index;
+use raftmq_state::{Rules, key_index};
 use tonic::Status;
 
 use super::cluster::membership_error_status;
@@ -32,7 +32,12 @@ pub(crate) async fn promote(
     let end = Command::AcceptLoss(wire::AcceptLoss { ends_recovery: true, ..Default::default() });
     let commands = {
         let state = node.state.read();
-        command::encode_entry_parts(state.time(), state.rules, &[command::encode(&end)]).concat()
+        command::encode_entry_parts(
+            state.time(),
+            Rules::of_group(&node.raft),
+            &[command::encode(&end)],
+        )
+        .concat()
     };
     let promoted = node.raft.promote(request.broker_group_id, commands.into()).await;
     promoted.map_err(membership_error_status)

@@ -63,8 +63,9 @@ fn check_leader(status: &ClusterStatusResponse) -> Option<Problem> {
     let problem = || {
         problem::new(ProblemKind::NoLeader, &status.broker_group, problem::no_leader_text(status))
     };
-    if let Some(standby) = status.members.iter().find(|member| member.is_standby)
-        && !status.has_quorum()
+    let mut running = status.members.iter().filter(|member| member.status.is_some());
+    if let Some(standby) = running.clone().next()
+        && running.all(|member| member.is_standby)
     {
         return Some(problem().with_remedy(format!(
             "start the unreachable nodes, or repair the network between the nodes; if their site is \

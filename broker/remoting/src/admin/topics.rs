@@ -12,7 +12,6 @@ use raftmq_proto::{names, raftmq as wire};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use tonic::{Code, Request};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     MINUTE, RemotingError, admin_service, catch_up, ignore_not_found, is_spare, message_queue_json,

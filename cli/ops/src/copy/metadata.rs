@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use raftmq_client::remoting::{Cluster, Queue, RemoteQueue, RemotingError};
+use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use raftmq_proto::names;
-use raftmq_proto::raftmq::DestinationKind;
 use raftmq_proto::remoting::{Frame, codes};
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -105,18 +105,6 @@ impl QueueCopier {
         })
     }
 
-    /// Returns the source offset that follows the last copied message, if a copy is among the last
-    /// messages of the offset range `target`.
-    pub(crate) async fn copied_until(
-        &self,
-        target: &Range<i64>,
-    ) -> Result<Option<i64>, RemotingError> {
-        let from = (target.end - PULL_MAX).max(target.start);
-        let records = self.read_target(from).await?.records;
-        let mut last = records.iter().rev().filter(|record| record.queue_offset < target.end);
-        Ok(last.find_map(|record| self.origin(record)).map(|last| last + 1))
-    }
-
     /// Reads the target queue from `offset` without waiting for new messages.
     pub(crate) async fn read_target(&self, offset: i64) -> Result<Batch, RemotingError> {
         pull(&self.target, offset, PullMode::Immediate, false).await

@@ -242,6 +242,7 @@ impl Observation {
                         members: status.members.iter().map(|member| member.node_id).collect(),
                         leaving: leaving.map(|member| member.node_id).collect(),
                         voter_count: status.voter_count as usize,
+                        has_standby: status.members.iter().any(|member| member.is_standby),
                         is_draining: own.is_some_and(|own| own.is_draining),
                     }));
                 }

@@ -1,14 +1,9 @@
 //! Tests of `raftmq migrate`, which copies data between clusters.
 
 use std::io::{BufRead, Read};
-use std::process::Output;
-
-use serde_json::Value;
 
 use super::{Server, command_runners, raftmq, retry, start_dev};
-use crate::cluster;
 use crate::cluster::{OutputExt, command};
-use crate::json::peeked_bodies;
 
 #[test]
 fn topics_and_groups_created_during_a_migration_are_copied() {

@@ -30,6 +30,7 @@ pub struct Nodes {
     /// The ids of the members whose removal has begun.
     pub leaving: BTreeSet<u64>,
     pub voter_count: usize,
+    pub has_standby: bool,
     pub is_draining: bool,
 }
 
@@ -73,6 +74,12 @@ impl Remaining {
     }
 
     fn plan_nodes(&mut self, name: &str, node_count: u8, nodes: &Nodes) -> Result<(), Failure> {
+        if nodes.has_standby {
+            let text = format!(
+                "broker group {name} has a standby site, whose nodes a number cannot declare"
+            );
+            return Err(Failure::usage(text).hint(format!("remove {name} from `broker_groups`")));
+        }
         let declared: BTreeSet<u64> = (1..=u64::from(node_count)).collect();
         let kept: BTreeSet<u64> = &(&nodes.members & &declared) - &nodes.leaving;
         let missing = &declared - &kept;
@@ -234,6 +241,11 @@ mod tests {
             let planned = resize(to, nodes(&members, members.len()));
             assert_eq!(planned.is_ok(), is_allowed, "from {from} to {to}");
         }
+    }
+
+    #[test]
+    fn standby_nodes_are_not_removed_as_surplus() {
+        assert!(resize(3, Nodes { has_standby: true, ..nodes(&[1, 2, 3, 11], 3) }).is_err());
     }
 
     #[test]
