@@ -115,7 +115,7 @@ pub struct LoadArgs {
     #[serde(skip)]
     seconds: f64,
 
-    /// End after this many messages; there is then no warm-up
+    /// End after this many messages, unless --seconds pass first; there is then no warm-up
     #[arg(long, value_name = "COUNT")]
     #[serde(skip)]
     count: Option<u64>,

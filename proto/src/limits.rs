@@ -170,6 +170,8 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("broker_group", LABEL_BYTES_MAX, Code::BadRequest),
     ("leader_peer_address", LABEL_BYTES_MAX, Code::BadRequest),
     ("load_balancer", LABEL_BYTES_MAX, Code::BadRequest),
+    ("site", LABEL_BYTES_MAX, Code::BadRequest),
+    ("standby_addresses", LABEL_BYTES_MAX, Code::BadRequest),
     ("removed_topics", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     // Console requests.
     ("search", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
@@ -200,6 +202,7 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     ("catalog_members", 1000, Code::BadRequest),
     ("listeners", crate::listener::LISTENERS_MAX, Code::BadRequest),
     ("route.members", 64, Code::BadRequest),
+    ("standby_addresses", 64, Code::BadRequest),
     ("subscriptions", 4096, Code::BadRequest),
     ("customized_backoff.next", 1024, Code::BadRequest),
     ("delays_ms", 1024, Code::BadRequest),

@@ -391,6 +391,12 @@ pub enum Limit {
 }
 
 impl Limit {
+    /// Counts requests that this limit has rejected.
+    pub(crate) fn count_rejections(&self, count: usize) {
+        let rejected = metrics::counter!("raftmq_requests_rejected_total", "cause" => self.cause());
+        rejected.increment(count as u64);
+    }
+
     /// Returns the `cause` label for `raftmq_requests_rejected_total`.
     fn cause(&self) -> &'static str {
         match self {
@@ -564,7 +570,7 @@ impl RequestError {
     /// Creates an error for an exceeded limit, and records the rejection for the metrics and the problems.
     pub fn over_limit(limit: Limit) -> Self {
         let cause = limit.cause();
-        metrics::counter!("raftmq_requests_rejected_total", "cause" => cause).increment(1);
+        limit.count_rejections(1);
         match &limit {
             // An operator has asked for these rejections.
             Limit::SendRate { .. } => (),

@@ -20,6 +20,7 @@ pub fn add_standby(cluster: &mut Cluster) {
     let node = cluster.add(cluster.nodes.len() as u64 + 1);
     cluster.nodes[node].site.environment.push(("RAFTMQ_SITE".to_owned(), "west".to_owned()));
     cluster.run(node);
+    eventually("the standby node responds", || cluster.status_of(node));
     eventually("the standby node is ready", || {
         cluster.nodes[node].http_get("/readyz").starts_with("HTTP/1.0 200").then_some(())
     });

@@ -95,7 +95,7 @@ impl SendOptions {
 }
 
 /// The position at which a message was stored.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Stored {
     /// The ID of the topic that stores the message.
     pub topic_id: TopicId,

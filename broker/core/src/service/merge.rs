@@ -247,10 +247,11 @@ impl Service {
         let results: Vec<_> = match result {
             Ok(stored) => stored.into_iter().map(Ok).collect(),
             // These errors do not depend on the messages, and leave no time for another attempt.
-            Err(
-                error @ (RequestError::Unavailable(_)
-                | RequestError::OverLimit(Limit::Backlog { .. })),
-            ) => merged.messages.iter().map(|_| Err(error.clone())).collect(),
+            Err(error @ RequestError::Unavailable(_)) => vec![Err(error); merged.messages.len()],
+            Err(RequestError::OverLimit(limit @ Limit::Backlog { .. })) => {
+                limit.count_rejections(members.len());
+                vec![Err(RequestError::OverLimit(limit)); merged.messages.len()]
+            }
             Err(_) => Vec::new(),
         };
         let mut results = results.into_iter();

@@ -18,13 +18,16 @@ use raftmq_proto::remoting::Frame;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::read::{RequestPermits, SENDS_MAX};
+use super::read::RequestPermits;
 use super::write::PendingResponse;
 use crate::held::HeldSend;
 use crate::ordering::Ticket;
 use crate::produce;
 use crate::reserve_sends::ReserveSends;
 use crate::session::Session;
+
+/// The maximum number of sends that one request to the leader schedules, and that are released together.
+const BATCH_MAX: usize = 512;
 
 /// Passes a send to the task of its topic, whose limit is `rate_max` messages per second. Rejects
 /// it if it exceeds the memory limits.
@@ -89,7 +92,7 @@ impl TopicTask {
                 }
             }
             let mut arrived = Vec::new();
-            let receiving = arrivals.recv_many(&mut arrived, SENDS_MAX);
+            let receiving = arrivals.recv_many(&mut arrived, BATCH_MAX);
             // A timeout means that the next send is due.
             let _ = tokio::time::timeout_at(next_due.unwrap_or_else(Instant::now), receiving).await;
             self.schedule(arrived).await;
@@ -131,7 +134,7 @@ impl TopicTask {
     /// Stores the sends that are due. They run concurrently, as they do for a topic without a limit.
     async fn store_due(&mut self) {
         let now = Instant::now();
-        let due = self.scheduled.iter().take(SENDS_MAX).take_while(|(due, _)| *due <= now).count();
+        let due = self.scheduled.iter().take(BATCH_MAX).take_while(|(due, _)| *due <= now).count();
         let Self { session, responses, scheduled, .. } = self;
         let store = async |(_, HeldSend { request, deadline, reservations: _held })| {
             if session.abandoned.is_cancelled() && produce::is_awaited(&request) {

@@ -31,9 +31,11 @@ use super::{held_sends, pulls};
 pub(super) const REQUESTS_MAX: usize = 4096;
 /// The maximum number of waiting pulls per connection. Their memory budget is exhausted much earlier.
 pub(super) const WAITING_PULLS_MAX: u32 = 1 << 24;
-/// The maximum number of in-flight sends per connection. It keeps a single client from filling the
-/// proposal queue.
-pub(super) const SENDS_MAX: usize = 512;
+/// The maximum number of in-flight sends per connection. It exceeds what the memory budget admits, because the
+/// leader can reject only the backlog that it sees, and not one that waits in the socket.
+pub(super) const SENDS_MAX: usize = 16_384;
+/// The number of sends as which a one-way send counts. Its client gets no rejection, so it waits in the socket.
+const ONE_WAY_WEIGHT: u32 = 32;
 /// The idle timeout of a connection. Clients send a heartbeat every 30 s and use the same idle
 /// timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -185,12 +187,15 @@ impl Session {
                 continue;
             }
             let is_light = produce::is_light(&frame);
-            if !is_light || sends.available_permits() == 0 {
+            let weight = if is_send(frame.code) && frame.is_one_way() { ONE_WAY_WEIGHT } else { 1 };
+            if !is_light || sends.available_permits() < weight as usize {
                 light_sends.start();
             }
             let semaphore = if is_send(frame.code) { &sends } else { &requests };
             // The semaphore is never closed, so acquiring cannot fail.
-            let Ok(permit) = semaphore.clone().acquire_owned().await else { return Ok(()) };
+            let Ok(permit) = semaphore.clone().acquire_many_owned(weight).await else {
+                return Ok(());
+            };
             if let Some((topic, rate_max)) = produce::rate_limit(&self, &frame) {
                 let topic = topic.to_owned();
                 held_sends::hold(&self, topic, rate_max, frame, (permit, reservation), &responses);
