@@ -1,10 +1,8 @@
 //! Runs `raftmq verify` against a cluster in two sites, whose link is slow, breaks, and is lost.
 
 use std::process::Output;
-use std::time::Instant;
 
 use raftmq_test_cluster::net::{Link, Proxy, preset};
-use raftmq_test_cluster::report_measurement;
 
 use super::*;
 
@@ -93,9 +91,7 @@ async fn cluster_is_switched_there_and_back_and_then_promoted() -> Result<()> {
     proxy.links().restore(&site_link())?;
     for site in ["west", "main"] {
         fixture.wait_for_standby(is_close).await?;
-        let started = Instant::now();
         fixture.json(&format!("site switch {site}"))?;
-        report_measurement("site-switch-ms", started.elapsed().as_millis());
         wait_for_progress(&verifiers[0]).await?;
     }
     verifiers.iter().try_for_each(|verify| verify.signal("INT"))?;
@@ -113,10 +109,8 @@ async fn cluster_is_switched_there_and_back_and_then_promoted() -> Result<()> {
     fixture.cluster.kill_several(&[0, 1, 2])?;
     fixture.cluster.broker_group_mut(1).kill(0)?;
     proxy.links().cut(&site_link())?;
-    let started = Instant::now();
     fixture.json("site promote west --execute")?;
     fixture.json("message send orders new")?;
-    report_measurement("site-promotion-ms", started.elapsed().as_millis());
     let peeked = fixture.json("message peek orders")?;
     assert_eq!(peeked["messages"].as_array().map(Vec::len), Some(2), "{peeked}");
     let totals = totals(&mut fixture.verify("--duration 5s --rate 20").await?, 0).await?;

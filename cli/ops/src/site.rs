@@ -16,6 +16,7 @@ use raftmq_proto::rpc;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::status::{self, Overview};
 use crate::{Exit, Failure};
 
 /// The time in which a node must report its status. It waits for the lost members for 1 s.
@@ -57,6 +58,26 @@ pub struct SiteStatus {
     pub lag_entries: Option<u64>,
     /// The age of the oldest of these entries.
     pub lag_ms: Option<u64>,
+}
+
+/// Returns the overview of the cluster, together with the replaced broker groups whose nodes still run.
+///
+/// # Errors
+/// Fails if no node responds.
+pub async fn overview(admin: &Admin) -> Result<Overview, Failure> {
+    let mut overview = status::overview(admin).await?;
+    let mut nodes = admin.nodes().await?;
+    nodes.retain(|node| {
+        !node.is_member && admin.broker_group().is_none_or(|name| name == node.broker_group)
+    });
+    let responses = join_all(nodes.iter().map(|node| Responder::query(admin.for_node(node)))).await;
+    for Responder { status, own, .. } in responses.into_iter().flatten() {
+        let mut known = overview.broker_groups.iter().map(|known| known.broker_group_id);
+        if own.successor.is_some() && !known.any(|id| id == status.broker_group_id) {
+            overview.broker_groups.push(status);
+        }
+    }
+    Ok(overview)
 }
 
 /// Returns the sites of `broker_groups`, sorted by site and broker group.

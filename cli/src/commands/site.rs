@@ -96,7 +96,7 @@ pub(crate) async fn run(
 }
 
 async fn show_status(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
-    let overview = status::overview(admin).await?;
+    let overview = site::overview(admin).await?;
     check_selection(admin, &overview)?;
     let sites = site::statuses(&overview.broker_groups);
     output.report(&json!({ "sites": sites }), |_| {
@@ -151,7 +151,8 @@ async fn promote(
              message has one copy"
         )
     })?;
-    let reason = format!("it has no leader, and no running node in site {site}");
+    let reason =
+        format!("it has no leader, and no running node in site {site} has copied all data");
     let missing =
         plan.missing.into_iter().map(|name| MissingBrokerGroup { name, reason: reason.clone() });
     Failure::check_complete(&missing.collect::<Vec<_>>())

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use raftmq_client::{OutgoingMessage, ReceiveOptions};
 use raftmq_proto::v2::ClientType;
+use raftmq_test_cluster::node::Node;
 use raftmq_workload::direct::{DirectConsumer, DirectProducer};
 use serde_json::{Value, json};
 
@@ -47,16 +48,20 @@ fn bodies(cluster: &Cluster, topic: &str) -> Vec<String> {
     messages(cluster, topic).iter().map(body).collect()
 }
 
-#[test]
-fn standby_that_was_down_is_a_problem_and_catches_up() {
+/// Returns the error of a send by a client that uses no route.
+async fn rejection(node: &Node, topic: &str) -> String {
+    let (producer, _checks) = DirectProducer::start(&[node.client()], topic).unwrap();
+    producer.send(&OutgoingMessage::new("rejected")).await.unwrap_err().to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_that_was_down_is_a_problem_and_catches_up() {
     let mut cluster = Cluster::start(1);
     add_standby(&mut cluster);
     wait_until_shipped(&cluster, "west");
     assert_eq!(cluster.voters(), [1]);
-    let standby = cluster.nodes[1].client();
-    let rejected =
-        command(&["message", "send", "t", "x", "--endpoint", &standby]).output().unwrap();
-    assert!(rejected.err().contains("is in the standby site west"), "{}", rejected.err());
+    let rejected = rejection(&cluster.nodes[1], "t").await;
+    assert!(rejected.contains("is in the standby site west"), "{rejected}");
     let promoted = cluster.cli("site promote west --execute");
     assert!(promoted.err().contains("raftmq site switch west"), "{}", promoted.err());
 
@@ -212,10 +217,11 @@ async fn promoted_standby_has_all_state_and_the_lost_site_keeps_the_rest() {
         cluster.run(0);
         cluster.wait_for_problem(0, "site west has taken over");
     }
-    let stale = b.nodes[0].client();
-    let sent =
-        command(&["message", "send", "orders", "stale", "--endpoint", &stale]).output().unwrap();
-    assert!(sent.err().contains("site west has taken over"), "{}", sent.err());
+    eventually("the name server leads to both replaced nodes", || {
+        (run("site status").out().matches(r#""role":"replaced""#).count() == 2).then_some(())
+    });
+    let rejected = rejection(&b.nodes[0], "orders").await;
+    assert!(rejected.contains("site west has taken over"), "{rejected}");
     let refused = run("site rejoin main --execute");
     assert!(refused.err().contains("--save FILE"), "{}", refused.err());
     let file = a.dir.path().join("unshipped.jsonl");

@@ -52,7 +52,7 @@ const FIRST_JOIN_DELAY: Duration = Duration::from_millis(500);
 /// The interval between later join attempts, and between a member's routine checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without leader contact after which a node verifies that it is still a member.
-const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which a node increments its volume epoch, a counter on disk that the membership
 /// also records. A restored copy of the volume that missed an increment has too low an epoch.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(3600);

@@ -198,6 +198,7 @@ impl Member {
                 0
             },
             is_fetching: self.is_installing() || self.segments.is_fetching(),
+            lacks_data: self.lacks_data(),
             zone: self.config.zone.clone().unwrap_or_default(),
             is_fit_to_lead: self.is_fit_to_lead(),
             pinned_term: self.pinned_term.load(Ordering::Relaxed),

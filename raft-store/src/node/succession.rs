@@ -21,10 +21,14 @@ use raftmq_env::fs;
 use raftmq_proto::raftmq::succession_step::Kind;
 use raftmq_proto::raftmq::{NodeStatusResponse, Succession, SuccessionStep};
 
+use super::bootstrap::LEADER_CONTACT_TIMEOUT;
 use super::{ChangeError, Member};
+use crate::clock::Time;
+use crate::commit_log::format::FrameKind;
 use crate::commit_log::{CommitLog, Identity, VoteRecord};
 use crate::config::RaftConfig;
 use crate::group_id::new_group_id;
+use crate::segments::Sources;
 use crate::snapshot::SnapshotDirectory;
 use crate::state::group_file;
 use crate::types::{self, Body, Membership, Node};
@@ -159,12 +163,35 @@ impl Member {
         self.step.succession.as_ref().filter(|_| self.step.kind() == Kind::Rejoin)
     }
 
+    /// Returns whether this node is known to be still copying data that a promotion needs.
+    pub(super) fn lacks_data(&self) -> bool {
+        self.is_installing() || self.segments.is_known_to_fetch() || self.is_quarantined()
+    }
+
+    /// Returns the time of the last entry in the log. A node that has restarted without a leader does not
+    /// know which entries are committed, and has applied only those of its checkpoint.
+    pub async fn last_entry_time(&self) -> Time {
+        for index in (self.applied().index() + 1..self.log.next_index()).rev() {
+            let frames = self.segments.fetch(index..index + 1, 0, Sources::NoPeers).await;
+            let frame = frames.ok().and_then(|frames| frames.into_iter().next());
+            if let Some((frame, _)) = frame.filter(|(frame, _)| frame.kind == FrameKind::Normal) {
+                return self.replica.lock().await.machine.entry_time(&frame.body);
+            }
+        }
+        self.replica.lock().await.machine.applied_time()
+    }
+
     /// Makes this standby node the only voter of a new group, whose first entry has the body `commands`.
     /// That takes effect with the restart that [`Self::failed`] requests.
     ///
     /// # Errors
     /// Fails unless this node is a complete standby of the group `group_id`, and has no leader.
     pub async fn promote(&self, group_id: u64, commands: Bytes) -> Result<Succession, ChangeError> {
+        // The site may have been lost a moment ago.
+        let last_contact = *self.last_leader_contact.lock();
+        if let Some(contact) = last_contact {
+            tokio::time::sleep(LEADER_CONTACT_TIMEOUT.saturating_sub(contact.elapsed())).await;
+        }
         let config = &self.config;
         let metrics = self.server_metrics();
         let obstacle = if group_id != self.broker_group_id() || !self.is_member() {
@@ -175,7 +202,7 @@ impl Member {
             )
         } else if self.has_leader_contact() {
             Some("still has a leader; run `raftmq site switch`, which loses nothing")
-        } else if self.is_installing() || self.segments.is_fetching() || self.is_quarantined() {
+        } else if self.lacks_data() {
             Some(
                 "has not copied all data; stop it, and run `raftmq cluster recover` on what it has",
             )

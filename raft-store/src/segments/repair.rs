@@ -114,6 +114,11 @@ impl Segments {
             || pending.lock().values().any(Repair::may_succeed)
     }
 
+    /// Like [`Self::is_fetching`], but `false` before the replay, which cannot end without a leader.
+    pub(crate) fn is_known_to_fetch(&self) -> bool {
+        self.is_fetching() && !self.repairs.is_replaying.load(Ordering::Acquire)
+    }
+
     /// Returns whether no local segment is known to be missing or corrupt.
     pub(crate) fn is_complete(&self) -> bool {
         !self.is_fetching() && self.repairs.pending.lock().is_empty()

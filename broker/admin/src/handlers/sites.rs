@@ -30,15 +30,9 @@ pub(crate) async fn promote(
 ) -> Result<wire::Succession, Status> {
     // Running consumers may be beyond the end of this log, as they are after a restore.
     let end = Command::AcceptLoss(wire::AcceptLoss { ends_recovery: true, ..Default::default() });
-    let commands = {
-        let state = node.state.read();
-        command::encode_entry_parts(
-            state.time(),
-            Rules::of_group(&node.raft),
-            &[command::encode(&end)],
-        )
-        .concat()
-    };
+    let time = node.raft.last_entry_time().await;
+    let rules = Rules::of_group(&node.raft);
+    let commands = command::encode_entry_parts(time, rules, &[command::encode(&end)]).concat();
     let promoted = node.raft.promote(request.broker_group_id, commands.into()).await;
     promoted.map_err(membership_error_status)
 }
@@ -67,7 +61,9 @@ fn read_unshipped(
 ) -> Result<wire::ListUnshippedResponse, Status> {
     let fork = successor.fork.unwrap_or_default();
     let retained = node.raft.store().manifest().first_index();
-    let first = from_index.max(successor.committed_index + 1).max(retained);
+    let has_fork = node.raft.log().position(fork.index).is_ok_and(|own| own.term == fork.term);
+    let last_shared = if has_fork { fork.index } else { successor.committed_index };
+    let first = from_index.max(last_shared + 1).max(retained);
     // The node may not know that its last entries were committed.
     let end = node.raft.log().last().map_or(0, |last| last.index + 1);
     let mut page = wire::ListUnshippedResponse::default();

@@ -141,7 +141,12 @@ fn check_absent_node(status: &ClusterStatusResponse, node: &AbsentNode) -> Optio
     let (state, remedy) = if *is_waiting {
         ("waits to be added", format!("the log of the node at {peer_address} has the reason"))
     } else if *voter_count < REDUNDANT_VOTER_COUNT {
-        let remedy = "start it with an empty data directory, or remove it from `members`";
+        let remedy = if status.statuses().any(|own| own.succession.is_some()) {
+            "if it was in the lost site, start it with its data and run `raftmq site rejoin`; \
+             otherwise start it with an empty data directory, or remove it from `members`"
+        } else {
+            "start it with an empty data directory, or remove it from `members`"
+        };
         ("is in the `members` setting, but is not a member", remedy.to_owned())
     } else {
         return None;

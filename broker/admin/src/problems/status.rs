@@ -15,6 +15,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// cluster status, and any web console page that shows it, waits for every member.
 const UNREACHABLE_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// A bound on the time for which a leader without a quorum still appends entries, while its successor
+/// acknowledges others.
+const DEPOSED_WRITES_MAX_MS: u64 = 10_000;
+
 /// Collects the status of all members of the broker group concurrently, and lists their problems.
 pub(super) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
     let mut members = node.raft.members();
@@ -59,7 +63,11 @@ pub(super) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
     let (mut members, absent_nodes) =
         futures::future::join(futures::future::join_all(requests), absent_nodes).await;
     fill_replication_lag(&mut members);
-    let applied_ms = node.state.read().time().wall_time().get();
+    let mut complete_until_ms = node.state.read().time().wall_time().get();
+    if node.raft.is_standby() && !node.raft.receives_heartbeats() {
+        let last_ms = node.raft.last_entry_time().await.wall_time().get();
+        complete_until_ms = complete_until_ms.max(last_ms.saturating_sub(DEPOSED_WRITES_MAX_MS));
+    }
     let mut status = wire::ClusterStatusResponse {
         cluster: node.config.cluster.clone(),
         broker_group: node.config.broker_group.clone(),
@@ -69,7 +77,7 @@ pub(super) async fn collect_status(node: &Node) -> wire::ClusterStatusResponse {
         feature_level: node.raft.feature_level(),
         responding_node_id: local_id,
         catalog: Some(raftmq_catalog::status(node)),
-        applied_ms,
+        complete_until_ms,
         backup_begun_ms: node.backup_begun_at().unwrap_or_default().get(),
         absent_nodes,
         ..Default::default()

@@ -442,7 +442,8 @@ impl Node {
         let is_voter =
             members.iter().any(|member| member.node_id == config.node_id && member.voter);
         let cluster_id = self.catalog().version().cluster_id;
-        let is_detached = is_voter && !self.is_in_cluster();
+        // Name servers hide a detached node, but `raftmq site rejoin` must find a replaced one.
+        let is_detached = is_voter && !self.is_in_cluster() && self.raft.successor().is_none();
         DiscoveredNode {
             cluster: config.cluster.clone(),
             cluster_id,

@@ -78,6 +78,10 @@ pub async fn lose_active_site(cluster: &Arc<Cluster>) {
     sleep(random_duration(0, 4000)).await;
 
     let lost: Vec<_> = cluster.groups.iter().map(|group| stop_active_site(group)).collect();
+    // A standby that restarts now does not learn which of its entries are committed.
+    for group in cluster.groups.iter().filter(|_| draw().one_in(3)) {
+        group.kill(group.any_id(), Crash::default(), "restarted after the loss of the active site");
+    }
     sleep(CLIENT_TIMEOUTS_END).await;
     let previews = cluster.groups.iter().zip(lost).map(|(group, lost)| preview(group, lost));
     let previews = match join_all(previews).await.into_iter().collect::<Result<Vec<_>, _>>() {
@@ -145,8 +149,8 @@ async fn preview(group: &BrokerGroup, lost: Vec<u64>) -> anyhow::Result<Preview<
     let status = call_node(group, node_id, async |admin| {
         admin.cluster_status(Request::new(wire::ClusterStatusRequest {})).await
     });
-    let wire::ClusterStatusResponse { broker_group_id, applied_ms, .. } = status.await?;
-    Ok(Preview { group, node_id, broker_group_id, complete_until_ms: applied_ms, lost })
+    let wire::ClusterStatusResponse { broker_group_id, complete_until_ms, .. } = status.await?;
+    Ok(Preview { group, node_id, broker_group_id, complete_until_ms, lost })
 }
 
 /// Cuts the models at the ends of the promoted logs, and records that the later messages may be missing.

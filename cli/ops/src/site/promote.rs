@@ -19,7 +19,7 @@ pub struct Plan {
     pub promoted: Vec<Promoted>,
     /// The broker groups that already have a leader, and keep it.
     pub running: Vec<String>,
-    /// The broker groups that have neither a leader nor a running node in the site.
+    /// The broker groups that have neither a leader nor a running node in the site that has copied all data.
     pub missing: Vec<String>,
     /// The node through which each of `promoted` is reached, with the ID of the broker group that it replaces.
     #[serde(skip)]
@@ -63,8 +63,9 @@ pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
         let is_local = |node: &&Responder| node.own.site == site;
         let active = nodes.iter().filter(is_local).find(|node| is_active_in(&node.status, site));
         let led = nodes.iter().find(|node| node.status.leader().is_some());
-        let longest = (nodes.iter().filter(is_local))
-            .max_by_key(|node| (!node.own.is_fetching, node.log_end(), node.status.applied_ms));
+        let longest = (nodes.iter().filter(is_local)).max_by_key(|node| {
+            (!node.own.lacks_data, node.log_end(), node.status.complete_until_ms)
+        });
         has_site |= longest.is_some();
         match (active, led, longest) {
             (Some(running), ..) | (None, Some(running), None) => {
@@ -80,17 +81,17 @@ pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
                     shell_quote(&name)
                 )));
             }
-            (None, None, Some(node)) => {
+            (None, None, Some(node)) if !node.own.lacks_data => {
                 plan.standbys.push((node.admin.clone(), node.own.broker_group_id));
                 plan.promoted.push(Promoted {
                     broker_group: name,
                     node_id: node.own.node_id,
                     last_index: node.own.last_log_index,
-                    complete_until_ms: node.status.applied_ms,
+                    complete_until_ms: node.status.complete_until_ms,
                     absent_nodes: node.absent_peers(&nodes),
                 });
             }
-            (None, None, None) => plan.missing.push(name),
+            (None, None, _) => plan.missing.push(name),
         }
     }
     if !has_site {
