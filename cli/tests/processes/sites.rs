@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::backup::wait_for_tiering;
 use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually};
 use crate::groups::BrokerGroups;
-use crate::json::{body, listed_lag};
+use crate::json::listed_lag;
 use crate::recover::{messages, wait_for_equal_states};
 use crate::security::Certificates;
 use crate::wait::wait_for;
@@ -45,7 +45,7 @@ fn wait_until_shipped(cluster: &Cluster, site: &str) {
 }
 
 fn bodies(cluster: &Cluster, topic: &str) -> Vec<String> {
-    messages(cluster, topic).iter().map(body).collect()
+    messages(cluster, topic).iter().map(|message| message["body"].as_str().unwrap().to_owned()).collect()
 }
 
 /// Returns the error of a send by a client that uses no route.
@@ -209,7 +209,7 @@ async fn promoted_standby_has_all_state_and_the_lost_site_keeps_the_rest() {
     client("message send events paid --property eventId=1", &name_server);
     assert_eq!(bodies(a, "events"), ["paid"]);
     let due = client("message receive timeouts -g workers --wait 100s", &name_server);
-    assert_eq!(body(&due[0]), "expired");
+    assert_eq!(due[0]["body"], "expired");
     client("message send orders new", &name_server);
     assert_eq!(bodies(b, "orders"), ["shipped", "new"]);
 

@@ -158,7 +158,8 @@ async fn preview(group: &BrokerGroup, lost: Vec<u64>) -> anyhow::Result<Preview<
 fn record_rollback(cluster: &Cluster, previews: &[Preview<'_>]) -> BTreeSet<String> {
     let mut cut = Vec::new();
     for Preview { group, node_id, complete_until_ms, .. } in previews {
-        let applied = group.node(*node_id).map_or(0, |(_, node)| node.raft().applied().index());
+        let applied =
+            group.node(*node_id).map_or(0, |(_, node)| node.raft().status().applied_index);
         let last = group.checks.last_committed_on(&group.disk(*node_id)).max(applied);
         cut.extend(group.checks.cut_after(last).into_iter().map(|cut| (cut, *complete_until_ms)));
         group.checks.begin_group();
