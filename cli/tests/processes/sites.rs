@@ -45,7 +45,10 @@ fn wait_until_shipped(cluster: &Cluster, site: &str) {
 }
 
 fn bodies(cluster: &Cluster, topic: &str) -> Vec<String> {
-    messages(cluster, topic).iter().map(|message| message["body"].as_str().unwrap().to_owned()).collect()
+    messages(cluster, topic)
+        .iter()
+        .map(|message| message["body"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 /// Returns the error of a send by a client that uses no route.

@@ -140,7 +140,11 @@ where
 {
     let (process, broker) = group.node(node_id).context("the node is down")?;
     let response = timeout(ADMIN_TIMEOUT, process.run(Box::pin(request(broker.admin()))));
-    Ok(response.await??.into_inner())
+    tokio::select! {
+        biased;
+        response = response => Ok(response??.into_inner()),
+        _ = process.wait_for_exit() => anyhow::bail!("the node died"),
+    }
 }
 
 async fn preview(group: &BrokerGroup, lost: Vec<u64>) -> anyhow::Result<Preview<'_>> {
@@ -198,18 +202,27 @@ fn record_rollback(cluster: &Cluster, previews: &[Preview<'_>]) -> BTreeSet<Stri
     unshipped
 }
 
+/// May crash a node during its next step, which its next start must then repeat.
+fn crash_sometimes(group: &BrokerGroup, node_id: u64) {
+    if draw().one_in(2) {
+        let change = draw().between(1, 60);
+        group.set_next_crash(node_id, Crash { power_lost: draw().one_in(2), ..Crash::default() });
+        group.disk(node_id).set_faults(|faults| faults.crash_at_change = Some(change));
+    }
+}
+
 async fn promote(&Preview { group, node_id, broker_group_id, .. }: &Preview<'_>) {
+    crash_sometimes(group, node_id);
+    // The restart of a simulated node ends its process before the response.
     retry("promote a standby", async || {
-        let request = Request::new(wire::PromoteStandbyRequest { broker_group_id });
-        call_node(group, node_id, async |admin| admin.promote_standby(request).await).await?;
+        let (_, node) = group.node(node_id).context("the node is down")?;
+        if node.raft().broker_group_id() == broker_group_id {
+            let request = Request::new(wire::PromoteStandbyRequest { broker_group_id });
+            call_node(group, node_id, async |admin| admin.promote_standby(request).await).await?;
+        }
         Ok(())
     })
     .await;
-    if draw().one_in(2) {
-        // The next start must repeat an interrupted promotion.
-        let disk = group.disk(node_id);
-        disk.set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 60)));
-    }
     wait_for_rejoin(group).await;
 }
 
@@ -280,19 +293,20 @@ async fn list_unshipped(Preview { group, lost, .. }: &Preview<'_>) -> BTreeSet<S
 
 async fn rejoin(Preview { group, broker_group_id, lost, .. }: &Preview<'_>) {
     for node_id in lost.iter().copied() {
+        // The checks begin with the next start.
+        group.forget(node_id);
+        group.set_fate(node_id, Fate::Member);
         retry("make a replaced node rejoin", async || {
-            let request = wire::RejoinSuccessorRequest { broker_group_id: *broker_group_id };
-            let request = Request::new(request);
-            call_node(group, node_id, async |admin| admin.rejoin_successor(request).await).await?;
+            let (_, node) = group.node(node_id).context("the node is down")?;
+            if node.raft().successor().is_some() {
+                let request = wire::RejoinSuccessorRequest { broker_group_id: *broker_group_id };
+                let request = Request::new(request);
+                let rejoin = async |admin: AdminService| admin.rejoin_successor(request).await;
+                call_node(group, node_id, rejoin).await?;
+            }
             Ok(())
         })
         .await;
-        group.forget(node_id);
-        group.set_fate(node_id, Fate::Member);
-        if draw().one_in(3) {
-            let disk = group.disk(node_id);
-            disk.set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 60)));
-        }
     }
     heal_links(group);
     wait_for_rejoin(group).await;
