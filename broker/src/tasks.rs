@@ -5,6 +5,7 @@ use raftmq_core::node::Node;
 use raftmq_core::tasks::{
     disk, leader_transfer, leader_zone, leases, offset_commits, redelivery, registrar, retention,
     stale_clients, stale_subscriptions, state_budget, throughput, tiering, timers, topic_purge,
+    users,
 };
 
 /// Returns the tasks, which end when the node stops.
@@ -27,6 +28,7 @@ pub(crate) fn background_tasks(node: &Node) -> Vec<BoxFuture<'static, ()>> {
         registrar::run,
         leases::run,
         leader_zone::run,
+        users::run,
     ];
     if node.config.tiered_storage_url.is_some() {
         tasks.push(tiering::run);

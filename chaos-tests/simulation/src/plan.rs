@@ -776,6 +776,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
             "preview-shows-now",
             "successor-ignored",
             "unshipped-entry-skipped",
+            "objects-expire-before-standby",
         ],
         apply: |plan| {
             use Feature::*;

@@ -6,6 +6,7 @@ use clap::Subcommand;
 use raftmq_client::Admin;
 use raftmq_ops::site::{self, Role, SiteStatus, promote, rejoin, switch};
 use raftmq_ops::status;
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::{MissingBrokerGroup, ProblemKind};
 use serde_json::json;
 
@@ -89,7 +90,10 @@ pub(crate) async fn run(
                 saved =
                     format!("saved {} in {}; ", output::plural(count, "message"), path.display());
             }
-            plan.execute().await?;
+            plan.execute().await.map_err(|failure| match &save {
+                Some(path) => failure.hint(format!("the messages are saved in {}", path.display())),
+                None => failure,
+            })?;
             output.print(&plan, |_| format!("{saved}site {site} is a standby, and copies the log"))
         }
     }
@@ -108,7 +112,16 @@ async fn show_status(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
         let separator = if problems.is_empty() { "" } else { "\n" };
         status_table(&sites) + separator + &status::problems_text(&problems)
     })?;
-    status::check_available(&overview.broker_groups, &overview.missing)
+    let available = status::check_available(&overview.broker_groups, &overview.missing);
+    let is_lost = |site: &SiteStatus| site.role == Role::Active && site.reachable_count == 0;
+    let standby = sites.iter().find(|site| site.role == Role::Standby && site.reachable_count > 0);
+    match standby.filter(|_| sites.iter().any(is_lost)) {
+        Some(SiteStatus { site, .. }) => available.map_err(|failure| {
+            let site = shell_quote(site);
+            failure.hint(format!("if the active site is lost, run `raftmq site promote {site}`"))
+        }),
+        None => available,
+    }
 }
 
 fn status_table(sites: &[SiteStatus]) -> String {
@@ -146,6 +159,9 @@ async fn promote(
     confirm.confirm(output, &plan, promotion_text, &format!("Promote site {site}?"))?;
     plan.execute().await?;
     output.report(&plan, |_| {
+        if plan.promoted.is_empty() {
+            return format!("site {site} had no standby left to promote");
+        }
         format!(
             "site {site} is active; its other nodes become voters by themselves, and until then each \
              message has one copy"

@@ -16,12 +16,18 @@ use crate::recover::{messages, wait_for_equal_states};
 use crate::security::Certificates;
 use crate::wait::wait_for;
 
-/// Starts a further node in the site `west`, and waits until it is ready.
-pub fn add_standby(cluster: &mut Cluster) {
+/// Starts a further node in the site `west`, and returns its index.
+fn start_standby(cluster: &mut Cluster) -> usize {
     let node = cluster.add(cluster.nodes.len() as u64 + 1);
     cluster.nodes[node].site.environment.push(("RAFTMQ_SITE".to_owned(), "west".to_owned()));
     cluster.run(node);
     eventually("the standby node responds", || cluster.status_of(node));
+    node
+}
+
+/// Starts a further node in the site `west`, and waits until it is ready.
+pub fn add_standby(cluster: &mut Cluster) {
+    let node = start_standby(cluster);
     eventually("the standby node is ready", || {
         cluster.nodes[node].http_get("/readyz").starts_with("HTTP/1.0 200").then_some(())
     });
@@ -175,8 +181,7 @@ async fn promoted_standby_has_all_state_and_the_lost_site_keeps_the_rest() {
     groups.run_b();
     let BrokerGroups { name_servers, a, b } = &mut groups;
     let name_server = name_servers.nodes[0].client();
-    add_standby(a);
-    add_standby(a);
+    (0..3).for_each(|_| add_standby(a));
     add_standby(b);
     b.ok("topic create orders --queues 1 --broker-groups b");
     client("message send orders shipped", &name_server);
@@ -201,7 +206,7 @@ async fn promoted_standby_has_all_state_and_the_lost_site_keeps_the_rest() {
     let complete_until_ms = preview["promoted"][1]["complete_until_ms"].as_u64();
     run("site promote west --execute").json();
     assert_eq!(run("site promote west --execute").json()["running"], json!(["a", "b"]));
-    a.wait_for_voters(&[2, 3]);
+    a.wait_for_voters(&[2, 3, 4]);
 
     assert_eq!(a.text_command("export").output().unwrap().out(), definitions);
     assert_eq!(a.ok("user list")["users"][0]["name"], "root");
@@ -241,4 +246,53 @@ async fn promoted_standby_has_all_state_and_the_lost_site_keeps_the_rest() {
     b.wait_for_voters(&[1]);
     client("message send orders back", &name_server);
     assert_eq!(bodies(b, "orders"), ["shipped", "new", "back"]);
+}
+
+#[test]
+fn switch_to_a_standby_that_lacks_a_few_large_entries_is_rejected() {
+    let mut cluster = Cluster::new(1);
+    cluster.options.push("--recovery-bytes-per-second=100KiB".to_owned());
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    cluster.ok("topic create t");
+    client(
+        &format!("message send t {} --count 200", "x".repeat(100_000)),
+        &cluster.nodes[0].client(),
+    );
+    start_standby(&mut cluster);
+    wait_for_site(&cluster, "west", |row| row["role"] == "standby");
+    let switched = cluster.cli("site switch west");
+    assert!(switched.err().contains("needs a majority of site west"), "{}", switched.err());
+    cluster.send(0);
+}
+
+#[test]
+fn killed_nodes_authenticate_the_operator_and_rejoin_needs_the_successor() {
+    let mut cluster = Cluster::start(1);
+    add_standby(&mut cluster);
+    cluster.ok("user create root --super --secret-key root-secret");
+    cluster.cli_env = [("RAFTMQ_ACCESS_KEY", "root"), ("RAFTMQ_SECRET_KEY", "root-secret")]
+        .map(|(name, value)| (name, value.to_owned()))
+        .into();
+    cluster.ok("config set require_auth true --execute");
+    wait_until_shipped(&cluster, "west");
+    eventually("both nodes have flushed their state", || {
+        let is_table = |file: std::fs::DirEntry| file.path().extension() == Some("sst".as_ref());
+        let files = |node: &Node| std::fs::read_dir(node.site.data_directory.join("state"));
+        cluster.nodes.iter().all(|node| files(node).unwrap().flatten().any(is_table)).then_some(())
+    });
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.run(1);
+    eventually("the standby responds", || cluster.status_of(1));
+    cluster.ok("site promote west --execute");
+    cluster.run(0);
+    wait_for_site(&cluster, "main", |row| row["role"] == "replaced");
+
+    cluster.nodes[1].kill();
+    let refused = cluster.cli("site rejoin main --execute");
+    assert!(refused.err().contains("may have the only copy"), "{}", refused.err());
+    cluster.run(1);
+    cluster.wait_for_voters(&[2]);
+    cluster.ok("site rejoin main --execute");
+    wait_until_shipped(&cluster, "main");
 }

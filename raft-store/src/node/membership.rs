@@ -47,6 +47,8 @@ pub(super) const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
 const JOIN_BYTES_MAX: usize = 4096;
 /// The maximum wait for a concurrent change to commit. It is below the 10 s admin request timeout.
 const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time within which a node must receive the committed entries to become a voter in a site switch.
+const SWITCH_LAG_MAX: Duration = Duration::from_secs(1);
 
 type Change = ChangeMembers<NodeId, Node>;
 
@@ -624,6 +626,27 @@ async fn check_quorum_without(
     )))
 }
 
+/// Checks that a node soon has all entries that `metrics` reports as committed. A few large entries can take
+/// minutes, and during a switch, every send would wait for them.
+async fn check_following(
+    member: &Member,
+    metrics: &Metrics,
+    node_id: NodeId,
+) -> Result<(), MemberError> {
+    let committed = metrics.local_committed.map(|id| id.index);
+    let deadline = raftmq_env::time::Instant::now() + SWITCH_LAG_MAX;
+    loop {
+        let current = member.metrics();
+        if match_index(&current, node_id) >= committed {
+            return check_serving(member, &current, node_id).await;
+        }
+        if raftmq_env::time::Instant::now() >= deadline {
+            return Err(MemberError::Lagging { node_id, entry_count: lag(&current, node_id) });
+        }
+        tokio::time::sleep(SWITCH_LAG_MAX / 40).await;
+    }
+}
+
 /// Returns the nodes of `site` that have caught up. Fails unless they are a majority of its nodes.
 async fn switch_voters(
     member: &Member,
@@ -631,7 +654,7 @@ async fn switch_voters(
     site: &str,
 ) -> Result<Vec<NodeId>, ChangeError> {
     let nodes = metrics.membership_config.nodes().filter(|(_, node)| node.site() == site);
-    let checks = nodes.map(async |(id, _)| (*id, check_serving(member, metrics, *id).await));
+    let checks = nodes.map(async |(id, _)| (*id, check_following(member, metrics, *id).await));
     let checked = futures::future::join_all(checks.collect::<Vec<_>>()).await;
     let serving = checked.iter().filter(|(_, check)| check.is_ok());
     let serving: Vec<_> = serving.map(|(node_id, _)| *node_id).collect();
@@ -645,8 +668,8 @@ async fn switch_voters(
         format!("broker group {group} has no node in site {site}; see `raftmq site status`")
     } else {
         format!(
-            "broker group {group} needs a majority of site {site} within {CAUGHT_UP_LAG_MAX} entries \
-             of its leader, but {}; wait until `raftmq site status` shows no lag",
+            "broker group {group} needs a majority of site {site} that lags by at most {SWITCH_LAG_MAX:?}, \
+             but {}; wait until `raftmq site status` shows no lag",
             missing.join(", ")
         )
     }))

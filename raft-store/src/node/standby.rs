@@ -85,14 +85,20 @@ impl Member {
     /// Returns whether every standby site has the entry at `index`, or is reported as down. Only the leader
     /// knows that.
     pub fn is_shipped(&self, index: u64) -> bool {
+        self.holds_for_each_site(|site| site.is_down || has_entry(site, index))
+    }
+
+    /// Like [`Self::is_shipped`], without the exception for a site that is down.
+    pub fn is_at_every_site(&self, index: u64) -> bool {
+        self.holds_for_each_site(|site| has_entry(site, index))
+    }
+
+    fn holds_for_each_site(&self, condition: impl Fn(&StandbyStatus) -> bool) -> bool {
         let reported = self.standby_sites();
-        let has_entry = |site: &StandbyStatus| {
-            site.is_down || !site.is_fetching && site.shipped_index >= Some(index)
-        };
         let metrics = self.server_metrics();
         sites::standby_nodes(metrics.membership_config.membership())
             .values()
-            .all(|node| reported.iter().any(|site| site.site == node.site() && has_entry(site)))
+            .all(|node| reported.iter().any(|site| site.site == node.site() && condition(site)))
     }
 
     fn publish_standby_sites(&self, term: u64, sites: Vec<StandbyStatus>) {
@@ -115,6 +121,10 @@ impl Member {
         self.problems.replace(ProblemKind::StandbyBehind, behind);
         *self.standby.sites.lock() = (term, sites);
     }
+}
+
+fn has_entry(site: &StandbyStatus, index: u64) -> bool {
+    !site.is_fetching && site.shipped_index >= Some(index)
 }
 
 /// Polls the standby nodes while this node leads. They also tell it if they have replaced its group.

@@ -90,8 +90,11 @@ pub(super) async fn complete_start(
         Kind::Rejoin if !identity.is_member => return Ok(step),
         Kind::Lead | Kind::Follow if is_involved => {
             let is_leader = step.kind() == Kind::Lead;
+            // The inherited memberships list the old volume, and must not make the node a member.
+            let volume_id = if is_leader { identity.volume_id } else { rand::random() };
             let identity = Identity {
                 group_id: succession.broker_group_id,
+                volume_id,
                 is_member: is_leader,
                 has_peers: !is_leader,
                 // An empty last segment starts at the next index.

@@ -45,6 +45,7 @@ mod timer_turns;
 pub mod timers;
 pub mod topic_purge;
 mod transaction_checks;
+pub mod users;
 
 use std::time::Duration;
 

@@ -46,6 +46,7 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
 async fn run_rounds(node: &Node) {
     // No segment before this log index needs an upload, so rounds skip that part of the manifest.
     let mut cursor = 0;
+    let mut expiry = None;
     // Every node reports before it waits, because an operator deletes the old folder once no
     // reminder is shown, which must not happen after a restart or a leader change.
     find_and_report_inherited(node, &mut cursor).await;
@@ -59,7 +60,7 @@ async fn run_rounds(node: &Node) {
             continue;
         }
         let uploaded = upload_due_segments(node, cursor, inherited).await;
-        for result in [uploaded, delete_expired(node).await] {
+        for result in [uploaded, delete_expired(node, &mut expiry).await] {
             if let Err(error) = result {
                 tracing::warn!(%error, "failed to update tiered storage; retrying in the next round");
             }
@@ -177,12 +178,29 @@ fn due_segments(node: &Node, first: u64, inherited: Vec<SegmentRecord>) -> Vec<S
     due
 }
 
-/// Deletes the objects of expired segments, and then their rows in the manifest.
-async fn delete_expired(node: &Node) -> io::Result<()> {
-    let expired = node.raft.query_state(|store| {
+/// The segments that had expired at an applied entry.
+#[derive(Clone, Copy)]
+struct Expiry {
+    expired_before: u64,
+    applied_index: u64,
+}
+
+/// Deletes the objects of expired segments, and then their rows in the manifest. `awaited` is an expiry that a
+/// standby site lacked in an earlier round. Until it has that entry, it needs the objects for a promotion.
+async fn delete_expired(node: &Node, awaited: &mut Option<Expiry>) -> io::Result<()> {
+    let current = node.raft.query_state(|store| store.manifest().first_index());
+    let current = Expiry { expired_before: current.await, applied_index: node.applied_index() };
+    let Expiry { expired_before, applied_index } = *awaited.get_or_insert(current);
+    if !node.raft.is_at_every_site(applied_index) {
+        return Ok(());
+    }
+    *awaited = None;
+    let expired = node.raft.query_state(move |store| {
         let mut expired = Vec::new();
         store.manifest().scan(0, |segment| {
-            let is_expired = segment.state() == State::Expired && expired.len() < DELETED_MAX;
+            let is_expired = segment.state() == State::Expired
+                && segment.next_index <= expired_before
+                && expired.len() < DELETED_MAX;
             if is_expired {
                 expired.push(segment);
             }

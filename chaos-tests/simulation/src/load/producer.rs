@@ -165,7 +165,15 @@ pub async fn serve_transaction_checks(cluster: Arc<Cluster>, topic: &str, via: u
         if !group.is_reachable.load(Ordering::Relaxed) || !cluster.placement(topic).contains(&via) {
             continue;
         }
-        let Some((process, broker)) = group.node(group.any_id()) else { continue };
+        let node_id = group.any_id();
+        let Some((process, broker)) = group.node(node_id) else { continue };
+        let raft = broker.raft();
+        // A client leaves a node that its route no longer lists.
+        let leaves_route = async {
+            while raft.serves_clients(node_id) {
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
         let client = client.clone();
         let request = client.request(settings.clone());
         let session = tokio::spawn(process.run(async move {
@@ -183,6 +191,7 @@ pub async fn serve_transaction_checks(cluster: Arc<Cluster>, topic: &str, via: u
         }));
         tokio::select! {
             biased;
+            () = leaves_route, if cluster.plan.standby_size > 0 => (),
             _ = process.wait_for_exit() => (),
             _ = session => (),
         }

@@ -43,7 +43,7 @@ pub struct Unshipped {
 /// Finds the replaced nodes of `site`, and counts their unshipped messages.
 ///
 /// # Errors
-/// Fails if there is no such node, or if its log cannot be read.
+/// Fails if there is no such node, if its successor has no leader, or if its log cannot be read.
 pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
     let mut plan = Plan::default();
     for (name, nodes) in responders(admin).await? {
@@ -54,6 +54,15 @@ pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
         plan.absent_nodes.extend(
             nodes.iter().find(is_replaced).into_iter().flat_map(|node| node.absent_peers(&nodes)),
         );
+        let is_led = nodes.iter().any(|node| node.own.is_member && node.status.leader().is_some());
+        if !is_led && nodes.iter().any(|node| is_replaced(&node)) {
+            let text = format!(
+                "nothing was changed, because the site that has taken over broker group {name} has no \
+                 leader, so site {site} may have the only copy of its messages"
+            );
+            let hint = "start that site; if it is lost too, stop these nodes and run `raftmq cluster recover`";
+            return Err(Failure::new(Exit::Unavailable, text).hint(hint));
+        }
         let mut by_id = BTreeMap::<_, Vec<_>>::new();
         for node in nodes.into_iter().filter(|node| is_replaced(&node)) {
             plan.nodes.push(format!("{name}-{}", node.own.node_id));
@@ -63,7 +72,7 @@ pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
     }
     if plan.nodes.is_empty() {
         let text = format!("no running node of site {site} has been replaced by a promotion");
-        let hint = "start its nodes with their data, and see `raftmq site status`";
+        let hint = "check the name with `raftmq site status`, or start the nodes with their data";
         return Err(Failure::new(Exit::NotFound, text).hint(hint));
     }
     plan.nodes.sort();
