@@ -243,7 +243,7 @@ async fn promoted_standby_has_all_state_and_the_lost_site_keeps_the_rest() {
     wait_until_shipped(a, "main");
     wait_until_shipped(b, "main");
     run("site switch main").json();
-    b.wait_for_voters(&[1]);
+    assert_eq!(b.voters(), [1]);
     client("message send orders back", &name_server);
     assert_eq!(bodies(b, "orders"), ["shipped", "new", "back"]);
 }
@@ -270,15 +270,15 @@ fn switch_to_a_standby_that_lacks_a_few_large_entries_is_rejected() {
 fn killed_nodes_authenticate_the_operator_and_rejoin_needs_the_successor() {
     let mut cluster = Cluster::start(1);
     add_standby(&mut cluster);
-    cluster.ok("user create root --super --secret-key root-secret");
-    cluster.cli_env = [("RAFTMQ_ACCESS_KEY", "root"), ("RAFTMQ_SECRET_KEY", "root-secret")]
+    cluster.ok("user create root --super --secret-key secret-of-root");
+    cluster.cli_env = [("RAFTMQ_ACCESS_KEY", "root"), ("RAFTMQ_SECRET_KEY", "secret-of-root")]
         .map(|(name, value)| (name, value.to_owned()))
         .into();
     cluster.ok("config set require_auth true --execute");
     wait_until_shipped(&cluster, "west");
     eventually("both nodes have flushed their state", || {
         let is_table = |file: std::fs::DirEntry| file.path().extension() == Some("sst".as_ref());
-        let files = |node: &Node| std::fs::read_dir(node.site.data_directory.join("state"));
+        let files = |node: &Node| std::fs::read_dir(node.site.data_directory.join("state/1"));
         cluster.nodes.iter().all(|node| files(node).unwrap().flatten().any(is_table)).then_some(())
     });
     cluster.nodes.iter_mut().for_each(|node| node.kill());
