@@ -8,7 +8,7 @@
 //!
 //! - A group name belongs to the group that registered it first, identified by its group id, for as
 //!   long as any of its nodes keeps reporting.
-//! - A promoted standby takes the names of its predecessor and of that one's cluster at once.
+//! - A promoted standby takes the names of its predecessor and of the predecessor's cluster at once.
 //! - The registration with the highest Raft term wins, and within a term the one with the highest
 //!   revision (the version of the group's topics). Each term has only one leader.
 //! - A copy of a group's data that runs at other addresses gets no routes while the original group
@@ -192,7 +192,7 @@ struct Owner {
 }
 
 impl Owner {
-    /// Returns whether the group of `route` has replaced this one in a promotion.
+    /// Returns whether the group of `route` has replaced this owner in a promotion.
     fn precedes(&self, route: &GroupRoute) -> bool {
         route.succession.as_ref().is_some_and(|own| own.predecessor_id == self.group_id)
     }

@@ -42,7 +42,7 @@ pub(super) struct Standby {
 #[derive(Clone, Copy)]
 enum Role {
     Active,
-    /// The time is that of the switch, if this node has seen the member as active.
+    /// The value is the time of the switch, if this node has seen the member as active.
     Standby(Option<Instant>),
 }
 
@@ -127,7 +127,7 @@ fn has_entry(site: &StandbyStatus, index: u64) -> bool {
     !site.is_fetching && site.shipped_index >= Some(index)
 }
 
-/// Polls the standby nodes while this node leads. They also tell it if they have replaced its group.
+/// Polls the standby nodes while this node leads. Their statuses also name a successor of its group.
 pub(super) async fn watch(member: Arc<Member>) {
     let mut changes = member.role_changes.clone();
     let mut followed_at = BTreeMap::<String, Instant>::new();

@@ -71,7 +71,7 @@ impl Member {
             .collect()
     }
 
-    /// Returns those of [`Self::members`] that may have clients.
+    /// Returns the [`Self::members`] that may have clients.
     pub fn serving_members(&self) -> Vec<MemberInfo> {
         let mut members = self.members();
         members.retain(|member| self.serves_clients(member.node_id));

@@ -172,7 +172,7 @@ impl Member {
     }
 
     /// Returns the time of the last entry in the log. A node that has restarted without a leader does not
-    /// know which entries are committed, and has applied only those of its checkpoint.
+    /// know which entries are committed, and has applied only the entries of its checkpoint.
     pub async fn last_entry_time(&self) -> Time {
         for index in (self.applied().index() + 1..self.log.next_index()).rev() {
             let frames = self.segments.fetch(index..index + 1, 0, Sources::NoPeers).await;

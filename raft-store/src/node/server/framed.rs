@@ -131,7 +131,7 @@ impl PeerService {
         target: &str,
     ) -> io::Result<Infallible> {
         if self.member.is_standby() {
-            // What a standby has missed since its last connection is a new backlog.
+            // The entries that a standby has missed since its last connection are a new backlog.
             *self.member.backlog_end.lock() = None;
         }
         let mut leader = None;
