@@ -65,7 +65,11 @@ pub async fn lose_active_site(cluster: &Arc<Cluster>) {
         wait_until_resolved(|| lagging_standby(group)).await;
     }
     // These links break for less time than it takes to report a standby as down, so moves must wait.
-    for group in cluster.groups.iter().filter(|_| draw().one_in(2)) {
+    let lagging: Vec<_> = match planned.as_ref().filter(|_| !draw().one_in(4)) {
+        Some(planned) => vec![if draw().one_in(2) { planned.source } else { planned.target }],
+        None => cluster.groups.iter().filter(|_| draw().one_in(2)).collect(),
+    };
+    for group in lagging {
         let [active, standby] = group.site_hosts();
         set_cut(&active, &standby, true);
     }
@@ -75,7 +79,7 @@ pub async fn lose_active_site(cluster: &Arc<Cluster>) {
         }
     };
     let _may_hang = timeout(Duration::from_secs(2), start_move).await;
-    sleep(random_duration(0, 4000)).await;
+    sleep(random_duration(0, 5000)).await;
 
     let lost: Vec<_> = cluster.groups.iter().map(|group| stop_active_site(group)).collect();
     // A standby that restarts now does not learn which of its entries are committed.
