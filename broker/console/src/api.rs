@@ -424,9 +424,12 @@ mod tests {
     }
 
     #[test]
-    fn every_admin_method_except_backups_has_a_route() {
+    fn every_admin_method_except_backups_and_promotions_has_a_route() {
         // Paginated routes replace the full lists of topics and consumer groups.
-        let excluded = ["ListTopics", "ListGroups", "GetBackupPosition", "RecordBackup"];
+        let lists_and_backups = ["ListTopics", "ListGroups", "GetBackupPosition", "RecordBackup"];
+        // These steps address one node each, and only `raftmq site` knows their safe order.
+        let promotions = ["PromoteStandby", "ListUnshipped", "RejoinSuccessor"];
+        let excluded = [&lists_and_backups[..], &promotions].concat();
         for admin_method in method("Admin/ListUsers").parent_service().methods() {
             let name = format!("Admin/{}", admin_method.name());
             let is_excluded =

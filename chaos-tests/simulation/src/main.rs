@@ -364,8 +364,11 @@ fn selftest(
     for (bug, plan) in bugs.filter(|(bug, _)| only.is_none_or(|only| only == *bug)) {
         let started = Instant::now();
         // One broker group is faster, and suffices for the other plans.
-        let broker_groups =
-            (!matches!(plan, Some("catalog" | "moves" | "outbox" | "sites"))).then_some(1);
+        let broker_groups = match plan {
+            Some("catalog" | "moves" | "outbox") => None,
+            Some("sites") => Some(2),
+            _ => Some(1),
+        };
         let plan = plan.map(str::to_owned);
         let suite = Suite { plan, broker_groups, ..suite(Some(bug.to_owned()), false, true) };
         let mut failures = Vec::new();

@@ -56,7 +56,7 @@ pub async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
         tiered_storage_url: None,
         tier_cache_bytes: 0,
         zone: None,
-        site: String::new(),
+        site: raftmq_proto::roles::DEFAULT_SITE.to_owned(),
         standby_feature_level: 0,
         settings: HashMap::new(),
         feature_level: Rules::CURRENT.level,

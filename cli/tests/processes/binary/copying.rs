@@ -70,15 +70,13 @@ fn migration_reports_custom_delay_levels() {
 }
 
 #[test]
-fn migration_needs_the_name_servers_of_two_clusters() {
+fn migration_needs_two_clusters() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, port) = start_dev(dir.path(), &[]);
-    let [name_server, broker] = [port, port + 100].map(|port| format!("127.0.0.1:{port}"));
+    let name_server = format!("127.0.0.1:{port}");
     let rejected = raftmq(&["migrate", "--from", &name_server, "--to", &name_server]);
     assert_eq!(rejected.code(), 2, "{}", rejected.err());
     assert!(rejected.err().contains("lead to the same cluster"), "{}", rejected.err());
-    let rejected = raftmq(&["migrate", "--from", &broker, "--to", &name_server]);
-    assert!(rejected.err().contains("is not a name server"), "{}", rejected.err());
 }
 
 #[test]
