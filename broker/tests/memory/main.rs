@@ -2,7 +2,8 @@
 //!
 //! Every request type of every protocol is sent to a node in this process, one request at a time.
 //! The peak allocation of the process must stay within [`FACTOR`] times the peak of the request and
-//! response budgets, plus [`ALLOWANCE_BYTES`]. Each type gets two kinds of input:
+//! response budgets, plus [`ALLOWANCE_BYTES`]. Memory that stays allocated is exempt as far as the
+//! state budget has counted it. Each type gets two kinds of input:
 //!
 //! - The rows of `rpcs.txt` and `remoting.txt` are the most expensive requests that reach the
 //!   handler, with their expected outcome. A type without a row fails the test.
@@ -138,11 +139,14 @@ impl Bench {
         };
         tokio::time::timeout(TEST_TIMEOUT, released).await.expect("a reservation has leaked");
         memory.take_peak_bytes();
+        let state_before = memory.state_bytes();
         ALLOCATOR.reset_peak_usage();
         let before = ALLOCATOR.peak_usage();
         // The largest requests take several seconds of CPU time in a debug build.
         let (outcome, bytes) = tokio::time::timeout(3 * TEST_TIMEOUT, exchange).await.expect(label);
-        let allocated = ALLOCATOR.peak_usage().saturating_sub(before);
+        let kept = ALLOCATOR.current_usage().saturating_sub(before);
+        let state = memory.state_bytes().saturating_sub(state_before).min(kept);
+        let allocated = ALLOCATOR.peak_usage().saturating_sub(before + state);
         let accounted = memory.take_peak_bytes();
         let [allocated_kib, accounted_kib, kib] = [allocated, accounted, bytes].map(|n| n >> 10);
         let report = format!(

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::cluster::status::check_selection;
 use crate::confirm::ConfirmArgs;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output::{self, OutputArgs, Table};
 
 pub const AFTER_HELP: &str = "\
@@ -113,6 +113,15 @@ async fn show_status(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
         status_table(&sites) + separator + &status::problems_text(&problems)
     })?;
     let available = status::check_available(&overview.broker_groups, &overview.missing);
+    let is_served = |name: &str| {
+        sites.iter().any(|site| site.broker_group == name && site.role != Role::Replaced)
+    };
+    if let Some(SiteStatus { broker_group, .. }) =
+        sites.iter().find(|site| !is_served(&site.broker_group))
+    {
+        let text = format!("only replaced nodes of broker group {broker_group} respond");
+        return Err(Failure::new(Exit::Unavailable, text).hint("start the promoted site"));
+    }
     let is_lost = |site: &SiteStatus| site.role == Role::Active && site.reachable_count == 0;
     let standby = sites.iter().find(|site| site.role == Role::Standby && site.reachable_count > 0);
     match standby.filter(|_| sites.iter().any(is_lost)) {

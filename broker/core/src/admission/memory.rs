@@ -105,6 +105,11 @@ impl MemoryBudget {
         self.requests.bytes()
     }
 
+    /// Returns the bytes that the replicated state counts against its budget, or 0 on a follower.
+    pub fn state_bytes(&self) -> usize {
+        self.state.bytes()
+    }
+
     /// Returns the bytes that unsent responses count against the budget, across all clients.
     pub fn response_bytes(&self) -> usize {
         self.responses.lock().by_client.bytes

@@ -260,6 +260,11 @@ impl StateBudget {
         self.reserve(state, client_key, item, bytes)
     }
 
+    /// Returns the bytes that [`Self::reserve`] counts, or 0 on a follower.
+    pub(super) fn bytes(&self) -> usize {
+        self.items.lock().bytes
+    }
+
     /// Returns the bytes of all long filter expressions, or 0 on a follower.
     pub(crate) fn filter_bytes(&self) -> usize {
         self.long_filters.lock().bytes

@@ -16,7 +16,7 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Flushes the state store after each change of the users, until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     let mut acl = node.acl.clone();
-    let flushes = async move {
+    super::until_cancelled(stop, async move {
         loop {
             if acl.borrow_and_update().users().next().is_some()
                 && let Some(Err(error)) =
@@ -29,8 +29,5 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
                 return;
             }
         }
-    };
-    Box::pin(async move {
-        stop.run_until_cancelled(flushes).await;
     })
 }

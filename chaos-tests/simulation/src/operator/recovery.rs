@@ -18,6 +18,7 @@ use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::objects::ObjectStore;
 use raftmq_raft_store::offline::{Recover, Recovery, Report, Survivor, Target};
 use raftmq_raft_store::{ChangeError, LogIndex, RaftHandle};
+use raftmq_state::catalog::Kind;
 
 use super::{catalog, definitions};
 use crate::cluster::{Cluster, set_cut};
@@ -269,6 +270,18 @@ impl Operator {
         self.healthy_leader().await.map(|raft| raft.broker_group_id())
     }
 
+    /// Returns whether the broker group moves a topic to one that already has it. If its ID changed now, the
+    /// target would serve the incomplete copy too, and the checkers cannot tell those duplicates from others.
+    fn is_merging(&self) -> bool {
+        self.group.ids().filter_map(|node_id| self.group.node(node_id)).any(|(_, broker)| {
+            let catalog = &broker.state().read().catalog;
+            catalog.moving_from(catalog.local_member_id, "").any(|topic| {
+                let entry = catalog.get(Kind::Topic, topic).zip(catalog.running_move(topic));
+                entry.is_some_and(|(entry, planned)| entry.is_placed_in(planned.target_member_id))
+            })
+        })
+    }
+
     /// Lets the other broker groups continue without this broker group, which has stopped.
     async fn leave_cluster(&self) {
         let cluster = &self.cluster;
@@ -326,7 +339,8 @@ impl Operator {
     /// Stops the group and recovers a new group from some of its disks and the object store.
     pub async fn recover(&self) {
         let group = &self.group;
-        let Some(old_group) = self.prepare_replacement().await else {
+        let Some(old_group) = self.prepare_replacement().await.filter(|_| !self.is_merging())
+        else {
             return;
         };
         let first = group.any_id();
@@ -397,6 +411,7 @@ impl Operator {
         let is_usable = |backup: &Backup| {
             backup.source.broker_group_id == old_group
                 && backup.requested_at > group.checks.diverged_until()
+                && !self.is_merging()
         };
         let Some(backup) = self.backup.lock().take().filter(is_usable) else {
             return self.reconnect();
