@@ -81,6 +81,7 @@ groups:
         annotations:
           summary: "{{ $labels.metric }} of broker group {{ $labels.broker_group }} has reached its series limit; alerts may miss some topics or consumer groups."
           runbook_url: docs/runbooks/trends.md#raftmqmetricstruncated
+  # These rules recognize a name server by its own metric, because a scrape job can add any label, such as `node`.
   - name: raftmq-name-servers
     rules:
       - alert: RaftmqNameServerWithoutRoutes
@@ -92,15 +93,19 @@ groups:
           runbook_url: docs/runbooks/trends.md#raftmqnameserverwithoutroutes
       - alert: RaftmqNameServerOverloaded
         expr: |
-          sum by (job, instance) (rate(raftmq_requests_rejected_total{node=""}[2m])) > 0
-          or sum by (job, instance) (rate(raftmq_connections_rejected_total{node="", reason="too_many_connections"}[2m])) > 0
+          (
+            sum by (job, instance) (rate(raftmq_requests_rejected_total[2m])) > 0
+            or sum by (job, instance) (rate(raftmq_connections_rejected_total{reason="too_many_connections"}[2m])) > 0
+          ) and on (job, instance) raftmq_namesrv_broker_groups
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "Name server {{ $labels.instance }} rejects clients, because it has reached a limit."
           runbook_url: docs/runbooks/trends.md#raftmqnameserveroverloaded
       - alert: RaftmqNameServerCertificateExpiring
-        expr: min by (job, instance, file) (raftmq_certificate_expiry_seconds{node=""}) - time() < 14 * 86400
+        expr: |
+          min by (job, instance, file) (raftmq_certificate_expiry_seconds) - time() < 14 * 86400
+          and on (job, instance) raftmq_namesrv_broker_groups
         labels: {severity: warning}
         annotations:
           summary: "The certificate in {{ $labels.file }} of name server {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."

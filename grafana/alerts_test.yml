@@ -137,6 +137,7 @@ tests:
               runbook_url: docs/runbooks/trends.md#raftmqnodemissing
   - interval: 1m
     input_series:
+      - {series: 'raftmq_namesrv_broker_groups{job="j", instance="x"}', values: '1x30'}
       - {series: 'raftmq_requests_rejected_total{job="j", instance="x", cause="request_bytes"}', values: '0x5 1+60x10'}
       - {series: 'raftmq_requests_rejected_total{job="j", instance="y", cluster="c", broker_group="a", node="a-1", cause="polls"}', values: '0+60x15'}
     alert_rule_test:
@@ -150,6 +151,7 @@ tests:
               runbook_url: docs/runbooks/trends.md#raftmqnameserveroverloaded
   - interval: 1m
     input_series:
+      - {series: 'raftmq_namesrv_broker_groups{job="j", instance="x"}', values: '1x30'}
       - {series: 'raftmq_certificate_expiry_seconds{job="j", instance="x", file="f"}', values: '1210200x30'}
       - {series: 'raftmq_certificate_expiry_seconds{job="j", instance="y", cluster="c", broker_group="a", node="a-1", file="f"}', values: '0x30'}
     alert_rule_test:
@@ -161,6 +163,42 @@ tests:
             exp_annotations:
               summary: "The certificate in f of name server x expires in 13d 23h 50m 0s."
               runbook_url: docs/runbooks/trends.md#raftmqnameservercertificateexpiring
+  # The scrape job adds the label `node` to the name servers x and z. The broker y raises none of their alerts.
+  - interval: 1m
+    input_series:
+      - {series: 'raftmq_namesrv_broker_groups{job="j", instance="x", node="worker-1"}', values: '1x10'}
+      - {series: 'raftmq_requests_rejected_total{job="j", instance="x", node="worker-1", cause="request_bytes"}', values: '0+60x10'}
+      - {series: 'raftmq_certificate_expiry_seconds{job="j", instance="x", node="worker-1", file="f"}', values: '259800x10'}
+      - {series: 'raftmq_namesrv_broker_groups{job="j", instance="z", node="worker-2"}', values: '0x10'}
+      - {series: 'raftmq_connections_rejected_total{job="j", instance="z", node="worker-2", reason="too_many_connections"}', values: '0+60x10'}
+      - {series: 'raftmq_connections_rejected_total{job="j", instance="y", broker_group="a", node="a-1", reason="too_many_connections"}', values: '0+60x10'}
+      - {series: 'raftmq_certificate_expiry_seconds{job="j", instance="y", broker_group="a", node="a-1", file="f"}', values: '0x10'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: RaftmqNameServerCertificateExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, job: j, instance: x, file: f}
+            exp_annotations:
+              summary: "The certificate in f of name server x expires in 3d 0h 0m 0s."
+              runbook_url: docs/runbooks/trends.md#raftmqnameservercertificateexpiring
+      - eval_time: 10m
+        alertname: RaftmqNameServerOverloaded
+        exp_alerts:
+          - exp_labels: {severity: warning, job: j, instance: x}
+            exp_annotations:
+              summary: "Name server x rejects clients, because it has reached a limit."
+              runbook_url: docs/runbooks/trends.md#raftmqnameserveroverloaded
+          - exp_labels: {severity: warning, job: j, instance: z}
+            exp_annotations:
+              summary: "Name server z rejects clients, because it has reached a limit."
+              runbook_url: docs/runbooks/trends.md#raftmqnameserveroverloaded
+      - eval_time: 10m
+        alertname: RaftmqNameServerWithoutRoutes
+        exp_alerts:
+          - exp_labels: {severity: warning, job: j, instance: z}
+            exp_annotations:
+              summary: "No broker group is registered with name server z, so its clients get no routes."
+              runbook_url: docs/runbooks/trends.md#raftmqnameserverwithoutroutes
   - interval: 1m
     input_series:
       - {series: 'raftmq_requests_rejected_total{cluster="c", broker_group="a", node="a-1", cause="access"}', values: '0x5 0+120x20'}

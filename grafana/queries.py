@@ -119,6 +119,8 @@ def check_sources(repository):
     wrong = []
     directory = repository / "grafana"
     for where, query in [*dashboard_queries(directory), *alert_queries(directory)]:
+        if re.search(r'\bnode\s*!?=\s*""', query):
+            wrong.append(f"{where}: the label node does not identify a broker, because a scrape job can add it to a name server")
         for metric in metrics(query):
             # A library defines the process metrics.
             if not metric.startswith("process_") and metric not in known and base(metric) not in known:
