@@ -24,6 +24,7 @@ DEV = HERE / "helm/profiles/dev.yaml"
 # The part of the schema validation error that all Helm versions have in common.
 SCHEMA = "the specifications of the schema"
 COMPONENT = "app.kubernetes.io/component"
+ISSUER = "security.issuer.name=ca,security.ca.configMap=trusted"
 SITES = {
     "sites": {
         "main": {"domain": "main.example.com", "firstNodeId": 1},
@@ -42,6 +43,13 @@ WRONG = [
     ({"definitions": {"file": "[broker_groups.broker-a]"}}, "set brokerGroups instead"),
     ({"spread": "zone"}, SCHEMA),
     ({"security": {"tls": False}}, "security.users requires security.tls"),
+    ({"security": {"issuer": {"name": "ca"}}}, "set security.ca.configMap=raftmq-ca"),
+    ({"security": {"issuer": {"name": "ca"}, "ca": None}}, "set security.ca.configMap=raftmq-ca"),
+    ({"security": {"issuer": {"name": "ca"}, "ca": {"secret": "raftmq-certificate", "key": "ca.crt"}}}, "cert-manager writes that key"),
+    ({"security": {"ca": {"secret": "intermediate", "key": "tls.crt"}}}, "cert-manager writes that key"),
+    ({"security": {"ca": {"configMap": "a", "secret": "b"}}}, "not both"),
+    ({"security": {"ca": {"configMap": "a", "key": "a/b"}}}, SCHEMA),
+    ({"security": {"ca": {"configMap": "a"}}, "backup": {"enabled": True, "location": "/tmp/backups"}}, "is not on a volume"),
     ({"external": {"access": "nodePorts"}}, "external.access requires external.domain"),
     ({"external": {"access": "nodePorts", "domain": "a"}, "brokerGroups": {"broker-b": {}}}, "have the same node ports"),
     ({"broker": {"storage": {"size": "10"}}}, SCHEMA),
@@ -125,7 +133,7 @@ def main():
         (directory / profile.name).write_text(render(f"--values={profile}", "--set=monitoring.existingSecret=scrape"))
 
     for access in ("loadBalancers", "oneLoadBalancer", "nodePorts"):
-        rendered = render(f"--set=external.access={access},external.domain=mq.example.com,security.issuer.name=ca")
+        rendered = render(f"--set=external.access={access},external.domain=mq.example.com,{ISSUER}")
         (directory / f"{access}.yaml").write_text(rendered)
 
     rendered = render(f"--values={HERE}/helm/profiles/prod.yaml", "--values=-", input=json.dumps(ALL_OPTIONS))
@@ -160,6 +168,7 @@ def main():
 
     check_external(objects((directory / "nodePorts.yaml").read_text()))
     check_metrics_token()
+    check_trusted_ca(directory)
     check_topology()
     check_merges()
     check_dependency(directory)
@@ -192,7 +201,7 @@ def check_defaults(rendered):
         require(container["image"] == f"raftmq:{version}", f"set appVersion in Chart.yaml to {version}")
         require("RAFTMQ_RETENTION_SIZE" not in variables(pod), f"{name} would delete unconsumed messages by size")
     for option, prefix in (("nameOverride=mq", "shop-mq"), ("fullnameOverride=mq", "mq")):
-        renamed = render(f"--set={option},security.issuer.name=ca", release="shop")
+        renamed = render(f"--set={option},{ISSUER}", release="shop")
         require(all(name.startswith(prefix) for _, name in objects(renamed)), f"an object ignores {option}")
         require(not re.search(r"shop-(?!mq)", renamed), f"a reference ignores {option}")
     removed = objects(render("--set=brokerGroups.broker-b=null,broker.env.RUST_LOG=null"))
@@ -245,6 +254,9 @@ def check_options(rendered):
             require(len(hosts) == 3 and all(("Service", host) in rendered for host in hosts), f"{name} ignores namesrv.replicas")
             require(("RAFTMQ_SEGMENT_SIZE" in env) == (name == "raftmq-broker-b"), f"{name} has the settings of another broker group")
             require((container["livenessProbe"]["periodSeconds"] == 99) == (name == "raftmq-broker-b"), f"{name} has the wrong podTemplate")
+
+    dashboards = {f"raftmq-{it.name}": it.read_text() for it in (HERE.parent / "grafana/dashboards").glob("*.json")}
+    require(rendered["ConfigMap", "raftmq-dashboards"]["data"] == dashboards, "each dashboard needs a key that starts with raftmq-")
 
     for rules in rendered["PrometheusRule", "raftmq"]["spec"]["groups"]:
         for rule in filter(lambda rule: "alert" in rule, rules["rules"]):
@@ -319,7 +331,7 @@ def check_topology():
 
 def check_sites(directory: pathlib.Path) -> None:
     """Checks that the releases of two sites reach each other at every address that they list or advertise."""
-    shared = {**SITES, "brokerGroups": {"broker-b": {"nodes": 5}}, "security": {"issuer": {"name": "ca"}}}
+    shared = {**SITES, "brokerGroups": {"broker-b": {"nodes": 5}}, "security": {"issuer": {"name": "ca"}, "ca": {"configMap": "trusted"}}}
     releases = {}
     for site in SITES["sites"]:
         rendered = render(f"--set=site={site}", "--values=-", input=json.dumps(shared))
@@ -375,14 +387,47 @@ def check_external(rendered: dict) -> None:
 def check_metrics_token() -> None:
     """Checks that Prometheus sends the brokers' token, over verified TLS and to brokers only."""
     require(all(kind != "Secret" for kind, _ in objects(render())), "each run of helm template would change the token")
-    for option, authority in (("security.existingSecret=own", "own"), ("security.issuer.name=ca", "raftmq-certificate")):
+    for option in ("security.existingSecret=own", ISSUER):
         rendered = objects(render(f"--set=monitoring.podMonitor=true,monitoring.existingSecret=scrape,{option}"))
         endpoints = {it["relabelings"][0]["regex"]: it for it in rendered["PodMonitor", "raftmq"]["spec"]["podMetricsEndpoints"]}
         broker = endpoints["broker"]
         token = variables(pods(rendered)["raftmq-broker"])["RAFTMQ_METRICS_TOKEN"]["secretKeyRef"]
         require(token == {**broker["authorization"]["credentials"], "optional": False}, "Prometheus and the brokers have different tokens")
-        require(broker["scheme"] == "https" and broker["tlsConfig"]["ca"]["secret"]["name"] == authority, f"with {option}, the token is exposed")
+        require(broker["scheme"] == "https" and broker["tlsConfig"]["serverName"] == "raftmq-broker", f"with {option}, the token is exposed")
         require("authorization" not in endpoints["namesrv"], "name servers would get the token")
+
+
+def check_trusted_ca(directory: pathlib.Path) -> None:
+    """Checks that all pods and Prometheus trust the configured CA, and that no pod gets the ca.crt of cert-manager."""
+    issuer = {"name": "ca"}
+    for security, (kind, name, key) in (
+        ({"existingSecret": "own"}, ("secret", "own", "ca.crt")),
+        ({"existingSecret": "own", "ca": None}, ("secret", "own", "ca.crt")),
+        ({"ca": {"configMap": "trusted", "key": "ca.crt"}}, ("configMap", "trusted", "ca.crt")),
+        ({"issuer": issuer, "ca": {"configMap": "trusted"}}, ("configMap", "trusted", "ca-bundle.crt")),
+        ({"issuer": issuer, "ca": {"secret": "trusted", "key": "all.pem"}}, ("secret", "trusted", "all.pem")),
+    ):
+        values = {**ALL_OPTIONS, "security": security}
+        text = render(f"--values={HERE}/helm/profiles/prod.yaml", "--values=-", input=json.dumps(values))
+        (directory / f"ca-{kind}.yaml").write_text(text)
+        rendered = objects(text)
+        issued = {it["spec"]["secretName"] for it in rendered.values() if it["kind"] == "Certificate"}
+        for owner, pod in pods(rendered).items():
+            path = pathlib.PurePosixPath(variables(pod)["RAFTMQ_TLS_CA"])
+            (mount,) = (it for it in pod["spec"]["containers"][0]["volumeMounts"] if it["mountPath"] == str(path.parent))
+            require("subPath" not in mount, f"{owner} would not see a new CA")
+            volumes = {it["name"]: it["projected"]["sources"] for it in pod["spec"]["volumes"] if "projected" in it}
+            (source,) = volumes[mount["name"]]
+            # A source without items provides each key under its own name.
+            items = source[kind].get("items", [{"key": path.name, "path": path.name}])
+            require(source[kind]["name"] == name and {"key": key, "path": path.name} in items, f"with {security}, {owner} trusts {source}")
+            for secret in (it["secret"] for it in volumes["security"]):
+                keys = {it["key"] for it in secret.get("items", [])}
+                require(secret["name"] not in issued or keys == {"tls.crt", "tls.key"}, f"{owner} mounts the CA of cert-manager")
+                require(secret["name"] == name or "ca.crt" not in keys, f"{owner} waits for a ca.crt that it does not use")
+        (trusted,) = (it["tlsConfig"]["ca"] for it in rendered["PodMonitor", "raftmq"]["spec"]["podMetricsEndpoints"] if "tlsConfig" in it)
+        require(trusted == {kind: {"name": name, "key": key}}, f"with {security}, Prometheus trusts {trusted}")
+    require("trusted" not in render(f"--values={DEV}", f"--set={ISSUER}"), "pods without TLS would wait for the CA")
 
 
 def check_security(rendered):

@@ -25,8 +25,9 @@ domain=mq.example.com
 clients="java go classic-java classic-go"
 servers='app.kubernetes.io/component in (broker, namesrv)'
 
-# `helm test` passes with a user id other than the image's and a Secret with another name. The
-# Job applies the definitions file. Adding a second broker group restarts no pod.
+# `helm test` passes with a user id other than the image's and a Secret with another name, and with a
+# ConfigMap of two CAs, as during a replacement. The Job applies the definitions file. Adding a second
+# broker group restarts no pod.
 part_install() {
     cat > definitions.toml << 'TOML'
 [topics.orders]
@@ -43,8 +44,13 @@ TOML
     local before secret=certificates
     prepare
     k create secret generic users "--from-literal=shop=shop-$namespace" "--from-literal=audit=audit-$namespace" > /dev/null
+    mkdir next-ca
+    (cd next-ca && "$binary" init-security broker > /dev/null)
+    cat next-ca/security/ca.crt security/ca.crt > ca-bundle.crt
+    k create configmap trusted --from-file=ca-bundle.crt > /dev/null
+    k patch secret "$secret" --patch '{"data": {"ca.crt": null}}' > /dev/null
     install --set "userId=1000680000,security.existingSecret=$secret,namesrv.replicas=3,broker.env.RUST_LOG=info" \
-        --set-file definitions.file=definitions.toml --set definitions.existingSecret=users \
+        --set security.ca.configMap=trusted --set-file definitions.file=definitions.toml --set definitions.existingSecret=users \
         --set-json 'definitions.env.AUDIT_SECRET_KEY={"secretKeyRef": {"name": "users", "key": "audit"}}'
     await "shop sends with the key from the Secret" k exec admin -- \
         sh -c "RAFTMQ_ACCESS_KEY=shop RAFTMQ_SECRET_KEY=shop-$namespace raftmq message send orders hello"

@@ -112,8 +112,17 @@ security:
   # cluster to TLS). The production profiles set `none`.
   allowPlaintext: clients
   # A cert-manager issuer, such as {name: my-ca, kind: ClusterIssuer}. If it is set, cert-manager
-  # issues the certificates.
+  # issues the certificates, and `ca` is required.
   issuer: {}
+  # The CA certificates that all pods and the PodMonitor trust. Without a ConfigMap or Secret here, they are
+  # the ca.crt of `existingSecret`. See "Certificates from cert-manager" in docs/guides/kubernetes.md.
+  ca:
+    # Set at most one of these names. Pods load a change of the contents without a restart.
+    configMap: ""
+    secret: ""
+    # The key with one or more PEM certificates. Leave out any root that also signs other CAs. For a
+    # Secret, it cannot be ca.crt or tls.crt, which cert-manager writes.
+    key: ca-bundle.crt
 
 objectStore:
   # The Secret with the credentials for tiered storage and backups, such as AWS_ACCESS_KEY_ID. Empty

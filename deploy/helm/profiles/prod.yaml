@@ -8,6 +8,9 @@ broker:
 security:
   # Clients must use TLS, because a captured request can be replayed. Probes need none.
   allowPlaintext: none
+  # For certificates from cert-manager, set both of these. The ConfigMap has the certificate of the issuer's own CA.
+  # issuer: {name: raftmq-ca, kind: Issuer}
+  # ca: {configMap: raftmq-ca}
 networkPolicy:
   # The metrics port also serves the console. Adjust this to select your Prometheus.
   metrics:

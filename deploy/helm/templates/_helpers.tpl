@@ -3,6 +3,9 @@
 {{- if and .Values.security.users (not .Values.security.tls) }}
 {{- fail "security.users requires security.tls: without TLS, an attacker on the network can impersonate any user; enable both or disable both" }}
 {{- end }}
+{{- if .Values.security.tls }}
+{{- include "raftmq.checkCa" . }}
+{{- end }}
 {{- if and (ne .Values.external.access "none") (not .Values.external.domain) }}
 {{- fail "external.access requires external.domain, which brokers advertise to external clients" }}
 {{- end }}
@@ -30,6 +33,24 @@
 {{- end }}
 {{- if not $has_staying }}
 {{- fail "brokerGroups must contain at least one broker group that does not retire" }}
+{{- end }}
+{{- end }}
+
+{{/*
+cert-manager writes the root of the issuer's chain into ca.crt, and the chain into tls.crt. Trusting either could admit the
+certificates of every CA under that root. The chart cannot tell who writes a Secret, so it rejects these keys in all of them.
+*/}}
+{{- define "raftmq.checkCa" }}
+{{- $values := .Values.security.ca | default dict }}
+{{- $ca := include "raftmq.ca" . | fromJson }}
+{{- if and $values.configMap $values.secret }}
+{{- fail "set either security.ca.configMap or security.ca.secret, not both" }}
+{{- end }}
+{{- if and .Values.security.issuer (not $ca) }}
+{{- fail (printf "security.issuer requires security.ca.configMap or security.ca.secret, because the ca.crt of cert-manager can be a root that also admits the certificates of other CAs; put only the certificate of the issuer's own CA into a file, run `kubectl --namespace %s create configmap %s-ca --from-file=ca-bundle.crt=FILE`, and set security.ca.configMap=%[2]s-ca" .Release.Namespace (include "raftmq.fullname" .)) }}
+{{- end }}
+{{- if and $values.secret (has $ca.key (list "ca.crt" "tls.crt")) }}
+{{- fail (printf "security.ca.key must not be %s for a Secret, because cert-manager writes that key, and may put a shared root CA into it; copy only this cluster's CA certificate to another key, such as ca-bundle.crt" $ca.key) }}
 {{- end }}
 {{- end }}
 
@@ -353,7 +374,7 @@ envFrom:
 {{- if .Values.security.tls }}
 - {name: RAFTMQ_TLS_CERTIFICATE, value: /security/tls.crt}
 - {name: RAFTMQ_TLS_KEY, value: /security/tls.key}
-- {name: RAFTMQ_TLS_CA, value: /security/ca.crt}
+- {name: RAFTMQ_TLS_CA, value: {{ include "raftmq.ca" . | fromJson | empty | ternary "/security/ca.crt" "/trusted-ca/ca.crt" }}}
 - {name: RAFTMQ_ALLOW_PLAINTEXT, value: {{ .Values.security.allowPlaintext }}}
 {{- end }}
 {{- end }}
@@ -376,8 +397,43 @@ envFrom:
 {{- .Values.monitoring.existingSecret | default (printf "%s-metrics" (include "raftmq.fullname" .)) }}
 {{- end }}
 
-{{/* The volume with the certificates and the bootstrap user. cert-manager writes to a separate Secret. */}}
-{{- define "raftmq.volume" -}}
+{{/* The `kind`, `name` and `key` of security.ca as JSON. It is empty without TLS, or if the CA is the ca.crt of raftmq.secret. */}}
+{{- define "raftmq.ca" }}
+{{- $values := .Values.security.ca | default dict }}
+{{- $ca := dict }}
+{{- range $kind, $name := pick $values "configMap" "secret" }}
+{{- if and $name $.Values.security.tls }}
+{{- $ca = dict "kind" $kind "name" $name "key" ($values.key | default "ca-bundle.crt") }}
+{{- end }}
+{{- end }}
+{{- toJson $ca }}
+{{- end }}
+
+{{/* The volume of security.ca, if that is set. It is separate, so that it also applies if a podTemplate replaces `security`. */}}
+{{- define "raftmq.caVolume" }}
+{{- with include "raftmq.ca" . | fromJson }}
+- name: trusted-ca
+  projected:
+    sources:
+      - {{ .kind }}: {name: {{ quote .name }}, items: [{key: {{ quote .key }}, path: ca.crt}]}
+{{- end }}
+{{- end }}
+
+{{/* The mounts of the certificates, the bootstrap user and the trusted CA. A subPath would get no updates. */}}
+{{- define "raftmq.securityMounts" -}}
+- {name: security, mountPath: /security, readOnly: true}
+{{- if include "raftmq.ca" . | fromJson }}
+- {name: trusted-ca, mountPath: /trusted-ca, readOnly: true}
+{{- end }}
+{{- end }}
+
+{{/* The source with the certificate and key in the cert-manager Secret of this name. It omits ca.crt; see raftmq.checkCa. */}}
+{{- define "raftmq.issued" -}}
+- secret: {name: {{ . }}-certificate, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
+{{- end }}
+
+{{/* The volumes with the certificates, the bootstrap user and the trusted CA. cert-manager writes to a separate Secret. */}}
+{{- define "raftmq.securityVolumes" -}}
 - name: security
   projected:
     sources:
@@ -385,8 +441,9 @@ envFrom:
       {{- $needed := or .Values.security.users (and .Values.security.tls (not $issued)) }}
       - secret: {name: {{ include "raftmq.secret" . | quote }}, optional: {{ not $needed }}}
       {{- if $issued }}
-      - secret: {name: {{ include "raftmq.fullname" . }}-certificate}
+      {{- include "raftmq.issued" (include "raftmq.fullname" .) | nindent 6 }}
       {{- end }}
+{{- include "raftmq.caVolume" . }}
 {{- end }}
 
 {{/*
@@ -420,13 +477,13 @@ spec:
       terminationMessagePolicy: FallbackToLogsOnError
       resources: {{ toJson .values.resources }}
       volumeMounts:
-        - {name: security, mountPath: /security, readOnly: true}
+        {{- include "raftmq.securityMounts" .root | nindent 8 }}
         - {name: tmp, mountPath: /tmp}
         {{- with .mounts }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
   volumes:
-    {{- include "raftmq.volume" .root | nindent 4 }}
+    {{- include "raftmq.securityVolumes" .root | nindent 4 }}
     - {name: tmp, emptyDir: {}}
     {{- with .volumes }}
     {{- toYaml . | nindent 4 }}

@@ -10,8 +10,9 @@
 {{- end }}
 {{- $is_durable := regexMatch "^[a-z0-9]+://" $values.location }}
 {{- $pod := include "raftmq.commandPod" (merge (dict "values" $values "mounts" $mounts) $scope) | fromYaml }}
-{{- /* The first two mounts are the certificates and a temporary directory. */}}
-{{- range slice (first $pod.spec.containers).volumeMounts 2 }}
+{{- /* The first mounts are the certificates and a temporary directory. */}}
+{{- $own_mounts := include "raftmq.securityMounts" $ | fromYamlArray | len | add1 }}
+{{- range slice (first $pod.spec.containers).volumeMounts $own_mounts }}
 {{- $is_durable = or $is_durable (hasPrefix (printf "%s/" (clean .mountPath)) (printf "%s/" (clean $values.location))) }}
 {{- end }}
 {{- if not $is_durable }}

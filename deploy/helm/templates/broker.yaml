@@ -329,7 +329,7 @@ spec:
         {{- toYaml $broker.resources | nindent 8 }}
       volumeMounts:
         - {name: data, mountPath: /data}
-        - {name: security, mountPath: /security, readOnly: true}
+        {{- include "raftmq.securityMounts" $root | nindent 8 }}
   volumes:
-    {{- include "raftmq.volume" $root | nindent 4 }}
+    {{- include "raftmq.securityVolumes" $root | nindent 4 }}
 {{- end }}

@@ -35,12 +35,12 @@ spec:
         - {action: keep, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component], regex: {{ $component }}}
       {{- /* The token goes only to a server with a broker's certificate, and never to a name server. */}}
       {{- if and $.Values.security.users (eq $component "broker") }}
-      {{- $issued := printf "%s-certificate" (include "raftmq.fullname" $) }}
+      {{- $ca := include "raftmq.ca" $ | fromJson | default (dict "kind" "secret" "name" (include "raftmq.secret" $) "key" "ca.crt") }}
       scheme: https
       tlsConfig:
         serverName: raftmq-broker
         ca:
-          secret: {name: {{ empty $.Values.security.issuer | ternary (include "raftmq.secret" $) $issued | quote }}, key: ca.crt}
+          {{ $ca.kind }}: {name: {{ quote $ca.name }}, key: {{ quote $ca.key }}}
       authorization:
         credentials: {name: {{ quote $secret }}, key: token}
       {{- end }}
@@ -75,5 +75,10 @@ metadata:
   name: {{ include "raftmq.fullname" . }}-dashboards
   labels: {{ merge (dict "grafana_dashboard" "1") $labels | toJson }}
 data:
-  {{- (.Files.Glob "files/dashboards/*.json").AsConfig | nindent 2 }}
+  {{- /* Grafana's sidecar writes the keys of all ConfigMaps into one folder, where equal names overwrite each other. */}}
+  {{- $dashboards := dict }}
+  {{- range $path, $_ := .Files.Glob "files/dashboards/*.json" }}
+  {{- $_ := set $dashboards (print "raftmq-" (base $path)) ($.Files.Get $path) }}
+  {{- end }}
+  {{- toYaml $dashboards | nindent 2 }}
 {{- end }}

@@ -172,19 +172,23 @@ spec:
       resources:
         {{- toYaml $root.Values.namesrv.resources | nindent 8 }}
       volumeMounts:
-        - {name: security, mountPath: /security, readOnly: true}
+        {{- include "raftmq.securityMounts" $root | nindent 8 }}
   volumes:
     - name: security
       projected:
         sources:
           {{- $issued := and $root.Values.security.tls $root.Values.security.issuer }}
           {{- if $issued }}
-          - secret: {name: {{ $name }}-certificate}
+          {{- include "raftmq.issued" $name | nindent 10 }}
           {{- else }}
           - secret:
               name: {{ include "raftmq.secret" $root | quote }}
               optional: {{ not $root.Values.security.tls }}
               # Omits the brokers' key and the bootstrap user, which grant access to all data.
-              items: [{key: ca.crt, path: ca.crt}, {key: namesrv.crt, path: tls.crt}, {key: namesrv.key, path: tls.key}]
+              {{- $ca := include "raftmq.ca" $root | fromJson | empty | ternary "{key: ca.crt, path: ca.crt}, " "" }}
+              items: [{{ $ca }}{key: namesrv.crt, path: tls.crt}, {key: namesrv.key, path: tls.key}]
           {{- end }}
+    {{- with include "raftmq.caVolume" $root | trim }}
+    {{- . | nindent 4 }}
+    {{- end }}
 {{- end }}
