@@ -4,13 +4,16 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{Client, Driver, sorted_bodies};
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
+use raftmq_client::remoting;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::CreateTopicRequest;
+use raftmq_proto::remoting::record::Record;
+use raftmq_proto::remoting::{Frame, codes};
 use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
 use raftmq_test_cluster::process::Process;
 use raftmq_test_cluster::{eventually, paths, report_measurement};
@@ -64,8 +67,10 @@ async fn migrate_once(from: &str, to: &str, topic: &str) -> anyhow::Result<Strin
         .await
         .context("the migration timed out")???;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    ensure!(output.status.success(), "{}", text(&output.stderr));
-    Ok(text(&output.stdout))
+    let (report, error) = (text(&output.stdout), text(&output.stderr));
+    ensure!(output.status.success() || error.contains("still owes messages"), "{error}");
+    ensure!(output.status.success() == report.contains("complete: "), "{report}{error}");
+    Ok(report)
 }
 
 /// Checks that a dead letter of one group and a pending retry of another are migrated.
@@ -150,7 +155,9 @@ async fn cut_over(
     send(source_client, topic, 80..100).await?;
     wait_for_reports(&copy, 80, 1).await?;
     copy.terminate()?;
-    ensure!(copy.wait_for_exit(COPY_TIMEOUT).await?.success(), "{}", copy.log_tail());
+    let is_success = copy.wait_for_exit(COPY_TIMEOUT).await?.success();
+    let is_complete = copy.stdout()?.trim_end().ends_with("no message of these topics");
+    ensure!(is_success == is_complete, "{}", copy.log_tail());
 
     let events = target_client.wait_for_events(topic, 60).await?;
     let received =
@@ -295,6 +302,54 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
         cut_over(&directory, "coming", rocketmq, raftmq),
         cut_over(&directory, "going", raftmq, rocketmq),
     )?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deliveries_that_a_pop_consumer_has_not_acknowledged_migrate() -> anyhow::Result<()> {
+    let directory = paths::scratch("migrate-pop")?;
+    let old = RocketMq::start(&directory)?;
+    let new = Cluster::start(&directory, ClusterSize::default()).await?;
+    Client::RemotingJava.build()?;
+    let old_client = Driver::start(Client::RemotingJava, &old.name_server, &directory.join("old"))?;
+    let new_client = Driver::start(Client::RemotingJava, &new.endpoint(), &directory.join("new"))?;
+    create_topic(&old_client, "orders").await?;
+    old_client.producer("producer", "orders", json!({})).await?;
+    send(&old_client, "orders", 0..20).await?;
+
+    // This is the request with which RocketMQ's proxy receives for a gRPC consumer.
+    let source = remoting::Cluster::new(old.name_server.clone());
+    let pop = Frame::request(codes::POP_MESSAGE)
+        .with("consumerGroup", "readers")
+        .with("topic", "orders")
+        .with("queueId", -1)
+        .with("maxMsgNums", 32)
+        .with("invisibleTime", 15_000)
+        .with("pollTime", 0)
+        .with("bornTime", UNIX_EPOCH.elapsed()?.as_millis())
+        .with("initMode", 0)
+        .with("expType", "TAG")
+        .with("exp", "*");
+    let popped = Record::decode_all(source.call_broker("old", pop).await?.body);
+    ensure!(popped.is_some_and(|records| records.len() == 20), "the pop lacks messages");
+
+    let report = migrate_once(&old.name_server, &new.endpoint(), "orders").await?;
+    ensure!(report.contains("20 copied, 0 left") && report.contains("unfinished"), "{report}");
+    new_client.consumer("reader", "readers", "orders", json!({ "kind": "pop" })).await?;
+    eventually("the end of the migration", START_TIMEOUT, async || {
+        let report = migrate_once(&old.name_server, &new.endpoint(), "orders").await?;
+        ensure!(report.contains("complete: "), "{report}");
+        Ok(())
+    })
+    .await?;
+    // Nothing is copied after the report of completion.
+    drop(old);
+    let events = new_client.wait_for_events("reader", 20).await?;
+    let bodies: BTreeSet<_> = sorted_bodies(&events).into_iter().collect();
+    ensure!(
+        bodies.len() == 20 && events.iter().all(|event| event["topic"] == "orders"),
+        "{events:?}"
+    );
     Ok(())
 }
 

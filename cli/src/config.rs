@@ -17,13 +17,15 @@ use std::net::{Ipv6Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use raftmq_ops::copy::migrate::broker_conf::is_rocketmq_setting;
+use raftmq_proto::names;
 use raftmq_transport::{Plaintext, Tls};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
 use crate::exit::Failure;
-use crate::variables;
+use crate::{parse, variables};
 
 pub use broker::{BrokerSettings, to_file as broker_to_file};
 pub use listeners::remoting_address;
@@ -43,7 +45,7 @@ pub struct ConfigArgs {
 }
 
 /// The source of a server's TLS certificate.
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum TlsMode {
     /// Accept plaintext connections only
@@ -55,7 +57,7 @@ pub enum TlsMode {
 }
 
 /// The callers that may connect without TLS.
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum PlaintextMode {
     /// Clients, other servers and admins may connect without TLS
@@ -64,6 +66,27 @@ pub enum PlaintextMode {
     Clients,
     /// All connections require TLS
     None,
+}
+
+impl<'de> Deserialize<'de> for TlsMode {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserialize_keyword(deserializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for PlaintextMode {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserialize_keyword(deserializer)
+    }
+}
+
+fn deserialize_keyword<'de, D: Deserializer<'de>, T: ValueEnum>(from: D) -> Result<T, D::Error> {
+    let values = T::value_variants().iter();
+    let named = values.filter_map(|value| Some((value.to_possible_value()?, value)));
+    let named: Vec<_> = named.collect();
+    let choices: Vec<_> =
+        named.iter().map(|(name, value)| (name.get_name(), (*value).clone())).collect();
+    parse::keyword(&parse::deserialize_text(from)?, &choices).map_err(serde::de::Error::custom)
 }
 
 impl SettingValue<Option<Plaintext>> for PlaintextMode {
@@ -91,9 +114,7 @@ pub struct SecretString(String);
 impl SecretString {
     /// Returns the secret, reading it from the file if the value starts with `@`.
     pub fn read(&self) -> Result<String, Failure> {
-        let Some(path) = self.0.strip_prefix('@') else { return Ok(self.0.clone()) };
-        let unreadable = |error| Failure::usage(format!("failed to read {path}: {error}"));
-        Ok(std::fs::read_to_string(path).map_err(unreadable)?.trim_end().to_owned())
+        raftmq_text::secret(&self.0).map_err(Failure::usage)
     }
 }
 
@@ -123,7 +144,7 @@ macro_rules! declare_settings {
         #[serde(deny_unknown_fields)]
         pub struct $name {$(
             #[arg(long, value_name = $value_name, help = Self::help(stringify!($key), $help))]
-            #[arg(env = concat!("RAFTMQ_", stringify!($key)).to_uppercase())]
+            #[arg(env = concat!("RAFTMQ_", stringify!($key)).to_uppercase(), ignore_case = true)]
             $(#[$($attribute)+])*
             $key: Option<$value_type>,
         )+}
@@ -223,8 +244,7 @@ fn format_value(value: &Value) -> String {
 /// Reads the settings from the TOML file at `path`. All settings are unset if there is no path.
 fn read_file<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, Failure> {
     let Some(path) = path else { return Ok(T::default()) };
-    let unreadable = |error| Failure::usage(format!("failed to read {}: {error}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(unreadable)?;
+    let text = raftmq_text::read_file(path).map_err(Failure::usage)?;
     toml::from_str(&text).map_err(|error: toml::de::Error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         // The error's `Display` quotes the line, which may contain a secret key under a misspelled
@@ -234,16 +254,21 @@ fn read_file<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, Fa
         let reason = error.message();
         let invalid =
             |reason: &str| Failure::usage(format!("{path} is invalid at line {line}: {reason}"));
+        if text.lines().any(is_rocketmq_setting) {
+            let convert = names::shell_option("--broker-conf", &path.to_string());
+            return Failure::usage(format!("{path} is a broker.conf of RocketMQ, and not TOML"))
+                .hint(format!("convert it with `raftmq migrate {convert}`"));
+        }
         // serde's message has the form "unknown field `a`, expected one of `b`, `c`".
-        let mut names = reason.split('`').skip(1).step_by(2);
-        let key = match names.next() {
+        let mut known = reason.split('`').skip(1).step_by(2);
+        let key = match known.next() {
             Some(key) if reason.starts_with("unknown field") => key,
             _ => return invalid(reason),
         };
         if let Some(message) = removed::message(key) {
             return invalid(&message).hint("delete that line");
         }
-        invalid(&format!("unknown setting `{key}`")).hint(match variables::suggestion(key, names) {
+        invalid(&format!("unknown setting `{key}`")).hint(match variables::suggestion(key, known) {
             Some(known) => format!("did you mean `{known}`?"),
             None => "--print-config lists the settings".to_owned(),
         })

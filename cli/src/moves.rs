@@ -8,7 +8,7 @@ use clap::Args;
 use raftmq_client::{Admin, AdminError};
 use raftmq_ops::impact::missing_text;
 pub use raftmq_ops::moves::*;
-use raftmq_proto::names::shell_quote;
+use raftmq_proto::names::command_line;
 use raftmq_proto::raftmq::{ListMovesRequest, ListTopicsRequest, MovePlan, TopicMove};
 use raftmq_proto::rpc;
 
@@ -66,8 +66,15 @@ pub fn plan_text(plan: &MovePlan) -> String {
     text += &output::lines(plan.hot_topics.iter().map(|topic| {
         format!(
             "note: topic {topic} exceeds one broker group's share of the traffic; if that broker \
-             group is overloaded, spread the topic with `raftmq topic move {} --to NAME,NAME`",
-            shell_quote(topic)
+             group is overloaded, spread the topic with `{}`",
+            command_line("topic move", topic, "--to NAME,NAME")
+        )
+    }));
+    text += &output::lines(plan.pulled_topics.iter().map(|topic| {
+        format!(
+            "note: topic {topic} stays, because a move can stop its pull consumers; to move it \
+             anyway, run `{}`",
+            command_line("topic move", topic, "--to NAME")
         )
     }));
     text += &output::lines(warnings(&plan.moves));

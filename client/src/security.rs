@@ -1,17 +1,16 @@
 //! The TLS files and credentials of this process, and the diagnosis of rejected connections.
 
+use std::env;
 use std::error::Error as _;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
-use std::{env, fs};
 
 use raftmq_proto::raftmq::DiscoverRequest;
 use raftmq_proto::raftmq::discovery_client::DiscoveryClient;
 use raftmq_proto::signature::Credentials;
 use raftmq_transport::{Plaintext, TlsError, init_operator_tls, probe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::ConnectError;
 use super::connection::channel;
@@ -107,11 +106,7 @@ fn credentials_from_env() -> Result<Option<Credentials>, UnpairedVariable> {
 
 fn bootstrap_user() -> Option<Credentials> {
     let bootstrap_user = env::var("RAFTMQ_BOOTSTRAP_USER").ok()?;
-    let bootstrap_user = match bootstrap_user.strip_prefix('@') {
-        Some(file) => fs::read_to_string(file).ok()?,
-        None => bootstrap_user,
-    };
-    bootstrap_user.trim_end().parse().ok()
+    raftmq_text::secret(&bootstrap_user).ok()?.trim_end().parse().ok()
 }
 
 /// Explains why a gRPC connection to `address` failed, if the port accepts connections
@@ -162,7 +157,7 @@ async fn closes_connections(address: &str) -> bool {
 /// the server closes the connection. Fails if the server is unreachable or hung.
 async fn first_byte(address: &str, request: &[u8]) -> std::io::Result<Option<u8>> {
     let exchange = async {
-        let mut stream = TcpStream::connect(address).await?;
+        let mut stream = raftmq_transport::connect_tcp(address.to_owned()).await?;
         stream.write_all(request).await?;
         Ok(stream.read_u8().await.ok())
     };

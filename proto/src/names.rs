@@ -59,13 +59,6 @@ pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 /// was itself a copy, its origins follow, separated by spaces.
 pub const COPY_OF: &str = "RAFTMQ_COPY_OF";
 
-/// The property of a copied message that holds the born time of the original, as Unix time in
-/// milliseconds.
-///
-/// Copies are sent in batches, and a batch has only one born time for all its messages. The broker
-/// removes the property and stores its value as the message's born time.
-pub const COPY_BORN_MS: &str = "RAFTMQ_BORN_MS";
-
 /// The property that records which delay or transaction of a delivered message is over, as
 /// `name=value` of the property that requested it.
 ///
@@ -455,20 +448,47 @@ pub fn broker_group_of_ephemeral(topic: &str) -> Option<u64> {
 
 /// Returns the error message for a missing topic, including the command that fixes it.
 pub fn topic_not_found_message(name: &str) -> String {
+    if let Err(error) = validate_stored_topic(name) {
+        return error.to_string();
+    }
     match group_of_topic(name) {
         Some(group) if validate_new_consumer_group(group).is_err() => format!(
             "topic {name} does not exist: the broker creates it when consumer group {group} needs it"
         ),
         Some(group) => format!(
             "topic {name} does not exist: the broker creates it when consumer group {group} needs \
-             it; create the group with: raftmq group create {}",
-            shell_quote(group)
+             it; create the group with: {}",
+            command_line("group create", group, "")
         ),
         None => format!(
-            "topic {name} does not exist; create it with: raftmq topic create {}",
-            shell_quote(name)
+            "topic {name} does not exist; create it with: {}",
+            command_line("topic create", name, "")
         ),
     }
+}
+
+/// Returns a `raftmq` command that users may copy. `options` must be quoted already. An `operand` that starts
+/// with `-` comes last, after `--`.
+pub fn command_line(subcommand: &str, operand: &str, options: &str) -> String {
+    command_with(subcommand, &[operand], options)
+}
+
+/// Like [`command_line`], with several operands.
+pub fn command_with(subcommand: &str, operands: &[&str], options: &str) -> String {
+    let quoted = operands.iter().map(|operand| shell_quote(operand)).collect::<Vec<_>>().join(" ");
+    let mut words = if operands.iter().any(|operand| operand.starts_with('-')) {
+        vec!["raftmq", subcommand, options, "--", &quoted]
+    } else {
+        vec!["raftmq", subcommand, &quoted, options]
+    };
+    words.retain(|word| !word.is_empty());
+    words.join(" ")
+}
+
+/// Returns `flag` with its quoted `value`, which could otherwise be taken for another flag.
+pub fn shell_option(flag: &str, value: &str) -> String {
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+    format!("{flag}{separator}{}", shell_quote(value))
 }
 
 /// Quotes a name or path as one shell word, for printed commands that users may copy. Names can
@@ -648,6 +668,20 @@ mod tests {
         ] {
             assert_eq!(shell_quote(word), printed);
         }
+    }
+
+    #[test]
+    fn name_that_starts_with_a_dash_is_not_printed_as_a_flag() {
+        let reset = |group, topic| command_line("group x", group, &shell_option("--topic", topic));
+        assert_eq!(reset("g", "t"), "raftmq group x g --topic t");
+        assert_eq!(reset("-g", "-t"), "raftmq group x --topic=-t -- -g");
+        assert!(topic_not_found_message("-nope").ends_with("raftmq topic create -- -nope"));
+    }
+
+    #[test]
+    fn invalid_name_of_a_missing_topic_is_not_repeated_raw() {
+        let text = topic_not_found_message("a\u{1b}[2J\nb");
+        assert!(!text.contains(char::is_control), "{text:?}");
     }
 
     #[test]

@@ -12,7 +12,12 @@ use raftmq_env::{fs, task};
 pub(crate) const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn is_disk_full(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::StorageFull
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Returns whether a store that failed to open with `error` would open on another disk or with another build.
+pub(crate) fn leaves_data_intact(error: &io::Error) -> bool {
+    is_disk_full(error) || error.kind() == io::ErrorKind::Unsupported
 }
 
 /// Returns whether `result` is a failure due to a full disk, and stores that in `is_waiting`. Logs

@@ -29,6 +29,10 @@ use crate::role::Role;
 use crate::tls;
 use crate::tls::Certificates;
 
+/// The number of connections that the kernel holds until they are accepted. A further client waits for a
+/// second before it tries again.
+const BACKLOG: i32 = 4096;
+
 /// A bound port that does not accept connections yet.
 pub struct Listener {
     tcp: TcpListener,
@@ -50,7 +54,7 @@ impl Listener {
     /// # Errors
     /// Returns an error if the address is in use, is not local, or cannot be resolved.
     pub async fn bind(address: &str, tls: Option<Certificates>) -> io::Result<Self> {
-        Ok(Self::new(TcpListener::bind(address).await?, tls))
+        Self::new(TcpListener::bind(address).await?, tls)
     }
 
     /// Creates a port for connections from other nodes from a bound socket. The port uses this
@@ -60,13 +64,14 @@ impl Listener {
     /// Returns an error if the socket cannot be made non-blocking or registered with the runtime.
     pub fn from_std(tcp: std::net::TcpListener) -> io::Result<Self> {
         tcp.set_nonblocking(true)?;
-        Ok(Self::new(TcpListener::from_std(tcp)?, tls::process_certificates()).role(Role::Broker))
+        Ok(Self::new(TcpListener::from_std(tcp)?, tls::process_certificates())?.role(Role::Broker))
     }
 
-    fn new(tcp: TcpListener, tls: Option<Certificates>) -> Self {
+    fn new(tcp: TcpListener, tls: Option<Certificates>) -> io::Result<Self> {
+        socket2::SockRef::from(&tcp).listen(BACKLOG)?;
         let limits = Limits::default();
         let slots = ConnectionSlots::new(limits.connections_max);
-        Self {
+        Ok(Self {
             tcp,
             tls,
             role: None,
@@ -77,7 +82,7 @@ impl Listener {
             amqp: None,
             framed: None,
             named: None,
-        }
+        })
     }
 
     /// Replaces the default limits and creates new connection slots, so call it before sharing

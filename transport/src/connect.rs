@@ -15,7 +15,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -26,6 +26,7 @@ use tower::service_fn;
 use tracing::debug;
 
 use crate::crc_stream::{CRC_MAGIC, CrcStream};
+use crate::resolver::resolve;
 use crate::role::{NODE_NAME, Role, role_from_chain};
 
 /// The delay before the next address of a host is tried in parallel. It must be short enough that a
@@ -83,8 +84,7 @@ pub(crate) fn use_tls(config: Arc<ClientConfig>, plaintext_fallback: bool) {
     *TLS.write() = Some(ClientTls { config, plaintext_fallback });
 }
 
-/// Returns a gRPC channel to a broker or name server. It connects on first use and resolves the
-/// host name again on every reconnect.
+/// Returns a gRPC channel to a broker or name server. It connects on first use.
 pub fn channel(endpoint: &Endpoint) -> Channel {
     lazy_channel(endpoint, Framing::Raw, Role::NameServer)
 }
@@ -129,9 +129,6 @@ pub async fn broker_stream(
 }
 
 fn lazy_channel(endpoint: &Endpoint, framing: Framing, required: Role) -> Channel {
-    if framing == Framing::Raw && TLS.read().is_none() {
-        return endpoint.connect_lazy();
-    }
     endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| async move {
         let address = uri.authority().map_or_else(String::new, ToString::to_string);
         connect(address, framing, required, None).await.map(TokioIo::new)
@@ -196,8 +193,11 @@ async fn try_connect_tls(
 }
 
 /// Opens a TCP connection to `host:port` with `TCP_NODELAY` set.
-pub(crate) async fn connect_tcp(address: String) -> io::Result<TcpStream> {
-    let tcp = connect_any(lookup_host(address).await?).await?;
+///
+/// # Errors
+/// Fails if the host is unknown, or if none of its addresses accepts the connection.
+pub async fn connect_tcp(address: String) -> io::Result<TcpStream> {
+    let tcp = connect_any(resolve(&address).await?.into_iter()).await?;
     tcp.set_nodelay(true)?;
     Ok(tcp)
 }

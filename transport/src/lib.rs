@@ -49,18 +49,20 @@ mod proxy;
 mod quota;
 pub mod rejections;
 mod requests;
+mod resolver;
 mod response_body;
 mod role;
 mod streams;
 mod tls;
+mod trial;
 
 pub use self::metrics::RejectionLogLimiter;
 pub use accept::{Incoming, Listener};
 pub use authority::{Authority, IssuedCertificate};
 pub use budgeted_service::{AdmissionError, BudgetedService};
 pub use connect::{
-    broker_channel, broker_crc_channel, broker_stream, channel, crc_channel, is_certificate_error,
-    is_loopback, stream,
+    broker_channel, broker_crc_channel, broker_stream, channel, connect_tcp, crc_channel,
+    is_certificate_error, is_loopback, stream,
 };
 pub use connection::Connection;
 pub use connection_slots::{ConnectionHandle, ConnectionInfo, RequestGuard, track_response};
@@ -73,6 +75,7 @@ pub use named_listener::NamedListener;
 pub use pings::{ArrivalWatch, confirm_arrival};
 pub use quota::{BytesByOwner, Quota, QuotaPermit, Requester, Tenant, UserId, is_fair_share};
 pub use requests::{MemoryUsage, RequestBudget, RequestPermit};
+pub use resolver::{remember, resolve};
 pub use response_body::{hold_data_until_sent, hold_until_sent};
 pub use role::{BROKER_NAME, NAME_SERVER_NAME, NODE_NAME, Role};
 pub use streams::{StreamBudget, read_ahead};

@@ -64,7 +64,7 @@ pub(crate) fn role_from_chain(chain: Option<&[CertificateDer<'static>]>) -> Role
     }
 }
 
-pub(crate) fn has_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
+fn has_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
         ServerName::try_from(name).is_ok_and(|name| verify_server_name(&certificate, &name).is_ok())
     })

@@ -10,6 +10,8 @@
 //! Every configuration selects the `ring` provider explicitly, so that no other crate can change
 //! the cryptography through feature unification or a process-wide default.
 
+use std::fs::File;
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -21,13 +23,13 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
-use tokio_rustls::rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tracing::{error, info};
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReader, Tag};
 
-use crate::connect;
-use crate::role::{NODE_NAME, Role, has_name, role_from_chain};
+use crate::role::{NODE_NAME, Role, role_from_chain};
+use crate::{connect, trial};
 
 /// The interval at which certificate files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
@@ -98,6 +100,8 @@ struct MutualTls {
     /// The configuration for ports that require a client certificate.
     required_auth: Arc<ServerConfig>,
     outbound: Arc<ClientConfig>,
+    /// Whether the chain had expired when it was loaded. It then still serves clients that do not verify it.
+    has_expired: bool,
 }
 
 impl Tls {
@@ -197,10 +201,11 @@ impl Certificates {
             if current.files == files {
                 return Ok(None);
             }
-            if has_expired(&files[0]) && !has_expired(&current.files[0]) {
+            let new = TlsConfigs::new(self.0.role, certificate, key, ca, files)?;
+            if new.has_expired() && !current.has_expired() {
                 return Err(TlsError::Expired(certificate.clone()));
             }
-            TlsConfigs::new(self.0.role, certificate, key, ca, files).map(Some)
+            Ok(Some(new))
         });
         match reloaded {
             Ok(None) => (),
@@ -266,7 +271,7 @@ impl Certificates {
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file is missing, unreadable or not PEM.
-    #[error("failed to read {what} from {path}: {source}")]
+    #[error("failed to read {what} from {path}: {source}; expected a PEM file")]
     Read {
         /// The kind of file: `the certificate chain`, `the private key` or `the CA certificate`.
         what: &'static str,
@@ -281,14 +286,25 @@ pub enum TlsError {
     /// The certificate does not match the key, or rustls does not support its type.
     #[error("invalid certificate or key: {0}")]
     Unusable(#[from] rustls::Error),
-    /// The certificate was not issued by the CA, or is not valid for mutual TLS between nodes.
+    /// A handshake between two servers with this certificate fails.
     #[error(
-        "other servers would reject the certificate {path}: it must be issued by a CA in tls_ca, \
-         have the name {NODE_NAME}, and allow both client and server authentication (extended \
-         key usage)",
-        path = .0.display()
+        "other servers would reject the certificate {path} ({source}): it must be valid now, be \
+         issued by a CA in tls_ca with a supported algorithm (docs/guides/tls.md), have the name \
+         {NODE_NAME}, be no CA itself, and allow both client and server authentication",
+        path = .path.display()
     )]
-    Untrusted(PathBuf),
+    Untrusted {
+        /// The path of the certificate.
+        path: PathBuf,
+        /// The error of the handshake.
+        source: rustls::Error,
+    },
+    /// The private key needs a password.
+    #[error(
+        "the private key {} is encrypted; decrypt it with `openssl pkey -in OLD -out NEW`",
+        .0.display()
+    )]
+    EncryptedKey(PathBuf),
     /// The certificate has another role than the server that loaded it.
     #[error(
         "the certificate {path} identifies {found}, but this server is {required}: its certificate \
@@ -333,8 +349,17 @@ fn read_files(
     files.map(|(what, path)| read_file(what, path)).collect()
 }
 
+/// Reads a PEM file. The parser skips a section whose first line has anything before it, such as the byte order
+/// mark or the unterminated last line of another file in a bundle.
 fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|error| read_error(what, path)(pem::Error::Io(error)))
+    let read = || {
+        let mut bytes = Vec::new();
+        raftmq_text::decode(BufReader::new(File::open(path)?))?.read_to_end(&mut bytes)?;
+        io::Result::Ok(bytes)
+    };
+    let bytes = read().map_err(|error| read_error(what, path)(pem::Error::Io(error)))?;
+    let text = String::from_utf8_lossy(&bytes).replace("-----BEGIN ", "\n-----BEGIN ");
+    Ok(text.split(['\r', '\n']).flat_map(|line| [line.trim(), "\n"]).collect::<String>().into())
 }
 
 fn read_error(what: &'static str, path: &Path) -> impl FnOnce(pem::Error) -> TlsError {
@@ -359,8 +384,11 @@ fn chain_and_key(
     files: &[Vec<u8>],
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
     let chain = parse_certificates(CHAIN, certificate, &files[0])?;
-    let key = PrivateKeyDer::from_pem_slice(&files[1]).map_err(read_error(KEY, key))?;
-    Ok((chain, key))
+    let text = String::from_utf8_lossy(&files[1]);
+    if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
+        return Err(TlsError::EncryptedKey(key.to_owned()));
+    }
+    Ok((chain, PrivateKeyDer::from_pem_slice(&files[1]).map_err(read_error(KEY, key))?))
 }
 
 fn root_certificates(path: &Path, file: &[u8]) -> Result<Arc<RootCertStore>, TlsError> {
@@ -385,6 +413,10 @@ impl TlsConfigs {
         let mutual = roots.map(|roots| MutualTls::new(role, certificate, chain, &key, roots));
         Ok(Self { files, clients, mutual: mutual.transpose()? })
     }
+
+    fn has_expired(&self) -> bool {
+        has_expired(&self.files[0]) || self.mutual.as_ref().is_some_and(|mutual| mutual.has_expired)
+    }
 }
 
 impl MutualTls {
@@ -406,29 +438,13 @@ impl MutualTls {
             let path = certificate.to_owned();
             return Err(TlsError::WrongRole { path, found, required: role });
         }
-        if is_untrusted(&*required_auth, &chain) {
-            return Err(TlsError::Untrusted(certificate.to_owned()));
-        }
-        Ok(Self {
-            optional_auth: server_config(chain.clone(), key, optional_auth)?,
-            required_auth: server_config(chain.clone(), key, required_auth)?,
-            outbound: client_config(roots, Some((chain, key.clone_key())))?,
-        })
+        let optional_auth = server_config(chain.clone(), key, optional_auth)?;
+        let required_auth = server_config(chain.clone(), key, required_auth)?;
+        let outbound = client_config(roots, Some((chain, key.clone_key())))?;
+        let has_expired = trial::has_only_expired(&outbound, &required_auth)
+            .map_err(|source| TlsError::Untrusted { path: certificate.to_owned(), source })?;
+        Ok(Self { optional_auth, required_auth, outbound, has_expired })
     }
-}
-
-/// Returns whether other servers would reject `chain` for a reason other than its validity period.
-/// An expired certificate is tolerated, because it still serves clients that do not verify it.
-fn is_untrusted(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'static>]) -> bool {
-    use CertificateError::{BadSignature, InvalidPurpose, InvalidPurposeContext, UnknownIssuer};
-    let verified = verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
-    let is_rejected = matches!(
-        verified,
-        Err(rustls::Error::InvalidCertificate(
-            BadSignature | InvalidPurpose | InvalidPurposeContext { .. } | UnknownIssuer
-        ))
-    );
-    is_rejected || !has_name(&chain[0], NODE_NAME)
 }
 
 /// The TLS files with which an admin command connects to servers.
@@ -629,6 +645,79 @@ mod tests {
             let path = certificate.display().to_string();
             assert!(checked.err().is_none_or(|message| message.contains(&path)));
         }
+    }
+
+    /// Checks a broker certificate that a CA has issued after `change`. `save` rewrites each file.
+    fn check_issued(
+        change: impl Fn(&mut rcgen::CertificateParams),
+        save: impl Fn(&str, String) -> Vec<u8>,
+    ) -> Result<(), String> {
+        let [ca_key, key] = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap());
+        let mut ca = rcgen::CertificateParams::new([]).unwrap();
+        ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        ca.distinguished_name.push(rcgen::DnType::CommonName, "test CA");
+        let root = ca.self_signed(&ca_key).unwrap().pem();
+        let names = [NODE_NAME, BROKER_NAME].map(str::to_owned);
+        let mut params = rcgen::CertificateParams::new(names).unwrap();
+        change(&mut params);
+        let issued = params.signed_by(&key, &rcgen::Issuer::new(ca, ca_key)).unwrap().pem();
+        let directory = tempfile::tempdir().unwrap();
+        let [certificate, key, ca] = [("crt", issued), ("key", key.serialize_pem()), ("ca", root)]
+            .map(|(name, text)| {
+                let path = directory.path().join(name);
+                std::fs::write(&path, save(name, text)).unwrap();
+                path
+            });
+        let tls = Tls::Files { certificate, key, ca: Some(ca) };
+        tls.check(Role::Broker).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_failed_handshake_rejects_a_certificate_unless_it_has_only_expired() {
+        let check = |change: &dyn Fn(&mut rcgen::CertificateParams)| {
+            check_issued(change, |_, text| text.into())
+        };
+        let day = Duration::from_secs(86_400);
+        let now = std::time::SystemTime::now();
+        let make_ca = |params: &mut rcgen::CertificateParams| {
+            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        };
+        check(&|params| params.not_after = (now - day).into()).unwrap();
+        let early = check(&|params| params.not_before = (now + day).into()).unwrap_err();
+        assert!(early.contains("not valid yet"), "{early}");
+        let expired_ca = check(&|params| {
+            params.not_after = (now - day).into();
+            make_ca(params);
+        });
+        for error in [check(&make_ca), expired_ca].map(Result::unwrap_err) {
+            assert!(error.contains("CaUsedAsEndEntity"), "{error}");
+        }
+    }
+
+    #[test]
+    fn pem_files_work_as_users_save_them() {
+        let other = Authority::new().unwrap().root_certificate().unwrap().certificate;
+        let bundle = |separator: &str| {
+            let first = format!("{}{separator}", other.trim());
+            move |name: &str, text: String| {
+                if name == "ca" { format!("{first}{text}").into() } else { text.into() }
+            }
+        };
+        type Save<'a> = &'a dyn Fn(&str, String) -> Vec<u8>;
+        let forms: [Save<'_>; 5] = [
+            &|_, text| format!("\u{feff}{}", text.replace('\n', "\r\n")).into(),
+            &|_, text| {
+                format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
+            },
+            &|_, text| format!("  {}", text.replace('\n', " \n  ")).into(),
+            &bundle("\n\u{feff}"),
+            &bundle(""),
+        ];
+        for (number, save) in forms.into_iter().enumerate() {
+            assert_eq!(check_issued(|_| (), save), Ok(()), "form {number}");
+        }
+        let encrypted = |_: &str, text: String| text.replace("PRIVATE", "ENCRYPTED PRIVATE").into();
+        assert!(check_issued(|_| (), encrypted).unwrap_err().contains("is encrypted"));
     }
 
     #[tokio::test]

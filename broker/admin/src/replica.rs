@@ -4,6 +4,7 @@
 //! [`Service::catch_up`] if the result must be current. Every result is a copy, so the caller never
 //! holds the state lock.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -167,6 +168,13 @@ impl Replica {
     /// Returns the definition and the number of queues of every topic.
     pub fn topics(&self) -> Vec<(Arc<wire::TopicRecord>, usize)> {
         self.node.state.filter_map_topics(|topic| Some((topic.record.clone(), topic.queues.len())))
+    }
+
+    /// Returns the number of delayed and half messages in all topics.
+    pub fn pending_count(&self) -> u64 {
+        let counts =
+            self.node.state.filter_map_topics(|topic| NonZeroU64::new(topic.pending_count));
+        counts.into_iter().map(NonZeroU64::get).sum()
     }
 
     /// Returns the names of the system topics.

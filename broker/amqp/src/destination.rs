@@ -72,10 +72,13 @@ fn not_found(destination: &Destination) -> Error {
     let name = &destination.name;
     let text = match names::validate_new_destination(name) {
         Ok(()) => format!(
-            "{} {name} does not exist; create it with: raftmq topic create {} --type {}",
+            "{} {name} does not exist; create it with: {}",
             kind_of(destination.is_topic()).noun(),
-            names::shell_quote(name),
-            if destination.is_topic() { "jms-topic" } else { "jms-queue" }
+            names::command_line(
+                "topic create",
+                name,
+                if destination.is_topic() { "--type jms-topic" } else { "--type jms-queue" }
+            )
         ),
         Err(_) if names::group_of_topic(name).is_some() => {
             format!("{name} does not exist, because its queue or subscription does not")

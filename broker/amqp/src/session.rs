@@ -329,8 +329,12 @@ impl Worker {
         {
             let text = format!(
                 "the message has the property {DUPLICATE_ID}, which this destination would ignore; \
-                 run `raftmq topic update {} --deduplicate-by {DUPLICATE_ID}`",
-                names::shell_quote(&target.name)
+                 run `{}`",
+                names::command_line(
+                    "topic update",
+                    &target.name,
+                    &format!("--deduplicate-by {DUPLICATE_ID}")
+                )
             );
             return Err(Error::new(Condition::NotAllowed, text));
         }

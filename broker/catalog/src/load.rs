@@ -28,6 +28,9 @@ pub struct TopicLoad {
     pub bytes_per_second: u64,
     /// The consumer groups that read the topic there.
     pub consumers: Vec<String>,
+    /// The consumer groups whose members may have chosen its queues themselves.
+    #[serde(default)]
+    pub pulling_groups: Vec<String>,
 }
 
 /// The load of one broker group.
@@ -106,9 +109,19 @@ fn measure(node: &Node, name: Option<&str>) -> Load {
         Some(name) => Vec::from_iter(node.state.read().topic(name).and_then(record)),
         None => node.state.filter_map_topics(record),
     };
+    let pulling = node.clients.pulling_groups();
+    let mut subscribers = BTreeMap::<_, Vec<_>>::new();
+    for (group, topics) in &pulling {
+        topics.iter().for_each(|topic| subscribers.entry(topic).or_default().push(group.clone()));
+    }
     let topics = records.into_iter().map(|topic| {
         let consumers = node.state.read().consumers(topic.id());
+        // A consumer that assigns its queues need not subscribe, and one that stores its offsets has no cursor.
+        let mut pulling_groups = subscribers.remove(&topic.name).unwrap_or_default();
+        pulling_groups
+            .extend(consumers.iter().filter(|group| pulling.contains_key(*group)).cloned());
         TopicLoad {
+            pulling_groups,
             consumers,
             name: topic.name.clone(),
             size: sizes.get(&topic.id()).copied().unwrap_or_default(),

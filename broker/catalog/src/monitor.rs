@@ -60,10 +60,10 @@ pub fn describe_quarantine(node: &Node) -> Option<String> {
     let topic = state.quarantined()?;
     Some(format!(
         "a copy of a topic with {} bytes is quarantined, because a broker group was admitted, restored \
-         or forgotten; it may hold the only copy of some messages, so run `raftmq topic undelete {}`, \
+         or forgotten; it may hold the only copy of some messages, so run `{}`, \
          and then consume or delete that topic",
         topic.stored_bytes(),
-        raftmq_proto::names::shell_quote(&topic.record.name)
+        raftmq_proto::names::command_line("topic undelete", &topic.record.name, "")
     ))
 }
 

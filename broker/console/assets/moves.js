@@ -29,6 +29,9 @@ const planPreview = (plan) => [
   }),
   plan.moves.some((it) => it.may_reorder)
     && notice(t('The list of queues changes, which can reorder messages that a queue selector or a message group outside a FIFO topic keeps in order.'), 'warning'),
+  plan.moves.some((it) => it.pulling_groups.length > 0)
+    && notice(t('A pull consumer that keeps its first list of queues gets no message from the new queues until you restart it. Check these consumer groups: {0}',
+      [...new Set(plan.moves.flatMap((it) => it.pulling_groups))].join(', ')), 'warning'),
   plan.moves.some((it) => it.source)
     && h('p', {}, t('Broadcasting remoting consumers have no offsets for moved queues. For 24 hours, they start at the oldest message and receive duplicates, and later they can skip their backlog.')),
 ];

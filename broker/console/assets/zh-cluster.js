@@ -86,6 +86,7 @@ export default {
   'To broker group': '目标 Broker 组',
   '(new queues)': '（新队列）',
   'The topic is already stored in these broker groups, so no data moves.': '该主题已存储在这些 Broker 组中，无需迁移数据。',
+  'A pull consumer that keeps its first list of queues gets no message from the new queues until you restart it. Check these consumer groups: {0}': '一直使用最初队列列表的拉取消费者在重启之前收不到新队列的消息。请检查这些消费者组：{0}',
   'The list of queues changes, which can reorder messages that a queue selector or a message group outside a FIFO topic keeps in order.': '队列列表将会改变，依靠队列选择器或非顺序主题中的消息组保序的消息可能乱序。',
   'Broadcasting remoting consumers have no offsets for moved queues. For 24 hours, they start at the oldest message and receive duplicates, and later they can skip their backlog.': '广播模式的 Remoting 消费者没有迁移后队列的位点。24 小时内，它们从最早的消息开始消费并收到重复消息；此后则可能跳过堆积的消息。',
   'The move has started.': '迁移已开始。',

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use raftmq_env::time::Instant;
-use raftmq_proto::names::{self, shell_quote};
+use raftmq_proto::names::{self, command_line};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::catalog::Kind;
 use raftmq_state::{ApplyError, Decision, command};
@@ -212,11 +212,10 @@ impl Commit {
         }
         let text = format!(
             "a transaction can receive from only one broker group, but has received from topic {} in \
-             {local} and from topic {topic} in {}; move all its queues with `raftmq topic move {} \
-             --to {local}`",
+             {local} and from topic {topic} in {}; move all its queues with `{}`",
             self.acks[0].topic,
             issuer.name,
-            shell_quote(topic)
+            command_line("topic move", topic, &format!("--to {local}"))
         );
         outbox::report_split_transaction(node, text.clone());
         Some(RequestError::Misplaced(text))

@@ -8,7 +8,7 @@ use raftmq_proto::limits::{
     DEDUPLICATION_VALUE_BYTES_MAX, KEYS_MAX, LABEL_BYTES_MAX, MESSAGE_ID_BYTES_MAX,
     PROPERTY_BYTES_MAX,
 };
-use raftmq_proto::names::{NameError, shell_quote, topic_not_found_message};
+use raftmq_proto::names::{NameError, command_line, topic_not_found_message};
 use raftmq_proto::time::WallTime;
 use raftmq_raft_store::ProposeError;
 use raftmq_transport::rejections;
@@ -26,8 +26,8 @@ pub enum RequestError {
     TopicNotFound(String),
     /// The named consumer group does not exist and was not created automatically.
     #[error(
-        "consumer group {0} does not exist; create it with: raftmq group create {word}",
-        word = shell_quote(.0)
+        "consumer group {0} does not exist; create it with: {command}",
+        command = command_line("group create", .0, "")
     )]
     GroupNotFound(String),
     /// The topic name is invalid. The string describes the violated rule.
@@ -208,29 +208,26 @@ pub enum RequestError {
 pub enum Restriction {
     /// The permission of the named topic does not allow sends.
     #[error(
-        "topic {0} is not writable; allow sends with: raftmq topic update {word} --permission \
-         read-write",
-        word = shell_quote(.0)
+        "topic {0} is not writable; allow sends with: {command}",
+        command = command_line("topic update", .0, "--permission read-write")
     )]
     TopicNotWritable(String),
     /// The permission of the named topic does not allow receives and pulls.
     #[error(
-        "topic {0} is not readable; allow receives with: raftmq topic update {word} --permission \
-         read-write",
-        word = shell_quote(.0)
+        "topic {0} is not readable; allow receives with: {command}",
+        command = command_line("topic update", .0, "--permission read-write")
     )]
     TopicNotReadable(String),
     /// The named consumer group is paused.
     #[error(
-        "consumer group {0} is paused; resume it with: raftmq group update {word} --paused false",
-        word = shell_quote(.0)
+        "consumer group {0} is paused; resume it with: {command}",
+        command = command_line("group update", .0, "--paused false")
     )]
     GroupPaused(String),
     /// The named consumer group does not allow broadcasting push consumers.
     #[error(
-        "consumer group {0} does not allow broadcasting; allow it with: raftmq group update {word} \
-         --broadcasting true",
-        word = shell_quote(.0)
+        "consumer group {0} does not allow broadcasting; allow it with: {command}",
+        command = command_line("group update", .0, "--broadcasting true")
     )]
     BroadcastingDisabled(String),
 }

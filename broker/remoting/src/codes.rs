@@ -76,7 +76,7 @@ pub(super) fn request_label(code: i32) -> &'static str {
     match code {
         SEND_MESSAGE | SEND_MESSAGE_V2 => "send_message",
         SEND_BATCH_MESSAGE => "send_batch_message",
-        SEND_STORED_MESSAGES => "send_stored_messages",
+        SEND_COPIES => "send_copies",
         SEND_REPLY_MESSAGE | SEND_REPLY_MESSAGE_V2 => "send_reply_message",
         END_TRANSACTION => "end_transaction",
         RECALL_MESSAGE => "recall_message",

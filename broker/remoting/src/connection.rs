@@ -130,7 +130,7 @@ fn advertised_address(
     local_address: SocketAddr,
 ) -> SocketAddr {
     let load_balancer = config.load_balancer.as_ref().filter(|_| listener.is_none());
-    if let Some(Ok(address)) = load_balancer.map(|address| address.parse()) {
+    if let Some(address) = load_balancer.and_then(|address| raftmq_transport::remember(address)) {
         return address;
     }
     let address = config.advertised_on(listener).remoting_address();

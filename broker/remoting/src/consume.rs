@@ -598,7 +598,7 @@ pub(super) async fn encode_found(
     let messages = transcode(request, messages, |queued| &mut queued.message).await?;
     let _copy = request.service().working_permit(bytes);
     // The tools report a message as consumed only if its store host is the address of its broker.
-    let broker = route::address(&request.session.route()?).parse();
+    let broker = raftmq_transport::remember(&route::address(&request.session.route()?));
     let store_host = broker.unwrap_or(request.session.local_address);
     Ok(encode_all(request, topic, topic_id, &messages, store_host))
 }

@@ -117,6 +117,11 @@ async fn serve_all(
     mut connections: impl tokio_stream::Stream<Item = Connection> + Unpin,
     stop: CancellationToken,
 ) {
+    // A message ID holds an IP address, so the first client needs these names resolved.
+    let config = service.config();
+    for address in config.load_balancer.iter().chain([&config.client_advertise]) {
+        raftmq_transport::remember(address);
+    }
     let sessions = TaskTracker::new();
     while let Some(Some(connection)) = stop.run_until_cancelled(connections.next()).await {
         sessions.spawn(connection::serve(service.clone(), connection, stop.clone()));

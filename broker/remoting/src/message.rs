@@ -23,7 +23,6 @@ use raftmq_core::consume::QueuedMessage;
 use raftmq_core::produce::message::{PRODUCER_GROUP, SHARDING_KEY, message_type};
 use raftmq_core::produce::{CHECK_AFTER_MAX, message};
 use raftmq_raft_store::clock;
-use raftmq_state::command::content_hash;
 
 /// The compression codecs that remoting clients support.
 pub(super) const CODECS: &[Encoding] = &[Encoding::Zlib, Encoding::Lz4, Encoding::Zstd];
@@ -155,7 +154,6 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> wire::Message {
     };
     take("WAIT");
     take(REGION);
-    let copy_born_ms = take(names::COPY_BORN_MS).and_then(|text| text.parse::<u64>().ok());
     // RocketMQ accepts any born time, so an invalid one is dropped rather than rejected.
     let is_valid = |time_ms: &u64| (1..=TIME_MS_MAX).contains(time_ms);
     let mut message = wire::Message {
@@ -169,7 +167,7 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> wire::Message {
         deliver_after_ms,
         check_after_ms: check_after_s
             .map_or(0, |seconds: u64| seconds.min(CHECK_AFTER_MAX.as_secs()) * 1000),
-        born_ms: copy_born_ms.into_iter().chain(sent.born_ms).find(is_valid),
+        born_ms: sent.born_ms.filter(is_valid),
         born_host: sent.born_host.to_owned(),
         store_host: sent.store_host.to_owned(),
         retries: sent.retries,
@@ -197,10 +195,6 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> wire::Message {
         message.properties.insert(name.to_owned(), number.to_string());
     }
     message.set_message_type(message_type(&message, is_half));
-    // Consumers never get `COPY_BORN_MS`, so a copy that an application sends again does not have it.
-    if copy_born_ms.is_some() && message.properties.contains_key(names::COPY_OF) {
-        identify_copy(&mut message);
-    }
     message
 }
 
@@ -209,10 +203,35 @@ fn generated_id(send_id: u64) -> String {
     format!("{:016X}{send_id:016X}", clock::system_ms())
 }
 
-/// Sets the send ID of a copy from `raftmq migrate`. Its content includes its
-/// position in the source cluster, so equal content proves a retry.
-fn identify_copy(copy: &mut wire::Message) {
-    copy.send_id = content_hash(copy).max(1);
+/// Converts a record of `SEND_COPIES` to `topic`, or returns `None` if it is malformed.
+pub(super) fn from_copy(
+    sent: &record::Record,
+    topic: &str,
+    store_host: &str,
+    send_id: u64,
+) -> Option<wire::Message> {
+    let mut copy = if sent.system_flag & record::STORED_FORM != 0 {
+        from_stored_form(sent, topic, store_host)?
+    } else {
+        from_client(IncomingMessage {
+            // The source has applied each delay, so a level that is left means none.
+            delay_levels_ms: &[0],
+            topic,
+            body: sent.body.clone(),
+            properties: &sent.properties,
+            flag: sent.flag,
+            system_flag: sent.system_flag & record::COMPRESSION_MASK,
+            born_ms: u64::try_from(sent.born_ms).ok(),
+            retries: u32::try_from(sent.reconsume_times).unwrap_or(0),
+            is_dead_letter: topic.starts_with(names::DEAD_LETTER_PREFIX),
+            requesting_user: None,
+            born_host: &sent.born_host.to_string(),
+            store_host,
+            send_id,
+        })
+    };
+    copy.send_id = message::copy_send_id(&copy).unwrap_or(send_id);
+    Some(copy)
 }
 
 /// The body of a `wire::Message`. Decoding it skips the other fields without allocating.
@@ -224,11 +243,7 @@ struct StoredBody {
 
 /// Converts a copy in the [stored form](record::STORED_FORM), or returns `None` if it is malformed. Of
 /// the properties next to its body, only the origin counts.
-pub(super) fn from_stored_form(
-    sent: &record::BatchMessage,
-    topic: &str,
-    store_host: &str,
-) -> Option<wire::Message> {
+fn from_stored_form(sent: &record::Record, topic: &str, store_host: &str) -> Option<wire::Message> {
     let StoredBody { body } = prost::Message::decode(sent.body.clone()).ok()?;
     if sent.body.len() - body.len() > STORED_FIELDS_BYTES_MAX {
         return None;
@@ -248,7 +263,6 @@ pub(super) fn from_stored_form(
     let origin = properties::pairs(&sent.properties).find(|(name, _)| *name == names::COPY_OF);
     copy.properties.extend(origin.map(|(name, value)| (name.to_owned(), value.to_owned())));
     copy.set_message_type(message_type(&copy, false));
-    identify_copy(&mut copy);
     Some(copy)
 }
 
@@ -534,13 +548,29 @@ mod tests {
 
     #[test]
     fn only_the_attempts_of_a_copy_have_the_same_send_id() {
-        let send_ids = |text: &str| {
-            [1, 2].map(|send_id| from_client(IncomingMessage { send_id, ..sent(text, 0) }).send_id)
+        let text = properties::encode([("UNIQ_KEY", "id"), (names::COPY_OF, "b:0:0")]);
+        let host = record::parse_host("");
+        let copy = record::Record {
+            queue_id: 0,
+            flag: 0,
+            queue_offset: 0,
+            physical_offset: 0,
+            system_flag: 0,
+            born_ms: 5,
+            born_host: host,
+            stored_ms: 0,
+            store_host: host,
+            reconsume_times: 0,
+            prepared_offset: 0,
+            body: "x".into(),
+            topic: String::new(),
+            properties: text.clone(),
         };
-        let origin = (names::COPY_OF, "b:0:0");
-        let [first, second] = send_ids(&properties::encode([origin, (names::COPY_BORN_MS, "5")]));
+        let [first, second] = [1, 2].map(|id| from_copy(&copy, "t", "", id).unwrap().send_id);
         assert_eq!(first, second);
-        assert_eq!(send_ids(&properties::encode([origin])), [1, 2]);
+        // An application can send a copy that it has received again.
+        let resent = |send_id| from_client(IncomingMessage { send_id, ..sent(&text, 0) }).send_id;
+        assert_eq!([1, 2].map(resent), [1, 2]);
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub(super) fn operation_of(code: i32) -> Option<&'static Operation> {
         | codes::SEND_BATCH_MESSAGE
         | codes::SEND_REPLY_MESSAGE
         | codes::SEND_REPLY_MESSAGE_V2 => operation::SEND_MESSAGE,
-        codes::SEND_STORED_MESSAGES => operation::SEND_STORED_MESSAGES,
+        codes::SEND_COPIES => operation::SEND_COPIES,
         codes::END_TRANSACTION => operation::END_TRANSACTION,
         codes::RECALL_MESSAGE => operation::RECALL_MESSAGE,
         codes::HEART_BEAT => operation::HEARTBEAT,
@@ -51,9 +51,10 @@ pub(super) fn operation_of(code: i32) -> Option<&'static Operation> {
         codes::UPDATE_CONSUMER_OFFSET => operation::UPDATE_OFFSET,
         codes::QUERY_MESSAGE | codes::VIEW_MESSAGE_BY_ID => admin::FIND_MESSAGES,
         codes::CONSUME_MESSAGE_DIRECTLY => CONSUME_DIRECTLY,
-        codes::UPDATE_AND_CREATE_TOPIC => admin::CREATE_TOPIC,
+        codes::UPDATE_AND_CREATE_TOPIC | codes::UPDATE_AND_CREATE_TOPIC_LIST => admin::CREATE_TOPIC,
         codes::DELETE_TOPIC_IN_BROKER => admin::DELETE_TOPIC,
-        codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP => admin::CREATE_GROUP,
+        codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP
+        | codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP_LIST => admin::CREATE_GROUP,
         codes::DELETE_SUBSCRIPTION_GROUP => admin::DELETE_GROUP,
         codes::INVOKE_BROKER_TO_RESET_OFFSET | codes::CLONE_GROUP_OFFSET => admin::RESET_OFFSET,
         codes::GET_TOPIC_CONFIG

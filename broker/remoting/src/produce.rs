@@ -8,7 +8,7 @@ use std::iter::Peekable;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE;
 use raftmq_proto::ids::QueueId;
-use raftmq_proto::limits::{KEYS_MAX, MESSAGES_MAX, PROPERTY_BYTES_MAX};
+use raftmq_proto::limits::{KEYS_MAX, MESSAGES_MAX, PROPERTY_BYTES_MAX, USER_PROPERTIES_MAX};
 use raftmq_proto::raftmq::{Message, MessageType};
 use raftmq_proto::remoting::record::BatchMessage;
 use raftmq_proto::remoting::{Frame, record};
@@ -22,6 +22,7 @@ use crate::request::ClientRequest;
 use crate::session::Session;
 use crate::{codes, members, message};
 use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, response_budget_exceeded};
+use raftmq_core::api_types::RESERVED_PROPERTIES;
 use raftmq_core::clients::notification::{Notification, Recipient};
 use raftmq_core::log::Record;
 use raftmq_core::produce::{EndTransaction, Recall, Resolution, SendMessages, SendOptions, Stored};
@@ -89,7 +90,7 @@ impl<'a> SendHeader<'a> {
     }
 
     fn is_batch(&self) -> bool {
-        matches!(self.request.code, codes::SEND_BATCH_MESSAGE | codes::SEND_STORED_MESSAGES)
+        matches!(self.request.code, codes::SEND_BATCH_MESSAGE | codes::SEND_COPIES)
             || self.field("batch", "m").eq_ignore_ascii_case("true")
     }
 
@@ -117,7 +118,7 @@ pub(super) fn stores_messages(request: &Frame) -> bool {
         codes::SEND_MESSAGE
             | codes::SEND_MESSAGE_V2
             | codes::SEND_BATCH_MESSAGE
-            | codes::SEND_STORED_MESSAGES
+            | codes::SEND_COPIES
     )
 }
 
@@ -130,14 +131,18 @@ pub(super) fn message_count(request: &Frame) -> usize {
 /// request itself.
 pub(super) fn overhead_bytes(request: &Frame) -> usize {
     let count = message_count(request);
+    let decoded_bytes = match request.code {
+        codes::SEND_COPIES => size_of::<record::Record>(),
+        _ => size_of::<BatchMessage>(),
+    };
     // A batch is decoded all at once, but converted and stored in chunks.
-    count.min(MESSAGES_MAX) * MESSAGE_OVERHEAD_BYTES + count * size_of::<BatchMessage>()
+    count.min(MESSAGES_MAX) * MESSAGE_OVERHEAD_BYTES + count * decoded_bytes
 }
 
 /// Handles each request that [`stores_messages`].
 pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    if request.code == codes::SEND_STORED_MESSAGES {
-        return Box::pin(send_stored(request)).await;
+    if request.code == codes::SEND_COPIES {
+        return Box::pin(send_copies(request)).await;
     }
     let header = SendHeader::new(request);
     let sent = if header.is_batch() { decode_batch(request)? } else { vec![header.message()] };
@@ -195,20 +200,22 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     Ok(send_response(request.session, request, first.messages.first(), &stored))
 }
 
-/// Handles `SEND_STORED_MESSAGES`. The response has only the offset of the first message.
-async fn send_stored(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+/// Handles `SEND_COPIES`. The response has only the offset of the first message.
+async fn send_copies(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let ClientRequest { session, caller, .. } = *request;
     let header = SendHeader::new(request);
     let topic = header.field("topic", "b");
     session.service.validate_names(Resources::topic(topic))?;
     let queue_id = Some(header.queue_id()?);
-    let sent = decode_batch(request)?;
+    let sent = record::Record::decode_all(request.body.clone());
+    let sent = sent.ok_or_else(|| bad_request("the body is not a valid list of records"))?;
     let store_host = &session.local_address_text;
     let mut remaining = &sent[..];
     let mut first_offset = None;
     while !remaining.is_empty() {
-        let messages =
-            remaining.iter().map_while(|sent| message::from_stored_form(sent, topic, store_host));
+        let messages = remaining
+            .iter()
+            .map_while(|sent| message::from_copy(sent, topic, store_host, first_send_id()));
         let chunk = next_chunk(&mut messages.peekable());
         if chunk.is_empty() {
             return Err(bad_request("a body is not a valid stored message"));
@@ -273,8 +280,28 @@ async fn to_send(
         let text = format!("the property {name} must be an integer, not {value:?}");
         return Err(RemotingError::new(codes::MESSAGE_ILLEGAL, text));
     }
+    // A retry must be accepted if its original was.
+    if names::group_of_topic(&topic).is_none() {
+        messages.iter().try_for_each(check_property_count)?;
+    }
     let messages = request.service().encode_messages(request.caller, &topic, messages).await?;
     Ok(SendMessages { options: SEND_OPTIONS, ..SendMessages::new(topic, messages, queue_id) })
+}
+
+fn check_property_count(message: &Message) -> Result<(), RemotingError> {
+    if message.properties.len() <= USER_PROPERTIES_MAX {
+        return Ok(());
+    }
+    let is_own = |name: &&String| !RESERVED_PROPERTIES.contains(&name.as_str());
+    let count = message.properties.keys().filter(is_own).count();
+    if count <= USER_PROPERTIES_MAX {
+        return Ok(());
+    }
+    let text = format!(
+        "the message has {count} user properties; the limit is {USER_PROPERTIES_MAX}, so move some \
+         into the body"
+    );
+    Err(RemotingError::new(codes::MESSAGE_ILLEGAL, text))
 }
 
 /// Takes the next chunk of a batch, limited to the messages and keys that fit in one log entry.

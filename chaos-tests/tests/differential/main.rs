@@ -123,7 +123,7 @@ fn every_served_request_has_a_sequence() -> anyhow::Result<()> {
     let played: BTreeSet<_> = steps.map(|step| (step.request.server, step.request.code)).collect();
     let mut codes = request_codes()?;
     // RocketMQ has no such request to compare with.
-    codes.retain(|(name, _)| name != "SEND_STORED_MESSAGES");
+    codes.retain(|(name, _)| name != "SEND_COPIES");
     let mut missing = Vec::new();
     for (server, path) in
         [(Server::Broker, "broker/remoting/src"), (Server::NameServer, "namesrv/src")]

@@ -4,7 +4,7 @@
 //! into one target queue. Every copied message records its source queue and offset in a property,
 //! so a restarted command resumes after the last copied message.
 //!
-//! - `queue` has the loop that copies a queue, and `offset_sync` translates consumer offsets.
+//! - `read` reads a queue, `queue` stores the copies, and `offset_sync` translates consumer offsets.
 //! - `metadata` copies topics and consumer groups, and `retries` moves the retry messages of a
 //!   group that has switched clusters.
 //! - `migrate` runs the whole copy.
@@ -18,6 +18,7 @@ mod metadata;
 pub mod migrate;
 mod offset_sync;
 mod queue;
+mod read;
 mod retries;
 
 use std::time::Duration;

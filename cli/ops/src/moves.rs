@@ -98,6 +98,17 @@ pub fn warnings(moves: &[TopicMove]) -> Vec<String> {
             Vec::from_iter(topics).join(", ")
         ));
     }
+    let pulled = moves.iter().filter(|planned| !planned.pulling_groups.is_empty());
+    let pulled: BTreeSet<_> =
+        pulled.map(|planned| (&planned.topic, &planned.pulling_groups)).collect();
+    lines.extend(pulled.into_iter().map(|(topic, groups)| {
+        format!(
+            "warning: a pull consumer that keeps its first list of queues, as Flink's source does, \
+             gets no message from the new queues of topic {topic} until you restart it; check these \
+             consumer groups: {}",
+            groups.join(", ")
+        )
+    }));
     if moves.iter().any(|planned| !planned.source.is_empty()) {
         let note = "note: broadcasting remoting consumers have no offsets for moved queues; for 24 \
                     hours, they start at the oldest message and receive duplicates, and later they \

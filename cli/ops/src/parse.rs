@@ -2,32 +2,26 @@
 
 use std::time::{Duration, SystemTime};
 
+use jiff::{Span, SpanRelativeTo};
 use raftmq_proto::raftmq::Backoff;
 use serde::{Deserialize, Deserializer};
 
 use crate::Failure;
 
-/// Parses an integer with a unit: `500ms`, `10s`, `5m`, `2h` or `3d`. Only 0 needs no unit. The
-/// result is at most `i64::MAX` milliseconds, so that adding it to a timestamp cannot overflow.
+/// Parses a duration such as `500ms`, `1h30m`, `1.5h` or `3 days`. Only 0 needs no unit. A day has 24 hours. The
+/// result is a whole number of milliseconds, at most `i64::MAX`, so that adding it to a timestamp cannot overflow.
 pub fn duration(text: &str) -> Result<Duration, Failure> {
-    let invalid = || {
-        Failure::usage(format!(
+    // Other programs read a capital M as months.
+    let is_ambiguous = text.trim().ends_with('M') && !text.trim().starts_with('P');
+    let span =
+        if text.trim() == "0" { Ok(Span::new()) } else { text.trim().to_lowercase().parse() };
+    let exact = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
+    match exact.and_then(Duration::try_from) {
+        Ok(duration) if !is_ambiguous && duration.subsec_nanos() % 1_000_000 == 0 => Ok(duration),
+        _ => Err(Failure::usage(format!(
             "invalid duration {text:?}: expected a value such as 500ms, 10s, 5m, 2h or 3d"
-        ))
-    };
-    let digits = text.trim_end_matches(|character: char| !character.is_ascii_digit());
-    let unit_ms = match &text[digits.len()..] {
-        "" if digits == "0" => 1,
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(invalid()),
-    };
-    let count: u64 = digits.parse().map_err(|_| invalid())?;
-    let ms = count.checked_mul(unit_ms).filter(|ms| i64::try_from(*ms).is_ok());
-    ms.map(Duration::from_millis).ok_or_else(invalid)
+        ))),
+    }
 }
 
 /// Parses at least one duration, separated by spaces or commas.
@@ -38,6 +32,15 @@ pub fn durations(text: &str) -> Result<Vec<Duration>, Failure> {
         return Err(Failure::usage("expected a list of durations, such as '1s 5s 1m'"));
     }
     Ok(durations)
+}
+
+/// Returns the value of the choice that `text` names, in any letter case.
+pub fn keyword<T: Clone>(text: &str, choices: &[(&str, T)]) -> Result<T, Failure> {
+    let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
+    found.map(|(_, value)| value.clone()).ok_or_else(|| {
+        let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
+        Failure::usage(format!("invalid value {text:?}: expected one of {}", names.join(", ")))
+    })
 }
 
 /// Parses a size with a unit, such as `64MiB`, `1.5GB` or Kubernetes' `10Gi`, into bytes. Only 0
@@ -67,21 +70,22 @@ pub fn now_ms() -> u64 {
 
 /// Parses a [`backoff`], or `default`.
 pub fn backoff_update(text: &str) -> Result<Backoff, Failure> {
-    if text == "default" { Ok(Backoff::default()) } else { backoff(text) }
+    if text.eq_ignore_ascii_case("default") { Ok(Backoff::default()) } else { backoff(text) }
 }
 
 /// Parses a list such as `1s,5s,30s`, or `exponential:` followed by overrides of
 /// `initial=1s,max=2h,multiplier=2`.
 pub fn backoff(text: &str) -> Result<Backoff, Failure> {
     let ms = |text: &str| duration(text).map(|duration| duration.as_millis() as u64);
-    let Some(parts) = text.strip_prefix("exponential") else {
+    let lowercase = text.to_ascii_lowercase();
+    let Some(parts) = lowercase.strip_prefix("exponential") else {
         let delays_ms = text.split(',').map(ms).collect::<Result<_, _>>()?;
         return Ok(Backoff { delays_ms, ..Backoff::default() });
     };
     let mut backoff =
         Backoff { initial_ms: 1_000, max_ms: 2 * 3_600_000, multiplier: 2.0, ..Backoff::default() };
     for part in parts.trim_start_matches(':').split(',').filter(|part| !part.is_empty()) {
-        match part.split_once('=') {
+        match part.trim().split_once('=') {
             Some(("initial", value)) => backoff.initial_ms = ms(value)?,
             Some(("max", value)) => backoff.max_ms = ms(value)?,
             Some(("multiplier", value)) => {
@@ -104,7 +108,7 @@ pub fn backoff(text: &str) -> Result<Backoff, Failure> {
 /// that can name the units.
 pub fn deserialize_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Ok(match toml::Value::deserialize(deserializer)? {
-        toml::Value::String(text) => text,
+        toml::Value::String(text) => text.trim().to_owned(),
         other => other.to_string(),
     })
 }
@@ -118,7 +122,10 @@ mod tests {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(duration("10s"), Ok(Duration::from_secs(10)));
         assert_eq!(duration("3d"), Ok(Duration::from_secs(3 * 86_400)));
-        for invalid in ["", "10", "s", "1.5s", "10 s", "99999999999999999999d", "-1s"] {
+        for text in ["1h30m", "1.5h", "90 m", " 1 hour 30 minutes ", "1.5H", "PT90M"] {
+            assert_eq!(duration(text), Ok(Duration::from_mins(90)), "{text}");
+        }
+        for invalid in ["", "10", "s", "1us", "1M", "1 month", "99999999999999999999d", "-1s"] {
             assert!(duration(invalid).is_err(), "{invalid}");
         }
         assert_eq!(duration("0s"), Ok(Duration::ZERO));

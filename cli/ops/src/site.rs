@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use raftmq_client::Admin;
+use raftmq_proto::names::command_line;
 use raftmq_proto::raftmq::{ClusterStatusRequest, ClusterStatusResponse, NodeStatusResponse};
 use raftmq_proto::rpc;
 use serde::Serialize;
@@ -111,6 +112,17 @@ pub fn statuses(broker_groups: &[ClusterStatusResponse]) -> Vec<SiteStatus> {
     }
     sites.sort_by(|a, b| (&a.site, &a.broker_group).cmp(&(&b.site, &b.broker_group)));
     sites
+}
+
+/// Fails if a promotion has created the broker group, but has not made it a member of the cluster.
+pub fn check_promotion_ended(status: &ClusterStatusResponse) -> Result<(), Failure> {
+    let is_member = status.catalog.as_ref().is_none_or(|catalog| catalog.is_member);
+    let promotion = status.leader().and_then(|own| own.succession.as_ref()).filter(|_| !is_member);
+    let Some(promotion) = promotion else { return Ok(()) };
+    let name = &status.broker_group;
+    let text = format!("broker group {name} was promoted, but is not a member of the cluster yet");
+    let repeat = command_line("site promote", &promotion.site, "");
+    Err(Failure::new(Exit::Unavailable, text).hint(format!("run `{repeat}` again")))
 }
 
 /// Returns whether all voters of a broker group are in `site`.

@@ -134,7 +134,7 @@ impl Retention {
 
     /// Parses a duration, `default` or `until-consumed`.
     pub fn parse(text: &str) -> Result<Self, Failure> {
-        match text {
+        match &*text.to_ascii_lowercase() {
             Self::DEFAULT => Ok(Self::Default),
             Self::UNTIL_CONSUMED => Ok(Self::UntilConsumed),
             _ => parse::duration(text).map(|time| Self::Time(time.as_millis() as u64)).map_err(
@@ -167,7 +167,7 @@ impl Retention {
 pub fn parse_permission(text: &str) -> Result<TopicPermission, Failure> {
     use TopicPermission::{NoAccess, ReadOnly, ReadWrite, WriteOnly};
     let mut all = [ReadWrite, ReadOnly, WriteOnly, NoAccess].into_iter();
-    all.find(|permission| permission.name() == text)
+    all.find(|permission| permission.name().eq_ignore_ascii_case(text))
         .ok_or_else(|| Failure::usage("expected read-write, read-only, write-only or none"))
 }
 

@@ -22,7 +22,6 @@ use raftmq_proto::rpc;
 use serde::Serialize;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::cluster::status as cluster_status;
 use super::{AdminArgs, DEFAULT_ENDPOINT, doctor};
@@ -239,7 +238,7 @@ fn routes_view(listed: &ListRoutesResponse) -> serde_json::Value {
 
 /// Reads `/metrics` in plaintext. With HTTP/1.0, the body ends with the connection.
 async fn http_metrics(address: &str) -> io::Result<String> {
-    let mut stream = TcpStream::connect(address).await?;
+    let mut stream = raftmq_transport::connect_tcp(address.to_owned()).await?;
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
     let mut response = String::new();
     stream.take(HTTP_BYTES_MAX).read_to_string(&mut response).await?;

@@ -197,7 +197,7 @@ fn show_diff(
 
 /// Resolves when `path` is a regular file whose content differs from `text`.
 async fn wait_for_edit(path: &Path, text: &str) {
-    while !path.is_file() || !fs::read_to_string(path).is_ok_and(|current| current != text) {
+    while !path.is_file() || !raftmq_text::read_file(path).is_ok_and(|current| current != text) {
         tokio::time::sleep(FILE_CHECK_INTERVAL).await;
     }
 }
@@ -230,11 +230,12 @@ async fn apply_changes(args: &ApplyArgs, admin: &Admin, changes: &[Change]) -> R
 /// Returns the definitions at `path`, and their text.
 fn read(path: &Path) -> Result<(Definitions, String), Failure> {
     let (source, text) = if path == Path::new("-") {
-        ("standard input".to_owned(), io::read_to_string(io::stdin()))
+        let text = raftmq_text::read(io::stdin().lock());
+        let unreadable = |error| Failure::usage(format!("failed to read standard input: {error}"));
+        ("standard input".to_owned(), text.map_err(unreadable)?)
     } else {
-        (path.display().to_string(), fs::read_to_string(path))
+        (path.display().to_string(), raftmq_text::read_file(path).map_err(Failure::usage)?)
     };
-    let text = text.map_err(|error| Failure::usage(format!("failed to read {source}: {error}")))?;
     let file = Definitions::parse(&text, &source, path.parent().unwrap_or(path))?;
     for (name, policies) in file.users() {
         super::policy::warn_about_overridden(name, &policies);

@@ -110,8 +110,13 @@ pub struct DevArgs {
     settings: SettingArgs,
 }
 
-/// Keeps the broker's settings out of the help, apart from the data directory.
+/// Keeps the broker's settings out of the help, apart from the data directory. It also ignores the TLS
+/// variables, which a user exports for the commands that manage another cluster.
 fn hide_setting(argument: Arg) -> Arg {
+    let for_commands = ["tls_ca", "tls_certificate", "tls_key", "allow_plaintext"];
+    if for_commands.contains(&argument.get_id().as_str()) {
+        return argument.env(None).hide(true);
+    }
     let is_own = argument.get_env().is_none()
         || ["listen", "data_dir"].contains(&argument.get_id().as_str());
     argument.hide(!is_own)

@@ -118,14 +118,14 @@ fn load_or_create_ca(directory: &Path) -> Result<Authority, Failure> {
         Failure::failed(text).hint("restore the key, or choose another --directory for a new CA")
     };
     let authority = if is_written(&key) || is_written(&certificate) {
-        let pem = fs::read_to_string(&key).map_err(|error| unusable(&error))?;
+        let pem = raftmq_text::read_file(&key).map_err(|error| unusable(&error))?;
         Authority::from_key(&pem).map_err(|error| unusable(&error))?
     } else {
         Authority::new()?
     };
     if !is_written(&certificate) {
         write_pair(directory, CA, &authority.root_certificate()?)?;
-    } else if !authority.is_in_bundle(&fs::read_to_string(&certificate)?) {
+    } else if !authority.is_in_bundle(&raftmq_text::read_file(&certificate)?) {
         // Servers that trust `ca.crt` would reject every certificate signed with this key.
         return Err(unusable(&"ca.crt does not match the key"));
     }

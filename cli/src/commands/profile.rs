@@ -240,7 +240,7 @@ impl Profiles {
             return Ok(Self::default());
         };
         let invalid = |cause| Failure::usage(format!("failed to read {}: {cause}", path.display()));
-        let text = fs::read_to_string(&path).map_err(|error| invalid(error.to_string()))?;
+        let text = raftmq_text::read_file(&path).map_err(Failure::usage)?;
         // The parser's message is omitted, because it can quote a secret key.
         toml::from_str(&text).map_err(|error| {
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
@@ -343,11 +343,7 @@ fn absolute_file(path: &str) -> io::Result<PathBuf> {
 
 /// Parses the value of `--credentials`. An error never quotes it.
 fn credentials(value: &str) -> Result<Credentials, Failure> {
-    let text = match value.strip_prefix('@') {
-        Some(file) => fs::read_to_string(file)
-            .map_err(|error| Failure::usage(format!("failed to read {file}: {error}")))?,
-        None => value.to_owned(),
-    };
+    let text = raftmq_text::secret(value).map_err(Failure::usage)?;
     let keys = text.trim_end().split_once(':');
     let keys =
         keys.filter(|(access_key, secret_key)| !access_key.is_empty() && !secret_key.is_empty());

@@ -113,6 +113,7 @@ async fn show_status(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
         status_table(&sites) + separator + &status::problems_text(&problems)
     })?;
     let available = status::check_available(&overview.broker_groups, &overview.missing);
+    overview.broker_groups.iter().try_for_each(site::check_promotion_ended)?;
     let is_served = |name: &str| {
         sites.iter().any(|site| site.broker_group == name && site.role != Role::Replaced)
     };
@@ -168,7 +169,7 @@ async fn promote(
     confirm.confirm(output, &plan, promotion_text, &format!("Promote site {site}?"))?;
     plan.execute().await?;
     output.report(&plan, |_| {
-        if plan.promoted.is_empty() {
+        if plan.promoted.is_empty() && plan.unfinished.is_empty() {
             return format!("site {site} had no standby left to promote");
         }
         format!(
@@ -201,6 +202,7 @@ fn promotion_text(plan: &promote::Plan) -> String {
         plan.promoted.iter().flat_map(|group| group.absent_nodes.clone()).collect();
     text + &listed("These nodes do not respond, and may have a longer log", &absent)
         + &listed("These broker groups keep their leader", &plan.running)
+        + &listed("These broker groups serve no client until the promotion ends", &plan.unfinished)
         + &listed("These broker groups stay unavailable", &plan.missing)
 }
 

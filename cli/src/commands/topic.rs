@@ -420,29 +420,36 @@ fn size_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
 
 fn created_text(topic: &Topic) -> String {
     let name = &topic.name;
-    let quoted_name = names::shell_quote(&topic.name);
+    let send = |options: &str| names::command_with("message send", &[name, "hello"], options);
+    let receive = |options| names::command_line("message receive", name, options);
     let placement = placement_text(topic);
     if is_lite(topic) {
         return format!(
             "topic {name} is ready for lite topics in {placement}\n  \
-             send to one:       raftmq message send {quoted_name} --lite-topic s1 'hello'\n  \
+             send to one:       {}\n  \
              receive from it:   raftmq group create readers\n                     \
-             raftmq message receive {quoted_name} --lite-topic s1 --group readers"
+             {}",
+            send("--lite-topic s1"),
+            receive("--lite-topic s1 --group readers")
         );
     }
     if topic.settings().is_destination() {
         let kind = topic.settings().destination_kind();
         let next = if kind == DestinationKind::Queue {
             let group = names::queue_group(name);
-            let group = names::shell_quote(&group);
-            format!("limit its redeliveries:  raftmq group update {group} --max-attempts 5")
+            let update = names::command_line("group update", &group, "--max-attempts 5");
+            format!("limit its redeliveries:  {update}")
         } else {
-            format!("list its subscriptions:  raftmq subscription list --topic {quoted_name}")
+            format!(
+                "list its subscriptions:  raftmq subscription list {}",
+                names::shell_option("--topic", name)
+            )
         };
         return format!(
             "{} {name} is ready in {placement}\n  \
-             send to it:              raftmq message send {quoted_name} 'hello'\n  {next}",
-            kind.noun()
+             send to it:              {}\n  {next}",
+            kind.noun(),
+            send("")
         );
     }
     // The example needs this option, because the topic rejects messages of other types.
@@ -455,14 +462,15 @@ fn created_text(topic: &Topic) -> String {
     };
     let send = match type_name(topic) {
         "TRANSACTION" => "from a program, in a transaction".to_owned(),
-        _ => format!("raftmq message send {quoted_name} 'hello'{option}"),
+        _ => send(option.trim_start()),
     };
     let queues = crate::output::plural(topic.total_queue_count, "queue");
     format!(
         "topic {name} is ready with {queues} in {placement}\n  \
          send to it:       {send}\n  \
          receive from it:  raftmq group create readers\n                    \
-         raftmq message receive {quoted_name} --group readers"
+         {}",
+        receive("--group readers")
     )
 }
 
@@ -552,8 +560,7 @@ fn lite_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
     };
     format!(
         "topic {name}\n  type LITE{}, accepts {}{}, created {}\n  lite topics: {}, at most {}; a lite \
-         topic without subscribers is deleted {expiration}\n  {size}\n  consumer groups: {}\n  list them: \
-         raftmq lite-topic list {}",
+         topic without subscribers is deleted {expiration}\n  {size}\n  consumer groups: {}\n  list them: {}",
         restriction_text(topic),
         messages_per_second(topic.settings().send_rate_max()),
         deduplication_text(topic),
@@ -561,7 +568,7 @@ fn lite_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
         topic.lite_topic_count,
         topic.settings().lite_topics_max(),
         groups_text(description),
-        names::shell_quote(&topic.name),
+        names::command_line("lite-topic list", &topic.name, ""),
         name = topic.name,
         size = size_text(description, topic),
     )
@@ -587,14 +594,14 @@ mod tests {
     #[test]
     fn suggested_send_command_matches_the_topic_type() {
         for (kind, option) in [
-            ("normal", "'hello'\n"),
-            ("fifo", "'hello' --message-group"),
-            ("delay", "'hello' --delay"),
+            ("normal", "hello\n"),
+            ("fifo", "hello --message-group"),
+            ("delay", "hello --delay"),
             ("transaction", "in a transaction"),
-            ("priority", "'hello' --priority"),
-            ("lite", "--lite-topic s1 'hello'"),
-            ("compacted", "'hello' --key"),
-            ("mixed", "'hello'\n"),
+            ("priority", "hello --priority"),
+            ("lite", "hello --lite-topic s1"),
+            ("compacted", "hello --key"),
+            ("mixed", "hello\n"),
         ] {
             let text = created_text(&topic_of(kind));
             assert!(text.contains(option), "{text}");

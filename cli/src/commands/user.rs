@@ -160,9 +160,8 @@ async fn rotate_key(
         text += &format!("\n  secret key  {key}   (not shown again)");
     }
     if user.has_previous_key {
-        let name = names::shell_quote(&user.name);
-        text +=
-            &format!("\nthe previous key is valid until you run: raftmq user retire-key {name}");
+        let retire = names::command_line("user retire-key", &user.name, "");
+        text += &format!("\nthe previous key is valid until you run: {retire}");
     }
     output.print(&json, |_| text)
 }
@@ -179,8 +178,8 @@ fn created_text(user: &User, generated_key: Option<&str>) -> String {
         "this super user has all permissions".to_owned()
     } else {
         format!(
-            "grant permissions with: raftmq policy create {} --help",
-            names::shell_quote(&user.name)
+            "grant permissions with: {}",
+            names::command_line("policy create", &user.name, "--help")
         )
     };
     format!("user {} is created{key}\n{next}", user.name)

@@ -43,6 +43,7 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq message find demo --follow", Runs("hello")),
     ("raftmq migrate --from raftmq:*", Exits(0, "")),
     ("raftmq migrate --acl *", Exits(0, "converted 1 user")),
+    ("raftmq migrate --broker-conf *", Exits(0, "broker_group = \"broker-a\"")),
     ("raftmq migrate *", Runs("orders")),
     ("raftmq verify --duration 5m *", Skipped("it takes minutes; chaos-tests runs --report")),
     ("raftmq cluster drain-broker-group NAME --forget", Exits(1, "broker-a is running")),
@@ -185,6 +186,7 @@ impl Fixture {
             ("file", "a body"),
             ("broker.toml", ""),
             ("plain_acl.yml", "accounts: [{ accessKey: shop, secretKey: a-long-secret-key }]"),
+            ("broker.conf", "brokerName = broker-a"),
         ] {
             fs::write(dir.join(name), text).unwrap();
         }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use raftmq_client::{OutgoingMessage, ReceiveOptions};
+use raftmq_client::{Admin, OutgoingMessage, ReceiveOptions};
+use raftmq_proto::raftmq::{ClusterStatusRequest, PromoteStandbyRequest};
+use raftmq_proto::rpc;
 use raftmq_proto::v2::ClientType;
 use raftmq_test_cluster::node::Node;
 use raftmq_workload::direct::{DirectConsumer, DirectProducer};
@@ -128,6 +130,71 @@ fn standby_with_tls_serves_the_tiered_messages_of_the_lost_site() {
     cluster.nodes[0].kill();
     cluster.ok("site promote west --execute");
     assert!(sent.len() == 50 && messages(&cluster, "t") == sent);
+}
+
+#[test]
+fn unshipped_messages_are_saved_from_tiered_storage() {
+    let mut cluster = Cluster::new(1);
+    cluster.options.extend([
+        "--segment-size=1MiB".to_owned(),
+        "--retention-check-interval=200ms".to_owned(),
+        "--local-retention=0".to_owned(),
+        format!("--tiered-storage-url={}", cluster.dir.path().join("tier").display()),
+    ]);
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    cluster.ok("topic create t");
+    add_standby(&mut cluster);
+    wait_until_shipped(&cluster, "west");
+    cluster.nodes[1].kill();
+    let send = format!("message send t {} --count 80", "x".repeat(50_000));
+    client(&send, &cluster.nodes[0].client());
+    wait_for_tiering(&cluster);
+    cluster.nodes[0].kill();
+    cluster.run(1);
+    eventually("the standby runs again", || cluster.status_of(1));
+    cluster.ok("site promote west --execute");
+    cluster.run(0);
+    cluster.wait_for_problem(0, "site west has taken over");
+
+    let file = cluster.dir.path().join("unshipped.jsonl");
+    cluster.ok(&format!("site rejoin main --execute --save {}", file.display()));
+    assert_eq!(std::fs::read_to_string(file).unwrap().lines().count(), 80);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_promotion_is_reported_until_it_is_repeated() {
+    let mut groups = BrokerGroups::start();
+    groups.run_b();
+    let BrokerGroups { name_servers, a, b } = &mut groups;
+    let name_server = name_servers.nodes[0].client();
+    for cluster in [&mut *a, &mut *b] {
+        add_standby(cluster);
+        wait_until_shipped(cluster, "west");
+    }
+    for cluster in [&mut *a, &mut *b] {
+        cluster.nodes[0].kill();
+    }
+    // These requests are the command's first step.
+    for cluster in [&*a, &*b] {
+        let admin = Admin::new(vec![cluster.nodes[1].admin()]);
+        let status = admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await.unwrap();
+        let request = PromoteStandbyRequest { broker_group_id: status.broker_group_id };
+        admin.call(request, rpc::PROMOTE_STANDBY).await.unwrap();
+    }
+    let run = |line: &str| {
+        let mut args: Vec<_> = line.split_whitespace().collect();
+        args.extend(["--output=json", "--endpoint", &name_server]);
+        command(&args).output().unwrap()
+    };
+    eventually("the status names the remedy", || {
+        run("site status").err().contains("run `raftmq site promote west` again").then_some(())
+    });
+    eventually("the doctor names the remedy", || {
+        run("doctor").out().contains("`raftmq site promote west` was interrupted").then_some(())
+    });
+    run("site promote west --execute").json();
+    eventually("the status is healthy", || run("site status").status.success().then_some(()));
 }
 
 /// Leaves every kind of state in the broker group `a`. Returns the ID of an open transaction.

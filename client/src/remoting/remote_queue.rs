@@ -39,8 +39,7 @@ pub struct PullRequest<'a> {
 pub struct Batch {
     /// The requested offset.
     pub offset: i64,
-    /// The offset at which to continue. For an empty batch the broker supplies it, skipping offsets
-    /// that were deleted or have no message.
+    /// The offset at which to continue. It skips offsets that were deleted or have no message.
     pub next: Option<i64>,
     /// The end offset of the queue.
     pub end: Option<i64>,
@@ -142,11 +141,17 @@ impl RemoteQueue {
             codes::SUCCESS => Record::decode_all(std::mem::take(&mut response.body)),
             _ => Some(Vec::new()),
         };
-        let records = records.ok_or_else(|| RemotingError::Malformed(self.queue.broker.clone()))?;
+        let malformed = || RemotingError::Malformed(self.queue.broker.clone());
+        let mut records = records.ok_or_else(malformed)?;
+        if records.iter().any(Record::is_packed) {
+            // The requested offset can be inside a stored batch.
+            let is_requested = |record: &Record| record.queue_offset >= pull.offset;
+            records = records.into_iter().flat_map(Record::unpack).filter(is_requested).collect();
+        }
         let after_last = records.last().map(|last| last.queue_offset + 1);
         Ok(Batch {
             offset: pull.offset,
-            next: after_last.or(response.int_field("nextBeginOffset")),
+            next: response.int_field("nextBeginOffset").or(after_last),
             end: response.int_field("maxOffset"),
             is_out_of_range: response.code == codes::PULL_OFFSET_MOVED,
             records,

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftmq_proto::names::{self, shell_quote};
+use raftmq_proto::names::{self, command_line, shell_option};
 use raftmq_proto::raftmq::{
     ConsumerLag, DescribeGroupResponse, ExpiredMessages, GroupClient, GroupSettings, LagDiagnosis,
     QueueProgress,
@@ -148,7 +148,7 @@ impl<'a> Case<'a> {
     }
 
     fn describe(&self) -> String {
-        format!("raftmq group describe {}", shell_quote(&self.name))
+        command_line("group describe", &self.name, "")
     }
 
     fn healthy(&self, cause: String) -> LagDiagnosis {
@@ -164,17 +164,16 @@ impl<'a> Case<'a> {
             .filter(|queue| queue.commit_offset < queue.max_offset || queue.lite_topic_count > 0);
         let Some(queue) = queues.max_by_key(|queue| queue.lag_ms) else { return self.describe() };
         let QueueProgress { queue_id, commit_offset, .. } = queue;
-        let topic = shell_quote(&queue.topic);
+        let topic = &queue.topic;
         let scope = match &*queue.broker_group {
             "" => String::new(),
-            name => format!(" --broker-group {}", shell_quote(name)),
+            name => format!(" {}", shell_option("--broker-group", name)),
         };
         if queue.lite_topic_count > 0 {
-            return format!("raftmq lite-topic list {topic}{scope}");
+            return command_line("lite-topic list", topic, scope.trim_start());
         }
-        format!(
-            "raftmq message peek {topic} --queue {queue_id} --offset {commit_offset} --count 1{scope}"
-        )
+        let position = format!("--queue {queue_id} --offset {commit_offset} --count 1{scope}");
+        command_line("message peek", topic, &position)
     }
 
     /// Checks whether the lag of a broker group is unknown.
@@ -188,7 +187,7 @@ impl<'a> Case<'a> {
     fn restriction(&self) -> Option<LagDiagnosis> {
         let Self { described, name, .. } = self;
         if self.settings.paused() {
-            let resume = format!("raftmq group update {} --paused false", shell_quote(name));
+            let resume = command_line("group update", name, "--paused false");
             return Some(problem(format!("{name} is paused"), resume));
         }
         let has_lag = |topic: &&String| {
@@ -196,7 +195,7 @@ impl<'a> Case<'a> {
             queues.any(|queue| ConsumerLag::from(queue).lag_count > 0)
         };
         let topic = described.unreadable_topics.iter().find(has_lag)?;
-        let allow = format!("raftmq topic update {} --permission read-write", shell_quote(topic));
+        let allow = command_line("topic update", topic, "--permission read-write");
         Some(problem(format!("the permission of {topic} does not allow receives"), allow))
     }
 
@@ -232,7 +231,7 @@ impl<'a> Case<'a> {
         let doubled = limit.saturating_mul(2);
         Some(problem(
             format!("{name} has reached its receive rate limit of {limit} messages/s"),
-            format!("raftmq group update {} --max-receive-rate {doubled}", shell_quote(name)),
+            command_line("group update", name, &format!("--max-receive-rate {doubled}")),
         ))
     }
 
@@ -246,7 +245,7 @@ impl<'a> Case<'a> {
             text::duration(*interval)
         );
         let is_most = count as f64 * 2.0 > self.rates.consumed * interval.as_secs_f64();
-        is_most.then(|| problem(cause, format!("raftmq dlq peek {}", shell_quote(&self.name))))
+        is_most.then(|| problem(cause, command_line("dlq peek", &self.name, "")))
     }
 
     /// Checks whether failed messages are the lag, or are added to it faster than anything else.
@@ -297,7 +296,7 @@ impl<'a> Case<'a> {
                  exceeded, or the disk was full",
                 deletions(*count, topic)
             );
-            return Some(problem(cause, format!("raftmq topic describe {}", shell_quote(topic))));
+            return Some(problem(cause, command_line("topic describe", topic, "")));
         }
         let skipped = match filters(described).next() {
             Some(_) => ": messages that its filters do not match count as consumed",
@@ -365,6 +364,15 @@ impl<'a> Case<'a> {
         }
         if !uses_offsets {
             let cause = format!("consumers are running, but none receives from {topic}");
+            return Some(problem(cause, self.describe()));
+        }
+        let may_choose = |client: &GroupClient| client.alive && client.may_choose_queues;
+        if oldest.has_moved && self.described.clients.iter().any(may_choose) {
+            let cause = format!(
+                "queue {queue_id} of {topic} has moved to another broker group, and no pull consumer \
+                 makes progress in it: restart those that keep their first list of queues, as \
+                 Flink's source does"
+            );
             return Some(problem(cause, self.describe()));
         }
         let cause = format!(
@@ -711,6 +719,22 @@ mod tests {
             group.block_reason = "the disk of node 1 is nearly full".to_owned()
         });
         assert!(found.cause.ends_with("the disk of node 1 is nearly full"), "{found:?}");
+    }
+
+    #[test]
+    fn pull_consumer_that_stalls_in_a_moved_queue_is_told_to_restart() {
+        let cause = |has_moved| {
+            let found = diagnose_after(|group| {
+                group.progress = vec![QueueProgress { has_moved, ..queue(1000, [300, 0, 0, 0]) }];
+                let client_type = "REMOTING".to_owned();
+                let puller = client("a", true, 0);
+                group.clients =
+                    vec![GroupClient { client_type, may_choose_queues: true, ..puller }];
+            });
+            found.cause
+        };
+        assert!(cause(true).starts_with("queue 0 of orders has moved"), "{}", cause(true));
+        assert!(cause(false).starts_with("consumers are running"), "{}", cause(false));
     }
 
     #[test]

@@ -34,13 +34,12 @@ const COMPACTION_STEP_FILES: usize = 8;
 /// start and is copied into every snapshot. RocksDB's default is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// The format of RocksDB's table files. The default of the bundled RocksDB is newer than the oldest
-/// supported system RocksDB can read, and both kinds of builds must open each other's stores.
+/// supported system RocksDB can read.
 const TABLE_FORMAT_VERSION: i32 = 5;
 /// The maximum number of open files. A low descriptor limit reduces it.
 const OPEN_FILES_MAX: u64 = 256;
-/// The part of RocksDB's error message that indicates a full disk, for which there is no error
-/// kind.
-const NO_SPACE: &str = "No space left on device";
+/// The parts of RocksDB's error messages that indicate a full disk, for which there is no error kind.
+const NO_SPACE: [&str; 2] = ["No space left on device", "quota exceeded"];
 /// The name of the marker file that is written after corruption is detected. A marked store is
 /// never reopened, because it can be rebuilt from a snapshot and the Raft log.
 const CORRUPTION_MARKER: &str = "DAMAGED";
@@ -104,7 +103,7 @@ impl KvStore {
         table.set_bloom_filter(10.0, false);
         options.set_block_based_table_factory(&table);
         std::fs::create_dir_all(directory)?;
-        let db = DB::open(&options, directory).map_err(io_error)?;
+        let db = DB::open(&options, directory).map_err(|error| open_error(directory, error))?;
         let mut write_options = WriteOptions::default();
         write_options.disable_wal(true);
         Ok(Self { directory: directory.to_owned(), db, write_options })
@@ -113,7 +112,8 @@ impl KvStore {
     /// Verifies the store in `directory` by reading every entry, without modifying it.
     pub fn check(directory: &Path) -> io::Result<()> {
         let options = options(open_files_max());
-        let db = DB::open_for_read_only(&options, directory, false).map_err(io_error)?;
+        let db = DB::open_for_read_only(&options, directory, false)
+            .map_err(|error| open_error(directory, error))?;
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         let first_error = db.iterator_opt(IteratorMode::Start, options).find_map(Result::err);
@@ -259,7 +259,7 @@ impl KvStore {
             // RocksDB is behind and is already flushing as fast as it can.
             Err(error) if error.kind() == rocksdb::ErrorKind::TryAgain => Ok(()),
             // RocksDB flushes automatically once disk space is available.
-            Err(error) if error.as_ref().contains(NO_SPACE) => Ok(()),
+            Err(error) if is_disk_full(&error) => Ok(()),
             result => self.check_write(result),
         }
     }
@@ -281,12 +281,46 @@ fn options(open_files_max: i32) -> Options {
     options
 }
 
+fn is_disk_full(error: &rocksdb::Error) -> bool {
+    NO_SPACE.iter().any(|part| error.as_ref().contains(part))
+}
+
 fn io_error(error: rocksdb::Error) -> io::Error {
-    if error.as_ref().contains(NO_SPACE) {
+    if is_disk_full(&error) {
         io::Error::new(io::ErrorKind::StorageFull, error)
     } else {
         io::Error::other(error)
     }
+}
+
+/// Converts the error of an open. It is `Unsupported` if a newer RocksDB than the system's wrote the store,
+/// because an older one takes the records that it does not know for corruption.
+fn open_error(directory: &Path, error: rocksdb::Error) -> io::Error {
+    use rocksdb::ErrorKind::{Corruption, NotSupported};
+    let own = option_env!("SYSTEM_ROCKSDB_MAJOR").and_then(|major| major.parse::<u32>().ok());
+    match own.zip(writer_major(directory)) {
+        Some((own, writer))
+            if own < writer && matches!(error.kind(), Corruption | NotSupported) =>
+        {
+            let text = format!(
+                "RocksDB {writer} wrote {}, which this build's RocksDB {own} cannot open ({error}); \
+                 use a release binary, or build with ROCKSDB_COMPILE=1",
+                directory.display()
+            );
+            io::Error::new(io::ErrorKind::Unsupported, text)
+        }
+        _ => io_error(error),
+    }
+}
+
+/// Returns the major version of the RocksDB that has last opened the store in `directory`.
+fn writer_major(directory: &Path) -> Option<u32> {
+    let number =
+        |path: &PathBuf| path.file_name()?.to_str()?.strip_prefix("OPTIONS-")?.parse::<u64>().ok();
+    let paths = std::fs::read_dir(directory).ok()?.flatten().map(|item| item.path());
+    let newest = paths.filter(|path| number(path).is_some()).max_by_key(number)?;
+    let options = std::fs::read_to_string(newest).ok()?;
+    options.split_once("rocksdb_version=")?.1.split('.').next()?.parse().ok()
 }
 
 fn open_files_max() -> i32 {

@@ -321,13 +321,14 @@ pub mod net {
     /// Returns a lazily connected, CRC-protected gRPC channel to a name server.
     pub use raftmq_transport::crc_channel as connect_name_server;
     pub use raftmq_transport::earliest_certificate_expiry;
+    pub use raftmq_transport::remember;
     pub use std::net::TcpListener as Listener;
     pub use tokio::net::TcpStream as Stream;
     pub use tonic::transport::{Channel, Endpoint};
 
     /// Resolves `host:port`. Returns no address if that fails.
     pub async fn resolve(address: &str) -> Vec<std::net::SocketAddr> {
-        tokio::net::lookup_host(address).await.map(Iterator::collect).unwrap_or_default()
+        raftmq_transport::resolve(address).await.unwrap_or_default()
     }
 
     use raftmq_transport::Limits;

@@ -258,6 +258,11 @@ pub async fn resolve(_address: &str) -> Vec<std::net::SocketAddr> {
     Vec::new()
 }
 
+/// Like [`resolve`], without waiting.
+pub fn remember(_address: &str) -> Option<std::net::SocketAddr> {
+    None
+}
+
 async fn connect(from: Process, address: &str) -> io::Result<Stream> {
     let to = parse_node_id(address)?;
     from.close_sockets_on_kill(close_sockets);

@@ -51,9 +51,9 @@ pub const GET_BROKER_CLUSTER_INFO: i32 = 106;
 pub const SEND_MESSAGE_V2: i32 = 310;
 /// Sends a batch of messages (`RequestCode.SEND_BATCH_MESSAGE`).
 pub const SEND_BATCH_MESSAGE: i32 = 320;
-/// Sends a batch whose bodies are in the [stored form](super::record::STORED_FORM). Only RaftMQ has this
-/// request, with which `raftmq migrate` copies the messages of AMQP senders.
-pub const SEND_STORED_MESSAGES: i32 = 30_320;
+/// Stores the copies of `raftmq migrate`. Only RaftMQ has this request. Its body has the records of a pull, so
+/// that each message keeps its compression, its creation time and its retry count.
+pub const SEND_COPIES: i32 = 30_321;
 /// Sends the reply in request-reply messaging (`RequestCode.SEND_REPLY_MESSAGE`).
 pub const SEND_REPLY_MESSAGE: i32 = 324;
 /// Sends a reply, using one-letter field names (`RequestCode.SEND_REPLY_MESSAGE_V2`).
@@ -72,6 +72,8 @@ pub const PUSH_REPLY_MESSAGE_TO_CLIENT: i32 = 326;
 
 /// Creates or updates a topic (`RequestCode.UPDATE_AND_CREATE_TOPIC`).
 pub const UPDATE_AND_CREATE_TOPIC: i32 = 17;
+/// Creates or updates several topics (`RequestCode.UPDATE_AND_CREATE_TOPIC_LIST`).
+pub const UPDATE_AND_CREATE_TOPIC_LIST: i32 = 18;
 /// Returns the configuration of all topics (`RequestCode.GET_ALL_TOPIC_CONFIG`).
 pub const GET_ALL_TOPIC_CONFIG: i32 = 21;
 /// Updates a broker's configuration (`RequestCode.UPDATE_BROKER_CONFIG`).
@@ -82,6 +84,8 @@ pub const GET_BROKER_CONFIG: i32 = 26;
 pub const GET_BROKER_RUNTIME_INFO: i32 = 28;
 /// Creates or updates a consumer group (`RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP`).
 pub const UPDATE_AND_CREATE_SUBSCRIPTION_GROUP: i32 = 200;
+/// Creates or updates several consumer groups (`RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST`).
+pub const UPDATE_AND_CREATE_SUBSCRIPTION_GROUP_LIST: i32 = 225;
 /// Returns the configuration of all consumer groups
 /// (`RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG`).
 pub const GET_ALL_SUBSCRIPTION_GROUP_CONFIG: i32 = 201;
@@ -229,8 +233,6 @@ pub const GET_ALL_TOPIC_LIST_FROM_NAMESERVER: i32 = 206;
 /// there is one.
 pub fn unsupported_request_message(code: i32) -> String {
     let alternative = match code {
-        // UPDATE_AND_CREATE_TOPIC_LIST, UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST
-        18 | 225 => "create them individually with: raftmq topic create, raftmq group create",
         // Code 318 is UPDATE_NAMESRV_CONFIG.
         UPDATE_BROKER_CONFIG | 318 => {
             "servers read their configuration at startup: edit it and perform a rolling restart"

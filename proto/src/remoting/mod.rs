@@ -94,6 +94,22 @@ pub struct Frame {
     serialize_type: SerializeType,
 }
 
+/// The field in which RaftMQ and `raftmq migrate` exchange all settings of a topic or consumer group, in
+/// Protobuf and then Base64. A query asks for it with a header field of this name.
+pub const SETTINGS_FIELD: &str = "raftmqSettings";
+/// The entry of `GET_BROKER_RUNTIME_INFO` in which RaftMQ counts its delayed and half messages.
+pub const PENDING_COUNT_STAT: &str = "raftmqPendingCount";
+
+/// Returns the value of [`SETTINGS_FIELD`] for `settings`.
+pub fn encode_settings(settings: &impl prost::Message) -> String {
+    base64::Engine::encode(&base64::prelude::BASE64_STANDARD, settings.encode_to_vec())
+}
+
+/// Decodes the value of [`SETTINGS_FIELD`], or returns `None` if it is malformed.
+pub fn decode_settings<T: prost::Message + Default>(text: &str) -> Option<T> {
+    T::decode(&base64::Engine::decode(&base64::prelude::BASE64_STANDARD, text).ok()?[..]).ok()
+}
+
 /// The serialization of a header (`SerializeType` in RocketMQ).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum SerializeType {

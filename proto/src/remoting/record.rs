@@ -14,6 +14,11 @@ const MAGIC_LONG_TOPIC: i32 = -626_843_477;
 const BORN_HOST_V6: i32 = 0x10;
 /// The system flag for an IPv6 store host (`MessageSysFlag.STOREHOSTADDRESS_V6_FLAG`).
 const STORE_HOST_V6: i32 = 0x20;
+/// The bits of the system flag that indicate compression and its algorithm.
+pub const COMPRESSION_MASK: i32 = 0x701;
+/// The system flags of a record whose body is a batch that consumers unpack (`MessageSysFlag.NEED_UNWRAP_FLAG`
+/// and `INNER_BATCH_FLAG`). A topic with `queue.type=BatchCQ` has such records.
+pub const PACKED: i32 = 0xc0;
 /// The system flag for a record whose body is the whole stored message, in its Protobuf encoding. A
 /// message with an extension has this form if its pull sets [`STORED_FORM_FIELD`].
 pub const STORED_FORM: i32 = 1 << 30;
@@ -115,6 +120,31 @@ impl Record {
         Some(records)
     }
 
+    /// Returns whether the body is a batch of messages.
+    pub fn is_packed(&self) -> bool {
+        self.system_flag & PACKED == PACKED
+    }
+
+    /// Returns the messages that a consumer gets for this record (`PullAPIWrapper.processPullResult` in
+    /// RocketMQ). A batch that is compressed or malformed stays packed.
+    pub fn unpack(self) -> Vec<Self> {
+        let is_readable = self.is_packed() && self.system_flag & 1 == 0;
+        let Some(batch) = is_readable.then(|| decode_batch(self.body.clone())).flatten() else {
+            return vec![self];
+        };
+        let system_flag = self.system_flag & !PACKED;
+        let unpack = |(BatchMessage { flag, body, properties }, queue_offset)| Self {
+            flag,
+            body,
+            properties,
+            queue_offset,
+            system_flag,
+            topic: self.topic.clone(),
+            ..self
+        };
+        batch.into_iter().zip(self.queue_offset..).map(unpack).collect()
+    }
+
     /// Decodes one record whose size prefix has already been removed.
     fn decode(mut bytes: Bytes) -> Option<Self> {
         let magic = bytes.try_get_i32().ok()?;
@@ -139,7 +169,8 @@ impl Record {
         };
         let topic = String::from_utf8(take(&mut bytes, length)?.into()).ok()?;
         let length = usize::from(bytes.try_get_u16().ok()?);
-        let properties = String::from_utf8(take(&mut bytes, length)?.into()).ok()?;
+        // RocketMQ stores any bytes, and its clients decode them in the same way.
+        let properties = String::from_utf8_lossy(&take(&mut bytes, length)?).into_owned();
         Some(Self {
             queue_id,
             flag,
@@ -311,6 +342,22 @@ mod tests {
     fn batch() -> Bytes {
         let Record { flag, body, properties, .. } = record();
         encode_batch(&vec![BatchMessage { flag, body, properties }; 2])
+    }
+
+    #[test]
+    fn stored_batch_is_unpacked_with_consecutive_offsets() {
+        let packed = Record { system_flag: PACKED, body: batch(), ..record() };
+        assert_eq!(packed.clone().unpack(), [record(), Record { queue_offset: 3, ..record() }]);
+        let malformed = Record { body: batch().slice(1..), ..packed };
+        assert_eq!(malformed.clone().unpack(), [malformed]);
+    }
+
+    #[test]
+    fn invalid_bytes_in_a_property_are_replaced() {
+        let mut bytes = encoded().to_vec();
+        let value = bytes.len() - 2;
+        bytes[value] = 0xff;
+        assert_eq!(Record::decode_all(bytes.into()).unwrap()[0].properties, "a\u{1}\u{fffd}\u{2}");
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmq_env::net;
 use raftmq_env::sync::RwLock;
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
@@ -84,6 +85,8 @@ impl AddressBook {
         last_response.retain(|node_id, _| recorded.contains_key(node_id));
         for (node_id, node) in &recorded {
             if before.get(node_id) != Some(node) {
+                // A follower first contacts the others in an election, which must not wait for DNS.
+                net::remember(&node.peer_address);
                 current.insert(*node_id, node.clone());
             }
         }
@@ -92,6 +95,7 @@ impl AddressBook {
 
     /// Overrides a member's record with a verified new address.
     pub(crate) fn set_address(&self, node_id: NodeId, node: Node) {
+        net::remember(&node.peer_address);
         self.0.write().current.insert(node_id, node);
     }
 

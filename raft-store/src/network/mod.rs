@@ -115,7 +115,7 @@ pub(crate) struct Connection {
 }
 
 /// Returns a client for status and join requests to any node at `address` (`host:port`). It
-/// connects lazily, and resolves the host name on every connection attempt.
+/// connects lazily.
 pub fn peer_client(address: &str) -> Result<PeerClient<Channel>, tonic::transport::Error> {
     Ok(PeerClient::new(channel(address)?))
 }

@@ -404,7 +404,7 @@ impl StateRecovery<'_> {
         let Self { log, snapshots, state_dir, .. } = self;
         let check = |state_dir: &PathBuf| group_file::check(state_dir, log.identity().group_id);
         let checked = group_file::live_state_dirs(state_dir).iter().try_for_each(check);
-        let live = propagate_disk_full(checked.and_then(|()| SharedState::open(state_dir)))?;
+        let live = propagate_unless_corrupt(checked.and_then(|()| SharedState::open(state_dir)))?;
         let applied = live.as_ref().ok().and_then(|live| live.applied().position);
         let mut snapshot = snapshots.newest();
         let is_newest =
@@ -416,7 +416,7 @@ impl StateRecovery<'_> {
             live.as_ref().err().map_or_else(|| "none exists".to_owned(), io::Error::to_string);
         // The snapshot shares hard-linked files with the live store, so it may be corrupt too.
         if let Some(newest) = &snapshot
-            && let Err(error) = propagate_disk_full(snapshots.check(newest))?
+            && let Err(error) = propagate_unless_corrupt(snapshots.check(newest))?
         {
             tracing::warn!(%error, "failed to read the last snapshot");
             reason = error.to_string();
@@ -529,11 +529,10 @@ async fn first_unobtainable(segments: &Segments, mut next: u64) -> Option<(u64, 
     None
 }
 
-/// Moves a disk-full error to the outer result, so that the caller does not mistake it for
-/// corruption and delete the data.
-fn propagate_disk_full<T>(result: io::Result<T>) -> io::Result<io::Result<T>> {
+/// Moves an error that is no fault of the data to the outer result, so that the caller does not delete the data.
+fn propagate_unless_corrupt<T>(result: io::Result<T>) -> io::Result<io::Result<T>> {
     match result {
-        Err(error) if files::is_disk_full(&error) => Err(error),
+        Err(error) if files::leaves_data_intact(&error) => Err(error),
         result => Ok(result),
     }
 }

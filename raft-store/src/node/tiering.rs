@@ -2,12 +2,15 @@
 //! Each Raft group has its own folder; a recovered group also reads the objects of its predecessor.
 
 use std::io;
+use std::pin::pin;
 
 use bytes::Bytes;
+use futures::stream::{self, FuturesUnordered};
+use futures::{StreamExt as _, TryStreamExt as _};
 use raftmq_proto::raftmq::StoredObject;
 
 use super::Member;
-use crate::segments::tiered::{NOT_CONFIGURED, OBJECT_BYTES, Operation};
+use crate::segments::tiered::{DELETIONS_MAX, NOT_CONFIGURED, OBJECT_BYTES, Operation};
 use crate::segments::{self, Sources};
 use crate::state::manifest::{SegmentRecord, State};
 
@@ -56,6 +59,15 @@ impl Member {
         self.write_objects(segment).await
     }
 
+    /// Finds the objects that hold the entries from `index` on. A node that cannot replay its log needs that,
+    /// because its manifest can be older than the deletion of a local file.
+    ///
+    /// # Errors
+    /// Fails if the object store cannot be listed.
+    pub async fn discover_objects(&self, index: u64) -> io::Result<()> {
+        self.segments.objects.discover(self.broker_group_id(), index).await.map(drop)
+    }
+
     /// Returns whether `segment` has an entry that the last repair could not get from any source.
     pub fn is_damaged(&self, segment: &SegmentRecord) -> bool {
         self.segments.is_damaged(segment.first_index..segment.next_index)
@@ -64,29 +76,28 @@ impl Member {
     /// Uploads `segment` like [`Self::upload`], once the store is known to be mounted.
     async fn write_objects(&self, segment: &SegmentRecord) -> io::Result<Vec<StoredObject>> {
         let objects = &self.segments.objects;
-        let mut uploaded = Vec::<StoredObject>::new();
-        let mut unchecked = None;
-        loop {
-            let first_index = uploaded.last().map_or(segment.first_index, |last| last.next_index);
-            let write = async {
-                if first_index == segment.next_index {
-                    return io::Result::Ok(None);
-                }
-                let (object, content) = self.build_object(first_index, segment.next_index).await?;
-                objects.write(object, content.clone()).await?;
-                Ok(Some((object, content)))
-            };
-            let check = async {
-                let Some((object, content)) = unchecked else { return Ok(()) };
-                objects.verify(object, content).await
-            };
-            // Verify one object while uploading the next, because the link is full duplex.
-            (unchecked, ()) = tokio::try_join!(write, check)?;
-            match &unchecked {
-                Some((object, _)) => uploaded.push(*object),
-                None => return Ok(uploaded),
+        let end = segment.next_index;
+        let mut next_index = segment.first_index;
+        let mut built = Vec::new();
+        let mut uploads = FuturesUnordered::new();
+        while next_index < end || !uploads.is_empty() {
+            if next_index == end || uploads.len() >= objects.upload_window() {
+                uploads.try_next().await?;
+                continue;
             }
+            let mut build = pin!(self.build_object(next_index, end));
+            let (object, content) = loop {
+                tokio::select! {
+                    biased;
+                    Some(uploaded) = uploads.next() => uploaded?,
+                    object = &mut build => break object?,
+                }
+            };
+            next_index = object.next_index;
+            built.push(object);
+            uploads.push(objects.upload(object, content));
         }
+        Ok(built)
     }
 
     /// Builds the object that starts at `first_index`, in a segment that ends before `end`.
@@ -147,11 +158,9 @@ impl Member {
     /// which may still be running.
     pub async fn delete_objects(&self, expired: &[SegmentRecord]) -> io::Result<()> {
         self.check_mounted(self.query_state(|store| store.manifest().first_index()).await).await?;
-        for object in expired.iter().flat_map(|segment| &segment.objects) {
-            if object.group_id == self.broker_group_id() {
-                self.segments.objects.delete(*object).await?;
-            }
-        }
-        Ok(())
+        let mut own: Vec<_> = expired.iter().flat_map(|segment| segment.objects.clone()).collect();
+        own.retain(|object| object.group_id == self.broker_group_id());
+        let delete = |object| self.segments.objects.delete(object);
+        stream::iter(own).map(Ok).try_for_each_concurrent(DELETIONS_MAX, delete).await
     }
 }

@@ -479,7 +479,7 @@ fn newest_state(
                 newest = position;
             }
             Ok(_) => (),
-            Err(error) if files::is_disk_full(&error) => return Err(error),
+            Err(error) if files::leaves_data_intact(&error) => return Err(error),
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "skipping unreadable state store")
             }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,7 +30,14 @@ pub(crate) const OBJECT_BYTES: usize = 4 << 20;
 /// The maximum number of objects to prefetch.
 const PREFETCH_MAX: usize = 8;
 /// The maximum number of concurrent requests to the store. Each occupies a thread.
-const REQUESTS_MAX: usize = 16;
+const REQUESTS_MAX: usize = 64;
+/// The maximum number of objects of one segment that are uploaded at once. Two segments at a time, and the
+/// deletions, leave a quarter of the requests to readers.
+const UPLOADS_MAX: usize = 16;
+/// The maximum number of objects that are deleted at once.
+pub(crate) const DELETIONS_MAX: usize = 16;
+/// The duration of an upload from which fewer run at once. On a slow link, all of them could time out.
+const SLOW_UPLOAD: Duration = Duration::from_secs(10);
 /// The timeout for checking that an object exists.
 const FIND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum time from the start of a failed download to its retry.
@@ -88,6 +96,8 @@ pub(crate) struct TieredStorage {
     /// replicated list of segments and their objects) may not include them yet.
     discovered: Mutex<BTreeMap<u64, StoredObject>>,
     requests: Arc<Semaphore>,
+    /// The number of concurrent uploads that the link has recently allowed.
+    upload_window: AtomicUsize,
     /// The time and error of the last request of each type, if it failed.
     failures: Mutex<BTreeMap<Operation, (Instant, String)>>,
 }
@@ -125,6 +135,7 @@ impl TieredStorage {
             cache: Mutex::new(LruCache::unbounded()),
             discovered: Mutex::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            upload_window: AtomicUsize::new(UPLOADS_MAX),
             failures: Mutex::default(),
         })
     }
@@ -234,12 +245,37 @@ impl TieredStorage {
         Ok(Arc::new(frames))
     }
 
-    /// Uploads `content` as `object`. The caller must then verify it with [`Self::verify`].
+    /// Returns the number of objects of one segment that may be uploaded at once. Each takes twice its size, so
+    /// two segments together take as much memory as the cache.
+    pub(crate) fn upload_window(&self) -> usize {
+        let affordable = (self.cache_bytes_max / (4 * OBJECT_BYTES as u64)).max(2) as usize;
+        self.upload_window.load(Ordering::Relaxed).min(affordable)
+    }
+
+    /// Writes `content` as `object`, and verifies it.
+    pub(crate) async fn upload(&self, object: StoredObject, content: Bytes) -> io::Result<()> {
+        self.throttle.acquire(object.bytes).await;
+        let started = Instant::now();
+        let upload = async {
+            self.write(object, content.clone()).await?;
+            self.verify(object, content).await
+        };
+        let uploaded = upload.await;
+        self.upload_window.update(Ordering::Relaxed, Ordering::Relaxed, |window| {
+            match (started.elapsed() < SLOW_UPLOAD, uploaded.is_ok()) {
+                (true, _) => (window + 1).min(UPLOADS_MAX),
+                (false, true) => window.div_ceil(2),
+                (false, false) => 1,
+            }
+        });
+        uploaded
+    }
+
+    /// Uploads `content` as `object`.
     ///
     /// # Errors
     /// Fails if the object exists with other entries, which another copy of the broker group needs.
-    pub(crate) async fn write(&self, object: StoredObject, content: Bytes) -> io::Result<()> {
-        self.throttle.acquire(object.bytes).await;
+    async fn write(&self, object: StoredObject, content: Bytes) -> io::Result<()> {
         let name = object_name(&object);
         let write = move |objects: Arc<ObjectStore>| async move {
             if let Some(stored) = objects.read_if_exists(&name).await?
@@ -257,7 +293,7 @@ impl TieredStorage {
     }
 
     /// Reads `object` back and compares it with `content`, because it will become the only copy.
-    pub(crate) async fn verify(&self, object: StoredObject, content: Bytes) -> io::Result<()> {
+    async fn verify(&self, object: StoredObject, content: Bytes) -> io::Result<()> {
         let name = object_name(&object);
         let check = move |objects: Arc<ObjectStore>| async move {
             if objects.read(&name).await? == content {

@@ -16,6 +16,8 @@ use super::topic_not_found;
 
 /// The maximum number of moves that one request lists or starts.
 pub(super) const LISTED_MAX: usize = 1000;
+/// The maximum number of consumer groups that a plan names for one move.
+const GROUPS_MAX: usize = 100;
 /// A rebalance relieves only the broker groups that exceed the average by this factor.
 const TOLERANCE: f64 = 1.1;
 /// The totals below which the bytes and the traffic weigh less, so that a trickle of messages does not
@@ -43,6 +45,7 @@ struct PlacedTopic {
     /// The measured size in each broker group, by `member_id`.
     sizes: BTreeMap<u64, MovedSize>,
     consumers: BTreeSet<String>,
+    pulling_groups: BTreeSet<String>,
 }
 
 impl PlacedTopic {
@@ -68,6 +71,7 @@ pub(super) struct Cluster {
     missing: Vec<wire::MissingBrokerGroup>,
     steps: Vec<Step>,
     hot_topics: BTreeSet<String>,
+    pulled_topics: BTreeSet<String>,
 }
 
 fn add(sum: &mut Load, load: Load, factor: f64) {
@@ -97,7 +101,13 @@ impl Cluster {
                 entry.placement.iter().map(|member_id| (*member_id, Load::default())).collect();
             cluster.topics.insert(
                 entry.name.clone(),
-                PlacedTopic { entry, parts, sizes: BTreeMap::new(), consumers: BTreeSet::new() },
+                PlacedTopic {
+                    entry,
+                    parts,
+                    sizes: BTreeMap::new(),
+                    consumers: BTreeSet::new(),
+                    pulling_groups: BTreeSet::new(),
+                },
             );
         }
         for (member_id, report) in reports {
@@ -128,9 +138,10 @@ impl Cluster {
     fn add_report(&mut self, member_id: u64, load: raftmq_catalog::Load) {
         self.room.insert(member_id, (load.capacity, MovedSize::default()));
         let sum = self.measured.entry(member_id).or_default();
-        for TopicLoad { name, size, bytes_per_second, consumers } in load.topics {
+        for TopicLoad { name, size, bytes_per_second, consumers, pulling_groups } in load.topics {
             let Some(topic) = self.topics.get_mut(&name) else { continue };
             topic.consumers.extend(consumers);
+            topic.pulling_groups.extend(pulling_groups);
             let Some(part) = topic.parts.get_mut(&member_id) else {
                 continue;
             };
@@ -306,9 +317,20 @@ impl Cluster {
         let Some(home) = home.filter(|home| self.measured.contains_key(home)) else { return };
         for (name, source, _) in self.movable_parts() {
             let must_move = drained.map_or(source != home, |drained| source == drained);
-            if must_move && self.topics[&name].belongs_at_home() {
-                self.apply(&name, Some(source), home);
+            match drained {
+                _ if !must_move || !self.topics[&name].belongs_at_home() => (),
+                Some(_) => self.apply(&name, Some(source), home),
+                None => self.apply_unless_pulled(name, source, home),
             }
+        }
+    }
+
+    /// Plans a move that nobody has asked for, unless it could stop a consumer.
+    fn apply_unless_pulled(&mut self, name: String, source: u64, target: u64) {
+        if self.topics[&name].pulling_groups.is_empty() {
+            self.apply(&name, Some(source), target);
+        } else {
+            self.pulled_topics.insert(name);
         }
     }
 
@@ -357,7 +379,7 @@ impl Cluster {
             let mut target_load = self.planned[&target];
             add(&mut target_load, load, 1.0);
             if self.product(target_load, load) * TOLERANCE < self.product(source_load, load) {
-                self.apply(&name, Some(source), target);
+                self.apply_unless_pulled(name, source, target);
             }
         }
     }
@@ -369,6 +391,9 @@ impl Cluster {
             target: self.name(step.target),
             bytes: step.bytes,
             may_reorder: step.may_reorder,
+            pulling_groups: Vec::from_iter(
+                self.topics[&step.topic].pulling_groups.iter().take(GROUPS_MAX).cloned(),
+            ),
             ..Default::default()
         });
         let loads = self.measured.iter().map(|(member_id, load)| wire::BrokerGroupLoad {
@@ -384,6 +409,7 @@ impl Cluster {
             loads: loads.collect(),
             executed,
             hot_topics: self.hot_topics.iter().take(LISTED_MAX).cloned().collect(),
+            pulled_topics: self.pulled_topics.iter().take(LISTED_MAX).cloned().collect(),
             missing_broker_groups: self.missing.clone(),
         }
     }
@@ -414,6 +440,7 @@ mod tests {
                     size: MovedSize { stored_bytes: size << 20, live_bytes: 0 },
                     bytes_per_second: rate << 20,
                     consumers: Vec::new(),
+                    pulling_groups: Vec::new(),
                 };
                 reports.get_mut(member_id).unwrap().push(load);
             }
@@ -457,6 +484,17 @@ mod tests {
         cluster.plan_rebalance();
         assert!(cluster.steps.is_empty());
         assert_eq!(cluster.to_plan(false).hot_topics, ["0"]);
+    }
+
+    #[test]
+    fn a_rebalance_skips_a_topic_with_pull_consumers_and_a_drain_names_them() {
+        let mut cluster = cluster(&[(&[1], 100, 0), (&[1], 100, 0)]);
+        cluster.topics.get_mut("0").unwrap().pulling_groups.insert("job".to_owned());
+        cluster.plan_rebalance();
+        let plan = cluster.to_plan(false);
+        assert_eq!((plan.pulled_topics, &*plan.moves[0].topic), (vec!["0".to_owned()], "1"));
+        cluster.plan_drain(1);
+        assert_eq!(cluster.to_plan(false).moves[1].pulling_groups, ["job"]);
     }
 
     #[test]

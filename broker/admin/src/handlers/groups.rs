@@ -332,9 +332,10 @@ fn check_not_of_queue(node: &Node, name: &str) -> Result<(), Status> {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
-        "consumer group {name} belongs to a JMS queue; empty the queue with `raftmq topic purge {0}`, \
-         or first delete it with `raftmq topic delete {0}`",
-        names::shell_quote(&binding.topic)
+        "consumer group {name} belongs to a JMS queue; empty the queue with `{}`, \
+         or first delete it with `{}`",
+        names::command_line("topic purge", &binding.topic, ""),
+        names::command_line("topic delete", &binding.topic, "")
     )))
 }
 
@@ -421,6 +422,7 @@ pub async fn describe(
             kept_count: state.consumer_states.owned_count(group_id, client_id) as u64,
             address: client.profile.address.clone(),
             version: client.profile.release.clone(),
+            may_choose_queues: client.profile.may_choose_queues(name),
             process_addresses: shared.get(client_id).cloned().unwrap_or_default(),
         })
     });

@@ -3,7 +3,7 @@
 
 use raftmq_proto::ClientKey;
 use raftmq_proto::ids::QueueId;
-use raftmq_proto::names::shell_quote;
+use raftmq_proto::names::command_line;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
@@ -66,9 +66,8 @@ pub(super) fn select_queues(
             let found = topic.lite.id(lite_topic).and_then(|id| Some((id, *topic.queue(id)?)));
             found.map(|queue| vec![queue]).ok_or_else(|| {
                 Status::not_found(format!(
-                    "topic {name} has no lite topic {lite_topic}; list its lite topics with: \
-                     raftmq lite-topic list {}",
-                    shell_quote(name)
+                    "topic {name} has no lite topic {lite_topic}; list its lite topics with: {}",
+                    command_line("lite-topic list", name, "")
                 ))
             })
         }

@@ -6,7 +6,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use raftmq_catalog::CatalogError;
 use raftmq_core::node::Node;
 use raftmq_core::remote::visibility::Visibility;
-use raftmq_proto::names::shell_quote;
+use raftmq_proto::names::command_line;
 use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_proto::raftmq::{self as wire, CatalogEntry, CatalogHeader};
 use raftmq_state::{State, Topic};
@@ -51,9 +51,9 @@ pub(super) fn check_not_moving(entry: &CatalogEntry) -> Result<(), Status> {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
-        "topic {} is moving; wait for the move, or run `raftmq topic move {} --cancel`",
+        "topic {} is moving; wait for the move, or run `{}`",
         entry.name,
-        shell_quote(&entry.name)
+        command_line("topic move", &entry.name, "--cancel")
     )))
 }
 

@@ -51,19 +51,30 @@ pub(crate) async fn unshipped(
     let successor = node.raft.successor().cloned().ok_or_else(|| {
         Status::failed_precondition("no promotion has replaced the broker group of this node")
     })?;
-    run_blocking(node, move |node| read_unshipped(node, &successor, request.from_index)).await
+    let fork = successor.fork.unwrap_or_default();
+    let find = move |node: &Node| Ok(first_unshipped(node, &successor).max(request.from_index));
+    let first = run_blocking(node, find).await?;
+    let read = || run_blocking(node, move |node| read_unshipped(node, fork, first));
+    match read().await {
+        Err(_) if node.raft.discover_objects(first).await.is_ok() => read().await,
+        page => page,
+    }
 }
 
-fn read_unshipped(
-    node: &Node,
-    successor: &wire::Succession,
-    from_index: u64,
-) -> Result<wire::ListUnshippedResponse, Status> {
+/// Returns the index of the first entry that `successor` may lack. Blocks on the state store.
+fn first_unshipped(node: &Node, successor: &wire::Succession) -> u64 {
     let fork = successor.fork.unwrap_or_default();
     let retained = node.raft.store().manifest().first_index();
     let has_fork = node.raft.log().position(fork.index).is_ok_and(|own| own.term == fork.term);
     let last_shared = if has_fork { fork.index } else { successor.committed_index };
-    let first = from_index.max(last_shared + 1).max(retained);
+    retained.max(last_shared + 1)
+}
+
+fn read_unshipped(
+    node: &Node,
+    fork: wire::LogId,
+    first: u64,
+) -> Result<wire::ListUnshippedResponse, Status> {
     // The node may not know that its last entries were committed.
     let end = node.raft.log().last().map_or(0, |last| last.index + 1);
     let mut page = wire::ListUnshippedResponse::default();

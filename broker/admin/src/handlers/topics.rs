@@ -581,8 +581,8 @@ pub(crate) async fn undelete(
         None => Ok(restored.clone()),
         Some(_) => Err(Status::already_exists(format!(
             "topic {name} already exists; restore the deleted topic under another name with \
-             `raftmq topic undelete {} --as NAME`",
-            names::shell_quote(&deleted_name)
+             `{}`",
+            names::command_line("topic undelete", &deleted_name, "--as NAME")
         ))),
     })
     .await?;

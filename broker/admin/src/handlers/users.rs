@@ -74,9 +74,9 @@ fn update_keys(
     let is_third_key = user.previous_secret.is_some() && user.previous_secret != request.secret;
     if request.keep_previous_key() && is_third_key {
         return Err(Status::failed_precondition(format!(
-            "user {} already has the maximum of two keys; first run: raftmq user retire-key {}",
+            "user {} already has the maximum of two keys; first run: {}",
             user.name,
-            names::shell_quote(&user.name)
+            names::command_line("user retire-key", &user.name, "")
         )));
     }
     let replaced = std::mem::replace(&mut user.secret, request.secret.clone());

@@ -7,7 +7,7 @@ use raftmq_core::config::duration_text;
 use raftmq_core::node::Node;
 use raftmq_diagnostics::problem::{self, SUBJECTS_MAX};
 use raftmq_proto::ids::{GroupTopic, QueueId};
-use raftmq_proto::names::{self, shell_quote};
+use raftmq_proto::names::{self, command_line, shell_option};
 use raftmq_proto::raftmq::{Problem, ProblemKind};
 use raftmq_state::Topic;
 
@@ -76,14 +76,14 @@ fn of_subscription(node: &Node, ids: GroupTopic) -> Option<Backlog> {
         return None;
     }
     let found = node.progress(ids)?.subscription;
-    let arguments = format!("{} --topic {}", shell_quote(&found.group), shell_quote(&found.topic));
+    let topic = shell_option("--topic", &found.topic);
     let is_dormant = node.state.read().is_dormant(ids.group);
     let command = if !found.client_id.is_empty() && !is_dormant {
-        format!("raftmq client disconnect {}", shell_quote(&found.client_id))
+        command_line("client disconnect", &found.client_id, "")
     } else if found.is_retry || names::is_derived_group(&found.group) {
-        format!("raftmq group reset-offset {arguments} --to latest")
+        command_line("group reset-offset", &found.group, &format!("{topic} --to latest"))
     } else {
-        format!("raftmq subscription delete {arguments}")
+        command_line("subscription delete", &found.group, &topic)
     };
     let readers = if is_dormant { " that dormant clients have missed" } else { "" };
     let content = format!("unconsumed messages of topic {}{readers}", found.topic);
@@ -99,7 +99,7 @@ fn of_dead_letters(node: &Node, topic: &Topic) -> Option<Backlog> {
     Some(Backlog {
         content: "dead letters".to_owned(),
         age_ms: node.age_ms(oldest.stored_at, node.log_time()),
-        command: format!("raftmq dlq purge {}", shell_quote(&group)),
+        command: command_line("dlq purge", &group, ""),
         group,
     })
 }
@@ -137,10 +137,8 @@ pub(super) fn absent_filters(node: &Node) -> Vec<Problem> {
              more, so the messages that only they match become dead letters"
         );
         let remedy = format!(
-            "start a member with such a filter and redrive the dead letters, or run `raftmq \
-             subscription forget-filters {} --topic {}`",
-            shell_quote(group),
-            shell_quote(topic)
+            "start a member with such a filter and redrive the dead letters, or run `{}`",
+            command_line("subscription forget-filters", group, &shell_option("--topic", topic))
         );
         Some(problem::new(ProblemKind::FilterAbsent, group, summary).with_remedy(remedy))
     });

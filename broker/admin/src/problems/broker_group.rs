@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raftmq_diagnostics::problem::{self, normalize};
-use raftmq_proto::names::shell_quote;
+use raftmq_proto::names::{command_line, shell_quote};
 use raftmq_proto::raftmq::{
     AbsentNode, ClusterStatusResponse, MemberStatus, NodeStatusResponse, Problem, ProblemKind,
 };
@@ -36,6 +36,17 @@ pub(crate) fn of_broker_group(
             unjoined.summary = problem::no_leader_text(status);
         }
         return normalize(problems);
+    }
+    if let Some(promotion) = status.statuses().find_map(|own| own.succession.as_ref()) {
+        let repeat = command_line("site promote", &promotion.site, "");
+        let is_detached =
+            |problem: &&mut Problem| problem.kind() == ProblemKind::BrokerGroupDetached;
+        for problem in problems.iter_mut().filter(is_detached) {
+            problem.remedy = format!(
+                "if `{repeat}` was interrupted, run it again; otherwise {}",
+                problem.remedy
+            );
+        }
     }
     let no_leader = check_leader(status);
     for member in status.members.iter().filter(|member| !member.leaving) {

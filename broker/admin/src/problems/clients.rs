@@ -10,7 +10,7 @@ use raftmq_diagnostics::problem;
 use raftmq_env::time::Instant;
 use raftmq_proto::ClientKey;
 use raftmq_proto::ids::TopicId;
-use raftmq_proto::names::{self, shell_quote};
+use raftmq_proto::names::{self, command_line};
 use raftmq_proto::raftmq::{self as wire, Problem, ProblemKind};
 use raftmq_proto::time::LogTime;
 use raftmq_raft_store::timer::sleep_aligned;
@@ -106,7 +106,7 @@ fn check_order(node: &Node, group: &str) -> Option<Problem> {
         if is_pulled {
             return Some(problem);
         }
-        Some(problem.with_remedy(format!("run `raftmq group update {} --fifo auto`", shell_quote(group))))
+        Some(problem.with_remedy(format!("run `{}`", command_line("group update", group, "--fifo auto"))))
     })
 }
 
@@ -155,9 +155,9 @@ pub(super) fn check_move(unfinished: &wire::TopicMove) -> Option<Problem> {
     let summary = format!("the move of topic {topic} from {source} to {target} fails: {error}");
     let problem = problem::new(ProblemKind::MoveFailed, topic, summary);
     let remedy = format!(
-        "{}. While the move is copying, `raftmq topic move {} --cancel` cancels it",
+        "{}. While the move is copying, `{}` cancels it",
         problem.remedy,
-        shell_quote(topic)
+        command_line("topic move", topic, "--cancel")
     );
     Some(problem.with_remedy(remedy))
 }

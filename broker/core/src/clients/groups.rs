@@ -60,6 +60,19 @@ impl ClientRegistry {
         self.index.lock().rebalancing_by_group.0.keys().cloned().collect()
     }
 
+    /// Returns the consumer groups with a member that [may choose its queues](Profile::may_choose_queues), each
+    /// with the topics to which such a member subscribes.
+    pub fn pulling_groups(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let with_topics = |group: String| {
+            let index = self.index.lock();
+            let mut profiles = index.subscribing_members(&group).map(|(_, client)| &client.profile);
+            let profile = profiles.find(|profile| profile.may_choose_queues(&group))?;
+            let topics = profile.groups[&group].filters.keys().cloned().collect();
+            Some((group.clone(), topics))
+        };
+        self.rebalancing_groups().into_iter().filter_map(with_topics).collect()
+    }
+
     /// Returns the consumer groups whose registered remoting members subscribe to `topic`.
     pub(crate) fn groups_of_topic(&self, topic: &str) -> BTreeSet<String> {
         let mut groups: BTreeSet<_> = {

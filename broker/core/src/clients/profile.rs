@@ -94,6 +94,13 @@ pub(crate) fn has_key(user: &wire::UserRecord, hash: u64) -> bool {
 }
 
 impl Profile {
+    /// Returns whether the client's application pulls for `group` from queues that it may have chosen itself.
+    /// Some, such as Flink's source, keep the list of queues that they found at their start.
+    pub fn may_choose_queues(&self, group: &str) -> bool {
+        let pulls = |member: &Member| !member.pushes && !member.receives;
+        self.options.rebalances && self.groups.get(group).is_some_and(pulls)
+    }
+
     /// Returns the client's IP address, if it is known.
     pub(crate) fn ip(&self) -> Option<IpAddr> {
         self.address.parse::<SocketAddr>().ok().map(|address| address.ip())

@@ -4,7 +4,8 @@
 //! and would skip everything sent until then. RocketMQ prevents this by starting at offset 0 while
 //! the first message of the queue is in the page cache (`ConsumerManageProcessor`), and
 //! applications rely on that. RaftMQ does so while the queue is *young*, which means that it still
-//! has its first message and that this message was stored less than an hour ago.
+//! has its first message and that this message was stored less than an hour ago. If that message is a
+//! copy from `raftmq migrate`, the offset and the creation time of its original count.
 //!
 //! A group that already consumes the topic in another broker group may have been stopped while this one got its
 //! queues. It starts at the first message if that is newer than the group.
@@ -18,12 +19,13 @@ use raftmq_proto::time::{LogTime, WallTime};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::StateStore;
 use raftmq_state as state;
-use raftmq_state::Queue;
 use raftmq_state::catalog::Kind;
+use raftmq_state::{IndexEntry, Queue};
 use serde::{Deserialize, Serialize};
 
 use crate::clients::ConsumeFrom;
 use crate::node::Node;
+use crate::produce::message::copy_send_id;
 use crate::request::queue::{ResolvedQueue, find_queue};
 use crate::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
 
@@ -37,17 +39,28 @@ fn has_moved_since(origins: &[wire::QueueOrigin], queue_id: QueueId, since: LogT
         .any(|origin| origin.first_queue <= queue_id.get() && origin.arrived_ms >= since.get())
 }
 
-/// Returns the time at which the message at offset 0 was stored, if the queue still has it.
-fn first_stored_at(
+/// Returns the index entry of the message at offset 0, if the queue still has it.
+fn first_entry(
     store: &StateStore,
     topic_id: TopicId,
     (queue_id, queue): (QueueId, Queue),
-) -> Option<LogTime> {
+) -> Option<IndexEntry> {
     if queue.min > QueueOffset(0) {
         return None;
     }
-    let (_, first) = state::first_index_entry(store, topic_id, queue_id, queue.min, queue.max)?;
-    Some(first.stored_at)
+    Some(state::first_index_entry(store, topic_id, queue_id, queue.min, queue.max)?.1)
+}
+
+/// Returns the time at which the queue with the message `first` began, or `None` if it is the copy of a queue
+/// that had lost its first message.
+async fn began_at(node: &Node, first: IndexEntry) -> Option<LogTime> {
+    let message = node.read_one(&first).await.ok().map(|record| record.to_message());
+    let Some(copy) = message.filter(|sent| copy_send_id(sent) == Some(sent.send_id)) else {
+        return Some(first.stored_at);
+    };
+    let was_first = copy.properties[names::COPY_OF].split(' ').all(|origin| origin.ends_with(":0"));
+    let born_at = copy.born_ms.map(|born_ms| node.to_log(WallTime(born_ms)));
+    was_first.then(|| born_at.map_or(first.stored_at, |at| at.min(first.stored_at)))
 }
 
 /// Returns whether a queue whose first message has the time `first` is young at `now`, or is newer than a group
@@ -87,15 +100,21 @@ pub(crate) async fn starts_at_first(
     }
     let has_started_elsewhere = is_spread && !node.unstarted_ids(|other| *other == ids).is_empty();
     let is_new = move |first| is_new(first, now, has_started_elsewhere.then_some(group_created_at));
-    let look_up = move |store: &StateStore| -> Vec<bool> {
-        let is_young_or_unused = |(queue_id, queue): (QueueId, Queue)| {
-            // A message could arrive in an empty queue before the client has asked for its end.
-            is_newer_topic && queue.max == QueueOffset(0)
-                || first_stored_at(store, ids.topic, (queue_id, queue)).is_some_and(is_new)
-        };
-        queues.into_iter().map(|queue| is_all_new || is_young_or_unused(queue)).collect()
+    if is_all_new {
+        return vec![true; queues.len()];
+    }
+    let look_up = move |store: &StateStore| -> Vec<_> {
+        queues.into_iter().map(|queue| (queue.1, first_entry(store, ids.topic, queue))).collect()
     };
-    node.raft.query_state(look_up).await
+    let mut starts = Vec::new();
+    for (queue, first) in node.raft.query_state(look_up).await {
+        starts.push(match first.filter(|first| is_new(first.stored_at)) {
+            Some(first) => began_at(node, first).await.is_some_and(is_new),
+            // A message could arrive in an empty queue before the client has asked for its end.
+            None => is_newer_topic && queue.max == QueueOffset(0),
+        });
+    }
+    starts
 }
 
 /// The reason why a broadcasting consumer may have to read a queue from its oldest message.
@@ -140,10 +159,9 @@ impl BrokerRequest for CheckNewQueue {
             {
                 return Ok(Some(NewQueue::Moved(queue.min)));
             }
-            let look_up =
-                move |store: &StateStore| first_stored_at(store, topic_id, (queue_id, queue));
-            let stored_at = node.raft.query_state(look_up).await;
-            Ok(stored_at.map(|stored_at| NewQueue::Young(node.to_wall(stored_at))))
+            let look_up = move |store: &StateStore| first_entry(store, topic_id, (queue_id, queue));
+            let Some(first) = node.raft.query_state(look_up).await else { return Ok(None) };
+            Ok(began_at(node, first).await.map(|at| NewQueue::Young(node.to_wall(at))))
         })
     }
 }
@@ -217,9 +235,9 @@ mod tests {
             |id: u64| NewMessage { message_id: id.to_string().into(), ..Default::default() };
         fill(&node, false, (0..2).map(message).collect()).await;
         let ResolvedQueue { topic_id, queue_id, queue } = find_queue(&node, "t", 0).unwrap();
-        let first = |queue| first_stored_at(node.raft.store(), topic_id, (queue_id, queue));
+        let first = |queue| first_entry(node.raft.store(), topic_id, (queue_id, queue));
         assert_eq!(first(Queue { min: QueueOffset(1), ..queue }), None);
-        let first = first(queue).unwrap();
+        let first = began_at(&node, first(queue).unwrap()).await.unwrap();
         assert!(is_new(first, first + (YOUNG_QUEUE_MS - 1), None));
         let later = first + YOUNG_QUEUE_MS;
         assert!(!is_new(first, later, None));

@@ -165,6 +165,7 @@ impl Node {
         for row in &mut queues {
             row.topic.clone_from(&topic.name);
             row.is_fifo_topic = topic.settings().is_fifo();
+            row.has_moved = topic.origins.iter().any(|origin| origin.first_queue <= row.queue_id);
             row.client_id.clone_from(&client_id);
         }
         let lag = wire::ConsumerLag::total(&queues);

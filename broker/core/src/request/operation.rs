@@ -110,7 +110,7 @@ operations! {
     END_TRANSACTION = end_transaction { topic: &[Pub] }
     RECALL_MESSAGE = recall_message { topic: &[Pub] }
     /// It sets the fields of a message that otherwise only a front end derives.
-    SEND_STORED_MESSAGES = send_stored_messages { needs_super_user: true }
+    SEND_COPIES = send_copies { needs_super_user: true }
     /// A commit needs the permission of each of its parts.
     COMMIT_TRANSACTION = commit_transaction {}
     /// Its deliveries stem from [`CONSUME_DERIVED`].

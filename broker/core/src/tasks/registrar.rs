@@ -37,7 +37,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 const TTL: Duration = Duration::from_secs(8);
 /// The pause between two resolutions of the name servers' host names.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(4);
-/// The time after which a host name that is not resolved keeps its previous addresses.
+/// The time for which the other host names wait for the first lookup of one.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a route is not registered with a name server.

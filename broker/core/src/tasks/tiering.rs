@@ -20,11 +20,13 @@
 use std::io;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::ProblemKind;
 use raftmq_proto::time::LogTime;
 use raftmq_raft_store::LogIndex;
+use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::state::manifest::{SegmentRecord, State};
 use tokio_util::sync::CancellationToken;
 
@@ -32,39 +34,56 @@ use super::{cleaner, retention};
 use crate::node::Node;
 use raftmq_state::command::Command;
 
-/// The maximum number of segments whose objects are deleted in one round.
-const DELETED_MAX: usize = 1000;
+/// The number of segments that are uploaded at once, so that the link is busy while one of them ends.
+const UPLOADS_MAX: usize = 2;
+/// The number of segments whose objects are deleted before the manifest records it.
+const DELETED_MAX: usize = 16;
 /// Limits relocation before an upload to this fraction (1/n) of the segment; the rest stays in the
 /// object store. Otherwise pending messages could fill the log and be rewritten continuously.
 const RELOCATE_DIVISOR: u64 = 4;
 
 /// Runs tiering rounds until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
-    super::until_cancelled(stop, async move { run_rounds(&node).await })
+    super::until_cancelled(stop, async move {
+        join(run_uploads(&node), run_deletions(&node)).await;
+    })
 }
 
-async fn run_rounds(node: &Node) {
+async fn run_uploads(node: &Node) {
     // No segment before this log index needs an upload, so rounds skip that part of the manifest.
     let mut cursor = 0;
-    let mut expiry = None;
     // Every node reports before it waits, because an operator deletes the old folder once no
     // reminder is shown, which must not happen after a restart or a leader change.
     find_and_report_inherited(node, &mut cursor).await;
     loop {
         retention::wait_for_next_round(node, false).await;
         let inherited = find_and_report_inherited(node, &mut cursor).await;
-        if node.leading_term().is_none()
-            || node.config.tiered_storage_url.is_none()
-            || !node.is_in_cluster()
-        {
-            continue;
+        if is_responsible(node) {
+            warn_on_failure(upload_due_segments(node, cursor, inherited).await);
         }
-        let uploaded = upload_due_segments(node, cursor, inherited).await;
-        for result in [uploaded, delete_expired(node, &mut expiry).await] {
-            if let Err(error) = result {
-                tracing::warn!(%error, "failed to update tiered storage; retrying in the next round");
-            }
+    }
+}
+
+async fn run_deletions(node: &Node) {
+    let mut expiry = None;
+    loop {
+        retention::wait_for_next_round(node, false).await;
+        if is_responsible(node) {
+            warn_on_failure(delete_expired(node, &mut expiry).await);
         }
+    }
+}
+
+/// Returns whether this node changes the object store.
+fn is_responsible(node: &Node) -> bool {
+    node.leading_term().is_some()
+        && node.config.tiered_storage_url.is_some()
+        && node.is_in_cluster()
+}
+
+fn warn_on_failure(result: io::Result<()>) {
+    if let Err(error) = result {
+        tracing::warn!(%error, "failed to update tiered storage; retrying in the next round");
     }
 }
 
@@ -93,12 +112,16 @@ async fn upload_due_segments(
         .spawn_blocking(move |node| due_segments(node, first, inherited))
         .await
         .unwrap_or_default();
-    for segment in due {
+    let relocated = stream::iter(due).then(async |segment| {
         if segment.state() == State::Local {
             let entries = LogIndex(segment.first_index)..LogIndex(segment.next_index);
             cleaner::relocate_pending(node, entries, segment.bytes / RELOCATE_DIVISOR).await;
         }
-        let uploaded = node.raft.upload(&segment).await?;
+        segment
+    });
+    let upload = async |segment| io::Result::Ok((node.raft.upload(&segment).await?, segment));
+    let mut uploads = relocated.map(upload).buffered(UPLOADS_MAX).boxed();
+    while let Some((uploaded, segment)) = uploads.try_next().await? {
         let written = SegmentRecord { objects: uploaded.clone(), ..segment };
         update(node, wire::UpdateManifest { uploaded, ..Default::default() }).await?;
         // The manifest ignores the objects of a segment that has expired during its upload.
@@ -195,23 +218,29 @@ async fn delete_expired(node: &Node, awaited: &mut Option<Expiry>) -> io::Result
         return Ok(());
     }
     *awaited = None;
-    let expired = node.raft.query_state(move |store| {
-        let mut expired = Vec::new();
-        store.manifest().scan(0, |segment| {
-            let is_expired = segment.state() == State::Expired
-                && segment.next_index <= expired_before
-                && expired.len() < DELETED_MAX;
-            if is_expired {
-                expired.push(segment);
-            }
-            is_expired
-        });
-        expired
+    while is_responsible(node) {
+        let expired = node.raft.query_state(move |store| first_expired(store, expired_before));
+        let expired = expired.await;
+        let Some(forget_before) = expired.last().map(|last| last.next_index) else { break };
+        node.raft.delete_objects(&expired).await?;
+        update(node, wire::UpdateManifest { forget_before, ..Default::default() }).await?;
+    }
+    Ok(())
+}
+
+/// Returns the first expired segments that end at or before the log index `end`.
+fn first_expired(store: &StateStore, end: u64) -> Vec<SegmentRecord> {
+    let mut expired = Vec::new();
+    store.manifest().scan(0, |segment| {
+        let is_expired = segment.state() == State::Expired
+            && segment.next_index <= end
+            && expired.len() < DELETED_MAX;
+        if is_expired {
+            expired.push(segment);
+        }
+        is_expired
     });
-    let expired = expired.await;
-    let Some(forget_before) = expired.last().map(|last| last.next_index) else { return Ok(()) };
-    node.raft.delete_objects(&expired).await?;
-    update(node, wire::UpdateManifest { forget_before, ..Default::default() }).await
+    expired
 }
 
 async fn update(node: &Node, update: wire::UpdateManifest) -> io::Result<()> {

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
-use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::{Frame, SETTINGS_FIELD, encode_settings};
 use raftmq_proto::signature::without_credentials;
 use raftmq_proto::{names, raftmq as wire};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::{Code, Request};
 
 use super::topics::data_version;
 use super::{
-    MINUTE, RemotingError, admin_service, catch_up, ignore_not_found, is_spare, message_queue_json,
-    object_keyed_map, request_for,
+    MINUTE, RemotingError, admin_service, catch_up, copied_settings, ignore_not_found, is_spare,
+    message_queue_json, object_keyed_map, request_for,
 };
 use crate::codes;
 use crate::codes::bad_request;
@@ -36,8 +36,8 @@ use raftmq_raft_store::clock;
 /// RocketMQ's `SubscriptionGroupConfig`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct SubscriptionGroupConfig {
-    group_name: String,
+pub(super) struct SubscriptionGroupConfig {
+    pub(super) group_name: String,
     #[serde(default = "retries_default")]
     retry_max_times: i64,
     #[serde(default)]
@@ -48,30 +48,15 @@ struct SubscriptionGroupConfig {
     consume_timeout_minute: Option<u32>,
     /// The attributes to set (`+name`) or to remove (`-name`).
     attributes: Option<std::collections::BTreeMap<String, String>>,
-    raftmq_binding: Option<BindingJson>,
-    retry_queue_nums: Option<Value>,
+    /// See [`SETTINGS_FIELD`].
+    #[serde(default)]
+    raftmq_settings: String,
+    pub(super) retry_queue_nums: Option<Value>,
     broker_id: Option<Value>,
     which_broker_when_consume_slowly: Option<Value>,
     notify_consumer_ids_changed_enable: Option<Value>,
     group_sys_flag: Option<Value>,
     subscription_data_set: Option<Value>,
-}
-
-/// The binding of a JMS queue or durable subscription, for `raftmq migrate`.
-#[derive(Serialize, Deserialize)]
-struct BindingJson(#[serde(with = "BindingFields")] wire::Binding);
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "wire::Binding", rename_all = "camelCase")]
-struct BindingFields {
-    topic: String,
-    keeps_unmatched: bool,
-    name: String,
-    selector: String,
-    no_local: bool,
-    is_shared: bool,
-    user: String,
-    client_id: String,
 }
 
 impl SubscriptionGroupConfig {
@@ -125,7 +110,8 @@ impl SubscriptionGroupConfig {
             (
                 "retryQueueNums",
                 &self.retry_queue_nums,
-                vec![json!(1)],
+                // The tools repeat the entry of a spare name.
+                vec![json!(1), json!(0)],
                 "a retry topic has one queue",
             ),
             ("brokerId", &self.broker_id, vec![json!(0)], single_broker),
@@ -219,7 +205,14 @@ fn retries_default() -> i64 {
 /// Handles `UPDATE_AND_CREATE_SUBSCRIPTION_GROUP`. The tools send it to every broker name, so it
 /// must be idempotent.
 pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let config: SubscriptionGroupConfig = crate::parse_json(&request.body)?;
+    put(request, crate::parse_json(&request.body)?).await
+}
+
+/// Creates or updates a consumer group.
+pub(super) async fn put(
+    request: &ClientRequest<'_>,
+    config: SubscriptionGroupConfig,
+) -> Result<String, RemotingError> {
     config.check_supported()?;
     let max_attempts = config.max_attempts()?;
     let attributes = config.attribute_settings()?;
@@ -238,12 +231,14 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         broadcasting_disabled: config.consume_broadcast_enable.map(|is_enabled| !is_enabled),
         ..attributes
     };
-    let binding = config.raftmq_binding.map(|BindingJson(binding)| Box::new(binding));
-    // A copied subscription starts at the first message, because its backlog may already be here.
-    let start = binding.as_ref().map(|_| wire::Start::default());
+    let mut initial = copied_settings(&config.raftmq_settings)?.unwrap_or_else(|| settings.clone());
+    if initial.binding.is_some() {
+        // A copied subscription starts at the first message, because its backlog may already be here.
+        initial.start = Some(wire::Start::default());
+    }
     let create = wire::CreateGroupRequest {
         name: config.group_name.clone(),
-        settings: Some(wire::GroupSettings { binding, start, ..settings.clone() }),
+        settings: Some(initial),
         validate_only: false,
     };
     request.service().authorize(&request.caller.access, Resources::group(&config.group_name))?;
@@ -292,14 +287,18 @@ pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, Remoti
 /// Handles `GET_ALL_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupWrapper`.
 pub(super) async fn configs(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let replica = request.replica();
-    let body = replica.run_blocking(|replica| {
+    let wants_settings = request.bool_field(SETTINGS_FIELD);
+    let is_spare = is_spare(request);
+    let body = replica.run_blocking(move |replica| {
         let revision = replica.revision();
         let groups = replica.groups();
         let groups = groups.iter().map(|group| {
             let mut config = group_config_json(group);
-            if let Some(binding) = &group.settings().binding {
-                config["raftmqBinding"] = json!(BindingJson(wire::Binding::clone(binding)));
+            if wants_settings {
+                config[SETTINGS_FIELD] = encode_settings(group.settings()).into();
             }
+            // `mqadmin exportMetadata` adds up the queue counts of all broker names.
+            config["retryQueueNums"] = u8::from(!is_spare).into();
             (json!(group.name), config)
         });
         let version = data_version(revision);

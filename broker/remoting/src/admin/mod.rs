@@ -12,6 +12,7 @@
 
 mod find;
 mod groups;
+mod lists;
 mod status;
 mod topics;
 mod users;
@@ -19,7 +20,7 @@ mod users;
 use std::time::Duration;
 
 use raftmq_proto::ids::QueueId;
-use raftmq_proto::remoting::{Frame, route};
+use raftmq_proto::remoting::{Frame, SETTINGS_FIELD, decode_settings, route};
 use raftmq_proto::route::BROKER_GROUP_HEADER;
 use serde_json::{Value, json};
 use tonic::{Code, Request, Response, Status};
@@ -44,6 +45,7 @@ pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, Remot
         codes::QUERY_MESSAGE => return find::query_messages(request).await,
         codes::GET_EARLIEST_MSG_STORETIME => return find::earliest_store_time(request).await,
         codes::UPDATE_AND_CREATE_TOPIC => topics::create(request).await?,
+        codes::UPDATE_AND_CREATE_TOPIC_LIST => lists::create_topics(request).await?,
         codes::DELETE_TOPIC_IN_BROKER => topics::delete(request).await?,
         codes::GET_ALL_TOPIC_CONFIG => topics::configs(request).await?,
         codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER => topics::system_topics(request),
@@ -51,6 +53,7 @@ pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, Remot
         codes::GET_TOPIC_STATS_INFO => topics::stats(request).await?,
         codes::QUERY_TOPIC_CONSUME_BY_WHO => topics::groups(request).await?,
         codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP => groups::create(request).await?,
+        codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP_LIST => lists::create_groups(request).await?,
         codes::DELETE_SUBSCRIPTION_GROUP => groups::delete(request).await?,
         codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG => groups::configs(request).await?,
         codes::GET_SUBSCRIPTION_GROUP_CONFIG => groups::config(request)?,
@@ -162,6 +165,12 @@ fn object_keyed_map(entries: impl IntoIterator<Item = (Value, Value)>) -> String
 /// Returns the admin service, acting with the requesting client's permissions.
 fn admin_service(request: &ClientRequest<'_>) -> AdminService {
     request.replica().into_admin_service(AdminOrigin::Client(request.caller.access.clone()))
+}
+
+/// Decodes the settings that `raftmq migrate` copies from another RaftMQ cluster, unless `text` is empty.
+fn copied_settings<T: prost::Message + Default>(text: &str) -> Result<Option<T>, RemotingError> {
+    let malformed = || codes::bad_request(format!("{SETTINGS_FIELD} is malformed"));
+    (!text.is_empty()).then(|| decode_settings(text).ok_or_else(malformed)).transpose()
 }
 
 /// Converts the result of a deletion, treating "not found" as success. The tools send the request

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::names;
-use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::{Frame, PENDING_COUNT_STAT};
 use raftmq_transport::Tls;
 use serde_json::{Value, json};
 
@@ -55,6 +55,7 @@ pub(super) async fn runtime(request: &ClientRequest<'_>) -> Result<String, Remot
     let free = node.disk_free_bytes;
     let total = node.disk_total_bytes.max(1);
     let started_ms = replica.started_ms();
+    let pending_count = replica.run_blocking(|replica| Ok(replica.pending_count())).await?;
     let values = [
         ("brokerVersionDesc", concat!("RaftMQ ", env!("CARGO_PKG_VERSION")).to_owned()),
         ("brokerActive", "true".to_owned()),
@@ -79,6 +80,7 @@ pub(super) async fn runtime(request: &ClientRequest<'_>) -> Result<String, Remot
         ("commitLogDiskRatio", format!("{:.4}", 1.0 - free as f64 / total as f64)),
         // The tools subtract `commitLogMinOffset`, which is reported as 0, to get the log size.
         ("commitLogMaxOffset", node.log_bytes.to_string()),
+        (PENDING_COUNT_STAT, pending_count.to_string()),
     ];
     table.extend(values.into_iter().map(|(name, text)| (name.to_owned(), json!(text))));
     Ok(json!({ "table": table }).to_string())

@@ -4,8 +4,8 @@
 //! transactional messages.
 
 use raftmq_proto::ids::{QueueId, TopicId};
-use raftmq_proto::raftmq::{DestinationKind, TopicPermission};
-use raftmq_proto::remoting::Frame;
+use raftmq_proto::raftmq::TopicPermission;
+use raftmq_proto::remoting::{Frame, SETTINGS_FIELD, encode_settings};
 use raftmq_proto::route::{QUEUES_DEFAULT, is_ordered};
 use raftmq_proto::v2::MessageType;
 use raftmq_proto::{names, raftmq as wire};
@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use tonic::{Code, Request};
 
 use super::{
-    MINUTE, RemotingError, admin_service, catch_up, ignore_not_found, is_spare, message_queue_json,
-    object_keyed_map, request_for,
+    MINUTE, RemotingError, admin_service, catch_up, copied_settings, ignore_not_found, is_spare,
+    message_queue_json, object_keyed_map, request_for,
 };
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
@@ -72,23 +72,21 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     {
         return Err(order_error(&name));
     }
-    // `raftmq migrate` names the broker groups that it copies to, and the kind of
-    // a JMS destination.
-    let destination_kind = DestinationKind::from_str_name(request.field("destinationKind"));
+    // `raftmq migrate` names the broker groups that it copies to.
     let broker_groups = request.field("brokerGroups").split_terminator(',');
+    let settings =
+        copied_settings(request.field(SETTINGS_FIELD))?.unwrap_or_else(|| wire::TopicSettings {
+            message_types: message_types.clone(),
+            compacted: Some(compacted),
+            lite_expiration_ms,
+            ..Default::default()
+        });
     let create = wire::CreateTopicRequest {
         name: name.clone(),
         queue_count: initial_count,
         broker_groups: broker_groups.map(str::to_owned).collect(),
         per_broker_group: true,
-        settings: Some(wire::TopicSettings {
-            message_types: message_types.clone(),
-            compacted: Some(compacted),
-            destination_kind: destination_kind.map(i32::from),
-            lite_expiration_ms,
-            permission: Some(permission.into()),
-            ..Default::default()
-        }),
+        settings: Some(wire::TopicSettings { permission: Some(permission.into()), ..settings }),
         ..Default::default()
     };
     match admin_service(request)
@@ -320,17 +318,15 @@ pub(super) fn system_topics(request: &ClientRequest<'_>) -> String {
     json!({ "topicList": names }).to_string()
 }
 
-/// Handles `GET_TOPIC_CONFIG` and returns a `TopicConfig`, with additional `raftmq.*` attributes
-/// for `raftmq migrate`.
+/// Handles `GET_TOPIC_CONFIG` and returns a `TopicConfig`, with additions for `raftmq migrate`.
 pub(super) fn config(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let topic = request.replica().topic(request.field("topic"))?;
     let mut config = json!(TopicConfig::new(&topic.record, topic.queues.len()));
     if let count @ 1.. = topic.record.message_group_queue_count {
         config["attributes"]["raftmq.messageGroupQueueCount"] = count.to_string().into();
     }
-    if topic.record.settings().is_destination() {
-        let kind = topic.record.settings().destination_kind();
-        config["attributes"]["raftmq.destinationKind"] = kind.as_str_name().into();
+    if request.bool_field(SETTINGS_FIELD) {
+        config[SETTINGS_FIELD] = encode_settings(topic.record.settings()).into();
     }
     Ok(config.to_string())
 }

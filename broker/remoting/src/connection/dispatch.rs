@@ -264,7 +264,7 @@ pub(super) fn is_send(code: i32) -> bool {
         codes::SEND_MESSAGE
             | codes::SEND_MESSAGE_V2
             | codes::SEND_BATCH_MESSAGE
-            | codes::SEND_STORED_MESSAGES
+            | codes::SEND_COPIES
             | codes::SEND_REPLY_MESSAGE
             | codes::SEND_REPLY_MESSAGE_V2
     )

@@ -111,8 +111,8 @@ fn send_timeout_outlasts_an_election_and_leaves_time_to_retry() {
     assert!((2_400..2_500).contains(&timeout_ms), "{timeout_ms}");
 }
 
-#[test]
-fn store_host_matches_the_address_in_routes() {
+#[tokio::test]
+async fn store_host_matches_the_address_in_routes() {
     let vip_port = SocketAddr::from(([10, 0, 0, 2], 10909));
     let advertised = |client_advertise: &str, remoting_advertise_port| {
         let config = Config {
@@ -128,6 +128,9 @@ fn store_host_matches_the_address_in_routes() {
     assert_eq!(advertised("broker-1.example:8081", None), "10.0.0.2:10911");
     let balanced = Config { load_balancer: Some("10.0.0.9:8081".to_owned()), ..Config::default() };
     assert_eq!(advertised_address(&balanced, None, vip_port).to_string(), "10.0.0.9:8081");
+    raftmq_transport::resolve("localhost:1").await.unwrap();
+    let named = Config { load_balancer: Some("localhost:8091".to_owned()), ..Config::default() };
+    assert_eq!(advertised_address(&named, None, vip_port).to_string(), "127.0.0.1:8091");
 }
 
 #[tokio::test(flavor = "multi_thread")]

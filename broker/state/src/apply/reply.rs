@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
-use raftmq_proto::names::shell_quote;
+use raftmq_proto::names::command_line;
 use raftmq_proto::raftmq as wire;
 use serde::{Deserialize, Serialize};
 
@@ -188,7 +188,7 @@ pub enum ApplyError {
         quota: u32,
     },
     /// The user does not exist.
-    #[error("user {0} does not exist; create it with: raftmq user create {word}", word = shell_quote(.0))]
+    #[error("user {0} does not exist; create it with: {command}", command = command_line("user create", .0, ""))]
     UserNotFound(String),
     /// The catalog was updated after the leader read the version that the command replaces.
     #[error("the catalog was changed concurrently; retry")]

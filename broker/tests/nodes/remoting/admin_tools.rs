@@ -98,6 +98,46 @@ async fn the_rocketmq_dashboard_can_create_and_update_topics() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn exported_topics_and_groups_are_imported_as_lists() {
+    let (_cluster, mut tool) = start().await;
+    let topic = |name: &str, kind: &str| {
+        json!({ "topicName": name, "readQueueNums": 3, "writeQueueNums": 3, "perm": 6, "order": false,
+            "topicFilterType": "SINGLE_TAG", "topicSysFlag": 0, "attributes": { "message.type": kind } })
+    };
+    let topics = [topic("odd", "OTHER"), topic("ordered", "FIFO")];
+    let list = json!({ "topicConfigList": topics }).to_string();
+    let imported = tool.invoke(codes::UPDATE_AND_CREATE_TOPIC_LIST, &[], list).await;
+    let expected =
+        "1 of 2 entries were rejected, and the others were applied; the first is \"odd\"";
+    assert!(imported.remark.starts_with(expected), "{imported:?}");
+    let stored = tool.invoke(codes::GET_TOPIC_CONFIG, &[("topic", "ordered".into())], "").await;
+    let mut stored: serde_json::Value = serde_json::from_slice(&stored.body).unwrap();
+    stored["order"] = false.into();
+    assert_eq!(stored, topics[1]);
+
+    let group = json!({ "groupName": "billing", "retryMaxTimes": 3, "retryQueueNums": 2 });
+    let list = json!({ "groupConfigList": [group] }).to_string();
+    let imported = tool.invoke(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP_LIST, &[], list).await;
+    assert_eq!(imported.code, codes::SUCCESS, "{imported:?}");
+    let group = [("group", "billing".into())];
+    let stored = tool.invoke(codes::GET_SUBSCRIPTION_GROUP_CONFIG, &group, "").await;
+    let stored: serde_json::Value = serde_json::from_slice(&stored.body).unwrap();
+    assert_eq!(stored["retryMaxTimes"], 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_has_at_most_128_user_properties() {
+    let (_cluster, mut client) = start().await;
+    let names: Vec<_> = (0..129).map(|number| format!("p{number}")).collect();
+    let mut properties = vec![("TAGS", "a"), ("BUYER_ID", "b")];
+    properties.extend(names.iter().map(|name| (name.as_str(), "v")));
+    let rejected = client.send("t", &properties, "x").await;
+    assert!(rejected.remark.contains("129 user properties; the limit is 128"), "{rejected:?}");
+    properties.pop();
+    assert_eq!(client.send("t", &properties, "x").await.code, codes::SUCCESS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn responses_contain_every_field_that_admin_tools_require() {
     let (_cluster, mut tool) = start().await;
     tool.heartbeat("c", "a || b", 1).await;

@@ -1,6 +1,7 @@
 //! A fake remoting server for the unit tests of `migrate`.
 
-use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::{Cluster, Queue, RemoteQueue};
+use raftmq_proto::remoting::record::{Record, parse_host};
 use raftmq_proto::remoting::{Frame, codes, read_frame};
 use serde_json::json;
 use tokio::io::{AsyncWriteExt, BufReader};
@@ -28,4 +29,29 @@ pub(crate) async fn cluster(respond: impl Fn(&Frame) -> Frame + Send + 'static) 
         }
     });
     Cluster::new(address)
+}
+
+/// Returns queue 0 of the topic `t` at the broker `b` of a new [`cluster`].
+pub(crate) async fn queue(respond: impl Fn(&Frame) -> Frame + Send + 'static) -> RemoteQueue {
+    RemoteQueue::new(&cluster(respond).await.into(), "t", Queue { broker: "b".to_owned(), id: 0 })
+}
+
+/// Returns a message whose ID is `id-OFFSET`.
+pub(crate) fn record(queue_offset: i64) -> Record {
+    Record {
+        queue_id: 0,
+        flag: 0,
+        queue_offset,
+        physical_offset: 0,
+        system_flag: 0,
+        born_ms: 0,
+        born_host: parse_host(""),
+        stored_ms: 0,
+        store_host: parse_host(""),
+        reconsume_times: 0,
+        prepared_offset: 0,
+        body: "x".into(),
+        topic: "t".into(),
+        properties: format!("UNIQ_KEY\u{1}id-{queue_offset}\u{2}"),
+    }
 }

@@ -3,13 +3,13 @@
 use std::collections::{BTreeSet, HashMap};
 
 use raftmq_client::remoting::{Cluster, Queue, RemotingError};
-use raftmq_proto::names;
-use raftmq_proto::remoting::{Frame, codes};
+use raftmq_proto::remoting::{Frame, SETTINGS_FIELD, codes, decode_settings};
+use raftmq_proto::{names, raftmq as wire};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// RocketMQ's system topics, which are not copied.
-const SYSTEM_TOPICS: [&str; 8] = [
+const SYSTEM_TOPICS: [&str; 13] = [
     "TBW102",
     "BenchmarkTest",
     "SELF_TEST_TOPIC",
@@ -17,32 +17,41 @@ const SYSTEM_TOPICS: [&str; 8] = [
     "DefaultHeartBeatSyncerTopic",
     "SCHEDULE_TOPIC_XXXX",
     "TRANS_CHECK_MAX_TIME_TOPIC",
-    "wheel_timer",
+    "CHECKPOINT_TOPIC",
+    "RMQ_SYS_TRACE_TOPIC",
+    "RMQ_SYS_TRANS_HALF_TOPIC",
+    "RMQ_SYS_TRANS_OP_HALF_TOPIC",
+    "RMQ_SYS_ROCKSDB_TRANS_HALF_TOPIC",
+    "RMQ_SYS_ROCKSDB_TRANS_OP_HALF_TOPIC",
 ];
-const SYSTEM_TOPIC_PREFIXES: [&str; 3] = ["RMQ_SYS_", "rmq_sys_", names::RETRY_PREFIX];
+const SYSTEM_TOPIC_PREFIXES: [&str; 2] = ["rmq_sys_", names::RETRY_PREFIX];
 /// The topic attribute that holds the initial queue count of a RaftMQ topic to which queues were
 /// added later. Message groups are still mapped to queues by this count.
 const MESSAGE_GROUP_QUEUE_COUNT: &str = "raftmq.messageGroupQueueCount";
-/// The topic attribute that holds the kind of a JMS destination.
-const DESTINATION_KIND: &str = "raftmq.destinationKind";
-/// The field of a consumer group that describes its JMS queue or durable subscription.
-pub const BINDING_FIELD: &str = "raftmqBinding";
-const SYSTEM_GROUP_PREFIXES: [&str; 8] = [
+/// The groups that RocketMQ reserves (`MixAll`), and that of its proxy.
+const SYSTEM_GROUPS: [&str; 14] = [
+    "DEFAULT_PRODUCER",
+    "DEFAULT_CONSUMER",
     "TOOLS_CONSUMER",
+    "SCHEDULE_CONSUMER",
     "FILTERSRV_CONSUMER",
     "__MONITOR_CONSUMER",
     "CLIENT_INNER_PRODUCER",
-    "SELF_TEST_",
-    "CID_ONS",
-    "CID_RMQ_SYS_",
-    "CID_SYS_",
+    "SELF_TEST_P_GROUP",
+    "SELF_TEST_C_GROUP",
+    "CID_ONS-HTTP-PROXY",
+    "CID_ONSAPI_PERMISSION",
+    "CID_ONSAPI_OWNER",
+    "CID_ONSAPI_PULL",
+    "CID_DefaultHeartBeatSyncerTopic",
 ];
+const SYSTEM_GROUP_PREFIX: &str = "CID_RMQ_SYS_";
 
 /// The consumer group settings that are copied. RaftMQ rejects the others unless they have their
 /// default values.
 const COPIED_GROUP_FIELDS: [&str; 8] = [
     "groupName",
-    BINDING_FIELD,
+    SETTINGS_FIELD,
     "consumeBroadcastEnable",
     "consumeEnable",
     "consumeFromMinEnable",
@@ -70,14 +79,36 @@ struct Groups {
 #[serde(default, rename_all = "camelCase")]
 struct TopicSettings {
     attributes: HashMap<String, String>,
-    read_queue_nums: u32,
+    /// See [`SETTINGS_FIELD`]. It is empty for a topic of RocketMQ.
+    raftmq_settings: String,
 }
 
 impl TopicSettings {
     /// Returns whether RaftMQ stores such a topic in a single broker group, which it selects itself.
     fn has_one_broker_group(&self) -> bool {
-        self.attributes.get("message.type").is_some_and(|kind| kind == "FIFO")
-            || self.attributes.contains_key(DESTINATION_KIND)
+        let all: wire::TopicSettings = decode_settings(&self.raftmq_settings).unwrap_or_default();
+        self.has("message.type", "FIFO") || !all.can_be_spread()
+    }
+
+    fn has(&self, attribute: &str, value: &str) -> bool {
+        self.attributes.get(attribute).is_some_and(|found| found == value)
+    }
+
+    /// Fails for a topic whose consumers would not get the same from a copy.
+    fn check_copyable(&self, topic: &str, is_to_raftmq: bool) -> Result<(), RemotingError> {
+        // Only RaftMQ with the same queues assigns each key to the same queue.
+        let keeps_queues = is_to_raftmq
+            && !self.raftmq_settings.is_empty()
+            && !self.attributes.contains_key(MESSAGE_GROUP_QUEUE_COUNT);
+        let reason = if self.has("message.type", "LITE") {
+            "is of type lite and cannot be copied"
+        } else if self.has("cleanup.policy", "COMPACTION") && !keeps_queues {
+            "is compacted, and the target would assign its keys to other queues; to copy it \
+             without compaction, first create it there as an ordinary topic"
+        } else {
+            return Ok(());
+        };
+        Err(RemotingError::Permanent(format!("topic {topic} {reason}")))
     }
 }
 
@@ -117,6 +148,7 @@ pub(crate) async fn copy_topic(
     from: &Cluster,
     to: &Cluster,
     topic: &str,
+    is_to_raftmq: bool,
 ) -> Result<Vec<(Queue, Queue)>, RemotingError> {
     let sources = from.queues(topic).await?;
     let sources = sources.filter(|queues| !queues.is_empty()).ok_or_else(|| {
@@ -131,6 +163,7 @@ pub(crate) async fn copy_topic(
                 Err(RemotingError::Rejected { .. }) => TopicSettings::default(),
                 Err(error) => return Err(error),
             };
+            settings.check_copyable(topic, is_to_raftmq)?;
             create_topic(to, &to.brokers().await?, topic, &settings, sources.len()).await?;
             wait_for_topic(to, topic).await?
         }
@@ -152,7 +185,7 @@ async fn settings_at(
     broker: &str,
 ) -> Result<Option<TopicSettings>, RemotingError> {
     let request = Frame::request(codes::GET_TOPIC_CONFIG).with("topic", topic);
-    match cluster.call_broker(broker, request).await {
+    match cluster.call_broker(broker, request.with(SETTINGS_FIELD, true)).await {
         Err(error) if error.has_code(codes::TOPIC_NOT_EXIST) => Ok(None),
         response => cluster.json(&response?.body).map(Some),
     }
@@ -168,11 +201,6 @@ async fn create_topic(
     queue_count: usize,
 ) -> Result<(), RemotingError> {
     let kind = settings.attributes.get("message.type");
-    if kind.is_some_and(|kind| kind == "LITE") {
-        return Err(RemotingError::Permanent(format!(
-            "topic {topic} is of type lite and cannot be copied"
-        )));
-    }
     let attributes = kind.map_or(String::new(), |kind| format!("+message.type={kind}"));
     let is_single = settings.has_one_broker_group();
     let per_broker =
@@ -191,10 +219,7 @@ async fn create_topic(
             .with("writeQueueNums", per_broker)
             .with("messageGroupQueueCount", first_count)
             .with("brokerGroups", &placement)
-            .with(
-                "destinationKind",
-                settings.attributes.get(DESTINATION_KIND).map_or("", String::as_str),
-            )
+            .with(SETTINGS_FIELD, &settings.raftmq_settings)
             .with("perm", 6)
             .with("topicFilterType", "SINGLE_TAG")
             .with("topicSysFlag", 0)
@@ -326,14 +351,15 @@ pub(crate) async fn bound_groups(
     let mut groups = all_groups(cluster).await?;
     groups.retain(|name, settings| {
         !names::is_ephemeral(name)
-            && bound_topic(settings).is_some_and(|topic| topics.contains(topic))
+            && bound_topic(settings).is_some_and(|topic| topics.contains(&topic))
     });
     Ok(groups)
 }
 
 /// Returns the topic to which the consumer group with these settings is bound.
-pub fn bound_topic(settings: &Value) -> Option<&str> {
-    settings[BINDING_FIELD]["topic"].as_str()
+pub fn bound_topic(settings: &Value) -> Option<String> {
+    let all: wire::GroupSettings = decode_settings(settings[SETTINGS_FIELD].as_str()?)?;
+    Some(all.binding?.topic)
 }
 
 async fn all_groups(cluster: &Cluster) -> Result<GroupSettings, RemotingError> {
@@ -347,11 +373,13 @@ async fn all_groups(cluster: &Cluster) -> Result<GroupSettings, RemotingError> {
 /// Returns whether a consumer group belongs to a server or a tool rather than an application.
 pub fn is_system_group(name: &str) -> bool {
     names::is_derived_group(name)
-        || SYSTEM_GROUP_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || name.starts_with(SYSTEM_GROUP_PREFIX)
+        || SYSTEM_GROUPS.contains(&name)
 }
 
 async fn groups_at(cluster: &Cluster, broker: &str) -> Result<GroupSettings, RemotingError> {
-    let request = Frame::request(codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG);
+    let request =
+        Frame::request(codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG).with(SETTINGS_FIELD, true);
     let response = cluster.call_broker(broker, request).await?;
     Ok(cluster.json::<Groups>(&response.body)?.subscription_group_table)
 }
@@ -396,6 +424,13 @@ mod tests {
         });
         copy_groups(&from.await, &to.await).await.unwrap();
         assert_eq!(*created.lock(), [("b".to_owned(), changed)]);
+    }
+
+    #[test]
+    fn only_the_names_that_rocketmq_reserves_are_system_groups() {
+        let names =
+            ["CID_ONSALE", "CID_SYS_NOTICE", "SELF_TEST_X", "CID_ONSAPI_PULL", "CID_RMQ_SYS_X"];
+        assert_eq!(names.map(is_system_group), [false, false, false, true, true]);
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Migrates topics from one cluster to another. Either cluster can be RocketMQ or RaftMQ.
 
 pub mod acl;
+pub mod broker_conf;
 mod groups;
 mod pending;
 mod queue;
@@ -16,7 +17,8 @@ use tokio::task::JoinSet;
 
 pub use self::pending::PendingMessages;
 use self::queue::MigratedQueue;
-use super::queue::QueueCopier;
+use super::queue::{CopyOptions, QueueCopier};
+use super::retries::RetryQueues;
 use super::{check_distinct, metadata};
 use crate::Failure;
 
@@ -29,6 +31,8 @@ pub struct Report<'a> {
     pub copied: u64,
     /// The number of messages still to be copied, or `None` if unknown.
     pub left: Option<u64>,
+    /// The number of retries that wait in the source until their consumer groups run only in the target.
+    pub retries: u64,
     /// The number of consumer groups whose offsets were synchronized, or whose consumers already
     /// use the target cluster.
     pub groups: usize,
@@ -36,8 +40,28 @@ pub struct Report<'a> {
     pub warnings: Option<String>,
 }
 
+impl Report<'_> {
+    /// Returns whether the topic's queues and offsets are copied.
+    pub fn has_caught_up(&self) -> bool {
+        self.left == Some(0) && self.warnings.is_none()
+    }
+}
+
+/// The progress of the whole migration.
+#[derive(Serialize)]
+pub struct Round<'a> {
+    /// The progress of each topic.
+    #[serde(skip)]
+    pub topics: Vec<Report<'a>>,
+    /// What the source has in addition.
+    #[serde(flatten)]
+    pub pending: PendingMessages,
+    /// Whether the source owes no consumer group a message of these topics.
+    pub is_complete: bool,
+}
+
 /// The migration of one topic.
-pub struct TopicCopy {
+struct TopicCopy {
     name: String,
     /// The queues, or the error that prevents copying the topic.
     queues: Result<Vec<Arc<MigratedQueue>>, RemotingError>,
@@ -53,23 +77,24 @@ pub struct Migration {
     selected_topics: Vec<String>,
     topics: Vec<TopicCopy>,
     tasks: JoinSet<()>,
-    /// Whether the target is a RaftMQ cluster, which accepts the messages and groups of JMS clients.
-    accepts_jms: bool,
+    options: Arc<CopyOptions>,
     /// The consumer groups of the copied JMS queues and durable subscriptions.
     bound_groups: metadata::GroupSettings,
 }
 
 impl Migration {
     /// Starts copying `selected_topics`, or all topics if it is empty. Fails if a selected topic
-    /// cannot be copied.
+    /// cannot be copied. `skipped` has the positions of the messages to leave out.
     pub async fn start(
         from: Cluster,
         to: Cluster,
         selected_topics: Vec<String>,
+        skipped: Vec<String>,
     ) -> Result<Self, Failure> {
         check_distinct(&from, &to).await?;
         try_join_all([&from, &to].map(metadata::create_tools_group)).await?;
-        let accepts_jms = pending::is_raftmq(&to).await?;
+        let (_, is_to_raftmq) =
+            tokio::try_join!(pending::is_raftmq(&from), pending::is_raftmq(&to))?;
         let from = Arc::new(from);
         let to = Arc::new(to);
         let mut migration = Self {
@@ -78,7 +103,7 @@ impl Migration {
             selected_topics,
             topics: Vec::new(),
             tasks: JoinSet::new(),
-            accepts_jms,
+            options: Arc::new(CopyOptions { is_to_raftmq, skipped: skipped.into_iter().collect() }),
             bound_groups: Default::default(),
         };
         migration.discover().await?;
@@ -99,19 +124,19 @@ impl Migration {
         } else {
             self.selected_topics.clone()
         };
-        if self.accepts_jms {
+        if self.options.is_to_raftmq {
             // These groups come first, because a new JMS queue would get one with the default settings.
             self.bound_groups = copy_bound_groups(from, to, &names).await?;
         }
         names.retain(|name| self.topics.iter().all(|topic| topic.name != *name));
         let (dead_letters, names) =
             names.into_iter().partition(|name| metadata::is_dead_letter_topic(name));
-        let mut new = prepare_all(from, to, names, self.accepts_jms).await;
+        let mut new = prepare_all(from, to, names, &self.options).await;
         // Create groups after topics. In RaftMQ, a group that is older than a topic can start at
         // the beginning of that topic instead of at its configured start position.
         metadata::copy_groups(from, to).await?;
         // A dead-letter topic can exist only after its group exists.
-        new.extend(prepare_all(from, to, dead_letters, self.accepts_jms).await);
+        new.extend(prepare_all(from, to, dead_letters, &self.options).await);
         for queue in new.iter().flat_map(|topic| &topic.queues).flatten() {
             self.tasks.spawn(queue.clone().run());
         }
@@ -125,50 +150,55 @@ impl Migration {
         failed.map_or(Ok(()), |index| self.topics.swap_remove(index).queues.map(drop))
     }
 
-    /// Returns the topics that are being migrated.
-    pub fn topics(&self) -> &[TopicCopy] {
-        &self.topics
+    /// Copies the consumer offsets and the retries, and counts what the source still owes.
+    pub async fn sync(&self) -> Result<Round<'_>, RemotingError> {
+        // A pending message that becomes due meanwhile is counted in its queue.
+        let pending = pending::count(&self.from).await?;
+        let retry_queues = RetryQueues::list(&self.from).await?;
+        let mut topics = Vec::new();
+        for topic in &self.topics {
+            topics.push(self.sync_topic(topic, &retry_queues).await);
+        }
+        let is_complete = pending.is_empty()
+            && topics.iter().all(|topic| topic.has_caught_up() && topic.retries == 0);
+        Ok(Round { topics, pending, is_complete })
     }
 
-    /// Copies the consumer offsets of `topic`, and returns its progress.
-    pub async fn sync<'a>(&self, topic: &'a TopicCopy) -> Report<'a> {
+    /// Returns whether the copy of `topic` has started.
+    pub fn is_started(&self, topic: &str) -> bool {
+        !self.topics.iter().any(|copy| copy.queues.is_err() && copy.name == topic)
+    }
+
+    async fn sync_topic<'a>(&self, topic: &'a TopicCopy, retries: &RetryQueues) -> Report<'a> {
         let TopicCopy { name: topic, queues, .. } = topic;
         let queues = match queues {
             Ok(queues) => queues,
             Err(error) => {
                 let warnings = Some(error.to_string());
-                return Report { topic, copied: 0, left: None, groups: 0, warnings };
+                return Report { topic, copied: 0, left: None, retries: 0, groups: 0, warnings };
             }
         };
         // Read the backlog first, so that `left == 0` means that the offsets were copied after the
         // last message was.
-        let left = queues.iter().map(|queue| queue.remaining()).sum();
+        let left = try_join_all(queues.iter().map(|queue| queue.remaining())).await;
         let groups = if metadata::is_dead_letter_topic(topic) {
-            Ok(0)
+            Ok(Default::default())
         } else {
-            groups::copy(&self.from, topic, queues, &self.bound_groups).await
+            groups::copy(&self.from, topic, queues, &self.bound_groups, retries).await
         };
         let warnings = queues.iter().find_map(|queue| queue.last_error());
         let warnings = warnings.or(check_added_queues(&self.from, topic, queues.len()).await);
+        let error = left.as_ref().err().or(groups.as_ref().err());
+        let warnings = warnings.or_else(|| error.map(ToString::to_string));
+        let groups = groups.unwrap_or_default();
         Report {
             topic,
             copied: queues.iter().map(|queue| queue.copied()).sum(),
-            left,
-            groups: groups.as_ref().map_or(0, |count| *count),
-            warnings: warnings.or_else(|| groups.err().map(|error| error.to_string())),
+            left: left.ok().map(|counts| counts.into_iter().sum()),
+            retries: groups.retries,
+            groups: groups.count,
+            warnings,
         }
-    }
-
-    /// Counts the delayed and half messages at the source. Returns `None` for a RaftMQ source.
-    pub async fn pending(&self) -> Result<Option<PendingMessages>, RemotingError> {
-        pending::count(&self.from).await
-    }
-}
-
-impl TopicCopy {
-    /// Returns whether the copy of the topic has started.
-    pub fn is_started(&self) -> bool {
-        self.queues.is_ok()
     }
 }
 
@@ -194,11 +224,11 @@ async fn prepare_all(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
     names: Vec<String>,
-    keeps_extensions: bool,
+    options: &Arc<CopyOptions>,
 ) -> Vec<TopicCopy> {
     let prepared = names.into_iter().map(|name| async move {
         let started_at = Instant::now();
-        let queues = prepare(from, to, &name, keeps_extensions).await;
+        let queues = prepare(from, to, &name, options).await;
         // Back off in proportion to the cost: an attempt can scan 100,000 messages per target queue
         // to find the last message that was already copied.
         let retry_at = Instant::now() + started_at.elapsed() * 10;
@@ -211,15 +241,13 @@ async fn prepare(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
     topic: &str,
-    keeps_extensions: bool,
+    options: &Arc<CopyOptions>,
 ) -> Result<Vec<Arc<MigratedQueue>>, RemotingError> {
-    let pairs = metadata::copy_topic(from, to, topic).await?;
+    let pairs = metadata::copy_topic(from, to, topic, options.is_to_raftmq).await?;
     let copy = |(source, target)| {
         let source = RemoteQueue::new(from, topic, source);
         let target = RemoteQueue::new(to, topic, target);
-        Arc::new(MigratedQueue::new(
-            QueueCopier::new(source, target).keeping_extensions(keeps_extensions),
-        ))
+        Arc::new(MigratedQueue::new(QueueCopier::new(source, target, options)))
     };
     let queues: Vec<_> = pairs.into_iter().map(copy).collect();
     try_join_all(queues.iter().map(|queue| queue.resume())).await?;

@@ -1,29 +1,27 @@
-//! Copies the messages of one queue, in order, into a queue of another cluster.
+//! Stores copies of the messages of one queue, in order, in a queue of another cluster.
 //!
 //! Each copy records its source queue and offset in the `COPY_OF` property. These markers are used
 //! to resume after a restart, and to translate consumer offsets.
 
-use std::collections::BTreeMap;
-use std::ops::{ControlFlow, Range};
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use raftmq_client::remoting;
-use raftmq_client::remoting::{Batch, PullRequest, RemoteQueue, RemotingError};
+use raftmq_client::remoting::{RemoteQueue, RemotingError};
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
-use raftmq_proto::names::{ALREADY_APPLIED, COPY_BORN_MS, COPY_OF, TOOLS_GROUP};
-use raftmq_proto::remoting::record::{BatchMessage, Record};
+use raftmq_proto::names::{self, ALREADY_APPLIED, COPY_OF, TOOLS_GROUP};
+use raftmq_proto::remoting::record::{BatchMessage, COMPRESSION_MASK, Record, STORED_FORM};
 use raftmq_proto::remoting::{Frame, codes, properties, record};
 
-/// The number of messages requested per pull. RocketMQ returns no more by default.
-pub const PULL_MAX: i64 = 32;
-const PULL_WAIT: Duration = Duration::from_secs(10);
+use super::read::{self, Reader};
+
 /// The maximum size of a batch send, in bytes. Brokers accept up to 4 MiB.
-const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The bits of a message's system flag that indicate compression and its algorithm.
-const COMPRESSION_MASK: i32 = 0x701;
+const BATCH_BYTES_MAX: usize = 3 << 20;
+/// The property in which a copy in RocketMQ keeps the creation time of its original. A batch has only one.
+const BORN_MS: &str = "RAFTMQ_BORN_MS";
 /// Properties that the source broker has already acted on. They are removed, because the copy would
 /// otherwise be delayed or treated as a half message again.
-const STRIPPED_PROPERTIES: [&str; 13] = [
+const STRIPPED_PROPERTIES: [&str; 15] = [
     ALREADY_APPLIED,
     "CLUSTER",
     "MSG_REGION",
@@ -37,62 +35,43 @@ const STRIPPED_PROPERTIES: [&str; 13] = [
     "REAL_QID",
     "MIN_OFFSET",
     "MAX_OFFSET",
+    "INNER_NUM",
+    "INNER_BASE",
 ];
 
-/// The way in which a pull waits for messages.
-#[derive(Clone, Copy)]
-pub enum PullMode {
-    /// Returns at once, even if there are no messages.
-    Immediate,
-    LongPoll,
+/// What all copies of a migration have in common.
+#[derive(Default)]
+pub struct CopyOptions {
+    /// Whether the target is a RaftMQ cluster.
+    pub is_to_raftmq: bool,
+    /// The messages to leave out, each as `TOPIC:BROKER:QUEUE:OFFSET`.
+    pub skipped: BTreeSet<String>,
 }
 
-/// The progress of a copy, which [`QueueCopier::copy`] reads and advances.
-pub trait Cursor {
-    /// The result of a finished copy, or `Infallible` if the copy never finishes.
-    type Output;
-
-    /// Returns the source offset of the next message to copy.
-    fn position(&self) -> i64;
-
-    /// Moves past `batch`, whose records are now all in the target.
-    async fn advance(&mut self, batch: &Batch) -> Result<ControlFlow<Self::Output>, RemotingError>;
-}
+/// The offsets of a message in the source queue and in the target queue.
+pub type Copied = (i64, i64);
 
 /// Copies one source queue into one target queue.
 pub struct QueueCopier {
     pub source: RemoteQueue,
     pub target: RemoteQueue,
+    pub options: Arc<CopyOptions>,
     /// The source identifier written into each copy's `COPY_OF` property.
     source_name: String,
-    /// Whether the messages of AMQP senders are copied in their stored form, which only RaftMQ accepts.
-    keeps_extensions: bool,
 }
 
 impl QueueCopier {
-    pub fn new(source: RemoteQueue, target: RemoteQueue) -> Self {
+    pub fn new(source: RemoteQueue, target: RemoteQueue, options: &Arc<CopyOptions>) -> Self {
         let source_name = format!("{}:{}", source.queue.broker, source.queue.id);
-        Self { source, target, source_name, keeps_extensions: false }
+        Self { source, target, options: options.clone(), source_name }
     }
 
-    /// Sets whether copies keep the fields that RocketMQ lacks, such as the types of properties.
-    pub fn keeping_extensions(self, keeps_extensions: bool) -> Self {
-        Self { keeps_extensions, ..self }
+    pub fn source_reader(&self) -> Reader<'_> {
+        Reader { queue: &self.source, wants_stored_form: self.options.is_to_raftmq }
     }
 
-    /// Copies messages until `cursor` ends the copy or a request fails.
-    pub(crate) async fn copy<C: Cursor>(
-        &self,
-        mode: PullMode,
-        mut cursor: C,
-    ) -> Result<C::Output, RemotingError> {
-        loop {
-            let batch = pull(&self.source, cursor.position(), mode, self.keeps_extensions).await?;
-            self.send(&batch.records).await?;
-            if let ControlFlow::Break(output) = cursor.advance(&batch).await? {
-                return Ok(output);
-            }
-        }
+    pub fn target_reader(&self) -> Reader<'_> {
+        Reader { queue: &self.target, wants_stored_form: false }
     }
 
     /// Returns the source offset of `copy`, if it was copied from this source queue.
@@ -105,196 +84,158 @@ impl QueueCopier {
         })
     }
 
-    /// Reads the target queue from `offset` without waiting for new messages.
-    pub(crate) async fn read_target(&self, offset: i64) -> Result<Batch, RemotingError> {
-        pull(&self.target, offset, PullMode::Immediate, false).await
-    }
-
-    /// Sends copies of `records` in as few requests as possible, and returns their target offsets.
-    async fn send(&self, records: &[Record]) -> Result<Vec<i64>, RemotingError> {
-        let mut offsets = Vec::new();
-        for run in records.chunk_by(|one, next| has_stored_form(one) == has_stored_form(next)) {
-            offsets.extend(self.send_of_one_form(run).await?);
-        }
-        Ok(offsets)
-    }
-
-    /// Like [`Self::send`], if either all `records` or none have the stored form.
+    /// Sends copies of `records` in as few requests as possible.
     ///
-    /// Compressed and retried messages are sent individually, because a batch has one system flag
-    /// and one retry count for all its messages. So are large messages, which the batch overhead
-    /// could push over the broker's limit. The stored form is always sent in a batch.
-    async fn send_of_one_form(&self, records: &[Record]) -> Result<Vec<i64>, RemotingError> {
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        let mut offsets = Vec::new();
-        for record in records {
-            let copy = self.copy_of(record);
-            let size = copy.body.len() + copy.properties.len();
-            let is_unbatched = !has_stored_form(record)
-                && (record.system_flag & COMPRESSION_MASK != 0
-                    || record.reconsume_times > 0
-                    || size > BATCH_BYTES_MAX);
-            if is_unbatched || bytes + size > BATCH_BYTES_MAX {
-                offsets.extend(self.send_batch(&std::mem::take(&mut batch), record).await?);
-                bytes = 0;
+    /// # Errors
+    /// Stops at the first message that consumers could not get from the target, and names it.
+    pub async fn send(&self, records: &[Record]) -> Result<Vec<Copied>, RemotingError> {
+        let skipped = &self.options.skipped;
+        let is_kept =
+            |record: &&Record| skipped.is_empty() || !skipped.contains(&self.position(record));
+        let copies: Vec<_> =
+            records.iter().filter(is_kept).map(|record| self.copy_of(record)).collect();
+        let mut batches: Vec<_> = copies.chunk_by(|a, b| self.share_a_batch(a, b)).collect();
+        batches.reverse();
+        let mut copied = Vec::new();
+        while let Some(batch) = batches.pop() {
+            if let [only] = batch {
+                copied.push((only.queue_offset, self.send_alone(only).await?));
+                continue;
             }
-            if is_unbatched {
-                offsets.push(self.send_one(copy, record).await?)
-            } else {
-                bytes += size;
-                batch.push(copy);
+            if read::size(batch) <= BATCH_BYTES_MAX {
+                match self.store(batch).await {
+                    Ok(first) => {
+                        copied.extend(batch.iter().map(|copy| copy.queue_offset).zip(first..));
+                        continue;
+                    }
+                    // RaftMQ may have had too little time, and recognizes the copies that it has stored.
+                    Err(error)
+                        if error.has_code(codes::MESSAGE_ILLEGAL)
+                            || self.options.is_to_raftmq
+                                && error.has_code(codes::SERVICE_NOT_AVAILABLE) => {}
+                    Err(error) => return Err(error),
+                }
             }
+            let (front, back) = batch.split_at(batch.len() / 2);
+            batches.extend([back, front]);
         }
-        if let Some(last) = records.last() {
-            offsets.extend(self.send_batch(&batch, last).await?);
-        }
-        Ok(offsets)
+        Ok(copied)
     }
 
-    fn copy_of(&self, record: &Record) -> BatchMessage {
-        let mut properties: BTreeMap<_, _> = properties::parse(&record.properties);
+    /// Returns whether two copies can be in one request. A batch of RocketMQ has one system flag and no retries.
+    fn share_a_batch(&self, one: &Record, next: &Record) -> bool {
+        let is_plain = |copy: &Record| copy.reconsume_times == 0;
+        let fits_rocketmq = one.system_flag == next.system_flag
+            && is_plain(one)
+            && is_plain(next)
+            && !names::is_retry_topic(&self.target.topic);
+        !one.is_packed() && !next.is_packed() && (self.options.is_to_raftmq || fits_rocketmq)
+    }
+
+    async fn send_alone(&self, copy: &Record) -> Result<i64, RemotingError> {
+        let reason = if copy.is_packed() {
+            "it is a stored batch that is compressed or malformed".to_owned()
+        } else {
+            match self.store(std::slice::from_ref(copy)).await {
+                Err(error) if error.has_code(codes::MESSAGE_ILLEGAL) => error.to_string(),
+                stored => return stored,
+            }
+        };
+        let id = properties::parse(&copy.properties).remove("UNIQ_KEY").unwrap_or_default();
+        let skip = names::shell_option("--skip", &self.position(copy));
+        Err(RemotingError::Permanent(format!(
+            "the message {id:?} cannot be copied: {reason}; if a limit of the target rejects it, raise \
+             that limit, or leave the message out with {skip}"
+        )))
+    }
+
+    fn position(&self, record: &Record) -> String {
+        format!("{}:{}:{}", self.source.topic, self.source_name, record.queue_offset)
+    }
+
+    fn copy_of(&self, record: &Record) -> Record {
+        let mut properties = properties::parse(&record.properties);
         let earlier =
             properties.remove(COPY_OF).map_or(String::new(), |markers| format!(" {markers}"));
-        // Keep the original creation time if the record is itself a copy stored in RocketMQ.
-        let born_ms = properties.remove(COPY_BORN_MS).unwrap_or_else(|| record.born_ms.to_string());
+        let born_ms = properties.remove(BORN_MS).and_then(|text| text.parse().ok());
+        let born_ms = born_ms.unwrap_or(record.born_ms);
         properties.retain(|name, _| !STRIPPED_PROPERTIES.contains(&name.as_str()));
         let kept = properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let mut text = properties::encode(kept);
         let origin = format!("{}:{}{earlier}", self.source_name, record.queue_offset);
-        let origin = properties::encode([(COPY_OF, origin.as_str())]);
+        let born = (!self.options.is_to_raftmq).then(|| (BORN_MS, born_ms.to_string()));
         // Add the markers only if they fit. A restart right after a message without them copies it twice.
-        for added in [origin, properties::encode([(COPY_BORN_MS, born_ms.as_str())])] {
+        for (name, value) in [(COPY_OF, origin)].into_iter().chain(born) {
+            let added = properties::encode([(name, value.as_str())]);
             if text.len() + added.len() <= PROPERTY_BYTES_MAX {
                 text += &added;
             }
         }
-        BatchMessage { flag: record.flag, body: record.body.clone(), properties: text }
+        let system_flag = record.system_flag & (COMPRESSION_MASK | STORED_FORM | record::PACKED);
+        Record { system_flag, born_ms, topic: String::new(), properties: text, ..record.clone() }
     }
 
-    async fn send_batch(
-        &self,
-        batch: &[BatchMessage],
-        record: &Record,
-    ) -> Result<Range<i64>, RemotingError> {
-        if batch.is_empty() {
-            return Ok(0..0);
-        }
-        let code = if has_stored_form(record) {
-            codes::SEND_STORED_MESSAGES
-        } else {
-            codes::SEND_BATCH_MESSAGE
-        };
-        let request = self.header(code, record, 0).with("h", 0).with("m", true);
-        let first = self.store(request.with_body(record::encode_batch(batch))).await?;
-        Ok(first..first + batch.len() as i64)
-    }
-
-    async fn send_one(&self, copy: BatchMessage, record: &Record) -> Result<i64, RemotingError> {
-        let request = self
-            .header(codes::SEND_MESSAGE_V2, record, record.system_flag & COMPRESSION_MASK)
-            .with("j", record.reconsume_times)
-            // Keep a retry message from being dead-lettered: its consumers may allow more attempts
-            // than the group's setting.
-            .with("l", i32::MAX);
-        let BatchMessage { flag, body, properties } = copy;
-        let request =
-            request.with("h", flag).with("i", properties).with("m", false).with_body(body);
-        match self.store(request.clone()).await {
-            // RaftMQ rejects a body that consumers cannot decompress. Send the same bytes without
-            // the compression flag, so that the copy continues.
-            Err(error)
-                if error.has_code(codes::MESSAGE_ILLEGAL)
-                    && record.system_flag & COMPRESSION_MASK != 0 =>
-            {
-                let stored = self.store(request.with("f", 0)).await?;
-                let topic = &self.source.topic;
-                let offset = record.queue_offset;
-                tracing::warn!(%error, topic, offset, "copied a message without decompressing it");
-                Ok(stored)
+    /// Sends `copies` in one request, and returns the offset of the first one.
+    async fn store(&self, copies: &[Record]) -> Result<i64, RemotingError> {
+        let request = match copies {
+            _ if self.options.is_to_raftmq => {
+                let mut body = Vec::with_capacity(read::size(copies));
+                copies.iter().for_each(|copy| copy.encode(&mut body));
+                self.header(codes::SEND_COPIES, &copies[0]).with_body(body)
             }
-            stored => stored,
-        }
-    }
-
-    fn header(&self, code: i32, record: &Record, system_flag: i32) -> Frame {
-        remoting::send(code, TOOLS_GROUP, &self.target.topic, &self.target.queue)
-            .with("f", system_flag)
-            .with("g", record.born_ms)
-    }
-
-    /// Sends `request` to the target broker and returns the offset of the first stored message.
-    async fn store(&self, request: Frame) -> Result<i64, RemotingError> {
+            [only] => (self.header(codes::SEND_MESSAGE_V2, only).with("m", false))
+                .with("h", only.flag)
+                .with("i", &only.properties)
+                .with("j", only.reconsume_times)
+                // Keep a retry message from being dead-lettered: its consumers may allow more attempts
+                // than the group's setting.
+                .with("l", i32::MAX)
+                .with_body(only.body.clone()),
+            _ => {
+                let batch =
+                    copies.iter().cloned().map(|Record { flag, body, properties, .. }| {
+                        BatchMessage { flag, body, properties }
+                    });
+                let header = self.header(codes::SEND_BATCH_MESSAGE, &copies[0]).with("m", true);
+                header.with("h", 0).with_body(record::encode_batch(&Vec::from_iter(batch)))
+            }
+        };
         Ok(self.target.call(request).await?.int_field("queueOffset").unwrap_or(0))
     }
-}
 
-/// Returns whether the body of `record` is a whole stored message.
-pub fn has_stored_form(record: &Record) -> bool {
-    record.system_flag & record::STORED_FORM != 0
-}
-
-async fn pull(
-    remote: &RemoteQueue,
-    offset: i64,
-    mode: PullMode,
-    wants_stored_form: bool,
-) -> Result<Batch, RemotingError> {
-    let count_max = PULL_MAX as u32;
-    let immediate = PullRequest {
-        group: TOOLS_GROUP,
-        offset,
-        count_max,
-        wants_stored_form,
-        ..Default::default()
-    };
-    let request = match mode {
-        PullMode::Immediate => immediate,
-        PullMode::LongPoll => PullRequest { wait: PULL_WAIT, ..immediate },
-    };
-    remote.pull(request).await
+    fn header(&self, code: i32, first: &Record) -> Frame {
+        remoting::send(code, TOOLS_GROUP, &self.target.topic, &self.target.queue)
+            .with("f", first.system_flag)
+            .with("g", first.born_ms)
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use raftmq_client::remoting::Queue;
-
     use super::*;
-    use crate::copy::fake::cluster;
+    use crate::copy::fake;
 
     #[tokio::test]
-    async fn large_and_undecompressable_bodies_are_copied() {
-        // The broker rejects batches and compressed messages, and has an unavailable replica.
-        let cluster = cluster(move |request| match (request.code, request.field("f")) {
-            (codes::SEND_MESSAGE_V2, "0") => {
-                request.response(codes::SLAVE_NOT_AVAILABLE).with("queueOffset", 7)
+    async fn a_rejected_message_stops_the_copy_until_it_is_skipped() {
+        let queue = fake::queue(move |request| {
+            let copies = Record::decode_all(request.body.clone()).unwrap();
+            if copies.iter().any(|copy| copy.queue_offset == 5) {
+                return request
+                    .response_with_remark(codes::MESSAGE_ILLEGAL, "too large".to_owned());
             }
-            _ => request.response_with_remark(codes::MESSAGE_ILLEGAL, String::new()),
+            request.response(codes::SUCCESS).with("queueOffset", 100)
         });
-        let cluster = Arc::new(cluster.await);
-        let queue = RemoteQueue::new(&cluster, "t", Queue { broker: "b".to_owned(), id: 0 });
-        let copy = QueueCopier::new(queue.clone(), queue);
-        let corrupt = Record {
-            queue_id: 0,
-            flag: 0,
-            queue_offset: 3,
-            physical_offset: 0,
-            system_flag: 1,
-            born_ms: 0,
-            born_host: record::parse_host(""),
-            stored_ms: 0,
-            store_host: record::parse_host(""),
-            reconsume_times: 0,
-            prepared_offset: 0,
-            body: "x".into(),
-            topic: "t".into(),
-            properties: String::new(),
+        let queue = queue.await;
+        let records: Vec<_> = (3..8).map(fake::record).collect();
+        let send = async |skipped: &[&str]| {
+            let skipped = skipped.iter().map(|position| (*position).to_owned()).collect();
+            let options = Arc::new(CopyOptions { is_to_raftmq: true, skipped });
+            QueueCopier::new(queue.clone(), queue.clone(), &options).send(&records).await
         };
-        let body = vec![0_u8; BATCH_BYTES_MAX + 1].into();
-        let large = Record { system_flag: 0, body, ..corrupt.clone() };
-        let records = [corrupt.clone(), large];
-        assert_eq!(copy.send(&records).await.unwrap(), [7, 7]);
+        let error = send(&[]).await.unwrap_err().to_string();
+        for part in ["the message \"id-5\"", "too large", "--skip t:b:0:5"] {
+            assert!(error.contains(part), "{error}");
+        }
+        assert_eq!(send(&["t:b:0:5"]).await.unwrap(), [(3, 100), (4, 101), (6, 102), (7, 103)]);
     }
 }

@@ -1,9 +1,9 @@
 //! The format of a definitions file. A key that is omitted has its default value.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::env;
 use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
-use std::{env, fs};
 
 use raftmq_proto::limits::{POLICIES_MAX, SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN};
 use raftmq_proto::raftmq::{
@@ -20,8 +20,8 @@ use toml::{Table, Value};
 
 use super::jms::{BoundGroup, BoundGroupDefinition, DurableSubscriptionDefinition};
 use super::value::{Millis, Size, Text, Types, check_positive};
-use crate::Failure;
 use crate::topic::{Retention, TopicType, validate_new_name};
+use crate::{Failure, parse};
 
 /// The keys that are exported even with their default value. TOML would omit the header of a user
 /// that has only policies, which is where its secret key must be added.
@@ -146,7 +146,7 @@ pub struct PolicyDefinition {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", try_from = "String")]
 enum Decision {
     #[default]
     Allow,
@@ -154,10 +154,27 @@ enum Decision {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", try_from = "String")]
 pub enum GroupMode {
     Clustering,
     Broadcasting,
+}
+
+impl TryFrom<String> for Decision {
+    type Error = Failure;
+
+    fn try_from(text: String) -> Result<Self, Failure> {
+        parse::keyword(&text, &[("allow", Self::Allow), ("deny", Self::Deny)])
+    }
+}
+
+impl TryFrom<String> for GroupMode {
+    type Error = Failure;
+
+    fn try_from(text: String) -> Result<Self, Failure> {
+        let modes = [("clustering", Self::Clustering), ("broadcasting", Self::Broadcasting)];
+        parse::keyword(&text, &modes)
+    }
 }
 
 impl GroupMode {
@@ -586,11 +603,7 @@ impl UserDefinition {
                 ));
             }
             (Some(path), None) => {
-                let path = directory.join(path);
-                let text = fs::read_to_string(&path);
-                text.map_err(|error| {
-                    Failure::usage(format!("failed to read {}: {error}", path.display()))
-                })?
+                raftmq_text::read_secret(directory.join(path)).map_err(Failure::usage)?
             }
             (None, Some(name)) => env::var(name).map_err(|_| {
                 Failure::usage(format!("the variable {name} is not set, or is not valid UTF-8"))

@@ -120,7 +120,7 @@ impl Spelling for Backoff {
 impl Spelling for Start {
     /// Rejects local and relative times, which would mean another time in each run.
     fn parse(text: &str) -> Result<Self, Failure> {
-        let (kind, timestamp_ms) = match (text, text.parse::<Timestamp>()) {
+        let (kind, timestamp_ms) = match (&*text.to_ascii_lowercase(), text.parse::<Timestamp>()) {
             ("earliest", _) => (Kind::Earliest, 0),
             ("latest", _) => (Kind::Latest, 0),
             (_, Ok(time)) if time.as_millisecond() > 0 => {

@@ -108,17 +108,16 @@ pub fn diagnose(observations: &Observations) -> Finding {
 /// Checks that `sender` may send to `topic`.
 fn check_sender(sender: &Sender, topic: &str) -> Option<Finding> {
     let name = &sender.name;
-    let quoted_name = names::shell_quote(&sender.name);
     match &sender.user {
         None => Some(Finding::new(format!("user {name} does not exist"), "raftmq user list")),
         Some(user) if user.disabled => Some(Finding::new(
             format!("user {name} is disabled"),
-            format!("raftmq user update {quoted_name} --disabled false"),
+            names::command_line("user update", name, "--disabled false"),
         )),
         Some(user) if raftmq_state::acl::may_send(user, topic) => None,
         Some(_) => Some(Finding::new(
             format!("user {name} may not send to {topic}: no policy allows it, or one denies it"),
-            format!("raftmq policy list {quoted_name}"),
+            names::command_line("policy list", name, ""),
         )),
     }
 }
@@ -129,7 +128,7 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
         return Finding::new(problem::no_leader_text(&observations.broker_group), status);
     }
     let name = &observations.topic;
-    let quoted_name = names::shell_quote(&observations.topic);
+    let update = |options: &str| names::command_line("topic update", name, options);
     let described = match &observations.after {
         TopicSample::Topic(described) => described,
         TopicSample::Missing => {
@@ -141,7 +140,7 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
                 }
                 _ => None,
             });
-            let create = format!("raftmq topic create {quoted_name}");
+            let create = names::command_line("topic create", name, "");
             return leaderless
                 .unwrap_or_else(|| Finding::new(format!("topic {name} does not exist"), create));
         }
@@ -156,7 +155,7 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
                 "the permission of {name} is {}: sends are rejected",
                 topic.settings().permission().name()
             ),
-            format!("raftmq topic update {quoted_name} --permission read-write"),
+            update("--permission read-write"),
         );
     }
     if !described.block_reason.is_empty() {
@@ -166,9 +165,7 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
         let max = crate::text::bytes(topic.settings().unconsumed_bytes_max());
         return Finding::new(
             format!("{name} has reached its limit of {max} of unconsumed messages"),
-            format!(
-                "let its consumers catch up, or run: raftmq topic update {quoted_name} --max-size SIZE"
-            ),
+            format!("let its consumers catch up, or run: {}", update("--max-size SIZE")),
         );
     }
     if let Some(found) = observations.sender.as_ref().and_then(|sender| check_sender(sender, name))
@@ -191,10 +188,7 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
     if is_at_rate_limit(rate, limit) {
         return Finding::new(
             format!("{name} has reached its send rate limit of {limit} messages/s"),
-            format!(
-                "raftmq topic update {quoted_name} --max-send-rate {}",
-                limit.saturating_mul(2)
-            ),
+            update(&format!("--max-send-rate {}", limit.saturating_mul(2))),
         );
     }
     let count = topic.lite_topic_count;
@@ -205,10 +199,7 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
                 "{name} has reached its limit with {count} lite topics: messages for new lite \
                  topics are rejected"
             ),
-            format!(
-                "raftmq topic update {quoted_name} --max-lite-topics {}",
-                max.saturating_mul(2)
-            ),
+            update(&format!("--max-lite-topics {}", max.saturating_mul(2))),
         );
     }
     if let Some(endpoints) = unreachable_endpoints(observations) {
@@ -234,7 +225,7 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
     );
     Finding {
         is_healthy: true,
-        ..Finding::new(text, format!("raftmq topic describe {quoted_name}"))
+        ..Finding::new(text, names::command_line("topic describe", name, ""))
     }
 }
 

@@ -7,7 +7,7 @@ use raftmq_proto::raftmq::{AdmitBrokerGroupRequest, PromoteCatalogRequest, Promo
 use raftmq_proto::rpc;
 use serde::Serialize;
 
-use super::{Responder, is_active_in, persist, responders};
+use super::{Responder, check_promotion_ended, is_active_in, persist, responders};
 use crate::{Exit, Failure};
 
 /// What a promotion will do.
@@ -19,6 +19,8 @@ pub struct Plan {
     pub promoted: Vec<Promoted>,
     /// The broker groups that already have a leader, and keep it.
     pub running: Vec<String>,
+    /// Those of `running` that an interrupted promotion has not made members of the cluster.
+    pub unfinished: Vec<String>,
     /// The broker groups that have neither a leader nor a running node in the site that has copied all data.
     pub missing: Vec<String>,
     /// The node through which each of `promoted` is reached, with the ID of the broker group that it replaces.
@@ -53,6 +55,7 @@ pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
         site: site.to_owned(),
         promoted: Vec::new(),
         running: Vec::new(),
+        unfinished: Vec::new(),
         missing: Vec::new(),
         standbys: Vec::new(),
         others: Vec::new(),
@@ -70,6 +73,9 @@ pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
         match (active, led, longest) {
             (Some(running), ..) | (None, Some(running), None) => {
                 plan.others.push(running.admin.clone());
+                if check_promotion_ended(&running.status).is_err() {
+                    plan.unfinished.push(name.clone());
+                }
                 plan.running.push(name);
             }
             (None, Some(_), Some(_)) => {

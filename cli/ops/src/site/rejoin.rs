@@ -11,7 +11,7 @@ use raftmq_proto::raftmq::{ListUnshippedRequest, RejoinSuccessorRequest, Unshipp
 use raftmq_proto::rpc;
 use serde::Serialize;
 
-use super::{Responder, persist, responders};
+use super::{Responder, check_promotion_ended, persist, responders};
 use crate::message_file::SavedMessage;
 use crate::{Exit, Failure};
 
@@ -63,6 +63,7 @@ pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
             let hint = "start that site; if it is lost too, stop these nodes and run `raftmq cluster recover`";
             return Err(Failure::new(Exit::Unavailable, text).hint(hint));
         }
+        nodes.iter().try_for_each(|node| check_promotion_ended(&node.status))?;
         let mut by_id = BTreeMap::<_, Vec<_>>::new();
         for node in nodes.into_iter().filter(|node| is_replaced(&node)) {
             plan.nodes.push(format!("{name}-{}", node.own.node_id));
@@ -88,7 +89,12 @@ pub async fn plan(admin: &Admin, site: &str) -> Result<Plan, Failure> {
         topic.last_ms = topic.last_ms.max(stored_ms);
         Ok(())
     })
-    .await?;
+    .await
+    .map_err(|failure| {
+        failure.hint(
+            "to give up the unshipped messages, start these nodes with empty data directories",
+        )
+    })?;
     Ok(Plan { topics, ..plan })
 }
 

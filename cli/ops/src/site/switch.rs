@@ -2,6 +2,7 @@
 
 use futures::future::{join_all, try_join_all};
 use raftmq_client::Admin;
+use raftmq_proto::names::command_line;
 use raftmq_proto::raftmq::{ClusterStatusRequest, SwitchSiteRequest};
 use raftmq_proto::rpc;
 use serde::Serialize;
@@ -32,7 +33,17 @@ pub async fn run(admin: &Admin, site: &str) -> Result<Vec<Switched>, Failure> {
         Failure::check_complete(&overview.missing)?;
         return Err(status::unknown_broker_group(name, &overview));
     }
-    status::check_available(&overview.broker_groups, &overview.missing)?;
+    let mut members = overview.broker_groups.iter().flat_map(|status| &status.members);
+    let has_site = members.any(|member| member.site == site);
+    let promote = command_line("site promote", site, "");
+    status::check_available(&overview.broker_groups, &overview.missing)
+        .map_err(|failure| failure.hint(format!("if the active site is lost, run `{promote}`")))?;
+    if !has_site {
+        let text = format!("no broker group has a node in site {site}");
+        return Err(Failure::new(Exit::NotFound, text).hint(
+            "list the sites with `raftmq site status`; a replaced site needs `raftmq site rejoin`",
+        ));
+    }
     let current = overview.broker_groups.iter().filter(|status| status.successor().is_none());
     let admins: Vec<_> =
         current.map(|status| admin.for_broker_group(&status.broker_group)).collect();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raftmq_client::Admin;
 use raftmq_diagnostics::lag;
-use raftmq_proto::names::{self, shell_quote};
+use raftmq_proto::names::{self, command_line};
 use raftmq_proto::raftmq::{
     ConsumerLag, DescribeGroupRequest, DescribeGroupResponse, GroupClient, QueueProgress,
 };
@@ -51,8 +51,8 @@ fn text(description: &DescribeGroupResponse) -> String {
         text.push_str("  mode broadcasting: each gRPC consumer receives every message\n");
     }
     if settings.paused() {
-        let name = shell_quote(&group.name);
-        text += &format!("  paused; resume it with: raftmq group update {name} --paused false\n");
+        let resume = command_line("group update", &group.name, "--paused false");
+        text += &format!("  paused; resume it with: {resume}\n");
     }
     if settings.broadcasting_disabled() {
         text.push_str("  broadcasting is disabled\n");

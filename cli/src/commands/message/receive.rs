@@ -226,9 +226,9 @@ fn timeout_failure(args: &ReceiveArgs, count: u64) -> Failure {
         _ => format!("only {count} of {} messages arrived within {wait}", args.count),
     };
     Failure::new(Exit::NotFound, message).hint(format!(
-        "check the backlog with `raftmq group describe {}` and `raftmq topic describe {}`",
-        names::shell_quote(&args.group),
-        names::shell_quote(&args.topic)
+        "check the backlog with `{}` and `{}`",
+        names::command_line("group describe", &args.group, ""),
+        names::command_line("topic describe", &args.topic, "")
     ))
 }
 

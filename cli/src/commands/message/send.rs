@@ -105,12 +105,15 @@ async fn send_lines(
     args: &SendArgs,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    for (number, line) in (1_u64..).zip(BufReader::new(std::io::stdin()).split(b'\n')) {
-        let mut line = line?;
-        line.pop_if(|last| *last == b'\r');
-        if !line.is_empty() {
-            let sent = send(producer, args, line.into(), output).await;
-            sent.map_err(|failure| failure.about(&format!("line {number}")))?;
+    let mut number = 0_u64;
+    for part in raftmq_text::decode(BufReader::new(std::io::stdin()))?.split(b'\n') {
+        let part = part?;
+        for line in part.strip_suffix(b"\r").unwrap_or(&part).split(|byte| *byte == b'\r') {
+            number += 1;
+            if !line.is_empty() {
+                let sent = send(producer, args, Bytes::copy_from_slice(line), output).await;
+                sent.map_err(|failure| failure.about(&format!("line {number}")))?;
+            }
         }
     }
     Ok(())

@@ -14,14 +14,17 @@ use toml::Table;
 use crate::Failure;
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct PlainAcl {
     global_white_remote_addresses: Option<Vec<String>>,
-    accounts: Vec<Account>,
+    accounts: Option<Vec<Account>>,
+    /// The revision that `mqadmin` adds when it changes the file.
+    #[serde(rename = "dataVersion")]
+    _data_version: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Account {
     access_key: String,
     secret_key: String,
@@ -49,7 +52,7 @@ pub fn convert(yaml: &str) -> Result<ConvertedAcl, Failure> {
     let acl: PlainAcl = serde_yaml_ng::from_str(yaml).map_err(Failure::usage)?;
     let mut converted = ConvertedAcl::default();
     let mut trusted = acl.global_white_remote_addresses.unwrap_or_default();
-    for (index, account) in acl.accounts.into_iter().enumerate() {
+    for (index, account) in acl.accounts.into_iter().flatten().enumerate() {
         let name = account.access_key;
         if converted.users.contains_key(&name) {
             return Err(Failure::usage(format!("account {name} is defined twice; remove one")));
@@ -69,6 +72,12 @@ pub fn convert(yaml: &str) -> Result<ConvertedAcl, Failure> {
             converted
                 .warnings
                 .push(format!("the admin {name} becomes a super user, whom no policy restricts"));
+        }
+        if account.secret_key.trim() != account.secret_key {
+            return Err(Failure::usage(format!(
+                "the secret key of {name} starts or ends with white space, which a key file cannot \
+                 hold; change the key"
+            )));
         }
         // An access key need not be a valid file name.
         let key_file = format!("user-{}.key", index + 1);

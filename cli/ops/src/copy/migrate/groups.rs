@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::TryFutureExt as _;
 use raftmq_client::remoting::{Cluster, RemoteQueue, RemotingError};
 use raftmq_proto::remoting::{Frame, codes};
 use serde::Deserialize;
 
 use super::queue::{CopiedOffset, MigratedQueue};
+use crate::copy::metadata;
 use crate::copy::queue::QueueCopier;
-use crate::copy::{metadata, retries};
+use crate::copy::retries::{Retries, RetryQueues};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -17,8 +19,16 @@ struct Groups {
     group_list: Vec<String>,
 }
 
-/// Copies the offsets of every group that consumes `topic`, and returns the number of groups. Of the
-/// groups of JMS clients, only `bound_groups` count.
+/// The consumer groups of one topic.
+#[derive(Default)]
+pub struct SyncedGroups {
+    pub count: usize,
+    /// The number of their retries that are still in the source.
+    pub retries: u64,
+}
+
+/// Copies the offsets of every group that consumes `topic`. Of the groups of JMS clients, only
+/// `bound_groups` count.
 ///
 /// # Errors
 /// Returns an error if a broker cannot list its groups or a group fails. The remaining groups are
@@ -28,7 +38,8 @@ pub(crate) async fn copy(
     topic: &str,
     queues: &[Arc<MigratedQueue>],
     bound_groups: &metadata::GroupSettings,
-) -> Result<usize, RemotingError> {
+    retry_queues: &RetryQueues,
+) -> Result<SyncedGroups, RemotingError> {
     let mut groups = Vec::new();
     let mut failure = None;
     let brokers: BTreeSet<&String> =
@@ -53,18 +64,23 @@ pub(crate) async fn copy(
         groups.retain(|group| is_known(group) || exists(group));
         failure = failure.or(listed.err());
     }
-    let bound =
-        bound_groups.iter().filter(|(_, group)| metadata::bound_topic(group) == Some(topic));
+    let bound = bound_groups
+        .iter()
+        .filter(|(_, group)| metadata::bound_topic(group).as_deref() == Some(topic));
     groups.extend(bound.map(|(name, _)| name.clone()));
-    let mut count = 0;
+    let mut synced = SyncedGroups::default();
     for group in &groups {
-        match copy_group(group, queues).await {
-            Ok(()) => count += 1,
+        let retries = retry_queues.of(group, &queues[0].copier);
+        match copy_group(group, queues, &retries).and_then(|()| retries.count()).await {
+            Ok(retry_count) => {
+                synced.count += 1;
+                synced.retries += retry_count;
+            }
             Err(error) if was_deleted(from, group, &error).await => {}
             Err(error) => failure = failure.or(Some(error)),
         }
     }
-    failure.map_or(Ok(count), Err)
+    failure.map_or(Ok(synced), Err)
 }
 
 /// Returns whether `error` means that the group was deleted during the migration.
@@ -78,11 +94,15 @@ async fn was_deleted(from: &Cluster, group: &str, error: &RemotingError) -> bool
 /// A group with members in the target cluster has moved. Its offsets are left unchanged, and its
 /// retry messages are moved once it has no members at the source. Even if its members disconnect
 /// later, the progress that it has made in the target is never rewound.
-async fn copy_group(group: &str, queues: &[Arc<MigratedQueue>]) -> Result<(), RemotingError> {
+async fn copy_group(
+    group: &str,
+    queues: &[Arc<MigratedQueue>],
+    retries: &Retries<'_>,
+) -> Result<(), RemotingError> {
     let QueueCopier { source, target, .. } = &queues[0].copier;
     if has_members(target, group).await? {
         if !has_members(source, group).await? {
-            retries::move_retries(&source.cluster, &target.cluster, group).await?;
+            retries.move_all().await?;
         }
         for queue in queues {
             queue.offsets.lock().entry(group.to_owned()).or_default();
@@ -150,9 +170,9 @@ mod tests {
             |request: &Frame| request.response_with_remark(codes::SYSTEM_ERROR, String::new());
         let cluster = Arc::new(cluster(busy).await);
         let queue = RemoteQueue::new(&cluster, "t", Queue { broker: "b".to_owned(), id: 0 });
-        let queue = QueueCopier::new(queue.clone(), queue);
-        let copied =
-            copy(&cluster, "t", &[Arc::new(MigratedQueue::new(queue))], &Default::default()).await;
+        let queue = QueueCopier::new(queue.clone(), queue, &Default::default());
+        let queues = [Arc::new(MigratedQueue::new(queue))];
+        let copied = copy(&cluster, "t", &queues, &Default::default(), &Default::default()).await;
         assert!(copied.is_err(), "`raftmq migrate --once` would exit without copying offsets");
     }
 

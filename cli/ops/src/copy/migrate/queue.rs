@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -10,7 +9,8 @@ use raftmq_client::remoting::{Batch, RemotingError};
 use raftmq_proto::remoting::record::Record;
 
 use crate::copy::offset_sync::OffsetSync;
-use crate::copy::queue::{Cursor, PULL_MAX, PullMode, QueueCopier};
+use crate::copy::queue::{Copied, QueueCopier};
+use crate::copy::read::PULL_MAX;
 use crate::copy::{RETRY_DELAY, metadata};
 
 /// The maximum number of messages to scan backwards for the last copy, past messages that producers
@@ -20,11 +20,9 @@ const RESUME_SCAN_MAX: i64 = 100_000;
 #[derive(Default)]
 struct Progress {
     copied: u64,
-    /// The mapping of the messages copied since the last resume or gap in the source offsets. It
+    /// The mapping of the messages copied since the last resume or gap in the offsets. It
     /// ends at the next message to copy. `None` before the first resume.
     sync: Option<OffsetSync>,
-    /// The end offset of the source queue, or `None` before the first pull.
-    end: Option<i64>,
     /// Whether the target was empty at the start; see [`MigratedQueue::is_new`].
     is_new: bool,
     last_error: Option<String>,
@@ -33,6 +31,23 @@ struct Progress {
 impl Progress {
     fn next(&self) -> i64 {
         self.sync.map_or(0, |sync| sync.source_end())
+    }
+
+    /// Moves past `batch`. A new mapping starts after each source offset without a copy, and after each
+    /// message that a producer has sent to the target.
+    fn advance(&mut self, batch: &Batch, copied: &[Copied]) {
+        self.last_error = None;
+        self.copied += copied.len() as u64;
+        let Some(sync) = &mut self.sync else { return };
+        for &(source, target) in copied {
+            if (source, target) != (sync.source_end(), sync.target_end()) {
+                *sync = OffsetSync::new(source, target);
+            }
+            sync.count += 1;
+        }
+        if sync.source_end() != batch.next_offset() {
+            *sync = OffsetSync::new(batch.next_offset(), sync.target_end());
+        }
     }
 }
 
@@ -61,10 +76,10 @@ impl MigratedQueue {
         self.progress.lock().copied
     }
 
-    /// Returns the number of messages still to be copied, or `None` if it is not known yet.
-    pub fn remaining(&self) -> Option<u64> {
-        let progress = self.progress.lock();
-        progress.end.map(|end| (end - progress.next()).max(0) as u64)
+    /// Asks the source for the number of messages that are still to be copied.
+    pub async fn remaining(&self) -> Result<u64, RemotingError> {
+        let end = self.copier.source.end_offset().await?;
+        Ok((end - self.progress.lock().next()).max(0) as u64)
     }
 
     /// Returns whether the target queue was empty when this process started.
@@ -96,7 +111,7 @@ impl MigratedQueue {
         // The first probe is exact unless the source offsets in between have gaps.
         let mut probe = (sync.target - (sync.source - offset)).max(begin);
         while begin < end {
-            let records = copier.read_target(probe).await?.records;
+            let records = copier.target_reader().pull(probe).await?.records;
             match records.iter().find_map(|record| self.copy_and_origin(record)) {
                 Some((copy, original)) if original == offset => return Ok(copy),
                 Some((copy, original)) if original < offset => begin = copy + 1,
@@ -115,16 +130,34 @@ impl MigratedQueue {
     /// Copies messages until the future is dropped, starting at the position that [`Self::resume`]
     /// found.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut result = self.copier.copy(PullMode::LongPoll, &*self).await;
+        let mut result = self.copy().await;
         loop {
             let Err(error) = result;
             self.progress.lock().last_error = Some(error.to_string());
             tokio::time::sleep(RETRY_DELAY).await;
             // The send that was in flight may have been stored, so find the resume position again.
             result = match self.resume().await {
-                Ok(()) => self.copier.copy(PullMode::LongPoll, &*self).await,
+                Ok(()) => self.copy().await,
                 Err(error) => Err(error),
             };
+        }
+    }
+
+    /// Copies messages until a request fails. It reads the next messages while it sends.
+    async fn copy(&self) -> Result<Infallible, RemotingError> {
+        let reader = self.copier.source_reader();
+        let mut read_ahead = None;
+        loop {
+            let next = self.progress.lock().next();
+            let window = match read_ahead {
+                Some(window) => window,
+                None => reader.poll(next).await?,
+            };
+            let batch = &window.batch;
+            let (copied, following) =
+                tokio::join!(self.copier.send(&batch.records), reader.read_after(batch));
+            self.progress.lock().advance(batch, &copied?);
+            read_ahead = following?;
         }
     }
 
@@ -137,7 +170,7 @@ impl MigratedQueue {
         let is_mixed = metadata::is_dead_letter_topic(&copier.source.topic);
         if is_mixed {
             // A dead-letter topic is created by its first read.
-            copier.read_target(0).await?;
+            copier.target_reader().pull(0).await?;
         }
         let end = copier.target.end_offset().await?;
         let begin = copier.target.start_offset().await?;
@@ -149,7 +182,7 @@ impl MigratedQueue {
             let mut last = None;
             // A response contains fewer messages than requested if they are large.
             while next < until {
-                let batch = copier.read_target(next).await?;
+                let batch = copier.target_reader().pull(next).await?;
                 let found =
                     batch.records.iter().rev().find_map(|record| self.copy_and_origin(record));
                 last = found.or(last);
@@ -182,29 +215,6 @@ impl MigratedQueue {
     }
 }
 
-impl Cursor for &MigratedQueue {
-    type Output = Infallible;
-
-    fn position(&self) -> i64 {
-        self.progress.lock().next()
-    }
-
-    async fn advance(&mut self, batch: &Batch) -> Result<ControlFlow<Infallible>, RemotingError> {
-        let mut progress = self.progress.lock();
-        progress.last_error = None;
-        progress.copied += batch.records.len() as u64;
-        progress.end = batch.end.or(progress.end);
-        if let Some(sync) = &mut progress.sync {
-            sync.count += batch.records.len() as i64;
-            // Source offsets without a message have no copy, so a new mapping starts after them.
-            if sync.source_end() != batch.next_offset() {
-                *sync = OffsetSync::new(batch.next_offset(), sync.target_end());
-            }
-        }
-        Ok(ControlFlow::Continue(()))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use raftmq_client::remoting::Queue;
@@ -224,7 +234,7 @@ mod tests {
             });
             let cluster = Arc::new(cluster.await);
             let queue = RemoteQueue::new(&cluster, "t", Queue { broker: "b".to_owned(), id: 0 });
-            let copier = QueueCopier::new(queue.clone(), queue);
+            let copier = QueueCopier::new(queue.clone(), queue, &Default::default());
             let queue = MigratedQueue::new(copier);
             queue.progress.lock().sync = Some(OffsetSync::new(5, 7));
             queue.resume().await.unwrap();

@@ -10,7 +10,7 @@ use serde::Serialize;
 use self::Remedy::{Advice, Set};
 use crate::parse;
 
-type BrokerConfig = BTreeMap<String, String>;
+pub(super) type BrokerConfig = BTreeMap<String, String>;
 
 /// The way in which a RaftMQ cluster adopts the value of a RocketMQ setting.
 enum Remedy {
@@ -93,17 +93,24 @@ pub async fn compare(
 async fn read_all(cluster: &Cluster) -> Result<BTreeSet<BrokerConfig>, RemotingError> {
     let mut configs = BTreeSet::new();
     for broker in cluster.brokers().await? {
-        let response =
-            cluster.call_broker(&broker, Frame::request(codes::GET_BROKER_CONFIG)).await?;
-        configs.insert(parse_config(&String::from_utf8_lossy(&response.body)));
+        configs.insert(compared(read(cluster, &broker).await?));
     }
     Ok(configs)
 }
 
+/// Returns all settings of one broker.
+pub(super) async fn read(cluster: &Cluster, broker: &str) -> Result<BrokerConfig, RemotingError> {
+    let response = cluster.call_broker(broker, Frame::request(codes::GET_BROKER_CONFIG)).await?;
+    Ok(parse_config(&String::from_utf8_lossy(&response.body)))
+}
+
 fn parse_config(text: &str) -> BrokerConfig {
     let pairs = text.lines().filter_map(|line| line.split_once('='));
-    let mut config: BrokerConfig =
-        pairs.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect();
+    pairs.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect()
+}
+
+/// Returns the part of `config` that is compared.
+fn compared(mut config: BrokerConfig) -> BrokerConfig {
     // ACL 1.0 and 2.0 have separate switches.
     let has_acl = ["aclEnable", "authenticationEnabled"]
         .iter()
@@ -149,8 +156,10 @@ mod tests {
         let target = parse_config(
             "messageDelayLevel=1m 24h\nmaxMessageSize=4194304\ntimerMaxDelaySec=10\nlistenPort=2",
         );
-        let remedies: Vec<_> =
-            differences(&source, &target).into_iter().map(|found| found.next).collect();
+        let remedies: Vec<_> = differences(&compared(source), &compared(target))
+            .into_iter()
+            .map(|found| found.next)
+            .collect();
         assert_eq!(remedies, ["raftmq config set message_size_max 5242880B", ACL_ADVICE]);
     }
 }

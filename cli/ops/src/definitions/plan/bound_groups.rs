@@ -89,8 +89,8 @@ async fn plan_group(
     if from.is_some_and(|from| from.binding != to.binding) {
         change.errors.push(format!(
             "its topic, selector, no_local and shared cannot change; keep them, or delete it and its \
-             backlog with `raftmq group delete {}`",
-            names::shell_quote(&name)
+             backlog with `{}`",
+            names::command_line("group delete", &name, "")
         ));
     }
     let create = |validate_only| CreateGroupRequest {
