@@ -23,6 +23,7 @@ pub(crate) fn background_tasks(node: &Node) -> Vec<BoxFuture<'static, ()>> {
         disk::watch,
         timers::run,
         raftmq_core::service::outbox::run,
+        raftmq_core::service::audit::run,
         raftmq_catalog::run,
         raftmq_catalog::report_ignored_settings,
         registrar::run,

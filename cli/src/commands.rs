@@ -4,6 +4,7 @@
 //! commands start from one address (`EndpointArgs`), from which admin commands discover the admin
 //! ports of the brokers (`AdminArgs`).
 
+pub mod audit;
 pub mod backup;
 mod body;
 pub mod broker;
@@ -29,6 +30,7 @@ pub mod profile;
 mod recovery;
 pub mod site;
 pub mod subscription;
+pub mod team;
 pub mod topic;
 pub mod transaction;
 pub mod user;
@@ -142,6 +144,12 @@ impl EndpointArgs {
         let list = self.endpoint.as_ref().or(profile::addresses().endpoint.as_ref());
         addresses(list.map_or(DEFAULT_ENDPOINT, String::as_str))
     }
+}
+
+/// Removes the empty value with which an option clears a list.
+fn without_empty(mut values: Vec<String>) -> Vec<String> {
+    values.retain(|value| !value.is_empty());
+    values
 }
 
 /// The name under which a table lists the retry topic of a consumer group.

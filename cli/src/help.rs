@@ -21,7 +21,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "client",
         ],
     ),
-    ("Security", &["user", "policy", "init-security"]),
+    ("Security", &["user", "policy", "team", "audit", "init-security"]),
     ("Cluster", &["cluster", "catalog", "site", "config", "export", "apply"]),
     ("Backup and migration", &["backup", "migrate"]),
     ("Diagnostics", &["doctor", "verify", "bench", "debug", "log"]),

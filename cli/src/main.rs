@@ -118,6 +118,10 @@ enum Command {
     /// Create, list and delete the access control policies of users.
     #[command(after_help = commands::policy::AFTER_HELP)]
     Policy(AdminCommand<commands::policy::PolicyCommand>),
+    /// Create, update, list and delete teams, which own a name prefix and have limits.
+    #[command(after_help = commands::team::AFTER_HELP)]
+    Team(AdminCommand<commands::team::TeamCommand>),
+    Audit(commands::audit::AuditArgs),
     Export(commands::definitions::ExportArgs),
     Apply(commands::definitions::ApplyArgs),
     Profile(commands::profile::ProfileArgs),
@@ -228,6 +232,8 @@ async fn dispatch(command: Command) -> Result<(), Failure> {
         Command::Client(args) => args.run(commands::client::run).await,
         Command::User(args) => args.run(commands::user::run).await,
         Command::Policy(args) => args.run(commands::policy::run).await,
+        Command::Team(args) => args.run(commands::team::run).await,
+        Command::Audit(args) => Box::pin(commands::audit::run(args)).await,
         Command::Profile(args) => commands::profile::run(args),
         Command::InitSecurity(args) => commands::init_security::run(args),
         Command::Cluster(args) => args.run(commands::cluster::run).await,

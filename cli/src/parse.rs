@@ -41,6 +41,19 @@ pub fn past_time(text: &str) -> Result<SystemTime, Failure> {
     Ok(show(text, time, now))
 }
 
+/// Like [`past_time`], as Unix time in milliseconds.
+pub fn past_time_ms(text: &str) -> Result<u64, Failure> {
+    unix_time_ms(past_time(text)?)
+}
+
+/// Returns the values of `--from` and `--to` as the admin API takes them, with 0 for an open end.
+pub fn time_range(from_ms: Option<u64>, to_ms: Option<u64>) -> Result<(u64, u64), Failure> {
+    if from_ms.zip(to_ms).is_some_and(|(from_ms, to_ms)| from_ms >= to_ms) {
+        return Err(Failure::usage("--from is not before --to; swap them"));
+    }
+    Ok((from_ms.unwrap_or(0), to_ms.map_or(0, |to_ms| to_ms.max(1))))
+}
+
 /// Like [`past_time`], but accepts any time, and a duration counts forward from now.
 pub fn future_time(text: &str) -> Result<SystemTime, Failure> {
     let now = SystemTime::now();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::raftmq::catalog_entry::{Definition, Kind};
 use crate::raftmq::{
     BrokerGroup, CatalogEntry, CatalogHeader, CatalogMember, CatalogVersion, ClusterSettings,
-    GroupRoute, GroupSettings, PlannedMove, RetentionLimits, TopicDefinition, UserRecord,
+    GroupRoute, GroupSettings, PlannedMove, RetentionLimits, Team, TopicDefinition, UserRecord,
 };
 
 impl CatalogHeader {
@@ -83,6 +83,7 @@ impl Kind {
             Self::User => "user",
             Self::ConsumerGroup => "consumer group",
             Self::Topic => "topic",
+            Self::Team => "team",
         }
     }
 }
@@ -213,6 +214,19 @@ impl CatalogEntry {
             Some(Definition::ConsumerGroup(settings)) => Some(settings),
             _ => None,
         }
+    }
+
+    /// Returns the definition if the entry is a team.
+    pub fn team(&self) -> Option<&Team> {
+        match &self.definition {
+            Some(Definition::Team(team)) => Some(team),
+            _ => None,
+        }
+    }
+
+    /// Returns the number of queues that a topic has in all of its broker groups, or 0 for another item.
+    pub fn total_queue_count(&self) -> u32 {
+        self.topic().map_or(0, |topic| topic.queue_count * self.placement.len() as u32)
     }
 
     /// Returns the definition if the entry is a user.

@@ -66,6 +66,10 @@ pub const STRONG_KEY_BYTES_MIN: usize = 12;
 pub const SECRET_KEY_BYTES_MAX: usize = 256;
 /// The maximum number of ACL policies of a user.
 pub const POLICIES_MAX: usize = 256;
+/// The maximum number of administrators of a team, and of the people and groups that act as one user.
+pub const PEOPLE_MAX: usize = 64;
+/// The maximum length in bytes of the name of a person or of a group of people.
+pub const PERSON_BYTES_MAX: usize = 256;
 /// The last millisecond of the year 9999, as Unix time in milliseconds. Java clients reject an
 /// entire response that contains a later timestamp.
 pub const TIME_MS_MAX: u64 = 253_402_300_799_999;
@@ -160,7 +164,12 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("scan.body_contains", 1 << 10, Code::BadRequest),
     ("scan.original_topic", RESERVED_TOPIC_LEN_MAX, Code::IllegalTopic),
     // A cursor has about 50 bytes for each broker group.
-    ("scan.cursor", 16 << 10, Code::BadRequest),
+    ("cursor", 16 << 10, Code::BadRequest),
+    ("prefix", USER_LEN_MAX, Code::BadRequest),
+    ("administrators", PERSON_BYTES_MAX, Code::BadRequest),
+    ("people.names", PERSON_BYTES_MAX, Code::BadRequest),
+    ("actor", PERSON_BYTES_MAX, Code::BadRequest),
+    ("messages.head", 256 << 10, Code::MessagePropertiesTooLarge),
     // Broker group registrations with a name server.
     ("cluster", LABEL_BYTES_MAX, Code::BadRequest),
     ("broker_name", LABEL_BYTES_MAX, Code::BadRequest),
@@ -193,6 +202,8 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     ("targets", 1000, Code::BadRequest),
     ("moves", 1000, Code::BadRequest),
     ("unset", 64, Code::BadRequest),
+    ("administrators", PEOPLE_MAX, Code::BadRequest),
+    ("people.names", PEOPLE_MAX, Code::BadRequest),
     // The entries of an acknowledgement request.
     ("entries", 1024, Code::BadRequest),
     ("publishing.topics", 4096, Code::BadRequest),

@@ -43,6 +43,9 @@ pub const TOPIC_SCHEME: &str = "topic://";
 /// The topic to which remoting clients write message traces when tracing is enabled.
 pub const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 
+/// The topic that holds the audit trail of a broker group. No request can name it.
+pub const AUDIT_TOPIC: &str = "rmq_sys_audit";
+
 /// The topic whose route a remoting producer uses for a topic that does not exist yet
 /// (`TopicValidator.AUTO_CREATE_TOPIC_KEY_TOPIC` in RocketMQ). It has a route but stores nothing.
 pub const TEMPLATE_TOPIC: &str = "TBW102";
@@ -299,6 +302,14 @@ pub fn validate_new_consumer_group(name: &str) -> Result<(), NameError> {
 /// this order.
 pub fn validate_user(name: &str) -> Result<(), NameError> {
     check("user", name, USER_LEN_MAX, Alphabet::User)
+}
+
+/// Validates the name or the prefix of a team, which have the characters of a user name.
+///
+/// # Errors
+/// Returns the errors of [`validate_user`].
+pub fn validate_team(kind: &'static str, name: &str) -> Result<(), NameError> {
+    check(kind, name, USER_LEN_MAX, Alphabet::User)
 }
 
 /// Qualifies a topic or consumer group name with a namespace, as remoting clients do

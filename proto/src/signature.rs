@@ -215,6 +215,11 @@ fn mac(secret_key: &str, content: &[&[u8]]) -> Hmac<Sha1> {
     mac
 }
 
+/// Returns the signature with which a node vouches for `content`, in hexadecimal.
+pub fn seal(secret_key: &str, content: &[&[u8]]) -> String {
+    hex::encode(mac(secret_key, content).finalize().into_bytes())
+}
+
 /// The credentials with which a user signs requests.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {

@@ -101,6 +101,11 @@ impl Replica {
         &self.node.config.broker_group
     }
 
+    /// Returns the ID that the cluster has had since it was founded.
+    pub fn cluster_id(&self) -> u64 {
+        self.node.catalog().original_cluster_id
+    }
+
     /// Returns whether this node's TLS settings allow requests to other broker groups.
     pub fn trusts_broker_groups(&self) -> bool {
         self.node.trusts_broker_groups()
@@ -167,7 +172,10 @@ impl Replica {
 
     /// Returns the definition and the number of queues of every topic.
     pub fn topics(&self) -> Vec<(Arc<wire::TopicRecord>, usize)> {
-        self.node.state.filter_map_topics(|topic| Some((topic.record.clone(), topic.queues.len())))
+        self.node.state.filter_map_topics(|topic| {
+            let is_listed = topic.record.name != names::AUDIT_TOPIC;
+            is_listed.then(|| (topic.record.clone(), topic.queues.len()))
+        })
     }
 
     /// Returns the number of delayed and half messages in all topics.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use raftmq_core::admission::audit::RequestJson;
 use raftmq_core::consume::Follow;
 use raftmq_core::remote::Protobuf;
 use raftmq_core::request::{RequestError, Resources};
@@ -254,9 +255,8 @@ pub(crate) async fn unsubscribe(client: &Client, group: &str, topic: &str) -> Re
     Define::DeleteGroup(group.to_owned())
         .execute(client, client.context_for(CONSUME, topic))
         .await?;
-    if service.may_audit(&client.access) {
-        tracing::info!(target: "audit", user = client.key.user(), from = %client.access.from, group, "unsubscribed");
-    }
+    let asked = RequestJson::from_fields(&std::collections::BTreeMap::from([("group", group)]));
+    service.audit_action(&client.access, wire::audit_event::Kind::Change, &asked, "unsubscribed");
     for claim in claims.into_values() {
         claim.release(false).await;
     }

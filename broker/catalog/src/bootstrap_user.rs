@@ -7,7 +7,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use tonic::Status;
 
-use crate::changes::{change, new_entry, publish};
+use crate::changes::{change, new_entry, new_session_salt, publish};
 use crate::follower::sync;
 
 /// The pause after each attempt to create the user.
@@ -64,6 +64,7 @@ async fn create(node: &Node) -> Result<(), Status> {
         name: name.clone(),
         secret: Some(wire::Secret { key: first.secret_key.clone() }),
         is_super: true,
+        session_salt: new_session_salt(node),
         ..Default::default()
     };
     change(node, Kind::User, name, &|current| match current {

@@ -56,11 +56,17 @@ pub fn new_entry(node: &Node, name: &str, definition: Definition) -> wire::Catal
     }
 }
 
+/// Returns the `session_salt` of a new secret key, which is 0 until the catalog can store one.
+pub fn new_session_salt(node: &Node) -> u64 {
+    if node.has_teams() { rand::random() } else { 0 }
+}
+
 fn kind_of(definition: &Definition) -> Kind {
     match definition {
         Definition::User(_) => Kind::User,
         Definition::ConsumerGroup(_) => Kind::ConsumerGroup,
         Definition::Topic(_) => Kind::Topic,
+        Definition::Team(_) => Kind::Team,
     }
 }
 

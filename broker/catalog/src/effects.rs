@@ -34,8 +34,9 @@ pub(crate) fn plan(
     let effect = match &entry.definition {
         None => match entry.kind() {
             Kind::User => {
-                state.acl.user(&name).map(|_| Effect::DeleteUser(wire::DeleteUser { name }))
+                state.acl.stored_user(&name).map(|_| Effect::DeleteUser(wire::DeleteUser { name }))
             }
+            Kind::Team => None,
             Kind::ConsumerGroup => return delete_group(state, entry, is_meant),
             Kind::Topic if deletion == Deletion::Undone => {
                 let is_same = state.topic(&name).is_some_and(|topic| topic.record.uid == entry.id);
@@ -46,12 +47,14 @@ pub(crate) fn plan(
         Some(Definition::User(user)) => {
             let revision = user_revision(user, entry.revision);
             let user = wire::UserRecord { revision, ..user.clone() };
-            let is_current = state.acl.user(&name).is_some_and(|local| {
+            let is_current = state.acl.stored_user(&name).is_some_and(|local| {
                 wire::UserRecord { created_ms: 0, changed_ms: 0, ..wire::UserRecord::clone(local) }
                     == user
             });
             (!is_current).then_some(Effect::PutUser(wire::PutUser { user: Some(user) }))
         }
+        // Storing the entry of a team is its whole effect.
+        Some(Definition::Team(_)) => None,
         Some(Definition::ConsumerGroup(settings)) => plan_group(state, name, settings.completed()),
         // Only the move creates and removes the topic in its source and its target.
         Some(Definition::Topic(topic)) if is_in_transit(state, member_id, entry) => {

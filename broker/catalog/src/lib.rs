@@ -1,4 +1,4 @@
-//! The catalog: the topics, consumer groups, users, settings and broker groups of a cluster.
+//! The catalog: the topics, consumer groups, users, teams, settings and broker groups of a cluster.
 //!
 //! One broker group, the *owner*, changes the catalog in its own Raft log, and gives each change
 //! the next revision. The leader of every other broker group fetches the changes and appends them
@@ -20,7 +20,7 @@
 //! | `monitor` | the problems of the catalog |
 //! | `writer`, `effects` | the commands that update the local copy |
 //! | `peer`, `shared` | calls to other leaders, and node-local state |
-//! | `rules`, `settings` | the decisions, as pure functions |
+//! | `rules`, `settings`, `teams` | the decisions, as pure functions |
 //! | `report`, `error` | common types |
 
 mod admission;
@@ -42,6 +42,7 @@ mod rules;
 pub mod settings;
 mod shared;
 mod source;
+mod teams;
 mod writer;
 
 use futures::future::BoxFuture;
@@ -50,7 +51,7 @@ use raftmq_core::service::RequestRegistry;
 use tokio_util::sync::CancellationToken;
 
 pub use self::changes::{
-    Missing, auto_create, bound_group_entry, change, create, new_entry, publish,
+    Missing, auto_create, bound_group_entry, change, create, new_entry, new_session_salt, publish,
     set_group_retention, update_settings,
 };
 pub use self::error::CatalogError;

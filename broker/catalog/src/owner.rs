@@ -9,18 +9,19 @@ use raftmq_core::remote::Protobuf;
 use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::catalog_entry::Definition;
 use raftmq_raft_store::ProposeError;
-use raftmq_state::ApplyError;
-use raftmq_state::acl::AccessControl;
+use raftmq_state::acl::{AccessControl, with_ranked_policies};
 use raftmq_state::catalog::Kind;
+use raftmq_state::{ApplyError, Rules};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::error::{CatalogError, Result};
 use crate::report::Report;
 use crate::shared::{POLL_INTERVAL, PendingChange, shared};
-use crate::writer::{Writer, read_topics};
-use crate::{peer, settings};
+use crate::writer::{Writer, read_all, read_topics};
+use crate::{peer, settings, teams};
 
 /// The number of incomplete deletions at which creations fail. Deletions never do.
 const DELETIONS_MAX: usize = 100_000;
@@ -127,6 +128,7 @@ async fn commit_pending(node: Node) {
     };
     let mut users = node.state.read().acl.clone();
     let mut changed = BTreeSet::new();
+    let mut accepted = Vec::new();
     let mut replies = Vec::new();
     while !writer.is_full()
         && let Some(PendingChange { replaces, mut entry, reply }) = next()
@@ -137,12 +139,16 @@ async fn commit_pending(node: Node) {
             entry.created_ms = node.to_wall(node.log_time()).get();
         }
         let verdict = if changed.insert((entry.kind, entry.name.clone())) {
-            validate(&node, replaces, &entry, &mut users)
+            validate(&node, replaces, &entry, &mut users, &accepted)
         } else {
             Err(CatalogError::Conflict)
         };
         if verdict.is_ok() {
             writer.next_revision();
+            if let Some(team) = entry.team() {
+                Arc::make_mut(&mut users).set_team(&entry.name, Some(team));
+            }
+            accepted.push(entry.clone());
             writer.put(entry, &[]);
         }
         replies.push((reply, verdict));
@@ -157,12 +163,13 @@ async fn commit_pending(node: Node) {
     }
 }
 
-/// Checks one change. `users` includes the earlier changes of the same command.
+/// Checks one change. `users` includes the `accepted` changes of the same command.
 fn validate(
     node: &Node,
     replaces: u64,
     entry: &wire::CatalogEntry,
     users: &mut Arc<AccessControl>,
+    accepted: &[wire::CatalogEntry],
 ) -> Result<()> {
     let state = node.state.read();
     let current = state.catalog.get(entry.kind(), &entry.name).cloned();
@@ -178,6 +185,7 @@ fn validate(
              forget the broker groups that `raftmq cluster status` reports as missing"
         )));
     }
+    teams::check(&node.state.read().catalog, users, accepted, entry)?;
     if let Some(user) = entry.user() {
         let now = node.log_time();
         let stored = wire::UserRecord {
@@ -221,11 +229,11 @@ fn check_placement(
 }
 
 /// Rejects a new item while a broker group may still serve the deleted one of the same name, and
-/// would lose the messages or offsets that it accepts. A user holds neither.
+/// would lose the messages or offsets that it accepts. A user or a team holds neither.
 fn check_name_is_free(node: &Node, entry: &wire::CatalogEntry) -> Result<()> {
     let previous = node.state.read().catalog.entry(entry.kind(), &entry.name).cloned();
     let deleted = previous.filter(|previous| {
-        previous.is_deleted() && previous.id != entry.id && entry.kind() != Kind::User
+        previous.is_deleted() && previous.id != entry.id && matches!(entry.kind(), Kind::Topic | Kind::ConsumerGroup)
     });
     let Some(deleted) = deleted else { return Ok(()) };
     let catalog = node.catalog();
@@ -368,13 +376,41 @@ async fn forget(node: &Node, name: &str) -> Result<()> {
     writer.commit().await
 }
 
+/// Records the feature level that all members have reached, after converting the policies to it.
+async fn raise_feature_level(node: &Node, writer: &mut Writer<'_>) -> Result<()> {
+    if writer.header.feature_level >= node.raft.feature_level() {
+        return Ok(());
+    }
+    let reports = member_reports(node, &writer.header);
+    let level_of = |member: &wire::CatalogMember| {
+        let own = reports.iter().filter(|report| report.broker_group_id == member.broker_group_id);
+        own.map(|report| report.feature_level).max().unwrap_or(0)
+    };
+    let level = writer.header.members.iter().map(level_of).min().unwrap_or(0);
+    if level <= writer.header.feature_level || Rules::of(level).is_none_or(|rules| !rules.has_teams) {
+        return Ok(());
+    }
+    for entry in read_all(node).await? {
+        let Some(user) = entry.user() else { continue };
+        let ranked = with_ranked_policies(user.clone());
+        // The others mean the same under both rules.
+        if ranked.policies != user.policies {
+            writer.revise(entry.redefined(Definition::User(ranked))).await?;
+        }
+    }
+    writer.header.feature_level = level;
+    writer.next_revision();
+    writer.commit().await
+}
+
 /// Removes the entries of complete deletions, and stores the settings that the configuration states.
 pub(crate) async fn maintain(node: &Node) -> Result<()> {
     let mut writer = Writer::acquire_as_owner(node).await?;
+    raise_feature_level(node, &mut writer).await?;
     writer.collect_confirmations();
     let oldest_deletion = node.state.read().catalog.deletions().next().map(|position| position.0);
     let base = settings::next_base(&node.config, &writer.header);
-    let base = raftmq_state::Rules::of_group(&node.raft).storable_settings(base);
+    let base = Rules::of_group(&node.raft).storable_settings(base);
     let changed = differing_settings(&base, writer.header.base_settings.get_or_insert_default());
     if changed != wire::ClusterSettings::default() {
         writer.header.base_settings = Some(base);

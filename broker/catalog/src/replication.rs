@@ -138,14 +138,14 @@ async fn apply(node: &Node, own: &Report, state: CatalogState, changes: Changes)
     Ok(())
 }
 
-/// Returns whether `entry` defines a user that the local copy already has.
+/// Returns whether `entry` defines a user or a team that the local copy already has.
 fn updates_user(node: &Node, entry: &wire::CatalogEntry) -> bool {
-    entry.user().is_some()
+    (entry.user().is_some() || entry.team().is_some())
         && node
             .state
             .read()
             .catalog
-            .get(Kind::User, &entry.name)
+            .get(entry.kind(), &entry.name)
             .is_some_and(|local| local.id == entry.id)
 }
 
@@ -204,9 +204,9 @@ async fn deletions(node: &Node, changes: &Changes) -> Result<Vec<wire::CatalogEn
     Ok(deletions)
 }
 
-/// Logs a deletion or a change to a user. The line precedes the command, whose outcome may stay unknown.
+/// Logs a deletion or a change to a user or team. The line precedes the command, whose outcome may stay unknown.
 fn audit(entry: &wire::CatalogEntry) {
-    if entry.is_deleted() || entry.kind() == Kind::User {
+    if entry.is_deleted() || matches!(entry.kind(), Kind::User | Kind::Team) {
         let kind = entry.kind().noun();
         let change = if entry.is_deleted() { "delete" } else { "put" };
         tracing::info!(target: "audit", kind, name = entry.name, change, "applying a change of the catalog");

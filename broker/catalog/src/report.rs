@@ -23,6 +23,9 @@ pub(crate) struct Report {
     pub(crate) is_auth_configured: bool,
     /// Whether the peer port requires a certificate, without which `require_auth` can be bypassed.
     pub(crate) authenticates_peers: bool,
+    /// The feature level of the broker group. Version 0.4.0 reports none.
+    #[serde(default)]
+    pub(crate) feature_level: u32,
 }
 
 impl Report {
@@ -41,6 +44,7 @@ impl Report {
             is_vacated: catalog.is_vacated(),
             is_auth_configured: config.require_auth,
             authenticates_peers: config.authenticates_peers(),
+            feature_level: node.raft.feature_level(),
         }
     }
 

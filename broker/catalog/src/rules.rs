@@ -197,6 +197,14 @@ pub(crate) fn check_admission(
     if catalog.requires_auth() && !(applicant.authenticates_peers && owner.authenticates_peers) {
         return Err(rejection(applicant, NEEDS_CERTIFICATES));
     }
+    if applicant.feature_level < catalog.feature_level {
+        let reason = format!(
+            "the cluster has reached feature level {}; upgrade all nodes of the broker group, and \
+             remove their `feature_level`",
+            catalog.feature_level
+        );
+        return Err(rejection(applicant, &reason));
+    }
     if catalog.member_named(&applicant.name).is_none() && catalog.members.len() >= MEMBERS_MAX {
         return Err(rejection(
             applicant,

@@ -6,6 +6,7 @@ use prost::Message;
 use raftmq_core::node::Node;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::clock;
+use raftmq_state::Rules;
 use raftmq_state::catalog::Kind;
 use raftmq_state::command::{CHANGES_MAX, effect_changes};
 use tokio::sync::OwnedMutexGuard;
@@ -160,6 +161,8 @@ impl<'a> Writer<'a> {
         if self.header.original_cluster_id == 0 {
             self.header.original_cluster_id = cluster_id;
             self.local_member_id = 1;
+            let rules = Rules::of_group(&self.node.raft);
+            self.header.feature_level = if rules.has_teams { rules.level } else { 0 };
         }
         for member in &mut self.header.members {
             member.broker_group_id = 0;

@@ -2,7 +2,8 @@
 //!
 //! With access control, a browser signs in once and then sends a session cookie. Programs use HTTP
 //! basic authentication. Both transmit the secret key, so other hosts need TLS. Signatures are not
-//! accepted, so that a captured one is of no use here.
+//! accepted, so that a captured one is of no use here. Behind a sign-in proxy, a person acts as one of the
+//! users that name the person or its groups.
 //!
 //! Without access control, local users have full access. If other hosts can reach the port,
 //! directly or through a proxy, it serves only metadata and statistics: no message contents, no
@@ -10,9 +11,7 @@
 //!
 //! `raftmq-core` authorizes the authenticated requests.
 
-use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::to_bytes;
@@ -24,93 +23,36 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use md5::{Digest, Md5};
-use raftmq_env::sync::Mutex;
-use raftmq_env::time::Instant;
+use raftmq_proto::raftmq::{UpdateUserRequest, audit_event};
 use raftmq_proto::signature::{Credentials, SignedRequest};
 use raftmq_transport::{ConnectionInfo, TRANSFER_TIMEOUT, is_loopback};
 use serde::Deserialize;
 use serde_json::json;
 use tonic::Status;
 
-use crate::Console;
+use crate::{Console, proxy};
+use raftmq_admin::replica::Replica;
 use crate::error::error_response;
 use raftmq_admin::service as admin_api;
 use raftmq_admin::service::operations;
 use raftmq_core::request::{AuthContext, Operation, Resources};
 use raftmq_core::service::Service;
+use raftmq_core::service::sessions::SESSION_TTL;
 
-/// The lifetime of a browser session.
-const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
-/// The maximum number of sessions per user on this node. At the limit, the user's oldest session is
-/// evicted.
-const USER_SESSIONS_MAX: usize = 32;
 /// The maximum size of a sign-in request. It is small because the request is unauthenticated.
 const SIGN_IN_BYTES_MAX: usize = 4 << 10;
 
-/// The operation whose permission stands for signing in and for describing the session.
-const SESSION_PERMISSION: &Operation = operations::CLUSTER_STATUS;
+/// The operation of the requests about a session.
+const SESSION_PERMISSION: &Operation = &Operation { name: "sign_in", ..*operations::CLUSTER_STATUS };
+const SIGN_OUT: &Operation = &Operation::named("sign_out");
+/// The header with which a person chooses one of its users.
+const CHOICE_HEADER: HeaderName = HeaderName::from_static("x-raftmq-act-as");
 
 const STATISTICS_ONLY: &str = "access control is disabled, so this port serves only statistics; use \
                             the command line, or set require_auth = true and sign in";
 
 const PLAINTEXT_KEY: &str = "this port accepts no secret key in plaintext from another host; use HTTPS, \
                              also between a proxy and this port, or set admin_plaintext_passwords = true";
-
-/// The browser sessions of this node.
-#[derive(Default)]
-pub(super) struct Sessions(Mutex<SessionTable>);
-
-#[derive(Default)]
-struct SessionTable {
-    /// The sessions, keyed by the [`digest`] of the session ID in the cookie.
-    by_digest: HashMap<[u8; 16], Session>,
-    /// The keys of each user's latest sessions, oldest first.
-    by_user: HashMap<Option<Arc<str>>, VecDeque<[u8; 16]>>,
-}
-
-/// Hashes a session ID. Map lookups are not constant-time, but the timing of a digest lookup
-/// reveals nothing about the ID.
-fn digest(id: &str) -> [u8; 16] {
-    Md5::digest(id).into()
-}
-
-struct Session {
-    /// The authentication context of the sign-in request.
-    access: AuthContext,
-    created_at: Instant,
-}
-
-impl Sessions {
-    /// Creates a session and returns its secret ID for the cookie.
-    fn create(&self, access: AuthContext) -> String {
-        let id = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
-        let SessionTable { by_digest, by_user } = &mut *self.0.lock();
-        if !by_user.contains_key(&access.user) {
-            // A user's sessions are bounded, so only a new user needs a sweep of expired sessions.
-            by_digest.retain(|_, session| session.created_at.elapsed() < SESSION_TTL);
-            by_user.retain(|_, keys| keys.iter().any(|key| by_digest.contains_key(key)));
-        }
-        let keys = by_user.entry(access.user.clone()).or_default();
-        keys.push_back(digest(&id));
-        if keys.len() > USER_SESSIONS_MAX
-            && let Some(oldest) = keys.pop_front()
-        {
-            by_digest.remove(&oldest);
-        }
-        by_digest.insert(digest(&id), Session { access, created_at: Instant::now() });
-        id
-    }
-
-    fn lookup(&self, service: &Service, id: &str) -> Option<AuthContext> {
-        let sessions = self.0.lock();
-        let session = sessions
-            .by_digest
-            .get(&digest(id))
-            .filter(|session| session.created_at.elapsed() < SESSION_TTL)?;
-        (!service.has_stale_key(&session.access)).then(|| session.access.clone())
-    }
-}
 
 /// Authenticates a request that requires the same permission as the method `permission`.
 ///
@@ -142,11 +84,29 @@ pub(super) async fn authenticate(
             Err(Status::permission_denied(STATISTICS_ONLY))
         };
     }
-    let session = cookie(service, headers).and_then(|id| console.sessions.lookup(service, id));
-    if let Some(access) = session {
-        return Ok(AuthContext { from, request, ..access });
-    }
+    let forwarded = proxy::read(service, connection, headers)?;
+    let from = forwarded.address.map_or(from, |address| address.to_canonical());
+    let known = |access| AuthContext { from, request, person: forwarded.person.map(Into::into), ..access };
     let credentials = basic_credentials(headers);
+    if let Some(person) = forwarded.person {
+        let users = service.users_of_person(person, &forwarded.groups);
+        let chosen = users.iter().find(|user| Some(&*user.name) == header_str(headers, CHOICE_HEADER));
+        if let Some(user) = chosen.or(users.first()) {
+            let (user, revision) = (Some(user.name.as_str().into()), user.revision);
+            return Ok(known(AuthContext { user, revision, ..AuthContext::default() }));
+        }
+    }
+    if let Some((access, _)) = cookie(service, headers).and_then(|token| service.open_session(token)) {
+        return Ok(known(access));
+    }
+    if let Some(person) = forwarded.person.filter(|_| credentials.is_none()) {
+        let text = format!(
+            "no user or team names person:{person} or one of its groups; ask a super user for access, or \
+             sign in with a key"
+        );
+        service.audit_denial(&known(AuthContext::default()), &text);
+        return Err(Status::unauthenticated(text));
+    }
     if credentials.is_some()
         && !service.config().admin_plaintext_passwords
         && !is_private(connection, headers)
@@ -154,7 +114,7 @@ pub(super) async fn authenticate(
         return Err(Status::permission_denied(PLAINTEXT_KEY));
     }
     let signed = || SignedRequest::from_credentials(credentials.as_ref()?);
-    let access = service.authenticate(request, connection, signed).await;
+    let access = service.authenticate_as(known(AuthContext::default()), connection, signed).await;
     access.map_err(|error| admin_api::auth_status(&error))
 }
 
@@ -237,11 +197,9 @@ fn basic_credentials(headers: &HeaderMap) -> Option<Credentials> {
     String::from_utf8(keys).ok()?.parse().ok()
 }
 
-/// Returns the name of the session cookie. It includes the port, because browsers send a cookie to
-/// all ports of a host.
+/// Returns the name of the session cookie. It names the cluster, because browsers send a cookie to all ports of a host.
 fn cookie_name(service: &Service) -> String {
-    let port = service.config().http_listen.rsplit_once(':').map_or("", |(_, port)| port);
-    format!("raftmq-{port}")
+    format!("raftmq-{:x}", Replica::new(service).cluster_id())
 }
 
 fn cookie<'a>(service: &Service, headers: &'a HeaderMap) -> Option<&'a str> {
@@ -269,8 +227,14 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
     let may = |operation| {
         may_change && service.has_permission(&access, (operation, Resources::default()))
     };
+    let connection = parts.extensions.get::<ConnectionInfo>();
+    let forwarded = proxy::read(service, connection, &parts.headers).unwrap_or_default();
+    let users = forwarded.person.map(|person| service.users_of_person(person, &forwarded.groups));
     let session = json!({
         "user": access.user.as_deref(),
+        "person": access.person.as_deref(),
+        "users_of_person": Vec::from_iter(users.iter().flatten().map(|user| &user.name)),
+        "is_super": may(operations::CREATE_TEAM),
         "may_change": may_change,
         "may_change_cluster": may(operations::MOVE_TOPIC),
         "may_manage_users": may(operations::LIST_USERS),
@@ -308,13 +272,12 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
     let service = &console.service;
     match authenticate(&console, &parts, SESSION_PERMISSION).await {
         Ok(access) if access.user.is_some() => {
-            let user = access.user.as_deref();
-            let from = access.from;
-            if service.may_audit(&access) {
-                tracing::info!(target: "audit", user, %from, "signed in to the console");
+            let asked = admin_api::RequestJson::default();
+            service.audit_action(&access, audit_event::Kind::Read, &asked, "signed in to the console");
+            match service.create_session(&access) {
+                Some(token) => cookie_response(&parts, service, &token, SESSION_TTL),
+                None => error_response(&Status::unavailable("the user has just been changed; retry")),
             }
-            let id = console.sessions.create(access);
-            cookie_response(&parts, service, &id, SESSION_TTL)
         }
         // No sign-in is required, so there is no session to create.
         Ok(_) => StatusCode::NO_CONTENT.into_response(),
@@ -322,12 +285,25 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
     }
 }
 
+/// Ends the session on all nodes, and removes its cookie.
 pub(super) async fn sign_out(State(console): State<Console>, parts: Parts) -> Response {
     let service = &console.service;
     if !is_cross_site(&parts.headers)
-        && let Some(id) = cookie(service, &parts.headers)
+        && let Some(token) = cookie(service, &parts.headers)
+        && let Some((access, ended_session)) = service.open_session(token)
     {
-        console.sessions.0.lock().by_digest.remove(&digest(id));
+        let known = authenticate(&console, &parts, SIGN_OUT).await.unwrap_or_default();
+        let access = AuthContext { user: access.user, request: SIGN_OUT.request(), ..known };
+        let asked = admin_api::RequestJson::default();
+        if let Err(error) = service.audit_request(&access, audit_event::Kind::Change, &asked).await {
+            return error_response(&Status::resource_exhausted(error.to_string()));
+        }
+        let name = access.user.as_deref().unwrap_or_default().to_owned();
+        let update = UpdateUserRequest { name, ended_session, ..Default::default() };
+        let admin = Replica::new(service).into_admin_service(admin_api::AdminOrigin::ThisNode);
+        if let Err(status) = admin.update_user(tonic::Request::new(update)).await {
+            return error_response(&status);
+        }
     }
     cookie_response(&parts, service, "", Duration::ZERO)
 }

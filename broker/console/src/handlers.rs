@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use raftmq_diagnostics::lag::Samples;
+use raftmq_proto::raftmq::audit_event;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_transport::ConnectionInfo;
 use tonic::{Request, Response, Status};
@@ -81,10 +82,10 @@ impl ConsoleHandler {
         }
     }
 
+    /// Records a client request that has succeeded. A denial is recorded where it occurs.
     fn audit<T>(&self, details: &admin_api::RequestJson, result: &Result<T, Status>) {
-        if self.service().may_audit(&self.access) {
-            let reason = result.as_ref().err().map(Status::message);
-            admin_api::audit_change(&self.access, details, reason);
+        if result.is_ok() {
+            self.service().audit_action(&self.access, audit_event::Kind::Change, details, "done");
         }
     }
 
@@ -241,6 +242,11 @@ impl wire::console_server::Console for ConsoleHandler {
     ) -> AdminResult<wire::ReceiveResponse> {
         let service = &self.console.service;
         let context = self.request_context(REQUEST_TIMEOUT);
+        if self.is_from_browser || self.access.person.is_some() {
+            let asked = admin_api::RequestJson::from_message(request.get_ref());
+            let recorded = service.audit_request(&self.access, audit_event::Kind::Read, &asked).await;
+            recorded.map_err(|error| to_status(&error))?;
+        }
         let received = grpc::json_api::receive(service, &context, request.into_inner()).await;
         received.map(Response::new).map_err(|error| to_status(&error))
     }

@@ -9,7 +9,7 @@
 //! that is called in process, so the HTTP and admin ports share validation, authorization and audit
 //! logging.
 //!
-//! - `access` authenticates requests and manages browser sessions.
+//! - `access` authenticates requests and manages browser sessions, and `proxy` reads the headers of a sign-in proxy.
 //! - `routes` maps each route to its gRPC method and permission.
 //! - `api` transcodes between JSON and protobuf, and `error` builds error responses.
 //! - `handlers` implements the `Console` service, which exists only on the HTTP port. It
@@ -21,8 +21,7 @@
 //!
 //! `raftmq-broker` serves metrics and probes on the same port.
 //!
-//! Sessions are kept in the memory of each node, and are lost on restart. Handlers
-//! run on the Tokio runtime, and move state scans and JSON encoding to the blocking thread pool.
+//! Handlers run on the Tokio runtime, and move state scans and JSON encoding to the blocking thread pool.
 
 mod access;
 mod api;
@@ -31,9 +30,8 @@ mod error;
 mod handlers;
 mod health;
 mod openapi;
+mod proxy;
 mod routes;
-
-use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
@@ -43,7 +41,6 @@ use axum::response::Response;
 use raftmq_transport::{ConnectionInfo, Plaintext, is_loopback};
 use tonic::Status;
 
-use self::access::Sessions;
 pub use self::access::is_local;
 #[cfg(feature = "fuzzing")]
 pub use self::api::fuzz;
@@ -58,13 +55,12 @@ const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 
 #[derive(Clone)]
 pub struct Console {
     service: Service,
-    sessions: Arc<Sessions>,
 }
 
 impl Console {
-    /// Creates a console without sessions. Requests are executed through `service`.
+    /// Creates a console. Requests are executed through `service`.
     pub fn new(service: Service) -> Self {
-        Self { service, sessions: Arc::default() }
+        Self { service }
     }
 
     /// Returns the table of the console's routes: the API and the pages.

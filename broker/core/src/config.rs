@@ -313,6 +313,12 @@ macro_rules! broker_settings {
             "Bearer token with which other hosts read the metrics that name topics, consumer groups \
              and clients under require_auth; @FILE reads the value from a file";
 
+        #[arg(hide_env_values = true)]
+        #[serde(skip_serializing)]
+        proxy_secret("SECRET"): SecretString,
+            "Secret with which a sign-in proxy proves itself to the HTTP port, which then trusts its \
+             headers to name a person; @FILE reads the value from a file";
+
         signature_age_max("DURATION"): DurationSetting,
             "Maximum age of a gRPC signature; it must cover the UTC offset of clients in time zones \
              west of UTC; 0 means unlimited"
@@ -370,6 +376,8 @@ macro_rules! declare_config {
             pub bootstrap_user: Option<Credentials>,
             /// The token that lets other hosts read all metrics.
             pub metrics_token: Option<Token>,
+            /// The secret of the sign-in proxy.
+            pub proxy_secret: Option<Token>,
             /// The Raft heartbeat interval and election timeouts.
             pub timing: Timing,
             /// The file descriptor budget of this node. The ports share the descriptors that are
@@ -394,6 +402,7 @@ macro_rules! declare_config {
                     tls: Tls::SelfSigned,
                     bootstrap_user: None,
                     metrics_token: None,
+                    proxy_secret: None,
                     timing: Timing::default(),
                     descriptors: 1 << 16,
                     settings: None,

@@ -385,6 +385,30 @@ pub enum Limit {
         /// The time that was left.
         left_ms: u64,
     },
+    /// The topics of a team have accepted as many bytes per second as they may.
+    #[error(
+        "team {team} has reached its limit max_send_bytes_rate of {max} bytes/s; retry with backoff, \
+         or ask a super user to raise the limit"
+    )]
+    TeamRate {
+        /// The team that is being throttled.
+        team: String,
+        /// The limit in bytes per second.
+        max: u32,
+    },
+    /// A team stores as many bytes as it may.
+    #[error(
+        "team {team} stores {bytes} bytes, and its limit max_stored_bytes is {max}; shorten the \
+         retention of its topics, purge them, or ask a super user to raise the limit"
+    )]
+    TeamSize {
+        /// The team that owns the topic.
+        team: String,
+        /// The size of its messages in this broker group.
+        bytes: u64,
+        /// The limit in bytes.
+        max: u64,
+    },
 }
 
 impl Limit {
@@ -412,6 +436,8 @@ impl Limit {
             Self::StateBytes { .. } => "state_bytes",
             Self::LiteSubscriptions { .. } => "lite_subscriptions",
             Self::Backlog { .. } => "backlog",
+            Self::TeamRate { .. } => "team_rate",
+            Self::TeamSize { .. } => "team_size",
         }
     }
 }
@@ -570,7 +596,7 @@ impl RequestError {
         limit.count_rejections(1);
         match &limit {
             // An operator has asked for these rejections.
-            Limit::SendRate { .. } => (),
+            Limit::SendRate { .. } | Limit::TeamRate { .. } | Limit::TeamSize { .. } => (),
             Limit::TopicSize { topic, .. } | Limit::Outbox { topic, .. } => {
                 rejections::record(cause, Some(topic), &limit);
             }

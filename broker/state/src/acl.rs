@@ -1,21 +1,17 @@
-//! Users and their access policies. The model follows RocketMQ's ACL 2.0, except that a deny policy
-//! overrides all allow policies.
+//! Access policies, which mean what they mean in RocketMQ's ACL 2.0: the most specific one decides.
 //!
 //! `raftmq-core` authenticates callers and determines which permissions a request requires.
 
-use std::collections::BTreeMap;
+mod users;
+
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::Arc;
 
-use prost::Message;
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
 
-/// The maximum number of users in a broker group.
-const USERS_MAX: usize = 10_000;
-/// The maximum total size of all user records, which every node keeps in memory.
-const BYTES_MAX: usize = 16 << 20;
+pub use self::users::{AccessControl, GROUP_PREFIX, PERSON_PREFIX, validate_person};
+use crate::teams;
 
 /// The wildcard that matches every action.
 const ALL_ACTIONS: &str = "All";
@@ -68,8 +64,7 @@ pub enum Resource<'a> {
     Cluster(&'a str),
     /// The topic with this name.
     Topic(&'a str),
-    /// All topics at once. Access requires a policy that allows every topic, and no policy that
-    /// denies any topic.
+    /// All topics at once. Access requires that every topic is allowed.
     AllTopics,
     /// The consumer group with this name.
     Group(&'a str),
@@ -95,47 +90,14 @@ impl fmt::Display for Resource<'_> {
     }
 }
 
-/// All users and their policies. Clones share the user records.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct AccessControl {
-    users: BTreeMap<Arc<str>, Arc<wire::UserRecord>>,
-    bytes: usize,
-}
-
-impl AccessControl {
-    /// Returns the user whose name (access key) is `name`, even if the user is disabled.
-    pub fn user(&self, name: &str) -> Option<&Arc<wire::UserRecord>> {
-        self.users.get(name)
-    }
-
-    /// Iterates over the users in name order.
-    pub fn users(&self) -> impl Iterator<Item = &Arc<wire::UserRecord>> {
-        self.users.values()
-    }
-
-    /// Returns whether an enabled super user exists, who can create users and policies.
-    pub fn has_super_user(&self) -> bool {
-        self.users().any(|user| user.is_super && !user.disabled)
-    }
-
-    /// Inserts or replaces a user. Returns `false` if that would exceed `USERS_MAX` or `BYTES_MAX`.
-    pub fn put(&mut self, user: wire::UserRecord) -> bool {
-        let previous_bytes = self.users.get(&*user.name).map_or(0, |user| user.encoded_len());
-        let bytes = self.bytes - previous_bytes + user.encoded_len();
-        if bytes > BYTES_MAX || previous_bytes == 0 && self.users.len() >= USERS_MAX {
-            return false;
-        }
-        self.bytes = bytes;
-        self.users.insert(user.name.as_str().into(), Arc::new(user));
-        true
-    }
-
-    /// Removes a user and returns whether it existed.
-    pub(super) fn remove(&mut self, name: &str) -> bool {
-        let removed = self.users.remove(name);
-        self.bytes -= removed.as_ref().map_or(0, |user| user.encoded_len());
-        removed.is_some()
-    }
+/// The address from which a request comes, for the policies that apply only to certain networks.
+#[derive(Clone, Copy)]
+enum Source {
+    Known(IpAddr),
+    /// Such policies allow, but do not deny.
+    Best,
+    /// Such policies deny, but do not allow.
+    Worst,
 }
 
 /// Returns whether `user` may perform at least one of `actions` on `resource` from the given source
@@ -146,7 +108,7 @@ pub fn is_authorized(
     resource: Resource<'_>,
     source_ip: IpAddr,
 ) -> bool {
-    user.is_super || policies_allow(&user.policies, actions, resource, Some(source_ip))
+    user.is_super || policies_allow(user, actions, resource, Source::Known(source_ip))
 }
 
 /// Returns whether `user` is enabled and may consume in `group`, and from `topic` if that is given.
@@ -160,81 +122,122 @@ pub fn may_consume(
     let topic = topic
         .filter(|name| !names::is_ephemeral(name))
         .map(|name| names::group_of_topic(name).map_or(Resource::Topic(name), Resource::Group));
-    let allows = |resource| policies_allow(&user.policies, &[Action::Sub], resource, source_ip);
+    let source = source_ip.map_or(Source::Best, Source::Known);
+    let allows = |resource| policies_allow(user, &[Action::Sub], resource, source);
     let allows_group = names::is_derived_group(group) || allows(Resource::Group(group));
     !user.disabled && (user.is_super || allows_group && topic.is_none_or(allows))
 }
 
 /// Returns whether any policy lets a user send messages, and thus use disk space.
 pub fn may_publish(user: &wire::UserRecord) -> bool {
-    let allowing = user.policies.iter().filter(|policy| {
+    let mut allowing = user.policies.iter().filter(|policy| {
         !policy.deny && (policy.resource == "*" || policy.resource.starts_with("Topic:"))
     });
     user.is_super
-        || allowing
-            .flat_map(|policy| &policy.actions)
-            .any(|name| name == ALL_ACTIONS || name == Action::Pub.name())
+        || !user.team_prefixes.is_empty()
+        || allowing.any(|policy| has_action(policy, Action::Pub))
 }
 
-/// Evaluates policies. If the source address is unknown, policies for certain networks are resolved
-/// in the user's favor: allow policies apply and deny policies do not.
+fn has_action(policy: &wire::Policy, action: Action) -> bool {
+    policy.actions.iter().any(|name| name == ALL_ACTIONS || name == action.name())
+}
+
+/// Returns how specific a pattern is. A name outranks every prefix, and a longer prefix a shorter one.
+fn specificity(pattern: &str) -> usize {
+    pattern.strip_suffix('*').map_or(usize::MAX, str::len)
+}
+
+/// Evaluates the policies of `user` for each action. An administrator also has a policy that allows
+/// everything within the prefix of its team.
 fn policies_allow(
-    policies: &[wire::Policy],
+    user: &wire::UserRecord,
     actions: &[Action],
     resource: Resource<'_>,
-    source_ip: Option<IpAddr>,
+    source: Source,
 ) -> bool {
-    let is_all_topics = resource == Resource::AllTopics;
-    let is_allowed = |action: &Action| {
-        let applies = |policy: &&wire::Policy| {
+    let (kind, name) = resource.parts();
+    let is_named = matches!(resource, Resource::Topic(_) | Resource::Group(_));
+    let owned = user.team_prefixes.iter().find(|prefix| is_named && teams::covers(prefix, name));
+    let implied = owned.map(|prefix| ((true, kind.len() + prefix.len()), false));
+    actions.iter().any(|action| {
+        let applying = user.policies.iter().filter(|policy| {
             let networks = &policy.source_ips;
-            let denies_some = is_all_topics && policy.deny && policy.resource.starts_with("Topic:");
+            let denies_some =
+                resource == Resource::AllTopics && policy.deny && policy.resource.starts_with(kind);
             (denies_some || pattern_matches(&policy.resource, resource))
-                && policy.actions.iter().any(|name| name == ALL_ACTIONS || name == action.name())
+                && has_action(policy, *action)
                 && (networks.is_empty()
-                    || source_ip.map_or(!policy.deny, |source_ip| {
-                        networks.iter().any(|network| network_contains(network, source_ip))
-                    }))
-        };
-        let mut decisions = policies.iter().filter(applies).map(|policy| !policy.deny).peekable();
-        decisions.peek().is_some() && decisions.all(|allows| allows)
-    };
-    actions.iter().any(is_allowed)
+                    || match source {
+                        Source::Known(ip) => networks.iter().any(|net| network_contains(net, ip)),
+                        Source::Best => !policy.deny,
+                        Source::Worst => policy.deny,
+                    })
+        });
+        let ranked =
+            applying.map(|policy| ((!policy.is_default, specificity(&policy.resource)), policy.deny));
+        // STORED BY 0.4.0: Its policies all have one rank, so that any denial wins.
+        let decisions = ranked
+            .chain(implied)
+            .map(|(rank, deny)| (user.has_ranked_policies.then_some(rank), deny));
+        decisions.max().is_some_and(|(_, deny)| !deny)
+    })
 }
 
-/// Describes each allow policy that can never apply, because deny policies cover all its actions.
-pub fn policy_warnings(user: &str, policies: &[wire::Policy]) -> Vec<String> {
-    let has = |policy: &wire::Policy, action: Action| {
-        policy.actions.iter().any(|name| name == ALL_ACTIONS || name == action.name())
-    };
-    let warnings = policies.iter().filter(|policy| !policy.deny).filter_map(|allow| {
-let denials: Vec<_> = policies.iter().filter(|deny| deny.deny && covers(deny, allow)).collect();
-let mut overriding = None;
-for action in Action::VARIANTS.into_iter().filter(|action| has(allow, *action)) {
-overriding = Some(denials.iter().find(|deny| has(deny, action))?);
-}
-Some(format!("the policy of {user} that allows {} can never apply, because the denial of {} overrides \
-             it; remove the denial, since access is denied by default", allow.resource, overriding?.resource))
-});
-    warnings.collect()
+/// STORED BY 0.4.0: Converts a user whose denials override all other policies, so that no decision changes.
+pub fn with_ranked_policies(user: wire::UserRecord) -> wire::UserRecord {
+    if user.has_ranked_policies {
+        return user;
+    }
+    let mut policies = Vec::new();
+    for policy in &user.policies {
+        let overriding = user.policies.iter().filter(|denial| {
+            let covers = |prefix| policy.resource.starts_with(prefix);
+            denial.deny
+                && !policy.deny
+                && specificity(&denial.resource) < specificity(&policy.resource)
+                && denial.resource.strip_suffix('*').is_some_and(covers)
+        });
+        let mut kept = policy.clone();
+        for denial in overriding {
+            let allowed = Action::VARIANTS.into_iter().filter(|action| has_action(&kept, *action));
+            let (denied, others): (Vec<_>, Vec<_>) =
+                allowed.partition(|action| has_action(denial, *action));
+            let texts = |actions: Vec<Action>| actions.iter().map(|one| one.name().into()).collect();
+            if denied.is_empty() {
+                continue;
+            }
+            if denial.source_ips.is_empty() {
+                kept.actions = texts(others);
+            } else {
+                let resource = policy.resource.clone();
+                policies.push(wire::Policy { resource, actions: texts(denied), ..denial.clone() });
+            }
+        }
+        policies.extend(Some(kept).filter(|kept| !kept.actions.is_empty()));
+    }
+    wire::UserRecord { policies, has_ranked_policies: true, ..user }
 }
 
-/// Returns whether `outer` applies to all resources and source addresses of `inner`.
-fn covers(outer: &wire::Policy, inner: &wire::Policy) -> bool {
-    let has_resources = match outer.resource.strip_suffix('*') {
-        Some(prefix) => inner.resource.starts_with(prefix),
-        None => inner.resource == outer.resource,
-    };
-    let has_network = |network: &String| {
-        let Some((address, bits)) = parse_network(network) else { return false };
-        outer.source_ips.iter().any(|wider| {
-            network_contains(wider, address)
-                && parse_network(wider).is_some_and(|(_, wider_bits)| wider_bits <= bits)
-        })
-    };
-    has_resources
-        && (outer.source_ips.is_empty()
-            || !inner.source_ips.is_empty() && inner.source_ips.iter().all(has_network))
+/// Returns a permission that `user` has from some address, and that `grantor` lacks from some address, such as
+/// `Pub on Topic:orders`. Neither is a super user.
+pub fn excess_permission(user: &wire::UserRecord, grantor: &wire::UserRecord) -> Option<String> {
+    // No name contains `*`, so a pattern stands for the names that no more specific one matches.
+    let patterns = user.policies.iter().chain(&grantor.policies).map(|policy| &policy.resource);
+    let mut resources = vec![Resource::Cluster("*"), Resource::Topic("*"), Resource::Group("*")];
+    resources.extend(patterns.filter_map(|pattern| match pattern.split_once(':')? {
+        ("Cluster", name) => Some(Resource::Cluster(name)),
+        ("Topic", name) => Some(Resource::Topic(name)),
+        (_, name) => Some(Resource::Group(name)),
+    }));
+    let owned: Vec<_> = user.team_prefixes.iter().map(|prefix| format!("{prefix}*")).collect();
+    resources.extend(owned.iter().flat_map(|name| [Resource::Topic(name), Resource::Group(name)]));
+    resources.into_iter().find_map(|resource| {
+        let action = Action::VARIANTS.into_iter().find(|action| {
+            policies_allow(user, &[*action], resource, Source::Best)
+                && !policies_allow(grantor, &[*action], resource, Source::Worst)
+        })?;
+        Some(format!("{} on {resource}", action.name()))
+    })
 }
 
 /// Returns whether a user's policies allow sending to `topic` from an unknown address. Sending to a
@@ -244,7 +247,9 @@ pub fn may_send(user: &wire::User, topic: &str) -> bool {
         Some(group) => (Action::Sub, Resource::Group(group)),
         None => (Action::Pub, Resource::Topic(topic)),
     };
-    user.is_super || policies_allow(&user.policies, &[action], resource, None)
+    let policies = user.policies.clone();
+    let record = wire::UserRecord { policies, has_ranked_policies: true, ..Default::default() };
+    user.is_super || policies_allow(&record, &[action], resource, Source::Best)
 }
 
 /// Returns the hash under which deliveries record the encoded key of their client. It only has to
@@ -390,6 +395,9 @@ pub fn validate_resource(text: &str) -> Result<String, PolicyError> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::{select, subsequence};
+
     use super::*;
 
     fn policy(resource: &str, actions: &[&str], source_ips: &[&str], deny: bool) -> wire::Policy {
@@ -399,8 +407,14 @@ mod tests {
             actions: texts(actions),
             source_ips: texts(source_ips),
             deny,
+            is_default: false,
         };
         validate_policy(policy).unwrap()
+    }
+
+    fn ranked(policies: &[wire::Policy]) -> wire::UserRecord {
+        let policies = policies.to_vec();
+        wire::UserRecord { policies, has_ranked_policies: true, ..Default::default() }
     }
 
     fn allows_from(
@@ -409,8 +423,7 @@ mod tests {
         topic: &str,
         source_ip: &str,
     ) -> bool {
-        let user = wire::UserRecord { policies: policies.to_vec(), ..Default::default() };
-        is_authorized(&user, &[action], Resource::Topic(topic), source_ip.parse().unwrap())
+        is_authorized(&ranked(policies), &[action], Resource::Topic(topic), source_ip.parse().unwrap())
     }
 
     fn allows(policies: &[wire::Policy], action: Action, topic: &str) -> bool {
@@ -438,14 +451,82 @@ mod tests {
     }
 
     #[test]
-    fn deny_overrides_allow() {
-        let general = policy("*", &["All"], &[], false);
-        let exact = policy("Topic:secret-1", &["All"], &[], false);
-        let deny = policy("Topic:secret-*", &["Pub"], &[], true);
-        for policies in [[general.clone(), exact.clone(), deny.clone()], [deny, exact, general]] {
-            assert!(!allows(&policies, Action::Pub, "secret-1"));
-            assert!(allows(&policies, Action::Sub, "secret-1"));
-            assert!(allows(&policies, Action::Pub, "other"));
+    fn most_specific_policy_decides_and_default_policies_come_last() {
+        let policies = [
+            policy("*", &["All"], &[], false),
+            policy("Topic:secret-*", &["Pub"], &[], true),
+            policy("Topic:secret-1", &["All"], &[], false),
+            policy("Topic:secret-2", &["All"], &[], false),
+            policy("Topic:secret-2", &["Pub"], &[], true),
+            wire::Policy { is_default: true, ..policy("Topic:other", &["All"], &[], true) },
+        ];
+        let topics = ["secret-1", "secret-2", "secret-3", "other"];
+        let decisions = topics.map(|topic| allows(&policies, Action::Pub, topic));
+        assert_eq!(decisions, [true, false, false, true]);
+        assert!(allows(&policies, Action::Sub, "secret-3"));
+        assert!(!allows(&policies[5..], Action::Sub, "other"));
+    }
+
+    const NAMES: [&str; 6] = ["a", "ab", "abc", "abd", "ac", "b"];
+    const ADDRESSES: [&str; 3] = ["10.0.0.1", "10.1.0.1", "11.0.0.1"];
+
+    fn policies() -> impl Strategy<Value = Vec<wire::Policy>> {
+        let patterns = ["*", "Topic:*", "Topic:a*", "Topic:ab*", "Topic:ab", "Topic:abc", "Group:a*"];
+        let actions = subsequence(vec!["All", "Pub", "Sub", "Get"], 1..=2);
+        let networks = select(vec![vec![], vec![], vec!["10.0.0.0/8"], vec!["10.1.0.0/16"]]);
+        let one = (select(patterns.to_vec()), actions, networks, any::<bool>()).prop_map(
+            |(pattern, actions, networks, deny)| policy(pattern, &actions, &networks, deny),
+        );
+        prop::collection::vec(one, 0..7)
+    }
+
+    /// Returns every kind of request that the generated policies tell apart.
+    fn requests() -> Vec<(Action, Resource<'static>, IpAddr)> {
+        let named = NAMES.iter().flat_map(|name| [Resource::Topic(name), Resource::Group(name)]);
+        let mut requests = Vec::new();
+        for resource in named.chain([Resource::AllTopics, Resource::Cluster("c")]) {
+            for action in Action::VARIANTS {
+                requests.extend(ADDRESSES.map(|from| (action, resource, from.parse().unwrap())));
+            }
+        }
+        requests
+    }
+
+    proptest! {
+        #[test]
+        fn conversion_changes_no_decision(policies in policies()) {
+            let stored = wire::UserRecord { policies: policies.clone(), ..Default::default() };
+            let converted = with_ranked_policies(stored.clone());
+            for (action, resource, from) in requests() {
+                // This is the rule of 0.4.0.
+                let applying: Vec<_> = policies.iter().filter(|policy| {
+                    let networks = &policy.source_ips;
+                    let denies_some =
+                        resource == Resource::AllTopics && policy.deny && policy.resource.starts_with("Topic:");
+                    (denies_some || pattern_matches(&policy.resource, resource))
+                        && has_action(policy, action)
+                        && (networks.is_empty() || networks.iter().any(|net| network_contains(net, from)))
+                }).collect();
+                let expected = !applying.is_empty() && applying.iter().all(|policy| !policy.deny);
+                for user in [&stored, &converted] {
+                    let decision = is_authorized(user, &[action], resource, from);
+                    prop_assert_eq!(decision, expected, "{:?} {} {}", action, resource, from);
+                }
+            }
+        }
+
+        #[test]
+        fn no_grant_exceeds_the_permissions_of_its_grantor(granted in policies(), own in policies()) {
+            let grantor = wire::UserRecord { team_prefixes: vec!["a".to_owned()], ..ranked(&own) };
+            let user = ranked(&granted);
+            let has_excess = requests().into_iter().any(|(action, resource, from)| {
+                resource != Resource::AllTopics
+                    && is_authorized(&user, &[action], resource, from)
+                    && !is_authorized(&grantor, &[action], resource, from)
+            });
+            let is_reported = excess_permission(&user, &grantor).is_some();
+            let has_networks = granted.iter().chain(&own).any(|policy| !policy.source_ips.is_empty());
+            prop_assert!(is_reported == has_excess || is_reported && has_networks);
         }
     }
 
@@ -482,7 +563,7 @@ mod tests {
             let actions = vec![action.to_owned()];
             let source_ips = vec![network.to_owned()];
             let resource = resource.to_owned();
-            validate_policy(wire::Policy { resource, actions, source_ips, deny: false }).is_err()
+            validate_policy(wire::Policy { resource, actions, source_ips, ..Default::default() }).is_err()
         };
         assert!(!is_invalid("Topic:a", "Pub", "::1"));
         for resource in
@@ -497,20 +578,5 @@ mod tests {
             validate_policy(wire::Policy { resource: "*".to_owned(), ..Default::default() })
                 .is_err()
         );
-    }
-
-    #[test]
-    fn total_size_of_users_is_limited() {
-        let user = |name: &str, bytes| wire::UserRecord {
-            name: name.to_owned(),
-            policies: vec![policy(&format!("Topic:{}", "x".repeat(bytes)), &["All"], &[], false)],
-            ..Default::default()
-        };
-        let mut acl = AccessControl::default();
-        assert!(acl.put(user("a", BYTES_MAX / 2)) && acl.put(user("a", BYTES_MAX / 2)));
-        assert!(!acl.put(user("b", BYTES_MAX / 2)) && acl.put(user("b", 1)));
-        assert!(acl.remove("a") && !acl.remove("a") && acl.put(user("b", BYTES_MAX / 2)));
-        assert!(acl.remove("b"));
-        assert_eq!(acl, AccessControl::default());
     }
 }

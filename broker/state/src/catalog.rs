@@ -57,7 +57,7 @@ pub struct Catalog {
     /// The state that the last command has stored. [`Published::state`] returns the state in effect.
     pub stored_state: wire::CatalogState,
     /// The entries of each kind, by name.
-    entries: [BTreeMap<Arc<str>, Arc<wire::CatalogEntry>>; 3],
+    entries: [BTreeMap<Arc<str>, Arc<wire::CatalogEntry>>; 4],
     positions: BTreeSet<Position>,
     /// The positions of the incomplete deletions.
     deletions: BTreeSet<Position>,
@@ -78,6 +78,18 @@ impl Catalog {
     /// Returns the entry of an item that exists.
     pub fn get(&self, kind: Kind, name: &str) -> Option<&Arc<wire::CatalogEntry>> {
         self.entry(kind, name).filter(|entry| !entry.is_deleted())
+    }
+
+    /// Iterates over the existing items whose names start with `prefix`, without visiting the others.
+    pub fn with_prefix<'a>(
+        &'a self,
+        kind: Kind,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<wire::CatalogEntry>> {
+        let from_prefix = (Bound::Included(prefix), Bound::Unbounded);
+        let entries = self.entries[kind as usize].range::<str, _>(from_prefix);
+        let matching = entries.map_while(move |(name, entry)| name.starts_with(prefix).then_some(entry));
+        matching.filter(|entry| !entry.is_deleted())
     }
 
     /// Returns the number of entries of a kind, including incomplete deletions.

@@ -55,6 +55,7 @@ mod rules;
 mod shared;
 mod skipped;
 mod splits;
+pub mod teams;
 mod time;
 mod view;
 
@@ -252,9 +253,11 @@ impl Topic {
     }
 
     /// Returns whether routes and listings show the topic in this broker group. A fenced topic is shown
-    /// until its target serves it.
+    /// until its target serves it, and the audit trail never is.
     pub fn is_local(&self) -> bool {
-        !self.queues.is_empty() && self.move_role != MoveRole::Source(wire::MovePhase::Readable)
+        !self.queues.is_empty()
+            && self.move_role != MoveRole::Source(wire::MovePhase::Readable)
+            && self.record.name != raftmq_proto::names::AUDIT_TOPIC
     }
 
     /// Returns whether a move is still filling this queue, so that clients must not see it.
@@ -743,6 +746,9 @@ impl State {
             state.claims.assign(keys::assigned_message_group(key), id, keys::u64_at(value, 16));
         });
         state.catalog = Catalog::load(store);
+        for entry in state.catalog.with_prefix(catalog::Kind::Team, "") {
+            Arc::make_mut(&mut state.acl).set_team(&entry.name, entry.team());
+        }
         state.route_changes = RouteChanges::new(state.revision);
 
         let loaded_at = LogIndex(store.applied().position.map_or(0, |position| position.index));

@@ -4,7 +4,7 @@
 //! level, also when a later release replays it. **A released row never changes, and is never deleted.** To
 //! change an effect or a format, add a field that has the old behaviour in all released rows.
 
-use raftmq_proto::raftmq::ClusterSettings;
+use raftmq_proto::raftmq::{CatalogHeader, ClusterSettings};
 use raftmq_raft_store::RaftHandle;
 
 /// The formats and the effects of commands at one feature level.
@@ -54,6 +54,8 @@ pub struct Rules {
     pub(crate) has_prepared_sends: bool,
     /// Whether every node knows the error for a send that would miss its deadline.
     pub has_backlog_limit: bool,
+    /// Whether the catalog can have teams, ranked policies and people, and the nodes keep an audit trail.
+    pub has_teams: bool,
 }
 
 /// STORED BY 0.3.0: Logs and backups keep the entries of this level.
@@ -78,6 +80,7 @@ const LEVEL_1: Rules = Rules {
     has_local_cursors: false,
     has_prepared_sends: false,
     has_backlog_limit: false,
+    has_teams: false,
 };
 
 /// STORED BY 0.4.0: Logs and backups keep the entries of this level.
@@ -102,6 +105,7 @@ const LEVEL_2: Rules = Rules {
     has_local_cursors: false,
     has_prepared_sends: false,
     has_backlog_limit: false,
+    has_teams: false,
 };
 
 /// The level of version 0.5.0. It can change until that version is released.
@@ -116,6 +120,7 @@ const LEVEL_3: Rules = Rules {
     has_local_cursors: true,
     has_prepared_sends: true,
     has_backlog_limit: true,
+    has_teams: true,
     ..LEVEL_2
 };
 
@@ -139,6 +144,11 @@ impl Rules {
     pub fn of_group(raft: &RaftHandle) -> &'static Self {
         // A node that has not been added yet can see the higher level of a group that will reject it.
         Self::of(raft.feature_level()).unwrap_or(Self::CURRENT)
+    }
+
+    /// Returns the rules of a level that every member of `catalog` has reached.
+    pub fn of_catalog(catalog: &CatalogHeader) -> &'static Self {
+        Self::of(catalog.feature_level.max(Self::OLDEST.level)).unwrap_or(Self::CURRENT)
     }
 
     /// Removes the settings of a consumer group that the nodes of this level do not know.

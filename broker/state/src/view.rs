@@ -114,7 +114,7 @@ impl View<'_> {
 
     /// Returns all users with their policies, ordered by name.
     pub fn users(&self) -> Vec<wire::UserRecord> {
-        self.state.acl.users().map(|user| (**user).clone()).collect()
+        self.state.acl.principals().map(|user| (**user).clone()).collect()
     }
 
     /// Returns the regular queues of a topic, ordered by ID.

@@ -3,6 +3,7 @@
 //!
 //! - `file` defines the TOML format and converts it to and from the types of the admin API.
 //! - `jms` defines the keys for the consumer groups of JMS queues and durable subscriptions.
+//! - `team` defines the keys of a team.
 //! - `value` defines the values that are written as text, such as durations.
 //! - `plan` compares a file with the cluster, and applies the differences.
 //! - `topology` adds and removes nodes and retires broker groups, which takes several rounds.
@@ -10,6 +11,7 @@
 mod file;
 mod jms;
 mod plan;
+mod team;
 mod topology;
 mod value;
 
@@ -18,7 +20,7 @@ use std::collections::BTreeMap;
 use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
-    GetClusterSettingsRequest, ListGroupsRequest, ListSubscriptionsRequest, ListTopicsRequest,
+    GetClusterSettingsRequest, ListGroupsRequest, ListSubscriptionsRequest, ListTeamsRequest, ListTopicsRequest,
     ListUsersRequest, MissingBrokerGroup,
 };
 use raftmq_proto::rpc;
@@ -28,12 +30,16 @@ use self::file::{SubscriptionDefinition, UserDefinition};
 use self::jms::BoundGroup;
 pub use self::plan::{Change, Unlisted, plan};
 pub use self::topology::{Operator, Topology};
+use self::team::TeamDefinition;
 use self::value::Text;
-use crate::Failure;
+use crate::{Exit, Failure};
 
 /// Reads all definitions of the cluster. Also returns the broker groups that did not respond, whose
 /// topics may be absent.
-pub async fn export(admin: &Admin) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
+///
+/// For the `team` with this name, or for the teams that the caller administers, it reads only what their
+/// administrators can apply.
+pub async fn export(admin: &Admin, team: Option<&str>) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
     let (mut definitions, missing) = read_topics_and_groups(admin).await?;
     for group in std::mem::take(&mut definitions.bound_groups).into_values() {
         if let Some(topic) = definitions.topics.get_mut(&group.binding.topic) {
@@ -42,7 +48,21 @@ pub async fn export(admin: &Admin) -> Result<(Definitions, Vec<MissingBrokerGrou
     }
     let unlisted = read_subscriptions(admin, &mut definitions).await?;
     let missing = if missing.is_empty() { unlisted } else { missing };
-    definitions.users = read_users(admin).await?;
+    let is_partial;
+    (definitions.users, is_partial) = read_users(admin).await?;
+    let mut teams = read_teams(admin).await?;
+    if is_partial || team.is_some() {
+        teams.retain(|name, _| team.is_none_or(|team| team == name));
+        if let Some(name) = team.filter(|_| teams.is_empty()) {
+            return Err(Failure::new(Exit::NotFound, format!("team {name} does not exist")));
+        }
+        let is_owned = |name: &str| teams.values().any(|team| name.starts_with(&team.prefix));
+        definitions.topics.retain(|name, _| is_owned(name));
+        definitions.groups.retain(|name, _| is_owned(name));
+        definitions.users.retain(|name, _| is_owned(name));
+        return Ok((definitions, missing));
+    }
+    definitions.teams = teams;
     let settings = admin.call(GetClusterSettingsRequest {}, rpc::GET_CLUSTER_SETTINGS).await?;
     definitions.settings = crate::settings::to_table(&settings);
     Ok((definitions, missing))
@@ -92,7 +112,15 @@ async fn read_subscriptions(
     Ok(listed.missing_broker_groups)
 }
 
-async fn read_users(admin: &Admin) -> Result<BTreeMap<String, UserDefinition>, Failure> {
+/// Also returns whether the caller sees only the users of its teams.
+async fn read_users(admin: &Admin) -> Result<(BTreeMap<String, UserDefinition>, bool), Failure> {
     let listed = admin.call(ListUsersRequest::default(), rpc::LIST_USERS).await?;
-    Ok(listed.users.into_iter().map(|user| (user.name.clone(), user.into())).collect())
+    let users = listed.users.into_iter().map(|user| (user.name.clone(), user.into()));
+    Ok((users.collect(), listed.is_partial))
+}
+
+async fn read_teams(admin: &Admin) -> Result<BTreeMap<String, TeamDefinition>, Failure> {
+    let listed = admin.call(ListTeamsRequest {}, rpc::LIST_TEAMS).await?.teams;
+    let teams = listed.into_iter().filter_map(|status| status.team);
+    Ok(teams.map(|team| (team.name.clone(), team.into())).collect())
 }

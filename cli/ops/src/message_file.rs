@@ -1,20 +1,36 @@
-//! The JSON Lines format in which commands save messages (`docs/guides/standby.md#saved-messages`).
+//! The JSON Lines format in which commands save messages (`docs/guides/replay.md#export-and-import`).
+
+pub mod export;
+pub mod import;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use raftmq_client::AdminError;
 use raftmq_core::request::compression::decompressed_body;
-use raftmq_proto::raftmq::{Message, PropertyType};
-use serde::Serialize;
+use raftmq_proto::raftmq::{Message, MessageExtension, PropertyType};
+use serde::{Deserialize, Serialize};
+use tonic::Code;
+
+/// The time for which a request is repeated.
+const PATIENCE: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const PROPERTY_TYPE_PREFIX: &str = "PROPERTY_TYPE_";
 
 /// One line of the file. A field without a value is omitted.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a JSON object with the fields of a message")]
 pub struct SavedMessage {
     topic: String,
     message_id: String,
     message_type: String,
-    #[serde(flatten)]
-    body: Body,
+    /// The uncompressed body if it is valid UTF-8. Otherwise `body_hex` has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body_hex: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     tag: Option<String>,
     keys: Vec<String>,
@@ -42,15 +58,12 @@ pub struct SavedMessage {
     /// The other sections of a JMS message, in the encoding of AMQP.
     #[serde(skip_serializing_if = "String::is_empty")]
     envelope_hex: String,
-}
-
-/// The uncompressed body: text if it is valid UTF-8, and otherwise hexadecimal.
-#[derive(Debug, Serialize)]
-enum Body {
-    #[serde(rename = "body")]
-    Text(String),
-    #[serde(rename = "body_hex")]
-    Hex(String),
+    #[serde(skip_serializing_if = "String::is_empty")]
+    broker_group: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queue_id: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<u64>,
 }
 
 impl SavedMessage {
@@ -65,7 +78,7 @@ impl SavedMessage {
         let type_name = |number| {
             short_name(
                 PropertyType::try_from(number).unwrap_or_default().as_str_name(),
-                "PROPERTY_TYPE_",
+                PROPERTY_TYPE_PREFIX,
             )
         };
         let types = extension.property_types.into_iter();
@@ -73,7 +86,8 @@ impl SavedMessage {
             topic: message.topic,
             message_id: message.message_id,
             message_type,
-            body: body.map_or_else(|error| Body::Hex(hex::encode(error.as_bytes())), Body::Text),
+            body_hex: body.as_ref().err().map(|error| hex::encode(error.as_bytes())),
+            body: body.ok(),
             tag: message.tag,
             keys: message.keys,
             properties: message.properties.into_iter().collect(),
@@ -92,7 +106,69 @@ impl SavedMessage {
             trace_context: message.trace_context,
             flag: Some(message.flag).filter(|flag| *flag != 0),
             envelope_hex: hex::encode(extension.envelope),
+            ..Self::default()
         })
+    }
+
+    /// Returns the message to send. The broker derives its type, and gives it a new position and store time.
+    fn into_message(self) -> Result<Message, String> {
+        let decode = |field: &str, text: &str| {
+            hex::decode(text).map(Bytes::from).map_err(|error| format!("{field} is invalid: {error}"))
+        };
+        let body = match (self.body, self.body_hex) {
+            (Some(text), None) => text.into(),
+            (None, Some(text)) => decode("body_hex", &text)?,
+            _ => return Err("a message needs either body or body_hex".to_owned()),
+        };
+        let mut property_types = self.property_types;
+        property_types.retain(|name, _| self.properties.contains_key(name));
+        let types = property_types.into_iter().map(|(name, kind)| {
+            let known = PropertyType::from_str_name(&(PROPERTY_TYPE_PREFIX.to_owned() + &kind.to_uppercase()));
+            let known = known.ok_or_else(|| format!("the type {kind:?} of property {name} is unknown"))?;
+            Ok((name, known.into()))
+        });
+        let extension = MessageExtension {
+            expires_at_ms: self.expires_at_ms.unwrap_or(0),
+            property_types: types.collect::<Result<_, String>>()?,
+            envelope: decode("envelope_hex", &self.envelope_hex)?,
+            origin_hash: 0,
+        };
+        Ok(Message {
+            topic: self.topic,
+            message_id: self.message_id,
+            body,
+            tag: self.tag,
+            keys: self.keys,
+            properties: self.properties.into_iter().collect(),
+            message_group: self.message_group,
+            lite_topic: self.lite_topic,
+            priority: self.priority,
+            deliver_at_ms: self.deliver_at_ms,
+            born_ms: self.born_ms,
+            born_host: self.born_host,
+            trace_context: self.trace_context,
+            flag: self.flag.unwrap_or(0),
+            extension: (extension != MessageExtension::default()).then(|| extension.into()),
+            ..Message::default()
+        })
+    }
+}
+
+/// Repeats a request that is safe to repeat through an election or a rate limit.
+async fn persist<T, F>(call: impl Fn() -> F) -> Result<T, AdminError>
+where
+    F: Future<Output = Result<T, AdminError>>,
+{
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match call().await {
+            Err(
+                AdminError::Unavailable(_)
+                | AdminError::Unknown { .. }
+                | AdminError::Rejected { code: Code::ResourceExhausted, .. },
+            ) if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
+            outcome => return outcome,
+        }
     }
 }
 
@@ -102,7 +178,7 @@ fn short_name(name: &str, prefix: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raftmq_proto::raftmq::{MessageExtension, MessageType};
+    use raftmq_proto::raftmq::MessageType;
     use serde_json::json;
 
     use super::*;

@@ -43,20 +43,24 @@ const HEADER: &str = "\
 # To create a user, add secret_key_file or secret_key_env to its table.
 ";
 
-/// Write the cluster-wide settings and all topics, consumer groups, users and policies as TOML.
+/// Write the cluster-wide settings and all teams, topics, consumer groups and users as TOML.
 #[derive(Args)]
 #[command(after_help = EXPORT_HELP)]
 pub struct ExportArgs {
     /// File to write [default: standard output]
     #[arg(long, short, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Only the topics, consumer groups and users of this team [default for an administrator: its
+    /// teams]
+    #[arg(long, value_name = "NAME")]
+    team: Option<String>,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
 
-/// Make broker groups, settings, topics, consumer groups, users and policies match a TOML file.
+/// Make broker groups, settings, teams, topics, consumer groups and users match a TOML file.
 #[derive(Args)]
 #[command(after_help = APPLY_HELP)]
 pub struct ApplyArgs {
@@ -82,7 +86,7 @@ pub struct ApplyArgs {
 }
 
 pub(crate) async fn export(args: ExportArgs) -> Result<(), Failure> {
-    let (definitions, missing) = definitions::export(&args.admin.admin()).await?;
+    let (definitions, missing) = definitions::export(&args.admin.admin(), args.team.as_deref()).await?;
     let table = definitions.to_table();
     let text = format!("{HEADER}\n{table}");
     let Some(path) = args.file.filter(|path| path != Path::new("-")) else {
@@ -96,7 +100,7 @@ pub(crate) async fn export(args: ExportArgs) -> Result<(), Failure> {
         .map_err(|error| Failure::failed(format!("failed to write {file}: {error}")))?;
     let topics = definitions.topic_count();
     let groups = definitions.group_count();
-    let users = definitions.users().len();
+    let users = definitions.user_count();
     let summary =
         json!({ "file": file, "topic_count": topics, "group_count": groups, "user_count": users });
     args.output.print(&summary, |_| {
@@ -237,8 +241,5 @@ fn read(path: &Path) -> Result<(Definitions, String), Failure> {
         (path.display().to_string(), raftmq_text::read_file(path).map_err(Failure::usage)?)
     };
     let file = Definitions::parse(&text, &source, path.parent().unwrap_or(path))?;
-    for (name, policies) in file.users() {
-        super::policy::warn_about_overridden(name, &policies);
-    }
     Ok((file, text))
 }

@@ -1,7 +1,9 @@
 //! `raftmq message`: sends, receives and inspects messages from the command line.
 
+mod export;
 mod find;
 mod history;
+mod import;
 mod peek;
 mod pull;
 mod recall;
@@ -30,12 +32,14 @@ Examples:
   raftmq message find demo --key order-17
   raftmq message find demo --filter greeting --property region=eu --body 'hello'
   raftmq message find demo --follow              show new messages without consuming them
-  raftmq message find demo --from 2026-01-31T10:00:00Z --to 2026-01-31T10:05:00Z";
+  raftmq message find demo --from 2026-01-31T10:00:00Z --to 2026-01-31T10:05:00Z
+  raftmq message export demo --from 2h > demo.jsonl    all fields, as JSON Lines
+  raftmq message import demo.jsonl --topic orders";
 
 /// Send, receive and inspect messages.
 ///
 /// send, recall, receive and pull behave like an official client: they fetch the topic's route from
-/// --endpoint and then connect to the brokers in the route. peek and find use the admin ports
+/// --endpoint and then connect to the brokers in the route. The others use the admin ports
 /// that --endpoint leads to.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
@@ -60,6 +64,10 @@ enum MessageCommand {
     Peek(peek::PeekArgs),
     /// Search or follow the messages of a topic, and show their delivery history
     Find(find::FindArgs),
+    /// Write the messages of a topic, or dead letters, as JSON Lines with all their fields
+    Export(export::ExportArgs),
+    /// Send the messages of a file in the format of `message export`
+    Import(import::ImportArgs),
 }
 
 pub(crate) async fn run(args: MessageArgs) -> Result<(), Failure> {
@@ -68,8 +76,8 @@ pub(crate) async fn run(args: MessageArgs) -> Result<(), Failure> {
         MessageCommand::Recall(recall) => recall.endpoint.endpoints(),
         MessageCommand::Receive(receive) => receive.endpoint.endpoints(),
         MessageCommand::Pull(pull) => pull.endpoint.endpoints(),
-        // These use admin ports instead of routes.
-        MessageCommand::Peek(_) | MessageCommand::Find(_) => Vec::new(),
+        // The others use admin ports instead of routes.
+        _ => Vec::new(),
     };
     let result = match args.command {
         MessageCommand::Send(send) => send::run(send, args.output).await,
@@ -78,6 +86,8 @@ pub(crate) async fn run(args: MessageArgs) -> Result<(), Failure> {
         MessageCommand::Pull(pull) => pull::run(pull, args.output).await,
         MessageCommand::Peek(peek) => peek::run(peek, args.output).await,
         MessageCommand::Find(find) => find::run(find, args.output).await,
+        MessageCommand::Export(export) => export::run(export, args.output).await,
+        MessageCommand::Import(import) => import::run(import, args.output).await,
     };
     result.map_err(|failure| failure.behind(&endpoints))
 }

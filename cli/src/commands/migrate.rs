@@ -8,8 +8,9 @@ use std::time::Duration;
 use clap::Args;
 use raftmq_client::remoting::Cluster;
 use raftmq_ops::copy::migrate::settings::{self, SettingDifference};
-use raftmq_ops::copy::migrate::{Migration, PendingMessages, Report, Round, acl, broker_conf};
+use raftmq_ops::copy::migrate::{Migration, PendingMessages, Report, Round, acl, broker_conf, users};
 use raftmq_ops::definitions::Definitions;
+use raftmq_proto::remoting::codes;
 
 use super::init_security::write_secret;
 use crate::exit::Failure;
@@ -32,7 +33,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of consecutive reports with errors and no progress after which `--once` fails.
 const STUCK_REPORTS_MAX: u32 = 12;
 
-/// Copy topics, consumer groups, messages and offsets from RocketMQ to RaftMQ, or back.
+/// Copy topics, consumer groups, users, messages and offsets from RocketMQ to RaftMQ, or back.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct MigrateArgs {
@@ -67,6 +68,10 @@ pub struct MigrateArgs {
     #[arg(long)]
     once: bool,
 
+    /// Copy the users and policies of a RocketMQ 5 source although only some topics are selected
+    #[arg(long, requires = "topics")]
+    users: bool,
+
     /// Leave out a message that cannot be copied; its error names the position
     #[arg(long, value_name = "TOPIC:BROKER:QUEUE:OFFSET")]
     skip: Vec<String>,
@@ -87,6 +92,9 @@ pub(crate) async fn run(args: MigrateArgs) -> Result<(), Failure> {
     let from = Cluster::new(args.from.unwrap_or_default());
     let to = Cluster::new(to);
     let differences = settings::compare(&from, &to).await;
+    if args.users || args.topics.is_empty() {
+        copy_users(&from, &to, args.output).await?;
+    }
     let migration = Migration::start(from, to, args.topics, args.skip).await?;
     match differences {
         Ok(differences) => {
@@ -108,6 +116,23 @@ pub(crate) async fn run(args: MigrateArgs) -> Result<(), Failure> {
     }
     Err(Failure::failed("the migration is not complete, because the source still owes messages")
         .hint("keep the source running, and migrate again until a report says `complete`"))
+}
+
+async fn copy_users(from: &Cluster, to: &Cluster, output: OutputArgs) -> Result<(), Failure> {
+    let copied = match users::copy(from, to).await {
+        Err(error) if error.has_code(codes::NO_PERMISSION) => users::CopiedUsers {
+            warnings: vec![format!("the users are not copied, because that needs a super user: {error}")],
+            ..Default::default()
+        },
+        copied => copied?,
+    };
+    if copied.users.is_empty() && copied.warnings.is_empty() {
+        return Ok(());
+    }
+    output.report(&copied, |copied| {
+        let names = (!copied.users.is_empty()).then(|| format!("copied the users {}", copied.users.join(", ")));
+        output::lines(names.into_iter().chain(copied.warnings.iter().map(|text| format!("warning: {text}"))))
+    })
 }
 
 fn difference_text(difference: &SettingDifference) -> String {

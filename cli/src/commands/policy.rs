@@ -21,7 +21,7 @@ Examples:
   raftmq policy delete app --resources 'Topic:orders*'
 
 Producers need Pub on their topics. Consumers need Sub on their topics and on their consumer group.
-A request is denied unless a policy allows it, and a deny policy overrides every allow policy.";
+The most specific policy decides, and a denial wins a tie. Without a policy, a request is denied.";
 
 #[derive(Subcommand)]
 pub enum PolicyCommand {
@@ -42,6 +42,9 @@ pub enum PolicyCommand {
         /// Whether the policy allows or denies the actions
         #[arg(long, value_enum, default_value_t, value_name = "DECISION", ignore_case = true)]
         decision: Decision,
+        /// Apply the policy only if no other one does, as a Default policy of RocketMQ
+        #[arg(long = "default")]
+        is_default: bool,
     },
     /// List the policies of one user or of all users
     List {
@@ -65,7 +68,7 @@ pub enum Decision {
     /// Allow the actions
     #[default]
     Allow,
-    /// Deny the actions, even if another policy allows them
+    /// Deny the actions, unless a more specific policy allows them
     Deny,
 }
 
@@ -90,15 +93,15 @@ pub(crate) async fn run(
                     format!("user {user} does not exist{advice}"),
                 ));
             }
-            users.iter().for_each(|user| warn_about_overridden(&user.name, &user.policies));
             return output.print_response(&listed, |listed| text(&listed.users));
         }
-        PolicyCommand::Create { user, resources, actions, source_ips, decision } => {
+        PolicyCommand::Create { user, resources, actions, source_ips, decision, is_default } => {
             let policy = |resource| Policy {
                 resource,
                 actions: actions.clone(),
                 source_ips: source_ips.clone(),
                 deny: decision == Decision::Deny,
+                is_default,
             };
             let added = resources.into_iter().map(policy).collect();
             UpdatePoliciesRequest { user, removed: Vec::new(), added }
@@ -113,21 +116,15 @@ pub(crate) async fn run(
     for notice in before.policies.iter().filter_map(|old| replacement_notice(old, &user)) {
         logging::print(&format!("warning: {}\n", crate::output::escape(&notice)));
     }
-    warn_about_overridden(&user.name, &user.policies);
     output.print_change(&admin, &user, |user| text(std::slice::from_ref(user)))
-}
-
-/// Prints a warning for each allow policy that can never apply.
-pub fn warn_about_overridden(user: &str, policies: &[Policy]) {
-    for warning in raftmq_state::acl::policy_warnings(user, policies) {
-        logging::print(&format!("warning: {}\n", crate::output::escape(&warning)));
-    }
 }
 
 /// Returns a notice if `user` has a different policy in place of `old`.
 fn replacement_notice(old: &Policy, user: &User) -> Option<String> {
-    let is_successor = |new: &&Policy| (&new.resource, new.deny) == (&old.resource, old.deny);
-    let new = user.policies.iter().find(is_successor).filter(|new| *new != old)?;
+    let is_successor = |new: &&Policy| {
+        (&new.resource, new.deny, new.is_default) == (&old.resource, old.deny, old.is_default)
+    };
+    let new = user.policies.iter().find(is_successor).filter(|_| !user.policies.contains(old))?;
     let text = |policy: &Policy| match &policy.source_ips[..] {
         [] => policy.actions.join(","),
         networks => format!("{} from {}", policy.actions.join(","), networks.join(",")),
@@ -150,5 +147,6 @@ fn text(users: &[User]) -> String {
         .column("ACTIONS", |(_, policy)| policy.actions.join(","))
         .column("SOURCE IPS", |(_, policy)| policy.source_ips.join(","))
         .column("DECISION", |(_, policy)| if policy.deny { "Deny" } else { "Allow" })
-        .text_or("there are no policies: only super users have access")
+        .column("TYPE", |(_, policy)| if policy.is_default { "Default" } else { "Custom" })
+        .text_or("there are no policies: only super users and team administrators have access")
 }

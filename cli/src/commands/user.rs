@@ -5,7 +5,7 @@ use raftmq_client::Admin;
 use raftmq_ops::ResponseJson;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
-    CreateUserRequest, DeleteUserRequest, ListUsersRequest, Secret, UpdateUserRequest, User,
+    CreateUserRequest, DeleteUserRequest, ListUsersRequest, People, Secret, UpdateUserRequest, User,
 };
 use raftmq_proto::rpc;
 use rand::RngExt;
@@ -27,6 +27,7 @@ Examples:
   raftmq user rotate-key orders            prints a new secret key; the previous one stays valid
   raftmq user retire-key orders            revokes the previous key
   raftmq user update orders --disabled true
+  raftmq user update admin --people group:sre    sign-in through a proxy
   raftmq user list
 
 If brokers run with --require-auth, all commands authenticate with these variables:
@@ -60,6 +61,10 @@ pub enum UserCommand {
         /// Whether the user is disabled and cannot authenticate
         #[arg(long, value_name = "BOOL")]
         disabled: Option<bool>,
+        /// Who acts as this user behind the sign-in proxy, as person:NAME or group:NAME; may be
+        /// repeated, and '' removes all
+        #[arg(long, value_name = "NAME")]
+        people: Option<Vec<String>>,
     },
     /// Give a user a new secret key, and keep the previous key valid until `retire-key`
     RotateKey {
@@ -74,7 +79,7 @@ pub enum UserCommand {
         /// User whose previous key to revoke
         name: String,
     },
-    /// List all users
+    /// List the users that you manage
     List {
         #[command(flatten)]
         read: ReadArgs,
@@ -105,11 +110,12 @@ pub(crate) async fn run(
             }
             output.print(&json, |_| created_text(&user, generated.as_deref()))
         }
-        UserCommand::Update { name, secret_key, is_super, disabled } => {
+        UserCommand::Update { name, secret_key, is_super, disabled, people } => {
             let secret = secret_key.as_ref().map(SecretString::read).transpose()?;
             let secret = secret.map(|key| Secret { key });
+            let people = people.map(|names| People { names: super::without_empty(names) });
             let request =
-                UpdateUserRequest { name, secret, is_super, disabled, ..Default::default() };
+                UpdateUserRequest { name, secret, is_super, disabled, people, ..Default::default() };
             let user = admin.call(request, rpc::UPDATE_USER).await?;
             output.print_change(&admin, &user, |user| format!("user {} is updated", user.name))
         }
@@ -192,5 +198,6 @@ fn list_text(users: &[User]) -> String {
         .column("STATUS", |user| if user.disabled { "disabled" } else { "enabled" })
         .column(">KEYS", |user| 1 + usize::from(user.has_previous_key))
         .column(">POLICIES", |user| user.policies.len())
+        .column("PEOPLE", |user| user.people.join(","))
         .text_or("there are no users")
 }

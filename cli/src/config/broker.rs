@@ -61,7 +61,8 @@ impl BrokerSettings {
         let files = [self.tls_certificate, self.tls_key, self.tls_ca];
         config.tls = tls(self.tls, files, self.allow_plaintext)?;
         config.bootstrap_user = self.bootstrap_user.as_ref().map(bootstrap_user).transpose()?;
-        config.metrics_token = self.metrics_token.as_ref().map(metrics_token).transpose()?;
+        config.metrics_token = token("metrics_token", self.metrics_token.as_ref())?;
+        config.proxy_secret = token("proxy_secret", self.proxy_secret.as_ref())?;
         validate(&config)?;
         Ok(config)
     }
@@ -77,7 +78,7 @@ impl BrokerSettings {
         self.log_level.as_deref()
     }
 
-    /// Converts `config` back to settings. Omits `bootstrap_user` and `metrics_token`, which are secret.
+    /// Converts `config` back to settings. Omits those that are secret.
     pub fn from_config(config: &Config) -> Self {
         let (tls, [tls_certificate, tls_key, tls_ca]) = super::tls_settings(&config.tls);
         let member = |member: &Member| format!("{}={}", member.node_id, member.peer_address);
@@ -111,17 +112,17 @@ fn bootstrap_user(text: &SecretString) -> Result<Credentials, Failure> {
     }
 }
 
-fn metrics_token(text: &SecretString) -> Result<Token, Failure> {
-    let token = text.read()?.trim_start_matches('\u{feff}').to_owned();
+fn token(key: &str, text: Option<&SecretString>) -> Result<Option<Token>, Failure> {
+    let Some(token) = text.map(SecretString::read).transpose()? else { return Ok(None) };
     if token.len() < STRONG_KEY_BYTES_MIN || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let text = format!(
-            "invalid metrics_token of {} bytes: expected at least {STRONG_KEY_BYTES_MIN} printable \
+            "invalid {key} of {} bytes: expected at least {STRONG_KEY_BYTES_MIN} printable \
              ASCII characters without spaces",
             token.len()
         );
         return Err(Failure::usage(text).hint("generate one with `openssl rand -hex 16`"));
     }
-    Ok(Token::new(&token))
+    Ok(Some(Token::new(&token)))
 }
 
 /// Rejects a wildcard host and port 0 in the setting `key`, which is advertised to clients.

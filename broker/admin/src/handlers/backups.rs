@@ -4,7 +4,6 @@ use raftmq_proto::raftmq as wire;
 use raftmq_state::Rules;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use tonic::metadata::MetadataValue;
 
 use super::propose;
 use raftmq_core::node::Node;
@@ -13,18 +12,12 @@ use raftmq_state::command::Command;
 /// A streaming response.
 pub type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
 
-/// The trailer with which a leader directs `raftmq backup` to the next node. It marks no failure.
-pub(crate) const USE_A_FOLLOWER: &str = "raftmq-use-a-follower";
-
 pub async fn begin(
     node: &Node,
     request: wire::BeginBackupRequest,
 ) -> Result<ResponseStream<wire::BackupSource>, Status> {
     if !request.at_leader && node.leading_term().is_some() {
-        let mut status =
-            Status::unavailable("this node is the leader; back up from a follower instead");
-        status.metadata_mut().insert(USE_A_FOLLOWER, MetadataValue::from_static("true"));
-        return Err(status);
+        return Err(Status::unavailable("this node is the leader; back up from a follower instead"));
     }
     node.raft.begin_backup().await.map_err(|error| Status::unavailable(error.to_string()))
 }

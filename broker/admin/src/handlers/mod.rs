@@ -8,6 +8,7 @@
 //! `service` authorizes each request and routes it to the right node before it calls a
 //! handler. `raftmq-state` defines the effect of each command.
 
+pub(crate) mod audit;
 pub(crate) mod backups;
 mod balance;
 pub(crate) mod catalog;
@@ -31,8 +32,10 @@ pub(crate) mod scan;
 pub(crate) mod sites;
 pub(crate) mod storage;
 pub(crate) mod subscriptions;
+pub(crate) mod teams;
 pub(crate) mod topics;
 pub(crate) mod transactions;
+pub(crate) mod transfer;
 pub(crate) mod users;
 
 use raftmq_proto::ids::TopicId;
@@ -111,6 +114,17 @@ async fn delete_item(
     })
     .await
     .map(drop)
+}
+
+/// Rejects a `feature` that a broker group of the cluster could not store yet.
+fn check_has_teams(node: &Node, feature: &str) -> Result<(), Status> {
+    if node.has_teams() {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "{feature} need feature level 3 in all broker groups; start and upgrade all nodes, and remove \
+         their `feature_level`"
+    )))
 }
 
 /// Rejects a change to an ephemeral topic or consumer group, which is not in the catalog.

@@ -36,15 +36,17 @@ unfiltered! {
     Topic, ResetOffsetResponse, DeadLettersResponse, ResolveTransactionResponse,
     PeekMessagesResponse, ListClusterResponse, CreateSubscriptionResponse,
     DeleteSubscriptionResponse, ForgetFiltersResponse, DeadLetterMessageResponse,
+    ExportMessagesResponse, ImportMessagesResponse,
     // The handler filters these responses.
-    ListTransactionsResponse, ListClientsResponse,
+    ListTransactionsResponse, ListClientsResponse, ListTeamsResponse, ListUsersResponse, User,
+    DeleteUserResponse,
     // These responses need a super user or a permission on the cluster.
     ClusterStatusResponse, ListSettingsResponse,
     GetMetricsResponse, Setting, ClusterSettings, UpdateClusterSettingsResponse, CatalogStatus,
     PromoteCatalogResponse, AdmitBrokerGroupResponse, DrainBrokerGroupResponse, MovePlan,
     TransferLeaderResult, ReadmitNodeResponse, RemoveNodeResponse, TriggerSnapshotResponse,
-    AcceptClockJumpResponse, ListLossesResponse, AcceptLossResponse, User, DeleteUserResponse,
-    ListUsersResponse, BackupPosition, RecordBackupResponse, DisconnectClientResponse,
+    AcceptClockJumpResponse, ListLossesResponse, AcceptLossResponse, Team, DeleteTeamResponse,
+    SearchAuditResponse, BackupPosition, RecordBackupResponse, DisconnectClientResponse,
     SwitchSiteResponse, Succession, ListUnshippedResponse,
 }
 

@@ -113,6 +113,54 @@ pub(super) fn any<R, A: Default>(_: &R, parts: Parts<A>) -> Merged<A> {
     }
 }
 
+pub(super) fn teams(
+    _: &wire::ListTeamsRequest,
+    parts: Parts<wire::ListTeamsResponse>,
+) -> Merged<wire::ListTeamsResponse> {
+    let (mut sum, missing_broker_groups) = parts.reduce(|sum, part| sum.teams.extend(part.teams));
+    combine(
+        &mut sum.teams,
+        |status| status.team.as_ref().map(|team| team.name.clone()),
+        |first, other| first.stored_bytes = first.stored_bytes.max(other.stored_bytes),
+    );
+    Ok(wire::ListTeamsResponse { missing_broker_groups, ..sum })
+}
+
+pub(super) fn audit(
+    request: &wire::SearchAuditRequest,
+    parts: Parts<wire::SearchAuditResponse>,
+) -> Merged<wire::SearchAuditResponse> {
+    let mut cursor = Cursor::parse(&request.cursor)?;
+    parts.found.iter().try_for_each(|(name, part)| cursor.update(name, &part.cursor))?;
+    let (mut sum, missing_broker_groups) = parts.reduce(|sum, part| {
+        sum.events.extend(part.events);
+        sum.has_more |= part.has_more;
+    });
+    sum.events.sort_by_key(|event| if request.oldest_first { event.time_ms } else { !event.time_ms });
+    Ok(wire::SearchAuditResponse { cursor: cursor.to_string(), missing_broker_groups, ..sum })
+}
+
+pub(super) fn exported(
+    request: &wire::ExportMessagesRequest,
+    parts: Parts<wire::ExportMessagesResponse>,
+) -> Merged<wire::ExportMessagesResponse> {
+    let mut cursor = Cursor::parse(request.scan.as_ref().map_or("", |scan| &scan.cursor))?;
+    let mut sum = wire::ExportMessagesResponse::default();
+    let mut scan = wire::ScanProgress::default();
+    for (name, part) in parts.found {
+        let progress = part.scan.unwrap_or_default();
+        cursor.update(&name, &progress.cursor)?;
+        scan.scanned_count += progress.scanned_count;
+        scan.remaining_count += progress.remaining_count;
+        scan.deleted_count += progress.deleted_count;
+        sum.end_ms = sum.end_ms.max(part.end_ms);
+        let label = |message| wire::ExportedMessage { broker_group: name.clone(), ..message };
+        sum.messages.extend(part.messages.into_iter().map(label));
+    }
+    let scan = Some(wire::ScanProgress { cursor: cursor.to_string(), ..scan });
+    Ok(wire::ExportMessagesResponse { scan, missing_broker_groups: parts.missing, ..sum })
+}
+
 pub(super) fn clients(
     request: &wire::ListClientsRequest,
     parts: Parts<wire::ListClientsResponse>,

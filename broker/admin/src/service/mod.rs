@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use raftmq_proto::raftmq::audit_event;
 use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER, MISSING_NAME_SERVERS_HEADER};
 use raftmq_proto::rpc::AnyValue;
 use raftmq_proto::signature::SignedRequest;
@@ -39,13 +40,12 @@ use self::merge::Scope;
 use self::method::{Call, CatalogPart, Target};
 pub use self::server::{AdminGrpcServer, serve_peers};
 pub use self::table::{ROUTES, Route, operations};
-use crate::handlers::backups::USE_A_FOLLOWER;
-use raftmq_core::admission::audit;
 pub use raftmq_core::admission::audit::RequestJson;
 use raftmq_core::admission::memory::{ResponsePermit, response_budget_exceeded};
 use raftmq_core::node::Node;
 use raftmq_core::peers::BrokerGroupChannel;
 use raftmq_core::request::{AuthContext, Operation, RequestError};
+use raftmq_core::service::audit::log_outcome;
 use raftmq_state::catalog::Kind;
 
 /// The maximum wait for a leader before a request is rejected.
@@ -114,14 +114,21 @@ impl AdminService {
                 && call.operation.creates_first_user
                 && recovery_key::redeem(&self.node, &request).await?;
             let access = self.admit(&call, &request, is_recovery).await?;
-            let is_audited = match self.origin {
-                _ if call.is_preview => false,
-                AdminOrigin::ThisNode => false,
+            let is_from_client = matches!(self.origin, AdminOrigin::AdminPort | AdminOrigin::Client(_));
+            let is_read = call.operation.is_sensitive_read;
+            let is_change = match self.origin {
+                _ if call.is_preview || is_read => false,
                 // The forwarding node has logged the request. A change to users is logged again,
                 // because a peer with a stolen certificate would not log it.
                 AdminOrigin::PeerPort => call.changes == Some(CatalogPart::Users),
-                AdminOrigin::AdminPort | AdminOrigin::Client(_) => call.operation.is_audited(),
+                _ => is_from_client && call.operation.is_audited(),
             };
+            let description = (is_change || is_read).then(|| call.message.to_json()).unwrap_or_default();
+            if is_from_client && (is_change || is_read) {
+                let kind = if is_read { audit_event::Kind::Read } else { audit_event::Kind::Change };
+                let recorded = self.node.audit_request(&access, kind, &description).await;
+                recorded.map_err(|error| Status::resource_exhausted(error.to_string()))?;
+            }
             match self.origin {
                 AdminOrigin::PeerPort => (),
                 AdminOrigin::ThisNode => identity::set_internal(request.metadata_mut()),
@@ -143,13 +150,11 @@ impl AdminService {
                 request.metadata_mut().remove(BROKER_GROUP_HEADER);
             }
             let permit = self.response_permit(&access, &request);
-            if !is_audited {
+            if !is_change {
                 let result = self.execute_within_budget(call, request, permit).await;
                 return self.with_suggestion(&access, result).await;
             }
-            self.node.admit_change(&access).await;
             let service = self.clone();
-            let description = call.message.to_json();
             // A change must complete and be audited even if the client disconnects: a half-moved
             // topic accepts no messages, and no change may bypass the audit log. Remove the
             // timeout, which would make the leader abort midway.
@@ -159,10 +164,16 @@ impl AdminService {
                 let error = result.as_ref().err();
                 let is_expected = |error: &Status| {
                     Some(error.code()) == service.expected
-                        || error.metadata().contains_key(USE_A_FOLLOWER)
                 };
-                if !error.is_some_and(is_expected) {
-                    audit_change(&access, &description, error.map(Status::message));
+                if !is_from_client {
+                    log_outcome(&access, &description, error.map(Status::message));
+                } else if !error.is_some_and(is_expected) {
+                    service.node.audit_outcome(&access, &description, error.map(Status::message));
+                }
+                if let Some(denial) = error.filter(|error| error.code() == Code::PermissionDenied)
+                    && is_from_client
+                {
+                    service.node.audit_denial(&access, &denial.message());
                 }
                 service.with_suggestion(&access, result).await
             });
@@ -481,22 +492,8 @@ pub fn auth_status(error: &RequestError) -> Status {
         }
         // This node cannot verify the signature. The status makes clients try another node.
         RequestError::Unavailable(_) => Status::unavailable(text),
+        RequestError::TopicName(_) => Status::invalid_argument(text),
         _ => Status::unauthenticated(text),
-    }
-}
-
-/// Writes an admin change to the audit log. `asked` describes the request, and `reason` is the
-/// error if it failed. Failures are logged too, because the change may still have been applied.
-pub fn audit_change(access: &AuthContext, asked: &RequestJson, reason: Option<&str>) {
-    let AuthContext { user, from, request, .. } = access;
-    let user = user.as_deref().unwrap_or("nobody");
-    let asked = asked.as_str();
-    let reason = reason.map(audit::truncate);
-    match reason {
-        None => tracing::info!(target: "audit", user, %from, %request, %asked, "done"),
-        Some(reason) => {
-            tracing::info!(target: "audit", user, %from, %request, reason, %asked, "failed");
-        }
     }
 }
 

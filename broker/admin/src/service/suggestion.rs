@@ -6,7 +6,7 @@ use tonic::Status;
 
 use crate::absent;
 use raftmq_core::node::Node;
-use raftmq_core::request::{AuthContext, Resources};
+use raftmq_core::request::AuthContext;
 
 /// The maximum number of names whose edit distance is computed for one error.
 const CANDIDATES_MAX: usize = 2000;
@@ -42,19 +42,15 @@ fn similar_name(node: &Node, access: &AuthContext, kind: Kind, name: &str) -> Op
         Kind::ConsumerGroup => {
             node.state.map_groups(|group| candidate(&group.name)).into_iter().flatten().collect()
         }
-        Kind::User
-            if node
-                .has_permission(access, (super::operations::LIST_USERS, Resources::default())) =>
-        {
-            node.acl.borrow().users().filter_map(|user| candidate(&user.name)).collect()
-        }
-        Kind::User => return None,
+        Kind::User => node.acl.borrow().users().filter_map(|user| candidate(&user.name)).collect(),
+        Kind::Team => node.acl.borrow().teams().filter_map(|team| candidate(&team.name)).collect(),
     };
     let visibility = node.visibility(access);
     candidates.retain(|other| match kind {
         Kind::Topic => visibility.sees_topic(other),
         Kind::ConsumerGroup => visibility.sees_group(other),
-        Kind::User => true,
+        Kind::User => visibility.sees_user(other),
+        Kind::Team => visibility.sees_all_names(),
     });
     candidates.truncate(CANDIDATES_MAX);
     names::suggestion(name, candidates.iter().map(String::as_str)).map(str::to_owned)

@@ -22,6 +22,9 @@ use crate::handlers::backups::ResponseStream;
 use crate::handlers::topics::{is_catalog_topic, is_update_preview};
 use raftmq_core::request::{Operation, Permission, Resources};
 
+/// The maximum size of a request that carries no messages.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+
 const UNDELETE_QUARANTINED_TOPIC: &Operation =
     &Operation { needs_super_user: true, ..Operation::named("undelete_quarantined_topic") };
 
@@ -49,7 +52,7 @@ pub struct Route {
 /// - `also`: a function that returns a second permission ([`TypedRequest::source`]).
 /// - `with permit`: the handler gets the permit of the response as its third argument.
 /// - `pages by visibility`: the handler gets the caller's `Visibility`, because it must filter before
-///   it counts and truncates. Every response also passes through `filter`.
+///   it counts and truncates, or because it checks permissions itself. Every response also passes through `filter`.
 /// - `reserves`: the bytes that a request reserves instead of the default of [`Call::new`].
 ///   Every response is then charged with its encoded size.
 /// - `changes`: the [`CatalogPart`] that the request changes. For topics, it is followed by the
@@ -77,7 +80,7 @@ macro_rules! admin_methods {
 
             raftmq_core::operations! {
                 $($rpc = $call $operation)*
-                $($constant = $read { needs_super_user: true })*
+                $($constant = $read { needs_super_user: true, is_sensitive_read: true })*
             }
         }
 
@@ -176,7 +179,11 @@ impl UnaryMethod {
         codec: AnyCodec,
         request: http::Request<Body>,
     ) -> BoxFuture<'static, http::Response<Body>> {
-        Box::pin(async move { Grpc::new(codec).unary(self, request).boxed().await })
+        let is_import = request.uri().path() == rpc::IMPORT_MESSAGES.path;
+        let bytes_max = if is_import { MESSAGE_BYTES_MAX } else { REQUEST_BYTES_MAX };
+        Box::pin(async move {
+            Grpc::new(codec).max_decoding_message_size(bytes_max).unary(self, request).boxed().await
+        })
     }
 }
 
@@ -264,7 +271,7 @@ admin_methods! {
         needs { topic: &[Get], group: &[Get] }
         { groups::describe, HereIf(local), about group(name), across all by group }
     RESET_OFFSET: reset_offset(ResetOffsetRequest) -> ResetOffsetResponse [POST "/v1/groups/{group}/offsets"]
-        needs { topic: &[Update], group: &[Update] }
+        needs { topic: &[Sub, Update], group: &[Update] }
         { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group), also (source_group),
           previews if |asked| (!asked.execute), across reset_scope by reset }
 
@@ -290,10 +297,10 @@ admin_methods! {
     LIST_DEAD_LETTERS: list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse [GET "/v1/dead-letters"]
         needs {}
         { dead_letters::list, ConfirmedLeader, across all by dead_letter_queues }
-    // It needs `Pub`, because the group's consumers can create dead letters with any content.
+    // It needs nothing on the topics, because only the group itself receives its redriven messages.
     REDRIVE_DEAD_LETTERS: redrive_dead_letters(DeadLettersRequest) -> DeadLettersResponse [POST "/v1/dead-letters/{group}/redrive"]
-        needs { topic: &[Pub], group: &[Update] }
-        { dead_letters::redrive, ConfirmedLeader, about topic_and_group(topic, group), reserves MESSAGE_BYTES_MAX,
+        needs { group: &[Update] }
+        { dead_letters::redrive, ConfirmedLeader, about group(group), reserves MESSAGE_BYTES_MAX,
           previews if |asked| (!asked.execute), across dead_letters_scope by dead_letters }
     PURGE_DEAD_LETTERS: purge_dead_letters(DeadLettersRequest) -> DeadLettersResponse [POST "/v1/dead-letters/{group}/purge"]
         needs { group: &[Update] }
@@ -306,13 +313,19 @@ admin_methods! {
         needs { topic: &[Update] }
         { transactions::resolve, Leader, about topic(topic), across all by resolved }
     PEEK_MESSAGES: peek_messages(PeekMessagesRequest) -> PeekMessagesResponse [GET "/v1/topics/{topic}/messages"]
-        needs { topic: &[Sub, Get], group: &[Sub, Get] }
+        needs { topic: &[Sub, Get], group: &[Sub, Get], is_sensitive_read: true }
         { messages::peek, HereIf(local), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX,
           across all by peeked }
     FIND_MESSAGES: find_messages(FindMessagesRequest) -> FindMessagesResponse [GET "/v1/topics/{topic}/messages/find"]
-        needs { topic: &[Sub, Get], group: &[Sub, Get] }
+        needs { topic: &[Sub, Get], group: &[Sub, Get], is_sensitive_read: true }
         { find::find, HereIf(local), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX,
           across all by found }
+    EXPORT_MESSAGES: export_messages(ExportMessagesRequest) -> ExportMessagesResponse
+        needs { topic: &[Sub, Get], group: &[Sub, Get], is_sensitive_read: true }
+        { transfer::export, ConfirmedLeader, about topic(topic), with permit, reserves MESSAGE_BYTES_MAX,
+          across all by exported }
+    IMPORT_MESSAGES: import_messages(ImportMessagesRequest) -> ImportMessagesResponse needs { topic: &[Pub] }
+        { transfer::import, Anywhere, about topic(topic), pages by visibility }
     MESSAGE_HISTORY: message_history(MessageHistoryRequest) -> MessageHistoryResponse [GET "/v1/topics/{topic}/messages/history"]
         needs { topic: &[Sub, Get], group: &[Sub, Get] }
         { history::history, HereIf(local), about topic(topic), across all by history }
@@ -383,7 +396,8 @@ admin_methods! {
         needs { needs_super_user: true, needs_operator_certificate: true, is_allowed_while_detached: true, works_without_leader: true }
         { sites::promote, Here }
     LIST_UNSHIPPED: list_unshipped(ListUnshippedRequest) -> ListUnshippedResponse
-        needs { needs_super_user: true, needs_operator_certificate: true, is_allowed_while_detached: true, works_without_leader: true }
+        needs { needs_super_user: true, needs_operator_certificate: true, is_allowed_while_detached: true, works_without_leader: true,
+          is_sensitive_read: true }
         { sites::unshipped, Here, reserves MESSAGE_BYTES_MAX }
     REJOIN_SUCCESSOR: rejoin_successor(RejoinSuccessorRequest) -> Succession
         needs { needs_super_user: true, needs_operator_certificate: true, is_allowed_while_detached: true, works_without_leader: true }
@@ -404,21 +418,36 @@ admin_methods! {
         { losses::accept, ConfirmedLeader, previews if |asked| (!asked.execute) }
 
     CREATE_USER: create_user(CreateUserRequest) -> User [POST "/v1/users"]
-        needs { needs_super_user: true, creates_first_user: true }
-        { users::create, Leader, changes Users }
-    UPDATE_USER: update_user(UpdateUserRequest) -> User [PATCH "/v1/users/{name}"] needs { needs_super_user: true }
-        { users::update, Leader, changes Users,
+        needs { needs_super_user: true, allows_team_administrators: true, creates_first_user: true }
+        { users::create, Leader, pages by visibility, changes Users }
+    UPDATE_USER: update_user(UpdateUserRequest) -> User [PATCH "/v1/users/{name}"]
+        needs { needs_super_user: true, allows_team_administrators: true }
+        { users::update, Leader, pages by visibility, changes Users,
           previews if |asked| (asked.validate_only) }
-    DELETE_USER: delete_user(DeleteUserRequest) -> DeleteUserResponse [DELETE "/v1/users/{name}"] needs { needs_super_user: true }
-        { users::delete, Leader, changes Users }
-    LIST_USERS: list_users(ListUsersRequest) -> ListUsersResponse [GET "/v1/users"] needs { needs_super_user: true }
-        { users::list, HereIf(local), reserves READ_BYTES }
+    DELETE_USER: delete_user(DeleteUserRequest) -> DeleteUserResponse [DELETE "/v1/users/{name}"]
+        needs { needs_super_user: true, allows_team_administrators: true }
+        { users::delete, Leader, pages by visibility, changes Users }
+    LIST_USERS: list_users(ListUsersRequest) -> ListUsersResponse [GET "/v1/users"]
+        needs { needs_super_user: true, allows_team_administrators: true, is_sensitive_read: true }
+        { users::list, HereIf(local), pages by visibility, reserves READ_BYTES }
     UPDATE_POLICIES: update_policies(UpdatePoliciesRequest) -> User [POST "/v1/users/{user}/policies"]
-        needs { needs_super_user: true }
-        { users::update_policies, Leader, changes Users }
+        needs { needs_super_user: true, allows_team_administrators: true }
+        { users::update_policies, Leader, pages by visibility, changes Users }
+    CREATE_TEAM: create_team(Team) -> Team [POST "/v1/teams"] needs { needs_super_user: true }
+        { teams::create, Leader, changes Users }
+    UPDATE_TEAM: update_team(Team) -> Team [PUT "/v1/teams/{name}"] needs { needs_super_user: true }
+        { teams::update, Leader, changes Users }
+    DELETE_TEAM: delete_team(DeleteTeamRequest) -> DeleteTeamResponse [DELETE "/v1/teams/{name}"] needs { needs_super_user: true }
+        { teams::delete, Leader, changes Users }
+    LIST_TEAMS: list_teams(ListTeamsRequest) -> ListTeamsResponse [GET "/v1/teams"] needs {}
+        { teams::list, ConfirmedLeader, pages by visibility, across all by teams }
+    SEARCH_AUDIT: search_audit(SearchAuditRequest) -> SearchAuditResponse [GET "/v1/audit"]
+        needs { needs_super_user: true, is_sensitive_read: true }
+        { audit::search, ConfirmedLeader, with permit, reserves MESSAGE_BYTES_MAX, across all by audit }
 
     // A backup contains all data, including the secret keys of all users.
-    GET_BACKUP_POSITION: get_backup_position(GetBackupPositionRequest) -> BackupPosition needs { needs_super_user: true }
+    GET_BACKUP_POSITION: get_backup_position(GetBackupPositionRequest) -> BackupPosition
+        needs { needs_super_user: true, is_sensitive_read: true }
         { backups::position, ConfirmedLeader }
     RECORD_BACKUP: record_backup(RecordBackupRequest) -> RecordBackupResponse needs { needs_super_user: true }
         { backups::record, Leader }

@@ -25,22 +25,22 @@ const VALUE_BYTES_MAX: usize = 4 << 10;
 const CONVERTED_BYTES_MAX: usize = 16 << 10;
 
 /// The descriptors of all messages, except that `Secret` has no fields. Its key is therefore an
-/// unknown field, which JSON omits, wherever a request contains a secret.
+/// unknown field, which JSON omits, wherever a request contains a secret. So is a `cursor`, so that all pages of
+/// one search look alike.
 static REDACTED_DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     let mut files = FileDescriptorSet::decode(raftmq_proto::DESCRIPTORS).unwrap_or_default();
     for file in &mut files.file {
         file.source_code_info = None;
-        let messages = file.message_type.iter_mut();
-        for secret in
-            messages.filter(|message| message.name() == raftmq_proto::raftmq::Secret::NAME)
-        {
-            secret.field.clear();
+        for message in &mut file.message_type {
+            let is_secret = message.name() == raftmq_proto::raftmq::Secret::NAME;
+            message.field.retain(|field| !is_secret && field.name() != "cursor");
         }
     }
     DescriptorPool::from_file_descriptor_set(files).expect("the embedded descriptors are valid")
 });
 
 /// A request as one line of JSON, without secrets and control characters.
+#[derive(Default)]
 pub struct RequestJson(String);
 
 impl RequestJson {

@@ -1,4 +1,4 @@
-//! Token bucket rate limits for topics and consumer groups, enforced by the leader.
+//! Token bucket rate limits for topics, consumer groups and teams, enforced by the leader.
 //!
 //! A limit is replicated as part of its topic or group, but the buckets exist only on the leader. A
 //! new leader starts with full buckets, which may allow one extra burst.
@@ -23,11 +23,12 @@ use raftmq_proto::ids::{GroupId, TopicId};
 /// nothing, because a full bucket is equivalent to a new one.
 const SWEEP_THRESHOLD_MIN: usize = 1024;
 
-/// The token buckets for sends, by topic ID, and for receives, by consumer group ID.
+/// The token buckets for sends, by topic ID, for receives, by consumer group ID, and for the bytes of teams.
 #[derive(Debug, Default)]
 pub struct RateLimiter {
     sends: Mutex<Buckets<TopicId>>,
     receives: Mutex<Buckets<GroupId>>,
+    teams: Mutex<Buckets<u64>>,
 }
 
 #[derive(Debug, Default)]
@@ -41,7 +42,7 @@ struct Buckets<Id> {
 /// The token bucket of one topic or consumer group.
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
-    /// The refill rate in messages per second, which is also the capacity.
+    /// The refill rate in messages or bytes per second, which is also the capacity.
     rate_max: u32,
     /// The available tokens. Negative after an oversized batch or while sends are waiting.
     tokens: f64,
@@ -57,6 +58,12 @@ impl RateLimiter {
             let now = Instant::now();
             sends.bucket(topic_id, rate_max, now).try_take_exact(count)
         }
+    }
+
+    /// Like [`Self::try_acquire_send`], for the bytes that the topics of a team accept.
+    pub(crate) fn try_acquire_team_bytes(&self, team_id: u64, rate_max: u32, bytes: usize) -> bool {
+        rate_max == 0
+            || self.teams.lock().bucket(team_id, rate_max, Instant::now()).try_take_exact(bytes)
     }
 
     /// Takes `count` tokens for a send to a topic, and returns the time for which the send must

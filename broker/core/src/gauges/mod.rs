@@ -43,6 +43,7 @@ pub fn collect(
     if node.leading_term().is_some() {
         lag::write(node, &mut page);
         write_topic_sizes(node, &mut page);
+        write_teams(node, &mut page);
         write_broker_groups(node, &mut page);
         timers::write(node, timers, &mut page);
     }
@@ -201,6 +202,30 @@ fn write_topic_sizes(node: &Node, page: &mut MetricsPage) {
     page.set_truncated("raftmq_topic_stored_bytes", topics.len() > SERIES_MAX);
     for (topic, bytes) in topics.into_iter().take(SERIES_MAX) {
         page.add_gauge("raftmq_topic_stored_bytes", &[("topic", &topic.name)], bytes);
+    }
+}
+
+/// Writes what each team uses, and its limits. The label `resource` is the name of the limit without `max_`.
+fn write_teams(node: &Node, page: &mut MetricsPage) {
+    let acl = node.acl.borrow().clone();
+    for team in acl.teams() {
+        let status = node.state.read().team_status(team);
+        let topic_ids: Vec<_> =
+            node.state.read().topics_with_prefix(&team.prefix).map(|topic| topic.id()).collect();
+        let sent_bytes: f64 = topic_ids.into_iter().map(|id| node.throughput.sent_bytes(id)).sum();
+        let resources = [
+            ("stored_bytes", status.stored_bytes, team.stored_bytes_max),
+            ("send_bytes_rate", (sent_bytes / 60.0) as u64, team.send_bytes_rate_max.into()),
+            ("topics", status.topic_count.into(), team.topics_max.into()),
+            ("queues", status.queue_count.into(), team.queues_max.into()),
+        ];
+        for (resource, used, max) in resources {
+            let labels = [("team", team.name.as_str()), ("resource", resource)];
+            page.add_gauge("raftmq_team_usage", &labels, used);
+            if max > 0 {
+                page.add_gauge("raftmq_team_limit", &labels, max);
+            }
+        }
     }
 }
 

@@ -71,6 +71,8 @@ pub async fn assemble(
         memory,
         workers: Default::default(),
         audit_limiter: Default::default(),
+        trail: Default::default(),
+        team_sizes: Default::default(),
         failed_authentications: Default::default(),
         peers: PeerPool::new(raft.handle()),
         cluster_view: Default::default(),

@@ -21,6 +21,7 @@ pub(crate) mod remote_consumers;
 mod reservations;
 pub mod storage;
 mod subscriptions;
+mod teams;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 mod time;
@@ -51,11 +52,13 @@ use tokio_util::sync::CancellationToken;
 
 use self::cluster_view::ClusterView;
 use self::extensions::Extensions;
+use self::teams::TeamSizes;
 use crate::admission::audit::AuditLimiter;
 use crate::admission::authentication::FailedAuthentications;
 use crate::admission::disk::DiskBudget;
 use crate::admission::memory::MemoryBudget;
 use crate::admission::rate::RateLimiter;
+use crate::admission::trail::Trail;
 use crate::admission::workers::Workers;
 use crate::clients::ClientRegistry;
 use crate::config::Config;
@@ -176,6 +179,8 @@ pub struct Components {
     /// The scheduler of the CPU-heavy steps of requests.
     pub workers: Workers,
     pub(crate) audit_limiter: AuditLimiter,
+    pub(crate) trail: Trail,
+    pub(crate) team_sizes: TeamSizes,
     pub(crate) failed_authentications: FailedAuthentications,
 
     // The rest of the cluster.
@@ -224,6 +229,11 @@ impl Node {
             .settings
             .as_deref()
             .is_some_and(wire::ClusterSettings::require_auth)
+    }
+
+    /// Returns whether all broker groups have reached the feature level of teams, people and the audit trail.
+    pub fn has_teams(&self) -> bool {
+        state::Rules::of_catalog(&self.catalog()).has_teams
     }
 
     /// Returns the number of pulls that are long polling on this node.

@@ -309,8 +309,10 @@ impl SendMessages {
     ) -> Result<(command::Send, SendPermits<'a>), HandleError> {
         let disk = node.disk_budget.reserve(sizes)?;
         let topic = check_topic(node, self)?;
-        let topic_size = if self.is_size_limited(topic.settings()) {
-            let bytes = sizes.iter().sum::<usize>() as u64;
+        let bytes = sizes.iter().sum::<usize>() as u64;
+        let frees_space = self.has_only_tombstones(topic.settings());
+        node.admit_team_send(&self.topic, bytes, frees_space)?;
+        let topic_size = if topic.settings().unconsumed_bytes_max() > 0 && !frees_space {
             Some(Box::pin(node.acquire_size_permit(&topic, bytes)).await?)
         } else {
             None
@@ -320,11 +322,9 @@ impl SendMessages {
         Ok((command::Send { topic_id: topic.id(), messages }, permits))
     }
 
-    /// Returns whether the topic's size limit applies. Tombstones are exempt, because they free space.
-    fn is_size_limited(&self, topic: &wire::TopicSettings) -> bool {
-        topic.unconsumed_bytes_max() > 0
-            && !(topic.compacted()
-                && self.messages.iter().all(|record| message::deletes_key(record)))
+    /// Returns whether the send only deletes keys, and is therefore exempt from size limits.
+    fn has_only_tombstones(&self, topic: &wire::TopicSettings) -> bool {
+        topic.compacted() && self.messages.iter().all(|record| message::deletes_key(record))
     }
 
     /// Returns the size of each record in bytes.

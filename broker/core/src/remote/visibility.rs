@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Protobuf;
 use crate::node::Node;
-use crate::request::AuthContext;
+use crate::request::{AuthContext, Operation};
 
 /// The topics, consumer groups and clients that a response may reveal to one caller. Whatever no
 /// policy allows is hidden.
@@ -40,6 +40,8 @@ impl Visibility {
             revision: user.revision,
             is_super: user.is_super,
             policies: user.policies.clone(),
+            has_ranked_policies: user.has_ranked_policies,
+            team_prefixes: user.team_prefixes.clone(),
             ..Default::default()
         };
         Self { user: Protobuf(user), from, sees_all_names, sees_cluster }
@@ -50,6 +52,37 @@ impl Visibility {
     pub fn is_current(&self, node: &Node) -> bool {
         let Protobuf(user) = &self.user;
         node.revision_of_user(&user.name) == Some(user.revision) || !node.settings().require_auth()
+    }
+
+    /// Returns the caller's user, without its keys. A caller that needs none is a super user without a name.
+    pub fn user(&self) -> &wire::UserRecord {
+        &self.user.0
+    }
+
+    /// Returns the identity with which a handler makes a client request for the caller.
+    pub fn access(&self, operation: &'static Operation) -> AuthContext {
+        let Protobuf(user) = &self.user;
+        AuthContext {
+            user: Some(user.name.as_str()).filter(|name| !name.is_empty()).map(Into::into),
+            revision: user.revision,
+            from: self.from,
+            request: operation.request(),
+            ..AuthContext::default()
+        }
+    }
+
+    /// Returns whether the caller sees a team, which its administrators and its users do.
+    pub fn sees_team(&self, team: &wire::Team) -> bool {
+        let Protobuf(user) = &self.user;
+        self.sees_all_names
+            || user.name.starts_with(&team.prefix)
+            || user.team_prefixes.contains(&team.prefix)
+    }
+
+    /// Returns whether the caller may see a user, and manage it within its own permissions.
+    pub fn sees_user(&self, name: &str) -> bool {
+        let Protobuf(user) = &self.user;
+        user.is_super || user.team_prefixes.iter().any(|prefix| name.starts_with(prefix))
     }
 
     /// Returns whether the caller sees nodes, cluster-wide metrics and the clients of all users.

@@ -267,6 +267,8 @@ pub struct AuthContext {
     /// The user that signed the request. `None` if access control is disabled or the request is
     /// internal.
     pub user: Option<Arc<str>>,
+    /// The person who acts as that user, if the sign-in proxy has named one.
+    pub person: Option<Arc<str>>,
     /// The revision of the user against which the request was authorized, or 0 without a user.
     pub revision: u64,
     /// A hash of the secret key that signed the request, or 0 without a user.
@@ -285,7 +287,7 @@ impl Default for AuthContext {
     fn default() -> Self {
         let from = Ipv4Addr::UNSPECIFIED.into();
         let request = operation::UNKNOWN.request();
-        Self { user: None, revision: 0, key_hash: 0, from, request, for_topic: None }
+        Self { user: None, person: None, revision: 0, key_hash: 0, from, request, for_topic: None }
     }
 }
 

@@ -22,6 +22,11 @@ pub struct Operation {
     pub cluster: &'static [Action],
     /// Whether only super users may make the request, regardless of policies.
     pub needs_super_user: bool,
+    /// Whether the administrators of a team may make such a request too. Its handler confines them to their team.
+    pub allows_team_administrators: bool,
+    /// Whether the request changes nothing, but the audit trail records it, because it reads message bodies or
+    /// what only super users see.
+    pub is_sensitive_read: bool,
     /// Whether the request also needs a credential from outside the catalog, because it can undo the revocation of
     /// its own user. That is the operator certificate, which the admin port requires.
     pub needs_operator_certificate: bool,
@@ -47,6 +52,8 @@ impl Operation {
             group: &[],
             cluster: &[],
             needs_super_user: false,
+            allows_team_administrators: false,
+            is_sensitive_read: false,
             needs_operator_certificate: false,
             creates_first_user: false,
             is_allowed_while_detached: false,

@@ -22,7 +22,6 @@ use tokio::time::Instant;
 
 use super::read_index;
 use super::registry::AnyRequest;
-use crate::admission::audit;
 use crate::clients::{Profile, has_key, key_hash};
 use crate::node::Node;
 use crate::request::{
@@ -54,17 +53,27 @@ impl Node {
     /// Fails if the request is unsigned, the signature is invalid or the user is disabled. A node
     /// that has not joined its broker group may not have replicated all users yet, so it reports an
     /// unknown user or a wrong key as [`RequestError::Unavailable`].
-    pub async fn authenticate<'a>(
+    pub fn authenticate<'a>(
         &self,
         request: RequestName,
         connection: Option<&ConnectionInfo>,
         signed: impl FnOnce() -> Option<SignedRequest<'a>>,
-    ) -> Result<AuthContext, RequestError> {
+    ) -> impl Future<Output = Result<AuthContext, RequestError>> {
         let mut access = AuthContext { request, ..AuthContext::default() };
         if let Some(connection) = connection {
             access.from = connection.address.ip().to_canonical();
         }
-        if self.is_detached_for(request) {
+        self.authenticate_as(access, connection, signed)
+    }
+
+    /// Like [`Self::authenticate`], and adds the user to `access`.
+    pub(super) async fn authenticate_as<'a>(
+        &self,
+        access: AuthContext,
+        connection: Option<&ConnectionInfo>,
+        signed: impl FnOnce() -> Option<SignedRequest<'a>>,
+    ) -> Result<AuthContext, RequestError> {
+        if self.is_detached_for(access.request) {
             Box::pin(self.wait_for_membership()).await?;
         }
         if !self.settings().require_auth() {
@@ -368,6 +377,10 @@ impl Node {
         if self.is_detached_for(RequestName { operation, ..access.request }) {
             self.check_membership()?;
         }
+        if resources.topic == Some(names::AUDIT_TOPIC) {
+            let text = "no request can name the topic of the audit trail; use `raftmq audit`";
+            return Err(RequestError::TopicName(text.to_owned()));
+        }
         if !self.settings().require_auth() {
             return Ok(());
         }
@@ -379,7 +392,11 @@ impl Node {
             return Err(RequestError::UserDisabled(name.to_owned()));
         }
         let Operation { topic, group, cluster, .. } = *operation;
-        if operation.needs_super_user && !user.is_super {
+        // The handlers of remoting requests know no teams.
+        let administers = operation.allows_team_administrators
+            && access.request.code.is_none()
+            && !user.team_prefixes.is_empty();
+        if operation.needs_super_user && !user.is_super && !administers {
             return Err(RequestError::NotSuper(name.to_owned()));
         }
         // The name of an ephemeral topic is a secret, and its front end lets only the creator consume it.
@@ -403,33 +420,6 @@ impl Node {
             }
         }
         Ok(())
-    }
-
-    fn audit_denial(&self, access: &AuthContext, error: &RequestError) {
-        metrics::counter!("raftmq_requests_rejected_total", "cause" => "access").increment(1);
-        if self.may_audit(access) {
-            let AuthContext { user, from, request, .. } = access;
-            let user = user.as_deref();
-            let reason = error.to_string();
-            let reason = audit::truncate(&reason);
-            tracing::warn!(target: "audit", user, %from, %request, reason, "refused");
-        }
-    }
-
-    /// Counts an audit line that is not about an administrative change against the user's quota, and
-    /// returns whether it may be logged.
-    pub fn may_audit(&self, access: &AuthContext) -> bool {
-        self.audit_limiter.admit_event(access.user.as_deref())
-    }
-
-    /// Waits until the user's quota allows another change, whose audit line is never suppressed.
-    /// Super users have no such quota.
-    pub async fn admit_change(&self, access: &AuthContext) {
-        let Some(name) = &access.user else { return };
-        let is_super = self.acl.borrow().user(name).is_some_and(|user| user.is_super);
-        if !is_super {
-            self.audit_limiter.admit_change(name).await;
-        }
     }
 }
 

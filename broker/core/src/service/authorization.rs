@@ -1,10 +1,12 @@
 //! The access checks that a protocol runs itself: before it decodes a request, or for a request
 //! that it serves without [`Service::call`]. The rules are in `access`.
 
+use raftmq_proto::raftmq::audit_event::Kind;
 use raftmq_proto::signature::SignedRequest;
 use raftmq_transport::ConnectionInfo;
 
 use super::Service;
+use crate::admission::audit::RequestJson;
 use crate::remote::visibility::Visibility;
 use crate::request::{
     AuthContext, BrokerRequest, Permission, RequestError, RequestName, Resources,
@@ -22,6 +24,19 @@ impl Service {
         signed: impl FnOnce() -> Option<SignedRequest<'a>>,
     ) -> impl Future<Output = Result<AuthContext, RequestError>> {
         self.node.authenticate(request, connection, signed)
+    }
+
+    /// Like [`Self::authenticate`], for a request whose address and person a proxy has put in `access`.
+    ///
+    /// # Errors
+    /// Fails if access control is enabled and the signature is missing or invalid.
+    pub fn authenticate_as<'a>(
+        &self,
+        access: AuthContext,
+        connection: Option<&ConnectionInfo>,
+        signed: impl FnOnce() -> Option<SignedRequest<'a>>,
+    ) -> impl Future<Output = Result<AuthContext, RequestError>> {
+        self.node.authenticate_as(access, connection, signed)
     }
 
     /// Makes sure that this node's copy of the users is current, before it serves a request
@@ -102,14 +117,26 @@ impl Service {
         self.node.has_stale_key(access)
     }
 
-    /// Counts an audit line against the quota of the user of `access`, and returns whether it may be
-    /// logged.
-    pub fn may_audit(&self, access: &AuthContext) -> bool {
-        self.node.may_audit(access)
+    /// See [`Node::audit_request`](crate::node::Node::audit_request).
+    ///
+    /// # Errors
+    /// Fails if the user has exhausted its quota of the audit trail.
+    pub async fn audit_request(
+        &self,
+        access: &AuthContext,
+        kind: Kind,
+        asked: &RequestJson,
+    ) -> Result<(), RequestError> {
+        self.node.audit_request(access, kind, asked).await
     }
 
-    /// Waits until the audit log's rate limit admits a change by the user of `access`.
-    pub async fn admit_change(&self, access: &AuthContext) {
-        self.node.admit_change(access).await;
+    /// See [`Node::audit_outcome`](crate::node::Node::audit_outcome).
+    pub fn audit_outcome(&self, access: &AuthContext, asked: &RequestJson, error: Option<&str>) {
+        self.node.audit_outcome(access, asked, error);
+    }
+
+    /// Records an action of a client that is not an admin request, within the quota of its user.
+    pub fn audit_action(&self, access: &AuthContext, kind: Kind, asked: &RequestJson, text: &str) {
+        self.node.audit_action(access, kind, asked, text);
     }
 }

@@ -16,6 +16,7 @@
 //! read from this node's state calls [`Service::catch_up`] first.
 
 pub(crate) mod access;
+pub mod audit;
 mod authorization;
 mod budgets;
 mod claims;
@@ -35,6 +36,7 @@ mod pull;
 mod read_index;
 mod registry;
 mod routing;
+pub mod sessions;
 mod spread;
 pub mod standby;
 pub mod throughput;

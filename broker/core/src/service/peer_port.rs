@@ -29,6 +29,7 @@ use crate::{consume, produce};
 pub fn core_requests() -> RequestRegistry {
     let mut registry = RequestRegistry::empty();
     registry.register::<AutoCreate>();
+    registry.register::<super::audit::AppendAudit>();
     registry.register::<produce::SendMessages>();
     registry.register::<produce::EndTransaction>();
     registry.register::<produce::Recall>();

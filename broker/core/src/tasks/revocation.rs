@@ -140,7 +140,7 @@ async fn release(node: &Node, replaced_keys: ReplacedKeys) {
 /// in-flight messages, because they are not indexed by user.
 fn find_releases(node: &Node, replaced_keys: &ReplacedKeys) -> Vec<Command> {
     let acl = node.acl.borrow().clone();
-    let users = acl.users().map(|user| (user_hash(&user.name), &**user)).collect();
+    let users = acl.principals().map(|user| (user_hash(&user.name), &**user)).collect();
     let restricted = acl.users().filter(|user| {
         replaced_keys.contains_key(&user_hash(&user.name))
             || user.policies.iter().any(|policy| !policy.source_ips.is_empty())

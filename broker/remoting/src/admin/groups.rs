@@ -24,7 +24,7 @@ use crate::request::ClientRequest;
 use crate::session::Session;
 use raftmq_admin::handlers::ATTEMPTS_MAX;
 use raftmq_admin::replica::{QueueProgress, Replica};
-use raftmq_admin::service::{RequestJson, audit_change};
+use raftmq_admin::service::RequestJson;
 use raftmq_core::clients::notification::{ClientQuery, Recipient};
 use raftmq_core::clients::{ConsumeFrom, Member, Profile};
 use raftmq_core::metrics::throughput::ConsumedVolume;
@@ -654,12 +654,23 @@ pub(super) async fn forward_to_client(
     Ok(request.response_with_remark(response.code, response.remark).with_body(response.body))
 }
 
+/// Records a request in the audit trail, and returns its description.
+pub(super) async fn audit(
+    request: &ClientRequest<'_>,
+    kind: wire::audit_event::Kind,
+) -> Result<RequestJson, RemotingError> {
+    let description = RequestJson::from_fields(&without_credentials(&request.fields));
+    request.service().audit_request(&request.caller.access, kind, &description).await?;
+    Ok(description)
+}
+
 /// Handles `CONSUME_MESSAGE_DIRECTLY` (`ConsumeMessageDirectlyResultRequestHeader`), which makes a
 /// consumer process one message.
 ///
 /// The admin service audits its own methods but has none for this request, so this handler writes
 /// the audit log entry.
 pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let description = audit(request, wire::audit_event::Kind::Change).await?;
     // The last 16 hex digits of an offset message ID are the physical offset.
     let id = request.field("msgId");
     let digits = id.len().checked_sub(16).and_then(|begin| id.get(begin..));
@@ -673,10 +684,8 @@ pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Fram
         }
         Err(error) => Err(error),
     };
-    let description = RequestJson::from_fields(&without_credentials(&request.fields));
     let error = result.as_ref().err().map(|error| error.remark.as_str());
-    request.service().admit_change(&request.caller.access).await;
-    audit_change(&request.caller.access, &description, error);
+    request.service().audit_outcome(&request.caller.access, &description, error);
     result
 }
 

@@ -40,6 +40,9 @@ pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, Remot
     if reads_state(request.code) {
         catch_up(request).await?;
     }
+    if request.caller.access.request.operation.is_sensitive_read {
+        groups::audit(request, raftmq_proto::raftmq::audit_event::Kind::Read).await?;
+    }
     let body = match request.code {
         codes::VIEW_MESSAGE_BY_ID => return consume::view_message(request).await,
         codes::QUERY_MESSAGE => return find::query_messages(request).await,

@@ -21,6 +21,8 @@ const DISABLED: &str = "disable";
 const ENABLED: &str = "enable";
 const SUPER: &str = "Super";
 const NORMAL: &str = "Normal";
+const DEFAULT: &str = "Default";
+const CUSTOM: &str = "Custom";
 
 /// The body of a user request (`UserInfo` in RocketMQ). An update leaves absent fields unchanged.
 #[derive(Deserialize)]
@@ -64,13 +66,9 @@ fn parse_choice(
     }
 }
 
-/// Rejects any policy type other than `Custom`. RocketMQ also has `Default` policies, which apply
-/// only if no custom policy matches.
-fn check_policy_type(policy_type: &str) -> Result<(), RemotingError> {
-    if policy_type.is_empty() || policy_type.eq_ignore_ascii_case("Custom") {
-        return Ok(());
-    }
-    Err(bad_request(format!("policyType {policy_type:?} is not supported: expected Custom")))
+/// Returns whether a policy type is `Default`, or `None` if it is absent.
+fn is_default(policy_type: Option<&str>) -> Result<Option<bool>, RemotingError> {
+    parse_choice("policyType", policy_type, DEFAULT, CUSTOM)
 }
 
 /// The body of an ACL request (`AclInfo` in RocketMQ).
@@ -190,53 +188,60 @@ fn user_json(user: &wire::UserRecord) -> Value {
     })
 }
 
-/// Handles `AUTH_CREATE_ACL` and `AUTH_UPDATE_ACL`. The new policies replace any existing policies
-/// for the same resources.
+/// Handles `AUTH_CREATE_ACL` and `AUTH_UPDATE_ACL`. The new policies replace the existing ones of the same type for
+/// the same resources.
 pub(super) async fn put_policies(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let acl: AclInfo = crate::parse_json(&request.body)?;
-    for policies in &acl.policies {
-        check_policy_type(policies.policy_type.as_deref().unwrap_or(""))?;
-    }
-    let policy = |entry: PolicyEntryInfo| {
-        let PolicyEntryInfo { resource, actions, source_ips, decision } = entry;
-        let deny = decision.eq_ignore_ascii_case("Deny");
-        if !deny && !decision.eq_ignore_ascii_case("Allow") {
-            return Err(bad_request(format!(
-                "invalid decision {decision:?}: expected Allow or Deny"
-            )));
+    let mut added = Vec::new();
+    for PolicyInfo { policy_type, entries } in acl.policies {
+        let is_default = is_default(policy_type.as_deref())?.unwrap_or(false);
+        for PolicyEntryInfo { resource, actions, source_ips, decision } in entries {
+            let deny = parse_choice("decision", Some(&decision), "Deny", "Allow")?;
+            let deny = deny.ok_or_else(|| bad_request("the decision must be Allow or Deny"))?;
+            let source_ips = source_ips.unwrap_or_default();
+            added.push(wire::Policy { resource, actions, source_ips, deny, is_default });
         }
-        Ok(wire::Policy { resource, actions, source_ips: source_ips.unwrap_or_default(), deny })
-    };
-    let entries = acl.policies.into_iter().flat_map(|policies| policies.entries);
-    let added: Vec<wire::Policy> = entries.map(policy).collect::<Result<_, RemotingError>>()?;
-    let removed = added.iter().map(|policy| policy.resource.clone()).collect();
-    let user = subject_user(request)?.to_owned();
-    let update = wire::UpdatePoliciesRequest { user, removed, added };
-    admin_service(request).update_policies(Request::new(update)).await?;
+    }
+    let replaced = added.iter().map(|policy| (policy.resource.clone(), policy.is_default)).collect();
+    admin_service(request).update_policies(replacement(request, replaced, added)?).await?;
     Ok(String::new())
 }
 
-/// Handles `AUTH_DELETE_ACL` (`DeleteAclRequestHeader`). It deletes the user's policies for one
+/// Returns the request that removes the policies with these resources and types, and adds others.
+fn replacement(
+    request: &ClientRequest<'_>,
+    replaced: Vec<(String, bool)>,
+    mut added: Vec<wire::Policy>,
+) -> Result<Request<wire::UpdatePoliciesRequest>, RemotingError> {
+    let user = subject_user(request)?.to_owned();
+    let removed: Vec<_> = replaced.iter().map(|(resource, _)| resource.clone()).collect();
+    // The admin API removes the policies of both types.
+    let rules = rules(request);
+    let existing = rules.user(&user).into_iter().flat_map(|user| &user.policies);
+    let kept = existing.filter(|policy| {
+        removed.contains(&policy.resource)
+            && !replaced.contains(&(policy.resource.clone(), policy.is_default))
+    });
+    added.extend(kept.cloned());
+    Ok(Request::new(wire::UpdatePoliciesRequest { user, removed, added }))
+}
+
+/// Handles `AUTH_DELETE_ACL` (`DeleteAclRequestHeader`). It deletes the user's policies of one type for one
 /// resource, or all of them if no resource is given.
 pub(super) async fn delete_policies(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let user = subject_user(request)?.to_owned();
-    check_policy_type(request.field("policyType"))?;
-    if rules(request).user(&user).is_none() {
-        return Err(bad_request(format!("user {user} does not exist")));
-    }
-    let removed: Vec<String> = match request.field("resource") {
-        "" => {
-            let rules = rules(request);
-            let policies = rules.user(&user).into_iter().flat_map(|user| &user.policies);
-            policies.map(|policy| policy.resource.clone()).collect()
-        }
-        resource => vec![resource.to_owned()],
+    let name = subject_user(request)?;
+    let is_default = is_default(Some(request.field("policyType")))?.unwrap_or(false);
+    let user = rules(request).user(name).cloned();
+    let user = user.ok_or_else(|| bad_request(format!("user {name} does not exist")))?;
+    let resources: Vec<_> = match request.field("resource") {
+        "" => (user.policies.iter())
+            .map(|policy| [false, true].map(|kind| (policy.resource.clone(), kind)).to_vec())
+            .collect(),
+        resource => vec![vec![(resource.to_owned(), is_default)]],
     };
-    for resource in removed {
-        let user = user.clone();
-        let removed = vec![resource];
-        let update = wire::UpdatePoliciesRequest { user, removed, added: Vec::new() };
-        ignore_not_found(admin_service(request).update_policies(Request::new(update)).await)?;
+    for replaced in resources {
+        let update = replacement(request, replaced, Vec::new())?;
+        ignore_not_found(admin_service(request).update_policies(update).await)?;
     }
     Ok(String::new())
 }
@@ -263,19 +268,23 @@ pub(super) fn all_policies(request: &ClientRequest<'_>) -> String {
 
 /// Returns a user's `AclInfo`, restricted to the resources whose names contain `resource`.
 fn acl_json(user: &wire::UserRecord, resource: &str) -> Value {
-    let policies = user.policies.iter().filter(|policy| policy.resource.contains(resource));
-    let entries = policies.cloned().map(|policy| PolicyEntryInfo {
-        resource: policy.resource,
-        actions: policy.actions,
-        // Always send a list. Otherwise the Dashboard submits `N/A` as an address when the policy
-        // is edited.
-        source_ips: Some(policy.source_ips),
-        decision: if policy.deny { "Deny" } else { "Allow" }.to_owned(),
-    });
-    json!({
-        "subject": format!("{SUBJECT_PREFIX}{}", user.name),
-        "policies": [{ "policyType": "Custom", "entries": entries.collect::<Vec<_>>() }],
-    })
+    let of_type = |(name, is_default): (&str, bool)| {
+        let policies = user.policies.iter();
+        let policies = policies
+            .filter(|policy| policy.is_default == is_default && policy.resource.contains(resource));
+        let entries = policies.cloned().map(|policy| PolicyEntryInfo {
+            resource: policy.resource,
+            actions: policy.actions,
+            // Always send a list. Otherwise the Dashboard submits `N/A` as an address when the policy
+            // is edited.
+            source_ips: Some(policy.source_ips),
+            decision: if policy.deny { "Deny" } else { "Allow" }.to_owned(),
+        });
+        let entries: Vec<_> = entries.collect();
+        (!entries.is_empty()).then(|| json!({ "policyType": name, "entries": entries }))
+    };
+    let policies: Vec<_> = [(CUSTOM, false), (DEFAULT, true)].into_iter().filter_map(of_type).collect();
+    json!({ "subject": format!("{SUBJECT_PREFIX}{}", user.name), "policies": policies })
 }
 
 fn subject_user(request: &Frame) -> Result<&str, RemotingError> {

@@ -1,5 +1,7 @@
 //! Commands that update the copy of the catalog.
 
+use std::sync::Arc;
+
 use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
@@ -48,6 +50,9 @@ impl ApplyContext<'_> {
         if entry.kind() == Kind::Topic {
             self.reconcile_moves(&entry);
             self.change_route(&entry.name);
+        }
+        if entry.kind() == Kind::Team {
+            Arc::make_mut(&mut self.state.acl).set_team(&entry.name, entry.team());
         }
         self.batch.put(&keys::catalog_entry_key(entry.kind(), &entry.name), &entry.encode_to_vec());
         self.state.catalog.put(entry);

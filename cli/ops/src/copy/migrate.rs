@@ -6,6 +6,7 @@ mod groups;
 mod pending;
 mod queue;
 pub mod settings;
+pub mod users;
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -14,11 +14,12 @@ use raftmq_proto::route::QUEUES_DEFAULT;
 use raftmq_proto::v2::MessageType;
 use raftmq_proto::{destination, names};
 use raftmq_state::LITE_SUBSCRIPTIONS_DEFAULT;
-use raftmq_state::acl::validate_policy;
+use raftmq_state::acl::{validate_person, validate_policy};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::jms::{BoundGroup, BoundGroupDefinition, DurableSubscriptionDefinition};
+use super::team::TeamDefinition;
 use super::value::{Millis, Size, Text, Types, check_positive};
 use crate::topic::{Retention, TopicType, validate_new_name};
 use crate::{Failure, parse};
@@ -38,6 +39,7 @@ pub struct Definitions {
     pub(super) topics: BTreeMap<String, TopicDefinition>,
     pub(super) groups: BTreeMap<String, GroupDefinition>,
     pub(super) users: BTreeMap<String, UserDefinition>,
+    pub(super) teams: BTreeMap<String, TeamDefinition>,
     /// The consumer groups of a cluster's JMS queues and durable subscriptions. A file lists them
     /// under their topics instead.
     #[serde(skip)]
@@ -130,6 +132,8 @@ pub struct UserDefinition {
     /// The secret key that was read from the file or the variable.
     #[serde(skip)]
     pub secret: Option<Secret>,
+    /// Who acts as the user behind the sign-in proxy.
+    pub people: Vec<String>,
     /// The policies, sorted.
     pub policies: Vec<PolicyDefinition>,
 }
@@ -143,6 +147,8 @@ pub struct PolicyDefinition {
     actions: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     source_ips: Vec<String>,
+    #[serde(default, rename = "default", skip_serializing_if = "std::ops::Not::not")]
+    is_default: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -203,11 +209,9 @@ impl Definitions {
         self.groups.len()
     }
 
-    /// Returns the name and the policies of each user.
-    pub fn users(&self) -> impl ExactSizeIterator<Item = (&str, Vec<Policy>)> {
-        self.users.iter().map(|(name, user)| {
-            (name.as_str(), user.policies.iter().map(PolicyDefinition::to_wire).collect())
-        })
+    /// Returns the number of users.
+    pub fn user_count(&self) -> usize {
+        self.users.len()
     }
 
     /// Returns whether the file defines nothing but broker groups.
@@ -256,9 +260,14 @@ impl Definitions {
         for (name, group) in &file.groups {
             check("consumer group", name, group.validate(name));
         }
+        for (name, team) in &mut file.teams {
+            check("team", name, team.validate(name));
+        }
         for (name, user) in &mut file.users {
             check("user", name, names::validate_user(name).map_err(Failure::usage));
             check("user", name, user.normalize_policies());
+            let invalid = user.people.iter().find_map(|person| validate_person(person).err());
+            check("user", name, invalid.map_or(Ok(()), |text| Err(Failure::usage(text))));
             check("user", name, user.read_secret(directory));
         }
         if errors.is_empty() {
@@ -281,6 +290,7 @@ impl Definitions {
         }
         let sections = [
             ("settings", self.settings.clone().into_iter().collect()),
+            ("teams", section(&self.teams)),
             ("topics", section(&self.topics)),
             ("groups", section(&self.groups)),
             ("users", section(&self.users)),
@@ -564,6 +574,7 @@ impl From<User> for UserDefinition {
             is_super: user.is_super,
             disabled: user.disabled,
             keep_previous_key: user.has_previous_key,
+            people: user.people,
             policies,
             ..Self::default()
         }
@@ -583,15 +594,8 @@ impl UserDefinition {
             *policy = validate_policy(policy.to_wire()).map_err(Failure::usage)?.into();
         }
         self.policies.sort();
-        let repeated = self.policies.windows(2).find(|pair| {
-            (&pair[0].resource, pair[0].decision) == (&pair[1].resource, pair[1].decision)
-        });
-        repeated.map_or(Ok(()), |pair| {
-            Err(Failure::usage(format!(
-                "two policies have the same decision for {}; merge them",
-                pair[0].resource
-            )))
-        })
+        self.policies.dedup();
+        Ok(())
     }
 
     fn read_secret(&mut self, directory: &Path) -> Result<(), Failure> {
@@ -628,16 +632,16 @@ impl UserDefinition {
 
 impl From<Policy> for PolicyDefinition {
     fn from(policy: Policy) -> Self {
-        let Policy { resource, actions, source_ips, deny } = policy;
+        let Policy { resource, actions, source_ips, deny, is_default } = policy;
         let decision = if deny { Decision::Deny } else { Decision::Allow };
-        Self { resource, decision, actions, source_ips }
+        Self { resource, decision, actions, source_ips, is_default }
     }
 }
 
 impl PolicyDefinition {
     pub fn to_wire(&self) -> Policy {
-        let Self { resource, decision, actions, source_ips } = self.clone();
-        Policy { resource, actions, source_ips, deny: decision == Decision::Deny }
+        let Self { resource, decision, actions, source_ips, is_default } = self.clone();
+        Policy { resource, actions, source_ips, deny: decision == Decision::Deny, is_default }
     }
 
     /// Describes the policy on one line, such as `allow Pub on Topic:orders`.
@@ -646,7 +650,8 @@ impl PolicyDefinition {
         let from = if self.source_ips.is_empty() { "" } else { " from " };
         let actions = self.actions.join(",");
         let source_ips = self.source_ips.join(",");
-        format!("{decision} {actions} on {}{from}{source_ips}", self.resource)
+        let kind = if self.is_default { " by default" } else { "" };
+        format!("{decision} {actions} on {}{from}{source_ips}{kind}", self.resource)
     }
 }
 

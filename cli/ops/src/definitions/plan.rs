@@ -12,7 +12,7 @@ use std::fmt;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
     ClusterSettings, CreateGroupRequest, CreateSubscriptionRequest, CreateTopicRequest,
-    CreateUserRequest, DeleteGroupRequest, DeleteSubscriptionRequest, DeleteTopicRequest,
+    CreateUserRequest, DeleteGroupRequest, DeleteSubscriptionRequest, DeleteTeamRequest, DeleteTopicRequest, People, Team,
     DeleteUserRequest, GetClusterSettingsRequest, GroupSettings, Impact, ListMovesRequest,
     MoveTopicRequest, TopicMove, TopicSettings, UpdateClusterSettingsRequest, UpdateGroupRequest,
     UpdatePoliciesRequest, UpdateTopicRequest, UpdateUserRequest,
@@ -25,7 +25,7 @@ use toml::Value;
 use tonic::Code;
 
 use super::file::{GroupDefinition, PolicyDefinition, TopicDefinition, UserDefinition, settings};
-use super::{Definitions, read_subscriptions, read_topics_and_groups, read_users};
+use super::{Definitions, read_subscriptions, read_teams, read_topics_and_groups, read_users};
 use crate::settings::{from_table, to_table};
 use crate::topic::Retention;
 use crate::{Failure, ResponseJson, impact, moves, text};
@@ -53,6 +53,7 @@ enum ResourceKind {
     Subscription,
     DurableSubscription,
     User,
+    Team,
 }
 
 impl fmt::Display for ResourceKind {
@@ -66,6 +67,7 @@ impl fmt::Display for ResourceKind {
             Self::Subscription => "subscription",
             Self::DurableSubscription => "durable subscription",
             Self::User => "user",
+            Self::Team => "team",
         })
     }
 }
@@ -147,6 +149,9 @@ enum Request {
     DeleteTopic(DeleteTopicRequest),
     DeleteGroup(DeleteGroupRequest),
     DeleteUser(DeleteUserRequest),
+    CreateTeam(Team),
+    UpdateTeam(Team),
+    DeleteTeam(DeleteTeamRequest),
 }
 
 /// Returns the changes that make the cluster match `file`, in the order in which to apply them. It
@@ -177,6 +182,16 @@ pub async fn plan(
     let mut settings = plan_settings(admin, &current, others).await?;
     // The topics must get their own retention before the cluster's retention becomes shorter.
     let mut changes = Vec::from_iter(settings.take_if(|change| !change.shortens_retention));
+    // The teams precede the topics that their limits apply to.
+    if !file.teams.is_empty() {
+        cluster.teams = read_teams(admin).await?;
+    }
+    for (name, team) in file.teams.iter().filter(|(name, team)| cluster.teams.get(*name) != Some(team)) {
+        let existing = cluster.teams.get(name);
+        let request = if existing.is_some() { Request::UpdateTeam } else { Request::CreateTeam };
+        let requests = vec![request(team.to_wire(name))];
+        changes.push(Change { requests, ..Change::new(ResourceKind::Team, name, existing, team) });
+    }
     for (name, topic) in &file.topics {
         let topic = &topic.without_bound_groups();
         if let Some(existing) = cluster.topics.get_mut(name) {
@@ -203,9 +218,9 @@ pub async fn plan(
         Failure::check_complete(&read_subscriptions(admin, &mut cluster).await?)?;
         changes.extend(subscriptions::plan(admin, &cluster, file, unlisted).await?);
     }
-    // Only super users may list users, so a file without users must not depend on it.
+    // Not every user may list users, so a file without users must not depend on it.
     if !file.users.is_empty() {
-        changes.extend(plan_users(admin, &read_users(admin).await?, &file.users).await?);
+        changes.extend(plan_users(admin, &file.users).await?);
     }
     if unlisted == Unlisted::Delete {
         // The deletions precede a change of the caller, which can invalidate its credentials.
@@ -403,9 +418,9 @@ async fn plan_group(
 
 async fn plan_users(
     admin: &Admin,
-    current: &BTreeMap<String, UserDefinition>,
     wanted: &BTreeMap<String, UserDefinition>,
 ) -> Result<Vec<Change>, Failure> {
+    let (current, is_partial) = read_users(admin).await?;
     let mut changes = Vec::new();
     // Super users come first, because brokers require one before any other user. The caller comes
     // last, because a change can invalidate the credentials of this process.
@@ -415,7 +430,7 @@ async fn plan_users(
     });
     let mut after = current.clone();
     after.extend(wanted.clone());
-    let has_super_user = after.values().any(UserDefinition::is_enabled_super_user);
+    let has_super_user = is_partial || after.values().any(UserDefinition::is_enabled_super_user);
     for (name, user) in users {
         let mut change = plan_user(admin, name, current.get(name), user).await?;
         if !has_super_user {
@@ -456,6 +471,11 @@ async fn plan_user(
             disabled: to.disabled,
         }));
         change.replace_policies(&[], &to.policies);
+        if !to.people.is_empty() {
+            let people = Some(People { names: to.people.clone() });
+            let request = UpdateUserRequest { name: name.to_owned(), people, ..Default::default() };
+            change.requests.push(Request::UpdateUser(request));
+        }
         return Ok(change);
     };
     change.replace_policies(&from.policies, &to.policies);
@@ -463,6 +483,7 @@ async fn plan_user(
     let mut request = UpdateUserRequest {
         is_super: changed(from.is_super, to.is_super),
         disabled: changed(from.disabled, to.disabled),
+        people: changed(&from.people, &to.people).map(|names| People { names: names.clone() }),
         ..unchanged.clone()
     };
     plan_keys(admin, from, to, &mut request, &mut change).await?;
@@ -705,6 +726,15 @@ impl Change {
                 }
                 Request::DeleteUser(request) => {
                     admin.call(request.clone(), rpc::DELETE_USER).await?;
+                }
+                Request::CreateTeam(request) => {
+                    admin.call(request.clone(), rpc::CREATE_TEAM).await?;
+                }
+                Request::UpdateTeam(request) => {
+                    admin.call(request.clone(), rpc::UPDATE_TEAM).await?;
+                }
+                Request::DeleteTeam(request) => {
+                    admin.call(request.clone(), rpc::DELETE_TEAM).await?;
                 }
                 Request::UpdatePolicies(request) => {
                     admin.call(request.clone(), rpc::UPDATE_POLICIES).await?;

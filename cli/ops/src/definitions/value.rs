@@ -87,6 +87,20 @@ impl Spelling for Size {
     }
 }
 
+/// A number of bytes per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ByteRate(pub u32);
+
+impl Spelling for ByteRate {
+    fn parse(text: &str) -> Result<Self, Failure> {
+        parse::byte_rate(text).map(Self)
+    }
+
+    fn format(&self) -> String {
+        Size(self.0.into()).format()
+    }
+}
+
 impl Spelling for TopicPermission {
     fn parse(text: &str) -> Result<Self, Failure> {
         parse_permission(text)

@@ -70,11 +70,11 @@ pub struct FindArgs {
 
     /// Only messages stored at or after this time: '2026-01-31 10:00' (local time) or 10m (ten
     /// minutes ago)
-    #[arg(long, value_parser = parse_time_ms, value_name = "TIME")]
+    #[arg(long, value_parser = parse::past_time_ms, value_name = "TIME")]
     from: Option<u64>,
 
     /// Only messages stored before this time
-    #[arg(long, value_parser = parse_time_ms, value_name = "TIME")]
+    #[arg(long, value_parser = parse::past_time_ms, value_name = "TIME")]
     to: Option<u64>,
 
     /// Scan from old to new messages [default: newest first]
@@ -115,10 +115,6 @@ pub struct FindArgs {
 
     #[command(flatten)]
     admin: AdminArgs,
-}
-
-fn parse_time_ms(text: &str) -> Result<u64, Failure> {
-    parse::unix_time_ms(parse::past_time(text)?)
 }
 
 impl FindArgs {

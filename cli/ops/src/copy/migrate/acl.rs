@@ -1,8 +1,7 @@
 //! Converts RocketMQ's `plain_acl.yml` (`PlainAccessData`) to a definitions file.
 //!
-//! In that file, the entry for a topic or group replaces the account's default. Here, a deny policy
-//! overrides every allow policy. A default of `DENY` therefore needs no policy, and an entry denies
-//! only the actions that the default would allow.
+//! In that file, the entry for a topic or group replaces the account's default. Here, each action is decided
+//! by itself. An entry therefore allows what the default lacks, and denies what only the default has.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,7 @@
 
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
-    DeleteGroupRequest, DeleteTopicRequest, DeleteUserRequest, Impact, ListUsersRequest, User,
+    DeleteGroupRequest, DeleteTeamRequest, DeleteTopicRequest, DeleteUserRequest, Impact, ListUsersRequest, User,
 };
 use raftmq_proto::{names, rpc};
 use tonic::Code;
@@ -44,13 +44,18 @@ pub(super) async fn plan(
             changes.push(deletion(ResourceKind::Topic, name, request, preview.impact));
         }
     }
+    // `cluster` has teams only if the file has.
+    for name in cluster.teams.keys().filter(|name| !file.teams.contains_key(*name)) {
+        let request = Request::DeleteTeam(DeleteTeamRequest { name: name.clone() });
+        changes.push(deletion(ResourceKind::Team, name, request, None));
+    }
     Ok(changes)
 }
 
 async fn plan_users(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Failure> {
     let listed = if_allowed(admin.call(ListUsersRequest::default(), rpc::LIST_USERS).await)?;
+    let listed = listed.unwrap_or_default();
     let (kept, unlisted): (Vec<User>, Vec<User>) = listed
-        .unwrap_or_default()
         .users
         .into_iter()
         .partition(|user| file.users.contains_key(&user.name) || is_caller(&user.name));
@@ -63,7 +68,7 @@ async fn plan_users(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Fa
         return Err(Failure::usage(text).hint("run --prune as a user that remains a super user"));
     }
     let keeps_super_user =
-        caller.is_some() || file.users.values().any(|user| user.is_enabled_super_user());
+        listed.is_partial || caller.is_some() || file.users.values().any(|user| user.is_enabled_super_user());
     if !unlisted.is_empty() && !keeps_super_user {
         let text = "--prune would leave no enabled super user";
         return Err(Failure::usage(text).hint("add a user with super = true to the file"));

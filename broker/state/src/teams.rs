@@ -1,0 +1,73 @@
+//! The names that a team owns, and what it uses of its limits.
+
+use raftmq_proto::limits::PEOPLE_MAX;
+use raftmq_proto::{names, raftmq as wire};
+
+use crate::acl::validate_person;
+use crate::catalog::Kind;
+use crate::{State, Topic};
+
+/// Returns the part of a name that decides its team. A retry or dead-letter topic belongs to its consumer
+/// group, and the consumer group of a JMS queue to that queue.
+pub fn owned_name(name: &str) -> &str {
+    let name = names::group_of_topic(name).unwrap_or(name);
+    name.strip_prefix(names::QUEUE_PREFIX).unwrap_or(name)
+}
+
+/// Returns whether the team with `prefix` owns a topic, consumer group or user.
+pub fn covers(prefix: &str, name: &str) -> bool {
+    owned_name(name).starts_with(prefix)
+}
+
+/// Validates the definition of a team, and sorts its administrators.
+///
+/// # Errors
+/// Returns the text of the error.
+pub fn validate(mut team: wire::Team) -> Result<wire::Team, String> {
+    names::validate_team("team", &team.name).map_err(|error| error.to_string())?;
+    names::validate_team("prefix", &team.prefix).map_err(|error| error.to_string())?;
+    if team.prefix.starts_with('%') {
+        return Err(format!("the prefix {} starts with %, which the broker reserves", team.prefix));
+    }
+    team.administrators.sort_unstable();
+    team.administrators.dedup();
+    if team.administrators.len() > PEOPLE_MAX {
+        let count = team.administrators.len();
+        return Err(format!("{count} administrators exceed the maximum {PEOPLE_MAX}; name a group"));
+    }
+    for name in &team.administrators {
+        if name.contains(':') {
+            validate_person(name)?;
+        } else {
+            names::validate_user(name).map_err(|error| error.to_string())?;
+        }
+    }
+    Ok(team)
+}
+
+impl State {
+    /// Returns the size of a team's messages in this broker group. It includes the retries, the dead letters
+    /// and the deleted topics that can still be restored.
+    pub fn team_bytes(&self, prefix: &str) -> u64 {
+        let mut bytes = 0;
+        for kind in ["", names::RETRY_PREFIX, names::DEAD_LETTER_PREFIX] {
+            for queue in ["", names::QUEUE_PREFIX] {
+                let start = [kind, queue, prefix].concat();
+                bytes += self.topics_with_prefix(&start).map(Topic::stored_bytes).sum::<u64>();
+            }
+        }
+        let deleted = self.deleted_topics.values().filter(|topic| covers(prefix, &topic.record.name));
+        bytes + deleted.map(Topic::stored_bytes).sum::<u64>()
+    }
+
+    /// Returns a team with its usage.
+    pub fn team_status(&self, team: &wire::Team) -> wire::TeamStatus {
+        let topics = || self.catalog.with_prefix(Kind::Topic, &team.prefix);
+        wire::TeamStatus {
+            team: Some(team.clone()),
+            topic_count: topics().count() as u32,
+            queue_count: topics().map(|entry| entry.total_queue_count()).sum(),
+            stored_bytes: self.team_bytes(&team.prefix),
+        }
+    }
+}
