@@ -230,7 +230,7 @@ pub(super) fn from_copy(
             send_id,
         })
     };
-    copy.send_id = message::copy_send_id(&copy).unwrap_or(send_id);
+    copy.send_id = raftmq_core::compat::copy_send_id(&copy).unwrap_or(send_id);
     Some(copy)
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer};
 use crate::Failure;
 
 /// Parses a duration such as `500ms`, `1h30m`, `1.5h` or `3 days`. Only 0 needs no unit. A day has 24 hours. The
-/// result is a whole number of milliseconds, at most `i64::MAX`, so that adding it to a timestamp cannot overflow.
+/// result is a whole number of milliseconds below 20,000 years, so that adding it to a timestamp cannot overflow.
 pub fn duration(text: &str) -> Result<Duration, Failure> {
     // Other programs read a capital M as months.
     let is_ambiguous = text.trim().ends_with('M') && !text.trim().starts_with('P');

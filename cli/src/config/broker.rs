@@ -387,7 +387,7 @@ mod tests {
     /// again would be checked and rolled back immediately.
     #[test]
     fn maximum_interval_does_not_overflow_timestamps() {
-        let config = config(&["--transaction-check-interval=9223372036854775807ms"]).unwrap();
+        let config = config(&["--transaction-check-interval=631107417600000ms"]).unwrap();
         let interval_ms = config.transaction_check_interval.as_millis() as u64;
         assert!(interval_ms.checked_add(raftmq_proto::limits::TIME_MS_MAX).is_some());
         assert!(to_file(&config).is_ok());

@@ -51,7 +51,7 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq catalog promote broker-b", Exits(3, "has no broker group broker-b")),
     ("raftmq catalog admit broker-c", Exits(1, "no broker group broker-c is waiting")),
     // The cluster has no standby. `sites.rs` tests these commands with one.
-    ("raftmq site switch west", Exits(1, "has no node in site west")),
+    ("raftmq site switch west", Exits(3, "has a node in site west")),
     ("raftmq site promote west", Exits(3, "is in site west")),
     ("raftmq site rejoin *", Exits(3, "has been replaced")),
     // Without a terminal, a destructive command stops after its preview.

@@ -27,12 +27,12 @@ impl ClientRegistry {
         groups.into_iter().map(with_count).collect()
     }
 
-    /// Returns the clients of a consumer group with their IDs.
+    /// Returns the clients of a consumer group with their IDs, each profile restricted to that group.
     pub fn clients_in_group(&self, group: &str) -> Vec<(String, Client)> {
         // Lock once per client, because profiles can be large and every request contends for the
         // lock.
         let client = |id: String| {
-            let client = self.index.lock().by_id.peek(&id)?.clone();
+            let client = self.index.lock().by_id.peek(&id)?.in_group(group);
             Some((id, client))
         };
         self.member_ids(group).into_iter().filter_map(client).collect()

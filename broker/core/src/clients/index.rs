@@ -72,6 +72,21 @@ pub(super) fn tenant(profile: &Profile) -> Tenant {
 }
 
 impl Client {
+    /// Returns a copy without the client's other consumer groups, which may subscribe to thousands of topics.
+    pub(super) fn in_group(&self, group: &str) -> Self {
+        let member = self.profile.groups.get(group).map(|member| (group.to_owned(), member.clone()));
+        Self {
+            profile: self.profile.with_groups(member.into_iter().collect()),
+            streams: self.streams.clone(),
+            local_address: self.local_address.clone(),
+            peer_reports: self.peer_reports.clone(),
+            published_topics: self.published_topics.clone(),
+            hosts: self.hosts.clone(),
+            sources: self.sources.clone(),
+            ..*self
+        }
+    }
+
     pub(super) fn new(profile: Profile, sources: HeartbeatSources) -> Self {
         let last_seen = Instant::now();
         Self {

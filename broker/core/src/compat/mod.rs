@@ -21,4 +21,5 @@ pub(crate) mod shared_filters;
 pub(crate) mod start;
 
 pub use self::reader::{Epoch, Progress, Reader};
+pub use self::reused_ids::copy_send_id;
 pub use self::shared_filters::filter_conflicts;

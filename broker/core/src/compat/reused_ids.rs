@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::time::LogTime;
 use raftmq_proto::view::MessageView;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::StateStore;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -25,6 +26,12 @@ use raftmq_state as state;
 use raftmq_state::command::{IdRule, NewMessage};
 use raftmq_state::key_index::DedupEntry;
 use raftmq_state::{IndexEntry, Sent, SharedState, command, key_index};
+
+/// Returns the send ID that `message` has if `raftmq migrate` has sent it, or `None` if it names no origin. Its
+/// content includes its position in the source cluster, so equal content proves a retry.
+pub fn copy_send_id(message: &wire::Message) -> Option<u64> {
+    message.properties.contains_key(names::COPY_OF).then(|| command::content_hash(message).max(1))
+}
 
 /// The result of a message, and the replacement ID under which it is stored (empty if none).
 type Outcome = (Sent, String);

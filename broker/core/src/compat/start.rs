@@ -23,9 +23,9 @@ use raftmq_state::catalog::Kind;
 use raftmq_state::{IndexEntry, Queue};
 use serde::{Deserialize, Serialize};
 
+use super::copy_send_id;
 use crate::clients::ConsumeFrom;
 use crate::node::Node;
-use crate::produce::message::copy_send_id;
 use crate::request::queue::{ResolvedQueue, find_queue};
 use crate::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
 

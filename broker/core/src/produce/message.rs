@@ -28,12 +28,6 @@ pub fn deletes_key(message: &wire::Message) -> bool {
     message.body.is_empty() || message.properties.contains_key(DELETE_KEY)
 }
 
-/// Returns the send ID that `message` has if `raftmq migrate` has sent it, or `None` if it names no origin. Its
-/// content includes its position in the source cluster, so equal content proves a retry.
-pub fn copy_send_id(message: &wire::Message) -> Option<u64> {
-    message.properties.contains_key(names::COPY_OF).then(|| command::content_hash(message).max(1))
-}
-
 /// Returns the value of the property by which `topic` deduplicates the message, unless it is empty.
 ///
 /// A copy from `raftmq migrate` has none. Copying a backlog brings messages into one

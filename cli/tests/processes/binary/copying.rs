@@ -8,6 +8,7 @@ use raftmq_client::remoting::{self, RemoteQueue};
 
 use super::{Server, command_runners, raftmq, retry, start_dev, words};
 use crate::cluster::{OutputExt, command};
+use crate::json::peeked_bodies;
 
 #[test]
 fn topics_and_groups_created_during_a_migration_are_copied() {
@@ -201,9 +202,7 @@ fn lines_are_sent_as_they_were_typed() {
         assert!(send.stdin(std::fs::File::open(file).unwrap()).output().unwrap().status.success());
     }
     let peeked = admin("message peek t").json();
-    let bodies: Vec<_> =
-        peeked["messages"].as_array().unwrap().iter().map(|m| &m["body"]).collect();
-    assert_eq!(bodies, ["first", "一", "二", "a", "b"]);
+    assert_eq!(peeked_bodies(&peeked), ["first", "一", "二", "a", "b"]);
 }
 
 #[test]

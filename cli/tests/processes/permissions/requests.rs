@@ -252,6 +252,12 @@ impl Subject<'_> {
             codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP => {
                 with_json(json!({ "groupName": group, "consumeEnable": true, "retryMaxTimes": 1 }))
             }
+            codes::UPDATE_AND_CREATE_TOPIC_LIST => with_json(json!({
+                "topicConfigList": [{ "topicName": topic, "readQueueNums": 8, "writeQueueNums": 8, "perm": 6 }],
+            })),
+            codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP_LIST => {
+                with_json(json!({ "groupConfigList": [{ "groupName": group, "retryMaxTimes": 1 }] }))
+            }
             codes::CONSUMER_SEND_MSG_BACK => frame
                 .with("group", group)
                 .with("originTopic", topic)
