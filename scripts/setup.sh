@@ -266,6 +266,7 @@ require() {
         install_pinned python-linters pip "${PYTHON_LINTERS[@]}"
         install_pinned node-linters npm "${NODE_LINTERS[@]}"
         ;;
+    nginx) PATH=$PATH:/usr/sbin has nginx || add nginx-light nginx ;;
     prometheus) has prometheus promtool || add prometheus prometheus ;;
     browser)
         { has chromedriver && /usr/bin/python3 -c 'import selenium'; } 2> /dev/null \

@@ -50,7 +50,7 @@ fast)
     step "running the examples in the API documentation" "20 s" cargo_workspace test --doc
     ;;
 slow)
-    scripts/setup.sh gcc
+    scripts/setup.sh gcc nginx
     skipped=()
     for module in "${FAST_PROCESS_TESTS[@]}"; do
         skipped+=(--skip "$module")

@@ -108,7 +108,10 @@ pub const ALL: &[(&str, &str)] = &[
     ("raftmq_moves", "Topics that are moving out of the broker group, or wait for their turn."),
     ("raftmq_team_usage", "What a team uses of a resource."),
     ("raftmq_team_limit", "The limit of a team on a resource."),
-    ("raftmq_dropped_audit_events_total", "Events that the audit trail lacks, because too many waited for a leader."),
+    (
+        "raftmq_dropped_audit_events_total",
+        "Events that the audit trail lacks, because too many waited for a leader.",
+    ),
     ("raftmq_memory_bytes", "Memory that a component of the broker uses."),
     (
         "raftmq_metrics_anonymous",

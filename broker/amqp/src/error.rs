@@ -45,7 +45,9 @@ pub(crate) fn classify(error: &RequestError) -> (Condition, &'static str) {
 /// Returns whether the node repeats a request itself, because AMQP clients do not retry.
 pub(crate) fn is_transient(error: &RequestError) -> bool {
     match error {
-        RequestError::OverLimit(limit) => !matches!(limit, Limit::TopicSize { .. } | Limit::TeamSize { .. }),
+        RequestError::OverLimit(limit) => {
+            !matches!(limit, Limit::TopicSize { .. } | Limit::TeamSize { .. })
+        }
         other => matches!(other, RequestError::Unavailable(_)),
     }
 }

@@ -233,7 +233,9 @@ fn check_placement(
 fn check_name_is_free(node: &Node, entry: &wire::CatalogEntry) -> Result<()> {
     let previous = node.state.read().catalog.entry(entry.kind(), &entry.name).cloned();
     let deleted = previous.filter(|previous| {
-        previous.is_deleted() && previous.id != entry.id && matches!(entry.kind(), Kind::Topic | Kind::ConsumerGroup)
+        previous.is_deleted()
+            && previous.id != entry.id
+            && matches!(entry.kind(), Kind::Topic | Kind::ConsumerGroup)
     });
     let Some(deleted) = deleted else { return Ok(()) };
     let catalog = node.catalog();
@@ -387,7 +389,8 @@ async fn raise_feature_level(node: &Node, writer: &mut Writer<'_>) -> Result<()>
         own.map(|report| report.feature_level).max().unwrap_or(0)
     };
     let level = writer.header.members.iter().map(level_of).min().unwrap_or(0);
-    if level <= writer.header.feature_level || Rules::of(level).is_none_or(|rules| !rules.has_teams) {
+    if level <= writer.header.feature_level || Rules::of(level).is_none_or(|rules| !rules.has_teams)
+    {
         return Ok(());
     }
     for entry in read_all(node).await? {

@@ -45,15 +45,15 @@ pub(crate) fn check(
     {
         return Ok(());
     }
-    let is_owned = |new: &&wire::CatalogEntry| {
-        new.kind() == Kind::Topic && new.name.starts_with(&team.prefix)
-    };
+    let is_owned =
+        |new: &&wire::CatalogEntry| new.kind() == Kind::Topic && new.name.starts_with(&team.prefix);
     let changed: Vec<_> = accepted.iter().chain([entry]).filter(is_owned).collect();
     let stored = catalog.with_prefix(Kind::Topic, &team.prefix).map(AsRef::as_ref);
-    let kept = stored.filter(|old: &&wire::CatalogEntry| changed.iter().all(|new| new.name != old.name));
+    let kept =
+        stored.filter(|old: &&wire::CatalogEntry| changed.iter().all(|new| new.name != old.name));
     let topics = kept.chain(changed.iter().copied()).filter(|topic| !topic.is_deleted());
-    let (count, queues) =
-        topics.fold((0, 0), |(count, queues), topic| (count + 1, queues + topic.total_queue_count()));
+    let (count, queues) = topics
+        .fold((0, 0), |(count, queues), topic| (count + 1, queues + topic.total_queue_count()));
     if current.is_none() && (1..count).contains(&team.topics_max) {
         over_limit(format!("{count} topics"), "max_topics", team.topics_max.to_string())
     } else if (1..queues).contains(&team.queues_max) {
@@ -67,16 +67,20 @@ pub(crate) fn check(
 fn retention_times(entry: &wire::CatalogEntry) -> [u64; 2] {
     match &entry.definition {
         Some(Definition::Topic(topic)) => [topic.settings().retention_ms(), 0],
-        Some(Definition::ConsumerGroup(settings)) => [names::RETRY_PREFIX, names::DEAD_LETTER_PREFIX]
-            .map(|kind| settings.retention_of(kind).map_or(0, |retention| retention.retention_ms)),
+        Some(Definition::ConsumerGroup(settings)) => {
+            [names::RETRY_PREFIX, names::DEAD_LETTER_PREFIX].map(|kind| {
+                settings.retention_of(kind).map_or(0, |retention| retention.retention_ms)
+            })
+        }
         _ => [0, 0],
     }
 }
 
 fn check_team(acl: &AccessControl, team: &wire::Team) -> Result<()> {
     let others = || acl.teams().filter(|other| other.name != team.name);
-    let overlapping = others()
-        .find(|other| other.prefix.starts_with(&team.prefix) || team.prefix.starts_with(&other.prefix));
+    let overlapping = others().find(|other| {
+        other.prefix.starts_with(&team.prefix) || team.prefix.starts_with(&other.prefix)
+    });
     if let Some(other) = overlapping {
         return Err(CatalogError::Rejected(format!(
             "the prefix {} overlaps with the prefix {} of team {}; end each prefix with a separator, \

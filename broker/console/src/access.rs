@@ -30,9 +30,9 @@ use serde::Deserialize;
 use serde_json::json;
 use tonic::Status;
 
+use crate::error::error_response;
 use crate::{Console, proxy};
 use raftmq_admin::replica::Replica;
-use crate::error::error_response;
 use raftmq_admin::service as admin_api;
 use raftmq_admin::service::operations;
 use raftmq_core::request::{AuthContext, Operation, Resources};
@@ -43,7 +43,8 @@ use raftmq_core::service::sessions::SESSION_TTL;
 const SIGN_IN_BYTES_MAX: usize = 4 << 10;
 
 /// The operation of the requests about a session.
-const SESSION_PERMISSION: &Operation = &Operation { name: "sign_in", ..*operations::CLUSTER_STATUS };
+const SESSION_PERMISSION: &Operation =
+    &Operation { name: "sign_in", ..*operations::CLUSTER_STATUS };
 const SIGN_OUT: &Operation = &Operation::named("sign_out");
 /// The header with which a person chooses one of its users.
 const CHOICE_HEADER: HeaderName = HeaderName::from_static("x-raftmq-act-as");
@@ -86,17 +87,21 @@ pub(super) async fn authenticate(
     }
     let forwarded = proxy::read(service, connection, headers)?;
     let from = forwarded.address.map_or(from, |address| address.to_canonical());
-    let known = |access| AuthContext { from, request, person: forwarded.person.map(Into::into), ..access };
+    let known =
+        |access| AuthContext { from, request, person: forwarded.person.map(Into::into), ..access };
     let credentials = basic_credentials(headers);
     if let Some(person) = forwarded.person {
         let users = service.users_of_person(person, &forwarded.groups);
-        let chosen = users.iter().find(|user| Some(&*user.name) == header_str(headers, CHOICE_HEADER));
+        let chosen =
+            users.iter().find(|user| Some(&*user.name) == header_str(headers, CHOICE_HEADER));
         if let Some(user) = chosen.or(users.first()) {
             let (user, revision) = (Some(user.name.as_str().into()), user.revision);
             return Ok(known(AuthContext { user, revision, ..AuthContext::default() }));
         }
     }
-    if let Some((access, _)) = cookie(service, headers).and_then(|token| service.open_session(token)) {
+    if let Some((access, _)) =
+        cookie(service, headers).and_then(|token| service.open_session(token))
+    {
         return Ok(known(access));
     }
     if let Some(person) = forwarded.person.filter(|_| credentials.is_none()) {
@@ -273,10 +278,17 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
     match authenticate(&console, &parts, SESSION_PERMISSION).await {
         Ok(access) if access.user.is_some() => {
             let asked = admin_api::RequestJson::default();
-            service.audit_action(&access, audit_event::Kind::Read, &asked, "signed in to the console");
+            service.audit_action(
+                &access,
+                audit_event::Kind::Read,
+                &asked,
+                "signed in to the console",
+            );
             match service.create_session(&access) {
                 Some(token) => cookie_response(&parts, service, &token, SESSION_TTL),
-                None => error_response(&Status::unavailable("the user has just been changed; retry")),
+                None => {
+                    error_response(&Status::unavailable("the user has just been changed; retry"))
+                }
             }
         }
         // No sign-in is required, so there is no session to create.
@@ -295,7 +307,8 @@ pub(super) async fn sign_out(State(console): State<Console>, parts: Parts) -> Re
         let known = authenticate(&console, &parts, SIGN_OUT).await.unwrap_or_default();
         let access = AuthContext { user: access.user, request: SIGN_OUT.request(), ..known };
         let asked = admin_api::RequestJson::default();
-        if let Err(error) = service.audit_request(&access, audit_event::Kind::Change, &asked).await {
+        if let Err(error) = service.audit_request(&access, audit_event::Kind::Change, &asked).await
+        {
             return error_response(&Status::resource_exhausted(error.to_string()));
         }
         let name = access.user.as_deref().unwrap_or_default().to_owned();

@@ -244,7 +244,8 @@ impl wire::console_server::Console for ConsoleHandler {
         let context = self.request_context(REQUEST_TIMEOUT);
         if self.is_from_browser || self.access.person.is_some() {
             let asked = admin_api::RequestJson::from_message(request.get_ref());
-            let recorded = service.audit_request(&self.access, audit_event::Kind::Read, &asked).await;
+            let recorded =
+                service.audit_request(&self.access, audit_event::Kind::Read, &asked).await;
             recorded.map_err(|error| to_status(&error))?;
         }
         let received = grpc::json_api::receive(service, &context, request.into_inner()).await;

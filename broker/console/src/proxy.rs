@@ -57,6 +57,6 @@ pub(super) fn read<'a>(
         person: people.into_iter().find(|person| !person.is_empty()),
         groups: list(GROUPS_HEADER).collect(),
         // Only the last address is from the proxy itself.
-        address: list(ADDRESS_HEADER).last().and_then(|text| text.parse().ok()),
+        address: list(ADDRESS_HEADER).next_back().and_then(|text| text.parse().ok()),
     })
 }

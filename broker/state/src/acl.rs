@@ -173,8 +173,8 @@ fn policies_allow(
                         Source::Worst => policy.deny,
                     })
         });
-        let ranked =
-            applying.map(|policy| ((!policy.is_default, specificity(&policy.resource)), policy.deny));
+        let ranked = applying
+            .map(|policy| ((!policy.is_default, specificity(&policy.resource)), policy.deny));
         // STORED BY 0.4.0: Its policies all have one rank, so that any denial wins.
         let decisions = ranked
             .chain(implied)
@@ -202,7 +202,8 @@ pub fn with_ranked_policies(user: wire::UserRecord) -> wire::UserRecord {
             let allowed = Action::VARIANTS.into_iter().filter(|action| has_action(&kept, *action));
             let (denied, others): (Vec<_>, Vec<_>) =
                 allowed.partition(|action| has_action(denial, *action));
-            let texts = |actions: Vec<Action>| actions.iter().map(|one| one.name().into()).collect();
+            let texts =
+                |actions: Vec<Action>| actions.iter().map(|one| one.name().into()).collect();
             if denied.is_empty() {
                 continue;
             }
@@ -423,7 +424,12 @@ mod tests {
         topic: &str,
         source_ip: &str,
     ) -> bool {
-        is_authorized(&ranked(policies), &[action], Resource::Topic(topic), source_ip.parse().unwrap())
+        is_authorized(
+            &ranked(policies),
+            &[action],
+            Resource::Topic(topic),
+            source_ip.parse().unwrap(),
+        )
     }
 
     fn allows(policies: &[wire::Policy], action: Action, topic: &str) -> bool {
@@ -471,7 +477,8 @@ mod tests {
     const ADDRESSES: [&str; 3] = ["10.0.0.1", "10.1.0.1", "11.0.0.1"];
 
     fn policies() -> impl Strategy<Value = Vec<wire::Policy>> {
-        let patterns = ["*", "Topic:*", "Topic:a*", "Topic:ab*", "Topic:ab", "Topic:abc", "Group:a*"];
+        let patterns =
+            ["*", "Topic:*", "Topic:a*", "Topic:ab*", "Topic:ab", "Topic:abc", "Group:a*"];
         let actions = subsequence(vec!["All", "Pub", "Sub", "Get"], 1..=2);
         let networks = select(vec![vec![], vec![], vec!["10.0.0.0/8"], vec!["10.1.0.0/16"]]);
         let one = (select(patterns.to_vec()), actions, networks, any::<bool>()).prop_map(
@@ -563,7 +570,8 @@ mod tests {
             let actions = vec![action.to_owned()];
             let source_ips = vec![network.to_owned()];
             let resource = resource.to_owned();
-            validate_policy(wire::Policy { resource, actions, source_ips, ..Default::default() }).is_err()
+            validate_policy(wire::Policy { resource, actions, source_ips, ..Default::default() })
+                .is_err()
         };
         assert!(!is_invalid("Topic:a", "Pub", "::1"));
         for resource in

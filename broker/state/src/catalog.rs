@@ -88,7 +88,8 @@ impl Catalog {
     ) -> impl Iterator<Item = &'a Arc<wire::CatalogEntry>> {
         let from_prefix = (Bound::Included(prefix), Bound::Unbounded);
         let entries = self.entries[kind as usize].range::<str, _>(from_prefix);
-        let matching = entries.map_while(move |(name, entry)| name.starts_with(prefix).then_some(entry));
+        let matching =
+            entries.map_while(move |(name, entry)| name.starts_with(prefix).then_some(entry));
         matching.filter(|entry| !entry.is_deleted())
     }
 

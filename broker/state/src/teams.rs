@@ -33,7 +33,9 @@ pub fn validate(mut team: wire::Team) -> Result<wire::Team, String> {
     team.administrators.dedup();
     if team.administrators.len() > PEOPLE_MAX {
         let count = team.administrators.len();
-        return Err(format!("{count} administrators exceed the maximum {PEOPLE_MAX}; name a group"));
+        return Err(format!(
+            "{count} administrators exceed the maximum {PEOPLE_MAX}; name a group"
+        ));
     }
     for name in &team.administrators {
         if name.contains(':') {
@@ -56,7 +58,8 @@ impl State {
                 bytes += self.topics_with_prefix(&start).map(Topic::stored_bytes).sum::<u64>();
             }
         }
-        let deleted = self.deleted_topics.values().filter(|topic| covers(prefix, &topic.record.name));
+        let deleted =
+            self.deleted_topics.values().filter(|topic| covers(prefix, &topic.record.name));
         bytes + deleted.map(Topic::stored_bytes).sum::<u64>()
     }
 

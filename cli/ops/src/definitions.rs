@@ -20,8 +20,8 @@ use std::collections::BTreeMap;
 use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
-    GetClusterSettingsRequest, ListGroupsRequest, ListSubscriptionsRequest, ListTeamsRequest, ListTopicsRequest,
-    ListUsersRequest, MissingBrokerGroup,
+    GetClusterSettingsRequest, ListGroupsRequest, ListSubscriptionsRequest, ListTeamsRequest,
+    ListTopicsRequest, ListUsersRequest, MissingBrokerGroup,
 };
 use raftmq_proto::rpc;
 
@@ -29,8 +29,8 @@ pub use self::file::Definitions;
 use self::file::{SubscriptionDefinition, UserDefinition};
 use self::jms::BoundGroup;
 pub use self::plan::{Change, Unlisted, plan};
-pub use self::topology::{Operator, Topology};
 use self::team::TeamDefinition;
+pub use self::topology::{Operator, Topology};
 use self::value::Text;
 use crate::{Exit, Failure};
 
@@ -39,7 +39,10 @@ use crate::{Exit, Failure};
 ///
 /// For the `team` with this name, or for the teams that the caller administers, it reads only what their
 /// administrators can apply.
-pub async fn export(admin: &Admin, team: Option<&str>) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
+pub async fn export(
+    admin: &Admin,
+    team: Option<&str>,
+) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
     let (mut definitions, missing) = read_topics_and_groups(admin).await?;
     for group in std::mem::take(&mut definitions.bound_groups).into_values() {
         if let Some(topic) = definitions.topics.get_mut(&group.binding.topic) {

@@ -1,4 +1,4 @@
-//! The JSON Lines format in which commands save messages (`docs/guides/replay.md#export-and-import`).
+//! The JSON Lines format in which commands save messages (`docs/guides/operate.md#export-and-import`).
 
 pub mod export;
 pub mod import;
@@ -113,7 +113,9 @@ impl SavedMessage {
     /// Returns the message to send. The broker derives its type, and gives it a new position and store time.
     fn into_message(self) -> Result<Message, String> {
         let decode = |field: &str, text: &str| {
-            hex::decode(text).map(Bytes::from).map_err(|error| format!("{field} is invalid: {error}"))
+            hex::decode(text)
+                .map(Bytes::from)
+                .map_err(|error| format!("{field} is invalid: {error}"))
         };
         let body = match (self.body, self.body_hex) {
             (Some(text), None) => text.into(),
@@ -123,8 +125,11 @@ impl SavedMessage {
         let mut property_types = self.property_types;
         property_types.retain(|name, _| self.properties.contains_key(name));
         let types = property_types.into_iter().map(|(name, kind)| {
-            let known = PropertyType::from_str_name(&(PROPERTY_TYPE_PREFIX.to_owned() + &kind.to_uppercase()));
-            let known = known.ok_or_else(|| format!("the type {kind:?} of property {name} is unknown"))?;
+            let known = PropertyType::from_str_name(
+                &(PROPERTY_TYPE_PREFIX.to_owned() + &kind.to_uppercase()),
+            );
+            let known =
+                known.ok_or_else(|| format!("the type {kind:?} of property {name} is unknown"))?;
             Ok((name, known.into()))
         });
         let extension = MessageExtension {

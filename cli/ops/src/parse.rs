@@ -27,7 +27,8 @@ pub fn duration(text: &str) -> Result<Duration, Failure> {
 /// Parses a number of bytes per second, such as `10MiB` or `10MiB/s`.
 pub fn byte_rate(text: &str) -> Result<u32, Failure> {
     let bytes = size(text.trim().trim_end_matches("/s"))?;
-    let too_high = |_| Failure::usage(format!("the rate {text} must be below 4GiB/s; 0 means no limit"));
+    let too_high =
+        |_| Failure::usage(format!("the rate {text} must be below 4GiB/s; 0 means no limit"));
     bytes.try_into().map_err(too_high)
 }
 

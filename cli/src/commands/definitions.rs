@@ -86,7 +86,8 @@ pub struct ApplyArgs {
 }
 
 pub(crate) async fn export(args: ExportArgs) -> Result<(), Failure> {
-    let (definitions, missing) = definitions::export(&args.admin.admin(), args.team.as_deref()).await?;
+    let (definitions, missing) =
+        definitions::export(&args.admin.admin(), args.team.as_deref()).await?;
     let table = definitions.to_table();
     let text = format!("{HEADER}\n{table}");
     let Some(path) = args.file.filter(|path| path != Path::new("-")) else {

@@ -8,7 +8,9 @@ use std::time::Duration;
 use clap::Args;
 use raftmq_client::remoting::Cluster;
 use raftmq_ops::copy::migrate::settings::{self, SettingDifference};
-use raftmq_ops::copy::migrate::{Migration, PendingMessages, Report, Round, acl, broker_conf, users};
+use raftmq_ops::copy::migrate::{
+    Migration, PendingMessages, Report, Round, acl, broker_conf, users,
+};
 use raftmq_ops::definitions::Definitions;
 use raftmq_proto::remoting::codes;
 
@@ -121,7 +123,9 @@ pub(crate) async fn run(args: MigrateArgs) -> Result<(), Failure> {
 async fn copy_users(from: &Cluster, to: &Cluster, output: OutputArgs) -> Result<(), Failure> {
     let copied = match users::copy(from, to).await {
         Err(error) if error.has_code(codes::NO_PERMISSION) => users::CopiedUsers {
-            warnings: vec![format!("the users are not copied, because that needs a super user: {error}")],
+            warnings: vec![format!(
+                "the users are not copied, because that needs a super user: {error}"
+            )],
             ..Default::default()
         },
         copied => copied?,
@@ -130,8 +134,11 @@ async fn copy_users(from: &Cluster, to: &Cluster, output: OutputArgs) -> Result<
         return Ok(());
     }
     output.report(&copied, |copied| {
-        let names = (!copied.users.is_empty()).then(|| format!("copied the users {}", copied.users.join(", ")));
-        output::lines(names.into_iter().chain(copied.warnings.iter().map(|text| format!("warning: {text}"))))
+        let names = (!copied.users.is_empty())
+            .then(|| format!("copied the users {}", copied.users.join(", ")));
+        output::lines(
+            names.into_iter().chain(copied.warnings.iter().map(|text| format!("warning: {text}"))),
+        )
     })
 }
 

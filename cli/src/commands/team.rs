@@ -81,7 +81,11 @@ impl TeamArgs {
     }
 }
 
-pub(crate) async fn run(command: TeamCommand, admin: Admin, output: OutputArgs) -> Result<(), Failure> {
+pub(crate) async fn run(
+    command: TeamCommand,
+    admin: Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
     match command {
         TeamCommand::Create(args) => {
             let defaults = Team { prefix: format!("{}-", args.name), ..Team::default() };
@@ -103,10 +107,12 @@ pub(crate) async fn run(command: TeamCommand, admin: Admin, output: OutputArgs) 
         TeamCommand::List => {
             let listed = admin.call(ListTeamsRequest {}, rpc::LIST_TEAMS).await?;
             let missing = &listed.missing_broker_groups;
-            output.print_list(&listed, listed.teams.is_empty(), missing, |listed| text(&listed.teams))
+            output
+                .print_list(&listed, listed.teams.is_empty(), missing, |listed| text(&listed.teams))
         }
         TeamCommand::Delete { name } => {
-            let deleted = admin.call(DeleteTeamRequest { name: name.clone() }, rpc::DELETE_TEAM).await?;
+            let deleted =
+                admin.call(DeleteTeamRequest { name: name.clone() }, rpc::DELETE_TEAM).await?;
             output.print_change(&admin, &deleted, |_| {
                 format!("team {name} is deleted; its topics, consumer groups and users remain")
             })
@@ -115,8 +121,10 @@ pub(crate) async fn run(command: TeamCommand, admin: Admin, output: OutputArgs) 
 }
 
 fn text(teams: &[TeamStatus]) -> String {
-    let rows: Vec<_> = teams.iter().filter_map(|status| Some((status.team.as_ref()?, status))).collect();
-    let limit = |max: u64, format: fn(u64) -> String| if max == 0 { "-".to_owned() } else { format(max) };
+    let rows: Vec<_> =
+        teams.iter().filter_map(|status| Some((status.team.as_ref()?, status))).collect();
+    let limit =
+        |max: u64, format: fn(u64) -> String| if max == 0 { "-".to_owned() } else { format(max) };
     let usage = |used: u64, max: u64, format: fn(u64) -> String| match max {
         0 => format(used),
         max => format!("{} of {}", format(used), format(max)),
@@ -125,9 +133,15 @@ fn text(teams: &[TeamStatus]) -> String {
     Table::new(&rows)
         .column("TEAM", |(team, _)| &team.name)
         .column("PREFIX", |(team, _)| &team.prefix)
-        .column(">TOPICS", |(team, used)| usage(used.topic_count.into(), team.topics_max.into(), count))
-        .column(">QUEUES", |(team, used)| usage(used.queue_count.into(), team.queues_max.into(), count))
-        .column(">STORED", |(team, used)| usage(used.stored_bytes, team.stored_bytes_max, output::bytes))
+        .column(">TOPICS", |(team, used)| {
+            usage(used.topic_count.into(), team.topics_max.into(), count)
+        })
+        .column(">QUEUES", |(team, used)| {
+            usage(used.queue_count.into(), team.queues_max.into(), count)
+        })
+        .column(">STORED", |(team, used)| {
+            usage(used.stored_bytes, team.stored_bytes_max, output::bytes)
+        })
         .column(">MAX RATE", |(team, _)| {
             limit(team.send_bytes_rate_max.into(), |max| output::bytes(max) + "/s")
         })

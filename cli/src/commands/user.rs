@@ -114,8 +114,14 @@ pub(crate) async fn run(
             let secret = secret_key.as_ref().map(SecretString::read).transpose()?;
             let secret = secret.map(|key| Secret { key });
             let people = people.map(|names| People { names: super::without_empty(names) });
-            let request =
-                UpdateUserRequest { name, secret, is_super, disabled, people, ..Default::default() };
+            let request = UpdateUserRequest {
+                name,
+                secret,
+                is_super,
+                disabled,
+                people,
+                ..Default::default()
+            };
             let user = admin.call(request, rpc::UPDATE_USER).await?;
             output.print_change(&admin, &user, |user| format!("user {} is updated", user.name))
         }

@@ -129,7 +129,7 @@ fn invalid_or_unconfirmed_file_changes_nothing() {
 
 #[test]
 fn apply_replaces_policies_and_the_secret_key_of_its_own_user() {
-    let mut cluster = start_secured();
+    let mut cluster = start_secured(1, &[]);
     fs::write(cluster.dir.path().join("key"), "the-second-secret\n").unwrap();
     let file = "users.admin = { super = true, secret_key_file = 'key' }\n\
                 users.shop.secret_key_file = 'key'\n";
@@ -174,7 +174,7 @@ accounts:
 
 #[test]
 fn converted_plain_acl_grants_the_same_access() {
-    let cluster = start_secured();
+    let cluster = start_secured(1, &[]);
     let resources = "topics = { orders = {}, wages = {}, other = {} }\ngroups.g = {}";
     assert_prints(&apply(&cluster, resources, ""), 0, "applied 4");
 
@@ -199,37 +199,25 @@ fn converted_plain_acl_grants_the_same_access() {
     }
 }
 
-#[test]
-fn policy_that_a_denial_overrides_completely_causes_a_warning() {
-    const WARNING: &str = "allows Topic:t can never apply";
-    let cluster = Cluster::start(1);
-    cluster.ok("user create root --super");
-    cluster.ok("user create shop --secret-key 6bytes");
-    cluster.ok("policy create shop --resources Topic:t --actions Pub,Sub");
-    let deny = "policy create shop --resources Topic:* --decision deny --actions";
-    for (rest, is_overridden) in
-        [("Pub", false), ("All --source-ips 10.0.0.0/8", false), ("All", true)]
-    {
-        let output = run(&cluster, &format!("{deny} {rest}"));
-        assert_eq!((output.code(), output.err().contains(WARNING)), (0, is_overridden), "{rest}");
-    }
-    assert_prints(&run(&cluster, "policy list shop"), 0, WARNING);
-    assert_prints(&apply(&cluster, &export(&cluster), "--dry-run"), 0, WARNING);
-}
+/// The secret key of the super user `admin` in a cluster of [`start_secured`].
+pub const ADMIN_KEY: &str = "the-first-secret";
 
-fn start_secured() -> Cluster {
-    let mut cluster = Cluster::new(1);
-    cluster.options =
-        vec!["--require-auth".into(), "--bootstrap-user=admin:the-first-secret".into()];
-    cluster.cli_env = credentials("admin", "the-first-secret");
-    cluster.run(0);
+/// Starts a broker group with access control, whose commands run as `admin`.
+pub fn start_secured(node_count: u64, options: &[&str]) -> Cluster {
+    let mut cluster = Cluster::new(node_count);
+    let bootstrap = format!("--bootstrap-user=admin:{ADMIN_KEY}");
+    let options = options.iter().copied().chain(["--require-auth", &bootstrap]);
+    cluster.options = options.map(str::to_owned).collect();
+    cluster.cli_env = credentials("admin", ADMIN_KEY);
+    (0..cluster.nodes.len()).for_each(|node| cluster.run(node));
     eventually("the first user exists", || cluster.cli("user list").status.success().then_some(()));
+    cluster.wait_for_voters(&Vec::from_iter(1..=node_count));
     cluster
 }
 
 #[test]
 fn apply_rotates_and_retires_a_key() {
-    let cluster = start_secured();
+    let cluster = start_secured(1, &[]);
     fs::write(cluster.dir.path().join("key"), "the-second-secret").unwrap();
     let retired = "[users.admin]\nsuper = true\nsecret_key_file = 'key'\n";
     let rotating = format!("{retired}keep_previous_key = true");
@@ -242,7 +230,7 @@ fn apply_rotates_and_retires_a_key() {
 
 #[test]
 fn prune_deletes_only_unlisted_resources_that_the_caller_may_delete() {
-    let mut cluster = start_secured();
+    let mut cluster = start_secured(1, &[]);
     let resources = "topics = { own-a = {}, own-b = {}, shared = {}, payroll = {} }\n\
                      groups = { old = {} }";
     assert_prints(&apply(&cluster, resources, ""), 0, "applied 5");

@@ -84,7 +84,8 @@ const DEFINITIONS: &str = "
 topics = { demo = {}, orders = {}, t = {}, half.type = 'transaction', later.type = 'delay', \
            reminders.type = 'delay' }
 groups = { readers = {}, auditors = {}, g = {} }
-users = { root = { super = true, secret_key_file = 'secret.txt' }, app.secret_key_file = 'secret.txt' }
+users = { root = { super = true, secret_key_file = 'secret.txt' }, app.secret_key_file = 'secret.txt', \
+          admin.secret_key_file = 'secret.txt' }
 ";
 
 #[test]
@@ -309,6 +310,10 @@ impl Fixture {
                      --property region=eu --property size=5 -o json | tail -n 1"
                 )));
                 self.values.insert("ID", sent.json()["message_id"].as_str().unwrap().to_owned());
+            }
+            ["message", "import", file, ..] => {
+                self.setup("raftmq topic update orders --permission read-write");
+                self.setup(&format!("raftmq message export t > {file}"));
             }
             ["message", "recall", topic, ..] => {
                 let sent = self.setup(&format!("raftmq message send {topic} x --delay 1h -o json"));

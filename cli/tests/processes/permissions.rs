@@ -177,10 +177,15 @@ async fn supported_remoting_codes(node: &Node) -> Vec<i32> {
     supported
 }
 
-/// Returns the users, and the settings, offsets and members of the victim's topic and group.
+/// Returns the users, the teams, and the settings, offsets and members of the victim's topic and group.
 async fn victim_state(node: &Node) -> Vec<Value> {
     let mut state = Vec::new();
-    for path in ["users".to_owned(), format!("topics/{TOPIC}"), format!("groups/{GROUP}")] {
+    for path in [
+        "users".to_owned(),
+        format!("topics/{TOPIC}"),
+        format!("groups/{GROUP}"),
+        "teams".to_owned(),
+    ] {
         state.push(as_admin(node, &format!("GET /v1/{path}"), Value::Null).await);
     }
     for queue in state[2]["progress"].as_array_mut().unwrap() {
@@ -257,10 +262,13 @@ impl Matrix<'_> {
     /// Returns the requests that combine a resource of the tenant with one of the victim.
     fn mixed_requests(&self, target: Target<'_>) -> Vec<Request> {
         let mut requests = self.requests(target, "own-topic", GROUP);
-        // A purge uses the topic only to select among the dead letters of the tenant's own group.
-        let is_purge = |request: &Request| request.to_string().to_lowercase().contains("purge");
+        // These use the topic only to select among the dead letters of the tenant's own group.
+        let is_selection = |request: &Request| {
+            let text = request.to_string().to_lowercase();
+            text.contains("purge") || text.contains("redrive")
+        };
         let own_group = self.requests(target, TOPIC, "own-group").into_iter();
-        requests.extend(own_group.filter(|request| !is_purge(request)));
+        requests.extend(own_group.filter(|request| !is_selection(request)));
         requests.retain(|request| {
             let text = request.to_string();
             text.contains("own-") && text.contains("victim-")
@@ -409,7 +417,12 @@ async fn no_request_reaches_the_resources_of_another_user_at_any_node() {
     }
     create_user(leader.node, "victim", Some("victim-"), false).await;
     create_user(leader.node, "stranger", None, false).await;
-    create_user(leader.node, "tenant", Some("own-"), false).await;
+    // The tenant has its rights as the administrator of a team, and the victim as both that and by policies.
+    create_user(leader.node, "tenant", None, false).await;
+    for (name, administrator) in [("own", "tenant"), ("victim", "victim")] {
+        let team = json!({ "name": name, "prefix": format!("{name}-"), "administrators": [administrator] });
+        as_admin(leader.node, "POST /v1/teams", team).await;
+    }
     create_user(leader.node, "revoked", Some("victim-"), false).await;
     create_user(leader.node, "deleted", None, true).await;
     let message_ids = [send_as_victim(leader, TOPIC).await, send_as_victim(other, TOPIC).await];

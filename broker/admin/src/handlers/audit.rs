@@ -18,8 +18,16 @@ pub async fn search(
     request: wire::SearchAuditRequest,
     permit: Arc<ResponsePermit>,
 ) -> Result<wire::SearchAuditResponse, Status> {
-    let wire::SearchAuditRequest { from_ms, to_ms, kind, actor, search, oldest_first, cursor, count } =
-        request;
+    let wire::SearchAuditRequest {
+        from_ms,
+        to_ms,
+        kind,
+        actor,
+        search,
+        oldest_first,
+        cursor,
+        count,
+    } = request;
     let count = validate_limit("count", count, 100, 1000)? as usize;
     if node.topic_id(AUDIT_TOPIC).is_err() {
         return Ok(wire::SearchAuditResponse::default());
@@ -38,5 +46,10 @@ pub async fn search(
         }
     }
     let wire::ScanProgress { cursor, remaining_count, .. } = page.progress;
-    Ok(wire::SearchAuditResponse { events, cursor, has_more: remaining_count > 0, ..Default::default() })
+    Ok(wire::SearchAuditResponse {
+        events,
+        cursor,
+        has_more: remaining_count > 0,
+        ..Default::default()
+    })
 }

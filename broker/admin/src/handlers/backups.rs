@@ -17,7 +17,9 @@ pub async fn begin(
     request: wire::BeginBackupRequest,
 ) -> Result<ResponseStream<wire::BackupSource>, Status> {
     if !request.at_leader && node.leading_term().is_some() {
-        return Err(Status::unavailable("this node is the leader; back up from a follower instead"));
+        return Err(Status::unavailable(
+            "this node is the leader; back up from a follower instead",
+        ));
     }
     node.raft.begin_backup().await.map_err(|error| Status::unavailable(error.to_string()))
 }

@@ -105,7 +105,8 @@ pub async fn import(
     let access = caller.access(operation::SEND_MESSAGE);
     let key = ClientKey::new(access.user.as_deref(), &format!("import@{}", access.from));
     let address = std::net::SocketAddr::new(access.from, 0).to_string();
-    let context = RequestContext { access, ..RequestContext::new(node, key, address, SEND_TIMEOUT) };
+    let context =
+        RequestContext { access, ..RequestContext::new(node, key, address, SEND_TIMEOUT) };
     Service::new(node.clone()).send(&context, &send).await.map_err(|error| to_status(&error))?;
     Ok(wire::ImportMessagesResponse {})
 }
@@ -117,7 +118,11 @@ fn to_record(node: &Node, topic: &str, imported: wire::ImportedMessage) -> Resul
     sent.properties.retain(|name, _| ![names::COPY_OF, names::ALREADY_APPLIED].contains(&&**name));
     let lengths = [
         ("properties", sent.properties.len(), USER_PROPERTIES_MAX + RESERVED_PROPERTIES.len()),
-        ("bytes in lite_topic", sent.lite_topic.as_ref().map_or(0, String::len), LITE_TOPIC_BYTES_MAX),
+        (
+            "bytes in lite_topic",
+            sent.lite_topic.as_ref().map_or(0, String::len),
+            LITE_TOPIC_BYTES_MAX,
+        ),
         ("bytes in born_host", sent.born_host.len(), LABEL_BYTES_MAX),
         ("bytes beside its body", head_bytes, MESSAGE_HEAD_BYTES_MAX),
     ];

@@ -73,7 +73,9 @@ pub async fn update(
     }
     if let Some(people) = &request.people {
         if !caller.user().is_super {
-            return Err(Status::permission_denied("only a super user may choose the people of a user"));
+            return Err(Status::permission_denied(
+                "only a super user may choose the people of a user",
+            ));
         }
         check_has_teams(node, "people")?;
         let invalid = people.names.iter().find_map(|name| validate_person(name).err());
@@ -140,7 +142,8 @@ fn check_manages(node: &Node, caller: &Visibility, user: &wire::UserRecord) -> R
         excess_permission(&wire::UserRecord { team_prefixes, ..user.clone() }, own)
     };
     excess.map_or(Ok(()), |excess| {
-        let reason = format!("it would have {excess}, which {} lacks from some or all addresses", own.name);
+        let reason =
+            format!("it would have {excess}, which {} lacks from some or all addresses", own.name);
         Err(not_managed(own, &user.name, &reason))
     })
 }
@@ -153,13 +156,19 @@ fn not_managed(caller: &wire::UserRecord, name: &str, reason: &str) -> Status {
 }
 
 /// Keeps one team from using up the room for all users.
-fn check_team_size(node: &Node, caller: &Visibility, user: &wire::UserRecord) -> Result<(), Status> {
+fn check_team_size(
+    node: &Node,
+    caller: &Visibility,
+    user: &wire::UserRecord,
+) -> Result<(), Status> {
     let acl = current_acl(node);
     let Some(team) = acl.team_of(&user.name).filter(|_| !caller.user().is_super) else {
         return Ok(());
     };
-    let others = acl.users().filter(|other| other.name.starts_with(&team.prefix) && other.name != user.name);
-    let sizes: Vec<_> = others.map(|other| other.encoded_len()).chain([user.encoded_len()]).collect();
+    let others =
+        acl.users().filter(|other| other.name.starts_with(&team.prefix) && other.name != user.name);
+    let sizes: Vec<_> =
+        others.map(|other| other.encoded_len()).chain([user.encoded_len()]).collect();
     let (count, bytes) = (sizes.len(), sizes.iter().sum::<usize>());
     let (count_max, bytes_max) = TEAM_USERS_MAX;
     if count <= count_max && bytes <= bytes_max {
@@ -224,7 +233,10 @@ pub async fn list(
     let acl = current_acl(node);
     let is_partial = !caller.user().is_super;
     let visible = acl.users().filter(|user| {
-        !is_partial || !user.is_super && caller.sees_user(&user.name) && check_sees(node, &caller, &user.name).is_ok()
+        !is_partial
+            || !user.is_super
+                && caller.sees_user(&user.name)
+                && check_sees(node, &caller, &user.name).is_ok()
     });
     Ok(wire::ListUsersResponse { users: visible.map(|user| to_wire(user)).collect(), is_partial })
 }

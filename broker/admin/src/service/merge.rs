@@ -136,7 +136,8 @@ pub(super) fn audit(
         sum.events.extend(part.events);
         sum.has_more |= part.has_more;
     });
-    sum.events.sort_by_key(|event| if request.oldest_first { event.time_ms } else { !event.time_ms });
+    sum.events
+        .sort_by_key(|event| if request.oldest_first { event.time_ms } else { !event.time_ms });
     Ok(wire::SearchAuditResponse { cursor: cursor.to_string(), missing_broker_groups, ..sum })
 }
 

@@ -114,7 +114,8 @@ impl AdminService {
                 && call.operation.creates_first_user
                 && recovery_key::redeem(&self.node, &request).await?;
             let access = self.admit(&call, &request, is_recovery).await?;
-            let is_from_client = matches!(self.origin, AdminOrigin::AdminPort | AdminOrigin::Client(_));
+            let is_from_client =
+                matches!(self.origin, AdminOrigin::AdminPort | AdminOrigin::Client(_));
             let is_read = call.operation.is_sensitive_read;
             let is_change = match self.origin {
                 _ if call.is_preview || is_read => false,
@@ -123,9 +124,11 @@ impl AdminService {
                 AdminOrigin::PeerPort => call.changes == Some(CatalogPart::Users),
                 _ => is_from_client && call.operation.is_audited(),
             };
-            let description = (is_change || is_read).then(|| call.message.to_json()).unwrap_or_default();
+            let description =
+                if is_change || is_read { call.message.to_json() } else { RequestJson::default() };
             if is_from_client && (is_change || is_read) {
-                let kind = if is_read { audit_event::Kind::Read } else { audit_event::Kind::Change };
+                let kind =
+                    if is_read { audit_event::Kind::Read } else { audit_event::Kind::Change };
                 let recorded = self.node.audit_request(&access, kind, &description).await;
                 recorded.map_err(|error| Status::resource_exhausted(error.to_string()))?;
             }
@@ -162,9 +165,7 @@ impl AdminService {
             let task = raftmq_env::task::spawn(async move {
                 let result = service.execute_within_budget(call, request, permit).await;
                 let error = result.as_ref().err();
-                let is_expected = |error: &Status| {
-                    Some(error.code()) == service.expected
-                };
+                let is_expected = |error: &Status| Some(error.code()) == service.expected;
                 if !is_from_client {
                     log_outcome(&access, &description, error.map(Status::message));
                 } else if !error.is_some_and(is_expected) {

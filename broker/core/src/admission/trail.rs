@@ -128,7 +128,8 @@ impl Inner {
         };
         let account = Some(account.to_owned());
         if event.kind() == Kind::Denial {
-            charge((account, true), HOURLY_DENIAL_BYTES_MAX) && charge((None, true), HOURLY_BYTES_MAX)
+            charge((account, true), HOURLY_DENIAL_BYTES_MAX)
+                && charge((None, true), HOURLY_BYTES_MAX)
         } else {
             charge((account, false), HOURLY_BYTES_MAX)
         }

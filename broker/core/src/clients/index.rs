@@ -74,7 +74,8 @@ pub(super) fn tenant(profile: &Profile) -> Tenant {
 impl Client {
     /// Returns a copy without the client's other consumer groups, which may subscribe to thousands of topics.
     pub(super) fn in_group(&self, group: &str) -> Self {
-        let member = self.profile.groups.get(group).map(|member| (group.to_owned(), member.clone()));
+        let member =
+            self.profile.groups.get(group).map(|member| (group.to_owned(), member.clone()));
         Self {
             profile: self.profile.with_groups(member.into_iter().collect()),
             streams: self.streams.clone(),

@@ -50,7 +50,8 @@ impl Node {
 
     fn team_bytes(&self, id: u64, team: &wire::Team) -> u64 {
         let last = self.team_sizes.0.lock().get(&id).copied();
-        if let Some((_, bytes)) = last.filter(|(taken_at, _)| taken_at.elapsed() < MEASUREMENT_TTL) {
+        if let Some((_, bytes)) = last.filter(|(taken_at, _)| taken_at.elapsed() < MEASUREMENT_TTL)
+        {
             return bytes;
         }
         let bytes = self.state.read().team_bytes(&team.prefix);

@@ -100,7 +100,9 @@ pub fn create_locally<'a>(
         Definition::ConsumerGroup(settings) => {
             Command::CreateGroup(wire::CreateGroup { name, settings: Some(settings) })
         }
-        Definition::User(_) | Definition::Team(_) => unreachable!("users and teams are not created automatically"),
+        Definition::User(_) | Definition::Team(_) => {
+            unreachable!("users and teams are not created automatically")
+        }
     };
     Box::pin(async move { Ok(node.proposer.propose(&command).await.map(drop)?) })
 }

@@ -83,7 +83,13 @@ impl Node {
         }
     }
 
-    pub(super) fn audit_action(&self, access: &AuthContext, kind: Kind, asked: &RequestJson, text: &str) {
+    pub(super) fn audit_action(
+        &self,
+        access: &AuthContext,
+        kind: Kind,
+        asked: &RequestJson,
+        text: &str,
+    ) {
         self.log_event(access, asked, text);
         let account = self.audit_account(access);
         let _over_quota = self.add_event(access, kind, asked, "", account.as_deref());
@@ -255,7 +261,9 @@ async fn trim(node: &Node, topic_id: TopicId) -> Result<(), HandleError> {
     let queues = QueueId::all().zip(queues.unwrap_or_default()).zip(QUEUE_BYTES_MAX);
     let messages: Vec<_> = queues
         .filter(|((_, queue), bytes_max)| queue.stored_bytes() > *bytes_max)
-        .map(|((id, queue), _)| wire::QueueOffset::new(id, queue.min + (queue.max - queue.min) / 10))
+        .map(|((id, queue), _)| {
+            wire::QueueOffset::new(id, queue.min + (queue.max - queue.min) / 10)
+        })
         .collect();
     if !messages.is_empty() {
         node.proposer.execute(wire::TrimThrough { topic_id: topic_id.get(), messages }).await??;

@@ -43,20 +43,27 @@ impl Service {
         let (signature, name) = rest.split_once('.')?;
         let id = u64::from_str_radix(id, 16).ok()?;
         let mut signatures = self.session_signatures(name, id).into_iter();
-        let (_, key_hash) = signatures.find(|(valid, _)| Token::new(valid) == Token::new(signature))?;
+        let (_, key_hash) =
+            signatures.find(|(valid, _)| Token::new(valid) == Token::new(signature))?;
         let revision = self.node.revision_of_user(name)?;
-        Some((AuthContext { user: Some(name.into()), revision, key_hash, ..Default::default() }, id))
+        Some((
+            AuthContext { user: Some(name.into()), revision, key_hash, ..Default::default() },
+            id,
+        ))
     }
 
     /// Returns the signature of a session under each key of a user, with the hash of that key.
     fn session_signatures(&self, name: &str, id: u64) -> Vec<(String, u64)> {
-        let entry = self.node.state.read().catalog.get(Kind::User, name).cloned().unwrap_or_default();
+        let entry =
+            self.node.state.read().catalog.get(Kind::User, name).cloned().unwrap_or_default();
         let is_open = |user: &&wire::UserRecord| {
             !has_expired(id, self.node.wall_time().get()) && !user.ended_sessions.contains(&id)
         };
         let Some(user) = entry.user().filter(is_open) else { return Vec::new() };
-        let keys =
-            [(&user.secret, user.session_salt), (&user.previous_secret, user.previous_session_salt)];
+        let keys = [
+            (&user.secret, user.session_salt),
+            (&user.previous_secret, user.previous_session_salt),
+        ];
         let sign = |(secret, salt): (&Option<wire::Secret>, u64)| {
             let key = &secret.as_ref()?.key;
             let numbers = [entry.id, salt, id].map(u64::to_le_bytes);
@@ -69,13 +76,15 @@ impl Service {
     /// one of its `groups`.
     pub fn users_of_person(&self, person: &str, groups: &[&str]) -> Vec<Arc<wire::UserRecord>> {
         let rank = |user: &wire::UserRecord| {
-            let named = |prefix| user.people.iter().filter_map(move |name| name.strip_prefix(prefix));
+            let named =
+                |prefix| user.people.iter().filter_map(move |name| name.strip_prefix(prefix));
             let is_named = named(PERSON_PREFIX).any(|name| name == person);
             let is_member = named(GROUP_PREFIX).any(|name| groups.contains(&name));
             (!user.disabled && (is_named || is_member)).then_some(!is_named)
         };
         let acl = self.node.acl.borrow().clone();
-        let mut users: Vec<_> = acl.principals().filter(|user| rank(user).is_some()).cloned().collect();
+        let mut users: Vec<_> =
+            acl.principals().filter(|user| rank(user).is_some()).cloned().collect();
         users.sort_by_key(|user| rank(user));
         users
     }

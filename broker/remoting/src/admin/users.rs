@@ -202,7 +202,8 @@ pub(super) async fn put_policies(request: &ClientRequest<'_>) -> Result<String, 
             added.push(wire::Policy { resource, actions, source_ips, deny, is_default });
         }
     }
-    let replaced = added.iter().map(|policy| (policy.resource.clone(), policy.is_default)).collect();
+    let replaced =
+        added.iter().map(|policy| (policy.resource.clone(), policy.is_default)).collect();
     admin_service(request).update_policies(replacement(request, replaced, added)?).await?;
     Ok(String::new())
 }
@@ -283,7 +284,8 @@ fn acl_json(user: &wire::UserRecord, resource: &str) -> Value {
         let entries: Vec<_> = entries.collect();
         (!entries.is_empty()).then(|| json!({ "policyType": name, "entries": entries }))
     };
-    let policies: Vec<_> = [(CUSTOM, false), (DEFAULT, true)].into_iter().filter_map(of_type).collect();
+    let policies: Vec<_> =
+        [(CUSTOM, false), (DEFAULT, true)].into_iter().filter_map(of_type).collect();
     json!({ "subject": format!("{SUBJECT_PREFIX}{}", user.name), "policies": policies })
 }
 

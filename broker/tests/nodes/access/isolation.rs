@@ -152,7 +152,7 @@ async fn narrower_network_or_new_key_releases_messages() {
                 actions: vec!["Sub".to_owned()],
                 source_ips: vec!["192.0.2.0/24".to_owned()],
                 deny: false,
-is_default: false,
+                is_default: false,
             };
             let update = wire::UpdatePoliciesRequest {
                 user: "app".into(),

@@ -12,10 +12,11 @@ use std::fmt;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
     ClusterSettings, CreateGroupRequest, CreateSubscriptionRequest, CreateTopicRequest,
-    CreateUserRequest, DeleteGroupRequest, DeleteSubscriptionRequest, DeleteTeamRequest, DeleteTopicRequest, People, Team,
-    DeleteUserRequest, GetClusterSettingsRequest, GroupSettings, Impact, ListMovesRequest,
-    MoveTopicRequest, TopicMove, TopicSettings, UpdateClusterSettingsRequest, UpdateGroupRequest,
-    UpdatePoliciesRequest, UpdateTopicRequest, UpdateUserRequest,
+    CreateUserRequest, DeleteGroupRequest, DeleteSubscriptionRequest, DeleteTeamRequest,
+    DeleteTopicRequest, DeleteUserRequest, GetClusterSettingsRequest, GroupSettings, Impact,
+    ListMovesRequest, MoveTopicRequest, People, Team, TopicMove, TopicSettings,
+    UpdateClusterSettingsRequest, UpdateGroupRequest, UpdatePoliciesRequest, UpdateTopicRequest,
+    UpdateUserRequest,
 };
 use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
@@ -186,7 +187,9 @@ pub async fn plan(
     if !file.teams.is_empty() {
         cluster.teams = read_teams(admin).await?;
     }
-    for (name, team) in file.teams.iter().filter(|(name, team)| cluster.teams.get(*name) != Some(team)) {
+    for (name, team) in
+        file.teams.iter().filter(|(name, team)| cluster.teams.get(*name) != Some(team))
+    {
         let existing = cluster.teams.get(name);
         let request = if existing.is_some() { Request::UpdateTeam } else { Request::CreateTeam };
         let requests = vec![request(team.to_wire(name))];

@@ -373,7 +373,7 @@ mod tests {
             actions: vec!["Pub".to_owned()],
             source_ips: networks.iter().map(|network| (*network).to_owned()).collect(),
             deny,
-is_default: false,
+            is_default: false,
         };
         let with = |policies: Vec<Policy>| next(Some(User { policies, ..User::default() }));
         assert_eq!(next(None), "raftmq user list");

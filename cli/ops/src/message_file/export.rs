@@ -36,12 +36,14 @@ impl Export {
     /// Fails if a broker group does not respond, so that no message is silently left out.
     pub async fn next_page(&mut self) -> Result<Option<String>, Failure> {
         let Some(mut request) = self.request.take() else { return Ok(None) };
-        let page = super::persist(|| self.admin.call(request.clone(), rpc::EXPORT_MESSAGES)).await?;
+        let page =
+            super::persist(|| self.admin.call(request.clone(), rpc::EXPORT_MESSAGES)).await?;
         Failure::check_complete(&page.missing_broker_groups)?;
         let progress = page.scan.unwrap_or_default();
         let scan = request.scan.get_or_insert_default();
         // The gaps that redriven dead letters have left were never part of the export.
-        if raftmq_proto::names::group_of_topic(&request.topic).is_none() && !scan.cursor.is_empty() {
+        if raftmq_proto::names::group_of_topic(&request.topic).is_none() && !scan.cursor.is_empty()
+        {
             self.deleted_count += progress.deleted_count;
         }
         scan.cursor = progress.cursor;
@@ -55,11 +57,18 @@ impl Export {
         let mut lines = Vec::new();
         for ExportedMessage { record, stored_ms, queue_id, offset, broker_group } in page.messages {
             let unreadable = |error: std::io::Error| {
-                Failure::failed(format!("failed to decode offset {offset} of queue {queue_id}: {error}"))
+                Failure::failed(format!(
+                    "failed to decode offset {offset} of queue {queue_id}: {error}"
+                ))
             };
             let message = Message::decode(record).map_err(|error| unreadable(error.into()))?;
             let saved = SavedMessage::new(message, stored_ms).map_err(unreadable)?;
-            let saved = SavedMessage { broker_group, queue_id: Some(queue_id), offset: Some(offset), ..saved };
+            let saved = SavedMessage {
+                broker_group,
+                queue_id: Some(queue_id),
+                offset: Some(offset),
+                ..saved
+            };
             serde_json::to_writer(&mut lines, &saved).map_err(Failure::failed)?;
             lines.push(b'\n');
         }

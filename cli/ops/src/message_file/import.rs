@@ -85,7 +85,9 @@ impl<'a, R: BufRead> Lines<'a, R> {
                 Ok(_) => self.parse(),
                 Err(error) => Err(error.to_string()),
             };
-            let invalid = |text| Failure::usage(format!("{}, line {}: {text}", self.options.source, self.number));
+            let invalid = |text| {
+                Failure::usage(format!("{}, line {}: {text}", self.options.source, self.number))
+            };
             return line.map(Some).map_err(invalid);
         }
     }
@@ -100,11 +102,13 @@ impl<'a, R: BufRead> Lines<'a, R> {
         let mut message = saved.into_message()?;
         let topic = std::mem::take(&mut message.topic);
         let topic = self.options.topic.map_or(topic, str::to_owned);
-        names::validate_stored_topic(&topic).map_err(|error| format!("{error}; set topic, or pass --topic"))?;
+        names::validate_stored_topic(&topic)
+            .map_err(|error| format!("{error}; set topic, or pass --topic"))?;
         if !self.options.keep_ids || message.message_id.is_empty() {
             message.message_id = format!("{:016X}{:016X}", self.id_prefix, self.number);
         }
-        let expires_at_ms = message.extension.as_ref().map_or(0, |extension| extension.expires_at_ms);
+        let expires_at_ms =
+            message.extension.as_ref().map_or(0, |extension| extension.expires_at_ms);
         let (key_count, body) = (message.keys.len(), std::mem::take(&mut message.body));
         Ok(Line {
             number: self.number,
@@ -145,7 +149,8 @@ impl<'a, R: BufRead> Import<'a, R> {
         let mut count = self.fill_batch();
         if count == 0 {
             let failure = self.failure.take();
-            return failure.map_or(Ok(false), |failure| Err(self.stopped_at(self.lines.number, failure)));
+            return failure
+                .map_or(Ok(false), |failure| Err(self.stopped_at(self.lines.number, failure)));
         }
         loop {
             let messages = self.waiting.range(..count).map(|line| line.message.clone()).collect();
@@ -153,7 +158,9 @@ impl<'a, R: BufRead> Import<'a, R> {
             match super::persist(|| self.admin.call(request.clone(), rpc::IMPORT_MESSAGES)).await {
                 Ok(_) => break,
                 // A rejected batch is not stored, so halving it finds the line.
-                Err(AdminError::Rejected { code: Code::InvalidArgument, .. }) if count > 1 => count /= 2,
+                Err(AdminError::Rejected { code: Code::InvalidArgument, .. }) if count > 1 => {
+                    count /= 2
+                }
                 Err(error) => {
                     let number = self.waiting[0].number;
                     let place = format!("{}, line {number}", self.lines.options.source);
@@ -162,7 +169,8 @@ impl<'a, R: BufRead> Import<'a, R> {
             }
         }
         self.count += count as u64;
-        self.expired_count += self.waiting.drain(..count).filter(|line| line.is_expired).count() as u64;
+        self.expired_count +=
+            self.waiting.drain(..count).filter(|line| line.is_expired).count() as u64;
         Ok(true)
     }
 
@@ -180,7 +188,8 @@ impl<'a, R: BufRead> Import<'a, R> {
             body_bytes += line.message.body.len();
             head_bytes += line.message.head.len();
             key_count += line.key_count;
-            let fits = body_bytes <= BATCH_BYTES.0 && head_bytes <= BATCH_BYTES.1 && key_count <= KEYS_MAX;
+            let fits =
+                body_bytes <= BATCH_BYTES.0 && head_bytes <= BATCH_BYTES.1 && key_count <= KEYS_MAX;
             if count > 0 && (!fits || line.topic != self.waiting[0].topic) {
                 return count;
             }

@@ -72,16 +72,20 @@ pub(crate) async fn run(args: ExportArgs, output: OutputArgs) -> Result<(), Fail
         progress.set_total(export.scanned_count + export.remaining_count);
         progress.show(export.scanned_count, &output::plural(export.count, "message"));
         page = export.next_page().await.map_err(|failure| {
-            failure.details([format!("  the export is incomplete; it has {} messages", export.count)])
+            failure
+                .details([format!("  the export is incomplete; it has {} messages", export.count)])
         })?;
     }
     drop(progress);
     if export.deleted_count > 0 {
         let deleted = output::plural(export.deleted_count, "message");
-        logging::print(&format!("warning: {deleted} left the topic before the export reached them\n"));
+        logging::print(&format!(
+            "warning: {deleted} left the topic before the export reached them\n"
+        ));
     }
     let Some(file) = file else { return Ok(()) };
     file.sync_all().map_err(unwritable)?;
     let summary = json!({ "file": name.to_string(), "message_count": export.count });
-    output.print(&summary, |_| format!("wrote {} to {name}", output::plural(export.count, "message")))
+    output
+        .print(&summary, |_| format!("wrote {} to {name}", output::plural(export.count, "message")))
 }

@@ -42,7 +42,8 @@ pub struct ImportArgs {
 
 pub(crate) async fn run(args: ImportArgs, output: OutputArgs) -> Result<(), Failure> {
     let is_stdin = args.file.as_os_str() == "-";
-    let source = if is_stdin { "standard input".to_owned() } else { args.file.display().to_string() };
+    let source =
+        if is_stdin { "standard input".to_owned() } else { args.file.display().to_string() };
     let open = || {
         let input: io::Result<Box<dyn BufRead>> = if is_stdin {
             raftmq_text::decode(io::stdin().lock())
@@ -52,7 +53,12 @@ pub(crate) async fn run(args: ImportArgs, output: OutputArgs) -> Result<(), Fail
         input.map_err(|error| Failure::usage(format!("failed to read {source}: {error}")))
     };
     let ImportArgs { topic, keep_ids, from_line, .. } = &args;
-    let options = Options { source: &source, topic: topic.as_deref(), keep_ids: *keep_ids, from_line: *from_line };
+    let options = Options {
+        source: &source,
+        topic: topic.as_deref(),
+        keep_ids: *keep_ids,
+        from_line: *from_line,
+    };
     let mut progress = Progress::new(output, 0);
     // A file is checked first, so that a mistake in it sends nothing. A pipe can be read only once.
     let mut total = 0;
@@ -62,7 +68,8 @@ pub(crate) async fn run(args: ImportArgs, output: OutputArgs) -> Result<(), Fail
     if args.dry_run {
         drop(progress);
         let summary = json!({ "message_count": total, "sent": false });
-        return output.print(&summary, |_| format!("{source} has {}", output::plural(total, "message")));
+        return output
+            .print(&summary, |_| format!("{source} has {}", output::plural(total, "message")));
     }
     let mut import = Import::new(args.admin.admin(), options, open()?);
     while import.send_batch().await? {
@@ -72,7 +79,9 @@ pub(crate) async fn run(args: ImportArgs, output: OutputArgs) -> Result<(), Fail
     drop(progress);
     if import.expired_count > 0 {
         let expired = output::plural(import.expired_count, "message");
-        logging::print(&format!("warning: {expired} will not be delivered, because expires_at_ms is over\n"));
+        logging::print(&format!(
+            "warning: {expired} will not be delivered, because expires_at_ms is over\n"
+        ));
     }
     let summary = json!({ "message_count": import.count, "sent": true });
     output.print(&summary, |_| format!("sent {}", output::plural(import.count, "message")))

@@ -162,6 +162,11 @@ impl Subject<'_> {
                 ("name", _) if input.name().contains("Group") => json!(group),
                 ("name" | "user", _) => json!("victim"),
                 ("message_queue", _) => json!({ "topic": { "name": topic } }),
+                ("messages", _) if input.name().starts_with("Import") => {
+                    json!([{ "body": "eA==" }])
+                }
+                ("prefix", _) => json!("victim-"),
+                ("administrators", _) => json!(["tenant"]),
                 ("messages", _) => json!([{
                     "topic": { "name": topic },
                     "system_properties": { "message_id": "forged" },
@@ -255,9 +260,9 @@ impl Subject<'_> {
             codes::UPDATE_AND_CREATE_TOPIC_LIST => with_json(json!({
                 "topicConfigList": [{ "topicName": topic, "readQueueNums": 8, "writeQueueNums": 8, "perm": 6 }],
             })),
-            codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP_LIST => {
-                with_json(json!({ "groupConfigList": [{ "groupName": group, "retryMaxTimes": 1 }] }))
-            }
+            codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP_LIST => with_json(
+                json!({ "groupConfigList": [{ "groupName": group, "retryMaxTimes": 1 }] }),
+            ),
             codes::CONSUMER_SEND_MSG_BACK => frame
                 .with("group", group)
                 .with("originTopic", topic)

@@ -18,6 +18,8 @@ pub(super) fn is_list(request: &Request) -> bool {
         "clients",
         "cluster/moves",
         "subscriptions",
+        "teams",
+        "users",
     ];
     match request {
         Request::Admin { method, .. } => [
@@ -27,6 +29,8 @@ pub(super) fn is_list(request: &Request) -> bool {
             "ListMoves",
             "ListSubscriptions",
             "ListClients",
+            "ListTeams",
+            "ListUsers",
         ]
         .contains(&method.name()),
         Request::Http { line, .. } => {

@@ -35,15 +35,22 @@ pub async fn copy(from: &Cluster, to: &Cluster) -> Result<CopiedUsers, RemotingE
     }
     let (mut users, mut acls) = (Listing::new(), Listing::new());
     for broker in from.brokers().await? {
-        for (code, all) in [(codes::AUTH_LIST_USER, &mut users), (codes::AUTH_LIST_ACL, &mut acls)] {
+        for (code, all) in [(codes::AUTH_LIST_USER, &mut users), (codes::AUTH_LIST_ACL, &mut acls)]
+        {
             let listed = match list(from, &broker, code).await {
                 // RocketMQ 4 lacks the request, and RocketMQ 5 fails it without a metadata provider.
-                Err(error @ RemotingError::Rejected { .. }) if !error.has_code(codes::NO_PERMISSION) => continue,
+                Err(error @ RemotingError::Rejected { .. })
+                    if !error.has_code(codes::NO_PERMISSION) =>
+                {
+                    continue;
+                }
                 listed => listed?,
             };
             for (name, value) in listed {
                 if *all.entry(name.clone()).or_insert_with(|| value.clone()) != value {
-                    let text = format!("user {name} differs in {broker}, and is copied from an earlier broker");
+                    let text = format!(
+                        "user {name} differs in {broker}, and is copied from an earlier broker"
+                    );
                     copied.warnings.push(text);
                 }
             }
@@ -64,8 +71,11 @@ pub async fn copy(from: &Cluster, to: &Cluster) -> Result<CopiedUsers, RemotingE
         if result.is_ok() && !existing.contains_key(&name) {
             copied.users.push(name.clone());
         }
-        if let Some(acl) = acls.get(&name).filter(|_| result.is_ok() && !existing_acls.contains_key(&name)) {
-            let create = Frame::request(codes::AUTH_CREATE_ACL).with("subject", format!("User:{name}"));
+        if let Some(acl) =
+            acls.get(&name).filter(|_| result.is_ok() && !existing_acls.contains_key(&name))
+        {
+            let create =
+                Frame::request(codes::AUTH_CREATE_ACL).with("subject", format!("User:{name}"));
             result = to.call_broker(&target, create.with_body(acl.to_string())).await;
         }
         if let Err(error) = result {

@@ -2,7 +2,8 @@
 
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
-    DeleteGroupRequest, DeleteTeamRequest, DeleteTopicRequest, DeleteUserRequest, Impact, ListUsersRequest, User,
+    DeleteGroupRequest, DeleteTeamRequest, DeleteTopicRequest, DeleteUserRequest, Impact,
+    ListUsersRequest, User,
 };
 use raftmq_proto::{names, rpc};
 use tonic::Code;
@@ -67,8 +68,9 @@ async fn plan_users(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Fa
         let text = format!("the file disables or demotes {name}, the user that runs this command");
         return Err(Failure::usage(text).hint("run --prune as a user that remains a super user"));
     }
-    let keeps_super_user =
-        listed.is_partial || caller.is_some() || file.users.values().any(|user| user.is_enabled_super_user());
+    let keeps_super_user = listed.is_partial
+        || caller.is_some()
+        || file.users.values().any(|user| user.is_enabled_super_user());
     if !unlisted.is_empty() && !keeps_super_user {
         let text = "--prune would leave no enabled super user";
         return Err(Failure::usage(text).hint("add a user with super = true to the file"));
