@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, OutputExt, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, eventually};
 use crate::definitions::start_secured;
 use crate::teams::{KEY, run_as};
 

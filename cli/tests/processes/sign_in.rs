@@ -141,7 +141,7 @@ fn session_is_valid_on_every_node_and_ends_for_good() {
         &|cookie| assert_eq!(http(address, "DELETE /v1/session", cookie, "").0, 204),
         &|_| [&KEY.to_uppercase(), KEY].into_iter().for_each(set_key),
         &|_| {
-            ["user delete ann --execute", &create]
+            ["user delete ann", &create]
                 .into_iter()
                 .for_each(|line| drop(cluster.ok(line)))
         },
@@ -163,7 +163,7 @@ fn session_is_valid_on_every_node_and_ends_for_good() {
         );
         wait_for_status(address, &marker, 200);
         wait_for_status(address, &cookie, 401);
-        cluster.ok("user delete marker --execute");
+        cluster.ok("user delete marker");
         wait_for_status(address, &marker, 401);
     }
 }
