@@ -197,8 +197,8 @@ ingress:
   host: ""
   # The Secret with the certificate for `host`. Empty selects the controller's default certificate.
   tlsSecret: ""
-  # The controller must connect with HTTPS, or brokers reject every sign-in. It must also keep each browser
-  # on one node. The chart sets the annotations for ingress-nginx; add those of another controller.
+  # The controller must connect with HTTPS, or brokers reject every sign-in.
+  # The chart sets the annotation for ingress-nginx; add that of another controller.
   annotations: {}
   # For controllers that read such options from the Service.
   serviceAnnotations: {}

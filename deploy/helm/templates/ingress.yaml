@@ -21,7 +21,6 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  # Every node serves the whole cluster, but a browser session is valid on only one node.
   sessionAffinity: ClientIP
   selector: {{ include "raftmq.selector" (dict "root" $ "component" "broker") }}
   ports:
