@@ -102,15 +102,16 @@ fn file_of_a_team_changes_only_that_team() {
         assert!(!apply_as_ann(&text, "--execute").status.success(), "{text}");
     }
     assert_eq!(export(&cluster), before);
+    assert_prints(&apply(&cluster, PLATFORM, "--prune --execute"), 0, "nothing changes");
     assert!(before.contains("bank-accounts") && before.contains("max_topics = 2"), "{before}");
 }
 
 #[test]
 fn sends_beyond_a_limit_fail_only_for_that_team() {
     let cluster = start();
-    fs::write(cluster.dir.path().join("body"), [b'x'; 40_000]).unwrap();
+    let body = "x".repeat(40_000);
     let send = |user: &str, topic: &str| {
-        run_as(&cluster, user, &format!("message send {topic} --body-file body"))
+        run_as(&cluster, user, &format!("message send {topic} {body}"))
     };
     cluster.ok("topic create shop-orders --queues 1");
     cluster.ok("topic create bank-accounts --queues 1");

@@ -21,7 +21,6 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  sessionAffinity: ClientIP
   selector: {{ include "raftmq.selector" (dict "root" $ "component" "broker") }}
   ports:
     - {name: https, port: 8084, targetPort: http, appProtocol: https}
@@ -32,7 +31,7 @@ metadata:
   name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
   {{- /* Brokers reject a secret key that arrives without TLS, and ingress-nginx ignores the Service's appProtocol. */}}
-  {{- $nginx := dict "nginx.ingress.kubernetes.io/backend-protocol" "HTTPS" "nginx.ingress.kubernetes.io/affinity" "cookie" }}
+  {{- $nginx := dict "nginx.ingress.kubernetes.io/backend-protocol" "HTTPS" }}
   annotations: {{- merge (dict) ($values.annotations | default dict) $nginx | toYaml | nindent 4 }}
 spec:
   {{- with $values.className }}

@@ -3,9 +3,10 @@
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
     DeleteGroupRequest, DeleteTeamRequest, DeleteTopicRequest, DeleteUserRequest, Impact,
-    ListUsersRequest, User,
+    ListTeamsRequest, ListUsersRequest, User,
 };
 use raftmq_proto::{names, rpc};
+use raftmq_state::teams::covers;
 use tonic::Code;
 
 use super::{Action, Change, Request, ResourceKind, is_caller};
@@ -24,9 +25,12 @@ pub(super) async fn plan(
             "the file defines no topic, consumer group or user, so --prune would delete everything";
         return Err(Failure::usage(text).hint("check the file, or omit --prune"));
     }
+    let foreign = foreign_prefixes(admin, file).await?;
+    let is_in_scope = |name: &&String| !foreign.iter().any(|prefix| covers(prefix, name));
     // Users come first, so that their clients cannot create the other resources again.
     let mut changes = plan_users(admin, file).await?;
-    for name in cluster.groups.keys() {
+    changes.retain(|change| is_in_scope(&&change.name));
+    for name in cluster.groups.keys().filter(is_in_scope) {
         if file.groups.contains_key(name) || names::validate_new_consumer_group(name).is_err() {
             continue;
         }
@@ -37,7 +41,7 @@ pub(super) async fn plan(
             changes.push(deletion(ResourceKind::Group, name, request, preview.impact));
         }
     }
-    for name in cluster.topics.keys().filter(|name| !file.topics.contains_key(*name)) {
+    for name in cluster.topics.keys().filter(is_in_scope).filter(|name| !file.topics.contains_key(*name)) {
         let request = |execute| DeleteTopicRequest { name: name.clone(), execute };
         if let Some(preview) = if_allowed(admin.call(request(false), rpc::DELETE_TOPIC).await)? {
             Failure::check_complete(&preview.missing_broker_groups)?;
@@ -51,6 +55,14 @@ pub(super) async fn plan(
         changes.push(deletion(ResourceKind::Team, name, request, None));
     }
     Ok(changes)
+}
+
+/// Returns the prefixes of the teams of which `file` lists no resource, because they have their own files.
+async fn foreign_prefixes(admin: &Admin, file: &Definitions) -> Result<Vec<String>, Failure> {
+    let teams = admin.call(ListTeamsRequest {}, rpc::LIST_TEAMS).await?.teams;
+    let prefixes = teams.into_iter().filter_map(|status| Some(status.team?.prefix));
+    let listed = || file.topics.keys().chain(file.groups.keys()).chain(file.users.keys());
+    Ok(prefixes.filter(|prefix| !listed().any(|name| covers(prefix, name))).collect())
 }
 
 async fn plan_users(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Failure> {
