@@ -6,7 +6,15 @@ import { t } from './i18n.js';
 const GET_TIMEOUT_MS = 30_000;
 
 /** The response of `v1/session`, filled in at startup. `may_change` is whether changes are allowed. */
-export const session = { may_change: false };
+export const session = { may_change: false, is_super: false };
+
+/** The header that names the user as whom a person acts. The choice is stored under the same name, for each browser tab. */
+const ACT_AS = 'x-raftmq-act-as';
+
+export function actAs(user) {
+  sessionStorage.setItem(ACT_AS, user);
+  location.reload();
+}
 
 /** A template tag that builds a URL path and percent-encodes each interpolated value. */
 export const path = (texts, ...values) => String.raw({ raw: texts }, ...values.map(encodeURIComponent));
@@ -38,7 +46,8 @@ export const reportChange = (missing) => dispatchEvent(new CustomEvent('changed'
 /** Sends a request and returns the parsed response. On failure, throws the broker's error message with its HTTP `status`. */
 export async function request(method, url, body) {
   const signal = method === 'GET' ? AbortSignal.timeout(GET_TIMEOUT_MS) : null;
-  const [response, text] = await fetch(url, { method, body, signal }).then(async (it) => [it, await it.text()]).catch(() => {
+  const headers = withoutEmpty({ [ACT_AS]: sessionStorage.getItem(ACT_AS) });
+  const [response, text] = await fetch(url, { method, headers, body, signal }).then(async (it) => [it, await it.text()]).catch(() => {
     throw new Error(t('This node is not responding. Open the console of another node.'));
   });
   const value = text && response.headers.get('content-type') === 'application/json' ? JSON.parse(text) : null;
@@ -48,9 +57,10 @@ export async function request(method, url, body) {
     else if (value?.executed !== false) reportChange(missing);
     return value;
   }
+  const error = Object.assign(new Error(value?.error?.message ?? text), { status: response.status });
   // Callers of v1/session show the sign-in form or the error themselves.
-  if (response.status === 401 && url !== 'v1/session') dispatchEvent(new Event('signed-out'));
-  throw Object.assign(new Error(value?.error?.message ?? text), { status: response.status });
+  if (response.status === 401 && url !== 'v1/session') dispatchEvent(new CustomEvent('signed-out', { detail: error }));
+  throw error;
 }
 
 export const get = (url, fields = {}) => request('GET', withQuery(url, fields));

@@ -13,6 +13,9 @@ export function option(name, value) {
   return String(value).startsWith('-') ? [`${name}=${value}`] : [name, value];
 }
 
+/** Returns the words of an option that is repeated for each item of a list. An empty value clears the list. */
+export const repeatedOption = (name, items) => (items?.length === 0 ? [name, ''] : (items ?? []).flatMap((item) => option(name, item)));
+
 /**
  * Builds a shell-quoted `raftmq` command line for this cluster, from a subcommand such as `topic create`, its positional
  * arguments and its options. Undefined options are omitted.

@@ -33,12 +33,7 @@ const VERBS = {
 };
 
 /** Redrives or purges one page of dead letters, or previews that. */
-const processPage = (verb, group, { broker_group, ...fields }) => send('POST', inBrokerGroup(path`v1/dead-letters/${group}/${verb}`, broker_group), fields).catch((error) => {
-  if (verb === 'redrive' && error.status === 403) {
-    error.message += `. ${t('Redriving requires the Update permission on the group and Pub on the topic. Without a topic filter, it requires Pub on all topics.')}`;
-  }
-  throw error;
-});
+const processPage = (verb, group, { broker_group, ...fields }) => send('POST', inBrokerGroup(path`v1/dead-letters/${group}/${verb}`, broker_group), fields);
 
 /** Opens the dialog that redrives or purges all dead letters that match a filter, at a limited rate. */
 function processAll(verb, group, { by, what, from, to }, onDone) {
@@ -83,13 +78,11 @@ function processAll(verb, group, { by, what, from, to }, onDone) {
 
 /** Opens the dialog that redrives or purges the dead letters in `rows`. */
 function processRows(verb, group, rows, onDone) {
-  const originOf = (row) => row.system.dead_letter_queue?.topic ?? '';
-  const origins = new Set(rows.map(originOf));
-  /** Sends one request for each broker group and original topic, because permissions are granted per topic. Returns the number of messages. */
+  /** Sends one request for each broker group. Returns the number of messages. */
   const call = async (execute) => {
     let count = 0;
-    for (const part of Map.groupBy(rows, (row) => JSON.stringify([row.broker_group, originOf(row)])).values()) {
-      const fields = { broker_group: part[0].broker_group, topic: originOf(part[0]), offsets: part.map((row) => row.offset), execute };
+    for (const [broker_group, part] of Map.groupBy(rows, (row) => row.broker_group)) {
+      const fields = { broker_group, offsets: part.map((row) => row.offset), execute };
       count += (await processPage(verb, group, fields)).done_count;
     }
     return count;
@@ -107,7 +100,7 @@ function processRows(verb, group, rows, onDone) {
     title: texts.title(group),
     impact,
     destructive: true,
-    command: () => command(`dlq ${verb}`, [group], ...option('--topic', origins.size === 1 ? [...origins][0] : ''), ...option('--offset', offsets), '--execute'),
+    command: () => command(`dlq ${verb}`, [group], ...option('--offset', offsets), '--execute'),
     run: async () => {
       count = await call(true);
     },

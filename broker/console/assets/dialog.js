@@ -23,7 +23,11 @@ export let closeDrawer = () => {};
 
 addEventListener('keydown', ({ key }) => key === 'Escape' && !document.querySelector(':modal, :popover-open') && closeDrawer());
 
-/** Opens a panel at the side of the page, and replaces any open one. It is modal only where it covers the whole page. */
+/**
+ * Opens a panel at the side of the page, and replaces any open one. It is modal only where it covers the whole page.
+ * @param {Record<string, any>} options
+ * @param {...unknown} children
+ */
 export function drawer({ title, subtitle, actions, onClose }, ...children) {
   closeDrawer();
   const close = () => {
@@ -70,6 +74,8 @@ const checkboxes = (name, { label, choices, value }) => h('div', { class: 'field
  * - `isValid(values)` returns whether the button is enabled.
  * - `changes(values)`, if given, returns the fields of an edit. While all are undefined, there is nothing to submit.
  * - `submit` and `dismiss` are the texts of the buttons, and `success` that of the toast afterwards. `onDone` replaces rendering the page again.
+ *
+ * @param {Record<string, any>} options
  */
 export function formDialog({
   title, description, tone, details, impact, fields = {}, command, preview, needsPreview = () => Boolean(preview), destructive, submit = title, dismiss = t('Cancel'), success, run,
@@ -160,6 +166,9 @@ export function formDialog({
 
 /** Returns `value` if the user has changed it. An edit sends only these values, so that it undoes no concurrent change. */
 export const ifChanged = (value, before) => (value === before ? undefined : value);
+
+/** Returns the items of an input that separates them with commas. */
+export const splitList = (text) => text.split(',').map((item) => item.trim()).filter(Boolean);
 
 /** Opens a dialog that confirms a deletion by making the user type the name. `preview()` renders what the deletion loses. */
 export function confirmDelete({ name, command, preview = async () => t('This cannot be undone.'), run, ...options }) {

@@ -1,10 +1,11 @@
 // Translation of UI texts. The English text is the lookup key, and `{0}` is a placeholder.
 
+import access from './zh-access.js';
 import cluster from './zh-cluster.js';
 import messages from './zh-messages.js';
 import common from './zh.js';
 
-const CHINESE = { ...cluster, ...messages, ...common };
+const CHINESE = { ...access, ...cluster, ...messages, ...common };
 
 /** The UI language, `zh` or `en`: the user's saved choice, or else the browser's language. */
 export const language = localStorage.getItem('language') ?? (navigator.language.startsWith('zh') ? 'zh' : 'en');

@@ -18,6 +18,8 @@ const PATHS = {
   client: 'M9 3v4M15 3v4M6 7h12v4c0 7.5-12 7.5-12 0zM12 17v4',
   settings: `M3 7h9M18 7h3M3 17h3M12 17h9${circle(15, 7, 3)}${circle(9, 17, 3)}`,
   user: `${circle(12, 8, 4)}M4.5 21c0-8 15-8 15 0`,
+  team: `${box(9, 3, 6, 6)}${box(3, 15, 6, 6)}${box(15, 15, 6, 6)}M12 9v3M6 15v-3h12v3`,
+  audit: `${box(5, 3, 14, 18)}M9 8h6M9 12h6M9 16h3`,
   code: 'M8 7l-5 5 5 5M16 7l5 5-5 5M13.5 5l-3 14',
   search: `${circle(10.5, 10.5, 6.5)}M15.5 15.5L21 21`,
   plus: 'M12 5v14M5 12h14',

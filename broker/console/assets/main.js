@@ -1,6 +1,7 @@
 // The console's entry point: routing, the session and the page layout.
 
-import { clearMissing, get, missingBrokerGroups, request, session } from './api.js';
+import { actAs, clearMissing, get, missingBrokerGroups, request, session } from './api.js';
+import { auditPage } from './audit.js';
 import { clientsPage } from './clients.js';
 import { deadLettersPage } from './dead-letters.js';
 import { closeDrawer, toasts } from './dialog.js';
@@ -16,8 +17,9 @@ import { pendingPage } from './pending.js';
 import { referencePage } from './reference.js';
 import { settingsPage } from './settings.js';
 import { applyTheme, brand, preferences, signInPage } from './sign-in.js';
+import { teamsPage } from './teams.js';
 import { topicsPage } from './topics.js';
-import { button, emptyState, errorNotice, linkButton, notice, pageHeader, RETRY_MS } from './ui.js';
+import { button, emptyState, errorNotice, field, linkButton, notice, pageHeader, RETRY_MS } from './ui.js';
 import { usersPage } from './users.js';
 
 /** The sections of the sidebar. A page's `id` is the first path segment after `#/`. It is listed only if the session has the flag `needs`. */
@@ -37,7 +39,9 @@ const SECTIONS = [
     { id: 'settings', title: t('Node settings'), icon: 'settings', render: settingsPage, needs: 'sees_cluster' },
   ]],
   [t('Administration'), [
+    { id: 'teams', title: t('Teams'), icon: 'team', render: teamsPage },
     { id: 'users', title: t('Users'), icon: 'user', render: usersPage, needs: 'may_manage_users' },
+    { id: 'audit', title: t('Audit'), icon: 'audit', render: auditPage, needs: 'is_super' },
     { id: 'api', title: t('HTTP API'), icon: 'code', render: referencePage },
   ]],
 ];
@@ -93,6 +97,17 @@ async function signOut() {
   location.reload();
 }
 
+/** Shows who is signed in. The proxy signs in a person who has users, so only the proxy can sign that person out. */
+function identity({ person, user, users_of_person: users }) {
+  const options = Object.fromEntries(users.map((name) => [name, name]));
+  return [
+    h('div', { class: 'row' }, icon('user'),
+      h('span', { class: 'grow' }, person ?? user, person && users.length <= 1 && h('span', { class: 'subtext' }, t('Acting as {0}', user))),
+      users.length === 0 && button(t('Sign out'), signOut, { kind: 'ghost', small: true, icon: 'sign-out', iconOnly: true })),
+    users.length > 1 && field('act_as', { label: t('Act as'), value: user, options, onchange: ({ target }) => actAs(target.value) }),
+  ];
+}
+
 function sidebar() {
   const section = ([title, all]) => {
     const pages = all.filter(({ needs }) => !needs || session[needs]);
@@ -109,8 +124,7 @@ function sidebar() {
       h('div', { class: 'cluster' }, h('strong', {}, session.cluster), h('span', {}, t('Connected to {0}', `${session.broker_group}-${session.node_id}`))),
       h('nav', { 'aria-label': t('Pages') }, SECTIONS.map(section)),
       h('div', { class: 'sidebar-footer' },
-        session.user && h('div', { class: 'row' }, icon('user'), h('span', { class: 'grow' }, session.user),
-          button(t('Sign out'), signOut, { kind: 'ghost', small: true, icon: 'sign-out', iconOnly: true })),
+        session.user && identity(session),
         h('div', { class: 'row' }, h('span', { class: 'grow small' }, `v${session.version}`), preferences()))));
 }
 
@@ -122,14 +136,14 @@ async function start() {
   renderPage();
 }
 
-function showSignIn() {
+function showSignIn(error) {
   if (document.querySelector('.sign-in')) return;
   document.title = `${t('Sign in')} · RaftMQ`;
-  fill(document.body, signInPage(start)).querySelector('input').focus();
+  fill(document.body, signInPage(start, error)).querySelector('input').focus();
 }
 
 const connect = () => start().catch((error) => {
-  if (error.status === 401) return showSignIn();
+  if (error.status === 401) return showSignIn(error);
   fill(document.body, h('main', { class: 'sign-in' }, h('h1', { class: 'brand' }, brand()), errorNotice(error)));
   if (!(error.status < 500)) setTimeout(connect, RETRY_MS);
 });
@@ -144,7 +158,7 @@ addEventListener('rerender', () => {
   renderPage();
   main.focus({ preventScroll: true });
 });
-addEventListener('signed-out', showSignIn);
+addEventListener('signed-out', ({ detail: error }) => showSignIn(error));
 addEventListener('changed', ({ detail: missing }) => fill(changeNotices,
   missing.map(({ name, reason }) => notice(t('Broker group {0} has not applied the change: {1}', name, reason), 'danger'))));
 addEventListener('coverage', () => {

@@ -17,11 +17,11 @@ const SECTIONS = [
   [t('Topics'), /^\/v1\/topics/],
   [t('Consumer groups'), /^\/v1\/groups/],
   [t('Dead letters'), /^\/v1\/dead-letters/],
-  [t('Users'), /^\/v1\/users/],
+  [t('Administration'), /^\/v1\/(teams|users|audit)/],
   [t('Cluster'), /./],
 ];
 
-const METHOD_TONES = { get: 'info', post: 'ok', patch: 'warning', delete: 'danger' };
+const METHOD_TONES = { get: 'info', post: 'ok', put: 'warning', patch: 'warning', delete: 'danger' };
 
 const typeName = (schema) => (schema.items ? `${typeName(schema.items)}[]` : schema.enum?.join(' | ') ?? schema.$ref?.split(/[/.]/).at(-1) ?? schema.type);
 

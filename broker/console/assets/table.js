@@ -58,6 +58,8 @@ function scroller(label, element) {
  * - `empty` is a text, or the options of `emptyState`.
  * - `sort` is the initial order, `{ column, descending }`. With `onSort(order)`, the caller sorts the rows instead.
  * - `onOpen(row)` makes rows clickable. `selection` is `{ keys, onChange(), label(row) }`, and adds checkboxes. Both need `key(row)`.
+ *
+ * @param {Record<string, any>} options
  */
 export function table({ label, columns: allColumns, rows, empty, key, onOpen, selection, sort, onSort, pageSize = PAGE_SIZE }) {
   if (rows.length === 0) return emptyState(typeof empty === 'string' ? { text: empty } : empty ?? {});

@@ -19,7 +19,10 @@ export const toneIcon = (tone) => icon(TONE_ICONS[tone] ?? 'info');
 let idCount = 0;
 const uniqueId = () => `id-${++idCount}`;
 
-/** Creates the heading of a page. `breadcrumbs` are links to its parent pages. */
+/**
+ * Creates the heading of a page. `breadcrumbs` are links to its parent pages.
+ * @param {Record<string, any>} options
+ */
 export const pageHeader = ({ title, breadcrumbs, badges, description, actions }) => h('div', { class: 'page-header' },
   h('div', {},
     breadcrumbs && h('nav', { class: 'breadcrumbs', 'aria-label': t('Breadcrumbs') }, breadcrumbs.map((it) => [it, icon('chevron-right')])),
@@ -27,7 +30,11 @@ export const pageHeader = ({ title, breadcrumbs, badges, description, actions })
     description && h('p', { class: 'muted' }, description)),
   actions && h('div', { class: 'row' }, actions));
 
-/** Creates a card. A `flush` card has no padding, so that a table reaches its edges. */
+/**
+ * Creates a card. A `flush` card has no padding, so that a table reaches its edges.
+ * @param {Record<string, any>} options
+ * @param {...unknown} children
+ */
 export const card = ({ title, description, actions, flush }, ...children) => h('section', { class: 'card' },
   title && h('div', { class: 'card-header' },
     h('div', {}, h('h2', {}, title), description && h('p', { class: 'muted small' }, description)),
@@ -149,7 +156,11 @@ export function menu(subject, items, { small = true } = {}) {
   return h('span', { class: 'menu-anchor' }, opener, list);
 }
 
-/** Creates a labelled form control. `options` maps values to texts, and makes it a select. */
+/**
+ * Creates a labelled form control. `options` maps values to texts, and makes it a select.
+ * @param {string} name
+ * @param {Record<string, any>} options
+ */
 export function field(name, { label, type = 'text', value, options, hint, optional, hideLabel, grow, ...others }) {
   const id = uniqueId();
   const attributes = { name, id, required: !optional && !['checkbox', 'search'].includes(type), 'aria-describedby': hint && `${id}-hint`, ...others };

@@ -1,9 +1,10 @@
 // The Users page: users and their access policies.
 
 import { get, path, send, session } from './api.js';
-import { command, option } from './command.js';
-import { confirmDelete, formDialog, ifChanged } from './dialog.js';
+import { command, option, repeatedOption } from './command.js';
+import { confirmDelete, formDialog, ifChanged, splitList } from './dialog.js';
 import { h } from './dom.js';
+import { NONE } from './format.js';
 import { t } from './i18n.js';
 import { table } from './table.js';
 import { action, badge, card, live, menu, notice, pageHeader, status } from './ui.js';
@@ -11,9 +12,9 @@ import { action, badge, card, live, menu, notice, pageHeader, status } from './u
 /** Generates a random 128-bit secret key. */
 const secretKey = () => [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, '0')).join('');
 
-const splitList = (text) => text.split(',').map((item) => item.trim()).filter(Boolean);
+const isSuper = () => session.is_super;
 
-const superUserField = (value) => ({ label: t('Super user'), hint: t('Has all permissions, and can manage users.'), type: 'checkbox', value });
+const superUserField = (value) => ({ label: t('Super user'), hint: t('Has all permissions, and can manage users.'), type: 'checkbox', value, when: isSuper });
 
 const selfWarning = (name) => name === session.user && notice(t('You are signed in as this user, and may lose your access to the console.'), 'warning');
 
@@ -29,7 +30,11 @@ const createUser = () => formDialog({
   run: async ({ name, key, is_super }) => void await send('POST', 'v1/users', { name, secret: { key }, is_super: Boolean(is_super) }),
 });
 
-const userChanges = (user, { key, is_super }) => ({ secret: key ? { key } : undefined, is_super: ifChanged(Boolean(is_super), user.is_super) });
+const userChanges = (user, { key, is_super, people }) => ({
+  secret: key ? { key } : undefined,
+  is_super: ifChanged(Boolean(is_super), user.is_super),
+  people: people === undefined || people === user.people.join(', ') ? undefined : { names: splitList(people) },
+});
 
 const editUser = (user) => formDialog({
   title: t('Edit user {0}', user.name),
@@ -37,10 +42,15 @@ const editUser = (user) => formDialog({
   details: selfWarning(user.name),
   fields: {
     key: { label: t('New secret key'), hint: t('Leave this empty to keep the current key.'), minlength: 12, optional: true },
+    people: {
+      label: t('People'), value: user.people.join(', '), optional: true, when: isSuper,
+      hint: t('Who acts as this user behind the sign-in proxy. For example: {0}', 'person:ann, group:sre'),
+    },
     is_super: superUserField(user.is_super),
   },
   changes: (values) => userChanges(user, values),
-  command: (values) => command('user update', [user.name], ...option('--secret-key', values.key), ...option('--super', userChanges(user, values).is_super)),
+  command: (values) => command('user update', [user.name], ...option('--secret-key', values.key), ...option('--super', userChanges(user, values).is_super),
+    ...repeatedOption('--people', userChanges(user, values).people?.names)),
   success: t('User updated'),
   run: async (values) => void await send('PATCH', path`v1/users/${user.name}`, userChanges(user, values)),
 });
@@ -71,7 +81,7 @@ const resourceOf = ({ type, pattern }) => (type === '*' ? type : `${type}:${patt
 /** Opens the dialog that adds a policy for one of `users`. */
 const addPolicy = (users) => formDialog({
   title: t('Add policy'),
-  description: t('The policy replaces an earlier one with the same resource and decision, so select all its actions.'),
+  description: t('The policy replaces an earlier one with the same resource and decision, so select all its actions. A default policy replaces only a default policy.'),
   fields: {
     user: { label: t('User'), options: Object.fromEntries(users.map(({ name }) => [name, name])), value: users.find((it) => !it.is_super)?.name, half: true },
     decision: { label: t('Decision'), options: { allow: t('Allow'), deny: t('Deny') }, half: true },
@@ -79,19 +89,23 @@ const addPolicy = (users) => formDialog({
     pattern: { label: t('Name'), hint: t('End it with * to match a prefix.'), half: true, when: ({ type }) => type !== '*' },
     actions: { label: t('Actions'), choices: ACTIONS, value: ['Pub'] },
     source_ips: { label: t('Source networks'), optional: true, placeholder: t('Any address'), hint: t('For example: {0}', '10.0.0.0/8, 192.168.1.7') },
+    is_default: { label: t('Default policy'), hint: t('It decides only if no other policy applies.'), type: 'checkbox' },
   },
   isValid: ({ actions }) => actions.length > 0,
   command: (values) => command('policy create', [values.user], '--resources', resourceOf(values), '--actions', values.actions.join(','),
-    ...option('--source-ips', splitList(values.source_ips).join(',')), '--decision', values.decision),
+    ...option('--source-ips', splitList(values.source_ips).join(',')), '--decision', values.decision, values.is_default && '--default'),
   success: t('Policy added'),
-  run: async (values) => void await send('POST', path`v1/users/${values.user}/policies`,
-    { added: [{ resource: resourceOf(values), actions: values.actions, source_ips: splitList(values.source_ips), deny: values.decision === 'deny' }] }),
+  run: async (values) => void await send('POST', path`v1/users/${values.user}/policies`, {
+    added: [{
+      resource: resourceOf(values), actions: values.actions, source_ips: splitList(values.source_ips), deny: values.decision === 'deny', is_default: Boolean(values.is_default),
+    }],
+  }),
 });
 
-const decisionBadge = ({ deny }) => (deny ? badge(t('Deny'), 'danger') : badge(t('Allow'), 'ok'));
+const decisionBadge = ({ deny, is_default }) => [deny ? badge(t('Deny'), 'danger') : badge(t('Allow'), 'ok'), is_default && [' ', badge(t('Default'))]];
 const scope = ({ actions, source_ips }) => [actions.join(', '), ...source_ips].join(' · ');
 
-/** The broker deletes the allow and the deny policy of a resource together, so the dialog lists both. */
+/** The broker deletes all policies of a resource together, so the dialog lists them. */
 const deletePolicy = ({ user, resource }) => formDialog({
   title: t('Delete policy'),
   // The page is not refreshed, so its policies may be stale.
@@ -120,20 +134,22 @@ const userTable = (users) => card({ flush: true }, table({
   rows: users,
   sort: { column: 0 },
   empty: {
-    icon: 'user', title: t('No users yet'), text: t('Create a super user first, then set require_auth = true and restart the nodes one by one.'),
+    icon: 'user', title: t('No users yet'), text: isSuper() && t('Create a super user first, then set require_auth = true and restart the nodes one by one.'),
     action: action(t('Create user'), createUser, { icon: 'plus' }),
   },
   columns: [
     { title: t('Access key'), cell: (it) => h('strong', {}, it.name), sort: (it) => it.name },
     { title: t('Status'), cell: (it) => (it.disabled ? status(t('Disabled')) : status(t('Enabled'), 'ok')), sort: (it) => it.disabled },
     { title: t('Role'), cell: (it) => (it.is_super ? badge(t('Super user'), 'accent') : badge(t('User'))), sort: (it) => it.is_super },
+    users.some((it) => it.people.length > 0) && { title: t('People'), class: 'wide-only wrap', cell: (it) => (it.people.length ? h('code', {}, it.people.join(', ')) : NONE) },
     { title: t('Policies'), numeric: true, class: 'wide-only', cell: (it) => it.policies.length, sort: (it) => it.policies.length },
     { class: 'actions', cell: userActions },
   ],
 }));
 
 const policyTable = (users) => card({
-  title: t('Policies'), description: t('A user may perform an action if a policy allows it and no policy denies it.'), flush: true,
+  title: t('Policies'), flush: true,
+  description: t('The policy with the most specific resource decides, and a denial wins a tie. A default policy decides only if no other one applies. Without a policy, a request is denied.'),
   actions: action(t('Add policy'), () => addPolicy(users), { icon: 'plus', small: true }),
 }, table({
   label: t('Policies'),
@@ -151,7 +167,11 @@ const policyTable = (users) => card({
 }));
 
 export const usersPage = () => [
-  pageHeader({ title: t('Users'), actions: action(t('Create user'), createUser, { kind: 'primary', icon: 'plus' }) }),
+  pageHeader({
+    title: t('Users'),
+    description: session.may_manage_users && !isSuper() && t('You manage the users whose names start with the prefix of your team, and can grant them no more than you have.'),
+    actions: session.may_manage_users && action(t('Create user'), createUser, { kind: 'primary', icon: 'plus' }),
+  }),
   !session.user && notice(t('Access control is off. These users and policies are not enforced until you set require_auth = true.'), 'warning'),
   // Not refreshed, because each request for the user list is written to the audit log.
   live(() => get('v1/users'), ({ users }) => [userTable(users), users.length > 0 && policyTable(users)], 0).element,

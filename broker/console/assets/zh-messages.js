@@ -105,7 +105,6 @@ export default {
   'Redrive all': '全部重新投递',
   'Redrive selected': '重新投递所选',
   'Redriven': '已重新投递',
-  'Redriving requires the Update permission on the group and Pub on the topic. Without a topic filter, it requires Pub on all topics.': '重新投递需要消费者组的 Update 权限和主题的 Pub 权限。未指定主题时，需要所有主题的 Pub 权限。',
   'Refresh': '刷新',
   'Released after the client disconnected': '客户端断开后已释放',
   'Response arrived too late': '响应到达过晚',

@@ -56,12 +56,15 @@ mod tests {
         let mut count = 0;
         for name in Assets::iter() {
             let script = text(&name);
-            for (at, begin) in script.match_indices("t('") {
+            for (at, begin) in script.match_indices("t(") {
                 // Skip other function names that end in `t`.
                 if script[..at].ends_with(|before: char| before.is_alphanumeric()) {
                     continue;
                 }
-                let text = script[at + begin.len()..].split('\'').next().unwrap();
+                // The formatter moves a long text to the next line.
+                let argument = script[at + begin.len()..].trim_start();
+                let Some(quoted) = argument.strip_prefix('\'') else { continue };
+                let text = quoted.split('\'').next().unwrap();
                 assert!(chinese.contains(&format!("'{text}': '")), "{name}: {text}");
                 count += 1;
             }
@@ -70,9 +73,9 @@ mod tests {
     }
 
     #[test]
-    fn static_files_total_less_than_320_kib() {
+    fn static_files_total_less_than_384_kib() {
         let bytes: usize = Assets::iter().map(|name| text(&name).len()).sum();
-        assert!(bytes < 320 << 10, "{bytes} bytes, uncompressed");
+        assert!(bytes < 384 << 10, "{bytes} bytes, uncompressed");
     }
 
     #[test]

@@ -226,6 +226,9 @@ class Cluster:
         post("topics/reminders/messages?delay_ms=86400000", {"cart": 17})
         post("users", {"name": "checkout", "secret": {"key": SECRET}})
         post("users/checkout/policies", {"added": [{"resource": "Topic:orders", "actions": ["Pub"]}]})
+        logistics = {"name": "logistics", "prefix": "logistics-", "administrators": ["group:logistics"], "topics_max": 20}
+        # Teams need a feature level that a new cluster reaches shortly after its start.
+        until("a team", lambda: post("teams", logistics))
         self.begin_transaction("transfers")
         self.dead_letters("fraud-check", "payments", 3)
         in_parallel(lambda it: post("topics", {"name": f"tenant-{it:05}-events", "queue_count": 1}), range(topic_count))

@@ -1,9 +1,11 @@
-"""Tests users and policies, sessions, the protection against other sites, and a broker without access control."""
+"""Tests users and policies, teams, the audit trail, sessions, the protection against other sites, and a broker without access control."""
 
 from harness import SECRET, Node, until
 
 PAGES = {
     "users": ("#/users", "checkout", "Topic:orders"),
+    "teams": ("#/teams", "logistics-*", "group:logistics"),
+    "audit": ("#/audit?kind=CHANGE&search=create_team", "create_team", "logistics"),
     "api": ("#/api", "/v1/topics/{topic}/messages"),
 }
 
@@ -34,6 +36,55 @@ def users(browser, cluster):
     sends(401, "third-secret")
 
 
+def teams(browser, cluster):
+    """Checks changes to a team, what its administrator sees, and the search for them in the audit trail."""
+    here = cluster.here
+    team = lambda: next((it["team"] for it in here.get("teams")["teams"] if it["team"]["name"] == "depot"), None)
+    here.post("users", {"name": "dana", "secret": {"key": SECRET}})
+    browser.open("#/teams")
+    browser.act("Create team", "create_team", name="depot", administrators="dana", topics_max="2", stored_bytes_max="1.5")
+    here.post("topics", {"name": "depot-parcels", "queue_count": 1})
+    browser.sees("depot-*", "1 of 2", "of 1.5 GiB")
+    # An edit must keep a change that the dialog has not seen.
+    browser.press("Edit", of="depot")
+    here.call("PUT", "/v1/teams/depot", {**team(), "queues_max": 7})
+    browser.fill("dialog.modal", retention_max_ms="48")
+    assert "--max-retention 48h" in browser.try_command("dialog.modal")
+    browser.press("Save")
+    browser.sees("48 h", "1 of 7")
+    assert team()["stored_bytes_max"] == 3 << 29
+
+    browser.press("Sign out")
+    browser.sign_in("dana", SECRET)
+    try:
+        browser.sees("depot-*")
+        assert "logistics" not in browser.texts("main")[0] and not browser.texts("main button[aria-haspopup]")
+        assert "Audit" not in browser.texts(".sidebar nav a")
+        browser.press("Users")
+        browser.press("Create user")
+        assert "Super user" not in browser.texts("dialog.modal")[0]
+        browser.fill("dialog.modal", name="depot-scanner")
+        browser.press("Create user")
+        browser.counts("dialog.modal", 0)
+        browser.sees("depot-scanner")
+    finally:
+        browser.open("#/teams")
+        browser.press("Sign out")
+        browser.sign_in()
+    browser.act("Delete", "delete_team", of="depot", name="depot")
+    assert not team()
+    browser.expect_errors("status of 401")
+
+    browser.open("#/audit")
+    browser.fill("main", actor="dana", kind="CHANGE", search="depot-scanner")
+    browser.press("Search")
+    browser.counts("tbody tr", 1)
+    browser.sees("dana", "127.0.0.1", "create_user", "Allowed", within="tbody")
+    browser.try_command("main")
+    for path in ["users/dana", "users/depot-scanner", "topics/depot-parcels"]:
+        here.call("DELETE", f"/v1/{path}")
+
+
 def access(browser, cluster):
     """Checks cross-site requests, the Content Security Policy, signing out and in, and a restricted user."""
     here = cluster.here
@@ -62,7 +113,7 @@ def access(browser, cluster):
     browser.sees("Consumer lag")
     browser.look("team-overview")
     pages = browser.texts(".sidebar nav a")
-    assert "Clients" in pages and "Users" not in pages and "Nodes" not in pages, pages
+    assert "Clients" in pages and "Users" not in pages and "Nodes" not in pages and "Audit" not in pages, pages
     browser.open("#/topics")
     browser.sees("orders")
     browser.open("#/users")
@@ -79,7 +130,8 @@ def fresh(browser, cluster):
     node = Node(cluster, 9, [9])
     until("the new broker", lambda: node.get("users"))
     for name, text in [("", "First steps"), ("topics", "No topics yet"), ("groups", "No consumer groups yet"), ("messages", "Messages"),
-                       ("dead-letters", "No dead letters"), ("pending", "Pending"), ("users", "Create a super user first")]:
+                       ("dead-letters", "No dead letters"), ("pending", "Pending"), ("users", "Create a super user first"),
+                       ("teams", "No teams yet"), ("audit", "No events found")]:
         browser.open(f"#/{name}", node.http)
         browser.sees(text)
         browser.look(f"empty-{name or 'overview'}")
@@ -98,4 +150,4 @@ def fresh(browser, cluster):
     node.kill()
 
 
-PARTS = [users, access, fresh]
+PARTS = [users, teams, access, fresh]
