@@ -16,6 +16,12 @@ export function actAs(user) {
   location.reload();
 }
 
+/** Loads the session, and pins its user, so that a changed mapping cannot switch an open tab to another one. */
+export async function loadSession() {
+  Object.assign(session, await get('v1/session'));
+  sessionStorage.setItem(ACT_AS, session.person ? session.user : '');
+}
+
 /** A template tag that builds a URL path and percent-encodes each interpolated value. */
 export const path = (texts, ...values) => String.raw({ raw: texts }, ...values.map(encodeURIComponent));
 

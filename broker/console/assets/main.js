@@ -1,6 +1,6 @@
 // The console's entry point: routing, the session and the page layout.
 
-import { actAs, clearMissing, get, missingBrokerGroups, request, session } from './api.js';
+import { actAs, clearMissing, loadSession, missingBrokerGroups, request, session } from './api.js';
 import { auditPage } from './audit.js';
 import { clientsPage } from './clients.js';
 import { deadLettersPage } from './dead-letters.js';
@@ -129,7 +129,7 @@ function sidebar() {
 }
 
 async function start() {
-  Object.assign(session, await get('v1/session'));
+  await loadSession();
   const readOnly = !session.may_change && notice(
     t('Access control is off, so this console only shows statistics. Set require_auth = true to view messages and make changes. If only this machine can reach the port, open the console as localhost.'));
   fill(document.body, sidebar(), fill(main, readOnly, changeNotices, coverageNotices, content), toasts);

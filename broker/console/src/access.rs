@@ -90,10 +90,20 @@ pub(super) async fn authenticate(
     let known =
         |access| AuthContext { from, request, person: forwarded.person.map(Into::into), ..access };
     let credentials = basic_credentials(headers);
-    if let Some(person) = forwarded.person {
+    let is_about_session = parts.uri.path() == "/v1/session";
+    // A session would outlast the person's membership, so only a key creates one.
+    let creates_session = is_about_session && parts.method == Method::POST;
+    if let Some(person) = forwarded.person.filter(|_| !creates_session) {
         let users = service.users_of_person(person, &forwarded.groups);
-        let chosen =
-            users.iter().find(|user| Some(&*user.name) == header_str(headers, CHOICE_HEADER));
+        let choice = header_str(headers, CHOICE_HEADER);
+        let chosen = users.iter().find(|user| Some(&*user.name) == choice);
+        if let Some(choice) =
+            choice.filter(|_| chosen.is_none() && !users.is_empty() && !is_about_session)
+        {
+            let text = format!("{person} may not act as {choice:.128}; choose another user");
+            service.audit_denial(&known(AuthContext::default()), &text);
+            return Err(Status::permission_denied(text));
+        }
         if let Some(user) = chosen.or(users.first()) {
             let (user, revision) = (Some(user.name.as_str().into()), user.revision);
             return Ok(known(AuthContext { user, revision, ..AuthContext::default() }));

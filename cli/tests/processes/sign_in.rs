@@ -117,6 +117,11 @@ fn people_act_as_their_users_only_through_the_proxy() {
         wait_for_status(&proxy.balancing, &forged, 401);
     }
 
+    let as_admin = ann.clone() + "X-RaftMQ-Act-As: admin\r\n";
+    assert_eq!(http(&proxy.signing_in, "GET /v1/topics", &as_admin, "").0, 403);
+    let guess = json!({ "access_key": "admin", "secret_key": "a-guess" }).to_string();
+    assert_eq!(http(&proxy.signing_in, "POST /v1/session", &signed_in("bob"), &guess).0, 401);
+
     for (topic, status) in [("shop-a", 200), ("shop-b", 200), ("shop-c", 200), ("bank-a", 403)] {
         let body = json!({ "name": topic }).to_string();
         let response = http(&proxy.signing_in, "POST /v1/topics", &ann, &body);
@@ -140,11 +145,7 @@ fn session_is_valid_on_every_node_and_ends_for_good() {
     let ends: [&dyn Fn(&str); 3] = [
         &|cookie| assert_eq!(http(address, "DELETE /v1/session", cookie, "").0, 204),
         &|_| [&KEY.to_uppercase(), KEY].into_iter().for_each(set_key),
-        &|_| {
-            ["user delete ann", &create]
-                .into_iter()
-                .for_each(|line| drop(cluster.ok(line)))
-        },
+        &|_| ["user delete ann", &create].into_iter().for_each(|line| drop(cluster.ok(line))),
     ];
     for end in ends {
         let keys = json!({ "access_key": "ann", "secret_key": KEY }).to_string();

@@ -110,9 +110,8 @@ fn file_of_a_team_changes_only_that_team() {
 fn sends_beyond_a_limit_fail_only_for_that_team() {
     let cluster = start();
     let body = "x".repeat(40_000);
-    let send = |user: &str, topic: &str| {
-        run_as(&cluster, user, &format!("message send {topic} {body}"))
-    };
+    let send =
+        |user: &str, topic: &str| run_as(&cluster, user, &format!("message send {topic} {body}"));
     cluster.ok("topic create shop-orders --queues 1");
     cluster.ok("topic create bank-accounts --queues 1");
     for (option, limit) in [

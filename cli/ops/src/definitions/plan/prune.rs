@@ -41,7 +41,9 @@ pub(super) async fn plan(
             changes.push(deletion(ResourceKind::Group, name, request, preview.impact));
         }
     }
-    for name in cluster.topics.keys().filter(is_in_scope).filter(|name| !file.topics.contains_key(*name)) {
+    for name in
+        cluster.topics.keys().filter(is_in_scope).filter(|name| !file.topics.contains_key(*name))
+    {
         let request = |execute| DeleteTopicRequest { name: name.clone(), execute };
         if let Some(preview) = if_allowed(admin.call(request(false), rpc::DELETE_TOPIC).await)? {
             Failure::check_complete(&preview.missing_broker_groups)?;
