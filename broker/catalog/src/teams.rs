@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use raftmq_core::config::duration_text;
+use raftmq_proto::limits::TIME_MS_MAX;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::acl::AccessControl;
@@ -36,7 +37,11 @@ pub(crate) fn check(
     let previous = current.map(retention_times).unwrap_or_default();
     for (time_ms, previous_ms) in retention_times(entry).into_iter().zip(previous) {
         if team.retention_max_ms > 0 && time_ms > team.retention_max_ms.max(previous_ms) {
-            let usage = format!("a retention of {}", duration(time_ms));
+            let usage = if time_ms >= TIME_MS_MAX {
+                "an unlimited retention".to_owned()
+            } else {
+                format!("a retention of {}", duration(time_ms))
+            };
             return over_limit(usage, "max_retention", duration(team.retention_max_ms));
         }
     }

@@ -429,7 +429,9 @@ mod tests {
         let lists_and_backups = ["ListTopics", "ListGroups", "GetBackupPosition", "RecordBackup"];
         // These steps address one node each, and only `raftmq site` knows their safe order.
         let promotions = ["PromoteStandby", "ListUnshipped", "RejoinSuccessor"];
-        let excluded = [&lists_and_backups[..], &promotions].concat();
+        // These carry encoded records, which only `raftmq message` turns into lines of a file.
+        let transfers = ["ExportMessages", "ImportMessages"];
+        let excluded = [&lists_and_backups[..], &promotions, &transfers].concat();
         for admin_method in method("Admin/ListUsers").parent_service().methods() {
             let name = format!("Admin/{}", admin_method.name());
             let is_excluded =

@@ -392,7 +392,7 @@ async fn a_deny_on_one_topic_hides_its_transactions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redrive_requires_send_permission_on_the_target_topics() {
+async fn a_redrive_needs_permission_only_on_its_consumer_group() {
     let cluster = start_with(1, |_| ()).await;
     let redrive = async |topic: &str| {
         let group = "g".to_owned();
@@ -402,13 +402,12 @@ async fn a_redrive_requires_send_permission_on_the_target_topics() {
         let response = cluster.admin(0).await.redrive_dead_letters(signed_by("app", redrive)).await;
         response.err().map_or(Grpc::Ok, |status| status.code())
     };
-    allow(&cluster, "app", "Group:g", Some("Update")).await;
-    allow(&cluster, "app", "Topic:t", Some("Pub")).await;
-    wait_for("the redrive of t is allowed", async || redrive("t").await == Grpc::Ok).await;
-    assert_eq!(redrive("another").await, Grpc::PermissionDenied);
-    assert_eq!(redrive("").await, Grpc::PermissionDenied);
     allow(&cluster, "app", "Topic:*", Some("Pub")).await;
-    wait_for("the redrive of all topics is allowed", async || redrive("").await == Grpc::Ok).await;
+    assert_eq!(redrive("t").await, Grpc::PermissionDenied);
+    allow(&cluster, "app", "Topic:*", None).await;
+    allow(&cluster, "app", "Group:g", Some("Update")).await;
+    wait_for("the redrive of t is allowed", async || redrive("t").await == Grpc::Ok).await;
+    assert_eq!(redrive("").await, Grpc::Ok);
 }
 
 #[tokio::test(flavor = "multi_thread")]

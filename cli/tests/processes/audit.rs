@@ -14,14 +14,16 @@ pub fn events(cluster: &Cluster, options: &str) -> Vec<Value> {
 
 #[test]
 fn trail_has_changes_reads_and_denials_after_the_loss_of_their_node() {
-    let mut cluster = start_secured(3, &[]);
+    let mut cluster = start_secured(3, &["--auto-create-topics=true"]);
     cluster.ok("topic create orders --queues 1");
     cluster.ok(&format!("user create ann --secret-key {KEY}"));
-    cluster.ok("policy create ann --resources Topic:orders --actions Pub,Get");
+    cluster.ok("policy create ann --resources Topic:orders* --actions Pub,Get");
     eventually("ann sends", || {
         run_as(&cluster, "ann", "message send orders x").status.success().then_some(())
     });
     assert_eq!(run_as(&cluster, "ann", "message peek orders").code(), 0);
+    assert_eq!(run_as(&cluster, "ann", "message send orders-new x").code(), 0);
+    eventually("the creation is stored", || events(&cluster, "--kind change --user ann").pop());
     assert_ne!(run_as(&cluster, "ann", "topic delete orders --execute").code(), 0);
     eventually("the denial is stored", || events(&cluster, "--kind denial --user ann").pop());
 
@@ -29,6 +31,7 @@ fn trail_has_changes_reads_and_denials_after_the_loss_of_their_node() {
     for (options, user, operation) in [
         ("--kind change --contains orders", "admin", "create_topic"),
         ("--kind change --contains ann", "admin", "create_user"),
+        ("--kind change --contains orders-new", "ann", "auto_create"),
         ("--kind read --contains orders", "ann", "peek_messages"),
         ("--kind denial --user ann", "ann", "delete_topic"),
     ] {

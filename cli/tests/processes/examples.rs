@@ -84,8 +84,7 @@ const DEFINITIONS: &str = "
 topics = { demo = {}, orders = {}, t = {}, half.type = 'transaction', later.type = 'delay', \
            reminders.type = 'delay' }
 groups = { readers = {}, auditors = {}, g = {} }
-users = { root = { super = true, secret_key_file = 'secret.txt' }, app.secret_key_file = 'secret.txt', \
-          admin.secret_key_file = 'secret.txt' }
+users = { root = { super = true, secret_key_file = 'secret.txt' }, app.secret_key_file = 'secret.txt' }
 ";
 
 #[test]

@@ -53,7 +53,6 @@ fn every_field_survives_an_import_and_an_export() {
 #[test]
 fn import_names_the_line_of_an_error() {
     let cluster = Cluster::start(1);
-    cluster.ok("topic create t --type normal --queues 1");
     let import = |third_line: &str, options: &str| {
         let valid = r#"{"topic":"t","body":"x"}"#;
         fs::write(cluster.dir.path().join("in"), [valid, valid, third_line, valid].join("\n"))
@@ -66,12 +65,12 @@ fn import_names_the_line_of_an_error() {
     }
     assert_eq!(exported(&cluster, "t").len(), 0);
 
-    // Only the broker knows that the topic takes no message group.
-    let fifo = r#"{"topic":"t","body":"x","message_group":"g"}"#;
-    let rejected = import(fifo, "");
+    // Only the broker knows the maximum delay.
+    let late = r#"{"topic":"t","body":"x","deliver_at_ms":253402300799999}"#;
+    let rejected = import(late, "");
     assert!(!rejected.status.success());
     assert_prints(&rejected, rejected.status.code().unwrap(), "line 3");
     assert_eq!(exported(&cluster, "t").len(), 2);
-    assert_prints(&import(fifo, "--from-line 4"), 0, "1 message");
+    assert_prints(&import(late, "--from-line 4"), 0, "1 message");
     assert_eq!(exported(&cluster, "t").len(), 3);
 }

@@ -52,7 +52,7 @@ fn administrator_stays_within_the_limits_and_the_prefix() {
     let ann = |line: &str| run_as(&cluster, "ann", line);
     assert_prints(&ann("topic create shop-orders --queues 4 --retention 2d"), 0, "");
     assert_fails(&ann("topic create shop-carts --queues 3"), "max_queues is 6");
-    assert_fails(&ann("topic update shop-orders --retention 3d"), "max_retention is 2d");
+    assert_fails(&ann("topic update shop-orders --retention 3d"), "max_retention is 48h");
     assert_prints(&ann("topic create shop-carts --queues 1"), 0, "");
     assert_fails(&ann("topic create shop-more --queues 1"), "max_topics is 2");
     for line in
@@ -115,7 +115,7 @@ fn sends_beyond_a_limit_fail_only_for_that_team() {
     cluster.ok("topic create shop-orders --queues 1");
     cluster.ok("topic create bank-accounts --queues 1");
     for (option, limit) in [
-        ("--max-send-bytes-rate 100", "max_send_bytes_rate of 100 bytes/s"),
+        ("--max-send-bytes-rate 100B", "max_send_bytes_rate of 100 bytes/s"),
         ("--max-send-bytes-rate 0 --max-stored-bytes 100KiB", "max_stored_bytes is 102400"),
     ] {
         cluster.ok(&format!("team update shop {option}"));
@@ -148,4 +148,27 @@ fn consumer_team_replays_a_topic_that_it_cannot_change() {
     assert_prints(&bob(receive), 0, "first");
     assert_fails(&bob("topic update shop-orders --retention 1s --execute"), "bob");
     assert_fails(&bob("message send shop-orders forged"), "bob");
+}
+
+#[test]
+fn redrive_leaves_the_producer_team_room_for_its_sends() {
+    let cluster = start();
+    let bob = |line: &str| run_as(&cluster, "bob", line);
+    cluster.ok("topic create shop-orders --queues 1");
+    cluster.ok("policy create bob --resources Topic:shop-orders --actions Sub");
+    cluster.ok("group create bank-readers --max-attempts 1");
+    assert_prints(
+        &run_as(&cluster, "ann", &format!("message send shop-orders {}", "x".repeat(40_000))),
+        0,
+        "",
+    );
+    eventually("the message is a dead letter", || {
+        bob("message receive shop-orders --group bank-readers --no-ack --invisible-duration 10s");
+        bob("dlq list").out().contains("bank-readers").then_some(())
+    });
+    cluster.ok("team update shop --max-stored-bytes 80KiB");
+    assert_fails(&bob("dlq redrive bank-readers --execute"), "max_stored_bytes");
+    cluster.ok("team update shop --max-stored-bytes 100KiB");
+    assert_prints(&bob("dlq redrive bank-readers --execute"), 0, "");
+    assert_prints(&bob("message receive shop-orders --group bank-readers"), 0, "xxx");
 }

@@ -16,11 +16,13 @@ use raftmq_state::State;
 use serde::{Deserialize, Serialize};
 
 use super::Service;
+use crate::admission::audit::RequestJson;
 use crate::admission::state::{GROUP_BYTES, Item, TOPIC_BYTES};
 use crate::consume;
 use crate::node::Node;
 use crate::request::{
-    BrokerRequest, HandleError, HandlerFuture, Limit, RequestContext, RequestError, Resources,
+    AuthContext, BrokerRequest, HandleError, HandlerFuture, Limit, Operation, RequestContext,
+    RequestError, Resources,
 };
 
 /// The topic count at which automatic creation of topics and consumer groups stops; each consumer
@@ -48,15 +50,7 @@ impl BrokerRequest for AutoCreate {
     }
 
     fn handle<'a>(&'a self, node: &'a Node, caller: &'a RequestContext) -> HandlerFuture<'a, ()> {
-        Box::pin(async move {
-            if let Some(topic) = &self.topic {
-                ensure_topic(node, &caller.client_key, topic, self.queue_count).await?;
-            }
-            if let Some(group) = &self.group {
-                ensure_group(node, &caller.client_key, group).await?;
-            }
-            Ok(())
-        })
+        Box::pin(create_missing(node, caller, self.resources(), self.queue_count))
     }
 }
 
@@ -170,13 +164,44 @@ pub fn reserve_definitions(node: &Node, client_key: &str) -> Result<(), RequestE
     check_capacity(node, client_key, TOPIC_BYTES + GROUP_BYTES)
 }
 
+/// Creates the resources that do not exist, and records in the audit trail who has caused that. Must run on
+/// the leader.
+///
+/// # Errors
+/// Fails like [`ensure_topic`].
+pub(super) async fn create_missing(
+    node: &Node,
+    caller: &RequestContext,
+    resources: Resources<'_>,
+    queue_count: Option<u32>,
+) -> Result<(), HandleError> {
+    const OPERATION: &Operation = &Operation::named("auto_create");
+    let audit = |kind: &str, name: &str| {
+        let access = AuthContext { request: OPERATION.request(), ..caller.access.clone() };
+        let asked = RequestJson::from_fields(&std::collections::BTreeMap::from([(kind, name)]));
+        node.audit_action(&access, wire::audit_event::Kind::Change, &asked, "created on first use");
+    };
+    let Resources { topic, group } = missing_resources(node, resources);
+    if let Some(name) = topic {
+        ensure_topic(node, &caller.client_key, name, queue_count).await?;
+        if !is_system_topic(node, name) {
+            audit("topic", name);
+        }
+    }
+    if let Some(name) = group {
+        ensure_group(node, &caller.client_key, name).await?;
+        audit("group", name);
+    }
+    Ok(())
+}
+
 /// Creates a topic unless it exists, with `queue_count` queues or the default number. Must run on
 /// the leader.
 ///
 /// # Errors
 /// Returns [`HandleError::Rejected`] if the topic is missing and may not be created, or
 /// [`HandleError::RetryOnLeader`] if it may or may not have been created.
-pub(super) async fn ensure_topic(
+async fn ensure_topic(
     node: &Node,
     client_key: &str,
     name: &str,
@@ -211,11 +236,7 @@ pub(super) async fn ensure_topic(
 ///
 /// # Errors
 /// Fails under the same conditions as [`ensure_topic`].
-pub(super) async fn ensure_group(
-    node: &Node,
-    client_key: &str,
-    name: &str,
-) -> Result<(), HandleError> {
+async fn ensure_group(node: &Node, client_key: &str, name: &str) -> Result<(), HandleError> {
     if node.state.read().group(name).is_some() {
         return Ok(());
     }

@@ -483,16 +483,15 @@ async fn handle_unconfirmed(
         }
     }
     if request.auto_creation() != AutoCreation::Nothing {
-        let Resources { topic, group } = create::missing_resources(node, request.resources());
-        // The futures are boxed, so that they do not enlarge the future of every request.
-        if let Some(topic) = topic {
-            if !request.auto_creation().includes_topic(topic) {
-                return Err(RequestError::TopicNotFound(topic.to_owned()).into());
-            }
-            Box::pin(create::ensure_topic(node, &context.client_key, topic, None)).await?;
+        let missing = create::missing_resources(node, request.resources());
+        if let Some(topic) =
+            missing.topic.filter(|topic| !request.auto_creation().includes_topic(topic))
+        {
+            return Err(RequestError::TopicNotFound(topic.to_owned()).into());
         }
-        if let Some(group) = group {
-            Box::pin(create::ensure_group(node, &context.client_key, group)).await?;
+        if missing.topic.is_some() || missing.group.is_some() {
+            // The future is boxed, so that it does not enlarge the future of every request.
+            Box::pin(create::create_missing(node, context, missing, None)).await?;
         }
     }
     let outcome = proposer::for_client(&context.address, request.handle(node, context)).await;

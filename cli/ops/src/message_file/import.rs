@@ -199,7 +199,7 @@ impl<'a, R: BufRead> Import<'a, R> {
 
     fn stopped_at(&self, number: u64, failure: Failure) -> Failure {
         failure.details([format!(
-            "  the {} messages before that line were sent; continue with --from-line {number}",
+            "  messages sent before that line: {}; continue with --from-line {number}",
             self.count
         )])
     }

@@ -87,7 +87,10 @@ pub fn convert(text: &str) -> Result<ConvertedConf, Failure> {
         let Some((_, value)) = given else { continue };
         let value = value.trim();
         let (is_valid, expected) = match conversion {
-            Text(name) => (set(settings, name, value), ""),
+            Text(name) => {
+                let is_plain = !value.is_empty() && !value.contains(['#', '"', '\'']);
+                (set(settings, name, value).filter(|()| is_plain), "a name without quotes")
+            }
             Flag(name) => {
                 // Several switches turn on access control.
                 let is_on = settings.get(*name) == Some(&true.into());
@@ -211,5 +214,8 @@ mod tests {
     fn a_value_that_rocketmq_would_ignore_is_an_error() {
         let error = convert("fileReservedTime=48 # hours").err().unwrap();
         assert!(error.message().starts_with("invalid fileReservedTime \"48 # hours\""), "{error}");
+        for name in ["Shop # checked", "\"Shop\"", ""] {
+            assert!(convert(&format!("brokerClusterName={name}")).is_err(), "{name}");
+        }
     }
 }

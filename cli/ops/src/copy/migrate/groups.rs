@@ -91,7 +91,7 @@ async fn was_deleted(from: &Cluster, group: &str, error: &RemotingError) -> bool
 
 /// Copies the offsets of one group.
 ///
-/// A group with members in the target cluster has moved. Its offsets are left unchanged, and its
+/// A group with members in the target cluster has moved. It gets offsets only where it has consumed nothing, and its
 /// retry messages are moved once it has no members at the source. Even if its members disconnect
 /// later, the progress that it has made in the target is never rewound.
 async fn copy_group(
@@ -101,11 +101,15 @@ async fn copy_group(
 ) -> Result<(), RemotingError> {
     let QueueCopier { source, target, .. } = &queues[0].copier;
     if has_members(target, group).await? {
+        for queue in queues {
+            // The group may have moved for another topic.
+            if queue.copier.target.group_offset(group).await?.is_none_or(|offset| offset == 0) {
+                copy_one(group, queue).await?;
+            }
+            queue.offsets.lock().entry(group.to_owned()).or_default();
+        }
         if !has_members(source, group).await? {
             retries.move_all().await?;
-        }
-        for queue in queues {
-            queue.offsets.lock().entry(group.to_owned()).or_default();
         }
         return Ok(());
     }
