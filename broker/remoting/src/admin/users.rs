@@ -215,7 +215,9 @@ fn replacement(
     mut added: Vec<wire::Policy>,
 ) -> Result<Request<wire::UpdatePoliciesRequest>, RemotingError> {
     let user = subject_user(request)?.to_owned();
-    let removed: Vec<_> = replaced.iter().map(|(resource, _)| resource.clone()).collect();
+    let mut removed: Vec<_> = replaced.iter().map(|(resource, _)| resource.clone()).collect();
+    // The admin API would fail to find a resource the second time.
+    removed.dedup();
     // The admin API removes the policies of both types.
     let rules = rules(request);
     let existing = rules.user(&user).into_iter().flat_map(|user| &user.policies);
