@@ -67,7 +67,8 @@ async fn migrate_once(from: &str, to: &str, topic: &str) -> anyhow::Result<Strin
         .await
         .context("the migration timed out")???;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let (report, error) = (text(&output.stdout), text(&output.stderr));
+    let report = text(&output.stdout);
+    let error = text(&output.stderr);
     ensure!(output.status.success() || error.contains("still owes messages"), "{error}");
     ensure!(output.status.success() == report.contains("complete: "), "{report}{error}");
     Ok(report)
@@ -302,6 +303,41 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
         cut_over(&directory, "coming", rocketmq, raftmq),
         cut_over(&directory, "going", raftmq, rocketmq),
     )?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn group_that_has_moved_for_one_topic_resumes_its_second_topic() -> anyhow::Result<()> {
+    let directory = paths::scratch("migrate-second")?;
+    let old = RocketMq::start(&directory)?;
+    let new = Cluster::start(&directory, ClusterSize::default()).await?;
+    Client::RemotingJava.build()?;
+    let old_client = Driver::start(Client::RemotingJava, &old.name_server, &directory.join("old"))?;
+    let new_client = Driver::start(Client::RemotingJava, &new.endpoint(), &directory.join("new"))?;
+    old_client.producer("producer", "first", json!({})).await?;
+    for topic in ["first", "second"] {
+        create_topic(&old_client, topic).await?;
+        send(&old_client, topic, 0..CONSUMED).await?;
+        old_client.consumer(topic, "readers", topic, json!({})).await?;
+        old_client.wait_for_events(topic, CONSUMED).await?;
+        old_client.request("stop", topic, json!({})).await?;
+        send(&old_client, topic, CONSUMED..CONSUMED + 4).await?;
+    }
+    migrate_once(&old.name_server, &new.endpoint(), "first").await?;
+    new_client.consumer("first", "readers", "first", json!({})).await?;
+    new_client.wait_for_events("first", 4).await?;
+
+    migrate_once(&old.name_server, &new.endpoint(), "second").await?;
+    new_client.request("stop", "first", json!({})).await?;
+    new_client.consumer("second", "readers", "second", json!({})).await?;
+    new_client.wait_for_events("second", 4).await?;
+    eventually("the final offsets of the group", COPY_TIMEOUT, async || {
+        ensure!(new.unconsumed("readers").await? == 0, "messages are left to consume");
+        Ok(())
+    })
+    .await?;
+    let events = new_client.events("second");
+    ensure!(sorted_bodies(&events) == ["40", "41", "42", "43"], "{events:?}");
     Ok(())
 }
 

@@ -100,21 +100,12 @@ async fn copy_group(
     retries: &Retries<'_>,
 ) -> Result<(), RemotingError> {
     let QueueCopier { source, target, .. } = &queues[0].copier;
-    if has_members(target, group).await? {
-        for queue in queues {
-            // The group may have moved for another topic.
-            if queue.copier.target.group_offset(group).await?.is_none_or(|offset| offset == 0) {
-                copy_one(group, queue).await?;
-            }
-            queue.offsets.lock().entry(group.to_owned()).or_default();
-        }
-        if !has_members(source, group).await? {
-            retries.move_all().await?;
-        }
-        return Ok(());
-    }
+    let has_moved = has_members(target, group).await?;
     for queue in queues {
-        copy_one(group, queue).await?;
+        copy_one(group, queue, has_moved).await?;
+    }
+    if has_moved && !has_members(source, group).await? {
+        retries.move_all().await?;
     }
     Ok(())
 }
@@ -129,17 +120,24 @@ async fn has_members(queue: &RemoteQueue, group: &str) -> Result<bool, RemotingE
     }
 }
 
-async fn copy_one(group: &str, queue: &MigratedQueue) -> Result<(), RemotingError> {
+async fn copy_one(
+    group: &str,
+    queue: &MigratedQueue,
+    has_moved: bool,
+) -> Result<(), RemotingError> {
     let copier = &queue.copier;
-    let Some(source) = copier.source.group_offset(group).await? else {
+    let known = queue.offsets.lock().get(group).copied();
+    // An unchanged source offset must not undo a change that was made in the target cluster.
+    let is_changed = |source: &i64| known.is_none_or(|last| last.source != Some(*source));
+    let Some(source) = copier.source.group_offset(group).await?.filter(is_changed) else {
         return Ok(());
     };
-    let known = queue.offsets.lock().get(group).copied();
-    // The source offset is unchanged, so keep any change that was made in the target cluster.
-    if known.is_some_and(|last| last.source == Some(source)) {
+    let current = copier.target.group_offset(group).await?;
+    // The group may have moved for another topic, and have consumed nothing of this one.
+    if has_moved && current.is_some_and(|offset| offset != 0) {
+        queue.offsets.lock().entry(group.to_owned()).or_default();
         return Ok(());
     }
-    let current = copier.target.group_offset(group).await?;
     // RocketMQ 4 keeps the offsets of a deleted topic. An offset in a queue that started empty is
     // therefore stale and may be overwritten.
     let stale = if queue.is_new() { current } else { None };
