@@ -1,11 +1,17 @@
 //! The names that a team owns, and what it uses of its limits.
 
+use std::sync::Arc;
+
+use raftmq_proto::ids::QueueId;
 use raftmq_proto::limits::PEOPLE_MAX;
 use raftmq_proto::{names, raftmq as wire};
 
 use crate::acl::validate_person;
 use crate::catalog::Kind;
 use crate::{State, Topic};
+
+/// The maximum number of records of foreign redrives for one queue.
+const FOREIGN_REDRIVES_MAX: usize = 16;
 
 /// Returns the part of a name that decides its team. A retry or dead-letter topic belongs to its consumer
 /// group, and the consumer group of a JMS queue to that queue.
@@ -47,20 +53,53 @@ pub fn validate(mut team: wire::Team) -> Result<wire::Team, String> {
     Ok(team)
 }
 
+impl Topic {
+    /// Returns the stored bytes that count toward the limit of the topic's team.
+    fn team_bytes(&self) -> u64 {
+        let stored = self.record.foreign_redrives.iter().filter(|redrive| self.stores(redrive));
+        self.stored_bytes().saturating_sub(stored.map(|redrive| redrive.bytes).sum())
+    }
+
+    fn stores(&self, redrive: &wire::ForeignRedrive) -> bool {
+        let queue = self.queue(QueueId(redrive.queue_id));
+        queue.is_some_and(|queue| queue.min.get() < redrive.end_offset)
+    }
+
+    /// Records that a consumer group of another team has just redriven `bytes` into a queue.
+    pub(crate) fn add_foreign_redrive(&mut self, queue_id: QueueId, bytes: u64) {
+        let Some(end_offset) = self.queue(queue_id).map(|queue| queue.max.get()) else { return };
+        let mut redrives = std::mem::take(&mut Arc::make_mut(&mut self.record).foreign_redrives);
+        redrives.retain(|redrive| self.stores(redrive));
+        let queue_id = queue_id.get();
+        let first = redrives.partition_point(|redrive| redrive.queue_id < queue_id);
+        let last = redrives.partition_point(|redrive| redrive.queue_id <= queue_id);
+        redrives.insert(last, wire::ForeignRedrive { queue_id, end_offset, bytes });
+        // The earlier bytes of a merged pair are exempt for longer than they are stored, so it is the smallest one.
+        if last - first >= FOREIGN_REDRIVES_MAX
+            && let Some(index) =
+                (first..last).min_by_key(|&index| redrives[index].bytes + redrives[index + 1].bytes)
+        {
+            let earlier = redrives.remove(index);
+            redrives[index].bytes += earlier.bytes;
+        }
+        Arc::make_mut(&mut self.record).foreign_redrives = redrives;
+    }
+}
+
 impl State {
     /// Returns the size of a team's messages in this broker group. It includes the retries, the dead letters
-    /// and the deleted topics that can still be restored.
+    /// and the deleted topics that can still be restored, but not what other teams have redriven.
     pub fn team_bytes(&self, prefix: &str) -> u64 {
         let mut bytes = 0;
         for kind in ["", names::RETRY_PREFIX, names::DEAD_LETTER_PREFIX] {
             for queue in ["", names::QUEUE_PREFIX] {
                 let start = [kind, queue, prefix].concat();
-                bytes += self.topics_with_prefix(&start).map(Topic::stored_bytes).sum::<u64>();
+                bytes += self.topics_with_prefix(&start).map(Topic::team_bytes).sum::<u64>();
             }
         }
         let deleted =
             self.deleted_topics.values().filter(|topic| covers(prefix, &topic.record.name));
-        bytes + deleted.map(Topic::stored_bytes).sum::<u64>()
+        bytes + deleted.map(Topic::team_bytes).sum::<u64>()
     }
 
     /// Returns a team with its usage.

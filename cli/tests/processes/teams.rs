@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Output;
 
-use crate::cluster::{Cluster, OutputExt, command, eventually};
+use crate::cluster::{Cluster, , OutputExt, command, eventually};
 use crate::definitions::{apply, assert_prints, credentials, export, start_secured};
 
 /// The secret key of every user but `admin`.
@@ -151,24 +151,30 @@ fn consumer_team_replays_a_topic_that_it_cannot_change() {
 }
 
 #[test]
-fn redrive_leaves_the_producer_team_room_for_its_sends() {
-    let cluster = start();
-    let bob = |line: &str| run_as(&cluster, "bob", line);
+fn redrives_of_another_team_do_not_use_the_limit_of_the_producer() {
+    let mut cluster = start();
     cluster.ok("topic create shop-orders --queues 1");
     cluster.ok("policy create bob --resources Topic:shop-orders --actions Sub");
-    cluster.ok("group create bank-readers --max-attempts 1");
+    cluster.ok("group create bank-readers");
     assert_prints(
         &run_as(&cluster, "ann", &format!("message send shop-orders {}", "x".repeat(40_000))),
         0,
         "",
     );
-    eventually("the message is a dead letter", || {
-        bob("message receive shop-orders --group bank-readers --no-ack --invisible-duration 10s");
-        bob("dlq list").out().contains("bank-readers").then_some(())
-    });
-    cluster.ok("team update shop --max-stored-bytes 80KiB");
-    assert_fails(&bob("dlq redrive bank-readers --execute"), "max_stored_bytes");
-    cluster.ok("team update shop --max-stored-bytes 100KiB");
-    assert_prints(&bob("dlq redrive bank-readers --execute"), 0, "");
-    assert_prints(&bob("message receive shop-orders --group bank-readers"), 0, "xxx");
+    cluster.ok("team update shop --max-stored-bytes 60KiB");
+    let receive = "message receive shop-orders --group bank-readers";
+    for offset in 0..20 {
+        let bob = |line: &str| run_as(&cluster, "bob", line);
+        assert_prints(&bob(&format!("{receive} --no-ack")), 0, "xxx");
+        let place = format!("--topic shop-orders --queue 0 --offset {offset} --execute");
+        assert_prints(&bob(&format!("subscription dead-letter bank-readers {place}")), 0, "");
+        assert_prints(&bob("dlq redrive bank-readers --execute"), 0, "");
+    }
+    cluster.nodes[0].kill();
+    cluster.run(0);
+    cluster.leader();
+    let ann = |line: &str| run_as(&cluster, "ann", line);
+    assert_prints(&ann("team list"), 0, "39.");
+    assert_prints(&ann("message send shop-orders more"), 0, "");
+    assert_prints(&run_as(&cluster, "bob", receive), 0, "xxx");
 }

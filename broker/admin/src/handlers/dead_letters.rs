@@ -5,7 +5,6 @@
 //! messages are no longer in the dead-letter queue.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
@@ -23,14 +22,11 @@ use raftmq_core::request::HandleError;
 use raftmq_filter::Filter;
 use raftmq_state as state;
 use raftmq_state::command::CHANGES_MAX;
-use raftmq_state::teams::covers;
 use raftmq_state::{IndexEntry, Proposal, Queue, Topic};
 
 /// The default number of dead letters to scan for one page.
 const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1000;
-/// The share of a team's `max_stored_bytes` up to which the consumer groups of others may redrive into its topics.
-const FOREIGN_PERCENT_MAX: u64 = 90;
 
 pub async fn list(
     node: &Node,
@@ -100,7 +96,6 @@ pub async fn redrive(
             ))
         })?
         .get();
-    check_foreign_teams(node, &request.group, &page.matches)?;
     let lite = if request.execute { Some(lite_queues(node, &page.matches).await?) } else { None };
     let to_redriven = |found: &MatchedDeadLetter| {
         let target = redrive_target(node, found, lite.as_ref())?;
@@ -121,34 +116,6 @@ pub async fn redrive(
         raftmq_catalog::return_dead_letters(node, page.topic_id).await?;
     }
     Ok(response)
-}
-
-/// Checks that a redrive leaves another team room for its sends. The messages count in their topic again.
-fn check_foreign_teams(
-    node: &Node,
-    group: &str,
-    found: &[MatchedDeadLetter],
-) -> Result<(), Status> {
-    let state = node.state.read();
-    let mut added = BTreeMap::new();
-    for letter in found {
-        let team = state.acl.team_of(&letter.origin);
-        if let Some(team) =
-            team.filter(|team| team.stored_bytes_max > 0 && !covers(&team.prefix, group))
-        {
-            added.entry(&team.prefix).or_insert((team, 0)).1 += u64::from(letter.bytes);
-        }
-    }
-    let is_crowded = |(team, bytes): &(&Arc<wire::Team>, u64)| {
-        state.team_bytes(&team.prefix) + bytes > team.stored_bytes_max / 100 * FOREIGN_PERCENT_MAX
-    };
-    added.into_values().find(is_crowded).map_or(Ok(()), |(team, _)| {
-        Err(Status::failed_precondition(format!(
-            "the redrive would take team {}, which owns the topic, beyond {FOREIGN_PERCENT_MAX} % of its limit \
-             max_stored_bytes; redrive fewer messages, or ask a super user to raise the limit",
-            team.name
-        )))
-    })
 }
 
 pub(crate) async fn purge(
@@ -240,7 +207,6 @@ struct Page {
 /// A dead letter that matches the request.
 struct MatchedDeadLetter {
     offset: QueueOffset,
-    bytes: u32,
     /// The topic that the message was originally sent to.
     origin: String,
     /// The hash of the message group, or 0 if the message has none.
@@ -322,7 +288,6 @@ fn read_if_matching(
     let priority = origin.and_then(|origin| produce::priority_of(origin.settings(), &message));
     Ok(Some(MatchedDeadLetter {
         offset,
-        bytes: entry.length,
         origin: message.topic,
         message_group_hash: entry.message_group_hash,
         priority: priority.unwrap_or(0),

@@ -1,11 +1,15 @@
 //! Commands that move a message to the dead-letter topic, redrive it to its original topic, or
 //! discard it.
 
+use std::collections::BTreeMap;
+
+use prost::Message;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 
-use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, keys};
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, keys, table};
 use crate::Topic;
+use crate::teams::covers;
 
 impl ApplyContext<'_> {
     pub(super) fn dead_letter(&mut self, command: &wire::DeadLetter) -> ApplyResult {
@@ -76,6 +80,7 @@ impl ApplyContext<'_> {
         let group_id = GroupId(command.group_id);
         self.state.groups.get(&group_id).ok_or(ApplyError::GroupNotFound)?;
         let mut count = 0;
+        let mut added_bytes = BTreeMap::<_, BTreeMap<_, u64>>::new();
         for redriven in &command.messages {
             // A deleted topic takes the retries of its messages, in case it is restored.
             let target = self.state.topic_including_deleted(redriven.to_topic_id());
@@ -102,10 +107,36 @@ impl ApplyContext<'_> {
                     ..self.requeued(entry)
                 };
                 self.append_index_entry(redriven.to_topic_id(), redriven.to_queue_id(), entry);
+                let queues = added_bytes.entry(redriven.to_topic_id()).or_default();
+                *queues.entry(redriven.to_queue_id()).or_default() += u64::from(entry.length);
                 count += 1;
             }
         }
+        for (topic_id, queues) in added_bytes {
+            self.exempt_foreign_redrive(topic_id, group_id, queues);
+        }
         Ok(CommandReply::Processed { count })
+    }
+
+    /// Keeps the bytes that a consumer group has redriven into `queues` from counting toward another team's limit.
+    fn exempt_foreign_redrive(
+        &mut self,
+        topic_id: TopicId,
+        group_id: GroupId,
+        queues: BTreeMap<QueueId, u64>,
+    ) {
+        let acl = self.state.acl.clone();
+        let group = self.state.groups[&group_id].name.clone();
+        let Some(topic) = self.state.topic_including_deleted_mut(topic_id) else { return };
+        if acl.team_of(&topic.record.name).is_none_or(|team| covers(&team.prefix, &group)) {
+            return;
+        }
+        for (queue_id, bytes) in queues {
+            if let Some(queue_id) = topic.open_queue_id(queue_id) {
+                topic.add_foreign_redrive(queue_id, bytes);
+            }
+        }
+        self.batch.put(&keys::key(table::TOPIC, topic_id), &topic.record.encode_to_vec());
     }
 
     pub(super) fn discard(&mut self, command: &wire::Discard) -> ApplyResult {
