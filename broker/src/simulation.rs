@@ -28,6 +28,7 @@ use raftmq_admin::service::AdminOrigin;
 pub use raftmq_admin::service::AdminService;
 use raftmq_core::config::Config;
 use raftmq_core::node::{Node, assemble};
+use raftmq_core::request::AuthContext;
 use raftmq_core::service::Service;
 use raftmq_grpc::MessagingService;
 pub use raftmq_remoting::SendBack;
@@ -122,6 +123,12 @@ impl SimulatedBroker {
     /// Returns the service of this node's admin port.
     pub fn admin(&self) -> AdminService {
         AdminService::new(self.node.clone(), AdminOrigin::AdminPort)
+    }
+
+    /// Returns the admin service for a signed-in `user` of the console.
+    pub fn admin_as(&self, user: &str) -> AdminService {
+        let access = AuthContext { user: Some(user.into()), ..AuthContext::default() };
+        AdminService::new(self.node.clone(), AdminOrigin::Client(access))
     }
 
     /// Returns the replicated state of this node.

@@ -24,6 +24,7 @@ quick)
     "${sim[@]}" run --seeds 1..2 --plan outbox
     "${sim[@]}" run --seeds 1..2 --plan sites
     "${sim[@]}" run --seeds 1..2 --plan gray
+    "${sim[@]}" run --seeds 1 --plan audit
     "${sim[@]}" run --seeds 1 --plan full-disk
     "${sim[@]}" run --seeds 1 --plan latency
     ;;

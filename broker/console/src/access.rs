@@ -35,16 +35,15 @@ use crate::{Console, proxy};
 use raftmq_admin::replica::Replica;
 use raftmq_admin::service as admin_api;
 use raftmq_admin::service::operations;
-use raftmq_core::request::{AuthContext, Operation, Resources};
+use raftmq_core::request::{AuthContext, Operation, RequestError, Resources};
 use raftmq_core::service::Service;
 use raftmq_core::service::sessions::SESSION_TTL;
 
 /// The maximum size of a sign-in request. It is small because the request is unauthenticated.
 const SIGN_IN_BYTES_MAX: usize = 4 << 10;
 
-/// The operation of the requests about a session.
-const SESSION_PERMISSION: &Operation =
-    &Operation { name: "sign_in", ..*operations::CLUSTER_STATUS };
+const GET_SESSION: &Operation = &Operation { name: "get_session", ..*operations::CLUSTER_STATUS };
+const SIGN_IN: &Operation = &Operation { name: "sign_in", ..*GET_SESSION };
 const SIGN_OUT: &Operation = &Operation::named("sign_out");
 /// The header with which a person chooses one of its users.
 const CHOICE_HEADER: HeaderName = HeaderName::from_static("x-raftmq-act-as");
@@ -90,22 +89,22 @@ pub(super) async fn authenticate(
     let known =
         |access| AuthContext { from, request, person: forwarded.person.map(Into::into), ..access };
     let credentials = basic_credentials(headers);
-    let is_about_session = parts.uri.path() == "/v1/session";
+    let gets_session = operation.name == GET_SESSION.name;
     // A session would outlast the person's membership, so only a key creates one.
-    let creates_session = is_about_session && parts.method == Method::POST;
-    if let Some(person) = forwarded.person.filter(|_| !creates_session) {
+    if let Some(person) = forwarded.person.filter(|_| operation.name != SIGN_IN.name) {
         let users = service.users_of_person(person, &forwarded.groups);
         let choice = header_str(headers, CHOICE_HEADER);
         let chosen = users.iter().find(|user| Some(&*user.name) == choice);
         if let Some(choice) =
-            choice.filter(|_| chosen.is_none() && !users.is_empty() && !is_about_session)
+            choice.filter(|_| chosen.is_none() && !users.is_empty() && !gets_session)
         {
             let text = format!("{person} may not act as {choice:.128}; choose another user");
             service.audit_denial(&known(AuthContext::default()), &text);
             return Err(Status::permission_denied(text));
         }
         if let Some(user) = chosen.or(users.first()) {
-            let (user, revision) = (Some(user.name.as_str().into()), user.revision);
+            let revision = user.revision;
+            let user = Some(user.name.as_str().into());
             return Ok(known(AuthContext { user, revision, ..AuthContext::default() }));
         }
     }
@@ -121,6 +120,10 @@ pub(super) async fn authenticate(
         );
         service.audit_denial(&known(AuthContext::default()), &text);
         return Err(Status::unauthenticated(text));
+    }
+    if gets_session && credentials.is_none() {
+        // The sign-in page asks this first, so it is no denial.
+        return Err(admin_api::auth_status(&RequestError::NotSigned));
     }
     if credentials.is_some()
         && !service.config().admin_plaintext_passwords
@@ -225,7 +228,7 @@ fn cookie<'a>(service: &Service, headers: &'a HeaderMap) -> Option<&'a str> {
 
 /// Returns the signed-in user and the node information that the console's web pages need.
 pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Response {
-    let access = match authenticate(&console, &parts, SESSION_PERMISSION).await {
+    let access = match authenticate(&console, &parts, GET_SESSION).await {
         Ok(access) => access,
         Err(status) => return error_response(&status),
     };
@@ -285,7 +288,7 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
         parts.headers.insert(header::AUTHORIZATION, keys);
     }
     let service = &console.service;
-    match authenticate(&console, &parts, SESSION_PERMISSION).await {
+    match authenticate(&console, &parts, SIGN_IN).await {
         Ok(access) if access.user.is_some() => {
             let asked = admin_api::RequestJson::default();
             service.audit_action(
@@ -317,10 +320,7 @@ pub(super) async fn sign_out(State(console): State<Console>, parts: Parts) -> Re
         let known = authenticate(&console, &parts, SIGN_OUT).await.unwrap_or_default();
         let access = AuthContext { user: access.user, request: SIGN_OUT.request(), ..known };
         let asked = admin_api::RequestJson::default();
-        if let Err(error) = service.audit_request(&access, audit_event::Kind::Change, &asked).await
-        {
-            return error_response(&Status::resource_exhausted(error.to_string()));
-        }
+        service.audit_action(&access, audit_event::Kind::Change, &asked, "signed out");
         let name = access.user.as_deref().unwrap_or_default().to_owned();
         let update = UpdateUserRequest { name, ended_session, ..Default::default() };
         let admin = Replica::new(service).into_admin_service(admin_api::AdminOrigin::ThisNode);

@@ -396,6 +396,17 @@ pub enum Limit {
         /// The limit in bytes per second.
         max: u32,
     },
+    /// A user or team has used its hourly quota of the audit trail.
+    #[error(
+        "{account} has added its limit of {max_mib} MiB to the audit trail in this hour; retry \
+         later, or ask a super user to make the request"
+    )]
+    AuditQuota {
+        /// The user or team, with its kind.
+        account: String,
+        /// The limit in MiB.
+        max_mib: usize,
+    },
     /// A team stores as many bytes as it may.
     #[error(
         "team {team} stores {bytes} bytes, and its limit max_stored_bytes is {max}; shorten the \
@@ -437,6 +448,7 @@ impl Limit {
             Self::LiteSubscriptions { .. } => "lite_subscriptions",
             Self::Backlog { .. } => "backlog",
             Self::TeamRate { .. } => "team_rate",
+            Self::AuditQuota { .. } => "audit_quota",
             Self::TeamSize { .. } => "team_size",
         }
     }
@@ -597,6 +609,8 @@ impl RequestError {
         match &limit {
             // An operator has asked for these rejections.
             Limit::SendRate { .. } | Limit::TeamRate { .. } | Limit::TeamSize { .. } => (),
+            // It concerns only one user.
+            Limit::AuditQuota { .. } => (),
             Limit::TopicSize { topic, .. } | Limit::Outbox { topic, .. } => {
                 rejections::record(cause, Some(topic), &limit);
             }

@@ -214,6 +214,8 @@ pub enum Feature {
     SendBacks,
     /// A second consumer group is absent during the faults. Only the plan `absent-consumers` enables this.
     AbsentConsumers,
+    /// A user makes changes, which the audit trail must record. Only the plan `audit` enables this.
+    Audit,
 }
 
 impl Feature {

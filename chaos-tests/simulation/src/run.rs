@@ -22,7 +22,7 @@ use crate::load::topics::{self, BACKLOG, GROUP, MAIN, SPREAD};
 use crate::load::transactions::Transactions;
 use crate::load::{absent, latency, producer, pulls, send_backs};
 use crate::operator::recovery::Operator;
-use crate::operator::{catalog, definitions, moves};
+use crate::operator::{audit, catalog, definitions, moves};
 use crate::plan::{Feature, Plan};
 use crate::verdict;
 
@@ -181,6 +181,9 @@ async fn run_scenario(cluster: &Arc<Cluster>, medians_us: &mut BTreeMap<String, 
     if plan.has(Feature::AbsentConsumers) {
         absent::start(cluster).await;
     }
+    if plan.has(Feature::Audit) {
+        audit::start(cluster).await;
+    }
     let producers = start_clients(cluster);
     let operators: Vec<_> = cluster
         .groups
@@ -221,6 +224,9 @@ async fn run_scenario(cluster: &Arc<Cluster>, medians_us: &mut BTreeMap<String, 
     verdict::check(cluster).await;
     if plan.has(Feature::AbsentConsumers) {
         absent::check_dead_letters(cluster).await;
+    }
+    if plan.has(Feature::Audit) {
+        audit::check(cluster).await;
     }
     if let Some(task) = send_backs {
         send_backs::check(cluster, task.await.expect("a panic ends the run")).await;

@@ -130,7 +130,7 @@ impl AdminService {
                 let kind =
                     if is_read { audit_event::Kind::Read } else { audit_event::Kind::Change };
                 let recorded = self.node.audit_request(&access, kind, &description).await;
-                recorded.map_err(|error| Status::resource_exhausted(error.to_string()))?;
+                recorded.map_err(|error| crate::client_error::to_status(&error))?;
             }
             match self.origin {
                 AdminOrigin::PeerPort => (),

@@ -11,7 +11,7 @@ use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq::AuditEvent;
 use raftmq_proto::raftmq::audit_event::Kind;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 
 /// The bytes of changes and reads that one user or team may add in an hour. It also bounds all denials together.
 pub(crate) const HOURLY_BYTES_MAX: usize = 4 << 20;
@@ -21,11 +21,23 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// The maximum number of waiting events. Denials may take a fifth.
 const PENDING_MAX: usize = 10_000;
 
-/// An event that is not stored yet. Dropping it wakes whoever waits for it.
+/// An event that is not stored yet.
 pub(crate) struct Pending {
     pub(crate) event: AuditEvent,
     pub(crate) message_id: u128,
-    _stored: oneshot::Sender<()>,
+    /// Wakes whoever waits for the event to be stored.
+    pub(crate) stored: oneshot::Sender<()>,
+}
+
+/// The result of the last attempt to store events.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Attempt {
+    #[default]
+    Stored,
+    /// No leader has responded in time.
+    Unanswered,
+    /// The leader has rejected the events, for example because its disk is full.
+    Rejected,
 }
 
 /// The quota of the user or team is exhausted.
@@ -37,6 +49,7 @@ pub(crate) struct OverQuota;
 pub(crate) struct Trail {
     inner: Mutex<Inner>,
     pub(crate) added: Notify,
+    pub(crate) last_attempt: watch::Sender<Attempt>,
 }
 
 #[derive(Default)]
@@ -47,13 +60,11 @@ struct Inner {
     hour_start: Option<Instant>,
     /// The bytes of this hour by account, and by whether they are denials. All denials also count for `None`.
     usage: BTreeMap<(Option<String>, bool), usize>,
-    /// Whether the last attempt to store events has failed, so that requests do not wait for the next one.
-    is_failing: bool,
 }
 
 impl Trail {
     /// Adds an event of the user or team `account`, or without a quota if that is `None`. The result resolves
-    /// when the event is stored, or is not worth waiting for.
+    /// when the event is stored, and fails if it was only counted or dropped.
     pub(crate) fn add(
         &self,
         mut event: AuditEvent,
@@ -80,7 +91,7 @@ impl Trail {
         let count_max = if event.kind() == Kind::Denial { PENDING_MAX / 5 } else { PENDING_MAX };
         let stored = inner.push(event, count_max);
         self.added.notify_one();
-        Ok(if inner.is_failing { oneshot::channel().1 } else { stored })
+        Ok(stored)
     }
 
     /// Turns the counted repetitions into events, and forgets what was not repeated.
@@ -97,10 +108,6 @@ impl Trail {
     pub(crate) fn take(&self, count: usize) -> Vec<Pending> {
         let pending = &mut self.inner.lock().pending;
         pending.drain(..count.min(pending.len())).collect()
-    }
-
-    pub(crate) fn set_failing(&self, is_failing: bool) {
-        self.inner.lock().is_failing = is_failing;
     }
 }
 
@@ -136,13 +143,13 @@ impl Inner {
     }
 
     fn push(&mut self, event: AuditEvent, count_max: usize) -> oneshot::Receiver<()> {
-        let (_stored, stored) = oneshot::channel();
+        let (stored, receiver) = oneshot::channel();
         if self.pending.len() < count_max {
-            self.pending.push_back(Pending { event, message_id: rand::random(), _stored });
+            self.pending.push_back(Pending { event, message_id: rand::random(), stored });
         } else {
             metrics::counter!("raftmq_dropped_audit_events_total").increment(event.count);
         }
-        stored
+        receiver
     }
 }
 

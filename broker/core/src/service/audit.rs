@@ -1,9 +1,9 @@
 //! Records changes, sensitive reads and denials in the node's log and in the replicated audit trail.
 //!
 //! The trail is a topic with one queue for each kind of event. The node that receives a request appends its
-//! event before it executes the request, so that no crash leaves a change unrecorded. While no leader stores
-//! events, they wait in memory (`admission::trail`), and requests go on. A cluster without access control has
-//! no trail, because it knows no users.
+//! event before it executes the request, so that no crash leaves a change unrecorded. Events wait in memory
+//! (`admission::trail`) until a leader stores them. Reads, and the changes that repair a cluster, go on meanwhile.
+//! A cluster without access control has no trail, because it knows no users.
 
 use std::time::Duration;
 
@@ -19,9 +19,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::{BrokerGroupId, placement};
+use super::{BrokerGroupId, Service, placement};
 use crate::admission::audit::{RequestJson, truncate};
-use crate::admission::trail::{HOURLY_BYTES_MAX, OverQuota, Pending};
+use crate::admission::trail::{Attempt, HOURLY_BYTES_MAX, OverQuota, Pending};
+use crate::error::Limit;
 use crate::log::Record;
 use crate::node::Node;
 use crate::produce::SendMessages;
@@ -34,8 +35,11 @@ use crate::request::{
 const RETENTION: Duration = Duration::from_secs(400 * 24 * 3600);
 /// The size from which each kind loses its oldest events, in the order of [`Kind`].
 const QUEUE_BYTES_MAX: [u64; 3] = [1 << 30, 256 << 20, 64 << 20];
-/// The maximum time for which a request waits for its event.
+/// The time after which a read or a repair goes on without its event.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+/// The time after which any other change fails without its event. It covers an election.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 const BATCH_MAX: usize = 128;
 /// The interval at which the repetitions of an event are summed up.
@@ -46,7 +50,7 @@ impl Node {
     /// waits for its turn to make a change.
     ///
     /// # Errors
-    /// Fails if the user has exhausted its quota of the audit trail.
+    /// Fails if the user has exhausted its quota of the audit trail, or no leader stores the event of a change.
     pub async fn audit_request(
         &self,
         access: &AuthContext,
@@ -60,18 +64,39 @@ impl Node {
             self.audit_limiter.admit_change(user).await;
         }
         let stored = self.add_event(access, kind, asked, "", account.as_deref()).map_err(|_| {
-            RequestError::Unavailable(format!(
-                "{} has added its limit of {} MiB to the audit trail in this hour; retry later, or \
-                 ask a super user to make the request",
-                account.as_deref().unwrap_or_default(),
-                HOURLY_BYTES_MAX >> 20
-            ))
+            let account = account.unwrap_or_default();
+            RequestError::over_limit(Limit::AuditQuota { account, max_mib: HOURLY_BYTES_MAX >> 20 })
         })?;
-        let has_leader = *self.leadership.borrow() != Leadership::None;
-        if has_leader && tokio::time::timeout(WAIT_MAX, stored).await.is_err() {
-            self.trail.set_failing(true);
+        let Some(stored) = stored else { return Ok(()) };
+        let operation = access.request.operation;
+        let is_repair = !operation.cluster.is_empty() || operation.is_allowed_while_detached;
+        if kind == Kind::Change && !is_repair {
+            let recorded = self.wait_until_recorded(stored).await;
+            return recorded
+                .inspect_err(|error| self.audit_outcome(access, asked, Some(&error.to_string())));
+        }
+        let is_worth_waiting = *self.leadership.borrow() != Leadership::None
+            && *self.trail.last_attempt.borrow() == Attempt::Stored;
+        if is_worth_waiting {
+            let _goes_on = tokio::time::timeout(WAIT_MAX, stored).await;
         }
         Ok(())
+    }
+
+    /// Waits until the event of a change is stored. If the leader rejects it, the change goes on, because it
+    /// may be the one that frees the disk.
+    async fn wait_until_recorded(&self, stored: oneshot::Receiver<()>) -> Result<(), RequestError> {
+        let mut attempts = self.trail.last_attempt.subscribe();
+        tokio::select! {
+            biased;
+            Ok(()) = stored => Ok(()),
+            _ = attempts.wait_for(|attempt| *attempt == Attempt::Rejected) => Ok(()),
+            () = tokio::time::sleep(CHANGE_TIMEOUT) => Err(RequestError::Unavailable(format!(
+                "the change was not made, because no leader has recorded it in the audit trail \
+                 within {} s; check `raftmq cluster status`, and retry",
+                CHANGE_TIMEOUT.as_secs()
+            ))),
+        }
     }
 
     /// Logs the outcome of a change that has passed [`Self::audit_request`]. The trail gets only a failure, after
@@ -102,8 +127,8 @@ impl Node {
         let reason = truncate(&reason);
         if self.audit_limiter.admit_event(access.user.as_deref()) {
             let AuthContext { user, person, from, request, .. } = access;
-            let (user, person) = (user.as_deref(), person.as_deref());
-            tracing::warn!(target: "audit", user, person, %from, %request, reason, "refused");
+            let user = user.as_deref();
+            tracing::warn!(target: "audit", user, person = person.as_deref(), %from, %request, reason, "refused");
         }
         let account = self.audit_account(access).unwrap_or_default();
         let asked = RequestJson::default();
@@ -113,7 +138,9 @@ impl Node {
     fn log_event(&self, access: &AuthContext, asked: &RequestJson, text: &str) {
         if self.audit_limiter.admit_event(access.user.as_deref()) {
             let AuthContext { user, person, from, request, .. } = access;
-            let (user, person, asked) = (user.as_deref(), person.as_deref(), asked.as_str());
+            let user = user.as_deref();
+            let person = person.as_deref();
+            let asked = asked.as_str();
             tracing::info!(target: "audit", user, person, %from, %request, %asked, "{text}");
         }
     }
@@ -128,6 +155,7 @@ impl Node {
         (!is_super).then(|| team.unwrap_or_else(|| format!("user {name}")))
     }
 
+    /// Returns `None` if the cluster has no trail.
     fn add_event(
         &self,
         access: &AuthContext,
@@ -135,9 +163,9 @@ impl Node {
         asked: &RequestJson,
         error: &str,
         account: Option<&str>,
-    ) -> Result<oneshot::Receiver<()>, OverQuota> {
+    ) -> Result<Option<oneshot::Receiver<()>>, OverQuota> {
         if access.user.is_none() && !self.settings().require_auth() || !self.has_teams() {
-            return Ok(oneshot::channel().1);
+            return Ok(None);
         }
         let event = wire::AuditEvent {
             time_ms: self.wall_time().get(),
@@ -151,15 +179,42 @@ impl Node {
             error: truncate(error).to_owned(),
             count: 1,
         };
-        self.trail.add(event, account)
+        self.trail.add(event, account).map(Some)
+    }
+}
+
+impl Service {
+    /// See [`Node::audit_request`].
+    ///
+    /// # Errors
+    /// Fails like that method.
+    pub async fn audit_request(
+        &self,
+        access: &AuthContext,
+        kind: Kind,
+        asked: &RequestJson,
+    ) -> Result<(), RequestError> {
+        self.node.audit_request(access, kind, asked).await
+    }
+
+    /// See [`Node::audit_outcome`].
+    pub fn audit_outcome(&self, access: &AuthContext, asked: &RequestJson, error: Option<&str>) {
+        self.node.audit_outcome(access, asked, error);
+    }
+
+    /// Records an action of a client that is not an admin request, within the quota of its user.
+    pub fn audit_action(&self, access: &AuthContext, kind: Kind, asked: &RequestJson, text: &str) {
+        self.node.audit_action(access, kind, asked, text);
     }
 }
 
 /// Writes the outcome of a change to the node's log. Such a line is never suppressed.
 pub fn log_outcome(access: &AuthContext, asked: &RequestJson, error: Option<&str>) {
     let AuthContext { user, person, from, request, .. } = access;
-    let (user, person) = (user.as_deref().unwrap_or("nobody"), person.as_deref());
-    let (asked, reason) = (asked.as_str(), error.map(truncate));
+    let user = user.as_deref().unwrap_or("nobody");
+    let person = person.as_deref();
+    let asked = asked.as_str();
+    let reason = error.map(truncate);
     let text = if error.is_some() { "failed" } else { "done" };
     tracing::info!(target: "audit", user, person, %from, %request, reason, %asked, "{text}");
 }
@@ -198,10 +253,17 @@ async fn append_events(node: &Node) {
             let target = home.filter(|_| is_draining).unwrap_or_else(|| BrokerGroupId::of(node));
             let context = RequestContext::internal(node, APPEND_TIMEOUT);
             let error = placement::execute_in(node, target, &context, &request).await.err();
-            node.trail.set_failing(error.is_some());
+            node.trail.last_attempt.send_replace(match error {
+                None => Attempt::Stored,
+                Some(RequestError::Unavailable(_)) => Attempt::Unanswered,
+                Some(_) => Attempt::Rejected,
+            });
             let Some(error) = error else { break };
             tracing::debug!(%error, "failed to append to the audit trail; retrying");
-            tokio::time::sleep(WAIT_MAX).await;
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        for pending in batch {
+            let _may_have_left = pending.stored.send(());
         }
     }
 }

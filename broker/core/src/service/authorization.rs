@@ -1,12 +1,10 @@
 //! The access checks that a protocol runs itself: before it decodes a request, or for a request
 //! that it serves without [`Service::call`]. The rules are in `access`.
 
-use raftmq_proto::raftmq::audit_event::Kind;
 use raftmq_proto::signature::SignedRequest;
 use raftmq_transport::ConnectionInfo;
 
 use super::Service;
-use crate::admission::audit::RequestJson;
 use crate::remote::visibility::Visibility;
 use crate::request::{
     AuthContext, BrokerRequest, Permission, RequestError, RequestName, Resources,
@@ -115,28 +113,5 @@ impl Service {
     /// Returns whether the secret key with which `access` was authenticated is no longer valid.
     pub fn has_stale_key(&self, access: &AuthContext) -> bool {
         self.node.has_stale_key(access)
-    }
-
-    /// See [`Node::audit_request`](crate::node::Node::audit_request).
-    ///
-    /// # Errors
-    /// Fails if the user has exhausted its quota of the audit trail.
-    pub async fn audit_request(
-        &self,
-        access: &AuthContext,
-        kind: Kind,
-        asked: &RequestJson,
-    ) -> Result<(), RequestError> {
-        self.node.audit_request(access, kind, asked).await
-    }
-
-    /// See [`Node::audit_outcome`](crate::node::Node::audit_outcome).
-    pub fn audit_outcome(&self, access: &AuthContext, asked: &RequestJson, error: Option<&str>) {
-        self.node.audit_outcome(access, asked, error);
-    }
-
-    /// Records an action of a client that is not an admin request, within the quota of its user.
-    pub fn audit_action(&self, access: &AuthContext, kind: Kind, asked: &RequestJson, text: &str) {
-        self.node.audit_action(access, kind, asked, text);
     }
 }

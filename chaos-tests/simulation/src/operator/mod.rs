@@ -1,5 +1,6 @@
 //! The actions of the operator.
 
+pub mod audit;
 pub mod catalog;
 pub mod definitions;
 pub mod moves;

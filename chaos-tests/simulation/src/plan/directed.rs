@@ -159,6 +159,20 @@ pub const DIRECTED: &[DirectedPlan] = &[
         },
     },
     DirectedPlan {
+        name: "audit",
+        property: "every change that was made is in the audit trail, exactly once",
+        group_counts: &[1, 1, 2],
+        bugs: &["audit-event-not-retried"],
+        apply: |plan| {
+            use Fault::*;
+            plan.features.push(Feature::Audit);
+            plan.restrict_faults(&[Kill, Kill, PowerCut, PowerCutAll, Pause, Isolate, Partition]);
+            plan.group_sizes.fill(3);
+            plan.retention_bytes = 0;
+            plan.producers = 1;
+        },
+    },
+    DirectedPlan {
         name: "full-disk",
         property: "sends resume when consumers have freed a part of a full disk with mixed retentions",
         group_counts: &[1],
