@@ -78,6 +78,10 @@ impl<'a, R: BufRead> Lines<'a, R> {
             self.number += 1;
             let read = (&mut self.input).take(LINE_BYTES_MAX).read_until(b'\n', &mut self.buffer);
             let line = match read.map(|bytes| bytes as u64) {
+                Ok(0) if self.number < self.options.from_line => Err(format!(
+                    "the input ends before line {}; check --from-line",
+                    self.options.from_line
+                )),
                 Ok(0) => return Ok(None),
                 Ok(LINE_BYTES_MAX) => Err(format!("the line exceeds {LINE_BYTES_MAX} bytes")),
                 Ok(_) if self.number < self.options.from_line => continue,
@@ -109,7 +113,8 @@ impl<'a, R: BufRead> Lines<'a, R> {
         }
         let expires_at_ms =
             message.extension.as_ref().map_or(0, |extension| extension.expires_at_ms);
-        let (key_count, body) = (message.keys.len(), std::mem::take(&mut message.body));
+        let key_count = message.keys.len();
+        let body = std::mem::take(&mut message.body);
         Ok(Line {
             number: self.number,
             topic,
@@ -176,7 +181,9 @@ impl<'a, R: BufRead> Import<'a, R> {
 
     /// Reads lines until a batch is complete, and returns how many of the waiting ones it has.
     fn fill_batch(&mut self) -> usize {
-        let (mut body_bytes, mut head_bytes, mut key_count) = (0, 0, 0);
+        let mut body_bytes = 0;
+        let mut head_bytes = 0;
+        let mut key_count = 0;
         for count in 0..MESSAGES_MAX {
             if count == self.waiting.len() && self.failure.is_none() {
                 match self.lines.next() {
