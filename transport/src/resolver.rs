@@ -117,7 +117,9 @@ impl Resolver {
         if !is_due {
             return;
         }
-        let (look_up, host, shared) = (self.look_up.clone(), host.to_owned(), name.clone());
+        let look_up = self.look_up.clone();
+        let host = host.to_owned();
+        let shared = name.clone();
         let lookup = move || record(&shared, look_up(&host));
         if let Err(error) = thread::Builder::new().name("lookup".to_owned()).spawn(lookup) {
             record(name, Err(error));

@@ -51,7 +51,8 @@ struct Proxy {
 fn start() -> (Cluster, Proxy) {
     let secret = format!("--proxy-secret={PROXY_SECRET}");
     let cluster = start_secured(3, &[&secret, "--admin-plaintext-passwords"]);
-    let (dir, host) = (cluster.dir.path(), launch::unique_host().to_string());
+    let dir = cluster.dir.path();
+    let host = launch::unique_host().to_string();
     let servers =
         Vec::from_iter(cluster.nodes.iter().map(|node| format!("server {};", node.http())));
     let text = CONFIGURATION.replace("SERVERS", &servers.concat()).replace("HOST", &host);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Output;
 
-use crate::cluster::{Cluster, , OutputExt, command, eventually};
+use crate::cluster::{Cluster, NodeExt, OutputExt, command, eventually};
 use crate::definitions::{apply, assert_prints, credentials, export, start_secured};
 
 /// The secret key of every user but `admin`.

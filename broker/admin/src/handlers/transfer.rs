@@ -52,7 +52,8 @@ pub async fn export(
         offset: queued.offset.get(),
         broker_group: String::new(),
     });
-    let (messages, scan) = (messages.collect(), Some(page.progress));
+    let messages = messages.collect();
+    let scan = Some(page.progress);
     Ok(wire::ExportMessagesResponse { messages, scan, end_ms, ..Default::default() })
 }
 

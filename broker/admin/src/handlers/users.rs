@@ -24,8 +24,10 @@ use raftmq_state::acl::{
     with_ranked_policies,
 };
 
-/// The number of users, and their total size, up to which the administrators of a team can add to them.
-const TEAM_USERS_MAX: (usize, usize) = (200, 256 << 10);
+/// The number of users up to which the administrators of a team can add to them.
+const TEAM_USERS_MAX: usize = 200;
+/// The total size of a team's users up to which its administrators can add to them.
+const TEAM_USER_BYTES_MAX: usize = 256 << 10;
 /// The number of sign-outs that a user remembers. One more ends all of its sessions.
 const ENDED_SESSIONS_MAX: usize = 32;
 
@@ -43,7 +45,8 @@ pub async fn create(
         session_salt: new_session_salt(node),
         ..Default::default()
     };
-    check_manages(node, &caller, &user)?;
+    check_sees(node, &caller, &user.name)?;
+    check_manages(&caller, &user)?;
     check_team_size(node, &caller, &user)?;
     check_secret(&user.name, user.secret.as_ref())?;
     if !user.is_super && !current_acl(node).has_super_user() {
@@ -66,7 +69,7 @@ pub async fn update(
         .stored_user(&request.name)
         .cloned()
         .ok_or_else(|| user_not_found(&request.name))?;
-    check_manages(node, &caller, &current)?;
+    check_manages(&caller, &current)?;
     let secret_changed = request.secret.is_some() && request.secret != current.secret;
     if secret_changed {
         check_secret(&request.name, request.secret.as_ref())?;
@@ -128,9 +131,8 @@ fn check_sees(node: &Node, caller: &Visibility, name: &str) -> Result<(), Status
     Err(not_managed(own, name, &reason))
 }
 
-/// Fails unless the caller may manage a user with this record.
-fn check_manages(node: &Node, caller: &Visibility, user: &wire::UserRecord) -> Result<(), Status> {
-    check_sees(node, caller, &user.name)?;
+/// Fails if a user with this record has a permission that the caller lacks.
+fn check_manages(caller: &Visibility, user: &wire::UserRecord) -> Result<(), Status> {
     let own = caller.user();
     if own.is_super {
         return Ok(());
@@ -169,14 +171,14 @@ fn check_team_size(
         acl.users().filter(|other| other.name.starts_with(&team.prefix) && other.name != user.name);
     let sizes: Vec<_> =
         others.map(|other| other.encoded_len()).chain([user.encoded_len()]).collect();
-    let (count, bytes) = (sizes.len(), sizes.iter().sum::<usize>());
-    let (count_max, bytes_max) = TEAM_USERS_MAX;
-    if count <= count_max && bytes <= bytes_max {
+    let count = sizes.len();
+    let bytes: usize = sizes.iter().sum();
+    if count <= TEAM_USERS_MAX && bytes <= TEAM_USER_BYTES_MAX {
         return Ok(());
     }
     Err(Status::resource_exhausted(format!(
-        "team {} would have {count} users of {bytes} bytes, and its limit is {count_max} users of \
-         {bytes_max} bytes; delete users or policies",
+        "team {} would have {count} users of {bytes} bytes, and its limit is {TEAM_USERS_MAX} users of \
+         {TEAM_USER_BYTES_MAX} bytes; delete users or policies",
         team.name
     )))
 }
@@ -216,7 +218,7 @@ pub async fn delete(
     check_sees(node, &caller, name)?;
     raftmq_catalog::change(node, Kind::User, name, &|current| {
         let entry = current.ok_or_else(|| user_not_found(name))?;
-        entry.user().map_or(Ok(()), |user| check_manages(node, &caller, user))?;
+        entry.user().map_or(Ok(()), |user| check_manages(&caller, user))?;
         // The leader would otherwise recreate the configured initial user, whose key may have been revoked.
         check_not_last_super_user(node, name)?;
         Ok(entry.deleted())
@@ -232,12 +234,9 @@ pub async fn list(
 ) -> Result<wire::ListUsersResponse, Status> {
     let acl = current_acl(node);
     let is_partial = !caller.user().is_super;
-    let visible = acl.users().filter(|user| {
-        !is_partial
-            || !user.is_super
-                && caller.sees_user(&user.name)
-                && check_sees(node, &caller, &user.name).is_ok()
-    });
+    let is_managed =
+        |user: &wire::UserRecord| !user.is_super && check_sees(node, &caller, &user.name).is_ok();
+    let visible = acl.users().filter(|user| !is_partial || is_managed(user));
     Ok(wire::ListUsersResponse { users: visible.map(|user| to_wire(user)).collect(), is_partial })
 }
 
@@ -323,9 +322,9 @@ async fn change(
     let entry = raftmq_catalog::change(node, Kind::User, name, &|current| {
         let current = current.ok_or_else(|| user_not_found(name))?;
         let user = current.user().cloned().unwrap_or_default();
-        check_manages(node, caller, &user)?;
+        check_manages(caller, &user)?;
         let user = edit(if node.has_teams() { with_ranked_policies(user) } else { user })?;
-        check_manages(node, caller, &user)?;
+        check_manages(caller, &user)?;
         Ok(current.redefined(Definition::User(user)))
     })
     .await?;

@@ -176,7 +176,8 @@ fn dledger_peers(list: &str, settings: &mut Table) -> Option<()> {
     let mut members = Vec::new();
     for peer in items(list) {
         let (id, address) = peer.split_once('-')?;
-        let (id, (_, port)) = (node_id(id)?, host_and_port(address)?);
+        let id = node_id(id)?;
+        let (_, port) = host_and_port(address)?;
         if settings.get("node_id") == Some(&id.into()) {
             set(settings, "peer_listen", format!("[::]:{port}"));
         }

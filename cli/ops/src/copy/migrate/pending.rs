@@ -194,7 +194,8 @@ mod tests {
     async fn every_place_of_a_rocketmq_broker_is_counted() {
         let cluster = fake::cluster(|request| {
             let ok = request.response(codes::SUCCESS);
-            let (topic, queue_id) = (request.field("topic"), request.field("queueId"));
+            let topic = request.field("topic");
+            let queue_id = request.field("queueId");
             match request.code {
                 codes::GET_BROKER_RUNTIME_INFO => {
                     let table = json!({ "scheduleMessageOffset_1": "5,7", "timerCongestNum": "10",

@@ -33,7 +33,8 @@ pub async fn copy(from: &Cluster, to: &Cluster) -> Result<CopiedUsers, RemotingE
     if is_raftmq(from).await? || !is_raftmq(to).await? {
         return Ok(copied);
     }
-    let (mut users, mut acls) = (Listing::new(), Listing::new());
+    let mut users = Listing::new();
+    let mut acls = Listing::new();
     for broker in from.brokers().await? {
         for (code, all) in [(codes::AUTH_LIST_USER, &mut users), (codes::AUTH_LIST_ACL, &mut acls)]
         {
