@@ -11,6 +11,7 @@
 //!
 //! `raftmq-core` authorizes the authenticated requests.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::error::error_response;
-use crate::{Console, proxy};
+use crate::{Console, proxy, routes};
 use raftmq_admin::replica::Replica;
 use raftmq_admin::service as admin_api;
 use raftmq_admin::service::operations;
@@ -226,7 +227,8 @@ fn cookie<'a>(service: &Service, headers: &'a HeaderMap) -> Option<&'a str> {
     cookies.find_map(|cookie| cookie.strip_prefix(&name)?.strip_prefix('='))
 }
 
-/// Returns the signed-in user and the node information that the console's web pages need.
+/// Returns the signed-in user and the node information that the console's web pages need. `operations` lists
+/// what the user may do, with the query parameters `topic` and `group` if they are given.
 pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Response {
     let access = match authenticate(&console, &parts, GET_SESSION).await {
         Ok(access) => access,
@@ -245,6 +247,20 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
     let may = |operation| {
         may_change && service.has_permission(&access, (operation, Resources::default()))
     };
+    let query = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
+    let query: BTreeMap<_, _> = query.filter(|(_, value)| !value.is_empty()).collect();
+    let named = |field: &str| query.get(field).map(|name| &**name);
+    let is_allowed = |route: &admin_api::Route| {
+        let Operation { topic, group, .. } = route.operation;
+        let resources = Resources {
+            topic: named("topic").filter(|_| !topic.is_empty()),
+            group: named("group").filter(|_| !group.is_empty()),
+        };
+        (may_change || route.operation.reads_metadata_only())
+            && service.may_have_permission(&access, (route.operation, resources))
+    };
+    let allowed = routes::all().into_iter().map(|(_, route)| route).filter(is_allowed);
+    let operations = allowed.filter_map(|route| route.grpc_path.rsplit('/').next());
     let connection = parts.extensions.get::<ConnectionInfo>();
     let forwarded = proxy::read(service, connection, &parts.headers).unwrap_or_default();
     let users = forwarded.person.map(|person| service.users_of_person(person, &forwarded.groups));
@@ -254,6 +270,7 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
         "users_of_person": Vec::from_iter(users.iter().flatten().map(|user| &user.name)),
         "is_super": may(operations::CREATE_TEAM),
         "may_change": may_change,
+        "operations": Vec::from_iter(operations),
         "may_change_cluster": may(operations::MOVE_TOPIC),
         "may_manage_users": may(operations::LIST_USERS),
         "sees_cluster": service.visibility(&access).sees_cluster(),

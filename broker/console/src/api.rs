@@ -257,7 +257,8 @@ impl Route {
         }
         let message = DynamicMessage::deserialize(input.clone(), &fields);
         let mut message = message.map_err(|error| {
-            find_invalid_field(&input, fields).unwrap_or_else(|| invalid_request(&error))
+            find_invalid_field(&input, fields)
+                .map_or_else(|| invalid_request(&error), |text| invalid_request(&text))
         })?;
         if is_message {
             message.set_field_by_name("body", prost_reflect::Value::Bytes(body));
@@ -272,13 +273,25 @@ fn invalid_request(error: &dyn std::fmt::Display) -> Status {
 
 /// Returns an error that names the invalid field, which the error for the whole message does not.
 /// Returns `None` if each field is valid on its own.
-fn find_invalid_field(input: &MessageDescriptor, mut fields: Map<String, Value>) -> Option<Status> {
+fn find_invalid_field(input: &MessageDescriptor, mut fields: Map<String, Value>) -> Option<String> {
     input.fields().find_map(|field| {
         let name = field.name();
         let value = fields.remove(name).or_else(|| fields.remove(field.json_name()))?;
-        let single_field = Map::from_iter([(name.to_owned(), value)]);
+        let single_field = Map::from_iter([(name.to_owned(), value.clone())]);
         let error = DynamicMessage::deserialize(input.clone(), single_field).err()?;
-        Some(invalid_request(&format_args!("{name}: {error}")))
+        let not_within = |max: u64, value: &Value| {
+            format!("{name}: {:.40} is not an integer from 0 to {max}", value.to_string())
+        };
+        let precise = match (field.kind(), value) {
+            (Kind::Message(inner), Value::Object(fields)) if !field.is_map() => {
+                find_invalid_field(&inner, fields).map(|text| format!("{name}.{text}"))
+            }
+            _ if field.is_list() => None,
+            (Kind::Uint32, value) => Some(not_within(u32::MAX.into(), &value)),
+            (Kind::Uint64, value) => Some(not_within(u64::MAX, &value)),
+            _ => None,
+        };
+        Some(precise.unwrap_or_else(|| format!("{name}: {error}")))
     })
 }
 

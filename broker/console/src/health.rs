@@ -35,7 +35,13 @@ pub(super) fn complete(
         server.nodes.clear();
     }
     let nodes = || broker_groups.iter().flat_map(|broker_group| &broker_group.nodes);
+    let members = responding.clone().flat_map(|status| &status.members);
+    let http_addresses = members.filter_map(|member| {
+        let address = Some(&member.load.as_ref()?.http_address).filter(|text| !text.is_empty())?;
+        Some((member.broker_name.clone(), address.clone()))
+    });
     wire::Overview {
+        http_addresses: http_addresses.collect(),
         node_count: nodes().count() as u32,
         up_node_count: nodes().filter(|node| node.is_up).count() as u32,
         name_servers,
@@ -59,6 +65,7 @@ pub(super) fn without_cluster_details(overview: wire::Overview) -> wire::Overvie
         topic_count: overview.topic_count,
         group_count: overview.group_count,
         lagging: overview.lagging,
+        http_addresses: overview.http_addresses,
         broker_groups: broker_groups.collect(),
         problems: problems
             .map(|problem| wire::Problem {

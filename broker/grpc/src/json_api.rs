@@ -12,7 +12,7 @@ pub use crate::commit::{commit, commit_overhead_bytes};
 use crate::receive::{convert, parse_receive};
 use crate::telemetry::profile;
 use raftmq_core::api_types::resource;
-use raftmq_core::request::{RequestContext, RequestError, Resources};
+use raftmq_core::request::{InvalidMessage, RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
 
 const INVISIBLE_DEFAULT_MS: u64 = 30_000;
@@ -30,12 +30,14 @@ pub async fn send(
     let request =
         v2::SendMessageRequest { messages: vec![message(request, service.wall_time().get())] };
     let messaging = MessagingService::new(service.clone());
-    let mut sent = messaging.send(caller, request).await?;
-    let v2::SendResultEntry { message_id, offset, recall_handle, .. } =
-        sent.entries.pop().unwrap_or_default();
-    // An offset of -1 means that the message is not in a queue yet.
-    let offset = u64::try_from(offset).ok();
-    Ok(wire::SendResponse { message_id, offset, recall_handle })
+    let sent = messaging.store(caller, request).await?.next();
+    let (message, stored) = sent.ok_or(InvalidMessage::NoMessage)?;
+    Ok(wire::SendResponse {
+        message_id: message.message_id.clone(),
+        offset: (stored.offset != raftmq_state::NO_OFFSET).then_some(stored.offset.get()),
+        recall_handle: stored.recall_handle,
+        is_duplicate: stored.is_duplicate,
+    })
 }
 
 /// Receives messages as a gRPC simple consumer would. An `invisible_ms` of 0 means 30 seconds.

@@ -165,20 +165,18 @@ impl MessagingService {
         })
     }
 
-    pub(super) async fn send(
+    /// Stores the messages of a request, and returns each with its position.
+    pub(super) async fn store(
         &self,
         caller: &RequestContext,
         request: v2::SendMessageRequest,
-    ) -> Result<v2::SendMessageResponse, RequestError> {
+    ) -> Result<impl Iterator<Item = (Record, Stored)> + use<>, RequestError> {
         let mut messages = Vec::with_capacity(request.messages.len());
         for sent in request.messages {
             let topic = qualified_name(caller, sent.topic.as_ref());
             let store_host = &self.service.config().client_advertise;
             messages.push(message::from_client(sent, topic, &caller.address, store_host)?);
         }
-        let is_half = |message: &raftmq_proto::raftmq::Message| {
-            message.message_type() == raftmq_proto::raftmq::MessageType::Transaction
-        };
         let topic = messages.first().ok_or(InvalidMessage::NoMessage)?.topic.clone();
         // Register the producer for the topic, so that it can receive transaction checks. A check
         // contains the half message, so first verify that the producer may send to the topic.
@@ -190,10 +188,18 @@ impl MessagingService {
         let options = message::send_options();
         let send = SendMessages { options, ..SendMessages::new(topic, messages, None) };
         let stored = self.service.send(caller, &send).await?;
-        let entry = |(message, stored): (&Record, Stored)| v2::SendResultEntry {
+        Ok(send.messages.into_iter().zip(stored))
+    }
+
+    async fn send(
+        &self,
+        caller: &RequestContext,
+        request: v2::SendMessageRequest,
+    ) -> Result<v2::SendMessageResponse, RequestError> {
+        let entry = |(message, stored): (Record, Stored)| v2::SendResultEntry {
             status: Some(codes::ok()),
             message_id: message.message_id.clone(),
-            transaction_id: if is_half(message) {
+            transaction_id: if is_half(&message) {
                 message.message_id.clone()
             } else {
                 String::new()
@@ -202,7 +208,7 @@ impl MessagingService {
             offset: stored.offset.get() as i64,
             recall_handle: stored.recall_handle,
         };
-        let entries = send.messages.iter().zip(stored).map(entry).collect();
+        let entries = self.store(caller, request).await?.map(entry).collect();
         Ok(v2::SendMessageResponse { status: Some(codes::ok()), entries })
     }
 
@@ -312,6 +318,10 @@ impl MessagingService {
 fn overhead_bytes(message: &v2::Message) -> usize {
     let keys = message.system_properties.as_ref().map_or(0, |system| system.keys.len());
     MESSAGE_OVERHEAD_BYTES + (keys + message.user_properties.len()) * size_of::<String>()
+}
+
+fn is_half(message: &raftmq_proto::raftmq::Message) -> bool {
+    message.message_type() == raftmq_proto::raftmq::MessageType::Transaction
 }
 
 fn unknown_client(caller: &RequestContext) -> RequestError {

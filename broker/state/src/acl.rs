@@ -130,12 +130,17 @@ pub fn may_consume(
 
 /// Returns whether any policy lets a user send messages, and thus use disk space.
 pub fn may_publish(user: &wire::UserRecord) -> bool {
+    may_act_on_any(user, "Topic:", &[Action::Pub])
+}
+
+/// Returns whether any policy gives a user one of `actions` on a resource of the type `prefix`, such as `Topic:`.
+pub fn may_act_on_any(user: &wire::UserRecord, prefix: &str, actions: &[Action]) -> bool {
     let mut allowing = user.policies.iter().filter(|policy| {
-        !policy.deny && (policy.resource == "*" || policy.resource.starts_with("Topic:"))
+        !policy.deny && (policy.resource == "*" || policy.resource.starts_with(prefix))
     });
     user.is_super
         || !user.team_prefixes.is_empty()
-        || allowing.any(|policy| has_action(policy, Action::Pub))
+        || allowing.any(|policy| actions.iter().any(|action| has_action(policy, *action)))
 }
 
 fn has_action(policy: &wire::Policy, action: Action) -> bool {

@@ -24,6 +24,12 @@ impl DeletedIndex {
 }
 
 impl State {
+    /// Returns whether the deletion of `topic` keeps it for a restore.
+    pub fn is_restorable(&self, topic: &Topic) -> bool {
+        let has_dead_letters = topic.is_dead_letter_topic() && topic.stored_bytes() > 0;
+        topic.record.uid != 0 || has_dead_letters && self.rules.keeps_unconsumed
+    }
+
     /// Returns the most recently deleted topic that has the ID `uid` in the catalog.
     pub fn deleted_with_uid(&self, uid: u64) -> Option<&wire::TopicRecord> {
         let range = (uid, TopicId(0))..=(uid, TopicId(u32::MAX));

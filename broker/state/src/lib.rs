@@ -95,8 +95,9 @@ pub use self::pop_reader::{Assignee, Candidate, CursorSnapshot, DeliveryStatus, 
 pub use self::proposal::{Completion, Decision, Proposal};
 use self::queries::decode_timer_record;
 pub use self::queries::{
-    blocked_offsets, count_blocked_before, half_messages, losses, offset_at, requeued_in,
-    search_queue, timer, timers_from, timers_in_log, timers_starting_at, waiting_retries,
+    blocked_offsets, count_blocked_before, count_messages, half_messages, losses, offset_at,
+    requeued_in, search_queue, timer, timers_from, timers_in_log, timers_starting_at,
+    waiting_retries,
 };
 pub use self::queue_index::{
     IndexEntry, RecordHead, first_index_entry, index_entries, index_entry, resident_index_entries,

@@ -429,6 +429,26 @@ impl Meter<'_> {
         LiveMessages { size, slowest: progress.slowest }
     }
 
+    /// Returns the size of what each subscription has not consumed of a queue. Open deliveries count with the
+    /// average size.
+    pub fn backlogs(self, ids: TopicQueue) -> Vec<(GroupId, u64)> {
+        let state = self.state.read();
+        let Some(&queue) = state.queue_including_deleted(ids) else { return Vec::new() };
+        let position = |(pair, cursor): (GroupTopic, Option<&QueueCursor>)| {
+            let next_offset = cursor.map_or(queue.min, |cursor| cursor.next_offset);
+            let open_count = cursor.map_or(0, QueueCursor::unconsumed_count);
+            (state.dead_letter_owner(pair.group), next_offset, open_count)
+        };
+        let positions: Vec<_> = state.holders(ids).map(position).collect();
+        drop(state);
+        let average_bytes = queue.stored_bytes() / queue.count_from(queue.min).max(1);
+        let measure = |(group_id, next_offset, open_count): (GroupId, QueueOffset, u64)| {
+            let bytes = self.size_from(ids, queue, next_offset).bytes + open_count * average_bytes;
+            (group_id, bytes.min(queue.stored_bytes()))
+        };
+        positions.into_iter().map(measure).collect()
+    }
+
     /// Returns the size of the messages that the log has enqueued from the index `since` on, except in a
     /// compacted queue.
     pub fn enqueued_since(self, ids: TopicQueue, since: LogIndex) -> Size {

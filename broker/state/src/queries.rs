@@ -69,6 +69,30 @@ pub fn offset_at(
     search_queue(queue, first, |entry| entry.stored_at >= time)
 }
 
+/// Counts the messages at `offsets`. It scans only the part of the queue that may have holes.
+pub fn count_messages(
+    store: &StateStore,
+    ids: TopicQueue,
+    queue: Queue,
+    offsets: Range<QueueOffset>,
+) -> u64 {
+    let from = offsets.start.max(queue.min);
+    let to = offsets.end.min(queue.max).max(from);
+    let holes_end = match queue.compacted_count {
+        Some(count) if from == queue.min && to == queue.max => return count,
+        Some(_) => to,
+        None => queue.holes_end.clamp(from, to),
+    };
+    let mut count = to - holes_end;
+    if from < holes_end {
+        crate::index_entries(store, ids.topic, ids.queue, from, holes_end, |_, _| {
+            count += 1;
+            true
+        });
+    }
+    count
+}
+
 /// Calls `visit` with the topic ID, transaction ID and record of each half message until it returns
 /// `false`. A `topic_id` of `None` selects all topics.
 pub fn half_messages(

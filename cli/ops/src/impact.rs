@@ -12,6 +12,11 @@ pub fn exposure_text(topics: &str) -> String {
     )
 }
 
+/// Returns the words that precede a count if it `is_upper_bound`.
+pub fn up_to(is_upper_bound: bool) -> &'static str {
+    if is_upper_bound { "up to " } else { "" }
+}
+
 /// Formats a preview below the line `summary`. `missing` lists the broker groups that it omits.
 pub fn text(summary: &str, impact: &Impact, missing: &[MissingBrokerGroup]) -> String {
     let mut lines = vec![summary.to_owned()];
@@ -34,7 +39,9 @@ pub fn text(summary: &str, impact: &Impact, missing: &[MissingBrokerGroup]) -> S
     let table = Table::new(&impact.consumers)
         .column("CONSUMER GROUP", |consumer| &consumer.group)
         .column("TOPIC", |consumer| &consumer.topic)
-        .column(">UNCONSUMED", |consumer| consumer.unconsumed_count)
+        .column(">UNCONSUMED", |consumer| {
+            format!("{}{}", up_to(consumer.is_upper_bound), consumer.unconsumed_count)
+        })
         .column(">OFFSETS DELETED", |consumer| consumer.offset_count)
         .text_or("no consumer offsets are affected\n");
     text::lines(lines) + &table + &missing_text(missing)

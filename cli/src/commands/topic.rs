@@ -11,9 +11,10 @@ use raftmq_ops::impact;
 use raftmq_ops::topic::{Retention, TopicType, parse_permission, validate_new_name};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
-    CreateTopicRequest, DeleteTopicRequest, DescribeTopicRequest, DescribeTopicResponse,
-    DestinationKind, ListTopicsRequest, PurgeMessagesRequest, Topic, TopicPermission,
-    TopicSettings, UndeleteTopicRequest, UpdateTopicRequest,
+    CreateTopicRequest, DeleteTopicRequest, DeletedTopic, DescribeTopicRequest,
+    DescribeTopicResponse, DestinationKind, ListDeletedTopicsRequest, ListTopicsRequest,
+    PurgeMessagesRequest, Topic, TopicPermission, TopicSettings, UndeleteTopicRequest,
+    UpdateTopicRequest,
 };
 use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
@@ -64,6 +65,9 @@ pub enum TopicCommand {
         /// Also list the retry topics of consumer groups
         #[arg(long)]
         all: bool,
+        /// List the deleted topics that can still be restored
+        #[arg(long, conflicts_with_all = ["all", "local"])]
+        deleted: bool,
         #[command(flatten)]
         read: ReadArgs,
     },
@@ -248,7 +252,14 @@ pub(crate) async fn run(
             })
         }
         TopicCommand::Move(args) => Box::pin(move_topic::run(args, &admin, output)).await,
-        TopicCommand::List { all, read } => {
+        TopicCommand::List { deleted: true, .. } => {
+            let listed = admin.call(ListDeletedTopicsRequest {}, rpc::LIST_DELETED_TOPICS).await?;
+            let missing = &listed.missing_broker_groups;
+            output.print_list(&listed, listed.topics.is_empty(), missing, |listed| {
+                deleted_text(&listed.topics)
+            })
+        }
+        TopicCommand::List { all, read, .. } => {
             let request = ListTopicsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let mut listed = admin.call(request, rpc::LIST_TOPICS).await?;
@@ -278,6 +289,10 @@ pub(crate) async fn run(
                 let count = lost.message_count;
                 let summary = format!("messages of topic {name} that would be deleted: {count}");
                 let question = format!("Delete topic {name}?");
+                let summary = match lost.restorable_ms {
+                    0 => summary + "; this cannot be undone",
+                    ms => format!("{summary}; it can be restored for {}", output::duration_ms(ms)),
+                };
                 let text = impact::text(&summary, &lost, &preview.missing_broker_groups);
                 confirm.confirm_response(output, &preview, text, &question)?;
             }
@@ -292,6 +307,18 @@ pub(crate) async fn run(
             output.print_change(&admin, &topic, |topic| format!("topic {} is restored", topic.name))
         }
     }
+}
+
+fn deleted_text(topics: &[DeletedTopic]) -> String {
+    Table::new(topics)
+        .column("TOPIC", |topic| &topic.name)
+        .column(">SIZE", |topic| output::bytes(topic.stored_bytes))
+        .column("DELETED", |topic| output::time_ms(topic.deleted_ms))
+        .column("RESTORABLE UNTIL", |topic| match topic.purged_ms {
+            0 => "no limit".to_owned(),
+            purged_ms => output::time_ms(purged_ms),
+        })
+        .text_or("no deleted topic can be restored")
 }
 
 async fn purge(

@@ -11,7 +11,7 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use super::transfer::read_page;
-use super::{data_loss, validate_limit};
+use super::{check_time_range, data_loss, validate_limit};
 
 pub async fn search(
     node: &Node,
@@ -28,6 +28,7 @@ pub async fn search(
         cursor,
         count,
     } = request;
+    check_time_range(from_ms, to_ms)?;
     let count = validate_limit("count", count, 100, 1000)? as usize;
     if node.topic_id(AUDIT_TOPIC).is_err() {
         return Ok(wire::SearchAuditResponse::default());

@@ -5,7 +5,9 @@
 //! messages are no longer in the dead-letter queue.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use raftmq_env::time::Instant;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_transport::Requester;
@@ -27,6 +29,8 @@ use raftmq_state::{IndexEntry, Proposal, Queue, Topic};
 /// The default number of dead letters to scan for one page.
 const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1000;
+/// The time for which a preview without a count scans further pages.
+const PREVIEW_DURATION: Duration = Duration::from_secs(3);
 
 pub async fn list(
     node: &Node,
@@ -84,6 +88,44 @@ pub async fn redrive(
     node: &Node,
     request: wire::DeadLettersRequest,
 ) -> Result<wire::DeadLettersResponse, Status> {
+    process(request, |request| redrive_page(node, request)).await
+}
+
+pub(crate) async fn purge(
+    node: &Node,
+    request: wire::DeadLettersRequest,
+) -> Result<wire::DeadLettersResponse, Status> {
+    process(request, |request| purge_page(node, request)).await
+}
+
+/// Processes the requested page. A preview without a count sums up as many pages as it has time for.
+async fn process<F: Future<Output = Result<wire::DeadLettersResponse, Status>>>(
+    request: wire::DeadLettersRequest,
+    process_page: impl Fn(wire::DeadLettersRequest) -> F,
+) -> Result<wire::DeadLettersResponse, Status> {
+    if request.execute || request.count > 0 {
+        return process_page(request).await;
+    }
+    let started = Instant::now();
+    let request = wire::DeadLettersRequest { count: PAGE_MAX, ..request };
+    let mut sum = process_page(request.clone()).await?;
+    let to_offset = sum.end_offsets.values().next().copied();
+    while let Some(from_offset) = sum.next_offset.filter(|_| started.elapsed() < PREVIEW_DURATION) {
+        let page = wire::DeadLettersRequest { from_offset, to_offset, ..request.clone() };
+        let page = process_page(page).await?;
+        sum.done_count += page.done_count;
+        sum.skipped_count += page.skipped_count;
+        sum.undeliverable_count += page.undeliverable_count;
+        sum.unscanned_count = page.unscanned_count;
+        sum.next_offset = page.next_offset;
+    }
+    Ok(sum)
+}
+
+async fn redrive_page(
+    node: &Node,
+    request: wire::DeadLettersRequest,
+) -> Result<wire::DeadLettersResponse, Status> {
     let Some(page) = scan_page(node, &request).await? else { return Ok(empty_page(&request)) };
     let topic_id = page.topic_id.get();
     let group_id = node
@@ -115,10 +157,11 @@ pub async fn redrive(
     if request.execute && page.matches.iter().any(is_stray) {
         raftmq_catalog::return_dead_letters(node, page.topic_id).await?;
     }
-    Ok(response)
+    let undeliverable_count = (page.matches.len() - messages.len()) as u64;
+    Ok(wire::DeadLettersResponse { undeliverable_count, ..response })
 }
 
-pub(crate) async fn purge(
+async fn purge_page(
     node: &Node,
     request: wire::DeadLettersRequest,
 ) -> Result<wire::DeadLettersResponse, Status> {
@@ -202,6 +245,8 @@ struct Page {
     matches: Vec<MatchedDeadLetter>,
     scanned_count: u64,
     next_offset: Option<QueueOffset>,
+    /// The offset after the last dead letter of all pages.
+    end_offset: QueueOffset,
 }
 
 /// A dead letter that matches the request.
@@ -261,7 +306,7 @@ async fn scan_page(
         for (offset, entry) in &entries {
             matches.extend(read_if_matching(node, *offset, entry, &topic, &filter)?);
         }
-        Ok(Some(Page { topic_id, matches, scanned_count, next_offset }))
+        Ok(Some(Page { topic_id, matches, scanned_count, next_offset, end_offset: to }))
     })
     .await
 }
@@ -321,6 +366,8 @@ impl Page {
             done_count,
             skipped_count: self.scanned_count.saturating_sub(done_count),
             next_offset: self.next_offset.map(QueueOffset::get),
+            unscanned_count: self.next_offset.map_or(0, |next| self.end_offset - next),
+            end_offsets: [(node.config.broker_group.clone(), self.end_offset.get())].into(),
             ..Default::default()
         })
     }
@@ -351,6 +398,7 @@ mod tests {
             matches: Vec::new(),
             scanned_count: 600,
             next_offset: None,
+            end_offset: QueueOffset(600),
         };
         let all: Vec<_> =
             (0..600).map(|offset| wire::QueueOffset { queue_id: 0, offset }).collect();

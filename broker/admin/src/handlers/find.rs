@@ -24,8 +24,8 @@ use tonic::Status;
 use super::replay::QueuePosition;
 use super::scan::Scan;
 use super::{
-    check_response_size, find_topic, lite, read_if_present, run_blocking, unavailable,
-    validate_limit,
+    check_response_size, check_time_range, find_topic, lite, read_if_present, run_blocking,
+    unavailable, validate_limit,
 };
 use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::api_types;
@@ -107,6 +107,7 @@ async fn search(
         }
         None => return Err(Status::invalid_argument("specify a message ID, a key or a scan")),
     };
+    check_time_range(request.since_ms, request.until_ms.unwrap_or(u64::MAX))?;
     let omit_bodies = request.omit_bodies;
     let clock = node.state.clock_history();
     let until = request.until_ms.map(WallTime).filter(|until| *until < now);

@@ -5,7 +5,7 @@
 //! consumer group has passed the message, and the log says how. The scan ends as soon as it has
 //! explained the state of every group.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
@@ -63,6 +63,8 @@ pub async fn history(
     let mut response = run_blocking(node, read).await?;
     let times =
         response.events.iter_mut().flat_map(|event| [&mut event.time_ms, &mut event.until_ms]);
+    let states = response.outcomes.iter_mut().chain(&mut response.current);
+    let times = times.chain(states.map(|state| &mut state.until_ms));
     for time_ms in times.chain([&mut response.read_until_ms]) {
         *time_ms = node.due_to_wall(*time_ms).get();
     }
@@ -372,6 +374,11 @@ impl Scan<'_> {
             wire::GroupState { place, ..self.outcome(*index, *group_id, state, next >= self.end) }
         };
         response.outcomes = self.states.iter().map(outcome).collect();
+        let mut oldest_first: Vec<_> = self.states.iter().zip(&response.outcomes).collect();
+        oldest_first
+            .sort_by_key(|((index, ..), _)| self.history.positions[*index].entry.enqueued_index());
+        let newest = oldest_first.into_iter().map(|(_, outcome)| (&outcome.group, outcome));
+        response.current = BTreeMap::from_iter(newest).into_values().cloned().collect();
         response.events = self.history.into_events();
         Ok(response)
     }
@@ -449,9 +456,12 @@ impl Scan<'_> {
             match self.outcome(*index, *group_id, state, false).state() {
                 // A pull consumer sends a message back before it commits a later offset.
                 State::NotReached => !self.may_send_back(*group_id),
-                State::InFlight | State::HeldBack | State::Passed | State::DeadLetterRemoved => {
-                    false
-                }
+                State::InFlight
+                | State::WaitingForRetry
+                | State::InvisibleChanged
+                | State::HeldBack
+                | State::Passed
+                | State::DeadLetterRemoved => false,
                 _ => true,
             }
         })
@@ -468,6 +478,13 @@ impl Scan<'_> {
     ) -> wire::GroupState {
         let position = &self.history.positions[index];
         let mut outcome = current.clone();
+        let is_unexplained =
+            |last: &wire::HistoryEvent| last.kind() == Kind::InvisibleChanged && !last.is_failure;
+        if current.state() == State::WaitingForRetry
+            && self.history.last_event((index, group_id)).is_some_and(is_unexplained)
+        {
+            outcome.set_state(State::InvisibleChanged);
+        }
         let Some(end) = self.history.end(index, group_id) else {
             if is_complete
                 && current.state() == State::Passed

@@ -10,6 +10,7 @@ use raftmq_state::retention::{self, LimitsChange};
 use raftmq_state::{FIRST_LITE_QUEUE_ID, Queue, QueueCursor, State, Topic};
 use tonic::Status;
 
+use super::counts::Counter;
 use super::{find_topic, group_not_found};
 use raftmq_core::node::Node;
 
@@ -21,8 +22,13 @@ type Cutoff<'a> = &'a dyn Fn(&State, &Topic, QueueId, &Queue) -> QueueOffset;
 
 /// Returns what the deletion of a topic loses.
 pub(super) fn of_topic_deletion(node: &Node, name: &str) -> Result<wire::Impact, Status> {
-    let topic_id = find_topic(&node.state.read(), name)?.id();
+    let (topic_id, is_restorable) = {
+        let state = node.state.read();
+        let topic = find_topic(&state, name)?;
+        (topic.id(), state.is_restorable(topic))
+    };
     let mut impact = of_messages(node, topic_id, &|_, _, _, queue| queue.max);
+    impact.restorable_ms = if is_restorable { state::DELETED_TOPIC_TTL_MS } else { 0 };
     add_timers(node, topic_id, &mut impact);
     Ok(impact)
 }
@@ -40,12 +46,12 @@ pub(super) fn of_group_deletion(node: &Node, name: &str) -> Result<wire::Impact,
     let (group_id, mut consumed, retry_topic_id) = {
         let state = node.state.read();
         let group = state.group(name).ok_or_else(|| group_not_found(name))?;
-        let dead_letters = state.topic(&names::dead_letter_topic(name));
-        let queue = dead_letters.and_then(|topic| topic.queues.first());
-        impact.kept_dead_letter_count = queue.map_or(0, |queue| queue.count_from(queue.min));
         let consumed: Vec<_> = state.consumer_states.ids_for_group(group.id()).collect();
         (group.id(), consumed, state.topic(&names::retry_topic(name)).map(Topic::id))
     };
+    if let Ok(topic_id) = node.topic_id(&names::dead_letter_topic(name)) {
+        impact.kept_dead_letter_count = count_before(node, topic_id, &|_, _, _, queue| queue.max);
+    }
     consumed.extend(node.unstarted_ids(|ids| ids.group == group_id));
     impact.consumers = of_consumers(node, consumed, &|_, _, _, queue| queue.max);
     // The retry topic is deleted with its consumer group.
@@ -149,22 +155,33 @@ pub(super) fn exposed_topic_count(node: &Node, limits: LimitsChange) -> u64 {
 
 /// Counts the messages of a topic that precede `cutoff`, and those of them that are unconsumed.
 fn of_messages(node: &Node, topic_id: TopicId, cutoff: Cutoff<'_>) -> wire::Impact {
-    let mut message_count = 0;
-    let mut from = QueueId(0);
-    let mut consumers = loop {
-        let state = node.state.read();
-        let Some(topic) = state.topics.get(&topic_id) else { break Vec::new() };
-        let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
-            from = queue_id.next();
-            message_count += unconsumed(queue, None, cutoff(&state, topic, queue_id, queue));
-        });
-        if is_done {
-            break state.consumer_states.ids_for_topic(topic_id).collect();
-        }
-    };
+    let message_count = count_before(node, topic_id, cutoff);
+    let mut consumers: Vec<_> = node.state.read().consumer_states.ids_for_topic(topic_id).collect();
     consumers.extend(node.unstarted_ids(|ids| ids.topic == topic_id));
     let consumers = of_consumers(node, consumers, cutoff);
     wire::Impact { message_count, consumers, ..Default::default() }
+}
+
+fn count_before(node: &Node, topic_id: TopicId, cutoff: Cutoff<'_>) -> u64 {
+    let mut count = 0;
+    let mut from = QueueId(0);
+    loop {
+        let state = node.state.read();
+        let Some(topic) = state.topics.get(&topic_id) else { return count };
+        let mut queues = Vec::new();
+        let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
+            from = queue_id.next();
+            queues.push((queue_id, *queue, cutoff(&state, topic, queue_id, queue)));
+        });
+        drop(state);
+        for (queue_id, queue, end) in queues {
+            let ids = TopicQueue::new(topic_id, queue_id);
+            count += state::count_messages(node.raft.store(), ids, queue, queue.min..end);
+        }
+        if is_done {
+            return count;
+        }
+    }
 }
 
 fn of_consumers(
@@ -172,65 +189,75 @@ fn of_consumers(
     all: Vec<GroupTopic>,
     cutoff: Cutoff<'_>,
 ) -> Vec<wire::ConsumerImpact> {
+    let mut counter = Counter::new(node);
     let mut found: Vec<_> =
-        all.into_iter().filter_map(|ids| of_consumer(node, ids, cutoff)).collect();
+        all.into_iter().filter_map(|ids| of_consumer(node, ids, cutoff, &mut counter)).collect();
     found.sort_by(|left, right| (&left.group, &left.topic).cmp(&(&right.group, &right.topic)));
     found
 }
 
 /// Returns `None` if the topic or the consumer group has been deleted.
-fn of_consumer(node: &Node, ids: GroupTopic, cutoff: Cutoff<'_>) -> Option<wire::ConsumerImpact> {
+fn of_consumer(
+    node: &Node,
+    ids: GroupTopic,
+    cutoff: Cutoff<'_>,
+    counter: &mut Counter<'_>,
+) -> Option<wire::ConsumerImpact> {
     let mut impact = wire::ConsumerImpact::default();
     let mut from = QueueId(0);
-    if let Some(cursors) = node.start_cursors(ids) {
+    let start_cursors = node.start_cursors(ids);
+    let mut is_done = false;
+    while !is_done {
         let state = node.state.read();
         let topic = state.topics.get(&ids.topic)?;
-        for (queue_id, queue, cursor) in &cursors {
-            let end = cutoff(&state, topic, *queue_id, queue);
-            impact.unconsumed_count += unconsumed(queue, Some(cursor), end);
-        }
         impact.group.clone_from(&state.groups.get(&ids.group)?.name);
         impact.topic.clone_from(&topic.record.name);
-        return Some(impact);
-    }
-    loop {
-        let state = node.state.read();
-        let topic = state.topics.get(&ids.topic)?;
-        let consumer = state.consumer_states.get(&ids)?;
-        // A consumer group needs every regular queue, but only the lite topics that it has used.
-        let regular = QueueId::all().take(topic.queues.len()).skip(from.index());
-        let lite = consumer.cursors_from(from.max(FIRST_LITE_QUEUE_ID)).map(|(id, _)| id);
-        let is_done = state.step(regular.chain(lite), |queue_id| {
-            from = queue_id.next();
-            let Some(queue) = topic.queue(queue_id) else { return };
-            let cursor = consumer.cursor(queue_id);
+        let mut unread = Vec::new();
+        let mut add = |queue_id, queue: &Queue, cursor: Option<&QueueCursor>| {
             let end = cutoff(&state, topic, queue_id, queue);
-            impact.unconsumed_count += unconsumed(queue, cursor, end);
-            impact.offset_count += u64::from(cursor.is_some());
-        });
-        if is_done {
-            impact.group.clone_from(&state.groups.get(&ids.group)?.name);
-            impact.topic.clone_from(&topic.record.name);
-            return Some(impact);
+            let next = cursor.map_or(queue.min, |cursor| cursor.next_offset.max(queue.min));
+            unread.push((queue_id, next..end));
+            let (count, is_upper_bound) = cursor.map_or((0, false), |cursor| passed(cursor, end));
+            impact.unconsumed_count += count;
+            impact.is_upper_bound |= is_upper_bound;
+        };
+        if let Some(cursors) = &start_cursors {
+            cursors
+                .iter()
+                .for_each(|(queue_id, queue, cursor)| add(*queue_id, queue, Some(cursor)));
+            is_done = true;
+        } else {
+            let consumer = state.consumer_states.get(&ids)?;
+            // A consumer group needs every regular queue, but only the lite topics that it has used.
+            let regular = QueueId::all().take(topic.queues.len()).skip(from.index());
+            let lite = consumer.cursors_from(from.max(FIRST_LITE_QUEUE_ID)).map(|(id, _)| id);
+            is_done = state.step(regular.chain(lite), |queue_id| {
+                from = queue_id.next();
+                let Some(queue) = topic.queue(queue_id) else { return };
+                let cursor = consumer.cursor(queue_id);
+                add(queue_id, queue, cursor);
+                impact.offset_count += u64::from(cursor.is_some());
+            });
         }
+        drop(state);
+        for (queue_id, offsets) in unread {
+            impact.unconsumed_count += counter.count(ids, queue_id, offsets);
+        }
+        impact.is_upper_bound |= std::mem::take(&mut counter.is_upper_bound);
     }
+    Some(impact)
 }
 
-/// Counts the messages before `end` that `cursor` has not consumed, or all of them without a cursor.
-fn unconsumed(queue: &Queue, cursor: Option<&QueueCursor>, end: QueueOffset) -> u64 {
-    let next = cursor.map_or(queue.min, |cursor| cursor.next_offset.max(queue.min));
-    let passed = match cursor {
-        Some(cursor) if end >= next => cursor.unconsumed_count(),
-        Some(cursor) => {
-            // This is an upper bound, because the offsets of waiting retries are not in memory.
-            let retries = cursor.first_retry().map_or(0, |first| end.distance_from(first));
-            cursor.inflight.range(..end).count() as u64
-                + cursor.skipped.count_before(end)
-                + retries.min(cursor.stored_retry_count())
-        }
-        None => 0,
-    };
-    passed + end.distance_from(next).min(queue.count_from(next))
+/// Counts the messages before `end` that `cursor` has passed, but not consumed. Also returns whether that is only
+/// an upper bound, because the offsets of waiting retries are not in memory.
+fn passed(cursor: &QueueCursor, end: QueueOffset) -> (u64, bool) {
+    if end >= cursor.next_offset {
+        return (cursor.unconsumed_count(), false);
+    }
+    let retries = cursor.first_retry().map_or(0, |first| end.distance_from(first));
+    let retries = retries.min(cursor.stored_retry_count());
+    let exact = cursor.inflight.range(..end).count() as u64 + cursor.skipped.count_before(end);
+    (exact + retries, retries > 0)
 }
 
 /// Counts the delayed messages and the open transactions of a topic. Each has one timer.

@@ -14,7 +14,9 @@ mod balance;
 pub(crate) mod catalog;
 pub(crate) mod clients;
 pub(crate) mod cluster;
+mod counts;
 pub(crate) mod dead_letters;
+pub(crate) mod deleted_topics;
 pub(crate) mod drain;
 pub(crate) mod find;
 pub(crate) mod groups;
@@ -46,8 +48,9 @@ use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::commit_log::ReadError;
 use tonic::Status;
 
+pub use self::deleted_topics::GetLastDeletion;
 pub use self::groups::ATTEMPTS_MAX;
-pub use self::topics::{GetLastDeletion, topic_to_wire};
+pub use self::topics::topic_to_wire;
 use crate::absent;
 use raftmq_core::log::StoredRecord;
 use raftmq_core::node::Node;
@@ -267,4 +270,12 @@ pub fn topic_not_found(name: &str) -> Status {
 pub fn group_not_found(name: &str) -> Status {
     let text = RequestError::GroupNotFound(name.to_owned()).to_string();
     absent::status(Kind::ConsumerGroup, name, text)
+}
+
+/// Rejects a range of Unix times that ends before it starts. An end of 0 means none.
+fn check_time_range(from_ms: u64, to_ms: u64) -> Result<(), Status> {
+    if to_ms == 0 || from_ms <= to_ms {
+        return Ok(());
+    }
+    Err(Status::invalid_argument("the start time is after the end time; exchange them"))
 }

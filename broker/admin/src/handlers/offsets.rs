@@ -10,6 +10,7 @@ use raftmq_proto::time::WallTime;
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
+use super::counts::Counter;
 use super::{group_not_found, lite, propose, retries, run_blocking, topic_not_found};
 use raftmq_core::clients::notification::{Notification, Recipient};
 use raftmq_core::consume::sent_back::EndedRetries;
@@ -52,9 +53,12 @@ pub async fn reset(
         read_source_offsets(node, name, (ids, &request.topic), &mut cursors).await?;
     }
     let queues = run_blocking(node, move |node| {
-        cursors.into_iter().map(|cursor| resolve_target(node, ids, &cursor, &to)).collect()
+        let mut counter = Counter::new(node);
+        let resolve = |cursor| resolve_target(node, ids, cursor, &to, &mut counter);
+        let queues = cursors.iter().map(resolve).collect::<Result<Vec<_>, _>>()?;
+        Ok((queues, counter.is_upper_bound))
     });
-    let queues: Vec<wire::ResetQueue> = queues.await?;
+    let (queues, is_upper_bound) = queues.await?;
     let executed = request.execute;
     if executed {
         let target =
@@ -83,8 +87,7 @@ pub async fn reset(
         Some(ended) => retries::end(node, ended, executed).await?,
         None => 0,
     };
-    let replayed_count =
-        queues.iter().map(|queue| queue.from_offset.saturating_sub(queue.to_offset)).sum();
+    let replayed_count = queues.iter().map(|queue| queue.replayed_count).sum();
     let skipped_count = queues.iter().map(|queue| queue.skipped_count).sum();
     Ok(wire::ResetOffsetResponse {
         executed,
@@ -92,6 +95,7 @@ pub async fn reset(
         replayed_count,
         skipped_count,
         discarded_retry_count,
+        is_upper_bound,
         ..Default::default()
     })
 }
@@ -214,6 +218,7 @@ fn resolve_target(
     ids: GroupTopic,
     cursor: &Cursor,
     to: &To,
+    counter: &mut Counter<'_>,
 ) -> Result<wire::ResetQueue, Status> {
     let Cursor { queue_id, queue, from_offset, inflight_count, source_offset } = *cursor;
     let to_offset = match to {
@@ -236,7 +241,7 @@ fn resolve_target(
         },
     };
     let skipped_count = if to_offset >= from_offset {
-        (to_offset - from_offset) + inflight_count
+        counter.count(ids, queue_id, from_offset..to_offset) + inflight_count
     } else {
         unconsumed_before(node, ids, queue_id, to_offset)
     };
@@ -246,6 +251,7 @@ fn resolve_target(
         to_offset: to_offset.get(),
         inflight_count,
         skipped_count,
+        replayed_count: counter.count(ids, queue_id, to_offset..from_offset),
         ..Default::default()
     })
 }

@@ -9,7 +9,7 @@ mod selections;
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
-use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_proto::raftmq::history_event::{Cause, Kind};
 use raftmq_proto::time::LogTime;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
@@ -174,10 +174,15 @@ impl History {
 
     /// Iterates over the arguments for which [`Self::end`] has an event.
     pub(crate) fn ended(&self) -> impl Iterator<Item = Key> {
-        self.group_states
-            .iter()
-            .filter(|(_, state)| state.end.event().is_some())
-            .map(|(key, _)| *key)
+        let ended = self.group_states.iter().filter(|(_, state)| state.end.event().is_some());
+        ended.map(|(key, _)| *key).filter(|(index, id)| self.positions[*index].entry.is_for(*id))
+    }
+
+    /// Returns the latest event of a group at one position.
+    pub(crate) fn last_event(&self, (index, group_id): Key) -> Option<&wire::HistoryEvent> {
+        let group = self.names.group(group_id);
+        let place = Some(self.names.position(&self.positions[index]));
+        self.events.iter().rfind(|event| event.group == group && event.place == place)
     }
 
     /// Returns whether the message was redriven from the group of `dead_lettered` after that event.
@@ -189,7 +194,16 @@ impl History {
         })
     }
 
-    pub(crate) fn into_events(self) -> Vec<wire::HistoryEvent> {
+    /// Returns the events. A copy for one consumer group has none of the other groups, which only skip it.
+    pub(crate) fn into_events(mut self) -> Vec<wire::HistoryEvent> {
+        for position in &self.positions {
+            let owner = position.entry.recipient.map(|group_id| self.names.group(group_id));
+            let place = Some(self.names.position(position));
+            let is_foreign = |group: &str| {
+                !group.is_empty() && owner.as_ref().is_some_and(|owner| owner != group)
+            };
+            self.events.retain(|event| event.place != place || !is_foreign(&event.group));
+        }
         self.events
     }
 
@@ -231,11 +245,13 @@ impl History {
         if !self.sent_back.insert(id.into()) {
             return false;
         }
-        let (kind, until_ms) = match copy.visibility {
-            Visibility::Delayed(due_ms) => (Kind::SentBack, due_ms),
-            _ => (Kind::DeadLettered, 0),
-        };
-        self.push_end((index, group_id), kind, |event| event.until_ms = until_ms);
+        let key = (index, group_id);
+        match copy.visibility {
+            Visibility::Delayed(due_ms) => {
+                self.push_end(key, Kind::SentBack, |end| end.until_ms = due_ms);
+            }
+            _ => self.push_end(key, Kind::DeadLettered, |end| end.set_cause(Cause::Rejected)),
+        }
         true
     }
 
@@ -311,8 +327,9 @@ impl History {
             } else {
                 Kind::Due
             };
-            let from = if kind == Kind::Redriven { redriven_from } else { None };
-            let topic = from.and_then(|topic_id| self.names.topics.get(&topic_id));
+            // A retry or a dead letter concerns only the consumer group of its topic.
+            let from = redriven_from.filter(|_| kind == Kind::Redriven);
+            let topic = self.names.topics.get(&from.unwrap_or(position.topic_id));
             let group = topic.and_then(|name| names::group_of_topic(name)).unwrap_or_default();
             let event = wire::HistoryEvent { group: group.into(), ..self.event(kind, position) };
             self.events.push(event);

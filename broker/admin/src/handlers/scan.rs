@@ -17,7 +17,7 @@ use raftmq_transport::Requester;
 use tonic::Status;
 
 use super::messages::{Keep, last_entries, read_index_entries};
-use super::{data_loss, invalid_argument, read_if_present, validate_limit};
+use super::{check_time_range, data_loss, invalid_argument, read_if_present, validate_limit};
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::StoredRecord;
 use raftmq_core::node::Node;
@@ -141,6 +141,7 @@ impl Scan {
         is_local: bool,
     ) -> Result<Self, Status> {
         let limit = validate_limit("limit", request.limit, MESSAGES_MAX, MESSAGES_MAX)?.into();
+        check_time_range(request.from_ms, request.to_ms)?;
         let cursor = Cursor::parse(&request.cursor)?;
         let applied = node.raft.applied().position.map_or(0, |position| position.index);
         let own = cursor.get(&node.config.broker_group);

@@ -1,11 +1,10 @@
 //! Reports what uses the disks of a broker group.
 
 use raftmq_core::node::Node;
-use raftmq_core::node::storage::TopicUsage;
+use raftmq_core::node::storage::{DETAILED_TOPICS_MAX, TopicUsage};
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-const TOPICS_MAX: usize = 100;
 const HOLDERS_MAX: usize = 10;
 
 pub(crate) async fn describe(
@@ -35,7 +34,7 @@ fn measure(node: &Node) -> wire::BrokerGroupStorage {
         retention_ms: node.settings().retention_ms(),
         block_reason: node.disk_budget.send_block_reason().unwrap_or_default(),
         topic_count: topics.len() as u64,
-        topics: topics.into_iter().take(TOPICS_MAX).map(describe_topic).collect(),
+        topics: topics.into_iter().take(DETAILED_TOPICS_MAX).map(describe_topic).collect(),
     }
 }
 

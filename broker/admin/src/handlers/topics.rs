@@ -1,16 +1,13 @@
-//! Creates, updates, deletes, restores and describes topics.
+//! Creates, updates, deletes and describes topics.
 
-use std::time::Duration;
-
-use futures::future::join_all;
+use raftmq_proto::ids::{QueueId, TopicQueue};
 use raftmq_proto::limits::DEDUPLICATION_NAME_BYTES_MAX;
 use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::raftmq::{DestinationKind, MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
-use raftmq_proto::time::{LogTime, WallTime};
+use raftmq_proto::time::LogTime;
 use raftmq_proto::{destination, names, raftmq as wire};
 use raftmq_state::moves::QUEUES_MAX;
-use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::{
@@ -19,10 +16,7 @@ use super::{
 };
 use raftmq_core::api_types::RESERVED_PROPERTIES;
 use raftmq_core::node::Node;
-use raftmq_core::node::broker_groups::OtherBrokerGroup;
 use raftmq_core::produce::message::{KEYS, SHARDING_KEY};
-use raftmq_core::remote::Destination;
-use raftmq_core::request::{BrokerRequest, HandlerFuture, RequestContext, Resources};
 use raftmq_state as state;
 use raftmq_state::Topic;
 
@@ -30,8 +24,6 @@ use raftmq_state::Topic;
 const LITE_TOPICS_MAX: u32 = 10_000_000;
 /// The time in which a tool sends the creation of a topic to all of its broker groups.
 const CREATION_WINDOW_MS: u64 = 60_000;
-/// The timeout for another broker group to report its deleted topic.
-const DELETION_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wire::Topic, Status> {
     let mut settings = request.settings.unwrap_or_default();
@@ -83,7 +75,7 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     Ok(changed_topic_to_wire(node, &to_record(&entry)))
 }
 
-fn validate_new_name(name: &str, settings: &wire::TopicSettings) -> Result<(), Status> {
+pub(super) fn validate_new_name(name: &str, settings: &wire::TopicSettings) -> Result<(), Status> {
     if settings.is_destination() {
         names::validate_new_destination(name).map_err(invalid_argument)
     } else {
@@ -150,7 +142,7 @@ pub(crate) fn is_catalog_topic(name: &str) -> bool {
 }
 
 /// Returns the name, the queue count and the settings in the catalog entry of a topic.
-fn to_record(entry: &wire::CatalogEntry) -> wire::TopicRecord {
+pub(super) fn to_record(entry: &wire::CatalogEntry) -> wire::TopicRecord {
     let wire::TopicDefinition { queue_count, settings, .. } =
         entry.topic().cloned().unwrap_or_default();
     wire::TopicRecord { name: entry.name.clone(), queue_count, settings, ..Default::default() }
@@ -489,106 +481,6 @@ pub async fn delete(
     Ok(wire::DeleteTopicResponse { impact, executed: request.execute, ..Default::default() })
 }
 
-/// A request for the most recently deleted topic of a name in a broker group.
-#[derive(Serialize, Deserialize)]
-pub struct GetLastDeletion(String);
-
-impl BrokerRequest for GetLastDeletion {
-    const NAME: &'static str = "get-last-deletion";
-    /// The time of the deletion, and the topic's `uid`.
-    type Response = Option<(WallTime, u64)>;
-
-    fn resources(&self) -> Resources<'_> {
-        Resources::default()
-    }
-
-    fn handle<'a>(
-        &'a self,
-        node: &'a Node,
-        _: &'a RequestContext,
-    ) -> HandlerFuture<'a, Self::Response> {
-        let deleted = node.state.read().last_deleted(|topic| topic.name == self.0);
-        let found = deleted.map(|topic| (node.to_wall(LogTime(topic.deleted_ms)), topic.uid));
-        Box::pin(async move { Ok(found) })
-    }
-}
-
-/// Returns `NOT_FOUND` if another broker group has a later topic with the name of `deleted`, so that the request
-/// continues there.
-async fn check_last_deleted(node: &Node, deleted: &wire::TopicRecord) -> Result<(), Status> {
-    let request = GetLastDeletion(deleted.name.clone());
-    let deleted_at = node.to_wall(LogTime(deleted.deleted_ms));
-    let others = node.other_broker_groups().await;
-    let responses = others.iter().map(|OtherBrokerGroup { route }| {
-        node.call_peer(Destination::leader_of(route), &request, DELETION_QUERY_TIMEOUT)
-    });
-    for (OtherBrokerGroup { route }, response) in others.iter().zip(join_all(responses).await) {
-        if matches!(response, Ok(Some((at, uid))) if at > deleted_at && uid != deleted.uid) {
-            return Err(Status::not_found(format!(
-                "broker group {} has a topic {} that was deleted later; restore that topic first",
-                route.name, deleted.name
-            )));
-        }
-    }
-    Ok(())
-}
-
-pub(crate) async fn undelete(
-    node: &Node,
-    request: wire::UndeleteTopicRequest,
-) -> Result<wire::Topic, Status> {
-    let wire::UndeleteTopicRequest { name, deleted_name } = request;
-    names::validate_stored_topic(&name).map_err(invalid_argument)?;
-    let deleted_name = if deleted_name.is_empty() { name.clone() } else { deleted_name };
-    let deleted = node.state.read().last_deleted(|topic| topic.name == deleted_name);
-    let Some(deleted) = deleted else {
-        let hours = state::DELETED_TOPIC_TTL_MS / 3_600_000;
-        return Err(Status::not_found(format!(
-            "no topic {deleted_name} was deleted within the last {hours} hours; check the name, or \
-             restore a backup"
-        )));
-    };
-    check_last_deleted(node, &deleted).await?;
-    validate_new_name(&name, deleted.settings())?;
-    if !is_catalog_topic(&name) {
-        return Err(Status::invalid_argument(format!(
-            "topic {name} is managed by the broker; choose another name"
-        )));
-    }
-    // The queues that a move has added do not count towards the definition.
-    let moved = deleted.origins.iter().map(|origin| origin.first_queue).filter(|first| *first > 0);
-    let topic = wire::TopicDefinition {
-        queue_count: moved.min().unwrap_or(deleted.queue_count),
-        settings: deleted.settings.clone(),
-        ..Default::default()
-    };
-    let catalog = node.catalog();
-    let mut placement = deleted.placement.clone();
-    placement.retain(|member_id| catalog.member(*member_id).is_some());
-    // Each of these broker groups restores the deleted topic that has this ID.
-    let mut restored = wire::CatalogEntry {
-        id: deleted.uid,
-        created_ms: node.to_wall(LogTime(deleted.created_ms)).get(),
-        placement,
-        ..raftmq_catalog::new_entry(node, &name, Definition::Topic(topic))
-    };
-    let member_id = node.state.read().catalog.local_member_id;
-    if !restored.is_placed_in(member_id) {
-        // This is a copy of queues that have moved away, so it becomes a separate topic.
-        restored.placement = vec![member_id];
-    }
-    let entry = raftmq_catalog::change(node, Kind::Topic, &name, &|current| match current {
-        None => Ok(restored.clone()),
-        Some(_) => Err(Status::already_exists(format!(
-            "topic {name} already exists; restore the deleted topic under another name with \
-             `{}`",
-            names::command_line("topic undelete", &deleted_name, "--as NAME")
-        ))),
-    })
-    .await?;
-    Ok(changed_topic_to_wire(node, &to_record(&entry)))
-}
-
 /// Rejects a topic that has moved to another broker group.
 fn check_not_moved(node: &Node, name: &str) -> Result<(), Status> {
     if node.state.read().topic(name).is_some_and(|topic| !topic.is_local()) {
@@ -624,22 +516,30 @@ pub async fn describe(
     let groups = node.consumer_groups(name);
     let record = find_topic(&node.state.read(), name)?.record.clone();
     let topic_id = record.id();
-    let unconsumed_bytes =
-        run_blocking(node, move |node| Ok(node.unconsumed_bytes(topic_id))).await?;
+    let measure = move |node: &Node| {
+        let queues = node.state.read().topics.get(&topic_id).map(|topic| topic.queues.clone());
+        let describe = |(queue_id, queue): (QueueId, state::Queue)| {
+            let ids = TopicQueue::new(topic_id, queue_id);
+            let offsets = queue.min..queue.max;
+            wire::QueueRange {
+                queue_id: queue_id.get(),
+                min_offset: queue.min.get(),
+                max_offset: queue.max.get(),
+                message_count: state::count_messages(node.raft.store(), ids, queue, offsets),
+                ..Default::default()
+            }
+        };
+        let queues = QueueId::all().zip(queues.unwrap_or_default()).map(describe).collect();
+        Ok((queues, node.unconsumed_bytes(topic_id)))
+    };
+    let (queues, unconsumed_bytes) = run_blocking(node, measure).await?;
     let is_full = node.is_topic_full(&record, unconsumed_bytes);
     let [sent_bytes_per_second, received_bytes_per_second] = node.byte_rates(topic_id);
     let state = node.state.read();
     let topic = find_topic(&state, name)?;
-    let queues = topic.queues.iter().zip(0..).map(|(queue, queue_id)| wire::QueueRange {
-        queue_id,
-        min_offset: queue.min.get(),
-        max_offset: queue.max.get(),
-        message_count: queue.compacted_count.unwrap_or(queue.max.get() - queue.min.get()),
-        ..Default::default()
-    });
     Ok(wire::DescribeTopicResponse {
         topic: Some(with_definition(&state, topic_to_wire(node, topic))),
-        queues: queues.collect(),
+        queues,
         groups: groups.into_iter().collect(),
         block_reason: node.disk_budget.send_block_reason().unwrap_or_default(),
         unconsumed_bytes,
@@ -651,7 +551,7 @@ pub async fn describe(
 }
 
 /// Converts a changed topic, and adds its creation time, size and lite topic count in this broker group.
-fn changed_topic_to_wire(node: &Node, topic: &wire::TopicRecord) -> wire::Topic {
+pub(super) fn changed_topic_to_wire(node: &Node, topic: &wire::TopicRecord) -> wire::Topic {
     let state = node.state.read();
     let local = state.topic(&topic.name);
     with_definition(&state, to_wire(node, topic, local))

@@ -64,6 +64,17 @@ impl Filter for wire::ListTopicsResponse {
     }
 }
 
+impl Filter for wire::ListDeletedTopicsResponse {
+    fn retain_visible(&mut self, visibility: &Visibility) {
+        // The policies of a topic do not cover the name of its quarantined copy.
+        let is_quarantined = |name: &str| name.ends_with(raftmq_state::moves::QUARANTINE_SUFFIX);
+        self.topics.retain(|topic| {
+            visibility.sees_all_names()
+                || !is_quarantined(&topic.name) && visibility.sees_topic(&topic.name)
+        });
+    }
+}
+
 impl Filter for wire::DescribeTopicResponse {
     fn retain_visible(&mut self, visibility: &Visibility) {
         self.groups.retain(|group| visibility.sees_group(group));
@@ -151,6 +162,7 @@ impl Filter for wire::MessageHistoryResponse {
     fn retain_visible(&mut self, visibility: &Visibility) {
         self.events.retain(|event| sees_step(visibility, &event.group, event.place.as_ref()));
         self.outcomes.retain(|state| sees_step(visibility, &state.group, state.place.as_ref()));
+        self.current.retain(|state| sees_step(visibility, &state.group, state.place.as_ref()));
     }
 }
 

@@ -215,6 +215,7 @@ fn add_impact(sum: &mut Option<wire::Impact>, part: Option<wire::Impact>) {
     sum.message_count += part.message_count;
     sum.delayed_count += part.delayed_count;
     sum.transaction_count += part.transaction_count;
+    sum.restorable_ms = sum.restorable_ms.max(part.restorable_ms);
     sum.is_truncated |= part.is_truncated;
     sum.loses_protection |= part.loses_protection;
     sum.kept_dead_letter_count += part.kept_dead_letter_count;
@@ -228,6 +229,7 @@ pub(super) fn combine_consumers(consumers: &mut Vec<wire::ConsumerImpact>) {
     combine(consumers, key, |sum, part| {
         sum.unconsumed_count += part.unconsumed_count;
         sum.offset_count += part.offset_count;
+        sum.is_upper_bound |= part.is_upper_bound;
     });
 }
 
@@ -300,6 +302,18 @@ merge! {
     topics(_: ListTopicsRequest) -> ListTopicsResponse,
     add |sum, part| sum.topics.extend(part.topics),
     finish |merged| combine(&mut merged.topics, |topic| topic.name.clone(), add_topic),
+}
+
+merge! {
+    deleted_topics(_: ListDeletedTopicsRequest) -> ListDeletedTopicsResponse,
+    add |sum, part| sum.topics.extend(part.topics),
+    finish |merged| {
+        combine(&mut merged.topics, |topic| (topic.name.clone(), topic.id.clone()), |sum, part| {
+            sum.stored_bytes += part.stored_bytes;
+            sum.purged_ms = sum.purged_ms.min(part.purged_ms);
+        });
+        merged.topics.sort_by_key(|topic| Reverse(topic.deleted_ms));
+    },
 }
 
 pub(super) fn topic(
@@ -412,6 +426,7 @@ merge! {
         sum.queues.extend(part.queues);
         sum.replayed_count += part.replayed_count;
         sum.discarded_retry_count += part.discarded_retry_count;
+        sum.is_upper_bound |= part.is_upper_bound;
         sum.skipped_count += part.skipped_count;
     },
 }
@@ -474,6 +489,9 @@ pub(super) fn dead_letters(
         sum.done_count += part.done_count;
         sum.skipped_count += part.skipped_count;
         sum.executed |= part.executed;
+        sum.undeliverable_count += part.undeliverable_count;
+        sum.unscanned_count += part.unscanned_count;
+        sum.end_offsets.extend(part.end_offsets);
         // A caller that reads only this field must not conclude that it has seen the last page.
         sum.next_offset = sum.next_offset.or(part.next_offset);
         sum.next_offsets.extend(part.next_offsets);

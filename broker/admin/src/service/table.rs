@@ -240,8 +240,11 @@ admin_methods! {
           previews if |asked| (!asked.execute), across delete_topic_scope by delete_topic }
     UNDELETE_TOPIC: undelete_topic(UndeleteTopicRequest) -> Topic [POST "/v1/topics/{name}/undelete"]
         needs { topic: &[Delete] }
-        { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_topic), changes Topics(name),
+        { deleted_topics::undelete, ConfirmedLeader, about topic(name), also (deleted_topic), changes Topics(name),
           across undelete_topic_scope by any }
+    LIST_DELETED_TOPICS: list_deleted_topics(ListDeletedTopicsRequest) -> ListDeletedTopicsResponse [GET "/v1/deleted-topics"]
+        needs {}
+        { deleted_topics::list, ConfirmedLeader, across all by deleted_topics }
     PURGE_MESSAGES: purge_messages(PurgeMessagesRequest) -> PurgeMessagesResponse [POST "/v1/topics/{topic}/purge"]
         needs { topic: &[Delete] }
         { purge::purge, ConfirmedLeader, about topic(topic),

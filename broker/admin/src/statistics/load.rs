@@ -79,6 +79,7 @@ impl BrokerRequest for GetLoad {
                 memory_bytes: reading.and_then(|reading| reading.memory_bytes),
                 sent_per_second: sent.per_second[0],
                 received_per_second: received.per_second[0],
+                http_address: node.config.advertised_http_address(),
             }))
         })
     }

@@ -302,7 +302,7 @@ impl PartHandler {
             self.catch_up().await?;
         }
         let subject = subject.map_or(Ok(Subject::BrokerGroup), |named| self.find(&named))?;
-        let spans = self.stats.sampler.spans(subject, from_ms);
+        let spans = self.stats.sampler.spans(subject, from_ms, &self.visibility);
         Ok(wire::Series { spans })
     }
 
@@ -328,7 +328,7 @@ impl PartHandler {
         let (activity, ()) = tokio::join!(Activity::fetch(node), node.refresh_remote_consumers());
         let read = move |node: &Node| topic_consumers(node, topic_id, activity.as_ref());
         let rows = self.visible_rows(read).await?;
-        let rates = self.stats.sampler.rates(topic_id);
+        let rates = self.stats.sampler.rates(topic_id, &self.visibility);
         let stats = wire::TopicStats {
             sent_per_second: rates.map(|[sent, _]| sent),
             received_per_second: rates.map(|[_, received]| received),

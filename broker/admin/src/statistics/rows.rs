@@ -12,6 +12,16 @@ use crate::service::fan_out::{Parts, combine};
 pub(super) fn retain_visible(rows: &mut Rows, visibility: &Visibility) {
     rows.topics.retain(|topic| visibility.sees_topic(&topic.name));
     rows.groups.retain(|group| visibility.sees_group(&group.name));
+    let mut hidden_rates = BTreeMap::<String, f64>::new();
+    for rate in std::mem::take(&mut rows.rates) {
+        if !visibility.sees_topic(&rate.topic) {
+            *hidden_rates.entry(rate.group).or_default() += rate.received_per_second;
+        }
+    }
+    for group in &mut rows.groups {
+        let hidden = hidden_rates.get(&group.name).unwrap_or(&0.0);
+        group.received_per_second = (group.received_per_second - hidden).max(0.0);
+    }
     rows.subscriptions
         .retain(|row| visibility.sees_group(&row.group) && visibility.sees_topic(&row.topic));
 }

@@ -5,6 +5,9 @@
 //! cost does not depend on the number of topics, because only [`SUBJECTS_MAX`] topics and as many
 //! consumer groups are sampled: all of them if there are no more, and otherwise the busiest and the
 //! most recently requested. An idle node repeats its last readings.
+//!
+//! With access control, the series of a topic or consumer group also has one *part* for each subscription. A user
+//! who may not see all of them gets the sum of the visible ones.
 
 use std::collections::BTreeMap;
 use std::mem::discriminant;
@@ -16,9 +19,12 @@ use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq::SeriesSpan as Span;
 use raftmq_raft_store::timer::sleep_aligned;
 
-use super::series::{self, Kind};
+use super::series::{self, Kind, RANGE_MAX_MS};
 use raftmq_core::node::Node;
+use raftmq_core::remote::visibility::Visibility;
+use raftmq_proto::names;
 use raftmq_raft_store::clock::system_ms;
+use raftmq_state::Topic;
 
 /// The time between two readings.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -28,6 +34,10 @@ const STALL_MS: u64 = 20_000;
 const SUBJECTS_MAX: usize = 100;
 /// The number of the busiest topics, and of the most lagging groups, that requests cannot evict.
 pub(super) const BUSY_MAX: usize = SUBJECTS_MAX / 2;
+/// The maximum number of parts of one series that keep their history.
+const PARTS_MAX: usize = 16;
+/// The name of the part of all ephemeral subscriptions, which no policy reveals.
+const EPHEMERAL_PART: &str = "";
 /// The pause after reading the topics and groups, as a multiple of the time that it took. It limits
 /// the sampler to 2% of a CPU core even if they have millions of queues.
 const PAUSE_FACTOR: u32 = 50;
@@ -52,13 +62,51 @@ pub(super) enum Subject {
 enum Reading {
     /// The cumulative numbers of sent messages, and of received messages by consumer group.
     /// If `is_reported`, the received messages grow only with the leader's periodic reports.
-    Totals { sent: u64, received: BTreeMap<GroupId, u64>, is_reported: bool },
+    /// Two readings are comparable only if no move has added queues in between, which changes `arrived_ms`.
+    Totals { sent: u64, received: BTreeMap<GroupId, u64>, is_reported: bool, arrived_ms: u64 },
     /// The number of unconsumed messages, and the store time of the oldest.
     Lag { count: u64, oldest_ms: Option<u64> },
 }
 
+/// The reading of a subject, and those of its parts by the name of their consumer group or topic.
+type Sample = (Reading, BTreeMap<String, Reading>);
+
+impl Reading {
+    fn arrived_ms(&self) -> u64 {
+        match self {
+            Self::Totals { arrived_ms, .. } => *arrived_ms,
+            Self::Lag { .. } => 0,
+        }
+    }
+
+    /// Adds the reading of another subscription.
+    fn add(&mut self, other: Self) {
+        match (self, other) {
+            (Self::Totals { received, .. }, Self::Totals { received: more, .. }) => {
+                received.extend(more);
+            }
+            (Self::Lag { count, oldest_ms }, Self::Lag { count: more, oldest_ms: other }) => {
+                *count += more;
+                *oldest_ms = oldest_ms.iter().copied().chain(other).min();
+            }
+            _ => unreachable!("the readings of one subject have the same type"),
+        }
+    }
+}
+
+/// The series of one subscription.
+#[derive(Default)]
+struct Part {
+    series: Tracked,
+    /// Whether the series keeps more than its last reading.
+    has_history: bool,
+    /// The time of the last reading.
+    read_ms: u64,
+}
+
 #[derive(Default)]
 struct Tracked {
+    parts: BTreeMap<String, Part>,
     spans: Vec<Span>,
     /// The last reading and its time, or `None` after a gap.
     last: Option<(u64, Reading)>,
@@ -69,8 +117,69 @@ struct Tracked {
 }
 
 impl Tracked {
+    fn record_sample(&mut self, to_ms: u64, (total, mut readings): Sample) {
+        let is_continued = self.last.is_some();
+        self.record(to_ms, total);
+        for name in readings.keys() {
+            let has_history = self.parts.len() < PARTS_MAX;
+            self.parts.entry(name.clone()).or_insert(Part { has_history, ..Part::default() });
+        }
+        self.parts.retain(|name, part| {
+            let reading = readings.remove(name);
+            part.series.last.take_if(|_| !is_continued || reading.is_none());
+            if let Some(reading) = reading {
+                part.series.record(to_ms, reading);
+                part.read_ms = to_ms;
+            }
+            if !part.has_history {
+                part.series.spans.clear();
+            }
+            part.read_ms + RANGE_MAX_MS > to_ms
+        });
+    }
+
+    fn last_sample(&self) -> Option<Sample> {
+        let last =
+            |(name, part): (&String, &Part)| Some((name.clone(), part.series.last.clone()?.1));
+        Some((self.last.clone()?.1, self.parts.iter().filter_map(last).collect()))
+    }
+
+    /// Returns the spans that end after `from_ms`, without the parts that `is_visible` rejects. There are none if
+    /// that needs a part without a history.
+    fn visible_spans(
+        &self,
+        from_ms: u64,
+        kind: Kind,
+        is_visible: impl Fn(&str) -> bool,
+    ) -> Vec<Span> {
+        let spans = &self.spans[self.spans.partition_point(|span| span.to_ms <= from_ms)..];
+        let visible: Vec<_> = self.parts.iter().filter(|(name, _)| is_visible(name)).collect();
+        if visible.len() == self.parts.len() {
+            return spans.to_vec();
+        }
+        if visible.iter().any(|(_, part)| !part.has_history) {
+            return Vec::new();
+        }
+        let sum_up = |span: &Span| {
+            // The sends of a topic belong to no subscription.
+            let first = if kind == Kind::Rates { span.first } else { 0.0 };
+            let mut sum = Span { first, second: 0.0, ..*span };
+            for (_, part) in &visible {
+                let values = series::over(&part.series.spans, span.from_ms, span.to_ms, kind);
+                let [first, second] = values.unwrap_or_default().map(|value| value as f32);
+                sum.first += first;
+                sum.second =
+                    if kind == Kind::Lag { sum.second.max(second) } else { sum.second + second };
+            }
+            sum
+        };
+        spans.iter().map(sum_up).collect()
+    }
+
     fn record(&mut self, to_ms: u64, reading: Reading) {
-        let previous = self.last.take().filter(|(from_ms, _)| *from_ms < to_ms);
+        let previous = self.last.take().filter(|(from_ms, previous)| {
+            *from_ms < to_ms && previous.arrived_ms() == reading.arrived_ms()
+        });
         if let Some((from_ms, previous)) = previous {
             let rate = |count: u64| count as f32 * 1000.0 / (to_ms - from_ms) as f32;
             let (kind, first, second) = match (&reading, previous) {
@@ -196,20 +305,20 @@ impl Sampler {
             return false;
         }
         for tracked in subjects.values_mut() {
-            if let Some((_, reading)) = tracked.last.clone() {
-                tracked.record(time_ms, reading);
+            if let Some(sample) = tracked.last_sample() {
+                tracked.record_sample(time_ms, sample);
             }
         }
         true
     }
 
     /// Records readings with their times, and drops the series of subjects that no longer exist.
-    fn record(&self, readings: Vec<(Subject, u64, Option<Reading>)>) {
+    fn record(&self, readings: Vec<(Subject, u64, Option<Sample>)>) {
         let mut subjects = self.subjects.lock();
         subjects.entry(Subject::BrokerGroup).or_default();
         for (subject, time_ms, reading) in readings {
             match (reading, subjects.get_mut(&subject)) {
-                (Some(reading), Some(tracked)) => tracked.record(time_ms, reading),
+                (Some(reading), Some(tracked)) => tracked.record_sample(time_ms, reading),
                 _ => drop(subjects.remove(&subject)),
             }
         }
@@ -245,18 +354,24 @@ impl Sampler {
         }
     }
 
-    /// Returns the spans of `subject` that end after `from_ms`, and samples it from now on.
-    pub(super) fn spans(&self, subject: Subject, from_ms: u64) -> Vec<Span> {
+    /// Returns what `viewer` may see of the spans of `subject` that end after `from_ms`, and samples it from now on.
+    pub(super) fn spans(&self, subject: Subject, from_ms: u64, viewer: &Visibility) -> Vec<Span> {
         let mut subjects = self.subjects.lock();
         let tracked = track(&mut subjects, subject);
         tracked.requested_at = Some(Instant::now());
-        tracked.spans[tracked.spans.partition_point(|span| span.to_ms <= from_ms)..].to_vec()
+        let is_group = matches!(subject, Subject::Group(_));
+        let kind = if is_group { Kind::Lag } else { Kind::Rates };
+        tracked.visible_spans(from_ms, kind, |name| match name {
+            EPHEMERAL_PART => viewer.sees_all_names(),
+            topic if is_group => viewer.sees_topic(topic),
+            group => viewer.sees_group(group),
+        })
     }
 
     /// Returns the current send and receive rates of a topic, and samples it from now on.
-    pub(super) fn rates(&self, topic_id: TopicId) -> Option<[f64; 2]> {
-        let spans =
-            self.spans(Subject::Topic(topic_id), system_ms().saturating_sub(RATE_AGE_MAX_MS));
+    pub(super) fn rates(&self, topic_id: TopicId, viewer: &Visibility) -> Option<[f64; 2]> {
+        let from_ms = system_ms().saturating_sub(RATE_AGE_MAX_MS);
+        let spans = self.spans(Subject::Topic(topic_id), from_ms, viewer);
         let to_ms = spans.last()?.to_ms;
         series::over(&spans, to_ms.saturating_sub(RATE_WINDOW_MS), to_ms, Kind::Rates)
     }
@@ -264,49 +379,72 @@ impl Sampler {
 
 /// Reads the state of `subject`, or returns `None` if it does not exist. Blocks on the state store
 /// for a topic or a consumer group.
-fn read(node: &Node, subject: Subject) -> Option<Reading> {
-    match subject {
+fn read(node: &Node, subject: Subject) -> Option<Sample> {
+    let mut subscriptions = Vec::new();
+    let mut total = match subject {
         Subject::BrokerGroup => {
             let state = node.state.read();
             let [sent, received] = state.totals(state.time().log_ms).map(|total| total.current);
             let received = [(GroupId(0), received)].into();
-            Some(Reading::Totals { sent, received, is_reported: true })
+            Reading::Totals { sent, received, is_reported: true, arrived_ms: 0 }
         }
         Subject::Topic(topic_id) => {
-            let sent = stored_count(node, topic_id)?;
+            let (sent, arrived_ms) = stored_count(node, topic_id)?;
+            let totals =
+                |sent, received| Reading::Totals { sent, received, is_reported: false, arrived_ms };
             let all: Vec<_> = node.state.read().consumer_states.ids_for_topic(topic_id).collect();
-            let passed = |ids: GroupTopic| Some((ids.group, node.progress(ids)?.passed));
-            let received = all.into_iter().filter_map(passed).collect();
-            Some(Reading::Totals { sent, received, is_reported: false })
+            subscriptions.extend(all.into_iter().filter_map(|ids: GroupTopic| {
+                let progress = node.progress(ids)?;
+                Some((
+                    progress.subscription.group,
+                    totals(0, [(ids.group, progress.passed)].into()),
+                ))
+            }));
+            totals(sent, BTreeMap::new())
         }
         Subject::Group(group_id) => {
             node.state.read().groups.get(&group_id)?;
             let time_ms = system_ms();
-            let mut count = 0;
-            let mut age_ms = 0;
-            for ids in node.subscriptions(Some(group_id), None) {
-                let lag = node.progress(ids).unwrap_or_default().lag;
-                count += lag.lag_count;
-                age_ms = age_ms.max(lag.lag_ms);
-            }
-            Some(Reading::Lag { count, oldest_ms: (age_ms > 0).then(|| time_ms - age_ms) })
+            let all = node.subscriptions(Some(group_id), None).into_iter();
+            subscriptions.extend(all.filter_map(|ids| node.progress(ids)).map(|progress| {
+                let oldest_ms = (progress.lag.lag_ms > 0).then(|| time_ms - progress.lag.lag_ms);
+                let count = progress.lag.lag_count;
+                (progress.subscription.topic, Reading::Lag { count, oldest_ms })
+            }));
+            Reading::Lag { count: 0, oldest_ms: None }
         }
+    };
+    let has_viewers = node.settings().require_auth();
+    let mut parts = BTreeMap::<String, Reading>::new();
+    for (name, reading) in subscriptions {
+        if has_viewers {
+            let name = if names::is_ephemeral(&name) { EPHEMERAL_PART.to_owned() } else { name };
+            parts.entry(name).and_modify(|sum| sum.add(reading.clone())).or_insert(reading.clone());
+        }
+        total.add(reading);
     }
+    Some((total, parts))
 }
 
-/// Returns the number of messages ever added to the queues of a topic, including its lite topics.
-fn stored_count(node: &Node, topic_id: TopicId) -> Option<u64> {
+/// Returns the log time at which a move last added queues to a topic, or 0.
+pub(super) fn arrived_ms(topic: &Topic) -> u64 {
+    topic.record.origins.iter().map(|origin| origin.arrived_ms).max().unwrap_or(0)
+}
+
+/// Returns the number of messages ever added to the open queues of a topic, including its lite topics, and the
+/// [`arrived_ms`] of these queues.
+fn stored_count(node: &Node, topic_id: TopicId) -> Option<(u64, u64)> {
     let mut count = 0;
     let mut from = QueueId(0);
     loop {
         let state = node.state.read();
-        let queues = state.topics.get(&topic_id)?.queues_from(from);
-        let is_complete = state.step(queues, |(queue_id, queue)| {
+        let topic = state.topics.get(&topic_id)?;
+        let is_complete = state.step(topic.queues_from(from), |(queue_id, queue)| {
             from = queue_id.next();
-            count += queue.max.get();
+            count += if topic.is_incoming(queue_id) { 0 } else { queue.max.get() };
         });
         if is_complete {
-            return Some(count);
+            return Some((count, arrived_ms(topic)));
         }
     }
 }
@@ -321,9 +459,10 @@ mod tests {
         let busy = Subject::Topic(TopicId(1));
         let group = Subject::Group(GroupId(1));
         sampler.set_busy(&[busy]);
-        sampler.spans(group, 0);
+        let viewer = Visibility::unrestricted();
+        sampler.spans(group, 0, &viewer);
         for id in 2..1000 {
-            sampler.spans(Subject::Topic(TopicId(id)), 0);
+            sampler.spans(Subject::Topic(TopicId(id)), 0, &viewer);
         }
         let subjects = sampler.subjects.lock();
         assert_eq!(subjects.len(), SUBJECTS_MAX + 1);
@@ -337,7 +476,10 @@ mod tests {
         let mut tracked = Tracked::default();
         for second in (0..=60).step_by(2) {
             let received = [(GroupId(0), second.min(30) / 10 * 50)].into();
-            tracked.record(second * 1000, Reading::Totals { sent: 0, received, is_reported: true });
+            tracked.record(
+                second * 1000,
+                Reading::Totals { sent: 0, received, is_reported: true, arrived_ms: 0 },
+            );
             if (10..=40).contains(&second) {
                 assert!(tracked.spans.iter().all(|span| span.second == 5.0), "{second}");
             }
@@ -347,10 +489,28 @@ mod tests {
     }
 
     #[test]
+    fn series_omits_the_subscriptions_that_its_viewer_may_not_see() {
+        let lag = |count| Reading::Lag { count, oldest_ms: None };
+        let mut tracked = Tracked::default();
+        for time_ms in [1000, 3000] {
+            let parts = [("own".to_owned(), lag(3)), ("hidden".to_owned(), lag(40))];
+            tracked.record_sample(time_ms, (lag(43), parts.into()));
+        }
+        tracked.record_sample(5000, (lag(5), [("own".to_owned(), lag(5))].into()));
+        let counts = |is_visible: fn(&str) -> bool| {
+            Vec::from_iter(
+                tracked.visible_spans(0, Kind::Lag, is_visible).iter().map(|span| span.first),
+            )
+        };
+        assert_eq!(counts(|_| true), [43.0, 5.0]);
+        assert_eq!(counts(|name| name == "own"), [3.0, 5.0]);
+    }
+
+    #[test]
     fn rates_omit_a_groups_start_position_and_the_time_of_a_gap() {
         let totals = |sent, received: &[(u32, u64)]| {
             let received = received.iter().map(|(id, count)| (GroupId(*id), *count)).collect();
-            Reading::Totals { sent, received, is_reported: false }
+            Reading::Totals { sent, received, is_reported: false, arrived_ms: 0 }
         };
         let mut tracked = Tracked::default();
         tracked.record(1000, totals(100, &[(1, 50)]));

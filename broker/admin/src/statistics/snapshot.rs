@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
-use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
+use raftmq_proto::ids::{GroupTopic, QueueId, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::time::WallTime;
 use raftmq_raft_store::Leadership;
 
 use super::activity::Activity;
 use super::rows;
-use super::sampler::{BUSY_MAX, Sampler, Subject};
+use super::sampler::{BUSY_MAX, Sampler, Subject, arrived_ms};
 use raftmq_core::node::Node;
 use raftmq_core::node::progress::Progress;
 use raftmq_raft_store::clock::system_ms;
-use raftmq_state::Topic;
+use raftmq_state::{Queue, Topic, count_messages};
 
 /// The maximum age of the snapshot for the overview and the samples.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(2);
@@ -66,11 +66,12 @@ pub(super) struct StatsSnapshot {
     pub(super) rows: wire::StatisticsRows,
     /// The number of stored messages that were dead-lettered in the last hour.
     pub(super) recent_dead_letter_count: u64,
-    /// The sum of the end offsets of each topic's queues, which counts all messages ever stored in them.
-    sent: HashMap<TopicId, u64>,
+    /// The sum of the end offsets of each topic's queues, which counts all messages ever stored in them. It
+    /// jumps when a move adds queues, so the key includes the time of the last one.
+    sent: HashMap<(TopicId, u64), u64>,
     /// The sum of each subscription's cursor offsets. Its growth is the number of messages that the consumer
     /// group has received or skipped.
-    passed: HashMap<GroupTopic, u64>,
+    passed: HashMap<(GroupTopic, u64), u64>,
 }
 
 impl Stats {
@@ -234,11 +235,17 @@ impl StatsSnapshot {
             let Some(Progress { subscription, passed, .. }) = node.progress(ids) else { continue };
             // Count nothing if the baseline lacks this subscription: it may have just started at the
             // end of the topic, skipping millions of messages.
-            let previous = baseline.and_then(|baseline| baseline.passed.get(&ids));
+            let key = (ids, node.state.read().topics.get(&ids.topic).map_or(0, arrived_ms));
+            let previous = baseline.and_then(|baseline| baseline.passed.get(&key));
             if let Some(previous) = previous.filter(|previous| **previous < passed) {
                 *received.entry(subscription.group.clone()).or_default() += passed - previous;
+                self.rows.rates.push(wire::SubscriptionRate {
+                    group: subscription.group.clone(),
+                    topic: subscription.topic.clone(),
+                    received_per_second: self.rate(passed - previous, baseline),
+                });
             }
-            self.passed.insert(ids, passed);
+            self.passed.insert(key, passed);
             self.rows.subscriptions.push(subscription);
         }
         for (id, mut row) in node.state.map_groups(|group| (group.id(), group_row(group, activity)))
@@ -268,15 +275,26 @@ impl StatsSnapshot {
                 stored_bytes: topic.stored_bytes(),
                 ..Default::default()
             };
-            topic.is_local().then_some((topic.id(), sent, row))
+            let is_sparse =
+                |(_, queue): &(_, Queue)| queue.has_holes() && queue.compacted_count.is_none();
+            let sparse: Vec<_> =
+                QueueId::all().zip(queues.iter().copied()).filter(is_sparse).collect();
+            topic.is_local().then(|| (topic.id(), arrived_ms(topic), sent, sparse, row))
         });
-        for (id, sent, mut row) in topics {
-            // If the topic is not in the baseline, all its messages are new.
-            let previous = baseline.and_then(|baseline| baseline.sent.get(&id));
-            let new = previous.map_or(row.message_count, |previous| sent.saturating_sub(*previous));
+        for (id, arrived_ms, sent, sparse, mut row) in topics {
+            for (queue_id, queue) in sparse {
+                let ids = TopicQueue::new(id, queue_id);
+                let count = count_messages(node.raft.store(), ids, queue, queue.min..queue.max);
+                row.message_count -= queue.count_from(queue.min) - count;
+            }
+            let new = match baseline.and_then(|baseline| baseline.sent.get(&(id, arrived_ms))) {
+                Some(previous) => sent.saturating_sub(*previous),
+                None if arrived_ms == 0 => row.message_count,
+                None => 0,
+            };
             row.sent_per_second = self.rate(new, baseline);
             row.sent_bytes_per_second = activity.map(|activity| activity.sent_bytes_per_second(id));
-            self.sent.insert(id, sent);
+            self.sent.insert((id, arrived_ms), sent);
             self.rows.topics.push(row);
         }
     }
@@ -294,15 +312,8 @@ fn count_recent_dead_letters(node: &Node) -> u64 {
     for (topic_id, queues) in topics {
         for (queue_id, queue) in QueueId::all().zip(queues) {
             let first = raftmq_state::offset_at(store, topic_id, queue_id, queue, since);
-            // Redriven and purged messages leave holes, so only the rest of the queue needs no scan.
-            let holes_end = queue.holes_end.max(first);
-            if first < holes_end {
-                raftmq_state::index_entries(store, topic_id, queue_id, first, holes_end, |_, _| {
-                    count += 1;
-                    true
-                });
-            }
-            count += queue.count_from(holes_end);
+            count +=
+                count_messages(store, TopicQueue::new(topic_id, queue_id), queue, first..queue.max);
         }
     }
     count

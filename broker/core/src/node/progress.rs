@@ -4,7 +4,7 @@
 //! they are still delayed or already due. They belong to no other topic, because that would need state
 //! for each message.
 
-use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state as state;
 use raftmq_state::{Queue, QueueCursor, State};
@@ -127,7 +127,7 @@ impl Node {
             progress.has_remote_backlog |= self.read_ages(ids.topic, row);
         }
         if let Some(row) = queues.first_mut() {
-            row.ready_count -= self.discarded_retry_count(ids.topic, row).min(row.ready_count);
+            row.ready_count -= self.removed_count(ids.topic, row).min(row.ready_count);
         }
         let (group_id, client_id) =
             self.broadcast_member(ids.group).unwrap_or((ids.group, String::new()));
@@ -184,20 +184,17 @@ impl Node {
     }
 
     /// Returns the number of offsets from the cursor in `row` on that have lost their message, if the topic
-    /// holds retries.
-    fn discarded_retry_count(&self, topic_id: TopicId, row: &wire::QueueProgress) -> u64 {
-        let holes_end = self.state.read().topics.get(&topic_id).and_then(|topic| {
+    /// holds retries or dead letters.
+    fn removed_count(&self, topic_id: TopicId, row: &wire::QueueProgress) -> u64 {
+        let queue = self.state.read().topics.get(&topic_id).and_then(|topic| {
             let queue = topic.queue(row.queue_id())?;
-            names::is_retry_topic(&topic.record.name).then_some(queue.holes_end)
+            names::group_of_topic(&topic.record.name).map(|_| *queue)
         });
         let from = QueueOffset(row.next_offset);
-        let Some(end) = holes_end.filter(|end| from < *end) else { return 0 };
-        let mut count = end - from;
-        state::index_entries(self.raft.store(), topic_id, row.queue_id(), from, end, |_, _| {
-            count -= 1;
-            true
-        });
-        count
+        let Some(queue) = queue.filter(|queue| from < queue.holes_end) else { return 0 };
+        let ids = TopicQueue::new(topic_id, row.queue_id());
+        let count = state::count_messages(self.raft.store(), ids, queue, from..queue.holes_end);
+        queue.holes_end - from - count
     }
 
     /// Reads the cursors of a subscription. It releases the state lock between steps.

@@ -20,6 +20,8 @@ use super::Node;
 
 /// See [`Meter::reads_max`].
 pub(super) const READS_MAX: usize = 100_000;
+/// The number of the largest topics whose holders include every consumer group with a backlog.
+pub const DETAILED_TOPICS_MAX: usize = 100;
 /// The time after the end of a message's invisible time within which a consumer group with live
 /// members receives the message again. After that, the message counts as abandoned.
 const REDELIVERY_WINDOW_MS: u64 = 30_000;
@@ -116,9 +118,39 @@ impl Node {
     /// messages, largest first. Blocks on the state store.
     pub fn measure_storage(&self, name: Option<&str>) -> Vec<TopicUsage> {
         let policy = self.free_consumed(self.retention_policy());
-        let Some(name) = name else { return self.measure_topics(&policy) };
-        let topic_id = self.state.read().topic(name).map(Topic::id);
-        Vec::from_iter(topic_id.and_then(|topic_id| self.measure_topic(topic_id, &policy)))
+        let mut topics = match name {
+            None => self.measure_topics(&policy),
+            Some(name) => {
+                let topic_id = self.state.read().topic(name).map(Topic::id);
+                Vec::from_iter(topic_id.and_then(|id| self.measure_topic(id, &policy)))
+            }
+        };
+        topics.iter_mut().take(DETAILED_TOPICS_MAX).for_each(|topic| self.add_backlogs(topic));
+        topics
+    }
+
+    /// Names every consumer group with a backlog in a topic that its slowest one holds. Releasing only that one
+    /// may free nothing.
+    fn add_backlogs(&self, usage: &mut TopicUsage) {
+        if !usage.holders.iter().any(|holder| holder.kind() == Kind::Subscription) {
+            return;
+        }
+        let meter = Meter { state: &self.state, store: self.raft.store(), reads_max: READS_MAX };
+        let mut backlogs = BTreeMap::<GroupId, u64>::new();
+        for ids in self.stored_queues(usage.record.id()) {
+            for (group_id, bytes) in meter.backlogs(ids) {
+                *backlogs.entry(group_id).or_default() += bytes;
+            }
+        }
+        for (group_id, bytes) in backlogs.into_iter().filter(|(_, bytes)| *bytes > 0) {
+            let name = self.state.read().groups.get(&group_id).map(|group| group.name.clone());
+            let Some(consumer_group) = name else { continue };
+            usage.holders.retain(|holder| holder.consumer_group != consumer_group);
+            let bytes = bytes.min(usage.live.bytes);
+            let kind = Kind::Subscription.into();
+            usage.holders.push(wire::SpaceHolder { kind, consumer_group, bytes });
+        }
+        usage.holders.sort_by_key(|holder| Reverse(holder.bytes));
     }
 
     /// Measures the topics that store messages, largest first. Blocks on the state store.

@@ -110,6 +110,9 @@ pub struct Stored {
     /// otherwise.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub new_id: String,
+    /// Whether an earlier send had stored the message, or one with the same deduplication value.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_duplicate: bool,
 }
 
 impl BrokerRequest for SendMessages {
@@ -240,6 +243,7 @@ impl BrokerRequest for SendMessages {
                 offset: sent.offset,
                 recall_handle: sent.timer.map_or_else(String::new, recall_handle),
                 new_id: new_ids.next().unwrap_or_default(),
+                is_duplicate: sent.is_duplicate,
             });
             Ok(stored.collect())
         })

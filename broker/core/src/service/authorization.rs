@@ -2,6 +2,7 @@
 //! that it serves without [`Service::call`]. The rules are in `access`.
 
 use raftmq_proto::signature::SignedRequest;
+use raftmq_state::acl::may_act_on_any;
 use raftmq_transport::ConnectionInfo;
 
 use super::Service;
@@ -78,6 +79,26 @@ impl Service {
     /// Returns whether the user has a permission.
     pub fn has_permission(&self, access: &AuthContext, permission: Permission<'_>) -> bool {
         self.node.has_permission(access, permission)
+    }
+
+    /// Like [`Self::has_permission`]. For a topic or consumer group that `resources` omits, the user needs the
+    /// permission on any one.
+    pub fn may_have_permission(&self, access: &AuthContext, permission: Permission<'_>) -> bool {
+        let (operation, Resources { topic, group }) = permission;
+        let user =
+            access.user.as_deref().and_then(|name| self.node.acl.borrow().user(name).cloned());
+        let may_act = |name: Option<&str>, prefix, actions: &[_]| {
+            name.is_some()
+                || actions.is_empty()
+                || user.as_ref().is_none_or(|user| may_act_on_any(user, prefix, actions))
+        };
+        // Some operations need an action on a consumer group only if their topic belongs to one.
+        let is_about_topic =
+            operation.topic == operation.group && (topic.is_some() || group.is_some());
+        self.has_permission(access, permission)
+            && (is_about_topic
+                || may_act(topic, "Topic:", operation.topic)
+                    && may_act(group, "Group:", operation.group))
     }
 
     /// Returns what the caller of an authorized request sees.

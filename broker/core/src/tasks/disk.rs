@@ -155,7 +155,7 @@ fn choose_successor(local: &DiskUsage, followers: &[DiskUsage], needed: usize) -
 pub(super) fn describe_holders(node: &Node) -> String {
     let topics = node.measure_storage(None);
     let parts = topics.iter().take(HOLDERS_MAX).filter_map(|topic| {
-        let reason = storage::reason(topic.holders.first()?);
+        let reason = storage::reasons(&topic.holders)?;
         Some(format!(
             "topic {} keeps {} for {reason}",
             topic.record.name,

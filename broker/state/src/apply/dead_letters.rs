@@ -8,8 +8,9 @@ use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, keys, table};
-use crate::Topic;
+use crate::command::CHANGES_MAX;
 use crate::teams::covers;
+use crate::{Queue, Topic};
 
 impl ApplyContext<'_> {
     pub(super) fn dead_letter(&mut self, command: &wire::DeadLetter) -> ApplyResult {
@@ -73,6 +74,25 @@ impl ApplyContext<'_> {
         };
         let entry = IndexEntry { dead_letter: true, recipient: None, ..self.requeued(entry) };
         self.append_index_entry(topic_id, QueueId(0), entry);
+    }
+
+    /// Moves the first dead letters of the deleted topic `from`, which has `queue`, to its successor. It
+    /// purges that topic once none is left.
+    pub(super) fn merge_dead_letters(&mut self, from: TopicId, queue: Queue, to: TopicId) {
+        let min = self.first_retained(from, QueueId(0), queue, self.state.trimmed_before);
+        let mut offsets = Vec::new();
+        self.index_entries(from, QueueId(0), min, queue.max, |offset, _| {
+            offsets.push(offset);
+            offsets.len() < CHANGES_MAX / 2
+        });
+        if offsets.is_empty() {
+            self.purge_topic(from);
+        }
+        for offset in offsets {
+            if let Some(entry) = self.remove_message(from, QueueId(0), offset) {
+                self.append_index_entry(to, QueueId(0), self.requeued(entry));
+            }
+        }
     }
 
     pub(super) fn redrive(&mut self, command: &wire::Redrive) -> ApplyResult {

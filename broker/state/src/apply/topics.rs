@@ -208,8 +208,9 @@ impl ApplyContext<'_> {
             self.disable_expiry(&command.name)?;
         }
         let id = self.state.topic_ids.remove(&command.name).ok_or(ApplyError::TopicNotFound)?;
+        let is_restorable = command.quarantines
+            || self.state.topics.get(&id).is_some_and(|topic| self.state.is_restorable(topic));
         let topic = self.state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
-        let is_restorable = topic.record.uid != 0 || command.quarantines;
         if is_restorable {
             let has_messages = topic.stored_bytes() > 0;
             let record = Arc::make_mut(&mut topic.record);
@@ -267,6 +268,15 @@ impl ApplyContext<'_> {
     pub(super) fn undelete_topic(&mut self, command: wire::UndeleteTopic) -> ApplyResult {
         let id = command.topic_id();
         let name = command.name;
+        let is_same_topic =
+            |topic: &&Topic| topic.is_dead_letter_topic() && topic.record.name == name;
+        if let Some(deleted) = self.state.deleted_topics.get(&id).filter(is_same_topic)
+            && let Some(successor) = self.state.topic(&name)
+        {
+            let record = wire::TopicRecord::clone(&successor.record);
+            self.merge_dead_letters(id, deleted.queues[0], record.id());
+            return Ok(CommandReply::Topic(record));
+        }
         self.check_name_is_free(&name)?;
         let mut topic = self.state.remove_deleted(id).ok_or(ApplyError::TopicNotFound)?;
         let record = Arc::make_mut(&mut topic.record);

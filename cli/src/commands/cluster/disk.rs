@@ -70,7 +70,7 @@ fn text(storage: &BrokerGroupStorage) -> String {
     } else if let Some(topic) = storage.topics.first()
         && let Some(holder) = topic.holders.first()
     {
-        text += &format!("To free the most space, {}.\n", remedy(&topic.topic, holder));
+        text += &format!("To free the most space, {}.\n", remedy(topic, holder));
     }
     text
 }
@@ -87,12 +87,17 @@ fn holders_text(topic: &TopicStorage) -> String {
     }
 }
 
-fn remedy(topic: &str, holder: &SpaceHolder) -> String {
+fn remedy(TopicStorage { topic, holders, .. }: &TopicStorage, holder: &SpaceHolder) -> String {
     match holder.kind() {
-        Kind::Subscription => format!(
-            "let consumer group {} catch up, or reset its offsets in topic {topic} to the latest",
-            holder.consumer_group
-        ),
+        Kind::Subscription => match storage::lagging_groups(holders) {
+            (name, 1) => format!(
+                "let consumer group {name} catch up, or reset its offsets in topic {topic} to the latest"
+            ),
+            (names, _) => format!(
+                "let the consumer groups {names} catch up in topic {topic}, or reset their offsets to the \
+                 latest; a message stays while any of them needs it"
+            ),
+        },
         Kind::DeadLetters => format!(
             "redrive or purge the dead letters of consumer group {} with `raftmq dlq`",
             holder.consumer_group

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use raftmq_client::{Admin, AdminError};
 use raftmq_ops::impact::missing_text;
 use raftmq_proto::names::dead_letter_topic;
@@ -20,10 +22,10 @@ use tracing::warn;
 
 use super::check_group;
 use crate::confirm::ConfirmArgs;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
-use crate::parse;
 use crate::progress::Progress;
+use crate::{parse, stop};
 
 /// The maximum number of dead letters scanned per request.
 const PAGE_MAX: u32 = 1000;
@@ -118,8 +120,8 @@ impl SweepAction {
     }
 
     /// Returns the failure of a command that `error` has ended after it has processed `swept`.
-    fn interrupted(self, swept: &DeadLettersResponse, error: AdminError) -> Failure {
-        let failure = Failure::from(error);
+    fn interrupted(self, swept: &DeadLettersResponse, error: impl Into<Failure>) -> Failure {
+        let failure = error.into();
         match (swept.executed, swept.done_count) {
             (true, done @ 1..) => failure.hint(format!(
                 "{} {} so far; run the same command again to continue",
@@ -177,7 +179,10 @@ async fn sweep_cluster(
 ) -> Result<DeadLettersResponse, Failure> {
     let mut swept = DeadLettersResponse { executed: execute, ..Default::default() };
     let rate = if execute { args.rate } else { None };
-    let throttle = Throttle { started: Instant::now(), rate };
+    let mut throttle = Throttle::new(rate);
+    if execute {
+        throttle.signal = stop::requested()?.boxed().shared();
+    }
     let Some(described) = topic else { return Ok(swept) };
     // Queues name their broker group only if the request has covered several.
     let covers_several = described.queues.iter().any(|queue| !queue.broker_group.is_empty());
@@ -215,6 +220,10 @@ async fn sweep_cluster(
                 sweep_offsets(action, &admin, offsets, args, &throttle, &mut swept).await
             }
         };
+        if result.is_ok() && throttle.signal.peek().is_some() {
+            let text = "the command was cancelled";
+            return Err(action.interrupted(&swept, Failure::new(Exit::Failed, text)));
+        }
         match result {
             // The broker group of an offset may be misspelled.
             Err(error) if error.is_not_found() && !selected.is_empty() => {
@@ -258,12 +267,15 @@ async fn sweep_offsets(
 ) -> Result<(), AdminError> {
     let offsets: Vec<_> = offsets.iter().copied().collect();
     for offsets in offsets.chunks(throttle.page_size() as usize) {
-        tokio::time::sleep(throttle.pause(swept.done_count)).await;
+        if !throttle.wait(swept.done_count).await {
+            break;
+        }
         let request =
             DeadLettersRequest { offsets: offsets.to_vec(), ..request(args, swept.executed) };
         let page = action.process_page(admin, request).await?;
         swept.done_count += page.done_count;
         swept.skipped_count += page.skipped_count;
+        swept.undeliverable_count += page.undeliverable_count;
     }
     Ok(())
 }
@@ -290,11 +302,12 @@ async fn sweep(
         let page = action.process_page(admin, request).await?;
         swept.done_count += page.done_count;
         swept.skipped_count += page.skipped_count;
+        swept.undeliverable_count += page.undeliverable_count;
         next = page.next_offset;
         let so_far = format!("{} {}", swept.done_count, action.past_participle());
         progress.show(next.unwrap_or(end) - first, &so_far);
-        if next.is_some() {
-            tokio::time::sleep(throttle.pause(swept.done_count)).await;
+        if next.is_some() && !throttle.wait(swept.done_count).await {
+            break;
         }
     }
     Ok(())
@@ -321,9 +334,20 @@ struct Throttle {
     started: Instant,
     /// The limit in messages per second.
     rate: Option<u32>,
+    /// Resolves when the user cancels the command.
+    signal: Shared<BoxFuture<'static, ()>>,
 }
 
 impl Throttle {
+    fn new(rate: Option<u32>) -> Self {
+        Self { started: Instant::now(), rate, signal: std::future::pending().boxed().shared() }
+    }
+
+    /// Waits until the next page is due. Returns `false` if the command is cancelled.
+    async fn wait(&self, done_count: u64) -> bool {
+        tokio::time::timeout(self.pause(done_count), self.signal.clone()).await.is_err()
+    }
+
     fn page_size(&self) -> u32 {
         self.rate.map_or(PAGE_MAX, |rate| (rate / PAGES_PER_S).clamp(1, PAGE_MAX))
     }
@@ -337,17 +361,18 @@ impl Throttle {
 }
 
 fn text(action: SweepAction, group: &str, swept: &DeadLettersResponse) -> String {
-    let DeadLettersResponse { executed, done_count, skipped_count, .. } = swept;
-    let skipped = match (skipped_count, action) {
-        (0, _) => String::new(),
-        (count, SweepAction::Redrive) => {
-            format!(
-                ", {count} skipped (filtered out, already removed, or their topic is deleted, \
-                 compacted or in another broker group, where a second redrive finds them)"
-            )
-        }
-        (count, SweepAction::Purge) => format!(", {count} skipped"),
+    let DeadLettersResponse { executed, done_count, skipped_count, undeliverable_count, .. } =
+        swept;
+    let mut skipped = match skipped_count.saturating_sub(*undeliverable_count) {
+        0 => String::new(),
+        count => format!(", {count} skipped"),
     };
+    if *undeliverable_count > 0 {
+        skipped += &format!(
+            ", {undeliverable_count} left because their topic is deleted, compacted or in another \
+             broker group, where a second redrive finds them"
+        );
+    }
     let done = action.past_participle();
     if *executed {
         let verb = if done_count.to_string() == "1" { "was" } else { "were" };
@@ -368,7 +393,7 @@ mod tests {
 
     #[test]
     fn rate_limit_shrinks_pages_and_adds_pauses() {
-        let throttle = |rate| Throttle { started: Instant::now(), rate };
+        let throttle = Throttle::new;
         assert_eq!(throttle(None).page_size(), PAGE_MAX);
         assert_eq!(throttle(Some(5)).page_size(), 1);
         assert_eq!(throttle(Some(200)).page_size(), 20);

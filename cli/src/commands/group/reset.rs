@@ -2,7 +2,7 @@
 
 use clap::Args;
 use raftmq_client::Admin;
-use raftmq_ops::impact::missing_text;
+use raftmq_ops::impact::{missing_text, up_to};
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::raftmq::{ResetOffsetRequest, ResetOffsetResponse, ResetQueue};
@@ -78,7 +78,7 @@ pub(crate) async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> R
 }
 
 fn effect_text(queue: &ResetQueue) -> String {
-    match (queue.from_offset.saturating_sub(queue.to_offset), queue.skipped_count) {
+    match (queue.replayed_count, queue.skipped_count) {
         (0, 0) => "-".to_owned(),
         (replayed, 0) => format!("{replayed} replayed"),
         (0, skipped) => format!("{skipped} skipped"),
@@ -94,16 +94,21 @@ fn text(args: &ResetArgs, reset: &ResetOffsetResponse) -> String {
         .column(">QUEUE", |queue| queue_name(&queue.broker_group, queue.queue_id))
         .column(">FROM", |queue| queue.from_offset)
         .column(">TO", |queue| queue.to_offset)
-        .column("MESSAGES", |queue| effect_text(queue))
+        .column(if reset.is_upper_bound { "MESSAGES, AT MOST" } else { "MESSAGES" }, |queue| {
+            effect_text(queue)
+        })
         .column(">IN FLIGHT, DISCARDED", |queue| queue.inflight_count);
     let retries = match reset.discarded_retry_count {
         0 => String::new(),
         count => format!("; waiting retries discarded: {count}"),
     };
+    let bound = |count: u64| up_to(reset.is_upper_bound && count > 0);
     let table = format!(
-        "{}total: {} replayed and {} skipped, in {} of {}{retries}",
+        "{}total: {}{} replayed and {}{} skipped, in {} of {}{retries}",
         table.text_or(""),
+        bound(reset.replayed_count),
         output::plural(reset.replayed_count, "message"),
+        bound(reset.skipped_count),
         reset.skipped_count,
         changed.len(),
         output::plural(reset.queues.len(), "queue"),
@@ -146,6 +151,7 @@ mod tests {
             to_offset,
             inflight_count: 2,
             skipped_count: to_offset.saturating_sub(from_offset),
+            replayed_count: from_offset.saturating_sub(to_offset),
         };
         let args = ResetArgs {
             group: "g".to_owned(),
@@ -162,6 +168,7 @@ mod tests {
             missing_broker_groups: Vec::new(),
             queues: vec![queue(9, 4), queue(4, 9), ResetQueue { inflight_count: 0, ..queue(4, 4) }],
             discarded_retry_count: 0,
+            is_upper_bound: false,
         };
         let dry = text(&args, &reset);
         for part in ["5 replayed", "5 skipped", "in 2 of 3 queues", "would be reset"] {

@@ -359,6 +359,7 @@ fn state_name(state: State) -> &'static str {
         State::NotReached => "not reached",
         State::InFlight => "in flight",
         State::WaitingForRetry => "waiting for a retry",
+        State::InvisibleChanged => "invisible time changed",
         State::HeldBack => "held back",
         State::Passed => "passed",
         State::Acknowledged => "acknowledged",

@@ -1,7 +1,7 @@
 //! Formats the delivery history of a message for `raftmq message find --history`.
 
 use raftmq_proto::raftmq::MessagePlace;
-use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_proto::raftmq::history_event::{Cause, Kind};
 use raftmq_proto::raftmq::{HistoryEvent, MessageHistoryResponse};
 
 use crate::output;
@@ -35,13 +35,20 @@ fn event_name(event: &HistoryEvent) -> &'static str {
         Kind::Filtered => "filtered out",
         Kind::AckRequested => "acknowledgement requested",
         Kind::Acked => "acknowledged",
+        Kind::InvisibleChanged if event.is_failure => "failed",
         Kind::InvisibleChanged => "invisible time changed",
         Kind::Renewed => "renewed",
         Kind::Released => "released",
         Kind::Returned => "returned to the queue",
         Kind::Expired => "expired",
         Kind::TooLate => "receipt came too late",
-        Kind::DeadLettered => "dead-lettered",
+        Kind::DeadLettered => match event.cause() {
+            Cause::Unspecified => "dead-lettered",
+            Cause::Rejected => "dead-lettered after a rejection",
+            Cause::TimedOut | Cause::Postponed => "dead-lettered without an acknowledgement",
+            Cause::Disconnected => "dead-lettered after its consumer left",
+            Cause::FilterAbsent => "dead-lettered because no member uses its filter",
+        },
         Kind::BecameDeadLetter => "stored as a dead letter",
         Kind::Redriven => "redriven",
         Kind::OffsetReset => "offset reset",

@@ -11,6 +11,7 @@ use raftmq_client::{
     Consumer, ConsumerOptions, Delivery, ReceiveOptions, Received, Route, RpcError,
 };
 use raftmq_proto::names;
+use raftmq_proto::v2::Code;
 use serde::Serialize;
 use tracing::warn;
 
@@ -50,7 +51,7 @@ pub struct ReceiveArgs {
     #[arg(long, default_value = "10s", value_parser = parse::duration, value_name = "DURATION")]
     wait: Duration,
 
-    /// Keep receiving until Ctrl-C, and retry while nodes are unavailable
+    /// Keep receiving until Ctrl-C, and wait while nodes are unavailable or the group is paused
     #[arg(long, short, conflicts_with_all = ["count", "wait"])]
     follow: bool,
 
@@ -151,7 +152,7 @@ async fn follow(
     };
     let poll = |route: Route| async move {
         let result = consumer.receive_via_route(&route, options).await;
-        if result.as_ref().is_err_and(RpcError::is_retryable) {
+        if result.as_ref().is_err_and(is_temporary) {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         (route, result)
@@ -187,7 +188,7 @@ async fn follow(
         };
         let Received { mut deliveries, address, .. } = match result {
             Ok(received) => received,
-            Err(error) if error.is_retryable() => {
+            Err(error) if is_temporary(&error) => {
                 if last_warning.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
                     warn!(%error, "failed to receive; retrying");
                     last_warning = Some(Instant::now());
@@ -217,6 +218,11 @@ async fn follow(
     drop(polls);
     while acks.next().await.is_some() {}
     Ok(())
+}
+
+/// Returns whether `--follow` waits for an error to end. `FORBIDDEN` is a pause, an unreadable topic or a full disk.
+fn is_temporary(error: &RpcError) -> bool {
+    error.is_retryable() || matches!(error, RpcError::Rejected { code: Code::Forbidden, .. })
 }
 
 fn timeout_failure(args: &ReceiveArgs, count: u64) -> Failure {

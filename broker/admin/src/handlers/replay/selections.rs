@@ -8,7 +8,7 @@
 use raftmq_proto::ClientKey;
 use raftmq_proto::ids::{GroupId, GroupTopic};
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_proto::raftmq::history_event::{Cause, Kind};
 use raftmq_state::{Delivery, Inflight, PopContext, Renewal};
 
 use super::{End, GroupState, History, Key};
@@ -161,8 +161,11 @@ impl History {
         } else if !is_finished {
             state.close(Status::Uncertain);
             let is_dead_letter = self.dead_letters_unwanted && part.dropped.contains(&offset);
-            let kind = if is_dead_letter { Kind::DeadLettered } else { Kind::Filtered };
-            self.push_end(key, kind, |_| ());
+            if is_dead_letter {
+                self.push_end(key, Kind::DeadLettered, |end| end.set_cause(Cause::FilterAbsent));
+            } else {
+                self.push_end(key, Kind::Filtered, |_| ());
+            }
         }
     }
 
@@ -317,11 +320,23 @@ impl History {
         match self.effect(&receipt, origin, |delivery| delivery.should_dead_letter(command, time)) {
             Effect::Applied(key, selection) => {
                 let attempt = selection.delivery.attempt();
+                let cause = if command.exhausted { self.exhaustion(key) } else { Cause::Rejected };
                 self.finish(key, Kind::DeadLettered, attempt);
+                self.events.last_mut().expect("an event was just added").set_cause(cause);
             }
             Effect::Unknown(key) => self.state(key).end = End::Unknown,
             Effect::Ignored => (),
         }
+    }
+
+    /// Returns how the last attempt of a group has ended without an acknowledgement.
+    fn exhaustion(&self, key: Key) -> Cause {
+        self.last_event(key).map_or(Cause::TimedOut, |last| match last.kind() {
+            Kind::InvisibleChanged if !last.is_failure => Cause::Postponed,
+            Kind::InvisibleChanged | Kind::Returned => Cause::Rejected,
+            Kind::Released => Cause::Disconnected,
+            _ => Cause::TimedOut,
+        })
     }
 
     pub(super) fn change_invisible(&mut self, nonce: u64, change: &wire::ChangeInvisible) {
@@ -334,9 +349,13 @@ impl History {
             && let Some(record) = changed(&selection.delivery)
         {
             let attempt = record.attempt;
+            // Only the deliveries of push consumers belong to a client, and those change the time only to retry.
+            let is_failure = selection.delivery.client_id().is_some() && !change.suspended;
             selection.nonces.push(record.nonce);
             selection.delivery = record.into();
-            self.push_event(key, Kind::InvisibleChanged, attempt).until_ms = change.visible_at_ms;
+            let event = self.push_event(key, Kind::InvisibleChanged, attempt);
+            event.until_ms = change.visible_at_ms;
+            event.is_failure = is_failure;
         }
     }
 
