@@ -120,7 +120,11 @@ fn every_page_named_in_the_source_code_exists() {
     for file in files(&extensions) {
         let text = fs::read_to_string(&file).unwrap();
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/._-#".contains(c));
-        for word in words.filter(|word| word.starts_with("docs/") && word.contains(".md")) {
+        let is_page = |word: &&str| {
+            ["docs/", "DESIGN.", "FORMATS."].iter().any(|start| word.starts_with(start))
+                && word.contains(".md")
+        };
+        for word in words.filter(is_page) {
             let word = word.trim_end_matches('.');
             let (path, heading) = word.split_once('#').unwrap_or((word, ""));
             count += 1;

@@ -160,6 +160,7 @@ async fn an_offset_reset_redelivers_or_skips_messages() {
         from_offset: 4,
         to_offset: 1,
         inflight_count: 1,
+        replayed_count: 3,
         ..Default::default()
     };
     assert_eq!(queues, [expected]);

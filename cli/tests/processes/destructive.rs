@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, NodeExt, OutputExt, client, command, eventually, s
 use crate::groups::BrokerGroups;
 
 /// Sends an HTTP request to the first node, and returns the status code and the JSON body.
-fn http(cluster: &Cluster, request: &str, body: &str) -> (u16, Value) {
+pub fn http(cluster: &Cluster, request: &str, body: &str) -> (u16, Value) {
     let response = cluster.nodes[0].http_request(request, body);
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().parse().unwrap(), serde_json::from_str(body).unwrap())
@@ -70,7 +70,8 @@ fn nothing_is_lost_without_a_confirmation() {
     client("message send orders later --delay 1h", &cluster.nodes[0].client());
     let billing = |offset_count| {
         json!([{
-            "group": "billing", "topic": "orders", "unconsumed_count": 3, "offset_count": offset_count
+            "group": "billing", "topic": "orders", "unconsumed_count": 3, "offset_count": offset_count,
+            "is_upper_bound": false
         }])
     };
     let deletion = cluster.cli("topic delete orders").preview();

@@ -35,6 +35,7 @@ mod moves;
 mod observability;
 mod permissions;
 mod placement;
+mod previews;
 mod recover;
 mod released;
 mod routing;

@@ -1,7 +1,12 @@
 //! Tests that teams share a cluster within their limits, and manage only their own names.
 
 use std::fs;
+use std::io::Write;
+use std::net::TcpStream;
 use std::process::Output;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 
 use crate::cluster::{Cluster, NodeExt, OutputExt, command, eventually};
 use crate::definitions::{apply, assert_prints, credentials, export, start_secured};
@@ -177,4 +182,27 @@ fn redrives_of_another_team_do_not_use_the_limit_of_the_producer() {
     assert_prints(&ann("team list"), 0, "39.");
     assert_prints(&ann("message send shop-orders more"), 0, "");
     assert_prints(&run_as(&cluster, "bob", receive), 0, "xxx");
+}
+
+#[test]
+fn session_lists_the_operations_that_its_user_may_make() {
+    let cluster = start();
+    cluster.ok(&format!("user create reader --secret-key {KEY}"));
+    cluster.ok("policy create reader --resources Topic:shop-*,Group:shop-* --actions Sub,Get");
+    let may = |user: &str, query: &str, operation: &str| {
+        let keys = STANDARD.encode(format!("{user}:{KEY}"));
+        let request =
+            format!("GET /v1/session?{query} HTTP/1.0\r\nAuthorization: Basic {keys}\r\n\r\n");
+        let mut stream = TcpStream::connect(cluster.nodes[0].http()).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        std::io::read_to_string(stream).unwrap().contains(&format!("\"{operation}\""))
+    };
+    assert!(may("ann", "", "CreateTopic") && !may("reader", "", "CreateTopic"));
+    assert!(
+        may("ann", "group=shop-g", "UpdateGroup") && !may("ann", "group=bank-g", "UpdateGroup")
+    );
+    assert!(
+        may("reader", "topic=shop-t", "FindMessages") && !may("reader", "topic=shop-t", "Send")
+    );
+    assert!(!may("ann", "", "UpdateClusterSettings"));
 }

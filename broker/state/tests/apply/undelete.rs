@@ -65,6 +65,29 @@ fn undelete_under_new_name_restores_retained_messages_and_offsets() {
 }
 
 #[test]
+fn restored_dead_letters_follow_newer_ones_on_every_replica() {
+    let [running, restarted] = [false, true].map(|restarts| {
+        let mut replica = new_replica();
+        setup::send(&mut replica, 10, &["a", "b", "c"]);
+        let popped = setup::pop(&mut replica, 11, commands::new_messages(0, 3, &[0, 1, 2]));
+        let reject = |index: usize| commands::dead_letter(&popped[index], false);
+        replica.apply(12, &[reject(0), reject(1), delete("%DLQ%g"), reject(2)]);
+        let restore = wire::UndeleteTopic { topic_id: 2, name: "%DLQ%g".to_owned() };
+        for time_ms in [13, 14] {
+            if restarts {
+                replica.reload();
+            }
+            setup::apply_one(&mut replica, time_ms, Command::UndeleteTopic(restore.clone()));
+        }
+        let ids = setup::readable(&replica, 3).into_iter().map(|(_, id)| id);
+        assert_eq!(ids.collect::<Vec<_>>(), ["c", "a", "b"]);
+        assert_eq!(replica.keys(TOPIC_TABLE).len(), 2);
+        replica.applied.state_hash
+    });
+    assert_eq!(running, restarted);
+}
+
+#[test]
 fn delayed_message_due_while_deleted_is_restored() {
     let mut replica = new_replica();
     setup::apply_one(&mut replica, 10, commands::send_at("kept", 100));

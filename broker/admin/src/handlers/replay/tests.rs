@@ -101,6 +101,26 @@ fn fifo_message_that_the_state_machine_deferred_is_not_reported_as_delivered() {
 }
 
 #[test]
+fn changed_invisible_time_is_a_failure_only_for_a_push_consumer() {
+    for (owner, is_failure, cause) in [("", false, Cause::Postponed), ("c", true, Cause::Rejected)]
+    {
+        let change = wire::ChangeInvisible {
+            receipt: Some(receipt(11)),
+            visible_at_ms: 5,
+            ..Default::default()
+        };
+        let exhausted = wire::DeadLetter { receipt: Some(receipt(12)), exhausted: true };
+        let events = history_of(vec![
+            (1, pop(first_delivery(0, 8), 900, owner)),
+            (2, Command::ChangeInvisible(change)),
+            (9, Command::DeadLetter(exhausted)),
+        ])
+        .into_events();
+        assert_eq!((events[1].is_failure, events[2].cause()), (is_failure, cause), "{events:?}");
+    }
+}
+
+#[test]
 fn failed_prediction_is_not_reported_as_delivered() {
     let predicted = wire::QueuePop { predicted_tags: vec![0], ..first_delivery(5, 6) };
     let real = first_delivery(4, 6);

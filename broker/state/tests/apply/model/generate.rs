@@ -613,7 +613,8 @@ fn delete(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
         let names: Vec<String> = applied.groups.values().map(|group| group.name.clone()).collect();
         return Some(Command::DeleteGroup(wire::DeleteGroup { name: rng.pick(&names)? }));
     }
-    let names: Vec<String> =
-        applied.topics.values().map(|topic| topic.record.name.clone()).collect();
+    // The model has no restorable topics, which `undelete.rs` covers.
+    let topics = applied.topics.values().filter(|topic| topic.record.dead_letters_of.is_empty());
+    let names: Vec<String> = topics.map(|topic| topic.record.name.clone()).collect();
     Some(Command::DeleteTopic(wire::DeleteTopic { name: rng.pick(&names)?, ..Default::default() }))
 }
