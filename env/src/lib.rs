@@ -8,7 +8,7 @@
 //!   and RocksDB.
 //! - With the cargo feature `simulation`, they are deterministic simulations that run on one thread
 //!   in virtual time. Disks lose unflushed data, and network links stall and break (see
-//!   `docs/internals/design.md#simulation`).
+//!   `DESIGN.md#simulation`).
 //!
 //! Both implementations provide the items that other crates use under the same names and with
 //! compatible signatures. Keep product logic out of this crate, because the simulation does not

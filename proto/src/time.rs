@@ -1,4 +1,4 @@
-//! The two readings of a broker group's clock (`docs/internals/design.md#time`).
+//! The two readings of a broker group's clock (`DESIGN.md#time`).
 //!
 //! The types cannot be compared with each other. Only `raftmq_raft_store::clock::Time` and
 //! `raftmq_state::ClockHistory` convert between them. Durations are plain milliseconds.

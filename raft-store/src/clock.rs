@@ -1,4 +1,4 @@
-//! The clock of a broker group (`docs/internals/design.md#time`).
+//! The clock of a broker group (`DESIGN.md#time`).
 //!
 //! *Log time* measures durations. It advances with the leader's monotonic clock, and heartbeats carry
 //! it to the followers. *Wall time* is log time plus an offset. When a quorum of the system clocks

@@ -2,7 +2,7 @@
 //!
 //! One broker group, the *owner*, changes the catalog in its own Raft log, and gives each change
 //! the next revision. The leader of every other broker group fetches the changes and appends them
-//! to its log. Messages depend only on the local copy. `docs/internals/design.md#catalog` explains
+//! to its log. Messages depend only on the local copy. `DESIGN.md#catalog` explains
 //! the design.
 //!
 //! A change has three steps, on the leader of any broker group: [`sync`] makes the local copy

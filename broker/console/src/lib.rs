@@ -17,7 +17,7 @@
 //! - `health` derives the topology and the problems of the overview.
 //! - `openapi` generates the OpenAPI document from the routes.
 //! - `assets` serves the pages, which are static files without a build step
-//!   (`docs/internals/design.md#console`).
+//!   (`DESIGN.md#console`).
 //!
 //! `raftmq-broker` serves metrics and probes on the same port.
 //!

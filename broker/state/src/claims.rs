@@ -1,4 +1,4 @@
-//! The claims of clients on names and deliveries (`docs/internals/design.md#claims`).
+//! The claims of clients on names and deliveries (`DESIGN.md#claims`).
 //!
 //! Each claim belongs to a *lease*, which a node renews at the leader. The claim with the number 0
 //! stands for the lease itself.

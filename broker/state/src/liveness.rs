@@ -1,5 +1,5 @@
 //! The definition of a *live* message, which the cleaner must keep
-//! (`docs/internals/design.md#retention`).
+//! (`DESIGN.md#retention`).
 //!
 //! - A message with a timer is live: a delayed message, a half message, or the latest message of a key in a
 //!   compacted topic.

@@ -1,5 +1,5 @@
 //! The moves in which this broker group is the source or the target
-//! (`docs/internals/design.md#moves`), and the reads with which a source exports a topic.
+//! (`DESIGN.md#moves`), and the reads with which a source exports a topic.
 //!
 //! # Invariants
 //!

@@ -1,5 +1,5 @@
 //! The *outbox*: the sends of committed transactions to topics in other broker groups
-//! (`docs/internals/design.md#outbox`), and the sequence numbers by which a target deduplicates
+//! (`DESIGN.md#outbox`), and the sequence numbers by which a target deduplicates
 //! them.
 //!
 //! The records are in the state store, so they hold up no segment of the log. A record's sequence

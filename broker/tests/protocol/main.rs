@@ -1,5 +1,5 @@
 //! Pins the protocol between nodes, so that consecutive versions can form one cluster
-//! (`docs/internals/formats.md`).
+//! (`FORMATS.md`).
 //!
 //! A fixture has one fact on each line. The line `cbor MESSAGE HEX` is a sample, which this version must
 //! decode without loss. Any other line describes a protobuf definition or the framing, which must not
@@ -159,7 +159,7 @@ fn protocol_of_released_versions_is_still_understood() {
     let failures: String = failures.into_iter().collect();
     assert!(
         failures.is_empty(),
-        "a rolling upgrade would fail; see docs/internals/formats.md\n{failures}"
+        "a rolling upgrade would fail; see FORMATS.md\n{failures}"
     );
 }
 

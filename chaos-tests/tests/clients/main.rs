@@ -6,7 +6,7 @@
 //!
 //! Scenarios run concurrently on a shared cluster of three brokers, and each uses separate topics
 //! and groups. Most clients use one driver process for all scenarios.
-//! `docs/reference/compatibility.md` must have a table row for each scenario, which a test checks.
+//! `chaos-tests/clients/README.md` must have a table row for each scenario, which a test checks.
 //!
 //! If `MOVE_TOPICS` is set, the cluster has three broker groups, between which `moves` moves the
 //! topics. The scenarios must pass with both kinds of cluster.
@@ -76,7 +76,7 @@ const MEASURED: [&str; 5] = [
 ];
 
 /// The scenarios that are skipped for a client, with the reason that
-/// `docs/reference/compatibility.md` shows.
+/// `chaos-tests/clients/README.md` shows.
 const UNSUPPORTED: [(Client, &str, &[&str]); 21] = [
     (Client::Rust, "no push consumer", &["failed_messages_are_retried_then_dead_lettered"]),
     (Client::Rust, "no push consumer", &["dead_lettering_unblocks_a_message_group"]),
@@ -276,10 +276,10 @@ fn main() -> anyhow::Result<()> {
     conclusion.exit()
 }
 
-/// Checks that `docs/reference/compatibility.md` has a line ending with each of `row_suffixes`. Its
+/// Checks that `chaos-tests/clients/README.md` has a line ending with each of `row_suffixes`. Its
 /// table has a column for each client, and gives the reason for every skipped scenario.
 fn ensure_documented(row_suffixes: &[String]) -> anyhow::Result<()> {
-    let page = include_str!("../../../docs/reference/compatibility.md");
+    let page = include_str!("../../clients/README.md");
     for suffix in row_suffixes {
         ensure!(
             page.lines().any(|line| line.ends_with(suffix.as_str())),

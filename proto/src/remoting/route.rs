@@ -7,7 +7,7 @@
 //!
 //! A producer's list consists of whole copies of the topic's N queues, so position `p` is always
 //! queue `p % N`, and a node need not know which name a send has addressed.
-//! `docs/internals/design.md#routes-of-remoting-clients` gives the rationale.
+//! `DESIGN.md#routes-of-remoting-clients` gives the rationale.
 
 use std::collections::BTreeMap;
 

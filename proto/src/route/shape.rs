@@ -1,7 +1,7 @@
 //! The adjustments of a gRPC route for individual client implementations.
 //!
 //! A client that cannot fail over by itself gets the broker group's load balancer, if there is one.
-//! `docs/internals/design.md#routes-of-grpc-clients` gives the rationale.
+//! `DESIGN.md#routes-of-grpc-clients` gives the rationale.
 
 use std::net::Ipv4Addr;
 use std::time::{SystemTime, UNIX_EPOCH};

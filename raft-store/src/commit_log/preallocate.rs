@@ -1,4 +1,4 @@
-//! Preallocation and recycling of segment files (`docs/internals/design.md#preallocation`).
+//! Preallocation and recycling of segment files (`DESIGN.md#preallocation`).
 //!
 //! `fdatasync` must commit the file system's journal if a write has extended the file or used a
 //! block for the first time, even a block that `fallocate` reserved. The writer therefore keeps

@@ -1,4 +1,4 @@
-//! Runs the moves that the catalog lists (`docs/internals/design.md#moves`).
+//! Runs the moves that the catalog lists (`DESIGN.md#moves`).
 //!
 //! This module schedules the moves whose source is this broker group. `source` takes one of them
 //! through its phases, `batch` reads its messages, and `append` transfers the queues that cannot

@@ -4,7 +4,7 @@
 //! number of times. An equal ID and equal content therefore do not prove a retry. Only an equal send ID
 //! does: a node has repeated the request on a new leader, or `raftmq migrate` has
 //! repeated a copy. Any other message is stored, as in RocketMQ
-//! (`docs/internals/design.md#deduplication`).
+//! (`DESIGN.md#deduplication`).
 //!
 //! A gRPC client creates an ID for each send, from its MAC address, process ID and a counter. Two containers can
 //! therefore create the same ID, so a message with other content is stored too.

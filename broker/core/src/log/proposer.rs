@@ -4,7 +4,7 @@
 //! `window`. Commands accumulate during a flush, so entries grow when the disk is the limit.
 //!
 //! An entry costs far more CPU time on all nodes than an extra command in it, which justifies two exceptions
-//! (`docs/internals/design.md#pipelining`):
+//! (`DESIGN.md#pipelining`):
 //!
 //! - If the network is so fast that there is little latency to hide, the next entry waits for the commit of a small
 //!   entry. If many synchronous clients are active, it also waits briefly until most have returned.

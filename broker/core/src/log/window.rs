@@ -1,5 +1,5 @@
 //! Sizes the pipeline from the measured commit rate and latency
-//! (`docs/internals/design.md#pipelining`).
+//! (`DESIGN.md#pipelining`).
 //!
 //! Fair queuing can reorder only the commands that have not entered the log. The window therefore holds what the
 //! broker group commits within a *target latency*, which is a small multiple of its commit latency without a queue.

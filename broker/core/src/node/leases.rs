@@ -1,4 +1,4 @@
-//! The leader's view of which leases are alive (`docs/internals/design.md#claims`).
+//! The leader's view of which leases are alive (`DESIGN.md#claims`).
 //!
 //! Renewals are not replicated. The leader counts the ticks of its own timer since each renewal, so neither
 //! an election nor a pause of the leader counts against a lease.

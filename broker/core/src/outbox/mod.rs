@@ -1,5 +1,5 @@
 //! Carries the sends of committed transactions to other broker groups
-//! (`docs/internals/design.md#outbox`).
+//! (`DESIGN.md#outbox`).
 //!
 //! `admission` decides which sends of a commit enter the outbox, `service::outbox` sends them on in order, and
 //! `deliver` stores them once in their topic.

@@ -84,7 +84,7 @@ pub enum Receiver {
 ///
 /// It is boxed, so that a handler is compiled only in its own crate. `async_trait` would box it too, but its lifetime
 /// bounds keep the compiler from reusing the proof that a [`Node`] is `Sync`
-/// (`docs/internals/design.md#requests-between-nodes`).
+/// (`DESIGN.md#requests-between-nodes`).
 pub type HandlerFuture<'a, T> = futures::future::BoxFuture<'a, Result<T, HandleError>>;
 
 /// A request that a node executes for a client or for another node.

@@ -88,7 +88,7 @@ impl Service {
         }
         let read = pull.read_at_follower(&self.node, context).await?;
         // A pull that does not wait must see every acknowledged send
-        // (docs/internals/design.md#follower-responses).
+        // (DESIGN.md#follower-responses).
         if !attempt.is_long_poll && read.pulled.next_offset >= read.pulled.max_offset {
             return None;
         }

@@ -1,4 +1,4 @@
-//! Returns leadership to the preferred zone (`docs/internals/design.md#leader-progress`).
+//! Returns leadership to the preferred zone (`DESIGN.md#leader-progress`).
 //!
 //! Elections ignore zones. A leader outside `leader_zone` polls the status of the other voters, and
 //! transfers its leadership once a node of that zone has been eligible at every poll of a delay.

@@ -1,4 +1,4 @@
-//! Deduplication by a message property (`docs/internals/design.md#deduplication`).
+//! Deduplication by a message property (`DESIGN.md#deduplication`).
 //!
 //! The table of idempotency keys lists a deduplication key from the moment at which its message is certain to
 //! be delivered unless it is recalled. For a half message, that is the commit.

@@ -1,4 +1,4 @@
-//! Compatibility with released versions (see `docs/internals/formats.md`). This version must open
+//! Compatibility with released versions (see `FORMATS.md`). This version must open
 //! each archived data directory, and replaying its log must produce the same state. That must still hold
 //! after this version has continued the log at its own feature level.
 

@@ -1,4 +1,4 @@
-//! Replaces a leader that makes no progress (`docs/internals/design.md#leader-progress`).
+//! Replaces a leader that makes no progress (`DESIGN.md#leader-progress`).
 //!
 //! The leader measures one thing: how long clients wait for it, whatever the cause. Its commits
 //! show the wait after a proposal, and its followers' pings show the wait before it. While that

@@ -1,7 +1,7 @@
 //! Rejects the queued sends that the broker group cannot commit before their deadlines.
 //!
 //! A queue that takes longer than its clients wait would spend all capacity on sends that have already failed,
-//! and their retries would keep it full (`docs/internals/design.md#pipelining`).
+//! and their retries would keep it full (`DESIGN.md#pipelining`).
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //!
 //! `raftmq_state::liveness` defines the live messages, `plan` decides whether a segment is cleaned, and
 //! `scan` finds its records. The cleaner finishes one segment before it starts the next, so it never
-//! needs more free space than one segment takes (`docs/internals/design.md#retention`).
+//! needs more free space than one segment takes (`DESIGN.md#retention`).
 
 mod plan;
 mod scan;
