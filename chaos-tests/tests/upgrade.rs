@@ -1,4 +1,4 @@
-//! Upgrades a cluster under `raftmq verify`, as `docs/guides/upgrade.md` describes: forward and back while
+//! Upgrades a cluster under `raftmq verify`, as `docs/guides/nodes.md` describes: forward and back while
 //! the feature level is pinned, and then forward permanently.
 //!
 //! `SERVER_BINARY` is the old version, which also runs the commands. `NEW_SERVER_BINARY` is the new one.

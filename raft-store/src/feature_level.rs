@@ -1,4 +1,4 @@
-//! Feature levels, which gate new formats during a rolling upgrade (`docs/guides/upgrade.md`).
+//! Feature levels, which gate new formats during a rolling upgrade (`docs/guides/nodes.md`).
 //!
 //! The membership records each member's level, and the group's level is the minimum. It rises with
 //! the entry that records the last member's upgrade, and only later entries may use the new
