@@ -1,6 +1,6 @@
 """Times each feature of RaftMQ beside its peer, and prints the worst rows first.
 
-docs/internals/performance.md describes the method. Each round is also saved as JSON.
+benchmarks/README.md describes the method. Each round is also saved as JSON.
 """
 
 import argparse

@@ -4,7 +4,7 @@
 //! A *cell* combines the node's role, the kind of failure and the kind of address that brokers
 //! advertise. Each cell has its own cluster. The test fails if an acknowledged message is lost, or
 //! if a send fails that the client could have retried on another node. It writes the measurements
-//! of each cell as a Markdown table, which `docs/internals/reliability.md` summarizes.
+//! of each cell as a Markdown table, which `docs/internals/performance.md` summarizes.
 //!
 //! Environment variables restrict a run:
 //!
