@@ -20,3 +20,12 @@ export function t(english, ...values) {
   const text = (language === 'zh' && CHINESE[english]) || english;
   return text.replace(/\{(\d)\}/g, (_, index) => values[index]);
 }
+
+/**
+ * Translates a text that the server wrote, such as an error or a diagnosis. An unknown text stays as it is.
+ * @param {string} english
+ * @returns {string}
+ */
+export function serverText(english) {
+  return english;
+}
