@@ -182,6 +182,7 @@ format)
     check "Ruff format" ruff format --quiet --diff < "$work/python"
     check Pyright pyright --warnings --pythonpath "$TOOLS/python-linters/bin/python" < <(grep -Ev "$TESTS" "$work/python")
     check "JavaScript syntax" parse_modules < <(grep -E "$CONSOLE.*\.js$" "$work/all")
+    check "Chinese server texts" node --test --test-reporter=dot < <(grep -E "$CONSOLE.*\.test\.mjs$" "$work/all")
     check Biome biome check --error-on-warnings --no-errors-on-unmatched < "$work/web"
     check tsc check_types esnext,dom "" < <(grep -E "$CONSOLE" "$work/typed")
     check tsc check_types esnext node < <(grep -Ev "$CONSOLE" "$work/typed")

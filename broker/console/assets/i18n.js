@@ -1,14 +1,13 @@
 // Translation of UI texts. The English text is the lookup key, and `{0}` is a placeholder.
 
-import access from './zh-access.js';
-import cluster from './zh-cluster.js';
-import messages from './zh-messages.js';
-import common from './zh.js';
-
-const CHINESE = { ...access, ...cluster, ...messages, ...common };
-
 /** The UI language, `zh` or `en`: the user's saved choice, or else the browser's language. */
 export const language = localStorage.getItem('language') ?? (navigator.language.startsWith('zh') ? 'zh' : 'en');
+
+/** Only the Chinese UI loads the Chinese files. */
+const [server, ...pages] = language === 'zh'
+  ? await Promise.all(['zh-server', 'zh-access', 'zh-cluster', 'zh-messages', 'zh'].map((name) => import(`./${name}.js`)))
+  : [];
+const CHINESE = Object.assign({}, ...pages.map((file) => file.default));
 
 export function setLanguage(chosen) {
   localStorage.setItem('language', chosen);
@@ -27,5 +26,5 @@ export function t(english, ...values) {
  * @returns {string}
  */
 export function serverText(english) {
-  return english;
+  return server && english ? server.toChinese(english) : english;
 }

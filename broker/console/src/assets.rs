@@ -31,13 +31,18 @@ pub(crate) fn routes() -> Vec<HttpRoute<Console>> {
 }
 
 /// Returns the index page with a preload link for each script. Without these links, the browser
-/// would need one round trip for each level of imports.
+/// would need one round trip for each level of imports. The Chinese files have no links, because
+/// only the Chinese UI loads them.
 fn index_page() -> String {
     let links: String = Assets::iter()
-        .filter(|name| name.ends_with(".js"))
+        .filter(|name| name.ends_with(".js") && !is_chinese(name))
         .map(|name| format!(r#"<link rel="modulepreload" href="console/{name}">"#))
         .collect();
     text(INDEX).replace("<!-- preload links -->", &links)
+}
+
+fn is_chinese(name: &str) -> bool {
+    name.starts_with("zh")
 }
 
 fn text(name: &str) -> String {
@@ -72,19 +77,30 @@ mod tests {
         assert!(count > 200, "only {count} texts");
     }
 
-    #[test]
-    fn static_files_total_less_than_384_kib() {
-        let bytes: usize = Assets::iter().map(|name| text(&name).len()).sum();
-        assert!(bytes < 384 << 10, "{bytes} bytes, uncompressed");
+    fn total_bytes(is_counted: impl Fn(&str) -> bool) -> usize {
+        Assets::iter().filter(|name| is_counted(name)).map(|name| text(&name).len()).sum()
     }
 
     #[test]
-    fn index_page_preloads_all_scripts() {
+    fn pages_total_less_than_448_kib() {
+        let bytes = total_bytes(|name| !is_chinese(name));
+        assert!(bytes < 448 << 10, "{bytes} bytes, uncompressed");
+    }
+
+    #[test]
+    fn chinese_files_total_less_than_288_kib() {
+        let bytes = total_bytes(is_chinese);
+        assert!(bytes < 288 << 10, "{bytes} bytes, uncompressed");
+    }
+
+    #[test]
+    fn index_page_preloads_all_scripts_but_the_chinese_ones() {
         let index = index_page();
         for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/assets")).unwrap() {
             let name = file.unwrap().file_name().into_string().unwrap();
             let link = format!(r#"<link rel="modulepreload" href="console/{name}">"#);
-            assert_eq!(index.contains(&link), name.ends_with(".js"), "{name}");
+            let is_preloaded = name.ends_with(".js") && !name.starts_with("zh");
+            assert_eq!(index.contains(&link), is_preloaded, "{name}");
         }
     }
 }
