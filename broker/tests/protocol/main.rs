@@ -157,10 +157,7 @@ fn protocol_of_released_versions_is_still_understood() {
         }
     }
     let failures: String = failures.into_iter().collect();
-    assert!(
-        failures.is_empty(),
-        "a rolling upgrade would fail; see FORMATS.md\n{failures}"
-    );
+    assert!(failures.is_empty(), "a rolling upgrade would fail; see FORMATS.md\n{failures}");
 }
 
 #[test]

@@ -320,7 +320,9 @@ impl History {
         match self.effect(&receipt, origin, |delivery| delivery.should_dead_letter(command, time)) {
             Effect::Applied(key, selection) => {
                 let attempt = selection.delivery.attempt();
-                let cause = if command.exhausted { self.exhaustion(key) } else { Cause::Rejected };
+                // An operator's command also sets `exhausted`, but does not wait for the invisible time.
+                let is_over = command.exhausted && selection.delivery.is_visible(time);
+                let cause = if is_over { self.exhaustion(key) } else { Cause::Rejected };
                 self.finish(key, Kind::DeadLettered, attempt);
                 self.events.last_mut().expect("an event was just added").set_cause(cause);
             }
