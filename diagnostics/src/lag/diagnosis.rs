@@ -50,8 +50,11 @@ impl Samples {
     /// Returns the most likely cause of the group's lag.
     pub fn diagnose(&self) -> LagDiagnosis {
         let case = Case::new(self);
-        let found = (case.outage())
-            .or_else(|| case.restriction())
+        // Figures that lack a broker group would be no evidence.
+        if let Some(outage) = case.outage() {
+            return outage;
+        }
+        let found = (case.restriction())
             .or_else(|| case.absence())
             .or_else(|| case.throttling())
             .or_else(|| case.dead_letters())

@@ -40,6 +40,8 @@ const NAME_CHARS_MAX: usize = 300;
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2_400);
 /// The time for which a request that reads only metadata waits for a response from the leader.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(650);
+const NON_MEMBER: &str = "this node is not a member of its broker group and may not have all users; try \
+                          another node, or see this node's log for the reason";
 
 /// A user, and the [`key_hash`] of the key with which it has signed a request.
 type Signer = (Arc<wire::UserRecord>, u64);
@@ -205,6 +207,9 @@ impl Node {
             return Ok(());
         }
         let unconfirmed = |error| {
+            if !self.raft.is_member() {
+                return RequestError::Unavailable(NON_MEMBER.to_owned());
+            }
             let text = format!("failed to confirm that the user is still authorized: {error}");
             RequestError::Unavailable(text)
         };
@@ -276,11 +281,7 @@ impl Node {
         match status.as_ref().and_then(|own| own.problem_summary(wire::ProblemKind::NodeNotMember))
         {
             Some(reason) => format!("this node is not a member of its broker group: {reason}"),
-            None => {
-                "this node is not a member of its broker group and may not have all users; try \
-                     another node, or see this node's log for the reason"
-                    .to_owned()
-            }
+            None => NON_MEMBER.to_owned(),
         }
     }
 

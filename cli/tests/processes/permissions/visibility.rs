@@ -15,6 +15,7 @@ pub(super) fn is_list(request: &Request) -> bool {
         "topics",
         "groups",
         "dead-letters",
+        "deleted-topics",
         "clients",
         "cluster/moves",
         "subscriptions",
@@ -29,6 +30,7 @@ pub(super) fn is_list(request: &Request) -> bool {
             "ListMoves",
             "ListSubscriptions",
             "ListClients",
+            "ListDeletedTopics",
             "ListTeams",
             "ListUsers",
         ]
