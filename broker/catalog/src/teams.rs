@@ -27,7 +27,7 @@ pub(crate) fn check(
     let Some(team) = acl.team_of(&entry.name) else { return Ok(()) };
     let current = catalog.get(entry.kind(), &entry.name).map(AsRef::as_ref);
     let over_limit = |usage: String, key: &str, max: String| {
-        Err(CatalogError::OverLimit(format!(
+        Err(CatalogError::Rejected(format!(
             "team {} would have {usage}, and its limit {key} is {max}; use less, or ask a super user \
              to raise the limit",
             team.name

@@ -218,6 +218,8 @@ pub struct State {
     /// The number of messages removed since the broker group was created because an operator
     /// accepted the loss of their log entries.
     pub lost_messages: u64,
+    /// The topics whose records may list foreign redrives.
+    redriven_topics: BTreeSet<TopicId>,
     /// Purged topics whose lite topics are still listed in `queues_by_age`. These are removed in
     /// batches, so each topic is paired with the queue ID at which its next batch starts.
     purged_lite_parents: Vec<(Topic, QueueId)>,
@@ -398,6 +400,9 @@ impl State {
             self.topic_ids.insert(record.name.clone(), record.id());
         }
 
+        if !record.foreign_redrives.is_empty() {
+            self.redriven_topics.insert(record.id());
+        }
         let queues = vec![Queue::new(&record); record.queue_count as usize];
         let lite = LiteTopics::default();
         let topic = Topic {

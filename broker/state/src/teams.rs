@@ -10,7 +10,7 @@ use crate::acl::validate_person;
 use crate::catalog::Kind;
 use crate::{State, Topic};
 
-/// The maximum number of records of foreign redrives for one queue.
+/// The maximum number of records of foreign redrives for one queue and team.
 const FOREIGN_REDRIVES_MAX: usize = 16;
 
 /// Returns the part of a name that decides its team. A retry or dead-letter topic belongs to its consumer
@@ -56,8 +56,15 @@ pub fn validate(mut team: wire::Team) -> Result<wire::Team, String> {
 impl Topic {
     /// Returns the stored bytes that count toward the limit of the topic's team.
     fn team_bytes(&self) -> u64 {
-        let stored = self.record.foreign_redrives.iter().filter(|redrive| self.stores(redrive));
-        self.stored_bytes().saturating_sub(stored.map(|redrive| redrive.bytes).sum())
+        self.stored_bytes().saturating_sub(self.redriven_bytes(None))
+    }
+
+    /// Returns the stored bytes that the team with `prefix` has redriven into this topic, or all other teams.
+    fn redriven_bytes(&self, prefix: Option<&str>) -> u64 {
+        let redrives = self.record.foreign_redrives.iter().filter(|redrive| self.stores(redrive));
+        let own =
+            redrives.filter(|redrive| prefix.is_none_or(|prefix| prefix == redrive.team_prefix));
+        own.map(|redrive| redrive.bytes).sum()
     }
 
     fn stores(&self, redrive: &wire::ForeignRedrive) -> bool {
@@ -65,16 +72,23 @@ impl Topic {
         queue.is_some_and(|queue| queue.min.get() < redrive.end_offset)
     }
 
-    /// Records that a consumer group of another team has just redriven `bytes` into a queue.
-    pub(crate) fn add_foreign_redrive(&mut self, queue_id: QueueId, bytes: u64) {
-        let Some(end_offset) = self.queue(queue_id).map(|queue| queue.max.get()) else { return };
+    /// Forgets the redrives whose messages or queues are gone.
+    pub(crate) fn prune_foreign_redrives(&mut self) {
         let mut redrives = std::mem::take(&mut Arc::make_mut(&mut self.record).foreign_redrives);
         redrives.retain(|redrive| self.stores(redrive));
-        let queue_id = queue_id.get();
-        let first = redrives.partition_point(|redrive| redrive.queue_id < queue_id);
-        let last = redrives.partition_point(|redrive| redrive.queue_id <= queue_id);
-        redrives.insert(last, wire::ForeignRedrive { queue_id, end_offset, bytes });
-        // The earlier bytes of a merged pair are exempt for longer than they are stored, so it is the smallest one.
+        Arc::make_mut(&mut self.record).foreign_redrives = redrives;
+    }
+
+    /// Records the newest redrive of a team into a queue.
+    pub(crate) fn add_foreign_redrive(&mut self, new: wire::ForeignRedrive) {
+        fn key(redrive: &wire::ForeignRedrive) -> (u32, &str) {
+            (redrive.queue_id, &redrive.team_prefix)
+        }
+        let redrives = &mut Arc::make_mut(&mut self.record).foreign_redrives;
+        let first = redrives.partition_point(|redrive| key(redrive) < key(&new));
+        let last = redrives.partition_point(|redrive| key(redrive) <= key(&new));
+        redrives.insert(last, new);
+        // The earlier bytes of a merged pair count for longer than they are stored, so it is the smallest one.
         if last - first >= FOREIGN_REDRIVES_MAX
             && let Some(index) =
                 (first..last).min_by_key(|&index| redrives[index].bytes + redrives[index + 1].bytes)
@@ -82,13 +96,12 @@ impl Topic {
             let earlier = redrives.remove(index);
             redrives[index].bytes += earlier.bytes;
         }
-        Arc::make_mut(&mut self.record).foreign_redrives = redrives;
     }
 }
 
 impl State {
     /// Returns the size of a team's messages in this broker group. It includes the retries, the dead letters
-    /// and the deleted topics that can still be restored, but not what other teams have redriven.
+    /// and the deleted topics that can still be restored. A redriven message counts for its consumer group.
     pub fn team_bytes(&self, prefix: &str) -> u64 {
         let mut bytes = 0;
         for kind in ["", names::RETRY_PREFIX, names::DEAD_LETTER_PREFIX] {
@@ -97,6 +110,9 @@ impl State {
                 bytes += self.topics_with_prefix(&start).map(Topic::team_bytes).sum::<u64>();
             }
         }
+        let redriven_into =
+            self.redriven_topics.iter().filter_map(|id| self.topic_including_deleted(*id));
+        bytes += redriven_into.map(|topic| topic.redriven_bytes(Some(prefix))).sum::<u64>();
         let deleted =
             self.deleted_topics.values().filter(|topic| covers(prefix, &topic.record.name));
         bytes + deleted.map(Topic::team_bytes).sum::<u64>()

@@ -223,8 +223,8 @@ async fn apply_changes(args: &ApplyArgs, admin: &Admin, changes: &[Change]) -> R
     for (done, change) in changes.iter().enumerate() {
         change.apply(admin).await.map_err(|error| {
             Failure::from(error).details([format!(
-                "  the change of {} failed after {done} of {count} changes were applied; the same \
-                 command applies the rest",
+                "  the change of {} failed, perhaps in part, after {done} of {count} changes were applied; \
+                 the same command applies the rest",
                 change.resource()
             )])
         })?;

@@ -59,7 +59,9 @@ fn administrator_stays_within_the_limits_and_the_prefix() {
     assert_fails(&ann("topic create shop-carts --queues 3"), "max_queues is 6");
     assert_fails(&ann("topic update shop-orders --retention 3d"), "max_retention is 48h");
     assert_prints(&ann("topic create shop-carts --queues 1"), 0, "");
-    assert_fails(&ann("topic create shop-more --queues 1"), "max_topics is 2");
+    let rejected = ann("topic create shop-more --queues 1");
+    assert_fails(&rejected, "max_topics is 2");
+    assert_eq!(rejected.code(), 1, "a retry cannot help");
     for line in
         ["topic create bank-loot", "team update shop --max-topics 9", "team delete shop", "audit"]
     {
@@ -156,7 +158,7 @@ fn consumer_team_replays_a_topic_that_it_cannot_change() {
 }
 
 #[test]
-fn redrives_of_another_team_do_not_use_the_limit_of_the_producer() {
+fn redrives_count_for_the_consumer_and_not_for_the_producer() {
     let mut cluster = start();
     cluster.ok("topic create shop-orders --queues 1");
     cluster.ok("policy create bob --resources Topic:shop-orders --actions Sub");
@@ -179,7 +181,9 @@ fn redrives_of_another_team_do_not_use_the_limit_of_the_producer() {
     cluster.run(0);
     cluster.leader();
     let ann = |line: &str| run_as(&cluster, "ann", line);
-    assert_prints(&ann("team list"), 0, "39.");
+    let teams = cluster.ok("team list");
+    let [bank, shop] = [0, 1].map(|index| teams["teams"][index]["stored_bytes"].as_u64().unwrap());
+    assert!((40_000..41_000).contains(&shop) && bank == 20 * shop, "{teams}");
     assert_prints(&ann("message send shop-orders more"), 0, "");
     assert_prints(&run_as(&cluster, "bob", receive), 0, "xxx");
 }

@@ -1,7 +1,7 @@
 //! Commands that move a message to the dead-letter topic, redrive it to its original topic, or
 //! discard it.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use prost::Message;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
@@ -9,7 +9,6 @@ use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, keys, table};
 use crate::command::CHANGES_MAX;
-use crate::teams::covers;
 use crate::{Queue, Topic};
 
 impl ApplyContext<'_> {
@@ -100,7 +99,6 @@ impl ApplyContext<'_> {
         let group_id = GroupId(command.group_id);
         self.state.groups.get(&group_id).ok_or(ApplyError::GroupNotFound)?;
         let mut count = 0;
-        let mut added_bytes = BTreeMap::<_, BTreeMap<_, u64>>::new();
         for redriven in &command.messages {
             // A deleted topic takes the retries of its messages, in case it is restored.
             let target = self.state.topic_including_deleted(redriven.to_topic_id());
@@ -127,36 +125,47 @@ impl ApplyContext<'_> {
                     ..self.requeued(entry)
                 };
                 self.append_index_entry(redriven.to_topic_id(), redriven.to_queue_id(), entry);
-                let queues = added_bytes.entry(redriven.to_topic_id()).or_default();
-                *queues.entry(redriven.to_queue_id()).or_default() += u64::from(entry.length);
                 count += 1;
             }
-        }
-        for (topic_id, queues) in added_bytes {
-            self.exempt_foreign_redrive(topic_id, group_id, queues);
         }
         Ok(CommandReply::Processed { count })
     }
 
-    /// Keeps the bytes that a consumer group has redriven into `queues` from counting toward another team's limit.
-    fn exempt_foreign_redrive(
-        &mut self,
-        topic_id: TopicId,
-        group_id: GroupId,
-        queues: BTreeMap<QueueId, u64>,
-    ) {
-        let acl = self.state.acl.clone();
-        let group = self.state.groups[&group_id].name.clone();
-        let Some(topic) = self.state.topic_including_deleted_mut(topic_id) else { return };
-        if acl.team_of(&topic.record.name).is_none_or(|team| covers(&team.prefix, &group)) {
-            return;
-        }
-        for (queue_id, bytes) in queues {
-            if let Some(queue_id) = topic.open_queue_id(queue_id) {
-                topic.add_foreign_redrive(queue_id, bytes);
+    /// Records what this log entry has appended to the topics of a team for the consumer groups of others.
+    pub(super) fn write_foreign_redrives(&mut self) {
+        let mut changed = BTreeSet::new();
+        for ((topic_id, queue_id, group_id), (bytes, end)) in std::mem::take(&mut self.redriven) {
+            let prefix_of =
+                |name: &str| self.state.acl.team_of(name).map(|team| team.prefix.clone());
+            let topic = self.state.topic_including_deleted(topic_id);
+            let owner = topic.and_then(|topic| prefix_of(&topic.record.name));
+            let group = self.state.groups.get(&group_id);
+            let consumer = group.and_then(|group| prefix_of(&group.name));
+            if let Some(topic) = self.state.topic_including_deleted_mut(topic_id)
+                && consumer != owner
+            {
+                topic.add_foreign_redrive(wire::ForeignRedrive {
+                    queue_id: queue_id.get(),
+                    end_offset: end.get(),
+                    bytes,
+                    team_prefix: consumer.unwrap_or_default(),
+                });
+                changed.insert(topic_id);
             }
         }
-        self.batch.put(&keys::key(table::TOPIC, topic_id), &topic.record.encode_to_vec());
+        for topic_id in changed {
+            self.state.redriven_topics.insert(topic_id);
+            self.prune_foreign_redrives(topic_id);
+        }
+    }
+
+    /// Stores the foreign redrives of a topic, without those whose messages are gone.
+    pub(super) fn prune_foreign_redrives(&mut self, topic_id: TopicId) {
+        let topic = self.state.topic_including_deleted_mut(topic_id);
+        if let Some(topic) = topic.filter(|topic| !topic.record.foreign_redrives.is_empty()) {
+            topic.prune_foreign_redrives();
+            self.batch.put(&keys::key(table::TOPIC, topic_id), &topic.record.encode_to_vec());
+        }
     }
 
     pub(super) fn discard(&mut self, command: &wire::Discard) -> ApplyResult {

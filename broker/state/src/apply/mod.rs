@@ -211,6 +211,7 @@ impl Apply for Applier {
             overlay: BTreeMap::new(),
             cleared_prefixes: Vec::new(),
             index_writes: IndexWrites::default(),
+            redriven: Default::default(),
             pending_bytes_changed: BTreeSet::new(),
             queues_to_wake: &mut self.queues_to_wake,
             lite_topics_to_wake: &mut self.lite_topics_to_wake,
@@ -326,6 +327,8 @@ struct ApplyContext<'a> {
     /// The key prefixes under which this entry has deleted all keys.
     cleared_prefixes: Vec<Vec<u8>>,
     index_writes: IndexWrites,
+    /// The size and the end offset of the messages for one consumer group that this entry has appended.
+    redriven: std::collections::BTreeMap<(TopicId, QueueId, GroupId), (u64, QueueOffset)>,
     /// The topics whose `pending_bytes` this entry has changed.
     pending_bytes_changed: BTreeSet<TopicId>,
     /// The regular queues and lite topics to pass to [`WakeFn`].
@@ -400,6 +403,7 @@ impl ApplyContext<'_> {
     /// Adds the writes to the batch that are made once per log entry.
     fn finish(mut self) {
         self.write_pending_bytes();
+        self.write_foreign_redrives();
         self.index_writes.write(self.batch);
         let State { message_id_index, key_index, idempotency_keys, rules, .. } = self.state;
         for table in [message_id_index, key_index, idempotency_keys] {
@@ -685,6 +689,11 @@ impl ApplyContext<'_> {
         queue.appended_bytes = entry.end_bytes();
         topic.queued_bytes += u64::from(entry.length);
         let ids = TopicQueue::new(topic_id, queue_id);
+        if let Some(group_id) = entry.recipient {
+            let (bytes, end) = self.redriven.entry((topic_id, queue_id, group_id)).or_default();
+            *bytes += u64::from(entry.length);
+            *end = offset + 1;
+        }
         let is_first = self.index_writes.append(ids, offset, entry);
         if is_incoming {
             topic.lite.touch(queue_id, entry.stored_at);

@@ -305,6 +305,7 @@ impl ApplyContext<'_> {
         assert!(!self.state.topics.contains_key(&id), "live topic {id} must not be purged");
         let queues = || topic.queues_from(QueueId(0));
         self.batch.delete(&keys::key(table::TOPIC, id));
+        self.state.redriven_topics.remove(&id);
         self.purge_sequences(id);
 
         if topic.pending_count > 0 {
