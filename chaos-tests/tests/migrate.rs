@@ -100,6 +100,10 @@ async fn check_retries_and_dead_letters_migrate(
         let report = migrate_once(&old.name_server, &new.endpoint(), &dead_letter_topic).await?;
         ensure!(report.contains(&format!(" {copied} copied, 0 left")), "{report}");
     }
+    let mut peek = paths::command()?;
+    peek.args(["dlq", "peek", "never", "--admin", &new.admin_addresses().join(",")]);
+    let peeked = String::from_utf8(peek.output()?.stdout)?;
+    ensure!(peeked.contains("from topic failing"), "a redrive needs the original topic: {peeked}");
     new.create_topics_and_groups(&[], &["dead".to_owned()]).await?;
     new_client.consumer("dead", "dead", &dead_letter_topic, json!({})).await?;
     let events = new_client.wait_for_events("dead", 1).await?;

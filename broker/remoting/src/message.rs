@@ -2,7 +2,7 @@
 //!
 //! RocketMQ stores message metadata in reserved properties (`MessageConst`). Metadata that also
 //! exists in the gRPC API becomes a typed field of the log record. `WAIT` and `MSG_REGION` are
-//! dropped, as is `RETRY_TOPIC` outside a retry topic. All other properties are stored unchanged.
+//! dropped, as is `RETRY_TOPIC` outside retries and copied dead letters. All other properties are stored unchanged.
 //!
 //! Consumers see the property that delayed a message or made it transactional, and keep it when
 //! they send the message again. `names::ALREADY_APPLIED` keeps it from taking effect twice.
@@ -230,6 +230,11 @@ pub(super) fn from_copy(
             send_id,
         })
     };
+    // Only a super user sends copies, so a dead letter may name the topic to which it is redriven.
+    if topic.starts_with(names::DEAD_LETTER_PREFIX) && copy.topic == topic {
+        let named = properties::pairs(&sent.properties).filter(|(name, _)| *name == RETRY_TOPIC);
+        copy.topic = named.last().map_or(topic, |(_, original)| original).to_owned();
+    }
     copy.send_id = raftmq_core::compat::copy_send_id(&copy).unwrap_or(send_id);
     Some(copy)
 }
@@ -653,6 +658,29 @@ mod tests {
         let topic_of =
             |topic| from_client(IncomingMessage { topic, ..sent(properties, 0) }).topic.clone();
         assert_eq!([topic_of("t"), topic_of("%RETRY%g")], ["t", "first"]);
+    }
+
+    #[test]
+    fn copied_dead_letter_keeps_its_original_topic() {
+        let host = record::parse_host("");
+        let dead_letter = record::Record {
+            queue_id: 0,
+            flag: 0,
+            queue_offset: 0,
+            physical_offset: 0,
+            system_flag: 0,
+            born_ms: 0,
+            born_host: host,
+            stored_ms: 0,
+            store_host: host,
+            reconsume_times: 3,
+            prepared_offset: 0,
+            body: "x".into(),
+            topic: String::new(),
+            properties: "RETRY_TOPIC\u{1}first\u{2}".to_owned(),
+        };
+        let topic_of = |topic| from_copy(&dead_letter, topic, "", 1).unwrap().topic;
+        assert_eq!([topic_of("t"), topic_of("%DLQ%g")], ["t", "first"]);
     }
 
     #[test]

@@ -192,9 +192,12 @@ fn redrive_target(
 ) -> Option<TopicQueue> {
     let state = node.state.read();
     // Skip compacted topics, which may have a newer message for the key, and topics that have moved
-    // to another broker group.
-    let is_eligible =
-        |topic: &&Topic| !topic.record.settings().compacted() && !topic.move_role.is_fenced();
+    // to another broker group. A message that was sent to a dead-letter topic has no other one.
+    let is_eligible = |topic: &&Topic| {
+        !topic.record.settings().compacted()
+            && !topic.move_role.is_fenced()
+            && !topic.is_dead_letter_topic()
+    };
     let topic = state.topic(&found.origin).filter(is_eligible)?;
     if topic.is_lite() {
         let topic_id = topic.id();
