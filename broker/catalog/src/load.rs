@@ -109,7 +109,7 @@ fn measure(node: &Node, name: Option<&str>) -> Load {
         Some(name) => Vec::from_iter(node.state.read().topic(name).and_then(record)),
         None => node.state.filter_map_topics(record),
     };
-    let pulling = node.clients.pulling_groups();
+    let pulling = node.pulling_groups();
     let mut subscribers = BTreeMap::<_, Vec<_>>::new();
     for (group, topics) in &pulling {
         topics.iter().for_each(|topic| subscribers.entry(topic).or_default().push(group.clone()));

@@ -116,7 +116,7 @@ export default {
   '{0} is paused': '{0} 已暂停',
   'the permission of {0} does not allow receives': '{0} 的权限不允许接收消息',
   'no consumer of {0} is running: start one': '{0} 没有运行中的消费者：请启动一个',
-  'consumers of {0} are running, but have received nothing yet: check which topic they subscribe to': '{0} 的消费者正在运行，但尚未收到任何消息：请检查它们订阅的主题',
+  'consumers of {0} are running, but have received nothing yet: check which topic they subscribe to, and after its move restart those that keep their first list of queues': '{0} 的消费者正在运行，但尚未收到任何消息：请检查它们订阅的主题；如果该主题已迁移，请重启一直沿用最初队列列表的消费者',
   'messages are not delivered: {0}': '消息未被投递：{+0}',
   '{0} has reached its receive rate limit of {1} messages/s': '{0} 已达到 {1} 条/秒的接收限流',
   '{0} dead-lettered in {1}: consumers fail to process messages; check their logs': '{+1}内有 {+0}进入死信队列：消费者处理消息失败；请查看其日志',

@@ -121,6 +121,33 @@ fn broadcasting_consumer_starts_a_moved_queue_at_its_oldest_message() {
 }
 
 #[test]
+fn pull_consumer_without_a_subscription_appears_in_the_plan_and_in_the_lag() {
+    let BrokerGroups { a, b: _b, name_servers: _name_servers } = &start();
+    a.ok("topic create t --queues 2 --broker-groups a");
+    a.ok("group create job");
+    client("message send t backlog --count 8", &a.nodes[0].client());
+
+    let connection = TcpStream::connect(a.nodes[0].client()).unwrap();
+    let member = json!({ "groupName": "job", "consumeType": "CONSUME_ACTIVELY" });
+    let body = json!({ "clientID": "job", "consumerDataSet": [member] }).to_string();
+    let request = |code| {
+        Frame::request(code).with("consumerGroup", "job").with("topic", "t").with("queueId", 0)
+    };
+    let pull = request(codes::PULL_MESSAGE)
+        .with("queueOffset", 0)
+        .with("sysFlag", 4)
+        .with("subscription", "*");
+    remoting_request(&connection, &Frame::request(codes::HEART_BEAT).with_body(body));
+    remoting_request(&connection, &pull);
+    let plan = a.cli("topic move t --to b").preview();
+    assert!(plan.to_string().contains(r#""pulling_groups":["job"]"#), "{plan}");
+
+    let commit = request(codes::UPDATE_CONSUMER_OFFSET).with("commitOffset", 0);
+    assert_eq!(remoting_request(&connection, &commit).code, codes::SUCCESS);
+    assert_eq!(a.ok("group describe job")["total"]["lag_count"], 8);
+}
+
+#[test]
 fn broadcasting_client_that_leaves_one_broker_group_leaves_all() {
     fn from_member<T>(message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);

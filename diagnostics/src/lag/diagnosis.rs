@@ -212,7 +212,7 @@ impl<'a> Case<'a> {
         }
         let cause = format!(
             "consumers of {name} are running, but have received nothing yet: check which topic \
-             they subscribe to"
+             they subscribe to, and after its move restart those that keep their first list of queues"
         );
         is_unused.then(|| problem(cause, "raftmq topic list".to_owned()))
     }

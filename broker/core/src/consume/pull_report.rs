@@ -69,6 +69,7 @@ impl PulledTopic {
             let reset_at = state.consumer_states.get(&ids).map(|found| found.last_reset_index);
             (group.name.clone(), topic.record.clone(), reset_at)
         };
+        node.pulls.record_reader(ids);
         count_deliveries(node, ids, names::is_retry_topic(&topic.name), self.count, self.bytes);
         // A commit that the follower has accepted before a reset would undo it.
         if reset_at == Some(self.reset_at) {

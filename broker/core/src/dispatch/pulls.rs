@@ -25,6 +25,8 @@ pub struct WaitingPulls {
     local: Mutex<HashMap<TopicQueue, (watch::Sender<()>, usize)>>,
     /// On the leader, the topics for which pulls may wait at a follower, and until when.
     remote: Mutex<BTreeMap<TopicId, Instant>>,
+    /// On the leader, who has recently pulled from which topic, and until when that counts.
+    readers: Mutex<BTreeMap<GroupTopic, Instant>>,
     raft: OnceLock<Weak<Member>>,
 }
 
@@ -60,14 +62,20 @@ impl WaitingPulls {
 
     /// Records that pulls of these topics may now wait at a follower.
     pub(crate) fn record_remote(&self, topic_ids: impl Iterator<Item = TopicId>) {
-        let now = Instant::now();
         let mut remote = self.remote.lock();
-        for topic_id in topic_ids {
-            // Pruning whenever the size doubles costs a constant time per topic.
-            if remote.insert(topic_id, now + WAIT_MAX).is_none() && remote.len().is_power_of_two() {
-                remote.retain(|_, until| *until > now);
-            }
-        }
+        topic_ids.for_each(|topic_id| remember(&mut remote, topic_id, WAIT_MAX));
+    }
+
+    /// Records a pull of a consumer group, which may have neither a subscription nor an offset.
+    pub(crate) fn record_reader(&self, ids: GroupTopic) {
+        remember(&mut self.readers.lock(), ids, 2 * WAIT_MAX);
+    }
+
+    /// Returns the consumer groups and topics of the recent pulls.
+    pub(crate) fn readers(&self) -> Vec<GroupTopic> {
+        let now = Instant::now();
+        let readers = self.readers.lock();
+        readers.iter().filter(|(_, until)| **until > now).map(|(ids, _)| *ids).collect()
     }
 
     /// Returns the queues on which pulls wait at this node.
@@ -93,6 +101,14 @@ impl WaitingPulls {
         let (signal, count) = local.entry(queue).or_default();
         *count += 1;
         WaitingPull { registry: self.clone(), queue, signal: signal.subscribe() }
+    }
+}
+
+fn remember<K: Ord>(deadlines: &mut BTreeMap<K, Instant>, key: K, duration: Duration) {
+    let now = Instant::now();
+    // Pruning whenever the size doubles costs a constant time per key.
+    if deadlines.insert(key, now + duration).is_none() && deadlines.len().is_power_of_two() {
+        deadlines.retain(|_, until| *until > now);
     }
 }
 

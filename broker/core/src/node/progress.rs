@@ -4,6 +4,8 @@
 //! they are still delayed or already due. They belong to no other topic, because that would need state
 //! for each message.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state as state;
@@ -118,6 +120,20 @@ impl Node {
         all
     }
 
+    /// Returns the consumer groups that [may choose their queues](crate::clients::Profile::may_choose_queues), each
+    /// with the topics that it subscribes to or has recently pulled.
+    pub fn pulling_groups(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let mut groups = self.clients.pulling_groups();
+        let pulled = self.state.flat_map_in_steps(&self.pulls.readers(), |state, ids| {
+            let topic = state.topics.get(&ids.topic)?.record.name.clone();
+            Some((state.groups.get(&ids.group)?.name.clone(), topic))
+        });
+        for (group, topic) in pulled {
+            groups.entry(group).and_modify(|topics| _ = topics.insert(topic));
+        }
+        groups
+    }
+
     /// Returns the progress of a subscription, or `None` if it has been deleted. One that has not started
     /// in this broker group lags from its start position. Blocks on the state store.
     pub fn progress(&self, ids: GroupTopic) -> Option<Progress> {
@@ -217,9 +233,20 @@ impl Node {
                     rows.add(queue_id, *queue, cursor);
                 }
             });
-            if is_complete {
-                return Some(rows);
+            if !is_complete {
+                continue;
             }
+            // A pull consumer has no offset in a queue that it has never read, and retention keeps those messages.
+            let regular = QueueId::all().zip(&topic.queues).filter(|_| !topic.is_lite());
+            for (queue_id, queue) in regular.filter(|(id, _)| consumer.cursor(*id).is_none()) {
+                let mut cursor = QueueCursor::default();
+                cursor.next_offset = queue.min;
+                if queue.min < queue.max {
+                    rows.add(queue_id, *queue, &cursor);
+                }
+            }
+            rows.queues.sort_by_key(|row| row.queue_id);
+            return Some(rows);
         }
     }
 

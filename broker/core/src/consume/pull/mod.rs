@@ -393,6 +393,7 @@ impl Pull {
                 .propose(&offsets::advance_command(ids, queues, Some(reset_index)))
                 .await?;
         }
+        node.pulls.record_reader(ids);
         if self.reader.is_some() {
             store_filters(node, &caller.client_key, ids, (&self.group, &self.topic), live).await?;
         }
