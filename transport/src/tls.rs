@@ -286,6 +286,18 @@ pub enum TlsError {
     /// The certificate does not match the key, or rustls does not support its type.
     #[error("invalid certificate or key: {0}")]
     Unusable(#[from] rustls::Error),
+    /// A handshake with a client fails, whichever CA it trusts.
+    #[error(
+        "clients would reject the certificate {path} ({source}): it must be valid now, and allow \
+         server authentication",
+        path = .path.display()
+    )]
+    Unfit {
+        /// The path of the certificate.
+        path: PathBuf,
+        /// The error of the handshake.
+        source: rustls::Error,
+    },
     /// A handshake between two servers with this certificate fails.
     #[error(
         "other servers would reject the certificate {path} ({source}): it must be valid now, be \
@@ -411,7 +423,10 @@ impl TlsConfigs {
         let clients = server_config(chain.clone(), &key, WebPkiClientVerifier::no_client_auth())?;
         let roots = ca.as_ref().map(|ca| root_certificates(ca, &files[2])).transpose()?;
         let mutual = roots.map(|roots| MutualTls::new(role, certificate, chain, &key, roots));
-        Ok(Self { files, clients, mutual: mutual.transpose()? })
+        let mutual = mutual.transpose()?;
+        trial::connect_client(&clients)
+            .map_err(|source| TlsError::Unfit { path: certificate.to_owned(), source })?;
+        Ok(Self { files, clients, mutual })
     }
 
     fn has_expired(&self) -> bool {

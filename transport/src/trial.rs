@@ -1,15 +1,99 @@
-//! A TLS handshake in memory, which shows whether other servers would accept a certificate.
+//! A TLS handshake in memory, which shows whether clients and other servers would accept a certificate.
 
 use std::sync::Arc;
 
-use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::time_provider::TimeProvider;
 use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, ClientConnection, Connection, Error, ServerConfig,
-    ServerConnection,
+    CertificateError, ClientConfig, ClientConnection, Connection, DigitallySignedStruct, Error,
+    RootCertStore, ServerConfig, ServerConnection, SignatureScheme, crypto,
 };
 
 use crate::role::NODE_NAME;
+use crate::tls::provider;
+
+/// Checks what every client checks, whichever CA it trusts and whichever name it uses.
+#[derive(Debug)]
+struct AnyIssuer;
+
+impl ServerCertVerifier for AnyIssuer {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        use CertificateError::{InvalidPurposeContext, NotValidYetContext};
+        let algorithms = provider().signature_verification_algorithms.all;
+        let roots = RootCertStore::empty();
+        // The validity and the purpose of a certificate are checked before its issuer.
+        match verify_server_cert_signed_by_trust_anchor(
+            &leaf.try_into()?,
+            &roots,
+            chain,
+            now,
+            algorithms,
+        ) {
+            Err(
+                error @ Error::InvalidCertificate(
+                    InvalidPurposeContext { .. } | NotValidYetContext { .. },
+                ),
+            ) => Err(error),
+            _ => Ok(ServerCertVerified::assertion()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls12_signature(
+            message,
+            leaf,
+            signature,
+            &provider().signature_verification_algorithms,
+        )
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls13_signature(
+            message,
+            leaf,
+            signature,
+            &provider().signature_verification_algorithms,
+        )
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Connects a client that trusts any issuer to `server`. It accepts an expired certificate.
+///
+/// # Errors
+/// Returns the reason for which either side rejects the handshake.
+pub(crate) fn connect_client(server: &ServerConfig) -> Result<(), Error> {
+    let client = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyIssuer))
+        .with_no_client_auth();
+    handshake(client, server.clone(), UnixTime::now())
+}
 
 #[derive(Debug)]
 struct FixedTime(UnixTime);

@@ -240,3 +240,21 @@ async fn renewed_certificates_apply_without_a_restart() {
     connect(port, &old, None).await.unwrap_err();
     connect(port, &next_ca, None).await.unwrap();
 }
+
+#[test]
+fn certificate_that_only_a_client_may_use_is_rejected_without_a_ca() {
+    let files = Files::new();
+    let key = rcgen::KeyPair::generate().unwrap();
+    std::fs::write(files.path("tls.key"), key.serialize_pem()).unwrap();
+    let load = |purpose| {
+        let mut params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+        params.extended_key_usages = vec![purpose];
+        std::fs::write(files.path("tls.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
+        let tls =
+            Tls::Files { certificate: files.path("tls.crt"), key: files.path("tls.key"), ca: None };
+        tls.load(Role::Broker, &[], None).map(drop).map_err(|error| error.to_string())
+    };
+    load(rcgen::ExtendedKeyUsagePurpose::ServerAuth).unwrap();
+    let error = load(rcgen::ExtendedKeyUsagePurpose::ClientAuth).unwrap_err();
+    assert!(error.contains("allow server authentication"), "{error}");
+}

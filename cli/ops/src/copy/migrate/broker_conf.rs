@@ -79,7 +79,10 @@ pub fn is_rocketmq_setting(line: &str) -> bool {
 pub fn convert(text: &str) -> Result<ConvertedConf, Failure> {
     let mut pairs = Vec::new();
     let mut lines = PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8);
-    lines.read_into(|key, value| pairs.push((key, value))).map_err(Failure::usage)?;
+    // Pasted lines bring byte order marks and spaces that are not ASCII.
+    let trim =
+        |key: &str| key.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}').to_owned();
+    lines.read_into(|key, value| pairs.push((trim(&key), value))).map_err(Failure::usage)?;
     let mut converted = ConvertedConf::default();
     let settings = &mut converted.settings;
     for (key, conversion) in &KEYS {
