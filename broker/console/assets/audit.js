@@ -7,7 +7,20 @@ import { h, href, rerender } from './dom.js';
 import { NONE, number, time, timeZone } from './format.js';
 import { t } from './i18n.js';
 import { table, tableFooter } from './table.js';
-import { badge, button, card, codeBlock, field, keyValues, live, notice, pageHeader, prose, toolbar } from './ui.js';
+import {
+  badge,
+  button,
+  card,
+  checkTimeRange,
+  codeBlock,
+  field,
+  keyValues,
+  live,
+  notice,
+  pageHeader,
+  prose,
+  toolbar,
+} from './ui.js';
 
 /**
  * @typedef {Record<'kind' | 'user' | 'person' | 'address' | 'node' | 'operation' | 'request' | 'error', string>
@@ -129,13 +142,14 @@ export function auditPage(_, query) {
   /** @param {SubmitEvent} event */
   const onsubmit = (event) => {
     event.preventDefault();
-    const next = href(['audit'], Object.fromEntries(new FormData(form)));
+    const entries = [...new FormData(form)].map(([name, value]) => [name, String(value).trim()]);
+    const next = href(['audit'], Object.fromEntries(entries));
     if (next === location.hash) rerender();
     else location.hash = next;
   };
   const form = h(
     'form',
-    { onsubmit },
+    { onsubmit, oninput: () => checkTimeRange(form) },
     toolbar(
       given('actor', { label: t('User or person') }),
       given('search', {
@@ -148,8 +162,8 @@ export function auditPage(_, query) {
       button(t('Search'), null, { kind: 'primary', type: 'submit' }),
     ),
     toolbar(
-      given('from', { label: t('From ({0})', timeZone()), type: 'datetime-local', step: 1 }),
-      given('to', { label: t('Before ({0})', timeZone()), type: 'datetime-local', step: 1 }),
+      given('from', { label: t('From'), type: 'datetime-local', step: 1 }),
+      given('to', { label: t('Before'), type: 'datetime-local', step: 1 }),
       given('order', { label: t('Order'), options: { '': t('Newest first'), oldest: t('Oldest first') } }),
     ),
   );

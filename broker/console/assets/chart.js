@@ -3,6 +3,7 @@
 import { classes, fill, h, setQuery, svg } from './dom.js';
 import { DAY_MS, duration, HOUR_MS, localTime, MINUTE_MS, NONE, number, rate, SECOND_MS, time, timeZone } from './format.js';
 import { language, t } from './i18n.js';
+import { figure, isPartial } from './partial.js';
 import { card, errorNotice, loading, poll, segmented } from './ui.js';
 
 /** Without a selected range, a chart shows this much time, or the whole history if that is shorter. */
@@ -54,11 +55,11 @@ function chart({ series, kind }) {
   /** `cursorMs` is the time that the pointer or the keyboard has selected. */
   let [data, x, y, cursorMs] = [{ samples: [] }];
   const tooltipEntry = (sample) => ({ field, label, color }) => h('span', { class: `entry series-${color}` },
-    label, h('strong', {}, sample[field] === undefined ? NONE : kind.format(sample[field])));
+    label, h('strong', {}, sample[field] === undefined ? NONE : figure(sample[field], kind.format)));
   const legendEntry = ({ field, label, color }) => {
     const values = data.samples.flatMap((it) => it[field] ?? []);
     return h('span', { class: `entry series-${color}` }, h('strong', {}, label), values.length > 0
-      && t('avg {0} · max {1}', kind.format(values.reduce((sum, it) => sum + it) / values.length), kind.format(Math.max(...values))));
+      && t('avg {0} · max {1}', figure(values.reduce((sum, it) => sum + it) / values.length, kind.format), figure(Math.max(...values), kind.format)));
   };
 
   const nearest = (distance) => data.samples.reduce((best, it) => (Math.abs(distance(it)) < Math.abs(distance(best)) ? it : best), data.samples[0]);
@@ -147,7 +148,7 @@ export function historyCard({ title, unit, load, charts: specifications, query }
       const to = samples.at(-1)?.time_ms >= to_ms - 3 * step_ms ? samples.at(-1).time_ms : to_ms;
       const from = rangeMs ? from_ms : Math.min(samples[0]?.time_ms ?? to, to - 20 * SECOND_MS);
       fill(state);
-      fill(caption, unit && `${unit} · `, t('{0} resolution', duration(step_ms)), ' · ', timeZone());
+      fill(caption, unit && `${unit} · `, t('{0} resolution', duration(step_ms)), ' · ', timeZone(), isPartial() && [' · ', h('span', { class: 'toned danger' }, t('A broker group is missing'))]);
       plots.hidden = false;
       charts.forEach((it) => it.update({ samples, from, to }));
       return undefined;

@@ -1,11 +1,13 @@
 // The Clients page: the producers and consumers of all protocols, with their rates and their connections to each node.
 
-import { get, send, session } from './api.js';
+import { get, send } from './api.js';
 import { command, option } from './command.js';
-import { drawer, formDialog, missingFromPreview } from './dialog.js';
+import { drawer, formDialog } from './dialog.js';
 import { h, link, refill, setQuery } from './dom.js';
 import { byteRate, NONE, number, rate, time } from './format.js';
 import { t } from './i18n.js';
+import { figure, missingFromPreview, previewCount } from './partial.js';
+import { may } from './permissions.js';
 import { pager, table, tableFooter } from './table.js';
 import { action, badge, card, field, keyValues, live, menu, notice, pageHeader, segmented, tiles, toolbar } from './ui.js';
 
@@ -50,7 +52,7 @@ function disconnect({ client_id, user }) {
       const count = preview.connections.reduce((sum, it) => sum + it.connection_count, 0);
       return [
         missingFromPreview(preview), silentNotice(preview.missing_nodes),
-        h('p', {}, t('Connections that will be closed: {0}, on {1}.', number(count), preview.connections.map((it) => it.node).join(', '))),
+        h('p', {}, t('Connections that will be closed: {0}, on {1}.', previewCount(count, preview, { isLower: preview.missing_nodes.length > 0 }), preview.connections.map((it) => it.node).join(', '))),
         h('p', {}, t('Pending requests will fail, and unacknowledged messages can be redelivered.')),
       ];
     },
@@ -64,15 +66,15 @@ function disconnect({ client_id, user }) {
 
 function showDetails(client) {
   const names = (label, all, page) => all.length > 0 && [label, all.map((name, index) => [index > 0 && ', ', page ? link(name, page, name) : name])];
-  const actions = session.may_change_cluster && action(t('Disconnect'), () => disconnect(client), { kind: 'danger' });
+  const actions = may('DisconnectClient') && action(t('Disconnect'), () => disconnect(client), { kind: 'danger' });
   drawer({ title: client.client_id, subtitle: t('Client'), actions },
     keyValues([
       [t('Role'), roles(client)],
       [t('Protocol'), PROTOCOLS[client.protocol]],
       [t('SDK version'), library(client)],
       client.user && [t('User'), client.user],
-      [t('Produced'), `${rate(client.sent_per_second)} · ${byteRate(client.sent_bytes_per_second)}`],
-      [t('Consumed'), `${rate(client.received_per_second)} · ${byteRate(client.received_bytes_per_second)}`],
+      [t('Produced'), `${figure(client.sent_per_second, rate)} · ${figure(client.sent_bytes_per_second, byteRate)}`],
+      [t('Consumed'), `${figure(client.received_per_second, rate)} · ${figure(client.received_bytes_per_second, byteRate)}`],
       names(t('Sends to'), client.published_topics, 'topics'),
       names(t('Producer groups'), client.producer_groups),
       names(t('Consumer groups'), client.groups, 'groups'),
@@ -100,15 +102,15 @@ function clientTable(clients, filter, onOrder) {
       class: 'mono',
       sort: 'ID',
     },
-    { title: t('Produced'), cell: (it) => rate(it.sent_per_second), numeric: true, sort: 'SENT' },
-    { title: t('Consumed'), cell: (it) => rate(it.received_per_second), numeric: true, sort: 'RECEIVED' },
-    { title: t('Bytes'), help: t('Sent and received'), cell: (it) => byteRate(it.sent_bytes_per_second + it.received_bytes_per_second), numeric: true, sort: 'BYTES', class: 'wide-only' },
+    { title: t('Produced'), cell: (it) => figure(it.sent_per_second, rate), numeric: true, sort: 'SENT' },
+    { title: t('Consumed'), cell: (it) => figure(it.received_per_second, rate), numeric: true, sort: 'RECEIVED' },
+    { title: t('Bytes'), help: t('Sent and received'), cell: (it) => figure(it.sent_bytes_per_second + it.received_bytes_per_second, byteRate), numeric: true, sort: 'BYTES', class: 'wide-only' },
     { title: t('Topics'), cell: (it) => firstOf(topicsOf(it), 'topics'), class: 'wide-only' },
     { title: t('Consumer group'), cell: (it) => firstOf(it.groups, 'groups'), class: 'wide-only' },
     { title: t('Protocol'), cell: (it) => [PROTOCOLS[it.protocol], library(it) !== NONE && h('span', { class: 'subtext' }, library(it))], class: 'wide-only' },
     clients.some((it) => it.user) && { title: t('User'), cell: (it) => it.user || NONE, class: 'wide-only' },
     { title: t('Host'), cell: host, class: 'mono wide-only' },
-    session.may_change_cluster && { cell: (it) => menu(it.client_id, [{ text: t('Disconnect'), icon: 'sign-out', danger: true, onclick: () => disconnect(it) }]), class: 'actions wide-only' },
+    may('DisconnectClient') && { cell: (it) => menu(it.client_id, [{ text: t('Disconnect'), icon: 'sign-out', danger: true, onclick: () => disconnect(it) }]), class: 'actions wide-only' },
   ].filter(Boolean);
   return table({
     label: t('Clients'),
@@ -156,7 +158,7 @@ export function clientsPage(_, query) {
   });
   const search = field('search', {
     label: t('Search clients'), placeholder: t('ID, address, user, topic or group'), type: 'search', hideLabel: true, maxlength: SEARCH_LENGTH_MAX,
-    value: filter.search, oninput: ({ target }) => setFilter({ search: target.value }),
+    value: filter.search, oninput: ({ target }) => setFilter({ search: target.value.trim() }),
   });
   const role = segmented(t('Role'), { '': t('All'), PRODUCER: t('Producers'), CONSUMER: t('Consumers') }, filter.role, (value) => setFilter({ role: value }));
   return [

@@ -1,20 +1,23 @@
 // The Dead letters page: the consumer groups that have any, and the browser that redrives and purges them.
 
-import { get, inBrokerGroup, path, reportChange, send, session } from './api.js';
+import { get, inBrokerGroup, lookUp, path, reportChange, send } from './api.js';
 import { command, option } from './command.js';
-import { closeDrawer, formDialog, missingFromPreview } from './dialog.js';
+import { closeDrawer, formDialog } from './dialog.js';
 import { fill, h, href, link, refill } from './dom.js';
 import { number, SECOND_MS, time, timeZone } from './format.js';
 import { t } from './i18n.js';
 import { messageBrowser, rowKey } from './message-table.js';
+import { figure, missingFromPreview, previewCount } from './partial.js';
+import { mayOn } from './permissions.js';
 import { table } from './table.js';
-import { action, card, emptyState, linkButton, live, loading, pageHeader } from './ui.js';
+import { action, card, emptyState, errorNotice, linkButton, live, loading, pageHeader } from './ui.js';
 
 /** The maximum number of dead letters that one request examines. */
 const PAGE_MAX = 1000;
 
 const VERBS = {
   redrive: {
+    url: (group) => path`v1/dead-letters/${group}/redrive`,
     title: (group) => t('Redrive dead letters of {0}', group),
     tone: 'info',
     submit: t('Redrive'),
@@ -23,6 +26,7 @@ const VERBS = {
     done: (count) => t('Dead letters redriven: {0}', count),
   },
   purge: {
+    url: (group) => path`v1/dead-letters/${group}/purge`,
     title: (group) => t('Purge dead letters of {0}', group),
     tone: 'danger',
     submit: t('Purge'),
@@ -33,13 +37,19 @@ const VERBS = {
 };
 
 /** Redrives or purges one page of dead letters, or previews that. */
-const processPage = (verb, group, { broker_group, ...fields }) => send('POST', inBrokerGroup(path`v1/dead-letters/${group}/${verb}`, broker_group), fields);
+const processPage = (verb, group, { broker_group, ...fields }) => send('POST', inBrokerGroup(VERBS[verb].url(group), broker_group), fields);
+
+/** Says how many matching dead letters a redrive leaves in the queue. `count` is formatted. */
+const undeliverableText = (count) => t('Dead letters that cannot be redriven, because their topic was deleted, has moved or is compacted: {0}', count);
 
 /** Opens the dialog that redrives or purges all dead letters that match a filter, at a limited rate. */
 function processAll(verb, group, { by, what, from, to }, onDone) {
   const call = ({ topic, tags }, others) => processPage(verb, group, { topic, filter: tags && { type: 'TAG', expression: tags }, ...others });
   const { planned, done, ...texts } = VERBS[verb];
-  let [count, letters] = [0];
+  let count = 0;
+  let undeliverableCount = 0;
+  let plan;
+  const report = () => [done(number(count)), undeliverableCount > 0 && undeliverableText(number(undeliverableCount))].filter(Boolean).join(' · ');
   formDialog({
     ...texts,
     title: texts.title(group),
@@ -52,46 +62,55 @@ function processAll(verb, group, { by, what, from, to }, onDone) {
     },
     command: ({ topic, tags, rate }, execute) => command(`dlq ${verb}`, [group], ...option('--topic', topic), ...option('--filter', tags), '--rate', `${rate}/s`, execute),
     preview: async (values) => {
-      // The preview fixes the end offsets, so that later dead letters are neither purged unseen nor redriven twice.
-      letters = await get(path`v1/topics/${`%DLQ%${group}`}`);
-      const response = await call(values, { count: PAGE_MAX });
-      const isPartial = response.next_offset !== undefined;
-      return [missingFromPreview(response), h('p', {}, planned(number(response.done_count))),
-        isPartial && h('p', {}, t('This counts only the first {0} of each broker group. All later ones that match are included too.', number(PAGE_MAX)))];
+      plan = await call(values);
+      const bounded = (value) => previewCount(value, plan, { isLower: plan.unscanned_count > 0 });
+      return [missingFromPreview(plan), h('p', {}, planned(bounded(plan.done_count))),
+        plan.undeliverable_count > 0 && h('p', {}, undeliverableText(bounded(plan.undeliverable_count))),
+        plan.unscanned_count > 0 && h('p', {}, t('Up to {0} more were not examined. Those that match are included too.', number(plan.unscanned_count)))];
     },
-    run: async (values, progress) => {
-      for (const { broker_group, max_offset: end } of letters.queues) {
+    run: async (values, progress, closed) => {
+      // A repeated run meets the undeliverable ones again.
+      undeliverableCount = 0;
+      // The preview has fixed the end offsets, so that later dead letters are neither purged unseen nor redriven twice.
+      for (const [broker_group, end] of Object.entries(plan.end_offsets)) {
         for (let from = 0; from < end;) {
+          if (!progress(report())) return;
           const response = await call(values, { broker_group, from_offset: from, to_offset: end, count: Number(values.rate), execute: true });
           count += response.done_count;
+          undeliverableCount += response.undeliverable_count;
           from = response.next_offset;
-          if (!progress(done(number(count)))) return;
-          if (from < end) await new Promise((resolve) => setTimeout(resolve, SECOND_MS));
+          progress(report());
+          if (from < end) await Promise.race([closed, new Promise((resolve) => setTimeout(resolve, SECOND_MS))]);
         }
       }
-      reportChange(letters.missing_broker_groups);
+      reportChange(plan.missing_broker_groups);
     },
-    success: () => done(number(count)),
+    success: report,
+    stopped: () => `${t('Stopped')} · ${report()}`,
     onDone,
   });
 }
 
 /** Opens the dialog that redrives or purges the dead letters in `rows`. */
 function processRows(verb, group, rows, onDone) {
-  /** Sends one request for each broker group. Returns the number of messages. */
-  const call = async (execute) => {
-    let count = 0;
+  /** Sends one request for each broker group and page, while `proceeds(sum)`. Returns the sum of their counts. */
+  const call = async (execute, proceeds = () => true) => {
+    const sum = { done: 0, undeliverable: 0 };
     for (const [broker_group, part] of Map.groupBy(rows, (row) => row.broker_group)) {
-      const fields = { broker_group, offsets: part.map((row) => row.offset), execute };
-      count += (await processPage(verb, group, fields)).done_count;
+      for (let from = 0; from < part.length && proceeds(sum); from += PAGE_MAX) {
+        const response = await processPage(verb, group, { broker_group, offsets: part.slice(from, from + PAGE_MAX).map((row) => row.offset), execute });
+        sum.done += response.done_count;
+        sum.undeliverable += response.undeliverable_count;
+      }
     }
-    return count;
+    return sum;
   };
   const { planned, done, ...texts } = VERBS[verb];
   const impact = async () => {
-    const count = await call(false);
-    return [h('p', {}, planned(number(count))),
-      count < rows.length && h('p', {}, t('Skipped: {0}. They no longer exist, or their topic was deleted, has moved or is compacted.', number(rows.length - count)))];
+    const sum = await call(false);
+    const gone = rows.length - sum.done - sum.undeliverable;
+    return [h('p', {}, planned(number(sum.done))), sum.undeliverable > 0 && h('p', {}, undeliverableText(number(sum.undeliverable))),
+      gone > 0 && h('p', {}, t('Dead letters that no longer exist: {0}', number(gone)))];
   };
   const offsets = rows.map(({ broker_group, offset }) => (broker_group ? `${broker_group}:${offset}` : offset)).join(',');
   let count;
@@ -101,15 +120,18 @@ function processRows(verb, group, rows, onDone) {
     impact,
     destructive: true,
     command: () => command(`dlq ${verb}`, [group], ...option('--offset', offsets), '--execute'),
-    run: async () => {
-      count = await call(true);
+    run: async (_, progress) => {
+      count = (await call(true, (sum) => progress(done(number(sum.done))))).done;
     },
     success: () => done(number(count)),
+    stopped: () => `${t('Stopped')} · ${done(number(count))}`,
     onDone,
   });
 }
 
-function browse(group, query) {
+function browse(group, query, may) {
+  const mayRedrive = may('RedriveDeadLetters');
+  const mayPurge = may('PurgeDeadLetters');
   const [keys, toolbar] = [new Set(), h('div', { class: 'toolbar message-selection' })];
   let shown = [];
   const onDone = () => {
@@ -117,8 +139,8 @@ function browse(group, query) {
     browser.search();
   };
   const buttons = (rows, [redrive, purge], options) => [
-    action(redrive, () => processRows('redrive', group, rows, onDone), { icon: 'send', ...options }),
-    action(purge, () => processRows('purge', group, rows, onDone), { kind: 'danger', icon: 'trash', ...options }),
+    mayRedrive && action(redrive, () => processRows('redrive', group, rows, onDone), { icon: 'send', ...options }),
+    mayPurge && action(purge, () => processRows('purge', group, rows, onDone), { kind: 'danger', icon: 'trash', ...options }),
   ];
   const onChange = () => {
     const rows = shown.filter((row) => keys.has(rowKey(row)));
@@ -126,7 +148,8 @@ function browse(group, query) {
     refill(toolbar,
       h('span', { class: rows.length ? 'grow' : 'grow muted wide-only', role: 'status' }, rows.length ? t('{0} selected', number(rows.length)) : t('Select dead letters to redrive or purge them.')),
       rows.length ? buttons(rows, [t('Redrive selected'), t('Purge selected')], { small: true }) : [
-        action(t('Redrive all'), all('redrive'), { icon: 'send', small: true }), action(t('Purge all'), all('purge'), { kind: 'danger', icon: 'trash', small: true }),
+        mayRedrive && action(t('Redrive all'), all('redrive'), { icon: 'send', small: true }),
+        mayPurge && action(t('Purge all'), all('purge'), { kind: 'danger', icon: 'trash', small: true }),
       ]);
     toolbar.classList.toggle('active', rows.length > 0);
   };
@@ -136,18 +159,19 @@ function browse(group, query) {
     const present = new Set(rows.map(rowKey));
     keys.forEach((key) => present.has(key) || keys.delete(key));
     onChange();
-    return session.may_change && { keys, onChange, label: (row) => row.system.message_id };
+    return (mayRedrive || mayPurge) && { keys, onChange, label: (row) => row.system.message_id };
   };
-  const browser = messageBrowser(`%DLQ%${group}`, query, { deadLetters: { selection, toolbar, actions: (row) => buttons([row], [t('Redrive'), t('Purge')]) } });
+  const browser = messageBrowser(`%DLQ%${group}`, query, { deadLetters: { selection, toolbar: (mayRedrive || mayPurge) && toolbar, actions: (row) => buttons([row], [t('Redrive'), t('Purge')]) } });
   return browser.elements;
 }
 
 function ofGroup(group, query) {
   const content = h('div', { class: 'stack' }, loading());
   // The dead-letter topic is created with the first dead letter. A user who may not list dead letters may still read the topic.
-  const mayHaveAny = get('v1/dead-letters').then((it) => it.missing_broker_groups.length > 0 || it.queues.some((queue) => queue.group === group), () => true);
-  mayHaveAny.then((isPossible) => content.isConnected && fill(content, isPossible ? browse(group, query)
-    : card({}, emptyState({ icon: 'dead-letter', title: t('No dead letters'), text: t('The dead-letter queue of this consumer group is empty.') }))));
+  const mayHaveAny = lookUp('v1/dead-letters').then((it) => it.missing_broker_groups.length > 0 || it.queues.some((queue) => queue.group === group), () => true);
+  Promise.all([mayHaveAny, mayOn({ group })]).then(([isPossible, may]) => content.isConnected && fill(content, isPossible ? browse(group, query, may)
+    : card({}, emptyState({ icon: 'dead-letter', title: t('No dead letters'), text: t('The dead-letter queue of this consumer group is empty.') }))),
+  (error) => fill(content, errorNotice(error)));
   return [
     pageHeader({
       title: group,
@@ -163,7 +187,7 @@ export function deadLettersPage([group], query) {
   if (group) return ofGroup(group, query);
   const columns = [
     { title: t('Consumer group'), cell: (queue) => link(queue.group, 'dead-letters', queue.group), sort: (queue) => queue.group },
-    { title: t('Dead letters'), numeric: true, cell: (queue) => number(queue.count), sort: (queue) => queue.count },
+    { title: t('Dead letters'), numeric: true, cell: (queue) => figure(queue.count), sort: (queue) => queue.count },
     { title: `${t('Oldest')} (${timeZone()})`, class: 'wide-only', cell: (queue) => time(queue.oldest_stored_ms, { zone: false }), sort: (queue) => queue.oldest_stored_ms },
     { title: `${t('Newest')} (${timeZone()})`, class: 'wide-only', cell: (queue) => time(queue.newest_stored_ms, { zone: false }), sort: (queue) => queue.newest_stored_ms },
   ];

@@ -2,10 +2,13 @@
 
 import { commandBox } from './command.js';
 import { fill, h, rerender } from './dom.js';
+import { number } from './format.js';
 import { t } from './i18n.js';
 import { button, errorNotice, field, loading, notice, toneIcon } from './ui.js';
 
 const TOAST_MS = 4000;
+/** The time for which a toast stays if it reports something else than a success. */
+const WARNING_TOAST_MS = 15_000;
 
 /** The live region that contains the toasts. The page layout includes it. */
 export const toasts = h('div', { class: 'toasts', role: 'status' });
@@ -13,7 +16,7 @@ export const toasts = h('div', { class: 'toasts', role: 'status' });
 export function toast(text, tone = 'ok') {
   const element = h('div', { class: `toast ${tone}` }, toneIcon(tone), h('span', {}, text));
   toasts.append(element);
-  setTimeout(() => element.remove(), TOAST_MS);
+  setTimeout(() => element.remove(), tone === 'ok' ? TOAST_MS : WARNING_TOAST_MS);
 }
 
 const closeButton = (onclick) => button(t('Close'), onclick, { kind: 'ghost', icon: 'close', iconOnly: true });
@@ -56,21 +59,25 @@ export function drawer({ title, subtitle, actions, onClose }, ...children) {
 const checkboxes = (name, { label, choices, value }) => h('div', { class: 'field choices', role: 'group', 'aria-label': label }, h('span', {}, label),
   h('div', {}, choices.map((it) => h('label', {}, h('input', { type: 'checkbox', name, value: it, checked: value.includes(it) }), h('code', {}, it)))));
 
+/** Returns the reason why a number input is out of its range, in the UI language instead of that of the browser. */
+const rangeProblem = ({ validity, min, max }) => (validity.rangeOverflow || validity.rangeUnderflow) && t('Enter a number from {0} to {1}.', number(Number(min)), number(Number(max)));
+
 /**
  * Opens a dialog that collects the inputs of an action and executes it.
  *
  * - With a `tone`, the `description` is a callout.
  * - `fields` maps names to the options of `field`. A field with `when(values)` appears only while that returns true,
  *   one with `hasOption(key, values)` offers only those of its `options`, and one with `half` shares its line with the next one.
- *   One with `choices` is a row of checkboxes, whose value is an array.
+ *   One with `choices` is a row of checkboxes, whose value is an array. `check(value)` returns the reason why a value is invalid, if it is.
  * - `command(values, execute)` returns the equivalent command line. `execute` is `--execute` once the user has seen the
  *   preview, and undefined otherwise.
  * - `preview(values)`, if given, renders what a destructive action would lose, which the user sees before confirming.
  * - `needsPreview(values)` returns whether these values make the action destructive.
  * - `destructive` marks an action that needs no separate preview step, and `details` describes it.
  * - `impact()`, if given, loads what such an action would lose when the dialog opens. The action runs only if that succeeds.
- * - `run(values, progress)` executes the action, and may return the URL fragment of the next page.
- *   `progress(text)` shows a status, and returns false once the dialog is closed.
+ * - `run(values, progress, closed)` executes the action, and may return the URL fragment of the next page.
+ *   `progress(text)` shows a status, and returns false once the dialog is closed. The promise `closed` then resolves.
+ * - `stopped()` returns the report of a `run` that has ended after the user closed the dialog, if it stops for that reason.
  * - `isValid(values)` returns whether the button is enabled.
  * - `changes(values)`, if given, returns the fields of an edit. While all are undefined, there is nothing to submit.
  * - `submit` and `dismiss` are the texts of the buttons, and `success` that of the toast afterwards. `onDone` replaces rendering the page again.
@@ -79,12 +86,12 @@ const checkboxes = (name, { label, choices, value }) => h('div', { class: 'field
  */
 export function formDialog({
   title, description, tone, details, impact, fields = {}, command, preview, needsPreview = () => Boolean(preview), destructive, submit = title, dismiss = t('Cancel'), success, run,
-  isValid = () => true, changes, onDone = rerender,
+  isValid = () => true, changes, stopped, onDone = rerender,
 }) {
-  const controls = Object.entries(fields).map(([name, { when, hasOption, half, ...options }]) => {
+  const controls = Object.entries(fields).map(([name, { when, hasOption, half, check, ...options }]) => {
     const element = options.choices ? checkboxes(name, options) : field(name, options);
     element.classList.toggle('half', Boolean(half));
-    return { element, when, hasOption };
+    return { element, when, hasOption, check };
   });
   const [inputs, result, commandLine] = [h('fieldset', {}, controls.map((it) => it.element)), h('div', { class: 'stack', 'aria-live': 'polite' }), commandBox()];
   const impactBox = impact && h('div', { 'aria-live': 'polite' }, loading());
@@ -96,7 +103,10 @@ export function formDialog({
     h('div', { class: 'dialog-body' }, description && (tone ? notice(description, tone) : h('p', { class: 'muted' }, description)), details, impactBox, controls.length > 0 && inputs, result, commandLine),
     h('div', { class: 'dialog-footer' }, cancelButton, submitButton));
   const dialog = h('dialog', { class: 'modal', 'aria-labelledby': 'dialog-title', onclose: () => dialog.remove() }, form);
+  const closed = new Promise((resolve) => dialog.addEventListener('close', resolve));
 
+  /** The last status of `run`, which stays visible if that fails. */
+  let status;
   /** Whether the button executes the action, rather than previewing it. */
   let isReady = false;
   let values;
@@ -119,6 +129,10 @@ export function formDialog({
     for (const { element, when } of controls.filter((it) => it.when)) {
       element.hidden = element.querySelector('[name]').disabled = !when(Object.fromEntries(new FormData(form)));
     }
+    for (const { element, check } of controls) {
+      const input = element.querySelector('[name]');
+      input?.setCustomValidity(rangeProblem(input) || check?.(input.value) || '');
+    }
     const data = new FormData(form);
     values = Object.fromEntries(data);
     for (const name of Object.keys(fields).filter((it) => fields[it].choices)) values[name] = data.getAll(name);
@@ -128,10 +142,16 @@ export function formDialog({
   };
   const execute = async () => {
     await impactShown;
-    const next = await run(values, (text) => fill(result, notice(text)) && dialog.open);
+    const progress = (text) => {
+      status = notice(text);
+      fill(result, status);
+      return dialog.open;
+    };
+    const next = await run(values, progress, closed);
     const wasOpen = dialog.open;
     dialog.close();
     if (wasOpen && success) toast(typeof success === 'function' ? success(values) : success);
+    if (!wasOpen && stopped) toast(stopped(), 'warning');
     if (wasOpen && next && next !== location.hash) location.hash = next;
     else onDone();
   };
@@ -151,7 +171,8 @@ export function formDialog({
         updateButton();
       }
     } catch (error) {
-      fill(result, errorNotice(error));
+      fill(result, status, errorNotice(error));
+      if (!dialog.open) toast([status?.textContent, error.message].filter(Boolean).join(' · '), 'danger');
     }
     inputs.disabled = submitButton.disabled = false;
     if (!dialog.open) return;
@@ -183,7 +204,3 @@ export function confirmDelete({ name, command, preview = async () => t('This can
     run: (_, progress) => run(progress),
   });
 }
-
-/** Renders a warning for each broker group that a preview does not include. */
-export const missingFromPreview = ({ missing_broker_groups = [] }) => missing_broker_groups.map(
-  ({ name, reason }) => notice(t('This preview does not include broker group {0}: {1}', name, reason), 'danger'));

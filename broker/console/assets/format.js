@@ -38,15 +38,18 @@ export const queueName = ({ broker_group, queue_id }) => (broker_group ? `${brok
 export function timeZone(date = new Date()) {
   const offset = -date.getTimezoneOffset();
   const [hours, minutes] = [Math.floor(Math.abs(offset) / 60), Math.abs(offset) % 60];
-  return offset ? `UTC${offset > 0 ? '+' : '-'}${hours}${minutes ? `:${minutes}` : ''}` : 'UTC';
+  return offset ? `UTC${offset > 0 ? '+' : '-'}${hours}${minutes ? `:${String(minutes).padStart(2, '0')}` : ''}` : 'UTC';
 }
 
 /** Returns the local time of `date` as `2026-01-31 23:59:59.999`. */
 export const localTime = (date) => new Date(date - date.getTimezoneOffset() * MINUTE_MS).toISOString().slice(0, -1).replace('T', ' ');
 
-/** Renders a Unix time in milliseconds or an RFC 3339 timestamp in the browser's time zone, and names that zone, unless a column heading does. */
+/**
+ * Renders a Unix time in milliseconds or an RFC 3339 timestamp in the browser's time zone, and names its UTC offset.
+ * Without `zone`, a column heading names the offset of today, and only another one is shown.
+ */
 export function time(value, { millis = false, date: withDate = true, zone = true } = {}) {
   const date = new Date(value);
   const text = localTime(date).slice(withDate ? 0 : 11, millis ? 23 : 19);
-  return h('time', { datetime: date.toISOString() }, text, zone && [' ', h('span', { class: 'zone' }, timeZone(date))]);
+  return h('time', { datetime: date.toISOString() }, text, (zone || timeZone(date) !== timeZone()) && [' ', h('span', { class: 'zone' }, timeZone(date))]);
 }

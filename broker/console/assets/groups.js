@@ -1,15 +1,18 @@
 // The consumer group list and the page of a consumer group.
 
-import { get, inBrokerGroup, path, send } from './api.js';
+import { get, inBrokerGroup, lookUp, path, send } from './api.js';
 import { COUNT, DURATION, historyCard } from './chart.js';
 import { command, commandIn, option } from './command.js';
-import { confirmDelete, formDialog, ifChanged, missingFromPreview } from './dialog.js';
+import { confirmDelete, formDialog, ifChanged } from './dialog.js';
 import { h, href, link, refill } from './dom.js';
-import { ago, bytes, duration, ifKnown, NONE, number, queueName, rate, SECOND_MS, time, timeZone } from './format.js';
+import { ago, duration, ifKnown, NONE, number, queueName, rate, SECOND_MS, time } from './format.js';
 import { groupStatus, lagScale, lagTone } from './health.js';
 import { t } from './i18n.js';
 import { impactPreview } from './impact.js';
+import { figure, isPartial, missingFromPreview, previewCount } from './partial.js';
+import { may, mayOn, withMay } from './permissions.js';
 import { destinationKind, queuesCard } from './queues.js';
+import { subscriptionMenu } from './subscriptions.js';
 import { remoteTable, table } from './table.js';
 import { action, badge, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, poll, prose, status, tiles } from './ui.js';
 
@@ -100,9 +103,8 @@ const setPaused = (name, paused) => formDialog({
 });
 
 function resetPreview(response) {
-  const total = (count) => number(response.queues.reduce((sum, queue) => sum + count(queue), 0));
-  const [skipped, replayed] = [total((it) => it.skipped_count), total((it) => Math.max(0, it.from_offset - it.to_offset))];
-  return [missingFromPreview(response), h('p', {}, t('Messages skipped: {0}. Messages delivered again: {1}.', skipped, replayed)), response.discarded_retry_count > 0 && h('p', {}, t('Waiting retries discarded: {0}.', number(response.discarded_retry_count))), table({
+  const count = (value) => previewCount(value, response, { isUpper: response.is_upper_bound });
+  return [missingFromPreview(response), h('p', {}, t('Messages skipped: {0}. Messages delivered again: {1}.', count(response.skipped_count), count(response.replayed_count))), response.discarded_retry_count > 0 && h('p', {}, t('Waiting retries discarded: {0}.', previewCount(response.discarded_retry_count, response))), table({
     label: t('Offsets'),
     rows: response.queues,
     pageSize: 8,
@@ -118,16 +120,16 @@ function resetPreview(response) {
 
 function resetOffsets(name, progress) {
   const isLite = ({ topic }) => progress.some((it) => it.topic === topic && it.lite_topic_count > 0);
-  const target = ({ to, at, offset }) => ({ time: at ? new Date(at).toISOString() : 'TIME', offset: `offset:${offset}` })[to] ?? to;
+  const target = ({ to, at, offset, source_group }) => ({ time: at ? new Date(at).toISOString() : 'TIME', offset: `offset:${offset}`, group: `group:${source_group || 'NAME'}` })[to] ?? to;
   const queueKey = (it) => `queue ${queueName(it)}`;
   const queues = new Map(progress.filter((it) => !it.lite_topic_count).map((it) => [queueKey(it), it]));
   const brokerGroups = [...new Set(progress.map((it) => it.broker_group).filter(Boolean))];
   const scope = ({ queue, broker_group }) => queues.get(queue)?.broker_group ?? broker_group;
-  const reset = ({ topic, lite_topic, to, at, offset, ...place }, execute) => send('POST', inBrokerGroup(path`v1/groups/${name}/offsets`, scope(place)), {
+  const reset = ({ topic, lite_topic, to, at, offset, source_group, ...place }, execute) => send('POST', inBrokerGroup(path`v1/groups/${name}/offsets`, scope(place)), {
     topic,
     lite_topic,
     queue_id: queues.get(place.queue)?.queue_id,
-    ...(to === 'offset' ? { offset: Number(offset) }
+    ...(to === 'offset' ? { offset: Number(offset) } : to === 'group' ? { source_group }
       : { position: to === 'time' ? { kind: 'TIMESTAMP', timestamp_ms: new Date(at).getTime() } : { kind: to.toUpperCase() } }),
     execute,
   });
@@ -144,9 +146,10 @@ function resetOffsets(name, progress) {
         half: true, when: (values) => !isLite(values),
         hasOption: (key, { topic }) => !key || progress.some((it) => it.topic === topic && queueKey(it) === key),
       },
-      to: { label: t('Reset to'), options: { earliest: t('Earliest message'), latest: t('Latest (skip the backlog)'), time: t('Point in time'), offset: t('Specific offset') }, half: true },
-      at: { label: t('Time ({0})', timeZone()), type: 'datetime-local', step: 1, half: true, when: ({ to }) => to === 'time' },
-      offset: { label: t('Offset'), type: 'number', min: 0, value: 0, half: true, when: ({ to }) => to === 'offset' },
+      to: { label: t('Reset to'), options: { earliest: t('Earliest message'), latest: t('Latest (skip the backlog)'), time: t('Point in time'), offset: t('Specific offset'), group: t('The offsets of another group') }, half: true },
+      at: { label: t('Time'), type: 'datetime-local', step: 1, half: true, when: ({ to }) => to === 'time' },
+      offset: { label: t('Offset'), type: 'number', min: 0, max: Number.MAX_SAFE_INTEGER, value: 0, half: true, when: ({ to }) => to === 'offset' },
+      source_group: { label: t('Consumer group'), half: true, when: ({ to }) => to === 'group' },
       // An offset is specific to a broker group, which a selected queue already names.
       broker_group: {
         label: t('Broker group'), options: Object.fromEntries(brokerGroups.map((it) => [it, it])), half: true,
@@ -186,7 +189,7 @@ function createSubscription(name) {
         label: t('Start position'), optional: true, half: true,
         options: { '': t('That of the consumer group'), earliest: t('Earliest message'), latest: t('Latest (skip the backlog)'), time: t('Point in time') },
       },
-      at: { label: t('Time ({0})', timeZone()), type: 'datetime-local', step: 1, half: true, when: ({ start }) => start === 'time' },
+      at: { label: t('Time'), type: 'datetime-local', step: 1, half: true, when: ({ start }) => start === 'time' },
     },
     command: (values) => command('subscription create', [name], '--topic', values.topic || 'TOPIC', ...option('--start', position(values))),
     success: t('Subscription created'),
@@ -196,27 +199,13 @@ function createSubscription(name) {
   });
 }
 
-const deleteSubscription = (name, topic) => confirmDelete({
-  title: t('Delete the subscription to {0}', topic),
-  submit: t('Delete subscription'),
-  name: topic,
-  command: command('subscription delete', [name], '--topic', topic, '--execute'),
-  preview: async () => {
-    const preview = await send('DELETE', path`v1/groups/${name}/topics/${topic}`);
-    return [impactPreview(preview, t('The offsets and pending retries in this topic will be deleted. A running consumer subscribes again.')),
-      h('p', {}, t('Messages that will no longer count for the size limit and retention: {0} ({1})', number(preview.freed_count), bytes(preview.freed_bytes)))];
-  },
-  success: t('Subscription deleted'),
-  run: async () => void await send('DELETE', path`v1/groups/${name}/topics/${topic}`, { execute: true }),
-});
-
 /** Returns the number of unconsumed messages in a queue. */
 const queueLag = (queue) => queue.ready_count + queue.inflight_count + queue.retry_count + queue.held_count;
 const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
 const highest = (items, value) => items.reduce((most, it) => Math.max(most, value(it)), 0);
 const lagOf = (progress) => ({ lag_count: sum(progress, queueLag), retry_count: sum(progress, (it) => it.retry_count), lag_ms: highest(progress, (it) => it.lag_ms) });
 const memberCount = (clients) => clients.filter((it) => it.alive).length;
-const oldest = ({ lag_ms }) => (lag_ms ? duration(lag_ms) : NONE);
+const oldest = ({ lag_ms }) => figure(lag_ms, (ms) => (ms ? duration(ms) : NONE));
 
 /** Returns whether a row describes a retry topic, which holds what remoting consumers have sent back. */
 const isRetries = ({ topic }) => topic.startsWith('%RETRY%');
@@ -225,26 +214,26 @@ const topicCell = (it) => link(isRetries(it) ? t('Retries') : it.topic, 'topics'
 /** Shows why the group lags. The broker samples it twice, so this part is loaded separately. */
 function diagnosis(name) {
   const element = h('div', { class: 'live' });
-  const show = ({ cause, next, is_healthy }) => refill(element, !is_healthy && notice([
-    h('strong', { class: 'title' }, t('Diagnosis')), prose(cause), h('p', {}, h('code', {}, next))], 'warning'));
+  const show = ({ cause, evidence, next, is_healthy }) => refill(element, !is_healthy && notice([
+    h('strong', { class: 'title' }, t('Diagnosis')), prose(cause), evidence.map((it) => h('p', { class: 'subtext' }, prose(it))), h('p', {}, h('code', {}, next))], 'warning'));
   poll(element, () => get(path`v1/groups/${name}/diagnosis`).then(show).then(() => undefined, (error) => (refill(element), error)));
   return element;
 }
 
 function summary({ group, total: lag, clients, filters, block_reason, expired }) {
   return [
-    block_reason && notice(block_reason, 'danger'),
+    block_reason && notice(prose(block_reason), 'danger'),
     expired.map(({ topic, count, last_ms_ago }) => notice([
       t('Messages of {0} that expired before this group consumed them: {1}, most recently {2}.', topic, number(count), ago(last_ms_ago)), ' ',
       link(t('Increase the retention'), 'topics', topic)], 'danger')),
     filters.filter((it) => !group.settings.binding && it.expressions.length > 1).map(({ topic, expressions }) => notice(
       t('Members subscribe to {0} with different filters: {1}', topic, expressions.join(', ')), 'warning')),
     tiles([
-      { label: t('Lag'), value: number(lag.lag_count), hint: t('Unconsumed messages'), tone: lagTone(lag) },
-      { label: t('Time lag'), value: durationValue(lag.lag_ms), hint: t('Oldest unconsumed message'), tone: lagTone(lag) },
-      { label: t('In flight'), value: number(lag.inflight_count), hint: t('Not yet acknowledged') },
-      { label: t('Retrying'), value: number(lag.retry_count), hint: t('Waiting for a retry') },
-      { label: t('Members'), value: number(memberCount(clients)), hint: t('Connected now') },
+      { label: t('Lag'), value: figure(lag.lag_count), hint: t('Unconsumed messages'), tone: lagTone(lag) },
+      { label: t('Time lag'), value: figure(lag.lag_ms, durationValue), hint: t('Oldest unconsumed message'), tone: lagTone(lag) },
+      { label: t('In flight'), value: figure(lag.inflight_count), hint: t('Not yet acknowledged') },
+      { label: t('Retrying'), value: figure(lag.retry_count), hint: t('Waiting for a retry') },
+      { label: t('Members'), value: figure(memberCount(clients)), hint: t('Connected now') },
     ]),
   ];
 }
@@ -258,7 +247,7 @@ const bindingRows = ({ topic, keeps_unmatched, name, selector, user, client_id }
 ];
 
 const configuration = ({ group, progress }) => card({ title: t('Configuration') }, keyValues([
-  !group.settings.binding && [t('Topics'), progress.length ? h('span', { class: 'row' }, [...new Set(progress.filter((it) => !isRetries(it)).map((it) => it.topic))].slice(0, 20).map((it) => link(it, 'topics', it))) : NONE],
+  !group.settings.binding && [t('Topics'), progress.length ? h('span', { class: 'row' }, [...new Set(progress.filter((it) => !isRetries(it)).map((it) => it.topic))].slice(0, 20).map((it) => link(it, 'topics', it))) : isPartial() ? t('Unknown') : NONE],
   ...(group.settings.binding ? bindingRows(group.settings.binding) : [[t('Mode'), MODES[modeOf(group.settings)]]]),
   [t('Delivery order'), group.settings.fifo ? t('In order within a message group') : group.settings.concurrent ? t('Unordered') : t('In order in FIFO topics')],
   [t('Maximum attempts'), group.settings.max_attempts],
@@ -292,8 +281,7 @@ function subscriptions({ group, progress }) {
     if (!byKey.has(key)) byKey.set(key, []);
     byKey.get(key).push(queue);
   }
-  const rows = [...byKey.values()].map((all) => ({ topic: all[0].topic, client_id: all[0].client_id, ...lagOf(all) }));
-  const mayDelete = (it) => isShared(it) && !isRetries(it) && !isTemporary(group.name);
+  const rows = [...byKey.values()].map((all) => ({ topic: all[0].topic, client_id: all[0].client_id, may: all[0].may, ...lagOf(all) }));
   return rows.length > 0 && !group.settings.binding && card({ title: t('Subscriptions'), flush: true }, table({
     label: t('Subscriptions'),
     rows,
@@ -302,9 +290,9 @@ function subscriptions({ group, progress }) {
     columns: [
       { title: t('Topic'), cell: topicCell, sort: (it) => it.topic },
       !rows.every(isShared) && { title: t('Client'), class: 'mono', cell: (it) => it.client_id || NONE, sort: (it) => it.client_id },
-      { title: t('Lag'), numeric: true, cell: (it) => number(it.lag_count), sort: (it) => it.lag_count },
+      { title: t('Lag'), numeric: true, cell: (it) => figure(it.lag_count), sort: (it) => it.lag_count },
       { title: t('Time lag'), numeric: true, cell: oldest, sort: (it) => it.lag_ms },
-      { class: 'actions', cell: (it) => mayDelete(it) && menu(it.topic, [{ text: t('Delete subscription'), icon: 'trash', danger: true, onclick: () => deleteSubscription(group.name, it.topic) }]) },
+      { class: 'actions', cell: (it) => subscriptionMenu({ ...it, group: group.name, is_retry: isRetries(it) }) },
     ],
   }));
 }
@@ -322,7 +310,7 @@ function queues({ progress, isDestination }) {
       place,
       !rows.every(isShared) && { title: t('Client'), class: 'mono', cell: (it) => it.client_id || NONE, sort: (it) => it.client_id },
       lag(lagScale(highest(rows, queueLag))),
-      { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: oldest, sort: (it) => it.lag_ms },
+      { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: (it) => (it.lag_ms ? duration(it.lag_ms) : NONE), sort: (it) => it.lag_ms },
       count(t('Ready'), 'ready_count'), count(t('In flight'), 'inflight_count'), count(t('Retrying'), 'retry_count'), count(t('Deferred'), 'held_count'),
     ],
     offsets: [count(t('Next offset'), 'next_offset')],
@@ -330,18 +318,19 @@ function queues({ progress, isDestination }) {
 }
 
 function groupPage(name, query) {
-  const header = ({ group, progress, total, clients } = {}) => pageHeader({
+  const mayReset = (queue) => isShared(queue) && queue.may('ResetOffset');
+  const header = ({ group, progress, total, clients, mayOnGroup } = {}) => pageHeader({
     title: name,
     breadcrumbs: [link(t('Consumer groups'), 'groups')],
     badges: group && [groupStatus({ ...group.settings, ...total, topic_count: progress.length, member_count: memberCount(clients) }), group.settings.fifo && badge(t('FIFO'), 'accent')],
     actions: group && !isTemporary(name) && [
       linkButton(t('Dead letters'), href(['dead-letters', name]), { icon: 'dead-letter' }),
-      action(group.settings.paused ? t('Resume') : t('Pause'), () => setPaused(name, !group.settings.paused), { icon: group.settings.paused ? 'play' : 'pause' }),
-      progress.some(isShared) && action(t('Reset offsets'), () => resetOffsets(name, progress.filter(isShared)), { kind: 'danger', icon: 'redo' }),
+      mayOnGroup('UpdateGroup') && action(group.settings.paused ? t('Resume') : t('Pause'), () => setPaused(name, !group.settings.paused), { icon: group.settings.paused ? 'play' : 'pause' }),
+      progress.some(mayReset) && action(t('Reset offsets'), () => resetOffsets(name, progress.filter(mayReset)), { kind: 'danger', icon: 'redo' }),
       menu(name, [
-        { text: t('Edit'), icon: 'edit', onclick: () => editGroup(group) },
-        !group.settings.binding && !group.settings.broadcasts && { text: t('Create subscription'), icon: 'plus', onclick: () => createSubscription(name) },
-        { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteGroup(name) },
+        mayOnGroup('UpdateGroup') && { text: t('Edit'), icon: 'edit', onclick: () => editGroup(group) },
+        mayOnGroup('CreateSubscription') && !group.settings.binding && !group.settings.broadcasts && { text: t('Create subscription'), icon: 'plus', onclick: () => createSubscription(name) },
+        mayOnGroup('DeleteGroup') && { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteGroup(name) },
       ], { small: false }),
     ],
   });
@@ -354,8 +343,9 @@ function groupPage(name, query) {
     const described = await get(path`v1/groups/${name}`);
     const topic = described.group.settings.binding?.topic;
     // The kind is immutable, so it is read once. The topic may be deleted, or hidden from the user.
-    isDestination ??= Boolean(topic && await get(path`v1/topics/${topic}`).then((it) => destinationKind(it.topic.settings), () => false));
-    return { ...described, progress: described.progress.filter((it) => !isRetries(it) || queueLag(it) > 0), isDestination };
+    isDestination ??= Boolean(topic && await lookUp(path`v1/topics/${topic}`).then((it) => destinationKind(it.topic.settings), () => false));
+    const progress = await withMay(described.progress.filter((it) => !isRetries(it) || queueLag(it) > 0), (it) => ({ topic: it.topic, group: name }));
+    return { ...described, progress, isDestination, mayOnGroup: await mayOn({ group: name }) };
   };
   return livePage(load, header, (slot) => [
     diagnosis(name),
@@ -372,10 +362,13 @@ async function loadGroups(parameters) {
   return { rows: page.groups.map((it) => ({ ...it, dead_letter_count: count(it) })), total: page.total_count };
 }
 
-const deadLetterCount = ({ name, dead_letter_count: count }) => (count ? h('a', { href: href(['dead-letters', name]) }, badge(number(count), 'warning')) : count ?? NONE);
+const deadLetterCount = ({ name, dead_letter_count: count }) => (count ? h('a', { href: href(['dead-letters', name]) }, badge(figure(count), 'warning')) : ifKnown(count, figure));
 
 export const groupsPage = ([name], query) => (name ? groupPage(name, query) : [
-  pageHeader({ title: t('Consumer groups'), actions: action(t('Create consumer group'), createGroup, { kind: 'primary', icon: 'plus' }) }),
+  pageHeader({ title: t('Consumer groups'), actions: [
+    linkButton(t('Subscriptions'), '#/subscriptions', { icon: 'topic' }),
+    may('CreateGroup') && action(t('Create consumer group'), createGroup, { kind: 'primary', icon: 'plus' }),
+  ] }),
   remoteTable({
     label: t('Consumer groups'),
     query,
@@ -384,14 +377,14 @@ export const groupsPage = ([name], query) => (name ? groupPage(name, query) : [
     columns: [
       { title: t('Name'), cell: (it) => link(it.name, 'groups', it.name), sort: 'NAME' },
       { title: t('Status'), cell: groupStatus },
-      { title: t('Members'), help: t('The highest number in any broker group'), numeric: true, class: 'wide-only', cell: (it) => ifKnown(it.member_count, number), sort: 'MEMBERS' },
-      { title: t('Topics'), numeric: true, class: 'wide-only', cell: (it) => number(it.topic_count), sort: 'TOPICS' },
-      { title: t('Lag'), numeric: true, cell: (it) => number(it.lag_count), sort: 'COUNT' },
+      { title: t('Members'), help: t('The highest number in any broker group'), numeric: true, class: 'wide-only', cell: (it) => ifKnown(it.member_count, figure), sort: 'MEMBERS' },
+      { title: t('Topics'), numeric: true, class: 'wide-only', cell: (it) => figure(it.topic_count), sort: 'TOPICS' },
+      { title: t('Lag'), numeric: true, cell: (it) => figure(it.lag_count), sort: 'COUNT' },
       { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: oldest, sort: 'AGE' },
-      { title: t('In flight'), numeric: true, class: 'wide-only', cell: (it) => number(it.inflight_count), sort: 'INFLIGHT' },
-      { title: t('Retrying'), numeric: true, class: 'wide-only', cell: (it) => number(it.retry_count) },
+      { title: t('In flight'), numeric: true, class: 'wide-only', cell: (it) => figure(it.inflight_count), sort: 'INFLIGHT' },
+      { title: t('Retrying'), numeric: true, class: 'wide-only', cell: (it) => figure(it.retry_count) },
       { title: t('Dead letters'), numeric: true, class: 'wide-only', cell: deadLetterCount },
-      { title: t('Consumed'), help: t('The average of up to the last 70 seconds'), numeric: true, class: 'wide-only', cell: (it) => rate(it.received_per_second), sort: 'RATE' },
+      { title: t('Consumed'), help: t('The average of up to the last 70 seconds'), numeric: true, class: 'wide-only', cell: (it) => figure(it.received_per_second, rate), sort: 'RATE' },
     ],
   }),
 ]);

@@ -4,6 +4,7 @@ import { h, href } from './dom.js';
 import { MINUTE_MS } from './format.js';
 import { t } from './i18n.js';
 import { icon } from './icons.js';
+import { isPartial } from './partial.js';
 import { badge, prose, status } from './ui.js';
 
 /** The name and tone of each severity, most severe first. */
@@ -30,6 +31,8 @@ export const lagTone = (lag) => (lag.lag_ms > LAGGING_MS || isFailing(lag) ? 'wa
 
 export function groupStatus(group) {
   if (group.paused) return status(t('Paused'));
+  // A missing broker group can have subscriptions, members and lag that the others know nothing of.
+  if (isPartial()) return group.lag_ms > LAGGING_MS ? status(t('Lagging'), 'warning') : status(t('Unknown'));
   if (group.topic_count === 0) return status(t('Unused'));
   if (group.member_count === 0) return status(t('No members'), group.lag_count > 0 && 'warning');
   if (isFailing(group)) return status(t('Retrying'), 'warning');
@@ -38,8 +41,9 @@ export function groupStatus(group) {
 
 /** The pages that show more about a kind of problem, apart from the page of the nodes. */
 const PAGES = [
-  [/^(TOPIC_FULL|OUTBOX_BLOCKED|MOVE_FAILED|TRANSACTION_PENDING)$/, (subject) => href(['topics', subject])],
-  [/^(FILTER_CONFLICT|SHARED_CLIENT_ID|UNORDERED_CONSUMER)$/, (subject) => href(['groups', subject])],
+  [/^(TOPIC_FULL|OUTBOX_BLOCKED|MOVE_FAILED)$/, (subject) => href(['topics', subject])],
+  [/^TRANSACTION_PENDING$/, (topic) => href(['pending'], { topic })],
+  [/^(FILTER_CONFLICT|FILTER_ABSENT|SHARED_CLIENT_ID|UNORDERED_CONSUMER)$/, (subject) => href(['groups', subject])],
   [/^(NAME_SERVER_UNAVAILABLE|NO_ROUTES)$/, () => '#/name-servers'],
   [/^(LIMIT_REACHED|CLIENT_REJECTED|MISSING_TOPIC|MISSING_CONSUMER_GROUP)$/, () => '#/clients'],
 ];

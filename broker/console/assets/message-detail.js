@@ -2,6 +2,7 @@
 
 import { get, path } from './api.js';
 import { commandBox, commandIn, option } from './command.js';
+import { deadLetterButton } from './dead-letter-message.js';
 import { drawer } from './dialog.js';
 import { fill, h, link, setQuery } from './dom.js';
 import { NONE, queueName, time } from './format.js';
@@ -9,6 +10,7 @@ import { t } from './i18n.js';
 import { bodySection } from './message-body.js';
 import { history, outcomeBadges } from './message-history.js';
 import { recall } from './pending.js';
+import { mayOn, withMay } from './permissions.js';
 import { action, badge, button, copyButton, errorNotice, keyValues, loading, notice, tabs } from './ui.js';
 
 /** The text, tone and explanation for a message that is in no queue. */
@@ -40,14 +42,16 @@ async function read({ topic, broker_group, queue_id, offset, lite_topic }) {
 }
 
 /** Loads the history of a message. Returns its `element`, and the `summary` of its outcomes. */
-function historySection({ topic, broker_group, queue_id, offset }) {
+function historySection(row) {
+  const { topic, broker_group, queue_id, offset } = row;
   const [content, summary] = [h('div', { class: 'message-section' }), h('div')];
   const load = async () => {
     fill(content, loading());
     summary.ariaBusy = 'true';
     try {
       const response = await get(path`v1/topics/${topic}/messages/history`, { broker_group, queue_id, offset });
-      fill(content, history(response, broker_group));
+      const current = await withMay(response.current, ({ group }) => ({ topic, group }));
+      fill(content, history({ ...response, current }, broker_group, (outcome) => deadLetterButton(row, outcome, load)));
       fill(summary, outcomeBadges(response) || NONE);
     } catch (error) {
       fill(content, errorNotice(error));
@@ -113,11 +117,11 @@ export async function openMessage(row, actions) {
     const [, tone, explanation] = MESSAGE_STATES[row.message_state] ?? [];
     const missing = isQueued && !message && notice(t('This message no longer exists. It has expired, or was redriven, purged or replaced.'), 'warning');
     fill(content, explanation && notice(explanation, tone), missing, message && await details(row, message));
-    const onRecall = () => recall({ ...row, message_id: message.system_properties.message_id }, () => {
-      fill(content, notice(MESSAGE_STATES.RECALLED[2], 'warning'));
-      fill(footer);
+    const mayRecall = row.message_state === 'DELAYED' && (await mayOn({ topic: row.topic }))('RecallDelayed');
+    // The page is rendered again afterwards, so that its row no longer offers the recall.
+    const recallButton = mayRecall && action(t('Recall'), () => recall({ ...row, message_id: message.system_properties.message_id }), {
+      kind: 'danger', blocked: row.next_ms <= Date.now() && t('The message is already due.'),
     });
-    const recallButton = row.message_state === 'DELAYED' && action(t('Recall'), onRecall, { kind: 'danger' });
     fill(footer, message && [recallButton, actions?.({ ...row, system: message.system_properties })]);
   } catch (error) {
     fill(content, errorNotice(error));

@@ -1,20 +1,20 @@
 // The message browser: a search form, a table with one row per message, and the live tail.
 
-import { get, path } from './api.js';
+import { get, lookUp, path } from './api.js';
 import { command, commandBox, option } from './command.js';
-import { fill, h, refill, setQuery } from './dom.js';
+import { fill, h, href, refill, setQuery } from './dom.js';
 import { bytes, NONE, number, queueName, time, timeZone } from './format.js';
 import { t } from './i18n.js';
 import { icon } from './icons.js';
 import { excerpt } from './message-body.js';
 import { linkedMessage, openMessage, MESSAGE_STATES } from './message-detail.js';
 import { table, tableFooter } from './table.js';
-import { badge, button, card, errorNotice, field, loading, notice, poll, status, toolbar } from './ui.js';
+import { badge, button, card, checkTimeRange, errorNotice, field, loading, notice, poll, status, toolbar } from './ui.js';
 
 const PAGE_SIZE = 50;
 /** The maximum number of messages in one response. */
 const COUNT_MAX = 100;
-/** The number of rows beyond which the table drops those that it loaded first. */
+/** The number of rows beyond which the live tail drops the oldest ones. */
 const ROWS_MAX = 500;
 const TAIL_INTERVAL_MS = 1000;
 /** The number of requests in a row after which the live tail skips to the end of the topic. */
@@ -71,19 +71,19 @@ function describe({ topic, by, what = '', from, to, order, lite_topic }, isTail)
   const isOldestFirst = order === 'oldest' && !isTail;
   const [from_ms, to_ms] = [from, !isTail && to].map((text) => (text ? new Date(text).getTime() : undefined));
   // The keys of dead letters are not indexed.
-  const isIndexed = what && (by === 'id' || by === 'key' && !from_ms && !to_ms && !isOldestFirst && !isTail && !topic.startsWith('%DLQ%'));
+  const isIndexed = what && (by === 'id' || by === 'key' && !isOldestFirst && !isTail && !topic.startsWith('%DLQ%'));
   const scan = () => ({ ...what && condition(what), 'scan.from_ms': from_ms, 'scan.to_ms': to_ms, 'scan.oldest_first': isOldestFirst });
   const iso = (ms) => ms && new Date(ms).toISOString();
   const range = [...option('--from', iso(from_ms)), ...option('--to', iso(to_ms)), isOldestFirst ? '--oldest-first' : undefined];
   return {
-    fields: { lite_topic, ...isIndexed ? { [by === 'id' ? 'message_id' : 'key']: what } : scan() },
+    fields: { lite_topic, ...!isIndexed ? scan() : by === 'id' ? { message_id: what } : { key: what, since_ms: from_ms, until_ms: to_ms && to_ms - 1 } },
     count: isIndexed ? COUNT_MAX : PAGE_SIZE,
-    line: command('message find', [topic], ...option('--lite-topic', lite_topic), ...option(flag, what), ...isIndexed ? [] : range, isTail ? '--follow' : undefined),
+    line: command('message find', [topic], ...option('--lite-topic', lite_topic), ...option(flag, what), ...isIndexed && by === 'id' ? [] : range, isTail ? '--follow' : undefined),
   };
 }
 
 /** Resolves to whether `topic` is known to be of type LITE. */
-const isLite = (topic) => get(path`v1/topics/${topic}`).then((it) => it.topic.settings.message_types.includes('LITE'), () => false);
+const isLite = (topic) => lookUp(path`v1/topics/${topic}`).then((it) => it.topic.settings.message_types.includes('LITE'), () => false);
 
 /** Creates the results of one search. It loads its first page at once. */
 function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
@@ -104,7 +104,7 @@ function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
   };
   const summary = () => {
     const shown = t('Messages shown: {0}', number(rows.length));
-    if (!last.scan) return [shown, (last.is_truncated || rows.length === count) && t('Older messages may match too. Set a time range to find them.')];
+    if (!last.scan) return [shown, last.missing_broker_groups.length > 0 && t('A broker group is missing'), (last.is_truncated || rows.length === count) && t('Older messages may match too. Set a time range to find them.')];
     const scanned = t('Scanned: {0} ({1})', number(total.scanned), bytes(total.bytes));
     const dropped = total.dropped > 0 && t('The table keeps {0} rows.', ROWS_MAX);
     if (isTail) return [shown, scanned, dropped];
@@ -113,10 +113,11 @@ function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
     return [shown, scanned, last.is_truncated && t('Stopped at the scan limit'), last.missing_broker_groups.length > 0 && !remaining ? t('A broker group is missing') : end, dropped];
   };
   const empty = () => {
+    const isPendingHidden = Boolean(last.scan) && !deadLetters;
     if (isTail) return { icon: 'play', title: t('Waiting for messages'), text: t('New messages appear here as they arrive.') };
     if (last.scan?.remaining_count > 0) return { icon: 'search', title: t('No matches so far'), text: t('The search stopped at its limit. Continue it, or set a time range.') };
     if (last.is_truncated && !last.scan) return { icon: 'search', title: t('No matches so far'), text: t('The search stopped at its limit.') };
-    if (values.what || values.from || values.to) return { icon: 'search', title: t('No matches'), text: t('No message matches this search.') };
+    if (values.what || values.from || values.to) return { icon: 'search', title: t('No matches'), text: [t('No message matches this search.'), ' ', isPendingHidden && t('To find a delayed or transactional message before its delivery, search by ID, or by key with the newest first.')] };
     return deadLetters ? { icon: 'dead-letter', title: t('No dead letters') } : { title: t('No messages'), text: t('This topic stores no messages.') };
   };
   const render = (error) => {
@@ -142,8 +143,7 @@ function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
 
   const loadPage = async () => {
     const [response, page] = await fetchPage({ 'scan.cursor': last?.scan.cursor });
-    total.dropped += Math.max(0, rows.length + page.length - ROWS_MAX);
-    [last, rows, tailCursor] = [response, [...rows, ...page].slice(-ROWS_MAX), response.scan?.end_cursor];
+    [last, rows, tailCursor] = [response, [...rows, ...page], response.scan?.end_cursor];
     // A link to a message ID shows that message.
     if (fields.message_id && rows.length === 1 && element.isConnected) openMessage(rows[0]);
   };
@@ -190,8 +190,8 @@ export function messageBrowser(topic, query, { topicField, deadLetters }) {
   const searches = Object.entries(SEARCHES).filter(([name]) => name !== (deadLetters ? 'id' : 'origin'));
   const given = (name, options) => field(name, { value: query.get(name), optional: true, ...options });
   const extras = h('div', { class: 'toolbar', hidden: !['from', 'to', 'lite_topic'].some((name) => query.get(name)) && query.get('order') !== 'oldest' },
-    given('from', { label: t('From ({0})', timeZone()), type: 'datetime-local', step: 1 }),
-    given('to', { label: t('Before ({0})', timeZone()), type: 'datetime-local', step: 1 }),
+    given('from', { label: t('From'), type: 'datetime-local', step: 1 }),
+    given('to', { label: t('Before'), type: 'datetime-local', step: 1 }),
     given('order', { label: t('Order'), options: { newest: t('Newest first'), oldest: t('Oldest first') } }),
     !deadLetters && given('lite_topic', { label: t('Lite topic') }));
   const showExtras = (isShown) => {
@@ -199,7 +199,7 @@ export function messageBrowser(topic, query, { topicField, deadLetters }) {
     extrasButton.ariaExpanded = String(isShown);
   };
   const extrasButton = button(t('Filters'), () => showExtras(extras.hidden), { icon: 'filter', 'aria-expanded': String(!extras.hidden) });
-  const tailButton = button(t('Live tail'), () => (isTail ? stopTail() : form.reportValidity() && search(true)), { icon: 'play' });
+  const tailButton = button(t('Live tail'), () => (isTail ? stopTail() : form.reportValidity() && submit(true)), { icon: 'play' });
   const form = h('form', { class: 'message-search' },
     toolbar(topicField,
       given('by', { label: t('Search by'), options: Object.fromEntries(searches.map(([name, [label]]) => [name, label])) }),
@@ -207,12 +207,17 @@ export function messageBrowser(topic, query, { topicField, deadLetters }) {
       button(t('Search'), null, { kind: 'primary', type: 'submit' }), extrasButton, !deadLetters && tailButton),
     extras);
   const [list, commandLine] = [h('div'), commandBox()];
-  const values = () => ({ topic, ...Object.fromEntries(new FormData(form)) });
+  const values = () => {
+    const { topic: typed = topic, what, ...others } = Object.fromEntries(new FormData(form));
+    // Spaces around a pasted name or ID are no part of it.
+    return { ...others, topic: typed === topic ? topic : typed.trim(), what: others.by === 'body' ? what : what.trim() };
+  };
   let [isTail, current] = [false, undefined];
 
   const update = () => {
     const { by, what } = values();
     Object.assign(form.elements.what, { placeholder: SEARCHES[by][1], pattern: by === 'property' ? '[^=]+=.+' : '.*', title: SEARCHES[by][1] });
+    checkTimeRange(form);
     tailButton.disabled = by === 'id' && Boolean(what) && !isTail;
     tailButton.classList.toggle('live-on', isTail);
     fill(tailButton, isTail ? t('Stop') : [icon('play'), t('Live tail')]);
@@ -227,6 +232,11 @@ export function messageBrowser(topic, query, { topicField, deadLetters }) {
     fill(list, current.element);
     update();
   };
+  const submit = (tails) => {
+    // Another topic is another page, because the header and the detail panel belong to it.
+    if (values().topic !== topic) location.hash = href(['messages'], { ...values(), tail: tails ? 1 : '' });
+    else search(tails);
+  };
   const stopTail = () => {
     isTail = false;
     current.stop();
@@ -237,9 +247,7 @@ export function messageBrowser(topic, query, { topicField, deadLetters }) {
   form.addEventListener('change', update);
   form.addEventListener('submit', (event) => {
     event.preventDefault();
-    // Another topic is another page, because the header and the detail panel belong to it.
-    if (values().topic !== topic) location.hash = `#/messages?${new URLSearchParams(Object.entries(values()).filter(([, value]) => value))}`;
-    else search(isTail);
+    submit(isTail);
   });
   search(query.has('tail') && !deadLetters);
   const linked = linkedMessage(topic, query);

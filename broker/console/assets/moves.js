@@ -1,13 +1,15 @@
 // The card that shows the unfinished topic moves and the draining broker groups, and the dialogs that start and cancel a move.
 
-import { get, path, send, session } from './api.js';
+import { get, lookUp, path, send } from './api.js';
 import { command, option } from './command.js';
-import { formDialog, ifChanged, missingFromPreview, toast } from './dialog.js';
+import { formDialog, ifChanged, toast } from './dialog.js';
 import { h, link, refill } from './dom.js';
 import { bytes, NONE, number } from './format.js';
 import { t } from './i18n.js';
+import { missingFromPreview } from './partial.js';
+import { may } from './permissions.js';
 import { table } from './table.js';
-import { action, badge, card, meter, notice, poll, status } from './ui.js';
+import { action, badge, card, meter, notice, poll, prose, status } from './ui.js';
 
 const MIB = 1 << 20;
 
@@ -37,7 +39,7 @@ const planPreview = (plan) => [
 ];
 
 export async function moveTopic({ name, broker_groups: placement, is_pinned: wasPinned }) {
-  const cluster = await get('v1/cluster/broker-groups').catch((error) => toast(error.message, 'danger'));
+  const cluster = await lookUp('v1/cluster/broker-groups').catch((error) => toast(error.message, 'danger'));
   if (!cluster) return;
   const available = cluster.broker_groups.filter((it) => !it.is_draining).map((it) => it.name);
   const pinChange = ({ pin }) => ifChanged(Boolean(pin), wasPinned);
@@ -77,7 +79,7 @@ const cancelMove = (topic) => formDialog({
 });
 
 function moveStatus({ phase, is_cancelled, error }) {
-  if (error) return [status(t('Move failing'), 'danger'), h('p', { class: 'muted small' }, error)];
+  if (error) return [status(t('Move failing'), 'danger'), h('p', { class: 'muted small' }, prose(error))];
   if (isSwitching({ phase })) return status(t('Switching over'), 'info');
   if (is_cancelled) return status(t('Cancelling'), 'warning');
   return phase ? status(t('Copying'), 'info') : status(t('Waiting to move'));
@@ -101,7 +103,7 @@ const movesCard = ({ moves, move_count }, draining) => card({
     { title: t('Broker groups'), class: 'wide-only', cell: ({ source, target }) => `${source} → ${target}` },
     { title: t('Status'), cell: moveStatus },
     { title: t('Progress'), numeric: true, cell: progress },
-    session.may_change_cluster && {
+    may('MoveTopic') && {
       class: 'actions',
       cell: (it) => !it.is_cancelled && !isSwitching(it) && action(t('Cancel move'), () => cancelMove(it.topic), { small: true, subject: it.topic }),
     },

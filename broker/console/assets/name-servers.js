@@ -3,7 +3,7 @@
 import { get } from './api.js';
 import { h } from './dom.js';
 import { duration, NONE, number } from './format.js';
-import { t } from './i18n.js';
+import { serverText, t } from './i18n.js';
 import { table } from './table.js';
 import { card, emptyState, live, notice, pageHeader, status, tiles } from './ui.js';
 
@@ -48,7 +48,7 @@ const serverCard = (server, names) => card({
   actions: isUp(server) ? status(t('Up'), 'ok') : status(t('Down'), 'danger'),
   flush: isUp(server),
 }, isUp(server) ? routeTable(server, names) : notice([
-  t('This node cannot reach the name server: {0}.', server.unreachable), ' ', t('Restart it. It needs no data, and brokers register again within seconds.'),
+  t('This node cannot reach the name server: {0}.', serverText(server.unreachable)), ' ', t('Restart it. It needs no data, and brokers register again within seconds.'),
 ], 'danger'));
 
 function render({ name_servers: servers }) {

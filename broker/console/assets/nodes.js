@@ -3,14 +3,17 @@
 import { get, inBrokerGroup, path, send } from './api.js';
 import { commandIn } from './command.js';
 import { confirmDelete, drawer, formDialog } from './dialog.js';
-import { h, href } from './dom.js';
+import { h, href, rerender } from './dom.js';
 import { ago, bytes, duration, ifKnown, NONE, number, rate, time } from './format.js';
-import { brokerGroupStatus, nodesUp, problemList, problemPage, ROLES } from './health.js';
+import { brokerGroupStatus, nodesUp, problemList, ROLES } from './health.js';
 import { t } from './i18n.js';
 import { movesSection } from './moves.js';
+import { may } from './permissions.js';
+import { switchButtons } from './site-switch.js';
+import { ownNode } from './stale.js';
 import { storageSection } from './storage.js';
 import { table } from './table.js';
-import { badge, card, keyValues, linkButton, live, menu, meter, pageHeader, status } from './ui.js';
+import { badge, card, keyValues, linkButton, live, menu, meter, pageHeader, prose, status } from './ui.js';
 
 const POLL_MS = 500;
 const REMOVAL_TIMEOUT_MS = 60_000;
@@ -26,9 +29,14 @@ const transferLeader = (brokerGroup, member) => formDialog({
 
 function removeNode(brokerGroup, { node_id, broker_name }) {
   const url = inBrokerGroup(path`v1/cluster/nodes/${node_id}`, brokerGroup);
+  const isOwn = broker_name === ownNode();
   // The node that serves this console lists itself even after it has left the broker group.
-  const isMember = async () => (await get('v1/cluster', { broker_group: brokerGroup })).members
-    .some((it) => it.node_id === node_id && it.peer_address && it.status?.membership !== 'NONE');
+  const isListed = ({ members }) => members.some((it) => it.node_id === node_id && it.peer_address && it.status?.membership !== 'NONE');
+  const isMember = () => get('v1/cluster', { broker_group: brokerGroup }).then(isListed, (error) => {
+    // With access control, a node that has left can no longer check a session.
+    if (isOwn && error.status === 503) return false;
+    throw error;
+  });
   confirmDelete({
     title: t('Remove node {0}', broker_name),
     submit: t('Remove node'),
@@ -36,6 +44,7 @@ function removeNode(brokerGroup, { node_id, broker_name }) {
     command: commandIn(brokerGroup, 'cluster remove-node', [node_id], '--execute'),
     preview: async () => t('Nodes that keep a copy of the data: {0}. This cannot be undone.', (await send('DELETE', url)).remaining_node_ids.join(', ') || NONE),
     success: t('Node removed'),
+    onDone: () => (isOwn ? dispatchEvent(new Event('own-node-removed')) : rerender()),
     run: async (progress) => {
       await send('DELETE', url, { execute: true });
       const deadline = Date.now() + REMOVAL_TIMEOUT_MS;
@@ -91,7 +100,7 @@ function showNode(brokerGroup, member) {
     subtitle: [t('As of'), ' ', time(Date.now())],
     actions: node && linkButton(t('Node settings'), href(['settings'], { broker_group: brokerGroup, node: member.node_id }), { icon: 'settings' }),
   }, keyValues([
-    [t('Status'), nodeStatus(member)], member.unreachable && [t('Error'), code(member.unreachable)], [t('Role'), roleBadge(member)],
+    [t('Status'), nodeStatus(member)], member.unreachable && [t('Error'), prose(member.unreachable)], [t('Role'), roleBadge(member)],
     [t('Client address'), code(member.client_address)], [t('Peer address'), code(member.peer_address)],
     ...(node ? [
       node.zone && [t('Zone'), node.zone], ...LOAD_COLUMNS.map(({ title, cell }) => [title, cell(member)]),
@@ -128,10 +137,18 @@ function brokerGroupCard(summary, { cluster = { other_broker_groups: [] }, probl
   // A broker group that did not respond has only the summary.
   const details = [cluster, ...cluster.other_broker_groups].find((it) => it.broker_group === name);
   const members = summary.nodes.map((node) => ({ ...node, broker_name: node.name, ...details?.members.find((it) => it.node_id === node.node_id) }));
+  const leaderless = !details?.leader_id && t('The broker group has no leader.');
+  const isLastVoter = (member) => details.voter_count === 1 && member.node_id === details.leader_id && t('A broker group cannot lose its last voter.');
   const actions = (member) => details && menu(member.broker_name, [
-    member.role !== 'LEADER' && member.status?.membership === 'VOTER' && { text: t('Make leader'), icon: 'leader', onclick: () => transferLeader(name, member) },
-    { text: t('Remove'), icon: 'trash', danger: true, onclick: () => removeNode(name, member) },
+    may('TransferLeader') && member.role !== 'LEADER' && member.status?.membership === 'VOTER' && !member.leaving
+      && { text: t('Make leader'), icon: 'leader', blocked: leaderless, onclick: () => transferLeader(name, member) },
+    may('RemoveNode') && member.status?.membership !== 'NONE'
+      && { text: t('Remove'), icon: 'trash', danger: true, blocked: leaderless || isLastVoter(member), onclick: () => removeNode(name, member) },
   ]);
+  // Only a leader knows how far the other nodes are.
+  const entriesBehind = (member) => (leaderless ? t('Unknown') : member.role === 'LEADER' ? NONE : number(member.lag_entries));
+  // A problem can concern a node that is no longer a member.
+  const isOwnProblem = ({ subject }) => subject.startsWith(name) && /^(-\d+|@.*)?$/.test(subject.slice(name.length));
   return card({
     title: [name, brokerGroupStatus(summary), members.length > 0 && h('span', { class: 'caption wide-only' }, nodesUp(members.filter((it) => it.is_up).length, members.length)),
       ...catalogBadges(name, cluster)],
@@ -144,6 +161,7 @@ function brokerGroupCard(summary, { cluster = { other_broker_groups: [] }, probl
     key: (it) => it.broker_name,
     onOpen: (it) => showNode(name, it),
     empty: t('Its nodes are unknown.'),
+    isComplete: true,
     columns: [
       { title: t('Node'), cell: (it) => h('span', { class: 'link' }, it.broker_name), sort: (it) => it.node_id },
       { title: t('Status'), cell: nodeStatus },
@@ -152,11 +170,11 @@ function brokerGroupCard(summary, { cluster = { other_broker_groups: [] }, probl
       members.some((it) => it.status?.zone) && { title: t('Zone'), class: 'wide-only', cell: (it) => it.status?.zone || NONE },
       problems.some((it) => it.kind === 'VERSIONS_DIFFER') && { title: t('Version'), class: 'wide-only', cell: (it) => it.version || NONE },
       ...LOAD_COLUMNS,
-      { title: t('Entries behind'), numeric: true, class: 'wide-only', cell: (it) => (details && it.role !== 'LEADER' ? number(it.lag_entries) : NONE), sort: (it) => it.lag_entries },
+      { title: t('Entries behind'), numeric: true, class: 'wide-only', cell: entriesBehind, sort: (it) => it.lag_entries },
       { title: t('Disk used'), numeric: true, class: 'wide-only', cell: disk, sort: diskUsed },
       { class: 'actions', cell: actions },
     ],
-  }), problemList(problems.filter((problem) => problemPage(problem) === '#/nodes' && [name, ...members.flatMap((it) => [it.broker_name, `${name}@${it.site}`])].includes(problem.subject))));
+  }), problemList(problems.filter((problem) => isOwnProblem(problem))));
 }
 
 /** Returns a row for each site of a broker group. Only its leader knows the progress of a standby. */
@@ -172,10 +190,10 @@ function siteRole({ nodes, is_down, is_fetching }) {
 }
 
 /** Shows the sites of the overview, if one of them is a standby. */
-export function sitesCard({ cluster }) {
+export function sitesCard({ cluster, broker_groups }) {
   const rows = (cluster ? [cluster, ...cluster.other_broker_groups] : []).flatMap(sitesOf);
   const lag = (field, format) => (it) => (it.nodes[0].is_standby && it[field] === undefined ? t('Unknown') : ifKnown(it[field], format));
-  return rows.some((it) => it.nodes[0].is_standby) && card({ title: t('Sites'), flush: true }, table({
+  return rows.some((it) => it.nodes[0].is_standby) && card({ title: t('Sites'), actions: switchButtons(rows, broker_groups.map((it) => it.name)), flush: true }, table({
     label: t('Sites'),
     rows,
     sort: { column: 0 },

@@ -3,12 +3,14 @@
 import { get, session } from './api.js';
 import { throughputCard } from './chart.js';
 import { classes, h, href, link } from './dom.js';
-import { duration, number } from './format.js';
+import { duration } from './format.js';
 import { brokerGroupStatus, lagTone, nodesUp, problemList, ROLES } from './health.js';
 import { t } from './i18n.js';
 import { icon } from './icons.js';
 import { movesSection } from './moves.js';
 import { sitesCard } from './nodes.js';
+import { figure, isPartial } from './partial.js';
+import { may } from './permissions.js';
 import { table } from './table.js';
 import { createTopic } from './topics.js';
 import { action, card, codeBlock, durationValue, livePage, pageHeader, rateValue, tiles, toneIcon } from './ui.js';
@@ -42,7 +44,7 @@ function health(overview) {
 
 const latencyTile = ({ p50_ms, p99_ms, p999_ms } = {}) => ({
   label: `${t('Send latency')} p99`,
-  value: durationValue(p99_ms),
+  value: figure(p99_ms, durationValue),
   hint: p99_ms ? `p50 ${duration(p50_ms)} · p99.9 ${duration(p999_ms)}` : t('Last minute'),
 });
 
@@ -50,22 +52,22 @@ const latencyTile = ({ p50_ms, p99_ms, p999_ms } = {}) => ({
 const ownOverview = (overview) => [
   overview.problems.length > 0 && h('section', { class: 'card health' }, problemList(overview.problems)),
   tiles([
-    { label: t('Produced'), value: rateValue(overview.sent_per_second) },
-    { label: t('Consumed'), value: rateValue(overview.received_per_second) },
-    { label: t('Topics'), value: number(overview.topic_count), href: '#/topics' },
-    { label: t('Consumer groups'), value: number(overview.group_count), href: '#/groups' },
+    { label: t('Produced'), value: figure(overview.sent_per_second, rateValue) },
+    { label: t('Consumed'), value: figure(overview.received_per_second, rateValue) },
+    { label: t('Topics'), value: figure(overview.topic_count), href: '#/topics' },
+    { label: t('Consumer groups'), value: figure(overview.group_count), href: '#/groups' },
   ]),
   highestLag(overview),
 ];
 
 function figures(overview) {
   return tiles([
-    { label: t('Produced'), value: rateValue(overview.sent_per_second), hint: t('Last 10 seconds') },
-    { label: t('Consumed'), value: rateValue(overview.received_per_second), hint: t('Last 10 seconds') },
+    { label: t('Produced'), value: figure(overview.sent_per_second, rateValue), hint: t('Last 10 seconds') },
+    { label: t('Consumed'), value: figure(overview.received_per_second, rateValue), hint: t('Last 10 seconds') },
     latencyTile(overview.send_latency),
-    { label: t('Dead letters'), value: number(overview.dead_letter_count), hint: t('Last hour'), href: '#/dead-letters' },
-    { label: t('Topics'), value: number(overview.topic_count), hint: t('In the cluster'), href: '#/topics' },
-    { label: t('Consumer groups'), value: number(overview.group_count), hint: t('In the cluster'), href: '#/groups' },
+    { label: t('Dead letters'), value: figure(overview.dead_letter_count), hint: t('Last hour'), href: '#/dead-letters' },
+    { label: t('Topics'), value: figure(overview.topic_count), hint: t('In the cluster'), href: '#/topics' },
+    { label: t('Consumer groups'), value: figure(overview.group_count), hint: t('In the cluster'), href: '#/groups' },
   ]);
 }
 
@@ -100,13 +102,13 @@ const highestLag = ({ lagging, group_count }) => card({ title: t('Consumer lag')
   empty: group_count ? { icon: 'check', title: t('No lag'), text: t('All consumer groups are caught up.') } : { icon: 'group', title: t('No consumer groups yet') },
   columns: [
     { title: t('Consumer group'), class: 'truncate', cell: ({ name }) => link(name, 'groups', name) },
-    { title: t('Lag'), numeric: true, cell: (it) => number(it.lag_count) },
-    { title: t('Time lag'), numeric: true, cell: (it) => h('span', { class: classes('toned', lagTone(it)) }, it.lag_ms || !it.retry_count ? duration(it.lag_ms) : t('Retrying')), sort: (it) => it.lag_ms },
+    { title: t('Lag'), numeric: true, cell: (it) => figure(it.lag_count) },
+    { title: t('Time lag'), numeric: true, cell: (it) => h('span', { class: classes('toned', lagTone(it)) }, it.lag_ms || !it.retry_count ? figure(it.lag_ms, duration) : t('Retrying')), sort: (it) => it.lag_ms },
   ],
 }));
 
-const firstSteps = ({ topic_count }) => topic_count === 0 && card(
-  { title: t('First steps'), actions: action(t('Create topic'), createTopic, { kind: 'primary', icon: 'plus' }) },
+const firstSteps = ({ topic_count }) => topic_count === 0 && !isPartial() && card(
+  { title: t('First steps'), actions: may('CreateTopic') && action(t('Create topic'), createTopic, { kind: 'primary', icon: 'plus' }) },
   h('p', {}, t('Create a topic named demo, then send it a message:')),
   codeBlock(`curl --data 'hello' ${location.origin}/v1/topics/demo/messages`));
 

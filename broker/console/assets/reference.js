@@ -14,8 +14,8 @@ curl --data '{"receipt_handles": ["HANDLE"]}' ${location.origin}/v1/groups/reade
 /** The sections of the page. An operation belongs to the first one whose pattern matches its path. */
 const SECTIONS = [
   [t('Messages'), /\/(messages|receive|ack|delayed|transactions)\b/],
-  [t('Topics'), /^\/v1\/topics/],
-  [t('Consumer groups'), /^\/v1\/groups/],
+  [t('Topics'), /^\/v1\/(deleted-)?topics/],
+  [t('Consumer groups'), /^\/v1\/(groups|subscriptions)/],
   [t('Dead letters'), /^\/v1\/dead-letters/],
   [t('Administration'), /^\/v1\/(teams|users|audit)/],
   [t('Cluster'), /./],

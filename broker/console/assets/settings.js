@@ -1,12 +1,14 @@
 // The Node settings page: the effective settings of one node, their sources, and changes at run time.
 
-import { get, inBrokerGroup, path, send, session } from './api.js';
+import { get, inBrokerGroup, lookUp, path, send, session } from './api.js';
+import { isClusterWide } from './cluster-settings.js';
 import { commandBox, commandIn } from './command.js';
 import { formDialog } from './dialog.js';
-import { h, href, refill, setQuery } from './dom.js';
-import { t } from './i18n.js';
+import { h, href, link, refill, setQuery } from './dom.js';
+import { serverText, t } from './i18n.js';
+import { may } from './permissions.js';
 import { table } from './table.js';
-import { action, badge, card, emptyState, field, live, notice, pageHeader, segmented, toolbar } from './ui.js';
+import { action, badge, card, emptyState, field, live, notice, pageHeader, prose, segmented, toolbar } from './ui.js';
 
 const SOURCES = { DEFAULT: t('Default'), FILE: t('File'), VARIABLE: t('Environment'), FLAG: t('Flag'), RUN_TIME: t('Changed at run time'), CATALOG: t('Catalog'), PINNED: t('Pinned with config set') };
 
@@ -18,7 +20,7 @@ const source = (setting) => (setting.source === 'DEFAULT'
 const change = (node, { key, value, description }) => formDialog({
   title: t('Change {0}', key),
   description: t('The change applies to {0} until it restarts. To keep it, also change the configuration of the node.', nameOf(node)),
-  fields: { value: { label: t('Value'), value, hint: h('span', { lang: 'en' }, description) } },
+  fields: { value: { label: t('Value'), value, hint: prose(description) } },
   command: (values) => commandIn(node.brokerGroup, 'config set', [key, values.value || 'VALUE'], '--node', node.id),
   submit: t('Change'),
   success: t('The setting was changed.'),
@@ -51,7 +53,7 @@ const settingsTable = (node, label, settings) => table({
   columns: [
     {
       title: t('Setting'),
-      cell: (it) => [h('span', { class: 'mono' }, it.key), h('span', { class: 'subtext', lang: 'en' }, it.description)],
+      cell: (it) => [h('span', { class: 'mono' }, it.key), h('span', { class: 'subtext' }, prose(it.description))],
       sort: (it) => it.key,
       class: 'wrap setting',
     },
@@ -61,7 +63,7 @@ const settingsTable = (node, label, settings) => table({
         it.source === 'DEFAULT' && it.value === 'none' ? h('span', { class: 'muted' }, t('Not set')) : h('span', { class: 'mono' }, it.value.split(/(?<=,)/).map((part) => [part, h('wbr')])),
         it.after_restart !== undefined && h('span', { class: 'subtext' }, t('After a restart: {0}', it.after_restart)),
         it.default_value !== it.value && h('span', { class: 'subtext' }, t('Default: {0}', it.default_value)),
-        it.is_changeable && h('div', {}, action(t('Change'), () => change(node, it), { small: true, icon: 'edit', subject: it.key })),
+        isClusterWide(it.key) ? h('span', { class: 'subtext' }, link(t('Cluster settings'), 'cluster-settings')) : it.is_changeable && may('ChangeSetting') && h('div', {}, action(t('Change'), () => change(node, it), { small: true, icon: 'edit', subject: it.key })),
       ],
       class: 'wrap setting',
     },
@@ -77,7 +79,7 @@ function nodeSelector(node) {
     onchange: ({ target }) => { location.hash = target.value; },
   });
   const element = h('div', { 'aria-busy': 'true' }, select([node]));
-  get('v1/overview')
+  lookUp('v1/overview')
     .then(({ broker_groups }) => broker_groups.flatMap(({ name, nodes }) => nodes.map((it) => ({ brokerGroup: name, id: it.node_id }))), () => [])
     .then((nodes) => {
       refill(element, select([...nodes, node]));
@@ -92,7 +94,7 @@ export function settingsPage(_, query) {
   const rows = h('div', { class: 'stack' });
   let settings = [];
   const showRows = () => refill(rows, sections(node, settings.filter((it) => (!filter.show || it.source !== 'DEFAULT')
-    && [it.key, it.value, it.description].some((text) => text.toLowerCase().includes(filter.search.toLowerCase())))));
+    && [it.key, it.value, it.description, serverText(it.description)].some((text) => text.toLowerCase().includes(filter.search.toLowerCase())))));
   const setFilter = (changed) => {
     setQuery(Object.assign(filter, changed));
     showRows();
@@ -100,11 +102,11 @@ export function settingsPage(_, query) {
   const list = live(() => get(urlOf(node)), (response) => {
     ({ settings } = response);
     showRows();
-    return [response.restart_problem !== '' && notice(t('This node would fail to restart: {0}', response.restart_problem), 'danger'), rows];
+    return [response.restart_problem !== '' && notice(t('This node would fail to restart: {0}', serverText(response.restart_problem)), 'danger'), rows];
   }, 0);
   const search = field('search', {
     label: t('Search settings'), placeholder: t('Search settings'), type: 'search', hideLabel: true, value: filter.search,
-    oninput: ({ target }) => setFilter({ search: target.value }),
+    oninput: ({ target }) => setFilter({ search: target.value.trim() }),
   });
   return [
     pageHeader({

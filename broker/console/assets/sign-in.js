@@ -32,7 +32,7 @@ export function preferences() {
 
 /** `refusal` is the error that requires the sign-in. It is shown if it is about a person whom the proxy has named, and who has no user. */
 export function signInPage(onSignedIn, refusal) {
-  const failure = h('div', { 'aria-live': 'polite' }, refusal.message.includes('person:') && errorNotice(refusal));
+  const failure = h('div', { 'aria-live': 'polite' }, refusal.english.includes('person:') && errorNotice(refusal));
   const onsubmit = async (event) => {
     event.preventDefault();
     try {

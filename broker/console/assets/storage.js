@@ -27,6 +27,9 @@ function holder({ kind, consumer_group: group, bytes: size }, _, all) {
   return h('p', {}, name, all.length > 1 && h('span', { class: 'muted' }, ` (${bytes(size)})`));
 }
 
+const overlapNote = (holders) => holders.filter((it) => it.kind === 'SUBSCRIPTION').length > 1
+  && h('p', { class: 'subtext' }, t('A message is freed only when all these groups are past it.'));
+
 const storageCard = (storage) => card({
   title: [t('Disk usage of {0}', storage.broker_group), storage.block_reason && status(t('Sends are rejected'), 'danger')],
   actions: h('span', { class: 'caption' },
@@ -38,6 +41,7 @@ const storageCard = (storage) => card({
   rows: storage.topics,
   pageSize: 10,
   empty: t('No topic stores messages.'),
+  isComplete: true,
   columns: [
     { title: t('Topic'), class: 'truncate', cell: ({ topic }) => link(topic, 'topics', topic) },
     { title: t('Live bytes'), help: t('These messages stay even if a disk is full.'), numeric: true, cell: (it) => bytes(it.live_bytes) },
@@ -48,7 +52,7 @@ const storageCard = (storage) => card({
       class: 'wide-only',
       cell: (it) => bytes(it.reclaimable_bytes),
     },
-    { title: t('Kept for'), class: 'narrow-wrap', cell: ({ holders }) => (holders.length > 0 ? holders.map(holder) : NONE) },
+    { title: t('Kept for'), class: 'narrow-wrap', cell: ({ holders }) => (holders.length > 0 ? [holders.map(holder), overlapNote(holders)] : NONE) },
   ],
 }));
 

@@ -4,6 +4,7 @@ import { classes, h, refill, setQuery } from './dom.js';
 import { number } from './format.js';
 import { t } from './i18n.js';
 import { icon } from './icons.js';
+import { figure, isPartial, partialEmptyState } from './partial.js';
 import { button, card, emptyState, field, live, segmented, toolbar } from './ui.js';
 
 const PAGE_SIZE = 50;
@@ -55,13 +56,14 @@ function scroller(label, element) {
  * Creates a table. `label` must be unique on the page.
  *
  * - A column is `{ title, cell(row), sort(row), numeric, class, help }`. It is sortable if it has `sort`.
- * - `empty` is a text, or the options of `emptyState`.
+ * - `empty` is a text, or the options of `emptyState`. On a page that lacks a broker group, it applies only to a table that `isComplete`.
  * - `sort` is the initial order, `{ column, descending }`. With `onSort(order)`, the caller sorts the rows instead.
  * - `onOpen(row)` makes rows clickable. `selection` is `{ keys, onChange(), label(row) }`, and adds checkboxes. Both need `key(row)`.
  *
  * @param {Record<string, any>} options
  */
-export function table({ label, columns: allColumns, rows, empty, key, onOpen, selection, sort, onSort, pageSize = PAGE_SIZE }) {
+export function table({ label, columns: allColumns, rows, empty, isComplete, key, onOpen, selection, sort, onSort, pageSize = PAGE_SIZE }) {
+  if (rows.length === 0 && !isComplete && isPartial()) return partialEmptyState();
   if (rows.length === 0) return emptyState(typeof empty === 'string' ? { text: empty } : empty ?? {});
   if (!states.has(label)) states.set(label, { sort, from: 0 });
   const [state, columns, container] = [states.get(label), allColumns.filter(Boolean), h('div', { class: 'table' })];
@@ -134,7 +136,7 @@ export function remoteTable({ label, columns, empty, load, query, filter }) {
   const list = live(() => load({ ...parameters, count: PAGE_SIZE }), ({ rows, total }) => {
     // The page is past the end of the list, because items were deleted.
     if (parameters.from > 0 && parameters.from >= total) return set({ from: 0 });
-    count.textContent = t('{0} total', number(total));
+    count.textContent = total || !isPartial() ? t('{0} total', figure(total)) : '';
     // The broker sorts names in ascending and numbers in descending order, unless it is told to reverse that.
     const column = Math.max(0, columns.findIndex((it) => it.sort === parameters.order));
     const sort = { column, descending: Boolean(columns[column].numeric) !== Boolean(parameters.reverse) };
@@ -147,7 +149,7 @@ export function remoteTable({ label, columns, empty, load, query, filter }) {
   });
   const search = field('search', {
     label: t('Search by name'), placeholder: t('Search by name'), type: 'search', hideLabel: true, value: parameters.search,
-    oninput: ({ target }) => set({ search: target.value, from: 0 }),
+    oninput: ({ target }) => set({ search: target.value.trim(), from: 0 }),
   });
   const choice = filter && segmented(filter.label, filter.options, parameters[filter.name], (value) => set({ [filter.name]: value, from: 0 }));
   return card({ flush: true }, toolbar(search, choice, h('span', { class: 'grow' }), count), list.element);

@@ -1,11 +1,13 @@
 // The Teams page: the prefix and the administrators of each team, and what it uses of its limits.
 
-import { get, path, send, session } from './api.js';
+import { get, path, send } from './api.js';
 import { command, option, repeatedOption } from './command.js';
 import { confirmDelete, formDialog, ifChanged, splitList } from './dialog.js';
 import { h } from './dom.js';
 import { byteRate, bytes, duration, HOUR_MS, NONE, number } from './format.js';
 import { t } from './i18n.js';
+import { figure } from './partial.js';
+import { may } from './permissions.js';
 import { table } from './table.js';
 import { action, card, live, menu, meter, pageHeader } from './ui.js';
 
@@ -171,7 +173,9 @@ const usageColumn = (title, used, limit, format) => ({
   cell: (/** @type {TeamStatus} */ it) => {
     const [value, max] = [it[used], it.team[limit]];
     const tone = value >= max ? 'danger' : value >= WARNING_SHARE * max && 'warning';
-    return max ? meter(t('{0} of {1}', format(value), format(max)), value, max, tone) : format(value);
+    // The catalog has all topics, but each broker group reports its own size.
+    const shown = used === 'stored_bytes' ? figure(value, format) : format(value);
+    return max ? meter(t('{0} of {1}', shown, format(max)), value, max, tone) : shown;
   },
 });
 
@@ -195,8 +199,8 @@ const administratorsCell = ({ team }) =>
 /** @param {TeamStatus} status */
 const teamActions = ({ team }) =>
   menu(team.name, [
-    { text: t('Edit'), icon: 'edit', onclick: () => editTeam(team) },
-    { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteTeam(team) },
+    may('UpdateTeam') && { text: t('Edit'), icon: 'edit', onclick: () => editTeam(team) },
+    may('DeleteTeam') && { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteTeam(team) },
   ]);
 
 /** @param {TeamStatus[]} rows */
@@ -205,7 +209,8 @@ const teamTable = (rows) =>
     label: t('Teams'),
     rows,
     sort: { column: 0 },
-    empty: session.is_super
+    isComplete: true,
+    empty: may('CreateTeam')
       ? { icon: 'team', title: t('No teams yet'), action: action(t('Create team'), createTeam, { icon: 'plus' }) }
       : { icon: 'team', title: t('You belong to no team') },
     columns: [
@@ -219,7 +224,7 @@ const teamTable = (rows) =>
       },
       limitColumn(t('Max. send rate'), 'send_bytes_rate_max', byteRate),
       limitColumn(t('Max. retention'), 'retention_max_ms', duration),
-      session.is_super && { class: 'actions', cell: teamActions },
+      may('UpdateTeam') && { class: 'actions', cell: teamActions },
     ],
   });
 
@@ -227,7 +232,7 @@ export const teamsPage = () => [
   pageHeader({
     title: t('Teams'),
     description: t('A team manages the names that start with its prefix, within the limits that a super user sets.'),
-    actions: session.is_super && action(t('Create team'), createTeam, { kind: 'primary', icon: 'plus' }),
+    actions: may('CreateTeam') && action(t('Create team'), createTeam, { kind: 'primary', icon: 'plus' }),
   }),
   card({ flush: true }, live(listTeams, teamTable).element),
 ];

@@ -1,19 +1,23 @@
 // The topic list and the page of a topic.
 
-import { get, path, send, session } from './api.js';
+import { get, path, send } from './api.js';
 import { throughputCard } from './chart.js';
 import { command, option } from './command.js';
+import { explainIfDeleted } from './deleted-topics.js';
 import { confirmDelete, formDialog, ifChanged } from './dialog.js';
-import { h, href, link } from './dom.js';
+import { fill, h, href, link } from './dom.js';
 import { byteRate, bytes, DAY_MS, duration, HOUR_MS, ifKnown, MINUTE_MS, NONE, number, rate, time } from './format.js';
 import { groupStatus, lagScale, lagTone } from './health.js';
 import { t } from './i18n.js';
-import { impactPreview } from './impact.js';
+import { impactPreview, undoText } from './impact.js';
+import { liteTopicsCard } from './lite-topics.js';
 import { movesSection, moveTopic } from './moves.js';
+import { figure, isPartial, previewCount } from './partial.js';
+import { may, mayOn } from './permissions.js';
 import { destinationKind, queuesCard } from './queues.js';
-import { sendDialog } from './send-message.js';
+import { sendButton } from './send-message.js';
 import { remoteTable, table } from './table.js';
-import { action, badge, bytesValue, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, rateValue, tiles } from './ui.js';
+import { action, badge, bytesValue, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, prose, rateValue, tiles } from './ui.js';
 
 /** The description, and the message types or the destination kind, for each value of the CLI's `--type` option. */
 const TYPES = {
@@ -51,6 +55,39 @@ const permissionBadge = ({ permission }) => permission !== 'READ_WRITE' && badge
 
 const createsDestination = ({ type }) => Boolean(TYPES[type][2]);
 
+const UNTIL_CONSUMED = 'until-consumed';
+/** The `retention_ms` of a topic whose messages never expire. */
+const RETENTION_UNLIMITED_MS = 253_402_300_799_999;
+const MIB = 1 << 20;
+
+/** Returns the inputs `retention` and `unit` for the `settings` of a topic. They appear while `applies(values)`. */
+function retentionFields({ retention_ms: ms = 0, until_consumed }, applies) {
+  const isUnlimited = ms === RETENTION_UNLIMITED_MS;
+  const unitMs = ms && !isUnlimited ? [DAY_MS, HOUR_MS].find((it) => ms % it === 0) ?? MINUTE_MS : HOUR_MS;
+  return {
+    retention: {
+      label: t('Retention'), type: 'number', min: 0, step: 'any', value: isUnlimited ? '0' : ms / unitMs || '', optional: true, placeholder: t('Broker default'),
+      hint: t('Messages then expire even if they are unconsumed. 0 means unlimited.'),
+      half: true, when: (values) => applies(values) && values.unit !== UNTIL_CONSUMED,
+    },
+    unit: {
+      label: t('Unit'), options: { [MINUTE_MS]: t('Minutes'), [HOUR_MS]: t('Hours'), [DAY_MS]: t('Days'), [UNTIL_CONSUMED]: t('Until consumed') },
+      value: until_consumed ? UNTIL_CONSUMED : unitMs, half: true, when: applies,
+    },
+  };
+}
+
+/** Returns the `retention_ms` of these inputs, which is 0 for the broker's default. */
+const retentionMs = (retention = '', unit) => (retention.trim() === '' ? 0 : Math.round(retention * unit) || RETENTION_UNLIMITED_MS);
+
+/** Returns the value of the CLI's `--retention` option for these inputs, or undefined for the broker's default. */
+function retentionText({ retention, unit }) {
+  if (unit === UNTIL_CONSUMED) return UNTIL_CONSUMED;
+  if (!retentionMs(retention, unit)) return undefined;
+  const suffix = { [MINUTE_MS]: 'm', [HOUR_MS]: 'h', [DAY_MS]: 'd' }[unit];
+  return Number.isInteger(Number(retention)) ? `${Number(retention)}${suffix}` : `${retentionMs(retention, unit)}ms`;
+}
+
 export const createTopic = () => formDialog({
   title: t('Create topic'),
   fields: {
@@ -60,21 +97,21 @@ export const createTopic = () => formDialog({
       label: t('Queues'), type: 'number', value: 8, min: 1, max: 1024, hint: t('The number of queues in each broker group. It can only be increased later.'),
       when: (values) => !createsDestination(values),
     },
+    ...retentionFields({}, (values) => !createsDestination(values) && values.type !== 'compacted'),
   },
-  command: ({ name, type, queues }) => command('topic create', [name || 'NAME'], '--type', type, ...option('--queues', queues)),
+  command: ({ name, type, queues, ...values }) => command('topic create', [name || 'NAME'], '--type', type, ...option('--queues', queues), ...option('--retention', retentionText(values))),
   success: t('Topic created'),
-  run: async ({ name, type, queues }) => {
+  run: async ({ name, type, queues, retention, unit }) => {
     const [, message_types, destination_kind] = TYPES[type];
-    const settings = destination_kind ? { destination_kind } : { message_types, compacted: type === 'compacted' };
+    const keeps = unit === UNTIL_CONSUMED ? { until_consumed: true } : { retention_ms: retentionMs(retention, unit) || undefined };
+    const settings = destination_kind ? { destination_kind } : { message_types, compacted: type === 'compacted', ...keeps };
     await send('POST', 'v1/topics', { name, queue_count: queues && Number(queues), settings });
     return href(['topics', name]);
   },
 });
 
-const UNTIL_CONSUMED = 'until-consumed';
-/** The `retention_ms` of a topic whose messages never expire. */
-const RETENTION_UNLIMITED_MS = 253_402_300_799_999;
-const MIB = 1 << 20;
+/** Returns whether the broker manages a topic. */
+const isInternal = (topic) => topic.broker_groups.length === 0;
 
 function editTopic(topic) {
   const isDestination = Boolean(destinationKind(topic.settings));
@@ -82,8 +119,7 @@ function editTopic(topic) {
   const retentionChange = (retention, unit) => {
     if (!hasRetention) return {};
     if (unit === UNTIL_CONSUMED) return { until_consumed: ifChanged(true, topic.settings.until_consumed) };
-    const retentionMs = String(retention).trim() === '' ? 0 : Math.round(retention * unit) || RETENTION_UNLIMITED_MS;
-    return { retention_ms: ifChanged(retentionMs, topic.settings.until_consumed ? null : topic.settings.retention_ms) };
+    return { retention_ms: ifChanged(retentionMs(retention, unit), topic.settings.until_consumed ? null : topic.settings.retention_ms) };
   };
   const changes = ({ rate: limit, size, queues = topic.queue_count, retention, unit, permission, deduplication }) => ({
     deduplication_property: ifChanged(deduplication.trim(), topic.settings.deduplication_property ?? ''),
@@ -97,23 +133,14 @@ function editTopic(topic) {
     const { queue_count, ...settings } = changes(values);
     return { queue_count, settings };
   };
-  const isUnlimited = topic.settings.retention_ms === RETENTION_UNLIMITED_MS;
-  const unitMs = topic.settings.retention_ms && !isUnlimited ? [DAY_MS, HOUR_MS].find((it) => topic.settings.retention_ms % it === 0) ?? MINUTE_MS : HOUR_MS;
+  const hasFixedQueues = isDestination || isInternal(topic) || topic.settings.message_types.includes('LITE');
   const isKeyed = topic.settings.compacted || topic.settings.message_types.join() === 'FIFO';
   const url = path`v1/topics/${topic.name}`;
   formDialog({
     title: t('Edit topic'),
     submit: t('Save'),
     fields: {
-      retention: {
-        label: t('Retention'), type: 'number', min: 0, step: 'any', value: isUnlimited ? '0' : topic.settings.retention_ms / unitMs || '', optional: true, placeholder: t('Broker default'),
-        hint: t('Messages then expire even if they are unconsumed. 0 means unlimited.'),
-        half: true, when: ({ unit }) => hasRetention && unit !== UNTIL_CONSUMED,
-      },
-      unit: {
-        label: t('Unit'), options: { [MINUTE_MS]: t('Minutes'), [HOUR_MS]: t('Hours'), [DAY_MS]: t('Days'), [UNTIL_CONSUMED]: t('Until consumed') },
-        value: topic.settings.until_consumed ? UNTIL_CONSUMED : unitMs, half: true, when: () => hasRetention,
-      },
+      ...retentionFields(topic.settings, () => hasRetention),
       size: {
         label: t('Unconsumed size limit (MiB)'), type: 'number', min: 0, step: 'any', value: topic.settings.unconsumed_bytes_max / MIB || '', optional: true,
         placeholder: t('Unlimited'), hint: t('Applies to each broker group.'),
@@ -128,18 +155,16 @@ function editTopic(topic) {
         hint: t('Each value of this message property is stored only once within 10 minutes.'),
       },
       queues: {
-        label: t('Queues'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count, when: () => !isDestination,
+        label: t('Queues'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count, when: () => !hasFixedQueues,
         hint: isKeyed ? t('Each new queue takes half of the message groups or keys of an older one. Double the number to spread them evenly.')
           : t('The number of queues in each broker group. It can only be increased.'),
       },
     },
     command: (values, execute) => {
       const { send_rate_max, queue_count, retention_ms, until_consumed, unconsumed_bytes_max: size, permission, deduplication_property: property } = changes(values);
-      const suffix = { [MINUTE_MS]: 'm', [HOUR_MS]: 'h', [DAY_MS]: 'd' }[values.unit];
-      const retention = Number.isInteger(Number(values.retention)) ? `${Number(values.retention)}${suffix}` : `${retention_ms}ms`;
       return command('topic update', [topic.name], ...option('--max-send-rate', send_rate_max), ...option('--queues', queue_count),
         ...option('--max-size', size && (size % MIB ? `${size}B` : `${size / MIB}MiB`)), ...option('--retention', until_consumed && UNTIL_CONSUMED),
-        ...(retention_ms === undefined ? [] : ['--retention', retention_ms ? retention : 'default']), ...option('--permission', PERMISSIONS[permission]?.[1]),
+        ...(retention_ms === undefined ? [] : ['--retention', retentionText(values) ?? 'default']), ...option('--permission', PERMISSIONS[permission]?.[1]),
         ...(property === '' ? ['--deduplicate-by='] : option('--deduplicate-by', property)), execute);
     },
     changes,
@@ -148,11 +173,34 @@ function editTopic(topic) {
     preview: async (values) => {
       const response = await send('PATCH', url, request(values));
       if (!response.impact) return t('The retention does not become shorter, so no message is lost.');
-      return impactPreview(response, t('Messages that will expire immediately: {0}', number(response.impact.message_count)));
+      return impactPreview(response, t('Messages that will expire immediately: {0}', previewCount(response.impact.message_count, response)));
     },
     success: t('Topic updated'),
     run: async (values) => void await send('PATCH', url, { ...request(values), execute: true }),
   });
+}
+
+const deletionText = (response) => `${t('Messages that will be deleted: {0}.', previewCount(response.impact.message_count, response))} ${undoText(response)}`;
+
+const purgeTopic = (name) => confirmDelete({
+  title: t('Purge topic {0}', name),
+  description: t('The topic and its subscriptions remain.'),
+  submit: t('Purge topic'),
+  name,
+  command: command('topic purge', [name], '--execute'),
+  preview: async () => {
+    const response = await send('POST', path`v1/topics/${name}/purge`);
+    return impactPreview(response, deletionText(response));
+  },
+  success: t('Topic purged'),
+  run: async () => void await send('POST', path`v1/topics/${name}/purge`, { execute: true }),
+});
+
+/** Returns the reason why a topic cannot be purged, if there is one. */
+function purgeProblem(topic) {
+  if (topic.name.startsWith('%DLQ%')) return t('Purge dead letters on the Dead letters page.');
+  if (isInternal(topic)) return t('The broker manages this topic.');
+  return topic.settings.compacted && t('The topic is compacted. Send a tombstone to delete a key.');
 }
 
 const deleteTopic = (name) => confirmDelete({
@@ -162,7 +210,7 @@ const deleteTopic = (name) => confirmDelete({
   command: command('topic delete', [name], '--execute'),
   preview: async () => {
     const response = await send('DELETE', path`v1/topics/${name}`);
-    return impactPreview(response, t('Messages that will be deleted: {0}. The command raftmq topic undelete restores the topic within 24 hours.', number(response.impact.message_count)));
+    return impactPreview(response, deletionText(response));
   },
   success: t('Topic deleted'),
   run: async () => {
@@ -174,18 +222,20 @@ const deleteTopic = (name) => confirmDelete({
 function figures([{ topic, queues, block_reason, is_full, unconsumed_bytes, sent_bytes_per_second, received_bytes_per_second }, stats]) {
   const source = { BROKER: t('Broker default'), TOPIC: t('Set for this topic'), COMPACTED: t('Newest message per key'), UNTIL_CONSUMED: t('Then until consumed'), DEAD_LETTERS: t('Until redriven or purged') }[stats.retention_source];
   const [mostLagging] = stats.groups;
-  return [block_reason && notice(block_reason, 'danger'), is_full && notice(t('The topic has reached its size limit, and rejects sends until its consumers catch up.'), 'warning'), tiles([
-    { label: t('Messages'), value: number(queues.reduce((sum, queue) => sum + queue.message_count, 0)), hint: t('Currently stored') },
-    { label: t('Size'), value: bytesValue(topic.stored_bytes), hint: t('{0} unconsumed', bytes(unconsumed_bytes)), tone: is_full && 'warning' },
-    { label: t('Produced'), value: rateValue(stats.sent_per_second), hint: t('{0}/s in the last minute', bytes(sent_bytes_per_second)) },
-    { label: t('Consumed'), value: rateValue(stats.received_per_second), hint: t('{0}/s in the last minute', bytes(received_bytes_per_second)) },
-    { label: t('Highest lag'), value: mostLagging ? number(mostLagging.lag_count) : NONE, hint: mostLagging?.lag_count > 0 && mostLagging.name, tone: mostLagging && lagTone(mostLagging) },
+  const lastMinute = (value) => figure(value, (it) => t('{0}/s in the last minute', bytes(it)));
+  return [block_reason && notice(prose(block_reason), 'danger'), is_full && notice(t('The topic has reached its size limit, and rejects sends until its consumers catch up.'), 'warning'), tiles([
+    { label: t('Messages'), value: figure(queues.reduce((sum, queue) => sum + queue.message_count, 0)), hint: t('Currently stored') },
+    { label: t('Size'), value: figure(topic.stored_bytes, bytesValue), hint: t('{0} unconsumed', figure(unconsumed_bytes, bytes)), tone: is_full && 'warning' },
+    { label: t('Produced'), value: figure(stats.sent_per_second, rateValue), hint: lastMinute(sent_bytes_per_second) },
+    { label: t('Consumed'), value: figure(stats.received_per_second, rateValue), hint: lastMinute(received_bytes_per_second) },
+    { label: t('Highest lag'), value: figure(mostLagging?.lag_count, (it) => ifKnown(it, number)), hint: mostLagging?.lag_count > 0 && mostLagging.name, tone: mostLagging && lagTone(mostLagging) },
     { label: t('Retention'), value: stats.retention_ms ? durationValue(stats.retention_ms) : t('Unlimited'), hint: source },
   ])];
 }
 
 /** Formats the number of queues. After a merge, a broker group has more than `queue_count`. */
 function queueCount({ queue_count: each, total_queue_count: total, broker_groups: placement }) {
+  if (isPartial()) return figure(total);
   const isEven = placement.length === 0 || total === each * placement.length;
   return isEven && total > each ? t('{0} ({1} per broker group)', total, each) : total;
 }
@@ -202,7 +252,7 @@ const configuration = ([{ topic }, stats]) => card({ title: t('Configuration') }
   [t('Permission'), PERMISSIONS[topic.settings.permission][0]],
   topic.broker_groups.length > 0 && [t('Broker groups'), [topic.broker_groups.join(', '), ' ', topic.is_pinned && badge(t('Pinned'))]],
   !destinationKind(topic.settings) && [t('Queues'), queueCount(topic)],
-  topic.settings.message_types.includes('LITE') && [t('Lite topics'), t('{0} of at most {1}', number(topic.lite_topic_count), number(topic.settings.lite_topics_max))],
+  topic.settings.message_types.includes('LITE') && [t('Lite topics'), t('{0} of at most {1}', figure(topic.lite_topic_count), number(topic.settings.lite_topics_max))],
   [t('Send rate limit'), topic.settings.send_rate_max ? t('{0} per broker group', rate(topic.settings.send_rate_max)) : t('Unlimited')],
   [t('Unconsumed size limit'), topic.settings.unconsumed_bytes_max ? t('{0} per broker group', bytes(topic.settings.unconsumed_bytes_max)) : t('Unlimited')],
   Boolean(topic.settings.deduplication_property) && [t('Deduplication property'), topic.settings.deduplication_property],
@@ -221,9 +271,9 @@ function consumerGroups([, { groups }]) {
     columns: [
       { title: t('Name'), cell: ({ name }) => link(name, 'groups', name), sort: (it) => it.name },
       { title: t('Status'), cell: groupStatus },
-      { title: t('Lag'), numeric: true, cell: (it) => meter(number(it.lag_count), it.lag_count, most, lagTone(it)), sort: (it) => it.lag_count },
-      { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: (it) => (it.lag_count ? duration(it.lag_ms) : NONE), sort: (it) => it.lag_ms },
-      { title: t('In flight'), numeric: true, class: 'wide-only', cell: (it) => number(it.inflight_count), sort: (it) => it.inflight_count },
+      { title: t('Lag'), numeric: true, cell: (it) => meter(figure(it.lag_count), it.lag_count, most, lagTone(it)), sort: (it) => it.lag_count },
+      { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: (it) => figure(it.lag_ms, (ms) => (it.lag_count ? duration(ms) : NONE)), sort: (it) => it.lag_ms },
+      { title: t('In flight'), numeric: true, class: 'wide-only', cell: (it) => figure(it.inflight_count), sort: (it) => it.inflight_count },
     ],
   }));
 }
@@ -239,34 +289,47 @@ const queueTable = ([{ topic, queues }]) => queuesCard(queues, {
 });
 
 /** Renders the number of queues of a listed topic, and the broker groups that store them. */
-const placedQueues = ({ queue_count, broker_groups: names }) => [number(queue_count), names.length > 0
+const placedQueues = ({ queue_count, broker_groups: names }) => [figure(queue_count), names.length > 0
   && h('span', { class: 'subtext', title: names.join(', ') }, names.slice(0, 2).join(', '), names.length > 2 && ` +${names.length - 2}`)];
 
 function topicPage(name, query) {
-  const header = ([{ topic }] = [{}]) => pageHeader({
+  const header = ([{ topic, block_reason, is_full }, , mayOnTopic] = [{}]) => pageHeader({
     title: name,
     breadcrumbs: [link(t('Topics'), 'topics')],
     badges: topic && [topic.settings.message_types.join() === 'NORMAL' && !topic.settings.compacted ? null : typeBadge({ name, ...topic.settings }), permissionBadge(topic.settings)],
     actions: topic && [
-      !name.startsWith('%') && action(t('Send message'), () => sendDialog(topic), { kind: 'primary', icon: 'send' }),
-      linkButton(t('View messages'), href(['messages'], { topic: name }), { icon: 'message' }),
-      menu(name, [
-        { text: t('Edit'), icon: 'edit', onclick: () => editTopic(topic) },
-        session.may_change_cluster && topic.broker_groups.length > 0 && { text: t('Move'), icon: 'node', onclick: () => moveTopic(topic) },
-        { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteTopic(name) },
+      sendButton({ topic, block_reason, is_full }, mayOnTopic, { kind: 'primary' }),
+      mayOnTopic('FindMessages') && linkButton(t('View messages'), href(['messages'], { topic: name }), { icon: 'message' }),
+      // A temporary topic ends with the connection of its client.
+      !name.startsWith('%TMP%') && menu(name, [
+        mayOnTopic('UpdateTopic') && { text: t('Edit'), icon: 'edit', onclick: () => editTopic(topic) },
+        may('MoveTopic') && !isInternal(topic) && { text: t('Move'), icon: 'node', onclick: () => moveTopic(topic) },
+        mayOnTopic('PurgeMessages') && { text: t('Purge'), icon: 'trash', danger: true, blocked: purgeProblem(topic), onclick: () => purgeTopic(name) },
+        mayOnTopic('DeleteTopic') && { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteTopic(name) },
       ], { small: false }),
     ],
   });
-  return livePage(() => Promise.all([get(path`v1/topics/${name}`), get(path`v1/topics/${name}/stats`)]), header, (slot) => [
+  const liteTopics = h('div', { class: 'live' });
+  const load = async () => {
+    const data = await Promise.all([get(path`v1/topics/${name}`), get(path`v1/topics/${name}/stats`), mayOn({ topic: name })]).catch((error) => explainIfDeleted(error, name));
+    // The card refreshes itself, and keeps its page.
+    if (data[0].topic.settings.message_types.includes('LITE') && !liteTopics.hasChildNodes()) fill(liteTopics, liteTopicsCard(name));
+    return data;
+  };
+  return livePage(load, header, (slot) => [
     slot(figures),
     movesSection(name),
     throughputCard((range) => get(path`v1/topics/${name}/traffic`, range), query),
     slot((data) => [h('div', { class: 'split' }, consumerGroups(data), configuration(data)), queueTable(data)]),
+    liteTopics,
   ]);
 }
 
 export const topicsPage = ([name], query) => (name ? topicPage(name, query) : [
-  pageHeader({ title: t('Topics'), actions: action(t('Create topic'), createTopic, { kind: 'primary', icon: 'plus' }) }),
+  pageHeader({ title: t('Topics'), actions: [
+    linkButton(t('Deleted topics'), '#/deleted-topics', { icon: 'trash' }),
+    may('CreateTopic') && action(t('Create topic'), createTopic, { kind: 'primary', icon: 'plus' }),
+  ] }),
   remoteTable({
     label: t('Topics'),
     query,
@@ -277,11 +340,11 @@ export const topicsPage = ([name], query) => (name ? topicPage(name, query) : [
       { title: t('Name'), cell: (it) => link(it.name, 'topics', it.name), sort: 'NAME' },
       { title: t('Type'), class: 'wide-only', cell: (it) => [typeBadge(it), ' ', permissionBadge(it)] },
       { title: t('Queues'), numeric: true, class: 'wide-only', cell: placedQueues, sort: 'QUEUES' },
-      { title: t('Consumer groups'), numeric: true, class: 'wide-only', cell: (it) => number(it.group_count), sort: 'GROUPS' },
-      { title: t('Messages'), numeric: true, class: 'wide-only', cell: (it) => number(it.message_count), sort: 'COUNT' },
-      { title: t('Size'), numeric: true, cell: (it) => bytes(it.stored_bytes), sort: 'SIZE' },
-      { title: t('Produced'), help: t('The average of up to the last 70 seconds'), numeric: true, cell: (it) => rate(it.sent_per_second), sort: 'RATE' },
-      { title: t('Bytes in'), help: t('Average, last minute'), numeric: true, class: 'wide-only', cell: (it) => ifKnown(it.sent_bytes_per_second, byteRate), sort: 'BYTE_RATE' },
+      { title: t('Consumer groups'), numeric: true, class: 'wide-only', cell: (it) => figure(it.group_count), sort: 'GROUPS' },
+      { title: t('Messages'), numeric: true, class: 'wide-only', cell: (it) => figure(it.message_count), sort: 'COUNT' },
+      { title: t('Size'), numeric: true, cell: (it) => figure(it.stored_bytes, bytes), sort: 'SIZE' },
+      { title: t('Produced'), help: t('The average of up to the last 70 seconds'), numeric: true, cell: (it) => figure(it.sent_per_second, rate), sort: 'RATE' },
+      { title: t('Bytes in'), help: t('Average, last minute'), numeric: true, class: 'wide-only', cell: (it) => figure(it.sent_bytes_per_second, (value) => ifKnown(value, byteRate)), sort: 'BYTE_RATE' },
     ],
   }),
 ]);

@@ -1,9 +1,8 @@
 // The components that all pages share. A `tone` is 'ok', 'warning', 'danger', 'info' or 'accent', or undefined for neutral.
 
-import { session } from './api.js';
 import { classes, fill, h, refill } from './dom.js';
-import { bytes, duration, NONE, number } from './format.js';
-import { t } from './i18n.js';
+import { bytes, duration, NONE, number, timeZone } from './format.js';
+import { serverText, t } from './i18n.js';
 import { icon } from './icons.js';
 
 export const REFRESH_MS = 3000;
@@ -12,6 +11,8 @@ export const RETRY_MS = 1000;
 /** The maximum number of refreshes in a row that a text selection prevents. */
 const SKIPPED_REFRESHES_MAX = 20;
 const COPIED_MS = 1500;
+/** The default limit of a number input, which is that of most fields of the API. */
+const UINT32_MAX = 2 ** 32 - 1;
 
 const TONE_ICONS = { ok: 'ok', warning: 'warning', danger: 'error', info: 'info' };
 export const toneIcon = (tone) => icon(TONE_ICONS[tone] ?? 'info');
@@ -66,9 +67,12 @@ export const notice = (content, tone = 'info', role = null) => h('div', { class:
 
 const ERROR_TITLES = { 400: t('The request is not valid.'), 403: t('Permission denied.'), 404: t('Not found.'), 429: t('A limit was reached.'), 503: t('The cluster is unavailable.') };
 
-/** Shows an error. The broker's messages are in English, so a translated title comes first. */
-export const errorNotice = (error) => notice([ERROR_TITLES[error.status] && h('strong', { class: 'title' }, ERROR_TITLES[error.status]), error.message || String(error)], 'danger', 'alert');
+/** Shows an error below the title of its status, with the button `error.remedy` if there is one. */
+export const errorNotice = (error) => notice([
+  ERROR_TITLES[error.status] && h('strong', { class: 'title' }, ERROR_TITLES[error.status]), error.message || String(error), error.remedy && h('p', {}, error.remedy),
+], 'danger', 'alert');
 
+/** @param {Record<string, any>} options */
 export const emptyState = ({ icon: name = 'inbox', title, text, action: control }) =>
   h('div', { class: 'empty' }, icon(name), title && h('strong', {}, title), text && h('p', {}, text), control);
 
@@ -130,17 +134,23 @@ export function button(text, onclick, { kind, icon: name, iconOnly, small, subje
   }, name && icon(name), !iconOnly && text);
 }
 
-/** Creates a button that opens a dialog, unless the session is read-only. */
-export const action = (text, onclick, options) => session.may_change && button(text, onclick, { 'aria-haspopup': 'dialog', ...options });
+/**
+ * Creates a button that opens a dialog. With the reason `blocked`, for which its request would fail, it is disabled.
+ * @param {string} text
+ * @param {() => unknown} onclick
+ * @param {Record<string, any>} options
+ */
+export const action = (text, onclick, { blocked, ...options } = {}) => button(text, onclick, { 'aria-haspopup': 'dialog', ...options, ...blocked && { disabled: true, title: blocked } });
 
 export const linkButton = (text, href, { icon: name, small } = {}) => h('a', { class: classes('button', small && 'compact'), href }, name && icon(name), text);
 
-/** Creates a menu of actions on `subject`, unless the session is read-only. Items are `{ text, onclick, icon, danger }`. */
+/** Creates a menu of actions on `subject`, unless there are none. Items are `{ text, onclick, icon, danger, blocked }`; see `action`. */
 export function menu(subject, items, { small = true } = {}) {
-  if (!session.may_change) return false;
-  const entries = items.filter(Boolean).map(({ text, onclick, icon: name, danger }) => h('button', {
-    type: 'button', role: 'menuitem', class: classes(danger && 'danger'), 'aria-haspopup': 'dialog', onclick: () => { list.hidePopover(); onclick(); },
-  }, name && icon(name), text));
+  const entries = items.filter(Boolean).map(({ text, onclick, icon: name, danger, blocked }) => h('button', {
+    type: 'button', role: 'menuitem', class: classes(danger && !blocked && 'danger'), 'aria-haspopup': !blocked && 'dialog', 'aria-disabled': Boolean(blocked) && 'true',
+    onclick: !blocked && (() => { list.hidePopover(); onclick(); }),
+  }, name && icon(name), blocked ? h('span', {}, text, h('span', { class: 'subtext' }, blocked)) : text));
+  if (entries.length === 0) return false;
   entries[0].autofocus = true;
   const list = h('div', {
     class: 'menu', role: 'menu', popover: true, id: uniqueId(), 'aria-label': subject, onkeydown: (event) => moveFocus(event, entries, 'ArrowUp', 'ArrowDown'),
@@ -154,6 +164,20 @@ export function menu(subject, items, { small = true } = {}) {
   };
   const opener = button(t('Actions'), place, { kind: small && 'ghost', icon: 'more', iconOnly: true, small, subject, popovertarget: list.id, 'aria-haspopup': 'menu' });
   return h('span', { class: 'menu-anchor' }, opener, list);
+}
+
+/** Names the UTC offset of the date in `input`, which differs from that of today in another season. */
+function zoneLabel(input) {
+  const element = h('span');
+  const update = () => fill(element, ` (${timeZone(input.value ? new Date(input.value) : undefined)})`);
+  input.addEventListener('input', update);
+  return update();
+}
+
+/** Makes the form with the inputs `from` and `to` invalid while its time range is empty. */
+export function checkTimeRange({ elements: { from, to } }) {
+  const isEmpty = from.value && to.value && new Date(from.value) >= new Date(to.value);
+  to.setCustomValidity(isEmpty ? t('The end time must be later than the start time.') : '');
 }
 
 /**
@@ -170,10 +194,10 @@ export function field(name, { label, type = 'text', value, options, hint, option
   } else if (type === 'textarea') {
     input = h('textarea', { rows: 4, spellcheck: 'false', ...attributes }, value);
   } else {
-    input = h('input', { autocomplete: 'off', type, ...(type === 'checkbox' ? { checked: value === true } : { value }), ...attributes });
+    input = h('input', { autocomplete: 'off', type, max: type === 'number' && UINT32_MAX, ...(type === 'checkbox' ? { checked: value === true } : { value }), ...attributes });
   }
   return h('div', { class: classes('field', type === 'checkbox' && 'checkbox', grow && 'grow') },
-    h('label', { for: id, class: classes(hideLabel && 'visually-hidden') }, label),
+    h('label', { for: id, class: classes(hideLabel && 'visually-hidden') }, label, type === 'datetime-local' && zoneLabel(input)),
     type === 'search' || options ? h('div', { class: options ? 'select' : 'search' }, input, icon(options ? 'chevron-down' : 'search')) : input,
     hint && h('small', { id: `${id}-hint` }, hint));
 }
@@ -271,5 +295,8 @@ export function meter(text, value, max, tone) {
   return h('span', { class: classes('meter', tone) }, h('span', { class: 'track' }, bar), h('span', {}, text));
 }
 
-/** Renders an English text from the server, in which backticks enclose code. */
-export const prose = (text = '') => h('span', { lang: 'en' }, text.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part)));
+/** Renders a text from the server in the UI language, if it has a translation. Backticks enclose code. */
+export function prose(english = '') {
+  const text = serverText(english);
+  return h('span', { lang: text === english && 'en' }, text.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part)));
+}

@@ -6,6 +6,7 @@ import { confirmDelete, formDialog, ifChanged, splitList } from './dialog.js';
 import { h } from './dom.js';
 import { NONE } from './format.js';
 import { t } from './i18n.js';
+import { may } from './permissions.js';
 import { table } from './table.js';
 import { action, badge, card, live, menu, notice, pageHeader, status } from './ui.js';
 
@@ -76,7 +77,9 @@ const deleteUser = ({ name }) => confirmDelete({
 });
 
 const ACTIONS = ['Pub', 'Sub', 'Get', 'List', 'Create', 'Update', 'Delete', 'All'];
-const resourceOf = ({ type, pattern }) => (type === '*' ? type : `${type}:${pattern || 'NAME'}`);
+
+/** Returns the resources of a policy. As on the command line, a name may start with its type, and commas separate several. */
+const resourcesOf = ({ type, pattern }) => (type === '*' ? [type] : splitList(pattern || 'NAME').map((name) => (/^(Topic|Group|Cluster):/.test(name) ? name : `${type}:${name}`)));
 
 /** Opens the dialog that adds a policy for one of `users`. */
 const addPolicy = (users) => formDialog({
@@ -92,13 +95,13 @@ const addPolicy = (users) => formDialog({
     is_default: { label: t('Default policy'), hint: t('It decides only if no other policy applies.'), type: 'checkbox' },
   },
   isValid: ({ actions }) => actions.length > 0,
-  command: (values) => command('policy create', [values.user], '--resources', resourceOf(values), '--actions', values.actions.join(','),
+  command: (values) => command('policy create', [values.user], '--resources', resourcesOf(values).join(), '--actions', values.actions.join(','),
     ...option('--source-ips', splitList(values.source_ips).join(',')), '--decision', values.decision, values.is_default && '--default'),
   success: t('Policy added'),
   run: async (values) => void await send('POST', path`v1/users/${values.user}/policies`, {
-    added: [{
-      resource: resourceOf(values), actions: values.actions, source_ips: splitList(values.source_ips), deny: values.decision === 'deny', is_default: Boolean(values.is_default),
-    }],
+    added: resourcesOf(values).map((resource) => ({
+      resource, actions: values.actions, source_ips: splitList(values.source_ips), deny: values.decision === 'deny', is_default: Boolean(values.is_default),
+    })),
   }),
 });
 
@@ -123,10 +126,10 @@ const deletePolicy = ({ user, resource }) => formDialog({
 });
 
 const userActions = (user) => menu(user.name, [
-  { text: t('Add policy'), icon: 'plus', onclick: () => addPolicy([user]) },
-  { text: t('Edit'), icon: 'edit', onclick: () => editUser(user) },
-  { text: user.disabled ? t('Enable') : t('Disable'), icon: user.disabled ? 'play' : 'pause', onclick: () => setDisabled(user, !user.disabled) },
-  { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteUser(user) },
+  may('UpdatePolicies') && { text: t('Add policy'), icon: 'plus', onclick: () => addPolicy([user]) },
+  may('UpdateUser') && { text: t('Edit'), icon: 'edit', onclick: () => editUser(user) },
+  may('UpdateUser') && { text: user.disabled ? t('Enable') : t('Disable'), icon: user.disabled ? 'play' : 'pause', onclick: () => setDisabled(user, !user.disabled) },
+  may('DeleteUser') && { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteUser(user) },
 ]);
 
 const userTable = (users) => card({ flush: true }, table({
@@ -135,7 +138,7 @@ const userTable = (users) => card({ flush: true }, table({
   sort: { column: 0 },
   empty: {
     icon: 'user', title: t('No users yet'), text: isSuper() && t('Create a super user first, then set require_auth = true and restart the nodes one by one.'),
-    action: action(t('Create user'), createUser, { icon: 'plus' }),
+    action: may('CreateUser') && action(t('Create user'), createUser, { icon: 'plus' }),
   },
   columns: [
     { title: t('Access key'), cell: (it) => h('strong', {}, it.name), sort: (it) => it.name },
@@ -150,7 +153,7 @@ const userTable = (users) => card({ flush: true }, table({
 const policyTable = (users) => card({
   title: t('Policies'), flush: true,
   description: t('The policy with the most specific resource decides, and a denial wins a tie. A default policy decides only if no other one applies. Without a policy, a request is denied.'),
-  actions: action(t('Add policy'), () => addPolicy(users), { icon: 'plus', small: true }),
+  actions: may('UpdatePolicies') && action(t('Add policy'), () => addPolicy(users), { icon: 'plus', small: true }),
 }, table({
   label: t('Policies'),
   rows: users.flatMap(({ name, policies }) => policies.map((policy) => ({ user: name, ...policy }))),
@@ -162,15 +165,15 @@ const policyTable = (users) => card({
     { title: t('Resource'), cell: (it) => [h('code', {}, it.resource), h('code', { class: 'subtext narrow-only' }, scope(it))], sort: (it) => it.resource },
     { title: t('Actions'), class: 'wide-only', cell: (it) => h('code', {}, it.actions.join(', ')) },
     { title: t('Source networks'), class: 'wide-only', cell: (it) => (it.source_ips.length ? h('code', {}, it.source_ips.join(', ')) : h('span', { class: 'muted' }, t('Any address'))) },
-    { class: 'actions', cell: (it) => action(t('Delete policy'), () => deletePolicy(it), { kind: 'ghost danger', icon: 'trash', iconOnly: true, small: true, subject: `${it.user}, ${it.resource}` }) },
+    { class: 'actions', cell: (it) => may('UpdatePolicies') && action(t('Delete policy'), () => deletePolicy(it), { kind: 'ghost danger', icon: 'trash', iconOnly: true, small: true, subject: `${it.user}, ${it.resource}` }) },
   ],
 }));
 
 export const usersPage = () => [
   pageHeader({
     title: t('Users'),
-    description: session.may_manage_users && !isSuper() && t('You manage the users whose names start with the prefix of your team, and can grant them no more than you have.'),
-    actions: session.may_manage_users && action(t('Create user'), createUser, { kind: 'primary', icon: 'plus' }),
+    description: may('CreateUser') && !isSuper() && t('You manage the users whose names start with the prefix of your team, and can grant them no more than you have.'),
+    actions: may('CreateUser') && action(t('Create user'), createUser, { kind: 'primary', icon: 'plus' }),
   }),
   !session.user && notice(t('Access control is off. These users and policies are not enforced until you set require_auth = true.'), 'warning'),
   // Not refreshed, because each request for the user list is written to the audit log.
