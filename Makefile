@@ -1,6 +1,6 @@
 # Each target calls one script. CONTRIBUTING.md describes the test tiers.
 
-.PHONY: help run check lint fmt test test-slow drills sim-quick compat extended sim chaos soak bench docs release
+.PHONY: help run check lint fmt test test-slow console drills sim-quick compat extended sim chaos soak bench docs release
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' Makefile
@@ -23,6 +23,9 @@ test: ## Run the Rust tests, apart from the slow process tests
 
 test-slow: ## Run the slow process tests and the memory tests
 	@scripts/test.sh slow
+
+console: ## Load every page of the web console in a browser; installs Chromium
+	@broker/console/tests/load-pages.sh
 
 drills: ## Run four failure drills
 	@scripts/setup.sh gcc

@@ -39,7 +39,9 @@ function deadLetter({ topic, broker_group, queue_id, offset, lite_topic }, group
  * @type {(message: Message, outcome: Outcome, onDone: () => void) => HTMLElement | false}
  */
 export function deadLetterButton(message, { group, state, place, may }, onDone) {
-  const isPossible = DELIVERED_STATES.includes(state) && place.topic === message.topic && may('DeadLetterMessage');
+  const isDelivered = DELIVERED_STATES.includes(state) && place.topic === message.topic;
+  // A temporary consumer group has no dead-letter queue.
+  const isPossible = isDelivered && !group.startsWith('%TMP%') && may('DeadLetterMessage');
   // The outcome is that of the newest copy, which a redrive stores at another offset.
   const open = () => deadLetter({ ...message, ...place }, group, onDone);
   return isPossible && action(t('Dead-letter'), open, { kind: 'danger', small: true, subject: group });

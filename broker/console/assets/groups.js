@@ -330,7 +330,10 @@ function groupPage(name, query) {
       menu(name, [
         mayOnGroup('UpdateGroup') && { text: t('Edit'), icon: 'edit', onclick: () => editGroup(group) },
         mayOnGroup('CreateSubscription') && !group.settings.binding && !group.settings.broadcasts && { text: t('Create subscription'), icon: 'plus', onclick: () => createSubscription(name) },
-        mayOnGroup('DeleteGroup') && { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteGroup(name) },
+        mayOnGroup('DeleteGroup') && {
+          text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteGroup(name),
+          blocked: isDestination && group.settings.binding.keeps_unmatched && t('The consumer group belongs to a JMS queue. Purge or delete that queue.'),
+        },
       ], { small: false }),
     ],
   });

@@ -72,7 +72,7 @@ function forgetFilters({ group, topic }) {
  * @param {Subscription} it
  */
 export const subscriptionMenu = (it) =>
-  !(it.client_id || it.is_retry || it.group.startsWith('%')) &&
+  !(it.client_id || it.is_retry || /^%(QUEUE|SUB|TMP)%/.test(it.group)) &&
   menu(it.topic, [
     it.may('ForgetFilters') && { text: t('Forget unused filters'), icon: 'filter', onclick: () => forgetFilters(it) },
     it.may('DeleteSubscription') && {

@@ -494,4 +494,5 @@ export default {
   'Last send': '最近发送时间',
   'A send creates a lite topic.': '发送消息时会创建轻量主题。',
   'Enter a number from {0} to {1}.': '请输入 {0} 到 {1} 之间的数字。',
+  'The consumer group belongs to a JMS queue. Purge or delete that queue.': '该消费者组属于一个 JMS 队列。请清空或删除该队列。',
 };

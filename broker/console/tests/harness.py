@@ -224,6 +224,10 @@ class Cluster:
         post("topics", {"name": "reminders", "settings": {"message_types": ["DELAY"]}})
         post("topics", {"name": "transfers", "settings": {"message_types": ["TRANSACTION"]}})
         post("topics/reminders/messages?delay_ms=86400000", {"cart": 17})
+        post("topics", {"name": "chats", "settings": {"message_types": ["LITE"]}})
+        post("topics/chats/messages?lite_topic=chat-1", b"hello")
+        post("topics", {"name": "old-coupons"})
+        self.here.call("DELETE", "/v1/topics/old-coupons", {"execute": True})
         post("users", {"name": "checkout", "secret": {"key": SECRET}})
         post("users/checkout/policies", {"added": [{"resource": "Topic:orders", "actions": ["Pub"]}]})
         logistics = {"name": "logistics", "prefix": "logistics-", "administrators": ["group:logistics"], "topics_max": 20}
@@ -385,6 +389,17 @@ class Browser:
         self.errors += [it for it in new if "ERR_NETWORK_CHANGED" not in it]
         return any("ERR_NETWORK_CHANGED" in it for it in new)
 
+    def crashes(self):
+        """Removes the uncaught exceptions from `errors`, and returns them."""
+        found = [it for it in self.errors if "Uncaught" in it]
+        self.errors = [it for it in self.errors if it not in found]
+        return found
+
+    def tolerate_errors(self, *texts):
+        """Discards the errors that contain one of `texts`, if there are any."""
+        self.read_errors()
+        self.errors = [it for it in self.errors if not any(text in it for text in texts)]
+
     def expect_errors(self, *texts):
         """Waits for a JavaScript console error that contains one of `texts`, then discards all such errors."""
         expected = lambda error: any(text in error for text in texts)
@@ -402,7 +417,8 @@ class Browser:
                 if "ERR_NETWORK_CHANGED" not in error.msg:
                     raise
                 continue
-            took_ms, is_broken = until(address, lambda: any(state := (self.js("window.loadedMs"), self.read_errors())) and state)
+            took_ms, is_broken, crashes = until(address, lambda: any(state := (self.js("window.loadedMs"), self.read_errors(), self.crashes())) and state)
+            assert not crashes, f"{address}: {crashes}"
             if not is_broken:
                 return took_ms
         raise AssertionError(f"the network changed each time that {address} was loaded")

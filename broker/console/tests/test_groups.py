@@ -68,7 +68,8 @@ def failed_consumer(browser, cluster):
     assert browser.texts("tbody td")[1:3] == ["Active", "1"], browser.texts("tbody td")
     browser.open("#/messages?topic=waybills&open=0:0")
     browser.press("History")
-    browser.sees("Failed", "retry at", within=".timeline")
+    # Only a push consumer states that it has failed a message.
+    browser.sees("Invisible time changed", "invisible until", within=".timeline")
 
 
 PARTS = [groups, subscriptions, failed_consumer]

@@ -1,26 +1,15 @@
 """Tests starting and cancelling a move, in a cluster of its own with two broker groups."""
 
-import subprocess
+import time
 
-from harness import SECRET, USER, Cluster, NameServer, Node, until
+from harness import until
+from steps import TwoBrokerGroups, has_tiles, own_cluster, tiles
 
 PAGES = {}
 
 
-class TwoBrokerGroups(Cluster):
-    """Two broker groups of one node each, and a topic of 16 MiB in the first."""
-
-    def start(self):
-        # Broker groups share their users only if they have certificates.
-        files = self.directory / "security"
-        subprocess.run([self.raftmq, "init-security", f"--directory={files}", "broker,127.0.0.1", "namesrv,127.0.0.1"], check=True, stdout=subprocess.DEVNULL)
-        tls = lambda name: [f"--tls-certificate={files}/{name}.crt", f"--tls-key={files}/{name}.key", f"--tls-ca={files}/ca.crt"]
-        self.name_servers = [NameServer(self, 1, *tls("namesrv"))]
-        options = [f"--name-servers={self.endpoint()}", "--require-auth=true", f"--bootstrap-user={USER}:{SECRET}", *tls("broker")]
-        self.here = Node(self, 1, [1], *options)
-        until("broker-a", lambda: self.here.get("users"))
-        there = Node(self, 1, [1], *options, broker_group="broker-b")
-        until("broker-b", lambda: self.here.get("cluster")["other_broker_groups"] and there.get("users")["users"])
+class Archive(TwoBrokerGroups):
+    """Has a topic of 16 MiB in the first broker group."""
 
     def fill(self, _):
         self.here.post("topics", {"name": "archive", "queue_count": 2, "broker_groups": ["broker-a"]})
@@ -51,23 +40,28 @@ def start_move(browser, **fields):
 
 def moves(browser, cluster):
     """Starts a slow move and cancels it, and then completes a move."""
-    with TwoBrokerGroups.running(cluster.raftmq, 0, browser.screenshots / "moves") as own:
-        browser.cluster = own
-        try:
-            browser.enter(own.here)
-            browser.open("#/topics/archive")
-            command = start_move(browser, rate="0.01")
-            assert "topic move archive --to broker-b --rate 10486B --execute" in command, command
-            browser.sees("broker-a → broker-b", "Copying")
-            browser.look("moving")
-            assert "topic move archive --cancel" in browser.act("Cancel move", "move_topic", of="archive")
-            until("the end of the move", lambda: not own.here.get("cluster/moves")["moves"])
-            assert own.placement_of("archive") == ["broker-a"]
-            assert "--rate" not in start_move(browser)
-            until("the new placement", lambda: own.placement_of("archive") == ["broker-b"])
-        finally:
-            browser.cluster = cluster
-            browser.open("#/")
+    with own_cluster(browser, Archive) as own:
+        browser.open("#/topics/archive")
+        command = start_move(browser, rate="0.01")
+        assert "topic move archive --to broker-b --rate 10486B --execute" in command, command
+        browser.sees("broker-a → broker-b", "Copying")
+        browser.look("moving")
+        assert "topic move archive --cancel" in browser.act("Cancel move", "move_topic", of="archive")
+        until("the end of the move", lambda: not own.here.get("cluster/moves")["moves"])
+        assert own.placement_of("archive") == ["broker-a"]
+        # The rate covers the last 10 s, and must not include the sends that filled the topic.
+        until("an idle topic", lambda: own.here.get("topics/archive/stats").get("sent_per_second") == 0)
+        assert "--rate" not in start_move(browser)
+        until("the new placement", lambda: own.placement_of("archive") == ["broker-b"] and not own.here.get("cluster/moves")["moves"])
+        moved_ms = 1000 * time.time()
+
+        def is_sampled():
+            assert tiles(browser)["Produced"] in ("0 msg/s", "–"), tiles(browser)
+            samples = own.here.get("topics/archive/traffic")["samples"]
+            return sum(it["time_ms"] > moved_ms and "sent_per_second" in it for it in samples) >= 3
+
+        until("samples after the move", is_sampled)
+        has_tiles(browser, {"Messages": "64", "Produced": "0 msg/s"})
 
 
 PARTS = [moves]

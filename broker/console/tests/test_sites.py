@@ -1,6 +1,7 @@
-"""Tests the card of the sites, with an overview to which the browser adds a standby."""
+"""Tests the card of the sites, and a switch between them."""
 
-from harness import until
+from harness import Cluster, NameServer, Node, until
+from steps import DIALOG, Empty, OneNode, blocked, confirm, look_everywhere, open_dialog, own_cluster
 
 PAGES = {}
 
@@ -41,6 +42,7 @@ def sites(browser, cluster):
     ]:
         browser.js("window.standby = arguments[0]", standby)
         has_row(SITE_ROWS, f"west broker-a {expected}")
+        assert ("Switch to site west" in blocked(browser)) == ("lag_ms" not in standby), standby
     has_row(SITE_ROWS, "main broker-a Active site 3 of 3 up")
     has_row(".server", "broker-a-11 Standby")
     browser.press("Nodes")
@@ -53,4 +55,30 @@ def sites(browser, cluster):
     browser.open("#/")
 
 
-PARTS = [sites]
+class TwoSites(Empty, Cluster):
+    """Node 1 in the site `main`, and node 2 as its standby in the site `west`."""
+
+    def start(self):
+        self.name_servers = [NameServer(self, 1)]
+        for number, site in [(1, "main"), (2, "west")]:
+            options = [f"--site={site}", f"--name-servers={self.endpoint()}", *OneNode.options]
+            self.nodes[number] = Node(self, number, [1, 2], *options)
+        self.here = self.nodes[1]
+        until("a leader", self.leader)
+
+
+def site_switch(browser, _):
+    """Makes a real standby the active site after the preview, and switches back."""
+    with own_cluster(browser, TwoSites) as cluster:
+        browser.open("#/nodes")
+        for site, old, new in [("west", 1, 2), ("main", 2, 1)]:
+            open_dialog(browser, f"Switch to site {site}")
+            browser.sees(f"broker-a-{new}", "Ready to switch", within=f"{DIALOG} .preview")
+            assert cluster.voters() == {old: "LEADER"}, "the preview has switched"
+            look_everywhere(browser, "site-switch")
+            confirm(browser)
+            until("the new voter", lambda new=new: cluster.voters() == {new: "LEADER"})
+            browser.sees(f"{site}\tbroker-a\tActive site", within=SITE_ROWS)
+
+
+PARTS = [sites, site_switch]
