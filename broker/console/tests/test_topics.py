@@ -6,7 +6,7 @@ from harness import SECRET, TOPICS, until
 
 PAGES = {
     "topics": ("#/topics", "orders", "tenant-00000-events"),
-    "topic": ("#/topics/orders?queues=each", "billing", "shipping", "72 h", "Broker default", "Next offset", "UTC"),
+    "topic": ("#/topics/orders?queues=each", "billing", "shipping", "72 h", "Then until consumed", "Next offset", "UTC"),
 }
 
 
@@ -62,7 +62,8 @@ def topics(browser, cluster):
     browser.sees("Then until consumed", "10 B per broker group", "has reached its size limit")
     browser.screenshot("topic-full")
     browser.act("Edit", "update_topic", preview="will expire immediately: 0", rate="", size="", unit="3600000")
-    browser.sees("72 h", "Broker default")
+    browser.sees("72 h", "Then until consumed")
+    assert not here.get("topics/made-normal")["topic"]["settings"].get("until_consumed")
     browser.act("Delete", "delete_topic", preview="will be deleted: 1.", name="made-normal")
     assert here.status("GET", "topics/made-normal") == 404
     # The command line must not treat this name as an option.
